@@ -48,11 +48,14 @@ pub(super) struct BlockAttempt<'d> {
 impl<'d> BlockAttempt<'d> {
     pub fn begin(domain: &'d BlockDomain, order: &'d NewPlacement) -> Result<Self, DomainError> {
         domain.luns.require_labels()?;
-        let map = domain.map(order.placement).map_err(|_| {
+        let Ok(map) = domain.map(order.placement) else {
             let shortage = domain.root.extents.as_ref().and_then(|extents| extents.shortage.clone());
-            let unmapped = || VolumeError::BadOrder(format!("placement {} has no extents", order.placement));
-            shortage.map_or_else(unmapped, VolumeError::NoExtents)
-        })?;
+            let error = match shortage {
+                Some(shortage) => VolumeError::NoExtents(shortage),
+                None => VolumeError::BadOrder(format!("placement {} has no extents", order.placement)),
+            };
+            return Err(error.into());
+        };
         let token = order.token.parse().map_err(|error| VolumeError::BadOrder(format!("{error}")))?;
         // An earlier run of this attempt was interrupted while it wrote the mark.
         if MarkSlot::read_own(&domain.luns, map)?.mark != Sealed::Empty {
@@ -124,7 +127,7 @@ impl Attempt for BlockAttempt<'_> {
             file.take_over(self.creator)?;
             file.sync()?;
         }
-        // As for a claim: the scan of a restored cluster sees these records, or this attempt writes no data.
+        // If the owner is unchanged, a restored cluster's scan will see these records. Otherwise this attempt writes no data.
         self.domain.luns.verify_owner()?;
         Ok(true)
     }
@@ -139,11 +142,13 @@ impl Attempt for BlockAttempt<'_> {
     }
 
     async fn complete(&self, volumes: &[VolumeReport], _unsynced: Vec<Arc<dyn DomainFile>>) -> Result<(), DomainError> {
-        let (luns, order) = (&self.domain.luns, self.order);
+        let luns = &self.domain.luns;
+        let order = self.order;
         let origin =
             PlacementMark { mirror_target: self.mirror_target.get().is_some(), ..PlacementMark::new(order, volumes) };
         let mark = Mark::new(origin, self.map, &order.volumes)?;
-        let _ = self.mark.set(mark.encode(&DiskProperties::new(order.placement, &order.disk_name, &order.volumes))?);
+        let properties = DiskProperties::new(order.placement, &order.disk_name, &order.volumes);
+        let _ = self.mark.set(mark.encode(&properties)?);
         for (spec, report) in order.volumes.iter().zip(volumes) {
             let mapped = self.mapped(spec.volume)?;
             if self.is_shared(mapped) {

@@ -27,19 +27,23 @@ impl PlacementCheck for BlockDomain {
                 check.find(None, FindingReason::PlacementMissing, error.to_string());
                 return Ok(());
             }
-            found => found.or_else(|error| classify(error).map(Some))?,
+            Err(error) => Some(classify(error)?),
+            Ok(finding) => finding,
         };
         if let Some((reason, words)) = finding {
             check.find(None, reason, words);
         }
-        let mut beneath = None;
+        let mut parent = None;
         for spec in &expected.volumes {
-            let checked = check.volume(spec, beneath).await;
-            let finding = checked.and_then(|()| self.metadata_finding(expected, spec));
-            if let Some((reason, words)) = finding.or_else(|error| classify(error).map(Some))? {
+            let checked = check.volume(spec, parent).await;
+            let finding = match checked.and_then(|()| self.metadata_finding(expected, spec)) {
+                Ok(finding) => finding,
+                Err(error) => Some(classify(error)?),
+            };
+            if let Some((reason, words)) = finding {
                 check.find(Some(spec.volume), reason, words);
             }
-            beneath = Some(spec.volume);
+            parent = Some(spec.volume);
         }
         Ok(())
     }

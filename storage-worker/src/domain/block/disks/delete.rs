@@ -30,8 +30,11 @@ pub(super) fn delete_placement(
     if !erases_foreign {
         MarkSlot::read_own(luns, map)?;
     }
-    let (mut report, mut areas) = (DeletionReport::default(), Vec::new());
-    for allocation in map.volumes.iter().filter(|mapped| mapped.users <= 1).map(|mapped| &mapped.allocation) {
+    let mut report = DeletionReport::default();
+    let mut areas = Vec::new();
+    let unshared = map.volumes.iter().filter(|mapped| mapped.users <= 1);
+    for mapped in unshared {
+        let allocation = &mapped.allocation;
         if !erases_foreign {
             require_no_other_volume(luns, allocation)?;
         }
@@ -39,7 +42,8 @@ pub(super) fn delete_placement(
             areas.extend([slot_area(luns, allocation.slot)?, first_block(luns, allocation)?]);
         }
         areas.extend(record_areas(luns, allocation, 0..allocation.extent_count())?);
-        if !Records::read(luns, allocation).is_ok_and(|records| records.is_empty()) {
+        let is_already_empty = Records::read(luns, allocation).is_ok_and(|records| records.is_empty());
+        if !is_already_empty {
             report.files += 1;
             report.freed_bytes += luns.layout().bytes_of(allocation.extent_count());
         }

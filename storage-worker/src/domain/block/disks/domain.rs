@@ -75,7 +75,8 @@ use crate::order::ProjectPlacement;
 use crate::order::ScanRecords;
 use crate::order::VolumeReport;
 
-/// By domain and allocation. A file's length and gaps are in memory until a sync, so all of its handles must be one.
+/// The open volumes, by domain and allocation. A file's length and gaps are in memory until a sync, so all users of a
+/// volume must share one `ExtentFile`.
 type OpenFiles = Arc<Mutex<BTreeMap<(Uuid, Token), Arc<ExtentFile>>>>;
 
 /// The block domains of one order.
@@ -160,7 +161,9 @@ pub(super) fn require_token(mark: &PlacementMark, token: &str) -> Result<(), Dom
     if token.is_empty() || mark.token == token {
         return Ok(());
     }
-    let (entry, expected, found) = (mark.placement.to_string(), token.to_owned(), mark.token.clone());
+    let entry = mark.placement.to_string();
+    let expected = token.to_owned();
+    let found = mark.token.clone();
     Err(DomainError::EvidenceMismatch { entry, expected, found })
 }
 
@@ -182,9 +185,12 @@ impl Domain for BlockDomain {
             Area::new(lun, 0, BLOCK_BYTES as u64).read()?;
         }
         // A host without a key must still show that it sees the domain. The storage rejects all of its writes.
-        self.luns
-            .flush()
-            .or_else(|error| if error.source.raw_os_error() == Some(libc::EBADE) { Ok(()) } else { Err(error) })?;
+        if let Err(error) = self.luns.flush() {
+            let is_reservation_conflict = error.source.raw_os_error() == Some(libc::EBADE);
+            if !is_reservation_conflict {
+                return Err(error.into());
+            }
+        }
         let Space { file_system, block_bytes, .. } = self.space().await?;
         // Only the cluster knows how much of it is in use.
         let total_bytes = self.luns.layout().bytes_of(self.luns.layout().extents);
@@ -267,14 +273,16 @@ impl Domain for BlockDomain {
     ) -> Result<Option<Arc<dyn DomainFile>>, DomainError> {
         let mapped = self.mapped(placement, volume)?;
         let record = Records::read(&self.luns, &mapped.allocation)?.verified()?;
-        Ok(record
-            .before_guest
-            .map(|bytes| Arc::new(ExtentFile::new(&self.luns, &self.hooks, mapped, record.with_length(bytes))) as _))
+        let Some(bytes) = record.before_guest else { return Ok(None) };
+        let file: Arc<dyn DomainFile> =
+            Arc::new(ExtentFile::new(&self.luns, &self.hooks, mapped, record.with_length(bytes)));
+        Ok(Some(file))
     }
 
     async fn resize_device(&self, placement: Uuid, volume: Uuid) -> Result<(), DomainError> {
         let (bytes, allocation) = self.file(self.mapped(placement, volume)?)?.bytes_and_allocation()?;
-        let (name, table) = (device_name(self.root.domain, allocation.id), table_of(&self.luns, &allocation, bytes));
+        let name = device_name(self.root.domain, allocation.id);
+        let table = table_of(&self.luns, &allocation, bytes);
         Ok(ask(self.hooks.run_dir.as_deref(), &Request::Load { name, table }).map(drop)?)
     }
 

@@ -14,7 +14,7 @@ pub enum VolumeError {
     Damaged(String),
     #[error("{what} belongs to {owner}, so it was not changed")]
     Foreign { what: String, owner: String },
-    /// Too little is left for a projection.
+    /// Too few records are left for a projection to repair the volume.
     #[error("{0}")]
     Lost(String),
     #[error("the order does not fit the domain: {0}")]

@@ -1,6 +1,6 @@
-//! A volume's extents as a file.
+//! Presents a volume's extents as a file.
 //!
-//! Extents arrive with the data of their last owner. The file therefore knows which blocks it has written, reads all
+//! New extents still hold the data of their last owner. The file therefore tracks which blocks it has written, reads all
 //! others as zeros, and zeroes them on the LUN before its record says that they are initialized:
 //!
 //! ```text
@@ -120,7 +120,8 @@ impl ExtentFile {
             needs_flush: false,
             is_poisoned: false,
         };
-        let (entry, users) = (format!("{}/{}", luns.domain(), record.volume), mapped.users);
+        let entry = format!("{}/{}", luns.domain(), record.volume);
+        let users = mapped.users;
         Self { entry, luns: luns.clone(), hooks: hooks.clone(), users, io: RwLock::new(()), state: Mutex::new(state) }
     }
 
@@ -133,7 +134,8 @@ impl ExtentFile {
         }
         let file = Self::new(luns, hooks, mapped, records.verified()?);
         let mut state = file.state()?;
-        (state.recorded, state.unverified_bytes) = (records.recorded(), Some(0));
+        state.recorded = records.recorded();
+        state.unverified_bytes = Some(0);
         drop(state);
         Ok(file)
     }
@@ -144,8 +146,11 @@ impl ExtentFile {
         require_no_stray(&mapped.allocation, 0, &records.claims)?;
         let file = Self::new(luns, hooks, mapped, VolumeRecord::new(&mapped.allocation, 0, creator));
         let mut state = file.state()?;
-        (state.access, state.stored) = (Access::Unpublished, None);
-        (state.claimed, state.recorded, state.unverified_bytes) = (0, records.recorded(), Some(0));
+        state.access = Access::Unpublished;
+        state.stored = None;
+        state.claimed = 0;
+        state.recorded = records.recorded();
+        state.unverified_bytes = Some(0);
         file.claim(&mut state, 1)?;
         // A checkpoint or a mark of that attempt must not outlive the data that it describes.
         if records.slot.record != Sealed::Empty {
@@ -159,7 +164,8 @@ impl ExtentFile {
     pub fn allow(&self, access: Access) -> Result<(), StorageError> {
         let mut state = self.state()?;
         // The next sync also covers what an earlier attempt wrote.
-        (state.access, state.needs_flush) = (access, true);
+        state.access = access;
+        state.needs_flush = true;
         Ok(())
     }
 
@@ -190,7 +196,9 @@ impl ExtentFile {
     pub fn seal(&self, bytes: u64) -> Result<(), DomainError> {
         let mut state = self.state()?;
         state.record = VolumeRecord { before_guest: None, ..state.record.with_length(bytes) };
-        (state.access, state.is_changed, state.needs_flush) = (Access::Published, true, true);
+        state.access = Access::Published;
+        state.is_changed = true;
+        state.needs_flush = true;
         drop(state);
         self.make_durable()
     }
@@ -198,7 +206,8 @@ impl ExtentFile {
     /// Zeroes a range on the LUN without changing the volume's record. The caller flushes.
     pub fn erase(&self, range: Range<u64>) -> Result<(), DomainError> {
         let _io = self.io.write().unwrap_or_else(PoisonError::into_inner);
-        let (mut state, mut at) = (self.state()?, range.start);
+        let mut state = self.state()?;
+        let mut at = range.start;
         while at < range.end {
             let start = at - at % BLOCK;
             let end = range.end.min(start + ERASE_BYTES);
@@ -225,7 +234,8 @@ impl ExtentFile {
     fn state(&self) -> Result<MutexGuard<'_, State>, StorageError> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.is_poisoned {
-            let (entry, source) = (self.entry.clone(), io::Error::other("an earlier flush failed"));
+            let entry = self.entry.clone();
+            let source = io::Error::other("an earlier flush failed");
             return Err(StorageError { operation: "fsync", entry, kind: StorageErrorKind::Io, source });
         }
         Ok(state)
@@ -236,18 +246,8 @@ impl ExtentFile {
         if count <= state.claimed {
             return Ok(());
         }
-        let present = state.allocation.extent_count();
-        if count > present {
-            let wanted = WantedExtents { allocation: state.allocation.id, bytes: self.luns.layout().bytes_of(count) };
-            let granted = (self.hooks.extents)(wanted);
-            let granted =
-                granted.map_err(|shortage| shortage.map_or(VolumeError::Cancelled, VolumeError::NoExtents))?;
-            if granted.id != wanted.allocation
-                || !granted.extents().take(present as usize).eq(state.allocation.extents())
-            {
-                return Err(VolumeError::BadOrder(format!("the extents of `{}` have moved", self.entry)).into());
-            }
-            state.allocation = granted;
+        if count > state.allocation.extent_count() {
+            state.allocation = self.request_extents(&state.allocation, count)?;
         }
         let positions = state.claimed..count;
         let claims = read_claims(&self.luns, &state.allocation, positions.clone())?;
@@ -255,23 +255,44 @@ impl ExtentFile {
         // A restored cluster takes the domain over and then scans it. The first check keeps records out of the extents
         // that it found free. The second one proves that its scan sees these records.
         self.luns.verify_owner()?;
-        (state.recorded, state.needs_flush) = (state.recorded.max(count), true);
+        state.recorded = state.recorded.max(count);
+        state.needs_flush = true;
         write_records(&self.luns, &state.allocation, positions, state.record.creator)?;
         self.luns.verify_owner()?;
         state.claimed = count;
         Ok(())
     }
 
+    /// Requests that the allocation grows to `count` extents. The grant must begin with the extents that it already has.
+    fn request_extents(&self, current: &Allocation, count: u32) -> Result<Allocation, DomainError> {
+        let wanted = WantedExtents { allocation: current.id, bytes: self.luns.layout().bytes_of(count) };
+        let granted = match (self.hooks.extents)(wanted) {
+            Ok(granted) => granted,
+            Err(Some(shortage)) => return Err(VolumeError::NoExtents(shortage).into()),
+            Err(None) => return Err(VolumeError::Cancelled.into()),
+        };
+        let present = current.extent_count() as usize;
+        let extends_current = granted.id == current.id && granted.extents().take(present).eq(current.extents());
+        if !extends_current {
+            return Err(VolumeError::BadOrder(format!("the extents of `{}` have moved", self.entry)).into());
+        }
+        Ok(granted)
+    }
+
     /// Clears the records that an unfinished growth left beyond the stored length, so that the cluster frees their extents.
     /// An order that has changed nothing may be running without fencing, and must not do that.
     fn unclaim(&self, state: &mut State) -> Result<(), DomainError> {
         let is_writer = state.access == Access::Published && state.is_changed;
-        let used = state.stored.map(|stored| stored.extents(&self.luns));
-        let Some(used) = used.filter(|used| is_writer && *used < state.recorded) else { return Ok(()) };
+        let Some(stored) = state.stored else { return Ok(()) };
+        let used = stored.extents(&self.luns);
+        if !is_writer || used >= state.recorded {
+            return Ok(());
+        }
         let claims = read_claims(&self.luns, &state.allocation, used..state.recorded)?;
         let kept = used + claims.iter().rposition(Claim::is_stray).map_or(0, |index| index as u32 + 1);
         self.luns.verify_owner()?;
-        (state.claimed, state.needs_flush) = (used, true);
+        state.claimed = used;
+        state.needs_flush = true;
         record_areas(&self.luns, &state.allocation, kept..state.recorded)?.iter().try_for_each(Area::zero)?;
         self.flush(state)?;
         state.recorded = kept;
@@ -299,10 +320,12 @@ impl ExtentFile {
             return Err(StorageError::of_kind("write", &self.entry, StorageErrorKind::TooLarge).into());
         }
         self.claim(&mut state, self.luns.layout().extents_for(end))?;
-        let (length, used) = (state.record.bytes, (state.record.bytes % BLOCK) as usize);
+        let length = state.record.bytes;
+        let used = (state.record.bytes % BLOCK) as usize;
         if end > length && used > 0 {
             // A power failure can have kept a write to the rest of the last block, and lost the length.
-            let (mut block, start) = (vec![0; BLOCK_BYTES], length - used as u64);
+            let mut block = vec![0; BLOCK_BYTES];
+            let start = length - used as u64;
             let parts = self.locate_data(&state, start..start + BLOCK)?;
             read_parts(&parts, &mut block, start)?;
             if !is_zero(&block[used..]) {
@@ -310,15 +333,19 @@ impl ExtentFile {
                 write_parts(&parts, &block, start)?;
             }
         }
-        if !std::mem::replace(&mut state.is_changed, true) {
+        if !state.is_changed {
+            state.is_changed = true;
             state.record.changes = state.record.changes.wrapping_add(1);
         }
-        (state.record.bytes, state.needs_flush) = (length.max(end), true);
+        state.record.bytes = length.max(end);
+        state.needs_flush = true;
         Ok(state)
     }
 
     fn locate(&self, state: &State, range: Range<u64>) -> Result<Parts, VolumeError> {
-        let (layout, mut parts, mut at) = (self.luns.layout(), Parts::new(), range.start);
+        let layout = self.luns.layout();
+        let mut parts = Parts::new();
+        let mut at = range.start;
         let positions = (range.start / layout.extent_bytes) as u32..layout.extents_for(range.end);
         let extents = runs_at(&state.allocation, positions).into_iter().flat_map(|run| run.extents());
         for extent in extents.map_while(|extent| self.luns.extent(extent)) {
@@ -367,8 +394,10 @@ impl ExtentFile {
     fn read(&self, buffer: &mut [u8], offset: u64) -> Result<usize, DomainError> {
         let _io = self.io.read().unwrap_or_else(PoisonError::into_inner);
         let length = self.state()?.record.bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
-        let (buffer, skipped) = (&mut buffer[..length], (offset % BLOCK) as usize);
-        if length == 0 || (skipped == 0 && length.is_multiple_of(BLOCK_BYTES)) {
+        let buffer = &mut buffer[..length];
+        let skipped = (offset % BLOCK) as usize;
+        let is_aligned = skipped == 0 && length.is_multiple_of(BLOCK_BYTES);
+        if length == 0 || is_aligned {
             self.read_blocks(buffer, offset)?;
         } else {
             let mut blocks = vec![0; (skipped + length).next_multiple_of(BLOCK_BYTES)];
@@ -382,8 +411,10 @@ impl ExtentFile {
         if bytes.is_empty() {
             return Ok(());
         }
-        let (end, skipped) = (offset.saturating_add(bytes.len() as u64), (offset % BLOCK) as usize);
-        if skipped == 0 && end.is_multiple_of(BLOCK) {
+        let end = offset.saturating_add(bytes.len() as u64);
+        let skipped = (offset % BLOCK) as usize;
+        let is_aligned = skipped == 0 && end.is_multiple_of(BLOCK);
+        if is_aligned {
             let _io = self.io.read().unwrap_or_else(PoisonError::into_inner);
             drop(self.begin_change(end)?);
             return self.write_blocks(bytes, offset);
@@ -391,7 +422,8 @@ impl ExtentFile {
         let _io = self.io.write().unwrap_or_else(PoisonError::into_inner);
         drop(self.begin_change(end)?);
         let mut blocks = vec![0; (skipped + bytes.len()).next_multiple_of(BLOCK_BYTES)];
-        let (start, last) = (offset - skipped as u64, blocks.len() - BLOCK_BYTES);
+        let start = offset - skipped as u64;
+        let last = blocks.len() - BLOCK_BYTES;
         self.read_blocks(&mut blocks[..BLOCK_BYTES], start)?;
         if last > 0 {
             self.read_blocks(&mut blocks[last..], start + last as u64)?;
@@ -431,16 +463,22 @@ impl ExtentFile {
     }
 
     fn flush(&self, state: &mut State) -> Result<(), StorageError> {
-        if std::mem::take(&mut state.needs_flush) {
-            self.luns.flush().inspect_err(|_| state.is_poisoned = true)?;
+        if !state.needs_flush {
+            return Ok(());
         }
-        Ok(())
+        state.needs_flush = false;
+        let flushed = self.luns.flush();
+        if flushed.is_err() {
+            state.is_poisoned = true;
+        }
+        flushed
     }
 
     /// Writes the record if it has changed.
     fn store(&self, state: &mut State) -> Result<(), DomainError> {
         if state.stored != Some(state.record) {
-            (state.stored, state.needs_flush) = (None, true);
+            state.stored = None;
+            state.needs_flush = true;
             state.record.write(&self.luns, &state.allocation)?;
             state.stored = Some(state.record);
         }
@@ -476,10 +514,11 @@ fn read_parts(parts: &Parts, buffer: &mut [u8], offset: u64) -> Result<(), Stora
 }
 
 fn write_parts(parts: &Parts, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-    let write = |(at, area): &(u64, Area)| {
-        area.lun.write_at(&bytes[(at - offset) as usize..][..area.bytes as usize], area.offset)
-    };
-    parts.iter().try_for_each(write)
+    for (at, area) in parts {
+        let start = (at - offset) as usize;
+        area.lun.write_at(&bytes[start..][..area.bytes as usize], area.offset)?;
+    }
+    Ok(())
 }
 
 impl DomainFile for ExtentFile {

@@ -1,4 +1,5 @@
-//! What a volume needs from the order that uses it.
+//! Holds the parts of an order's context that a volume uses: the cancel flag, the supply of extents, the run directory
+//! and the heartbeat. It is unrelated to libvirt's hook.
 
 use super::VolumeError;
 use crate::runs::RunDir;
@@ -16,7 +17,7 @@ pub(super) struct Hooks {
     pub cancel: CancelFlag,
     pub extents: ExtentSupply,
     pub run_dir: Option<Arc<dyn RunDir>>,
-    /// Shows that the order is alive. It repeats the order's own progress, and uses the argument until there is any.
+    /// Shows that the order is alive. It repeats the order's last progress, or sends the argument if there is none yet.
     pub heartbeat: Arc<dyn Fn(Progress) + Send + Sync>,
 }
 
@@ -27,19 +28,21 @@ impl Hooks {
         if self.cancel.is_set() { Err(VolumeError::Cancelled) } else { Ok(()) }
     }
 
-    /// Makes the context remember its last progress.
+    /// Also wraps the context's progress callback, so that the heartbeat can repeat the last progress.
     pub fn new(context: &mut OrderContext) -> Self {
-        let (sink, last) = (context.progress.clone(), Arc::new(Mutex::new(None)));
+        let sink = context.progress.clone();
+        let last = Arc::new(Mutex::new(None));
         context.progress = Arc::new({
-            let (sink, last) = (sink.clone(), last.clone());
+            let sink = sink.clone();
+            let last = last.clone();
             move |progress| {
                 *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress);
                 sink(progress);
             }
         });
-        let heartbeat = move |own| {
+        let heartbeat = move |fallback| {
             let last = *last.lock().unwrap_or_else(PoisonError::into_inner);
-            sink(last.unwrap_or(own));
+            sink(last.unwrap_or(fallback));
         };
         Self {
             cancel: context.cancel.clone(),

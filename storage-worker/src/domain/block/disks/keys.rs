@@ -42,32 +42,31 @@ impl<S: Storage> BlockDomains<'_, S> {
         if luns.owner().epoch > order.domain.epoch {
             Luns::open(self.storage, &order.domain).await?;
         }
-        let (run_dir, prefix) = (self.hooks.run_dir.as_deref(), device_prefix(luns.domain()));
+        let run_dir = self.hooks.run_dir.as_deref();
+        let prefix = device_prefix(luns.domain());
         let failure =
             |reason, message| LunError::refused(reason, message, "see \"Fencing by the storage\" in docs/block-vms.md");
-        let send = |action, skipped: usize| {
+        let send = |action, skipped: usize| -> Result<(), LunError> {
             let paths: Vec<_> = luns.all.iter().skip(skipped).map(|lun| lun.path().to_owned()).collect();
-            let request = (!paths.is_empty()).then(|| Request::ChangeKeys {
-                prefix: prefix.clone(),
-                luns: paths,
-                key: order.key,
-                action,
-            });
-            request.map_or(Ok(()), |request| ask(run_dir, &request).map(drop)).map_err(|error| {
-                let message = format!("cannot change the SCSI reservations: {error}");
-                failure(
-                    if message.contains(KEY_LOST) { Reason::ReservationKeyLost } else { Reason::ReservationFailed },
-                    message,
-                )
-            })
+            if paths.is_empty() {
+                return Ok(());
+            }
+            let request = Request::ChangeKeys { prefix: prefix.clone(), luns: paths, key: order.key, action };
+            let Err(error) = ask(run_dir, &request) else { return Ok(()) };
+            let message = format!("cannot change the SCSI reservations: {error}");
+            let reason =
+                if message.contains(KEY_LOST) { Reason::ReservationKeyLost } else { Reason::ReservationFailed };
+            Err(failure(reason, message))
         };
         match &order.change {
             KeyChange::Register { fenced_attempts } => {
-                let devices = fenced_attempts.as_ref().map(|_| ask(run_dir, &Request::List { prefix: prefix.clone() }));
-                if let Some(device) = devices.transpose()?.into_iter().flatten().find(|device| device.is_open) {
-                    let message =
-                        format!("the host was fenced, and a process still has the device {} open", device.name);
-                    return Err(failure(Reason::ReservationFailed, message).into());
+                if fenced_attempts.is_some() {
+                    let devices = ask(run_dir, &Request::List { prefix: prefix.clone() })?;
+                    if let Some(device) = devices.iter().find(|device| device.is_open) {
+                        let message =
+                            format!("the host was fenced, and a process still has the device {} open", device.name);
+                        return Err(failure(Reason::ReservationFailed, message).into());
+                    }
                 }
                 Ok(send(KeyAction::Register, order.registered_luns)?)
             }
@@ -76,13 +75,15 @@ impl<S: Storage> BlockDomains<'_, S> {
                 revoked.iter().try_for_each(|host| free_leases(&luns, host))
             }
             KeyChange::Clear => {
-                Ok(send(KeyAction::Register, order.registered_luns).and_then(|()| send(KeyAction::Clear, 0))?)
+                send(KeyAction::Register, order.registered_luns)?;
+                Ok(send(KeyAction::Clear, 0)?)
             }
         }
     }
 }
 
-/// sanlock would keep them until the host's watchdog has fired. The host can no longer write, so that wait has no use.
+/// Frees the leases of a fenced host. sanlock would keep them until the host's watchdog has fired, but the host can no
+/// longer write, so that wait is unnecessary.
 fn free_leases(luns: &Luns, host: &RevokedHost) -> Result<(), DomainError> {
     let is_held = |block: Vec<u8>| format::lease_holder(&block) == Some(host.host_id.into());
     for volume in host.volumes.iter().filter(|volume| luns.lease(volume.slot).is_some()) {

@@ -1,4 +1,4 @@
-//! A volume's slot in `leases`.
+//! Checks and initializes a volume's sanlock lease, which is in its slot of the logical volume `leases`.
 
 use sdm_proto::block::Allocation;
 

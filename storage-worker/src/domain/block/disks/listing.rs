@@ -35,12 +35,15 @@ const RUN_BYTES: usize = 24;
 fn page_length<'s>(scan: &'s Scan, placements: impl Iterator<Item = &'s ScannedPlacement>) -> usize {
     let cost = |volume: &ScannedVolume| VOLUME_BYTES + RUN_BYTES * volume.mapped.allocation.runs.len();
     let mut bytes = 0;
-    let fits = |placement: &&'s ScannedPlacement| {
-        let has_room = bytes < PAGE_BYTES;
+    let mut count = 0;
+    for placement in placements.take(PLACEMENTS_MAX) {
+        if bytes >= PAGE_BYTES {
+            break;
+        }
         bytes += scan.volumes_of(placement).map(cost).sum::<usize>();
-        has_room
-    };
-    placements.take(PLACEMENTS_MAX).take_while(fits).count()
+        count += 1;
+    }
+    count
 }
 
 pub(super) fn record_page(scan: &Scan, after: Option<Uuid>) -> RecordPage {
@@ -65,7 +68,7 @@ pub(super) fn record_page(scan: &Scan, after: Option<Uuid>) -> RecordPage {
         layout: scan.luns.layout().clone(),
         placements: page.iter().map(recorded).collect(),
         damaged: if after.is_none() { scan.damaged.clone() } else { Vec::new() },
-        next_after: page.last().filter(|_| !later.is_empty()).map(|last| last.creator.placement),
+        next_after: if later.is_empty() { None } else { page.last().map(|last| last.creator.placement) },
     }
 }
 
@@ -83,7 +86,7 @@ pub(super) fn inspection_page(scan: &Scan, order: &InspectDomain) -> Result<Insp
         cluster: scan.luns.owner().cluster,
         epoch: scan.luns.owner().epoch,
         images,
-        next_after: page.last().filter(|_| !later.is_empty()).map(|(name, _)| name.clone()),
+        next_after: if later.is_empty() { None } else { page.last().map(|(name, _)| name.clone()) },
         state: DomainState::Ours,
         description: scan.luns.name()?,
         catalog: String::new(),
@@ -108,7 +111,16 @@ fn kind_of(scan: &Scan, found: &ScannedPlacement, has_details: bool) -> Result<F
         Publication::Uncertain => return Ok(FoundKind::Other("volumes whose mark may be damaged".to_owned())),
         Publication::Unpublished => return Ok(FoundKind::DotName),
     };
-    let details = scan.volumes_of(found).filter(|_| has_details).map(|volume| details_of(scan, found, volume));
+    let mut details = Vec::new();
+    let mut switched = None;
+    if has_details {
+        for volume in scan.volumes_of(found) {
+            details.push(details_of(scan, found, volume)?);
+        }
+        if let Some(slot) = found.slot.and_then(|slot| scan.luns.mark(slot)) {
+            switched = has_switched(&slot, mark.placement)?.or(mark.mirror_target.then_some(false));
+        }
+    }
     Ok(FoundKind::Placement {
         cluster: mark.cluster,
         token: mark.token.clone(),
@@ -116,16 +128,14 @@ fn kind_of(scan: &Scan, found: &ScannedPlacement, has_details: bool) -> Result<F
         volumes: scan.volumes_of(found).map(|volume| volume.mapped.allocation.volume).collect(),
         epoch: mark.epoch,
         disk: mark.disk,
-        details: details.collect::<Result<_, _>>()?,
-        switched: match found.slot.and_then(|slot| scan.luns.mark(slot)).filter(|_| has_details) {
-            Some(slot) => has_switched(&slot, mark.placement)?.or(mark.mirror_target.then_some(false)),
-            None => None,
-        },
+        details,
+        switched,
     })
 }
 
 fn details_of(scan: &Scan, found: &ScannedPlacement, volume: &ScannedVolume) -> Result<FoundVolume, DomainError> {
-    let (file, allocation) = (scan.file(volume), &volume.mapped.allocation);
+    let file = scan.file(volume);
+    let allocation = &volume.mapped.allocation;
     let metadata = scan.metadata(found, volume).ok_or("its .meta text is damaged");
     let image_bytes = match (&file, &metadata) {
         (Ok(file), Ok(metadata)) if metadata.format == VolumeFormat::Qcow2 => qcow2::read_virtual_bytes(file)?,

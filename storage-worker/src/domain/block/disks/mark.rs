@@ -1,4 +1,4 @@
-//! A placement's slot in `sdm_state`. A placement is published when its mark is durable.
+//! Encodes and reads a placement's slot in `sdm_state`. A placement is published when its mark is durable.
 //!
 //! ```text
 //! 0        the disk's properties, which projections rewrite, in one sector
@@ -59,7 +59,7 @@ pub(super) struct DiskProperties {
     pub name: String,
     /// One bit for each volume, from the base up.
     illegal: u64,
-    /// The same. A disk whose last volume is shared is a template.
+    /// One bit for each volume, from the base up. A disk whose last volume is shared is a template.
     shared: u64,
 }
 
@@ -71,10 +71,12 @@ impl DiskProperties {
 
     /// `flags` says for each volume whether it is illegal, and whether it is shared.
     pub fn of(placement: Uuid, name: &str, flags: &[(bool, bool)]) -> Self {
-        let add = |(illegal, shared): (u64, u64), (is_illegal, is_shared): &(bool, bool)| {
-            ((illegal << 1) | u64::from(*is_illegal), (shared << 1) | u64::from(*is_shared))
-        };
-        let (illegal, shared) = flags.iter().rev().fold((0, 0), add);
+        let mut illegal = 0_u64;
+        let mut shared = 0_u64;
+        for (is_illegal, is_shared) in flags.iter().rev() {
+            illegal = (illegal << 1) | u64::from(*is_illegal);
+            shared = (shared << 1) | u64::from(*is_shared);
+        }
         Self { placement, name: name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned(), illegal, shared }
     }
 
@@ -93,13 +95,14 @@ fn has_bit(bits: u64, index: usize) -> bool {
 
 impl Mark {
     pub fn new(origin: PlacementMark, map: &PlacementMap, specs: &[VolumeSpec]) -> Result<Self, VolumeError> {
-        let marked = |&VolumeSpec { volume, format, parent, preallocated, .. }: &VolumeSpec| {
+        let mut volumes = Vec::new();
+        for &VolumeSpec { volume, format, parent, preallocated, .. } in specs {
             let mut allocations = map.volumes.iter().map(|mapped| &mapped.allocation);
             let found = allocations.find(|allocation| allocation.volume == volume);
             let found = found.ok_or_else(|| VolumeError::BadOrder(format!("volume {volume} has no extents")))?;
-            Ok(MarkedVolume { allocation: found.id, slot: found.slot, format, parent, preallocated })
-        };
-        Ok(Self { origin, volumes: specs.iter().map(marked).collect::<Result<_, VolumeError>>()? })
+            volumes.push(MarkedVolume { allocation: found.id, slot: found.slot, format, parent, preallocated });
+        }
+        Ok(Self { origin, volumes })
     }
 
     pub fn encode(&self, properties: &DiskProperties) -> Result<Vec<u8>, VolumeError> {
@@ -165,7 +168,9 @@ mod tests {
 
     #[test]
     fn the_longest_chain_fits() {
-        let (id, bytes, hash) = (Uuid::from_u128(1), u64::MAX, Some(FileHash([1; 32])));
+        let id = Uuid::from_u128(1);
+        let bytes = u64::MAX;
+        let hash = Some(FileHash([1; 32]));
         let allocation = Token { epoch: u64::MAX, index: u64::MAX, ordinal: u32::MAX };
         let report = VolumeReport {
             volume: id,
@@ -189,7 +194,8 @@ mod tests {
             volumes: vec![report; 64],
             mirror_target: true,
         };
-        let (format, parent) = (VolumeFormat::Qcow2, Some(id));
+        let format = VolumeFormat::Qcow2;
+        let parent = Some(id);
         let mark = Mark {
             origin,
             volumes: vec![MarkedVolume { allocation, slot: u32::MAX, format, parent, preallocated: true }; 64],

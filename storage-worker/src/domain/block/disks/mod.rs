@@ -5,14 +5,14 @@
 //!                                          each has an owner record, which names its allocation and position
 //! ```
 //!
-//! An order is told which extents it may use. The records repeat that on the LUN, so that a wrong map is noticed before
+//! An order lists which extents it may use. The records repeat that on the LUN, so that a wrong map is noticed before
 //! it does harm, and so that the disks can be found without the cluster.
 //!
 //! - `owner_record`, `slot`, `mark`: the stored formats.
 //! - `records`: what the LUN says about one allocation.
 //! - `extent_file`, `hooks`: a volume as a file; what it needs from its order.
 //! - `domain`, `attempt`: implement the traits through which orders work on disks.
-//! - `lease`, `projection`, `check`, `delete`: the longer ones of those operations.
+//! - `lease`, `projection`, `check`, `delete`: implement the longer operations of those traits.
 //! - `devices`, `seal`, `switch_mark`: give volumes to guests; take thin ones back; record a guest's switch.
 //! - `scan`, `listing`, `recovery`: read all records; report them in pages; copy disks out without a cluster.
 //! - `keys`: the SCSI reservations.

@@ -1,4 +1,4 @@
-//! The owner record of an extent, and where the records of an allocation are.
+//! Defines the owner record of an extent, and locates and writes the records of an allocation.
 
 use std::ops::Range;
 
@@ -72,11 +72,13 @@ pub(super) fn count_records(luns: &Luns, record: &OwnerRecord) -> Result<usize, 
 
 /// The extents at these positions of an allocation.
 pub(super) fn runs_at(allocation: &Allocation, positions: Range<u32>) -> Vec<Run> {
-    let (mut runs, mut next) = (Vec::new(), 0_u32);
+    let mut runs = Vec::new();
+    let mut next = 0_u32;
     for run in &allocation.runs {
         let first = next;
         next = next.saturating_add(run.count);
-        let (start, end) = (first.max(positions.start), next.min(positions.end));
+        let start = first.max(positions.start);
+        let end = next.min(positions.end);
         if start < end {
             runs.push(Run { first: run.first.saturating_add(start - first), count: end - start });
         }
@@ -105,7 +107,8 @@ pub(super) fn write_records(
     mut positions: Range<u32>,
     creator: Creator,
 ) -> Result<(), DomainError> {
-    let (domain, &Allocation { id, volume, slot, .. }) = (luns.domain(), allocation);
+    let domain = luns.domain();
+    let &Allocation { id, volume, slot, .. } = allocation;
     for area in record_areas(luns, allocation, positions.clone())? {
         let mut bytes = Vec::new();
         for position in positions.by_ref().take((area.bytes / RECORD_BYTES) as usize) {

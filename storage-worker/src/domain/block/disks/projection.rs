@@ -25,6 +25,7 @@ use super::slot::write_metadata;
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::block::Area;
+use crate::domain::block::Luns;
 use crate::domain::block::sealed::Sealed;
 use crate::domain::file::VolumeMetadata;
 use crate::order::ProjectPlacement;
@@ -39,12 +40,14 @@ use crate::volume::qcow2::Qcow2Error;
 
 /// Idempotent. A volume that cannot be repaired is reported last, so that it can still be marked illegal.
 pub(super) fn project_placement(domain: &BlockDomain, order: &ProjectPlacement) -> Result<(), DomainError> {
-    let (luns, map) = (&domain.luns, domain.map(order.placement)?);
+    let luns = &domain.luns;
+    let map = domain.map(order.placement)?;
     let found = MarkSlot::read_own(luns, map)?;
     if let Sealed::Valid(mark) = &found.mark {
         require_token(&mark.origin, &order.token)?;
     }
-    let (mut failure, mut creators) = (None, Vec::new());
+    let mut failure = None;
+    let mut creators = Vec::new();
     for spec in &order.volumes {
         match project_volume(domain, order, spec) {
             Ok(creator) => creators.push(creator),
@@ -54,7 +57,8 @@ pub(super) fn project_placement(domain: &BlockDomain, order: &ProjectPlacement) 
     }
     let properties = DiskProperties::new(order.placement, &order.disk_name, &order.volumes);
     let mark = match found.mark {
-        Sealed::Valid(mark) => Some(mark).filter(|_| found.properties.as_ref() != Some(&properties)),
+        Sealed::Valid(_) if found.properties.as_ref() == Some(&properties) => None,
+        Sealed::Valid(mark) => Some(mark),
         Sealed::Empty if failure.is_some() || map.slot.is_none() => {
             return Err(DomainError::PlacementMissing(order.placement.to_string()));
         }
@@ -72,8 +76,10 @@ pub(super) fn project_placement(domain: &BlockDomain, order: &ProjectPlacement) 
 /// Returns the volume's creator.
 fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeSpec) -> Result<Creator, DomainError> {
     let lost = |_| VolumeError::Lost(format!("volume {} has no extents", spec.volume));
-    let (luns, mapped) = (&domain.luns, domain.mapped(order.placement, spec.volume).map_err(lost)?);
-    let (allocation, records) = (&mapped.allocation, Records::read(luns, &mapped.allocation)?);
+    let luns = &domain.luns;
+    let mapped = domain.mapped(order.placement, spec.volume).map_err(lost)?;
+    let allocation = &mapped.allocation;
+    let records = Records::read(luns, &mapped.allocation)?;
     let record = match records.slot.record {
         Sealed::Valid(record) => record,
         Sealed::Empty | Sealed::Damaged => rebuilt_record(domain, order.placement, spec, mapped, &records)?,
@@ -81,19 +87,8 @@ fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeS
     let used = records.claims_within(&record)?.len() as u32;
     luns.verify_owner()?;
     // The host of a guest and the seal write these records too, so what was read may be outdated.
-    for (position, claim) in (0..).zip(&records.claims).filter(|_| record.before_guest.is_none()) {
-        let positions = position..position + 1;
-        match claim {
-            Claim::Empty | Claim::Damaged if position < used => {
-                write_records(luns, allocation, positions, record.creator)?;
-            }
-            Claim::Foreign(_) if claim.is_of_other_volume(luns)? => {}
-            // A new record there could outlive its extent, because a running order may report that it is unused.
-            Claim::Damaged | Claim::Foreign(_) => {
-                record_areas(luns, allocation, positions)?.iter().try_for_each(Area::zero)?;
-            }
-            Claim::Empty | Claim::Own(_) | Claim::Misplaced => {}
-        }
+    if record.before_guest.is_none() {
+        repair_owner_records(luns, &records, used, record.creator)?;
     }
     if records.slot.record != Sealed::Valid(record) {
         record.write(luns, allocation)?;
@@ -106,15 +101,37 @@ fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeS
     };
     // The text of a clone's base describes the disk that it was cloned from.
     let is_borrowed = spec.role == VolumeRole::Shared && order.volumes.last().is_some_and(|leaf| leaf != spec);
-    let metadata = match known.filter(|_| is_borrowed) {
-        Some(known) => VolumeMetadata { virtual_bytes: metadata.virtual_bytes, format: spec.format, ..known.clone() },
-        None => metadata,
+    let metadata = match known {
+        Some(known) if is_borrowed => {
+            VolumeMetadata { virtual_bytes: metadata.virtual_bytes, format: spec.format, ..known.clone() }
+        }
+        _ => metadata,
     };
     if known.is_none_or(|known| known.encode() != metadata.encode()) {
         write_metadata(luns, allocation.slot, &metadata)?;
     }
     ensure_lease(luns, allocation)?;
     Ok(record.creator)
+}
+
+/// Rewrites the missing or damaged records of the first `used` extents, and clears stray records that no volume needs.
+fn repair_owner_records(luns: &Luns, records: &Records<'_>, used: u32, creator: Creator) -> Result<(), DomainError> {
+    let allocation = records.allocation;
+    for (position, claim) in (0..).zip(&records.claims) {
+        let positions = position..position + 1;
+        match claim {
+            Claim::Empty | Claim::Damaged if position < used => {
+                write_records(luns, allocation, positions, creator)?;
+            }
+            Claim::Foreign(_) if claim.is_of_other_volume(luns)? => {}
+            // A new record there could outlive its extent, because a running order may report that it is unused.
+            Claim::Damaged | Claim::Foreign(_) => {
+                record_areas(luns, allocation, positions)?.iter().try_for_each(Area::zero)?;
+            }
+            Claim::Empty | Claim::Own(_) | Claim::Misplaced => {}
+        }
+    }
+    Ok(())
 }
 
 /// Takes the length from the catalog. That is never too long, but it is too short after an aborted merge in place, so an
@@ -138,7 +155,8 @@ fn rebuilt_record(
     }
     if spec.format == VolumeFormat::Qcow2 {
         let file = ExtentFile::new(&domain.luns, &domain.hooks, mapped, record);
-        let (image, parent) = (FileImage::new(&file)?, spec.parent.map(|parent| parent.to_string()));
+        let image = FileImage::new(&file)?;
+        let parent = spec.parent.map(|parent| parent.to_string());
         match qcow2::check_layer_for_reading(&image, Backing::of(parent.as_deref()), &domain.hooks.cancel) {
             Ok(_) => {}
             Err(Qcow2Error::Storage(error)) => return Err(error.into()),
@@ -155,7 +173,8 @@ fn rebuilt_mark(
     map: &PlacementMap,
     creators: &[Creator],
 ) -> Result<Mark, VolumeError> {
-    let (root, token) = (&domain.root, order.token.parse::<Token>().unwrap_or_default());
+    let root = &domain.root;
+    let token = order.token.parse::<Token>().unwrap_or_default();
     // The placement may be older than a restore.
     let derives = |cluster: &Uuid| token.placement(ClusterId::from_uuid(*cluster)).uuid() == order.placement;
     let report = |spec: &VolumeSpec| VolumeReport {

@@ -54,7 +54,8 @@ pub(super) fn read_claims(
     allocation: &Allocation,
     positions: Range<u32>,
 ) -> Result<Vec<Claim>, DomainError> {
-    let (mut claims, own) = (Vec::new(), (luns.domain(), allocation.id, allocation.volume));
+    let mut claims = Vec::new();
+    let own = (luns.domain(), allocation.id, allocation.volume);
     for area in record_areas(luns, allocation, positions.clone())? {
         for block in area.read()?.chunks(RECORD_BYTES as usize) {
             let position = positions.start + claims.len() as u32;

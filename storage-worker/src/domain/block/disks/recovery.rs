@@ -116,10 +116,14 @@ impl OfflineDomain {
     pub fn disks(&self) -> Vec<StoredDisk> {
         let mut found: Vec<_> = self.scan.placements.values().collect();
         found.sort_by_key(|placement| std::cmp::Reverse(placement.creator.token));
-        let (mut disks, mut newest) = (Vec::new(), BTreeMap::new());
+        let mut disks = Vec::new();
+        let mut newest = BTreeMap::new();
         for disk in found.into_iter().filter_map(|placement| self.describe(placement)) {
-            let is_superseded =
-                disk.disk.is_some_and(|id| *newest.entry(id).or_insert(disk.placement) != disk.placement);
+            let mut is_superseded = false;
+            if let Some(id) = disk.disk {
+                let newest_placement = *newest.entry(id).or_insert(disk.placement);
+                is_superseded = newest_placement != disk.placement;
+            }
             disks.push(StoredDisk { is_superseded, ..disk });
         }
         disks.sort_by(|disk, other| disk.name.cmp(&other.name));
@@ -146,10 +150,13 @@ impl OfflineDomain {
         };
         for volume in &found {
             let id = volume.mapped.allocation.volume;
-            problems.extend(self.scan.file(volume).err().map(|why| format!("volume {id}: {why}")));
+            if let Err(why) = self.scan.file(volume) {
+                problems.push(format!("volume {id}: {why}"));
+            }
         }
         let chain: Vec<_> = found.iter().filter_map(|volume| self.scan.metadata(placement, volume)).collect();
-        let leaf = chain.last().filter(|_| chain.len() == volumes.len());
+        let is_complete = chain.len() == volumes.len();
+        let leaf = if is_complete { chain.last() } else { None };
         Some(StoredDisk {
             placement: placement.creator.placement,
             disk,
@@ -168,8 +175,10 @@ impl OfflineDomain {
     /// Copies a disk into a new directory of `target`, with the volume ids as names, which is how images name their
     /// backing files. The directory's name ends in `.partial` unless it is complete and durable. Nothing is overwritten.
     pub async fn recover<D: DomainDriver>(&self, disk: &StoredDisk, target: &D) -> Result<(), RecoveryError> {
-        let (root, name) = (EntryPath::root(), disk.directory_name());
-        let (complete, directory) = (root.join(&name)?, root.join(&format!("{name}.partial"))?);
+        let root = EntryPath::root();
+        let name = disk.directory_name();
+        let complete = root.join(&name)?;
+        let directory = root.join(&format!("{name}.partial"))?;
         for path in [&complete, &directory] {
             if target.stat(path).await?.is_some() {
                 return Err(RecoveryError::Exists(path.clone()));
@@ -179,9 +188,10 @@ impl OfflineDomain {
         let note = target.open(&directory.join(NOTE)?, OpenHow::create(FILE_MODE)).await?;
         note.write_at(disk.note().as_bytes(), 0)?;
         note.sync()?;
-        let volumes =
-            self.scan.placements.get(&disk.placement).into_iter().flat_map(|found| self.scan.volumes_of(found));
-        let volumes: Vec<_> = volumes.collect();
+        let volumes: Vec<_> = match self.scan.placements.get(&disk.placement) {
+            Some(placement) => self.scan.volumes_of(placement).collect(),
+            None => Vec::new(),
+        };
         for volume in volumes {
             let Ok(source) = self.scan.file(volume) else { continue };
             let path = directory.join(&volume.mapped.allocation.volume.to_string())?;

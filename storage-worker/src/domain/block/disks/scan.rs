@@ -76,8 +76,13 @@ impl ScannedVolume {
 
 impl Scan {
     pub fn read(luns: Luns, hooks: &Hooks) -> Result<Self, DomainError> {
-        let (placements, volumes, damaged) = Default::default();
-        let mut scan = Self { luns, hooks: hooks.clone(), placements, volumes, damaged };
+        let mut scan = Self {
+            luns,
+            hooks: hooks.clone(),
+            placements: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            damaged: Vec::new(),
+        };
         // Marks are written last, so the records of every mark that is read here are found below.
         let damaged_marks = scan.read_marks()?;
         let owned = scan.read_owner_records()?;
@@ -95,11 +100,15 @@ impl Scan {
         (count, entry_bytes): (u32, u64),
         mut each: impl FnMut(u32, &[u8]),
     ) -> Result<(), DomainError> {
+        let Some(first) = first else { return Ok(()) };
+        let table = Area { bytes: u64::from(count) * entry_bytes, ..first };
         let mut indexes = 0..;
-        for chunk in first.into_iter().flat_map(|first| chunks(Area { bytes: u64::from(count) * entry_bytes, ..first }))
-        {
+        for chunk in chunks(table) {
             hooks.check_in()?;
-            chunk.read()?.chunks(entry_bytes as usize).zip(&mut indexes).for_each(|(entry, index)| each(index, entry));
+            let bytes = chunk.read()?;
+            for (entry, index) in bytes.chunks(entry_bytes as usize).zip(&mut indexes) {
+                each(index, entry);
+            }
         }
         Ok(())
     }
@@ -117,7 +126,8 @@ impl Scan {
                     Sealed::Empty => {}
                     Sealed::Damaged => damaged.push((slot, properties.map(|properties| properties.placement))),
                     Sealed::Valid(mark) => {
-                        let (placement, cluster) = (mark.origin.placement, mark.origin.cluster);
+                        let placement = mark.origin.placement;
+                        let cluster = mark.origin.cluster;
                         let creator =
                             Creator { placement, token: mark.origin.token.parse().unwrap_or_default(), cluster };
                         let allocations = mark.volumes.iter().map(|marked| marked.allocation).collect();
@@ -133,20 +143,19 @@ impl Scan {
 
     /// Returns for each extent whether it has a valid record.
     fn read_owner_records(&mut self) -> Result<Vec<bool>, DomainError> {
-        let (mut owned, domain) = (Vec::new(), self.luns.domain());
+        let mut owned = Vec::new();
+        let domain = self.luns.domain();
         for (run, table) in self.luns.records(Run { first: 0, count: self.luns.layout().extents }) {
             Self::read_table(&self.hooks, Some(table), (run.count, RECORD_BYTES), |index, block| {
-                let (extent, record) = (run.first + index, OwnerRecord::decode(block));
+                let extent = run.first + index;
+                let record = OwnerRecord::decode(block);
                 owned.push(matches!(record, Sealed::Valid(record) if record.domain == domain));
                 match record {
                     Sealed::Empty => {}
                     Sealed::Valid(record) if record.domain == domain => {
                         let new = || ScannedVolume::new(record.allocation, record.volume, record.slot, record.creator);
-                        self.volumes
-                            .entry(record.allocation)
-                            .or_insert_with(new)
-                            .claims
-                            .push((record.position, extent));
+                        let volume = self.volumes.entry(record.allocation).or_insert_with(new);
+                        volume.claims.push((record.position, extent));
                     }
                     Sealed::Valid(_) | Sealed::Damaged => match self.damaged.last_mut() {
                         Some(last) if last.end() == extent => last.count += 1,
@@ -165,13 +174,21 @@ impl Scan {
         Self::read_table(&self.hooks, self.luns.metadata(0), entries, |index, bytes| {
             let Slot { metadata, record, runs } = Slot::decode(bytes);
             let Sealed::Valid(record) = record else {
-                return unrecorded.extend(metadata.map(|metadata| (index, metadata)));
+                if let Some(metadata) = metadata {
+                    unrecorded.insert(index, metadata);
+                }
+                return;
             };
             let new = || ScannedVolume::new(record.allocation, record.volume, index, record.creator);
             let volume = self.volumes.entry(record.allocation).or_insert_with(new);
-            (volume.record, volume.metadata, volume.creator) = (Some(record), metadata, record.creator);
+            volume.record = Some(record);
+            volume.metadata = metadata;
+            volume.creator = record.creator;
             for (position, extent) in (0..record.extents(&self.luns)).zip(runs.iter().flat_map(|run| run.extents())) {
-                if owned.get_mut(extent as usize).is_some_and(|is_owned| !std::mem::replace(is_owned, true)) {
+                if let Some(is_owned) = owned.get_mut(extent as usize)
+                    && !*is_owned
+                {
+                    *is_owned = true;
                     volume.claims.push((position, extent));
                 }
             }
@@ -190,7 +207,9 @@ impl Scan {
             let used = volume.record.map_or(claims.len() as u32, |record| record.extents(&self.luns));
             let positions = claims.iter().map(|(position, _)| *position);
             volume.is_broken = !positions.filter(|position| *position < used).eq(0..used);
-            claims.iter().for_each(|(_, extent)| volume.mapped.allocation.append(Run::one(*extent)));
+            for (_, extent) in claims {
+                volume.mapped.allocation.append(Run::one(extent));
+            }
         }
     }
 
@@ -214,7 +233,8 @@ impl Scan {
         unmarked.sort_by_key(|(_, volume)| volume.metadata.as_ref().map(|metadata| metadata.sequence));
         let mut uncertain = BTreeSet::new();
         for (id, volume) in unmarked {
-            let (creator, publication) = (volume.creator, Publication::Unpublished);
+            let creator = volume.creator;
+            let publication = Publication::Unpublished;
             let new = ScannedPlacement { creator, slot: None, publication, allocations: Vec::new() };
             self.placements.entry(creator.placement).or_insert(new).allocations.push(*id);
             volume.mapped.users = 1;
@@ -230,7 +250,10 @@ impl Scan {
                 // With a slot, a projection can write its mark again.
                 let position = |named| damaged_marks.iter().position(|(_, placement)| *placement == named);
                 let index = position(Some(*id)).or_else(|| position(None));
-                placement.slot = index.map(|index| damaged_marks.remove(index).0);
+                if let Some(index) = index {
+                    let (slot, _) = damaged_marks.remove(index);
+                    placement.slot = Some(slot);
+                }
                 placement.publication = Publication::Uncertain;
             }
         }
@@ -257,7 +280,8 @@ impl Scan {
             return stored.cloned().map(FoundMetadata::from);
         };
         let index = mark.volumes.iter().position(|marked| marked.allocation == volume.mapped.allocation.id)?;
-        let (marked, report) = (mark.volumes.get(index)?, mark.origin.volumes.get(index)?);
+        let marked = mark.volumes.get(index)?;
+        let report = mark.origin.volumes.get(index)?;
         let leaf = self.volumes_of(placement).last().and_then(|leaf| leaf.metadata.clone()).map(FoundMetadata::from);
         let (name, disk_description, is_leaf_illegal) =
             leaf.map(|leaf| (leaf.disk_name, leaf.disk_description, leaf.illegal)).unwrap_or_default();
@@ -265,16 +289,20 @@ impl Scan {
             Some(properties) => properties.is_shared(index),
             None => stored.is_some_and(|stored| stored.role == VolumeRole::Shared),
         };
+        let is_leaf = index + 1 == mark.volumes.len();
+        let role = if is_shared {
+            VolumeRole::Shared
+        } else if is_leaf {
+            VolumeRole::Leaf
+        } else {
+            VolumeRole::Internal
+        };
         Some(FoundMetadata {
             format: marked.format,
             virtual_bytes: stored.map_or(report.virtual_bytes, |stored| stored.virtual_bytes),
             parent: marked.parent,
             sequence: index as u32 + 1,
-            role: match index + 1 == mark.volumes.len() {
-                _ if is_shared => VolumeRole::Shared,
-                true => VolumeRole::Leaf,
-                false => VolumeRole::Internal,
-            },
+            role,
             illegal: properties.as_ref().map_or(is_leaf_illegal, |properties| properties.is_illegal(index)),
             preallocated: marked.preallocated,
             disk_name: properties.as_ref().map_or(name, |properties| properties.name.clone()),

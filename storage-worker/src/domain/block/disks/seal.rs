@@ -25,7 +25,8 @@ use sdm_proto::order::SealVolume;
 const LOST_TABLE_CLUSTERS: u64 = 32;
 
 pub(super) fn seal_volume(luns: &Luns, hooks: &Hooks, order: &SealVolume) -> Result<SealedVolume, DomainError> {
-    let (mut allocation, known) = (order.allocation.clone(), order.allocation.extent_count());
+    let mut allocation = order.allocation.clone();
+    let known = order.allocation.extent_count();
     let unreported = find_extensions(luns, order)?;
     for (position, extent) in &unreported {
         if *position == allocation.extent_count() {
@@ -33,18 +34,20 @@ pub(super) fn seal_volume(luns: &Luns, hooks: &Hooks, order: &SealVolume) -> Res
         }
     }
     let whole = luns.layout().bytes_of(allocation.extent_count());
-    let bytes = match order.is_in_use {
-        true => None,
-        false => Some(match shorten(luns, hooks, &allocation, order.kept_bytes) {
-            // `volume repair` or the collector must get their turn, and they need the whole map.
+    let bytes = if order.is_in_use {
+        None
+    } else {
+        match shorten(luns, hooks, &allocation, order.kept_bytes) {
+            // The seal must finish, so that `volume repair` or the collector can run. They need the whole map.
             Err(DomainError::Volume(error)) if !matches!(error, VolumeError::Cancelled) => {
                 tracing::warn!(volume = %allocation.volume, %error, "a volume keeps its spare extents");
-                whole
+                Some(whole)
             }
-            shortened => shortened?,
-        }),
+            shortened => Some(shortened?),
+        }
     };
-    let (used, count) = (luns.layout().extents_for(bytes.unwrap_or(whole)).max(1), allocation.extent_count());
+    let used = luns.layout().extents_for(bytes.unwrap_or(whole)).max(1);
+    let count = allocation.extent_count();
     let mut areas = record_areas(luns, &allocation, used.min(count)..count)?;
     let strays = unreported.iter().filter(|(position, _)| *position >= count);
     areas.extend(strays.flat_map(|(_, extent)| luns.records(Run::one(*extent))).map(|(_, area)| area));
@@ -61,10 +64,12 @@ fn find_extensions(luns: &Luns, order: &SealVolume) -> Result<Vec<(u32, u32)>, D
         let mut extents = run.extents();
         for chunk in chunks(table) {
             for (block, extent) in chunk.read()?.chunks(RECORD_BYTES as usize).zip(&mut extents) {
-                let record = OwnerRecord::decode(block)
-                    .valid()
-                    .filter(|record| (record.domain, record.allocation) == (luns.domain(), order.allocation.id));
-                found.extend(record.map(|record| (record.position, extent)));
+                if let Some(record) = OwnerRecord::decode(block).valid()
+                    && record.domain == luns.domain()
+                    && record.allocation == order.allocation.id
+                {
+                    found.push((record.position, extent));
+                }
             }
         }
     }
@@ -98,7 +103,8 @@ pub(super) fn erase_unused(file: &ExtentFile, hooks: &Hooks) -> Result<(), Domai
         return Ok(());
     }
     let Some((used, _)) = unless_damaged(file, qcow2::used_ranges(file, &hooks.cancel))? else { return Ok(()) };
-    used.gaps(0..file.bytes_and_allocation()?.0).into_iter().try_for_each(|gap| file.erase(gap))
+    let (bytes, _) = file.bytes_and_allocation()?;
+    used.gaps(0..bytes).into_iter().try_for_each(|gap| file.erase(gap))
 }
 
 /// `None` if the image is damaged.

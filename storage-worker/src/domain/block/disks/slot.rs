@@ -1,4 +1,4 @@
-//! A volume's slot in `metadata`.
+//! Reads and writes a volume's slot in the logical volume `metadata`.
 //!
 //! ```text
 //! 0       oVirt's .meta text
@@ -34,7 +34,7 @@ use crate::volume::VOLUME_BYTES_MAX;
 const RECORD_KIND: &[u8; 8] = b"SDM_VOLM";
 const RUNS_KIND: &[u8; 8] = b"SDM_RUNS";
 
-/// What an inode says about a file. LUNs store this type, so never rename a field.
+/// Describes a volume as an inode describes a file. LUNs store this type, so never rename a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VolumeRecord {
     pub allocation: Token,
@@ -114,9 +114,13 @@ impl Slot {
             Sealed::Valid(record) if !record.is_consistent() => Sealed::Damaged,
             record => record,
         };
-        let runs = unseal::<(Token, Vec<(u32, u32)>)>(RUNS_KIND, &block[SECTOR_BYTES..]).valid();
-        let runs = runs.filter(|(id, _)| matches!(record, Sealed::Valid(record) if record.allocation == *id));
-        let runs = runs.into_iter().flat_map(|(_, runs)| runs).map(|(first, count)| Run { first, count }).collect();
+        let mut runs = Vec::new();
+        if let Some((allocation, stored)) =
+            unseal::<(Token, Vec<(u32, u32)>)>(RUNS_KIND, &block[SECTOR_BYTES..]).valid()
+            && matches!(record, Sealed::Valid(record) if record.allocation == allocation)
+        {
+            runs.extend(stored.into_iter().map(|(first, count)| Run { first, count }));
+        }
         Self { metadata: text.and_then(|text| VolumeMetadata::decode(text).ok()), record, runs }
     }
 }

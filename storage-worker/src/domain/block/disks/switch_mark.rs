@@ -1,4 +1,4 @@
-//! The sector of a placement's slot that records whether a guest has switched to it.
+//! Reads and writes the sector of a placement's slot that records whether a guest has switched to it.
 //!
 //! A LUN has no exclusive write. The cluster accepts one reading after QEMU has ended, and a mark that lands later
 //! changes nothing, because that guest never resumed.
@@ -36,7 +36,8 @@ pub(super) fn has_switched(slot: &Area, placement: Uuid) -> Result<Option<bool>,
 #[async_trait]
 impl SwitchMark for BlockSwitchMark {
     async fn claim(&self) -> Result<Winner, DomainError> {
-        let (found, wanted) = (has_switched(&self.slot, self.placement)?, self.wanted == Winner::New);
+        let found = has_switched(&self.slot, self.placement)?;
+        let wanted = self.wanted == Winner::New;
         if found.is_none() {
             block_of(&self.slot).write(&seal_within(KIND, &(self.placement, wanted), SECTOR_BYTES)?)?;
         }
