@@ -98,17 +98,15 @@ impl LunError {
             ),
             Self::NotEmpty { path, is_device, is_domain, bytes, .. } => {
                 let path = shell_word(path);
-                let command = match is_device {
-                    true => format!("wipefs --all {path} && blkdiscard --zeroout {path}"),
-                    false => format!("truncate --size 0 {path} && truncate --size {bytes} {path}"),
+                let command = if *is_device {
+                    format!("wipefs --all {path} && blkdiscard --zeroout {path}")
+                } else {
+                    format!("truncate --size 0 {path} && truncate --size {bytes} {path}")
                 };
-                let first = match is_domain {
-                    true => {
-                        "look for that id with `sdm domain show` in every cluster; a deleted domain's LUN is free after `sdm gc run`"
-                    }
-                    false => {
-                        "check that no host, VM or loop device uses it; a detached domain needs `sdm domain attach` instead"
-                    }
+                let first = if *is_domain {
+                    "look for that id with `sdm domain show` in every cluster; a deleted domain's LUN is free after `sdm gc run`"
+                } else {
+                    "check that no host, VM or loop device uses it; a detached domain needs `sdm domain attach` instead"
                 };
                 let hint =
                     format!("nothing was changed; {first}; if nobody needs any data on it, erase all of it: {command}");

@@ -25,11 +25,14 @@ const KIB: usize = 1 << 10;
 const HEADER_BYTES: u64 = 64 << 10;
 
 /// The kind of a value, and where its copies are in the header.
-struct Field(&'static [u8; 8], &'static [Range<usize>]);
+struct Field {
+    kind: &'static [u8; 8],
+    places: &'static [Range<usize>],
+}
 
-const OWNER: Field = Field(b"SDM_POOL", &[0..4 * KIB, 4 * KIB..8 * KIB]);
-const NAME: Field = Field(b"SDM_NAME", &[8 * KIB..12 * KIB, 12 * KIB..16 * KIB]);
-const LAYOUT: Field = Field(b"SDM_AREA", &[16 * KIB..40 * KIB, 40 * KIB..64 * KIB]);
+const OWNER: Field = Field { kind: b"SDM_POOL", places: &[0..4 * KIB, 4 * KIB..8 * KIB] };
+const NAME: Field = Field { kind: b"SDM_NAME", places: &[8 * KIB..12 * KIB, 12 * KIB..16 * KIB] };
+const LAYOUT: Field = Field { kind: b"SDM_AREA", places: &[16 * KIB..40 * KIB, 40 * KIB..64 * KIB] };
 
 /// The cluster that owns a domain. LUNs store this type, so never rename a field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +91,7 @@ impl Header {
         for offset in offsets.filter(is_on_lun) {
             // A search tries many offsets, so it first reads only the owner.
             let start = Area::new(lun, offset, 8 * KIB as u64).read()?;
-            if !OWNER.1.iter().any(|place| start[place.clone()].starts_with(OWNER.0)) {
+            if !OWNER.places.iter().any(|place| start[place.clone()].starts_with(OWNER.kind)) {
                 continue;
             }
             let header = Self::read(Self::area(lun, offset))?;
@@ -122,7 +125,7 @@ impl Header {
     }
 
     fn copies<T: DeserializeOwned>(&self, field: &Field) -> impl Iterator<Item = Option<T>> {
-        field.1.iter().map(|place| unseal(field.0, &self.bytes[place.clone()]).valid())
+        field.places.iter().map(|place| unseal(field.kind, &self.bytes[place.clone()]).valid())
     }
 
     /// Durably writes both copies. One that holds the current value is overwritten last.
@@ -131,7 +134,7 @@ impl Header {
         T: Serialize + DeserializeOwned + PartialEq,
     {
         let sealed = field.seal(value)?;
-        let mut places: Vec<_> = self.copies(field).map(|copy| copy == current).zip(field.1).collect();
+        let mut places: Vec<_> = self.copies(field).map(|copy| copy == current).zip(field.places).collect();
         places.sort_by_key(|(is_current, _)| *is_current);
         // The current value may be one that an earlier attempt did not flush.
         self.area.lun.flush()?;
@@ -146,6 +149,6 @@ impl Header {
 impl Field {
     fn seal(&self, value: &impl Serialize) -> Result<Vec<u8>, LunError> {
         let why = "the domain's header has no room for so many additions, or for such long paths";
-        seal(self.0, value, self.1[0].len()).ok_or_else(|| LunError::BadLayout(why.to_owned()))
+        seal(self.kind, value, self.places[0].len()).ok_or_else(|| LunError::BadLayout(why.to_owned()))
     }
 }

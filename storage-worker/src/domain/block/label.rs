@@ -28,7 +28,7 @@ pub(super) struct Label {
     pub domain: Uuid,
     /// The LUN's index in the layout.
     pub position: usize,
-    /// That of the LUN that was labeled. A clone has another one.
+    /// The WWID of the LUN that was labeled. A clone has another one.
     pub wwid: String,
     /// Where the header is on the first LUN.
     pub header_offset: u64,

@@ -89,12 +89,14 @@ impl Layout {
         let extent_bytes = options.extent_bytes;
         let default = (first.bytes() / LEASES_SHARE / MIB).clamp(DEFAULT_VOLUMES_MIN, DEFAULT_VOLUMES_MAX);
         let volume_slots = options.volumes.unwrap_or(default as u32);
-        let (slots, mark_slots) = (u64::from(volume_slots), 2 * volume_slots);
+        let slots = u64::from(volume_slots);
+        let mark_slots = 2 * volume_slots;
         let after = |offset: u64, bytes: u64| offset + bytes.next_multiple_of(extent_bytes);
         let metadata_offset = after(0, MIB + slots * LVM_TEXT_BYTES);
         let lockspace_offset = after(metadata_offset, MIB + slots * METADATA_BYTES);
         let leases_offset = after(lockspace_offset, MIB);
-        let (extents, luns) = (0, Vec::new());
+        let extents = 0;
+        let luns = Vec::new();
         let summary =
             BlockLayout { extent_bytes, extents, volume_slots, mark_slots, lockspace_offset, leases_offset, luns };
         let header_offset = after(0, summary.lease_offset(Some(volume_slots)));
@@ -121,7 +123,8 @@ impl Layout {
     fn add_from(&mut self, lun: &dyn Lun, offset: u64) -> Result<(), LunError> {
         // One extent for the owner records, and one for data.
         let needed = offset + 2 * self.summary.extent_bytes;
-        let (path, position) = (lun.path().to_owned(), self.summary.luns.len());
+        let path = lun.path().to_owned();
+        let position = self.summary.luns.len();
         if lun.bytes() < needed {
             return Err(LunError::TooSmall { path, bytes: lun.bytes(), needed, is_first: position == 0 });
         }
@@ -131,7 +134,8 @@ impl Layout {
 
     /// Adds a segment for the unused space of a LUN that has `bytes` now, if that holds at least one extent for data.
     pub fn grow(&mut self, position: usize, bytes: u64) -> Result<(), LunError> {
-        let (extent_bytes, lun) = (self.summary.extent_bytes, &mut self.summary.luns[position]);
+        let extent_bytes = self.summary.extent_bytes;
+        let lun = &mut self.summary.luns[position];
         let unused = bytes.saturating_sub(lun.bytes) / extent_bytes;
         let table = (unused * RECORD_BYTES).div_ceil(extent_bytes + RECORD_BYTES);
         if unused == table {
@@ -166,8 +170,11 @@ impl Layout {
     /// The extents of a part that is within one segment.
     pub fn run_of(&self, part: &Part) -> Option<Run> {
         self.numbered_segments().find_map(|(first, segment)| {
-            let before = part.offset.checked_sub(segment.data_offset).filter(|_| segment.lun == part.lun)?;
-            let [before, count] = [before, part.bytes].map(|bytes| self.summary.extents_for(bytes));
+            if segment.lun != part.lun {
+                return None;
+            }
+            let before = self.summary.extents_for(part.offset.checked_sub(segment.data_offset)?);
+            let count = self.summary.extents_for(part.bytes);
             (before.saturating_add(count) <= segment.extents).then(|| Run { first: first + before, count })
         })
     }
@@ -175,7 +182,9 @@ impl Layout {
     /// Each segment, with the number of its first extent.
     pub fn numbered_segments(&self) -> impl Iterator<Item = (u32, &Segment)> {
         self.segments.iter().scan(0, |next: &mut u32, segment| {
-            Some((std::mem::replace(next, next.saturating_add(segment.extents)), segment))
+            let first = *next;
+            *next = first.saturating_add(segment.extents);
+            Some((first, segment))
         })
     }
 }

@@ -118,8 +118,8 @@ impl Luns {
             return Err(LunError::BadLayout("none of the devices is the first LUN of a domain".to_owned()).into());
         };
         for (index, (lun, other)) in given.iter().enumerate() {
-            if other.domain != label.domain || given[..index].iter().any(|(_, known)| known.position == other.position)
-            {
+            let is_duplicate = given[..index].iter().any(|(_, known)| known.position == other.position);
+            if other.domain != label.domain || is_duplicate {
                 let why = format!("{} is a LUN of another domain, or a copy of another given LUN", lun.path());
                 return Err(LunError::BadLayout(why).into());
             }
@@ -270,7 +270,8 @@ type LabeledLun = (Arc<dyn Lun>, Label);
 
 /// Gives each LUN its label. A lost one is derived from the header, which may have to be searched for.
 fn with_labels(luns: Vec<Arc<dyn Lun>>) -> Result<Vec<LabeledLun>, DomainError> {
-    let (mut labeled, mut unlabeled) = (Vec::new(), Vec::new());
+    let mut labeled = Vec::new();
+    let mut unlabeled = Vec::new();
     for lun in luns {
         match Label::read_intact(&lun)? {
             Some(label) => labeled.push((lun, label)),
@@ -280,8 +281,12 @@ fn with_labels(luns: Vec<Arc<dyn Lun>>) -> Result<Vec<LabeledLun>, DomainError> 
     let is_first = |(_, label): &&LabeledLun| label.position == 0;
     let mut others = Vec::new();
     for lun in unlabeled {
+        let has_first = labeled.iter().any(|known| is_first(&known));
+        if has_first {
+            others.push(lun);
+            continue;
+        }
         let label = match labeled.first() {
-            _ if labeled.iter().any(|known| is_first(&known)) => None,
             Some((_, other)) => derive_label(&lun, std::iter::once(other.header_offset))?,
             None => derive_label(&lun, (0..HEADER_SEARCH_BYTES).step_by(MIB as usize))?,
         };
@@ -306,7 +311,8 @@ pub(super) fn read_in_pool(
     label: Option<Label>,
     root: &DomainRoot,
 ) -> Result<(Layout, Owner), DomainError> {
-    let (path, domain) = (first.path().to_owned(), root.domain);
+    let path = first.path().to_owned();
+    let domain = root.domain;
     let label = label.filter(|label| label.domain == domain && label.position == 0 && !label.is_deleted);
     let label = label.ok_or(LunError::DomainMissing { path, domain })?;
     require_original(&**first, &label.wwid)?;

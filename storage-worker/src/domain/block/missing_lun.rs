@@ -52,7 +52,8 @@ impl Lun for MissingLun {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
         let is_mark = self.marks.as_ref().is_some_and(|marks| marks.contains(&offset));
         buffer.fill(if is_mark { 0xFF } else { 0 });
-        if is_mark || self.tables.iter().any(|table| table.contains(&offset)) { Ok(()) } else { self.fail("read") }
+        let is_owner_record = self.tables.iter().any(|table| table.contains(&offset));
+        if is_mark || is_owner_record { Ok(()) } else { self.fail("read") }
     }
 
     fn write_at(&self, _bytes: &[u8], _offset: u64) -> Result<(), StorageError> {

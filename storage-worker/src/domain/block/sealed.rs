@@ -1,4 +1,5 @@
 //! Encodes a value with a checksum, so that a torn write or another program's data is never taken for it.
+//! This is unrelated to the seal of a thin volume.
 //!
 //! ```text
 //! kind (8 bytes) | version | length | CRC-32C of all other fields | MessagePack | zeros up to a multiple of 4 KiB
@@ -82,7 +83,10 @@ pub(super) fn read_sealed<T: DeserializeOwned>(area: &Area, kind: &[u8; 8]) -> R
         return Ok(None);
     }
     let first = Area { bytes: block_bytes, ..area.clone() }.read()?;
-    let Some(length) = first[12..].first_chunk().filter(|_| first.starts_with(kind)) else { return Ok(None) };
+    if !first.starts_with(kind) {
+        return Ok(None);
+    }
+    let Some(length) = first[12..].first_chunk() else { return Ok(None) };
     let bytes = (BODY_OFFSET as u64 + u64::from(u32::from_le_bytes(*length))).next_multiple_of(block_bytes);
     Ok(decode(kind, &Area { bytes: bytes.min(area.bytes), ..area.clone() }.read()?))
 }

@@ -55,8 +55,10 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
         }
     }
 
-    let (layout, summary) = (&*luns.layout, luns.layout());
-    let (group, writer) = (VolumeGroup::new(&luns, description)?, GroupWriter::new(&luns)?);
+    let layout = &*luns.layout;
+    let summary = luns.layout();
+    let group = VolumeGroup::new(&luns, description)?;
+    let writer = GroupWriter::new(&luns)?;
     write_labels(layout, &luns.all, 0)?;
     luns.on_first(layout.metadata_offset, MIB + u64::from(summary.volume_slots) * METADATA_BYTES).zero()?;
     luns.on_first(layout.header_offset, MIB + u64::from(summary.mark_slots) * MARK_BYTES).zero()?;

@@ -26,7 +26,8 @@ pub(super) fn find_data(lun: &dyn Lun) -> Result<Option<u64>, StorageError> {
         for offset in range.clone().step_by(buffer.len()) {
             let part = &mut buffer[..(range.end - offset).min(MIB) as usize];
             lun.read_at(part, offset)?;
-            if !is_filled_with(part, *fill.get_or_insert(part[0])) {
+            let first_byte = *fill.get_or_insert(part[0]);
+            if !is_filled_with(part, first_byte) {
                 return Ok(Some(offset));
             }
         }
@@ -57,7 +58,8 @@ fn checked_ranges(lun: &dyn Lun, mut file_bytes: u64) -> Result<Vec<Range<u64>>,
     {
         let length = (data.end - data.start).min(file_bytes);
         ranges.push(data.start..data.start + length);
-        (offset, file_bytes) = (data.end, file_bytes - length);
+        offset = data.end;
+        file_bytes -= length;
     }
     Ok(ranges)
 }

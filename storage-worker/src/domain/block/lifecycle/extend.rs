@@ -22,7 +22,8 @@ use crate::order::ExtendDomain;
 pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Result<BlockLayout, DomainError> {
     let old = Luns::open(storage, &order.domain).await?;
     old.require_labels()?;
-    let (mut all, present) = (old.all.to_vec(), old.all.len());
+    let mut all = old.all.to_vec();
+    let present = old.all.len();
     let is_new = |path: &&String| old.layout().luns.iter().all(|lun| lun.path != **path);
     let paths: Vec<_> = order.devices.iter().filter(is_new).cloned().collect();
     if present + paths.len() > LUNS_MAX {
@@ -30,7 +31,8 @@ pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Res
     }
     open_new(storage, &paths, &mut all).await?;
     let claims = claim_empty(old.domain(), &all, present)?;
-    let (mut layout, usable) = (Layout::clone(&old.layout), GroupWriter::new(&old)?.usable_bytes()?);
+    let mut layout = Layout::clone(&old.layout);
+    let usable = GroupWriter::new(&old)?.usable_bytes()?;
     for (position, lun) in all.iter().enumerate() {
         if position < present { layout.grow(position, usable[position])? } else { layout.add(&**lun)? }
     }
@@ -38,7 +40,8 @@ pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Res
         layout.generation += 1;
         Header::check_size(&layout)?;
         let new = Luns::new(all, layout.clone(), *old.owner())?;
-        let (mut group, writer) = (VolumeGroup::of(&old)?, GroupWriter::new(&new)?);
+        let mut group = VolumeGroup::of(&old)?;
+        let writer = GroupWriter::new(&new)?;
         group.follow_luns(&new)?;
         group.claim(&new, &old.name()?)?;
         write_labels(&layout, &new.all, present)?;

@@ -63,12 +63,16 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
             None => lun.flush()?,
         }
     }
-    for (lun, label) in labeled.iter().filter(|(_, label)| !label.is_deleted && !order.unknown_names_too) {
-        require_unused(&layout, lun, label.position)?;
+    if !order.unknown_names_too {
+        for (lun, label) in labeled.iter().filter(|(_, label)| !label.is_deleted) {
+            require_unused(&layout, lun, label.position)?;
+        }
     }
-    // An attached group can have logical volumes that no program has told sdm about. An interrupted deletion leaves no group.
-    let group = VolumeGroup::read(std::slice::from_ref(&first)).ok().filter(|_| !order.unknown_names_too);
-    if let Some(name) = group.as_ref().and_then(VolumeGroup::unknown_volume) {
+    // An attached group can have logical volumes that sdm does not know. An interrupted deletion leaves no group.
+    let group = VolumeGroup::read(std::slice::from_ref(&first)).ok();
+    if !order.unknown_names_too
+        && let Some(name) = group.as_ref().and_then(VolumeGroup::unknown_volume)
+    {
         let message = format!(
             "the volume group has the logical volume {}, which is not sdm's; nothing was changed",
             name.escape_debug()
@@ -88,7 +92,8 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
 /// The catalog has no disk in a domain that is being deleted, so any record or mark is of a disk that it does not know.
 fn require_unused(layout: &Layout, lun: &Arc<dyn Lun>, position: usize) -> Result<(), DomainError> {
     require_size(&**lun, layout.summary.luns.get(position).map_or(0, |known| known.bytes))?;
-    let (mut records, mut marks) = (0, 0);
+    let mut records = 0;
+    let mut marks = 0;
     for segment in layout.segments.iter().filter(|segment| segment.records_lun() == position) {
         records += count_used(lun, segment.records_offset, segment.extents, RECORD_BYTES)?;
     }
@@ -103,7 +108,8 @@ fn require_unused(layout: &Layout, lun: &Arc<dyn Lun>, position: usize) -> Resul
 
 /// Counts the slots of a table whose first block is not empty.
 fn count_used(lun: &Arc<dyn Lun>, offset: u64, slots: u32, slot_bytes: u64) -> Result<u64, StorageError> {
-    let (end, mut used) = (offset + u64::from(slots) * slot_bytes, 0);
+    let end = offset + u64::from(slots) * slot_bytes;
+    let mut used = 0;
     for start in (offset..end).step_by(MIB as usize) {
         let bytes = Area::new(lun, start, MIB.min(end - start)).read()?;
         used += bytes.chunks(slot_bytes as usize).filter(|slot| !is_filled_with(&slot[..DIRECT_ALIGNMENT], 0)).count();

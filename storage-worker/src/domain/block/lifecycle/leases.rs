@@ -33,7 +33,9 @@ pub(in crate::domain::block) fn initialize_empty(luns: &Luns, io_timeout_s: u16)
 
 /// The domain lease and the lockspace, each with its initial content.
 pub(super) fn lease_areas(luns: &Luns, io_timeout_s: u16) -> [(Area, Vec<u8>); 2] {
-    let (layout, geometry, domain) = (luns.layout(), luns.geometry(), luns.domain());
+    let layout = luns.layout();
+    let geometry = luns.geometry();
+    let domain = luns.domain();
     [
         (luns.on_first(layout.lease_offset(None), MIB), format::domain_lease(geometry, domain).data),
         (luns.on_first(layout.lockspace_offset, MIB), format::lockspace(geometry, domain, io_timeout_s).data),

@@ -28,11 +28,13 @@ pub(in crate::domain::block) async fn open_new<S: Storage>(
 ) -> Result<(), DomainError> {
     for path in paths {
         let lun = open_lun(storage, Path::new(path), LunAccess::Write).await?;
-        let (path, wwid) = (path.clone(), lun.wwid().to_owned());
+        let path = path.clone();
+        let wwid = lun.wwid().to_owned();
         if let Some(other) = all.iter().find(|other| other.wwid() == wwid) {
             return Err(LunError::Twice { path, other: other.path().to_owned(), wwid }.into());
         }
-        let (own, first) = (lun.properties()?, all.first().unwrap_or(&lun).properties()?);
+        let own = lun.properties()?;
+        let first = all.first().unwrap_or(&lun).properties()?;
         if own.is_read_only {
             return Err(LunError::ReadOnly { path }.into());
         }
@@ -74,7 +76,8 @@ pub(super) fn claim_empty(domain: Uuid, all: &[Arc<dyn Lun>], present: usize) ->
                 },
             },
         };
-        let (is_device, bytes) = (lun.properties()?.is_device, lun.bytes());
+        let is_device = lun.properties()?.is_device;
+        let bytes = lun.bytes();
         return Err(LunError::NotEmpty { path, content, is_device, is_domain: label.is_some(), bytes }.into());
     }
     Ok(claims)

@@ -38,7 +38,8 @@ pub async fn probe_storage<S: Storage>(storage: &S, root: &DomainRoot) -> Result
     let luns = Luns::open(storage, root).await?;
     let mut mount = Mount { options: vec![format!("sector={}", luns.geometry().sector_bytes())], ..Mount::default() };
     for (lun, known) in luns.all.iter().zip(&luns.layout().luns) {
-        let (properties, block_bytes) = (lun.properties()?, DIRECT_ALIGNMENT as u64);
+        let properties = lun.properties()?;
+        let block_bytes = DIRECT_ALIGNMENT as u64;
         Area::new(lun, known.bytes - block_bytes, block_bytes).read()?;
         mount.file_system = if properties.is_device { "block" } else { "block-file" }.to_owned();
         mount.read_only |= properties.is_read_only;

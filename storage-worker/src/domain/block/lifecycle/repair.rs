@@ -60,9 +60,8 @@ fn has_leases(luns: &Luns) -> Result<bool, DomainError> {
     let lease = luns.on_first(luns.layout().lease_offset(None), MIB).read()?;
     let lockspace = luns.on_first(luns.layout().lockspace_offset, MIB).read()?;
     // Both are empty if SANLock was never on in an attached domain. Turning it on initializes them.
-    let is_empty = |area: &[u8]| crate::copy::is_zero(area);
-    Ok((is_empty(&lease) || format::stored_resource_name(&lease).is_some())
-        && format::hosts(luns.geometry(), &lockspace).is_ok())
+    let is_lease_valid = crate::copy::is_zero(&lease) || format::stored_resource_name(&lease).is_some();
+    Ok(is_lease_valid && format::hosts(luns.geometry(), &lockspace).is_ok())
 }
 
 /// Idempotent. sdm's labels come last, so the domain stays reported as damaged until everything else is repaired.
@@ -99,7 +98,11 @@ fn rebuilt_group(luns: &Luns, description: &str) -> Result<VolumeGroup, DomainEr
         None if luns.layout.header_offset == created_offset => return VolumeGroup::new(luns, description),
         None => former_group(luns)?,
     };
-    let Some(mut group) = known.map(|group| group.on_damaged(&luns.all)).transpose()?.flatten() else {
+    let located = match known {
+        Some(group) => group.on_damaged(&luns.all)?,
+        None => None,
+    };
+    let Some(mut group) = located else {
         let message = "too little of LVM's metadata is left to rebuild the volume group; nothing was changed";
         let hint = "the disks are intact; move them to another domain: sdm disk move DISK --to DOMAIN";
         return Err(LunError::refused(Reason::DomainCorrupt, message.to_owned(), hint).into());

@@ -72,12 +72,14 @@ pub(super) fn read_label(lun: &Arc<dyn Lun>) -> Result<Option<LvmLabel>, Storage
 /// The committed text of each metadata area that is in use and intact.
 pub(super) fn read_texts(lun: &Arc<dyn Lun>) -> Result<Vec<String>, StorageError> {
     if !lun.properties()?.is_device {
-        let area = |offset: u64| Area::new(lun, offset, lun.bytes().saturating_sub(offset).min(TEXT_BYTES_MAX));
-        let text = read_pointer(lun)?.map(|offset| read_sealed(&area(offset), TEXT_KIND)).transpose()?;
-        return Ok(text.flatten().into_iter().collect());
+        let Some(offset) = read_pointer(lun)? else { return Ok(Vec::new()) };
+        let area = Area::new(lun, offset, lun.bytes().saturating_sub(offset).min(TEXT_BYTES_MAX));
+        let text: Option<String> = read_sealed(&area, TEXT_KIND)?;
+        return Ok(text.into_iter().collect());
     }
+    let Some(label) = read_label(lun)? else { return Ok(Vec::new()) };
     let mut texts = Vec::new();
-    for start in read_label(lun)?.into_iter().flat_map(|label| label.areas) {
+    for start in label.areas {
         if let Some(area) = MetadataArea::read(lun, start)? {
             texts.extend(area.text(lun)?);
         }
@@ -111,7 +113,8 @@ impl MetadataArea {
 
     /// `None` unless the area is in use and its text is intact.
     fn text(&self, lun: &Arc<dyn Lun>) -> Result<Option<String>, StorageError> {
-        let [offset, bytes] = [40, 48].map(|at| number(&self.header, at).unwrap_or(0));
+        let offset = number(&self.header, 40).unwrap_or(0);
+        let bytes = number(&self.header, 48).unwrap_or(0);
         if self.is_ignored() || !(1..=TEXT_BYTES_MAX).contains(&bytes) {
             return Ok(None);
         }
@@ -179,7 +182,8 @@ fn label_sector(id: &str, device_bytes: u64, extents_offset: u64, areas: &[[u64;
     for pair in [&[[extents_offset, 0], [0, 0]], areas, &[[0, 0]]].concat() {
         sector.extend(pair.map(u64::to_le_bytes).concat());
     }
-    let (version, used_flag) = (2_u32, 1_u32);
+    let version = 2_u32;
+    let used_flag = 1_u32;
     sector.extend([version, used_flag].map(u32::to_le_bytes).concat());
     sector.resize(SECTOR_BYTES, 0);
     let checksum = checksum(&sector[20..]);

@@ -24,16 +24,19 @@ impl<'t> Parser<'t> {
         }
     }
 
+    /// Consumes `sign` if it comes next, and returns whether it did.
     fn take(&mut self, sign: char) -> bool {
         self.skip_blanks();
-        self.0.strip_prefix(sign).inspect(|rest| self.0 = rest).is_some()
+        let Some(rest) = self.0.strip_prefix(sign) else { return false };
+        self.0 = rest;
+        true
     }
 
     fn word(&mut self) -> Option<&'t str> {
         let end = self.0.find(|c: char| c.is_whitespace() || "={}[],\"#".contains(c)).unwrap_or(self.0.len());
-        let word;
-        (word, self.0) = self.0.split_at(end);
-        Some(word).filter(|word| !word.is_empty())
+        let (word, rest) = self.0.split_at(end);
+        self.0 = rest;
+        if word.is_empty() { None } else { Some(word) }
     }
 
     fn section(&mut self, depth: usize) -> Option<Section> {
@@ -43,11 +46,12 @@ impl<'t> Parser<'t> {
                 return (depth == 0).then_some(section);
             }
             let name = self.word()?;
-            let value = match self.take('=') {
-                true if self.take('[') => self.list()?,
-                true => self.scalar()?,
-                false if depth < DEPTH_MAX && self.take('{') => self.section(depth + 1)?.into(),
-                false => return None,
+            let value = if self.take('=') {
+                if self.take('[') { self.list()? } else { self.scalar()? }
+            } else if depth < DEPTH_MAX && self.take('{') {
+                Value::from(self.section(depth + 1)?)
+            } else {
+                return None;
             };
             section.insert(name.to_owned(), value);
         }
@@ -67,7 +71,8 @@ impl<'t> Parser<'t> {
         if !self.take('"') {
             return self.word()?.parse::<i64>().ok().map(Value::from);
         }
-        let (mut string, mut chars) = (String::new(), self.0.chars());
+        let mut string = String::new();
+        let mut chars = self.0.chars();
         loop {
             match chars.next()? {
                 '"' => break,

@@ -1,4 +1,4 @@
-//! A volume group with oVirt's tags.
+//! Reads and edits a volume group that has oVirt's tags.
 //!
 //! While sdm has the domain, one logical volume covers all volumes, and the system id keeps LVM on any host from activating
 //! or changing the group. The ids that sdm chooses derive from the domain's, so every attempt writes the same text.
@@ -114,7 +114,9 @@ pub(super) fn system_id(luns: &Luns) -> String {
 impl VolumeGroup {
     /// The group of a new domain.
     pub fn new(luns: &Luns, description: &str) -> Result<Self, DomainError> {
-        let (layout, summary, name) = (&luns.layout, luns.layout(), luns.domain().to_string());
+        let layout = &luns.layout;
+        let summary = luns.layout();
+        let name = luns.domain().to_string();
         let mut group = Self {
             id: derived_id(&name, ""),
             name,
@@ -195,7 +197,9 @@ impl VolumeGroup {
         let mut rest: Vec<String> = self.physical_volumes.keys().cloned().collect();
         rest.retain(|name| !names.iter().flatten().any(|known| known == name));
         let unknown = names.iter().filter(|name| name.is_none()).count();
-        if unknown > 1 || (unknown == 1 && rest.len() != 1) {
+        // One unidentified LUN can only be the one physical volume that is left over.
+        let is_unambiguous = unknown == 0 || (unknown == 1 && rest.len() == 1);
+        if !is_unambiguous {
             return Ok(None);
         }
         self.names = names.into_iter().filter_map(|name| name.or_else(|| rest.pop())).collect();
@@ -253,7 +257,8 @@ impl VolumeGroup {
                 read_label(lun)?.map_or_else(|| derived_id(&self.name, lun.wwid()).replace('-', ""), |label| label.id);
             let found = self.physical_volumes.iter().find(|(_, volume)| volume.id.replace('-', "") == id);
             let Some((name, _)) = found.filter(|(name, _)| !self.names.contains(name)) else {
-                let (path, group) = (lun.path(), self.name.escape_debug());
+                let path = lun.path();
+                let group = self.name.escape_debug();
                 let message =
                     format!("`{path}` is not in the volume group {group}, or is a clone of another given LUN");
                 return Err(
@@ -329,13 +334,17 @@ impl VolumeGroup {
         let sections = volume.other.values().filter(|value| value.is_object());
         let mut segments: Vec<_> = sections.map(|value| Segment::deserialize(value).ok()).collect::<Option<_>>()?;
         segments.sort_by_key(|segment| segment.start_extent);
-        let (mut parts, mut next) = (Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut next = 0;
         for Segment { start_extent, extent_count, stripes: (name, first) } in segments {
             let lun = self.names.iter().position(|own| *own == name)?;
             let is_within = first.checked_add(extent_count)? <= self.physical_volumes[&name].pe_count;
-            next = start_extent.checked_add(extent_count).filter(|_| is_within && start_extent == next)?;
-            let [before, bytes] =
-                [first, extent_count].map(|count| u64::from(count).saturating_mul(self.extent_bytes()));
+            if !is_within || start_extent != next {
+                return None;
+            }
+            next = start_extent.checked_add(extent_count)?;
+            let before = u64::from(first).saturating_mul(self.extent_bytes());
+            let bytes = u64::from(extent_count).saturating_mul(self.extent_bytes());
             parts.push(Part { lun, offset: self.extents_of(lun).offset.saturating_add(before), bytes });
         }
         (next > 0).then_some(parts)
@@ -343,12 +352,14 @@ impl VolumeGroup {
 
     /// The numbers that LVM gives to the extents of a part.
     pub fn run_of(&self, part: &Part) -> Run {
-        let (before, extent_bytes) = (part.offset - self.extents_of(part.lun).offset, self.extent_bytes());
+        let before = part.offset - self.extents_of(part.lun).offset;
+        let extent_bytes = self.extent_bytes();
         Run { first: (before / extent_bytes) as u32, count: (part.bytes / extent_bytes) as u32 }
     }
 
     pub fn part_of(&self, lun: usize, run: Run) -> Part {
-        let [before, bytes] = [run.first, run.count].map(|count| u64::from(count) * self.extent_bytes());
+        let before = u64::from(run.first) * self.extent_bytes();
+        let bytes = u64::from(run.count) * self.extent_bytes();
         Part { lun, offset: self.extents_of(lun).offset + before, bytes }
     }
 
@@ -389,7 +400,9 @@ impl VolumeGroup {
     /// Gives the group exactly the LUNs of the layout, with their sizes.
     pub fn follow_luns(&mut self, luns: &Luns) -> Result<(), DomainError> {
         self.physical_volumes.retain(|name, _| self.names.contains(name));
-        let (metadata, extent_bytes, mut offset) = (self.metadata(), self.extent_bytes(), 0);
+        let metadata = self.metadata();
+        let extent_bytes = self.extent_bytes();
+        let mut offset = 0;
         for (position, lun) in luns.layout().luns.iter().enumerate() {
             if position == self.names.len() {
                 self.names.push(format!("new{position}"));
@@ -404,7 +417,8 @@ impl VolumeGroup {
             volume.dev_size = volume.dev_size.max(lun.bytes / SECTOR_BYTES);
             volume.pe_count = ((lun.bytes - u64::from(volume.pe_start) * SECTOR_BYTES) / extent_bytes) as u32;
             // oVirt names a LUN as multipath does, so its name stays.
-            let (id, count) = (format!(",uuid:{},", volume.id), volume.pe_count);
+            let id = format!(",uuid:{},", volume.id);
+            let count = volume.pe_count;
             let known = metadata.lines().find_map(|line| line.split_once(&id)?.0.split_once("=pv:"));
             let name = known.map_or(lun.wwid.as_str(), |(_, name)| name);
             let value = format!("pv:{name}{id}pestart:0,pecount:{count},mapoffset:{offset}");
@@ -428,7 +442,9 @@ impl VolumeGroup {
         for lun in 0..self.names.len() {
             let mut free = RunSet::default();
             free.insert(self.run_of(&self.extents_of(lun)));
-            used.iter().filter(|part| part.lun == lun).for_each(|part| free.remove(self.run_of(part)));
+            for part in used.iter().filter(|part| part.lun == lun) {
+                free.remove(self.run_of(part));
+            }
             rest.extend(free.runs().iter().map(|run| self.part_of(lun, *run)));
         }
         self.put(OWNERS, &rest, Vec::new());
@@ -461,9 +477,15 @@ fn escaped(line: &str) -> String {
 }
 
 fn unescaped(tag: &str) -> String {
-    let decode = |(index, part): (usize, &str)| {
-        let character = part.parse().ok().filter(|_| index % 2 == 1).and_then(char::from_u32);
-        character.map_or_else(|| part.to_owned(), String::from)
-    };
-    tag.split('&').enumerate().map(decode).collect()
+    let mut line = String::new();
+    for (index, part) in tag.split('&').enumerate() {
+        // An escape has the form `&number&`, so every second part is one.
+        let is_escape = index % 2 == 1;
+        if is_escape && let Some(character) = part.parse().ok().and_then(char::from_u32) {
+            line.push(character);
+        } else {
+            line.push_str(part);
+        }
+    }
+    line
 }

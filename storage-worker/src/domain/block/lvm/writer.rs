@@ -98,7 +98,8 @@ impl<'l> GroupWriter<'l> {
     /// How much of each LUN a domain may use. oVirt keeps a second metadata area at the end, which this moves if the LUN
     /// has grown.
     pub fn usable_bytes(&self) -> Result<Vec<u64>, DomainError> {
-        let (all, mut usable) = (&self.luns.all, Vec::new());
+        let all = &self.luns.all;
+        let mut usable = Vec::new();
         for (position, lun) in all.iter().enumerate() {
             let has_second_area = read_label(lun)?.is_some_and(|label| label.areas.len() > 1);
             if self.method == Method::PlainFile || !has_second_area {
