@@ -74,7 +74,7 @@ impl Check<'_> {
     }
 
     /// Checks a volume's size, format and hash.
-    pub async fn volume(&mut self, spec: &VolumeSpec, beneath: Option<Uuid>) -> Result<(), DomainError> {
+    pub async fn volume(&mut self, spec: &VolumeSpec, parent: Option<Uuid>) -> Result<(), DomainError> {
         let file = match self.domain.open_volume(self.expected.placement, spec.volume).await {
             Ok(file) => file,
             Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
@@ -95,7 +95,7 @@ impl Check<'_> {
         let wanted = spec.virtual_bytes.unwrap_or(0);
         let seen = match spec.format {
             VolumeFormat::Raw => bytes,
-            VolumeFormat::Qcow2 => match self.qcow2(&*file, beneath) {
+            VolumeFormat::Qcow2 => match self.qcow2(&*file, parent) {
                 Ok(header) => {
                     if header.dirty {
                         self.find(Some(spec.volume), FindingReason::NotClosed, qcow2::Qcow2Error::Dirty.to_string());
@@ -138,8 +138,8 @@ impl Check<'_> {
 
     /// Checks all tables if the files are being hashed, and otherwise only the header. The tables of an image that a
     /// guest is writing change while they are read.
-    fn qcow2(&self, file: &dyn DomainFile, beneath: Option<Uuid>) -> Result<qcow2::Header, qcow2::Qcow2Error> {
-        let name = beneath.map(|beneath| beneath.to_string());
+    fn qcow2(&self, file: &dyn DomainFile, parent: Option<Uuid>) -> Result<qcow2::Header, qcow2::Qcow2Error> {
+        let name = parent.map(|parent| parent.to_string());
         let backing = Backing::of(name.as_deref());
         let image = FileImage::new(file)?;
         let is_written =

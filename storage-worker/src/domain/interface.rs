@@ -32,7 +32,7 @@ use crate::order::ProjectPlacement;
 use crate::order::ResumePoint;
 use crate::order::VolumeReport;
 
-/// The way to the domains of one kind.
+/// Opens and lists the domains of one kind.
 #[async_trait]
 pub trait DomainKind: Sync {
     /// Opens a domain, and verifies its pool, cluster and epoch.

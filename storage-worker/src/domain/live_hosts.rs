@@ -1,7 +1,7 @@
 //! Watches a lockspace for hosts that still use it.
 //!
-//! A host that crashed leaves a record that looks like that of a live one. Only a change tells them apart, so such a
-//! record costs a wait.
+//! A host that crashed leaves a record that looks like that of a live one. Only a live host renews its record, so
+//! the caller has to wait for a change.
 
 use std::time::Duration;
 
@@ -32,8 +32,12 @@ pub(super) async fn find_live_hosts(
     };
     let first = read()?;
     let before = joined(&first);
-    let timeouts = before.as_ref().map(|hosts| hosts.iter().map(|host| host.io_timeout_s.max(1)).max().unwrap_or(0));
-    for _ in 0..(u64::from(timeouts.unwrap_or(DEFAULT_IO_TIMEOUT_S)) * factor).min(WATCH_MAX_S) {
+    let io_timeout_s = match &before {
+        Some(hosts) => hosts.iter().map(|host| host.io_timeout_s.max(1)).max().unwrap_or(0),
+        None => DEFAULT_IO_TIMEOUT_S,
+    };
+    let watch_s = (u64::from(io_timeout_s) * factor).min(WATCH_MAX_S);
+    for _ in 0..watch_s {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let bytes = read()?;
         match (&before, joined(&bytes)) {

@@ -47,7 +47,7 @@ fn cut(text: &str) -> String {
 
 /// Splits a backing file name into its image, if it has one, and its volume. `None` if oVirt writes no such name.
 pub(crate) fn parse_backing(name: &str) -> Option<(Option<Uuid>, Uuid)> {
-    let id = |text: &str| text.parse::<Uuid>().ok().filter(|_| is_plain_uuid(text));
+    let id = |text: &str| if is_plain_uuid(text) { text.parse::<Uuid>().ok() } else { None };
     match name.strip_prefix("../").and_then(|rest| rest.split_once('/')) {
         Some((image, volume)) => Some((Some(id(image)?), id(volume)?)),
         None => Some((None, id(name)?)),
@@ -151,7 +151,9 @@ pub(crate) fn chain_of(layers: &[Layer]) -> Result<Vec<&Layer>, String> {
         (metadata.legality == Legality::Legal, metadata.role == VolumeRole::Leaf, metadata.created_at_s)
     };
     let mut chain: Vec<&Layer> = tops.max_by_key(rank).into_iter().collect();
-    while let Some(parent) = chain.last().and_then(|layer| layer.parent).filter(|_| chain.len() <= layers.len()) {
+    while chain.len() <= layers.len()
+        && let Some(parent) = chain.last().and_then(|layer| layer.parent)
+    {
         let found = layers.iter().find(|layer| layer.id == parent);
         chain.push(found.ok_or_else(|| format!("volume {parent} is missing from its chain"))?);
     }
@@ -182,14 +184,14 @@ fn describe(
     mut notes: Vec<String>,
 ) -> ReadImage {
     let mut image = OvirtImage { name: id.to_string(), template, ..OvirtImage::default() };
-    let (mut old_backing_names, mut beneath) = (Vec::new(), None::<&Layer>);
+    let (mut old_backing_names, mut lower) = (Vec::new(), None::<&Layer>);
     for (at, layer) in chain.iter().enumerate() {
         let (volume, metadata) = (layer.id, &layer.metadata);
         let is_linked = metadata.role == VolumeRole::Shared || layer.stat.links > 1;
         let is_shared = is_linked && at + 1 < chain.len() && metadata.image != id;
-        let problem = layer.problem.clone().or_else(|| format_problem(layer, beneath?));
+        let problem = layer.problem.clone().or_else(|| format_problem(layer, lower?));
         problems.extend(problem.map(|problem| format!("volume {volume} {problem}")));
-        if let Some((named, parent)) = layer.parent_image.zip(beneath) {
+        if let Some((named, parent)) = layer.parent_image.zip(lower) {
             if named == id || named == parent.metadata.image {
                 old_backing_names.push((volume, parent.id));
                 notes.push(format!("the backing file name of volume {volume} loses its directory"));
@@ -224,7 +226,7 @@ fn describe(
             illegal: metadata.legality == Legality::Illegal,
             created_unix_s: metadata.created_at_s,
         });
-        beneath = Some(layer);
+        lower = Some(layer);
     }
     let label = if image.alias.is_empty() { &image.description } else { &image.alias };
     if !label.is_ascii() {

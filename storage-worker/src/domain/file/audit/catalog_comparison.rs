@@ -109,7 +109,13 @@ impl Contents {
     /// The volumes that several disks use.
     pub fn shared(&self) -> BTreeSet<Uuid> {
         let mut seen = BTreeSet::new();
-        self.disks.iter().flat_map(|disk| &disk.volumes).copied().filter(|id| !seen.insert(*id)).collect()
+        let mut shared = BTreeSet::new();
+        for id in self.disks.iter().flat_map(|disk| &disk.volumes) {
+            if !seen.insert(*id) {
+                shared.insert(*id);
+            }
+        }
+        shared
     }
 
     pub fn append(&mut self, piece: Self) {
@@ -117,7 +123,7 @@ impl Contents {
         self.volumes.extend(piece.volumes);
     }
 
-    /// Each disk, after the name of its directory.
+    /// The name of each disk's directory, and the disk.
     pub fn disks(&self) -> impl Iterator<Item = (String, ListedDisk<'_>)> {
         self.disks.iter().map(|disk| (disk.placement.to_string(), ListedDisk { disk, rows: &self.volumes }))
     }
@@ -189,7 +195,8 @@ impl ListedDisk<'_> {
 
     /// Whether a volume is illegal, and whether its role is to be shared. `None` if the catalog lacks it.
     pub fn flags_of(&self, volume: Uuid, has_other_users: bool) -> Option<(bool, bool)> {
-        let (row, is_leaf) = (self.rows.get(&volume)?, self.disk.volumes.last() == Some(&volume));
+        let row = self.rows.get(&volume)?;
+        let is_leaf = self.disk.volumes.last() == Some(&volume);
         Some((!row.legal, self.disk.template || (!is_leaf && has_other_users)))
     }
 }
@@ -210,7 +217,9 @@ pub(crate) async fn catalog_placements<D: DomainDriver>(
 
 /// Reads all pieces of the catalog.
 pub(crate) async fn read_pieces<D: DomainDriver>(domain: &FileDomain<D>) -> Result<Vec<Contents>, DomainError> {
-    let (mut pieces, mut piece, mut last) = (Vec::new(), 0, 0);
+    let mut pieces = Vec::new();
+    let mut piece = 0;
+    let mut last = 0;
     while piece <= last {
         let name = if piece == 0 { CATALOG.to_owned() } else { catalog_piece(piece) };
         let path = EntryPath::parse("dom_md")?.join(&name)?;
@@ -223,7 +232,10 @@ pub(crate) async fn read_pieces<D: DomainDriver>(domain: &FileDomain<D>) -> Resu
         };
         let catalog: Catalog = serde_json::from_str(&text?).map_err(|error| corrupt(error.to_string()))?;
         pieces.push(catalog.contents);
-        (piece, last) = (piece + 1, if piece == 0 { catalog.pieces } else { last });
+        if piece == 0 {
+            last = catalog.pieces;
+        }
+        piece += 1;
     }
     Ok(pieces)
 }
@@ -243,7 +255,9 @@ pub(crate) async fn compare_catalog<D: DomainDriver>(
             Err(error) if error.is_unreadable() => return Err(error),
             Err(error) => Some((FindingReason::Unreadable, error.to_string())),
         };
-        findings.extend(difference.map(|difference| disk.finding(difference)));
+        if let Some(difference) = difference {
+            findings.push(disk.finding(difference));
+        }
     }
     Ok(findings)
 }
@@ -289,10 +303,9 @@ fn compare_volume(row: &CatalogVolume, file: &FoundVolume, is_leaf: bool) -> Opt
     if size < recorded || (size > recorded && is_leaf) {
         return Some((FindingReason::SizeWrong, format!("has a virtual size of {size} bytes, not {recorded}")));
     }
-    (row.has_checksum() && file.file_bytes != row.file_size).then(|| {
-        (
-            FindingReason::HashWrong,
-            format!("was written: its file has {} bytes, not {}", file.file_bytes, row.file_size),
-        )
-    })
+    if row.has_checksum() && file.file_bytes != row.file_size {
+        let words = format!("was written: its file has {} bytes, not {}", file.file_bytes, row.file_size);
+        return Some((FindingReason::HashWrong, words));
+    }
+    None
 }

@@ -41,13 +41,13 @@ impl<D: DomainDriver> PlacementCheck for FileDomain<D> {
         self.check_names(check).await?;
         let directory = self.placement(expected.placement)?;
         let keeps_metadata = has_other_chain(self.driver(), &directory, &expected.volumes).await?;
-        let mut beneath = None;
+        let mut parent = None;
         for spec in &expected.volumes {
-            check.volume(spec, beneath).await?;
+            check.volume(spec, parent).await?;
             if !keeps_metadata {
                 self.check_metadata(check, spec).await?;
             }
-            beneath = Some(spec.volume);
+            parent = Some(spec.volume);
         }
         Ok(())
     }
@@ -57,7 +57,7 @@ impl<D: DomainDriver> FileDomain<D> {
     async fn check_names(&self, check: &mut Check<'_>) -> Result<(), DomainError> {
         let directory = self.placement(check.expected.placement)?;
         for entry in self.driver().list(&directory).await? {
-            let file = PlacementFile::of(&entry.name).filter(|_| entry.kind == EntryKind::File);
+            let file = if entry.kind == EntryKind::File { PlacementFile::of(&entry.name) } else { None };
             let is_known = |id| check.expected.volumes.iter().any(|spec| spec.volume == id);
             if file.is_some() && volume_of(&entry.name).is_none_or(is_known) {
                 continue;

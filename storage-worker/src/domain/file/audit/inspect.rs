@@ -259,8 +259,11 @@ pub(crate) async fn volumes_of<D: DomainDriver>(
         |entry: &&Entry| entry.kind == EntryKind::File && PlacementFile::of(&entry.name) == Some(PlacementFile::Volume);
     let volumes: Vec<Uuid> =
         names.iter().filter(is_volume).filter_map(|entry| Uuid::parse_str(&entry.name).ok()).collect();
+    if details != Details::Yes {
+        return Ok((volumes, Vec::new()));
+    }
     let mut found = Vec::new();
-    for volume in volumes.iter().filter(|_| details == Details::Yes) {
+    for volume in &volumes {
         // A volume that has disappeared is being deleted.
         let path = directory.join(&volume.to_string())?;
         if let Some(stat) = domain.driver().stat(&path).await? {

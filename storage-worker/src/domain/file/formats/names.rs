@@ -131,7 +131,10 @@ impl PlacementFile {
 pub(crate) fn volume_of(name: &str) -> Option<Uuid> {
     let is_of_volume =
         matches!(PlacementFile::of(name)?, PlacementFile::Volume | PlacementFile::Metadata | PlacementFile::Lease);
-    Uuid::parse_str(name.split('.').next()?).ok().filter(|_| is_of_volume)
+    if !is_of_volume {
+        return None;
+    }
+    Uuid::parse_str(name.split('.').next()?).ok()
 }
 
 /// Accepts only the dashed, lower-case form. The UUID parser alone accepts others too.

@@ -261,7 +261,7 @@ fn other_keys(keys: &BTreeMap<&str, &str>) -> BTreeMap<String, String> {
     let (mut others, mut room) = (BTreeMap::new(), OTHER_KEYS_BYTES_MAX);
     for (key, value) in keys {
         let is_other = !KNOWN_KEYS.contains(key) && !key.starts_with("EOF") && is_printable(key) && is_printable(value);
-        if let Some(left) = room.checked_sub(key.len() + value.len() + 2).filter(|_| is_other) {
+        if is_other && let Some(left) = room.checked_sub(key.len() + value.len() + 2) {
             others.insert((*key).to_owned(), (*value).to_owned());
             room = left;
         }

@@ -202,7 +202,9 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
         file.sync()?;
     }
     let location = Location::of(&driver.mount().await?, root.path());
-    if let Some(geometry) = Geometry::new(block_bytes, DEFAULT_ALIGNMENT_BYTES).filter(|_| location.is_shared()) {
+    if location.is_shared()
+        && let Some(geometry) = Geometry::new(block_bytes, DEFAULT_ALIGNMENT_BYTES)
+    {
         for file in domain_leases(&dom_md, geometry, root.domain, DEFAULT_IO_TIMEOUT_S) {
             file.write_unsynced(driver).await?.sync()?;
         }

@@ -158,10 +158,16 @@ pub(crate) async fn list_images<D: DomainDriver>(domain: &FileDomain<D>) -> Resu
     let mut found = Vec::new();
     for entry in domain.driver().list(&images()).await? {
         let is_image = entry.kind == EntryKind::Directory && is_plain_uuid(&entry.name);
-        let Some(id) = entry.name.parse().ok().filter(|_| is_image) else { continue };
+        if !is_image {
+            continue;
+        }
+        let Ok(id) = entry.name.parse() else { continue };
         let mut image = Image { id, directory: domain.image(&entry.name)?, volumes: Vec::new(), own_files: Vec::new() };
         for file in domain.driver().list(&image.directory).await? {
-            match PlacementFile::of(&file.name).filter(|_| file.kind == EntryKind::File) {
+            if file.kind != EntryKind::File {
+                continue;
+            }
+            match PlacementFile::of(&file.name) {
                 Some(PlacementFile::Volume) => image.volumes.extend(volume_of(&file.name)),
                 Some(
                     PlacementFile::Mark

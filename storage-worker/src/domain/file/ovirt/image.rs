@@ -44,10 +44,16 @@ impl<'d, D: DomainDriver> ImageReader<'d, D> {
     pub async fn read(&mut self, image: Uuid) -> Result<ReadImage, DomainError> {
         let name = image.to_string();
         let directory = self.domain.image(&name)?;
-        let (mut files, mut notes) = (BTreeMap::<Uuid, bool>::new(), Vec::new());
+        let mut files = BTreeMap::<Uuid, bool>::new();
+        let mut notes = Vec::new();
         for entry in self.domain.driver().list(&directory).await? {
-            match PlacementFile::of(&entry.name).filter(|_| entry.kind == EntryKind::File) {
-                Some(PlacementFile::Volume) => files.extend(volume_of(&entry.name).map(|id| (id, true))),
+            let file = if entry.kind == EntryKind::File { PlacementFile::of(&entry.name) } else { None };
+            match file {
+                Some(PlacementFile::Volume) => {
+                    if let Some(id) = volume_of(&entry.name) {
+                        files.insert(id, true);
+                    }
+                }
                 Some(PlacementFile::Metadata | PlacementFile::Lease) => {
                     if let Some(id) = volume_of(&entry.name) {
                         files.entry(id).or_default();
@@ -66,7 +72,8 @@ impl<'d, D: DomainDriver> ImageReader<'d, D> {
         if files.len() > VOLUMES_MAX {
             return Ok(skipped(&name, &format!("it has {} volumes; the limit is {VOLUMES_MAX}", files.len())));
         }
-        let (mut layers, mut problems) = (Vec::new(), Vec::new());
+        let mut layers = Vec::new();
+        let mut problems = Vec::new();
         for (id, exists) in files {
             let layer = if exists { self.layer(&directory, id).await? } else { Err("its file is missing".to_owned()) };
             match layer {
@@ -112,7 +119,8 @@ impl<'d, D: DomainDriver> ImageReader<'d, D> {
     /// Whether a volume is in several directories, which makes it a template for oVirt.
     async fn is_linked(&mut self, volume: Uuid) -> Result<bool, DomainError> {
         if self.directories.is_none() {
-            let (driver, mut counts) = (self.domain.driver(), BTreeMap::new());
+            let driver = self.domain.driver();
+            let mut counts = BTreeMap::new();
             for image in driver.list(&images()).await? {
                 if image.kind == EntryKind::Directory && is_plain_uuid(&image.name) {
                     let entries = driver.list(&self.domain.image(&image.name)?).await?;

@@ -97,7 +97,7 @@ async fn image_id<D: DomainDriver>(domain: &FileDomain<D>, entry: &Entry) -> Res
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => false,
         Err(error) => return Err(error),
     };
-    let id = entry.name.parse().ok().filter(|_| !is_sdms);
+    let id = if is_sdms { None } else { entry.name.parse().ok() };
     Ok(id.ok_or_else(|| "a directory of sdm that is not in the domain's catalog".to_owned()))
 }
 
@@ -205,14 +205,18 @@ pub async fn adopt_images<S: Storage>(storage: &S, order: &AdoptImages) -> Resul
             Ok(id) => reader.read(replacement.apply(id).await?).await?,
             Err(why) => skipped(&entry.name, &why),
         };
-        if let Some(id) = image.name.parse::<Uuid>().ok().filter(|_| !image.chain.is_empty()) {
+        if !image.chain.is_empty()
+            && let Ok(id) = image.name.parse::<Uuid>()
+        {
             for (volume, parent) in old_backing_names {
                 rename_backing(&domain, id, volume, parent).await?;
             }
             // An earlier attempt on this host may have died between the change of a header and its sync.
-            for volume in image.chain.iter().skip(1).filter(|_| order.is_retry) {
-                let path = domain.image(&image.name)?.join(&volume.id.to_string())?;
-                domain.driver().open(&path, OpenHow::READ).await?.sync()?;
+            if order.is_retry {
+                for volume in image.chain.iter().skip(1) {
+                    let path = domain.image(&image.name)?.join(&volume.id.to_string())?;
+                    domain.driver().open(&path, OpenHow::READ).await?.sync()?;
+                }
             }
             marks.push(mark(&order.domain, &order.transaction, id, &image));
         }

@@ -158,7 +158,9 @@ async fn remove_directory<D: DomainDriver>(
     // Again, because a guest may have started between the first test and the rename. None can start now.
     let names = refuse_unknown(driver, directory).await?;
     refuse_in_use(driver, directory, &names, order).await?;
-    if let Some(placement) = order.placement.filter(|_| names.iter().any(|name| name == MANIFEST_FILE))
+    let has_manifest = names.iter().any(|name| name == MANIFEST_FILE);
+    if has_manifest
+        && let Some(placement) = order.placement
         && let Some(stable_names) = StableNames::read(domain, placement, directory).await?
     {
         stable_names.remove().await?;

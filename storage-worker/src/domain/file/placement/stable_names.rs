@@ -4,8 +4,8 @@
 //! replicas/<replica>-<id>/<disk>/<volume>.<digest>.qcow2           a hard link of a frozen file
 //!                                <point>.<placement>.replica.json  the manifest of one placement
 //! ```
-//! A name stands for one content, so attempts may add names in any order. A placement's manifest is added after its
-//! files, and goes when the placement is collected. A file goes with the last manifest that lists it.
+//! A name always refers to the same content, so attempts may add names in any order. A placement's manifest is added
+//! after its files, and is removed when the placement is collected. A file is removed with the last manifest that lists it.
 
 use std::collections::BTreeSet;
 
@@ -106,7 +106,8 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
 
     /// Durably adds the names of the published placement. Idempotent.
     pub async fn add(&self) -> Result<(), DomainError> {
-        let (driver, Some(point)) = (self.domain.driver(), self.manifest.points.last()) else { return Ok(()) };
+        let driver = self.domain.driver();
+        let Some(point) = self.manifest.points.last() else { return Ok(()) };
         let mut parent = EntryPath::root();
         for directory in &self.directories {
             match driver.create_directory(directory, DIRECTORY_MODE).await {
@@ -142,7 +143,8 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
     /// Makes the name lead to the placement's own file. Another attempt may have given it to its equal copy.
     async fn link(&self, volume: Uuid, name: &str) -> Result<(), DomainError> {
         let driver = self.domain.driver();
-        let (path, staged) = (self.directory().join(name)?, self.staged_link()?);
+        let path = self.directory().join(name)?;
+        let staged = self.staged_link()?;
         let own = self.domain.placement(self.placement)?.join(&volume.to_string())?;
         if self.is_same_file(&own, &path).await? {
             return Ok(());
@@ -186,7 +188,8 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
             driver.sync_directory(self.directory()).await?;
         }
         for file in self.manifest.files.iter_mut().filter(|file| file.file == volume) {
-            (file.digest, file.bytes) = (None, None);
+            file.digest = None;
+            file.bytes = None;
         }
         let directory = self.domain.placement(self.placement)?;
         replace(driver, &directory.join(MANIFEST_FILE)?, &directory.join(NEXT_MANIFEST)?, &encode(&self.manifest)?)
@@ -201,10 +204,12 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         let driver = self.domain.driver();
         let entries = driver.list(self.directory()).await.optional()?.unwrap_or_default();
         let mut unused: BTreeSet<String> = self.frozen_files().iter().map(|file| self.name_of(file)).collect();
-        let (mut used, mut stale_manifests) = (BTreeSet::new(), Vec::new());
+        let mut used = BTreeSet::new();
+        let mut stale_manifests = Vec::new();
         for entry in &entries {
             let Some(placement) = placement_of_manifest(&entry.name) else { continue };
-            let (path, published) = (self.directory().join(&entry.name)?, self.domain.placement(placement)?);
+            let path = self.directory().join(&entry.name)?;
+            let published = self.domain.placement(placement)?;
             let files = read_manifest(driver, &path).await?.map(|manifest| manifest.files).unwrap_or_default();
             let names = files.into_iter().filter_map(|file| file.name);
             if driver.stat(&published).await?.is_none() {
@@ -218,7 +223,7 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
                 used.extend(other.frozen_files().iter().map(|file| other.name_of(file)));
             }
         }
-        // A manifest goes after its files, so that a repetition finds them.
+        // A manifest is removed after its files, so that a retry still finds them.
         for name in unused.difference(&used) {
             remove(driver, &self.directory().join(name)?).await?;
         }
@@ -232,7 +237,8 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
 
     /// The directory of all replicas stays, because another replica may be adding its own.
     async fn remove_empty_directories(&self) -> Result<(), DomainError> {
-        let (driver, [all, replica, disk]) = (self.domain.driver(), &self.directories);
+        let driver = self.domain.driver();
+        let [all, replica, disk] = &self.directories;
         for (directory, parent) in [(disk, replica), (replica, all)] {
             match driver.remove_directory(directory).await.optional() {
                 Err(error) if error.is_storage(StorageErrorKind::NotEmpty) => return Ok(()),

@@ -23,9 +23,10 @@ pub(crate) async fn template_of<D: DomainDriver>(
     spec: &VolumeSpec,
     known: Option<&VolumeMetadata>,
 ) -> Result<Option<VolumeMetadata>, DomainError> {
-    match known.filter(|_| chain.len() > 1 && spec.role == VolumeRole::Shared && spec.parent.is_none()) {
-        Some(known) => read_template(domain, known.image, spec.volume).await,
-        None => Ok(None),
+    let is_shared_base = chain.len() > 1 && spec.role == VolumeRole::Shared && spec.parent.is_none();
+    match known {
+        Some(known) if is_shared_base => read_template(domain, known.image, spec.volume).await,
+        _ => Ok(None),
     }
 }
 
