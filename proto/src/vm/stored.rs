@@ -68,15 +68,21 @@ impl Firmware {
     /// BAD_VM_DEFINITION, for an unknown part or too many bytes.
     pub fn new(parts: impl IntoIterator<Item = (String, String)>) -> Result<Self, Refusal> {
         let parts: BTreeMap<String, Arc<str>> = parts.into_iter().map(|(part, text)| (part, text.into())).collect();
-        let message = if parts.keys().any(|part| !FIRMWARE_PARTS.contains(&part.as_str())) {
-            format!("the firmware state has another part than {}", FIRMWARE_PARTS.join(", "))
-        } else if parts.values().map(|text| text.len()).sum::<usize>() > STORED_BYTES_MAX {
-            format!("the compressed firmware state is larger than {} KiB", STORED_BYTES_MAX >> 10)
-        } else {
-            return Ok(Self(parts));
+        let refusal = |message: String| {
+            Refusal::new(Class::Invalid, Reason::BadVmDefinition, message)
+                .hint("give the VM's <nvram> a path on shared storage instead")
         };
-        Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message)
-            .hint("give the VM's <nvram> a path on shared storage instead"))
+        if parts.keys().any(|part| !FIRMWARE_PARTS.contains(&part.as_str())) {
+            return Err(refusal(format!("the firmware state has another part than {}", FIRMWARE_PARTS.join(", "))));
+        }
+        let bytes: usize = parts.values().map(|text| text.len()).sum();
+        if bytes > STORED_BYTES_MAX {
+            return Err(refusal(format!(
+                "the compressed firmware state is larger than {} KiB",
+                STORED_BYTES_MAX >> 10
+            )));
+        }
+        Ok(Self(parts))
     }
 
     #[must_use]

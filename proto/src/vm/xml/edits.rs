@@ -59,7 +59,8 @@ pub(super) fn after(element: Node<'_, '_>, lines: &[String]) -> Edit {
 /// The edits must not overlap. Insertions at one position keep their order.
 pub(super) fn apply(text: &str, mut edits: Vec<Edit>) -> String {
     edits.sort_by_key(|(range, _)| (range.start, range.end));
-    let (mut result, mut copied) = (String::new(), 0);
+    let mut result = String::new();
+    let mut copied = 0;
     for (range, replacement) in edits {
         result.push_str(&text[copied..range.start]);
         result.push_str(&replacement);

@@ -23,32 +23,37 @@ pub struct FirmwareFile {
 
 pub fn firmware_files(xml: &str) -> Vec<FirmwareFile> {
     let Ok(document) = document::parse(xml) else { return Vec::new() };
-    let (root, [uefi, tpm_2, tpm_1]) = (document.root_element(), FIRMWARE_PARTS);
-    let variables = child(root, "os").filter(|os| has_variables(*os)).map(|os| {
-        let nvram = child(os, "nvram");
-        let named = nvram.map(|nvram| definition::source_path(nvram).map_or_else(|| text(nvram), str::to_owned));
-        let path = match named.as_deref().unwrap_or_default().trim() {
-            "" => format!("{VARIABLES_DIRECTORY}/{}_VARS.fd", definition::name(root).unwrap_or_default()).into(),
-            path => PathBuf::from(path),
-        };
-        let is_file = nvram.and_then(|nvram| nvram.attribute("type")).is_none_or(|kind| kind == "file");
-        FirmwareFile {
-            part: uefi,
-            path: (is_file && path.parent() == Some(Path::new(VARIABLES_DIRECTORY))).then_some(path),
-        }
-    });
+    let root = document.root_element();
+    [variables_file(root), tpm_file(root)].into_iter().flatten().collect()
+}
+
+/// The file of the UEFI variables, if the VM has any.
+fn variables_file(root: Node<'_, '_>) -> Option<FirmwareFile> {
+    let [uefi, _, _] = FIRMWARE_PARTS;
+    let os = child(root, "os").filter(|os| has_variables(*os))?;
+    let nvram = child(os, "nvram");
+    let named = nvram.map(|nvram| definition::source_path(nvram).map_or_else(|| text(nvram), str::to_owned));
+    let path = match named.as_deref().unwrap_or_default().trim() {
+        "" => format!("{VARIABLES_DIRECTORY}/{}_VARS.fd", definition::name(root).unwrap_or_default()).into(),
+        path => PathBuf::from(path),
+    };
+    let is_file = nvram.and_then(|nvram| nvram.attribute("type")).is_none_or(|kind| kind == "file");
+    let is_in_libvirt_directory = is_file && path.parent() == Some(Path::new(VARIABLES_DIRECTORY));
+    Some(FirmwareFile { part: uefi, path: is_in_libvirt_directory.then_some(path) })
+}
+
+/// The state file of the emulated TPM, if the VM has one.
+fn tpm_file(root: Node<'_, '_>) -> Option<FirmwareFile> {
+    let [_, tpm_2, tpm_1] = FIRMWARE_PARTS;
     let mut backends = devices(root, "tpm").filter_map(|tpm| child(tpm, "backend"));
-    let tpm = backends.find(|backend| backend.attribute("type") == Some("emulator")).map(|backend| {
-        let (part, file) = if backend.attribute("version") == Some("1.2") { (tpm_1, "tpm") } else { (tpm_2, "tpm2") };
-        let id = definition::id(root).ok().flatten().unwrap_or_default();
-        FirmwareFile {
-            part,
-            path: child(backend, "source")
-                .is_none()
-                .then(|| format!("{TPM_DIRECTORY}/{id}/{part}/{file}-00.permall").into()),
-        }
-    });
-    variables.into_iter().chain(tpm).collect()
+    let backend = backends.find(|backend| backend.attribute("type") == Some("emulator"))?;
+    let (part, file) = if backend.attribute("version") == Some("1.2") { (tpm_1, "tpm") } else { (tpm_2, "tpm2") };
+    if child(backend, "source").is_some() {
+        return Some(FirmwareFile { part, path: None });
+    }
+    let id = definition::id(root).ok().flatten().unwrap_or_default();
+    let path = PathBuf::from(format!("{TPM_DIRECTORY}/{id}/{part}/{file}-00.permall"));
+    Some(FirmwareFile { part, path: Some(path) })
 }
 
 fn has_variables(os: Node<'_, '_>) -> bool {
@@ -61,28 +66,20 @@ fn has_variables(os: Node<'_, '_>) -> bool {
 pub fn hardware(xml: &str) -> Vec<(&'static str, String)> {
     let Ok(document) = document::parse(xml) else { return Vec::new() };
     let root = document.root_element();
-    let words = |node: Node<'_, '_>, attributes: &[(&str, &str)]| {
-        let value = |(name, key): &(&str, &str)| {
-            if name.is_empty() { node.attribute(*key) } else { child_attribute(node, name, key) }
-        };
-        attributes.iter().filter_map(value).collect::<Vec<_>>().join(" ")
-    };
     let mut found = vec![("cpus", child(root, "vcpu").map_or("1".to_owned(), text))];
-    found.extend(
-        child(root, "memory")
-            .map(|memory| ("memory", format!("{} {}", text(memory), memory.attribute("unit").unwrap_or("KiB")))),
-    );
-    found.extend(
-        child(root, "os").map(|os| ("machine", words(os, &[("type", "arch"), ("type", "machine"), ("", "firmware")]))),
-    );
-    let others = devices(root, "disk").filter(|disk| child_attribute(*disk, "source", "sdm").is_none());
-    found.extend(others.map(|disk| {
+    if let Some(memory) = child(root, "memory") {
+        let unit = memory.attribute("unit").unwrap_or("KiB");
+        found.push(("memory", format!("{} {unit}", text(memory))));
+    }
+    if let Some(os) = child(root, "os") {
+        found.push(("machine", attribute_values(os, &[("type", "arch"), ("type", "machine"), ("", "firmware")])));
+    }
+    let other_disks = devices(root, "disk").filter(|disk| child_attribute(*disk, "source", "sdm").is_none());
+    for disk in other_disks {
+        let kind = if definition::is_cdrom(disk) { "cdrom" } else { "disk" };
         let content = if definition::has_source(disk) { "not in the catalog" } else { "empty" };
-        (
-            if definition::is_cdrom(disk) { "cdrom" } else { "disk" },
-            format!("{}: {content}", words(disk, &[("target", "dev")])),
-        )
-    }));
+        found.push((kind, format!("{}: {content}", attribute_values(disk, &[("target", "dev")]))));
+    }
     let kinds: [(_, &[_]); 4] = [
         (
             "interface",
@@ -93,8 +90,16 @@ pub fn hardware(xml: &str) -> Vec<(&'static str, String)> {
         ("hostdev", &[("", "type")]),
     ];
     for (kind, attributes) in kinds {
-        found.extend(devices(root, kind).map(|device| (kind, words(device, attributes))));
+        found.extend(devices(root, kind).map(|device| (kind, attribute_values(device, attributes))));
     }
     found.retain(|(_, description)| !description.is_empty());
     found
+}
+
+/// Joins the values of the attributes that exist. Each pair names a child and its attribute; no name means `node`.
+fn attribute_values(node: Node<'_, '_>, attributes: &[(&str, &str)]) -> String {
+    let value = |(name, key): &(&str, &str)| {
+        if name.is_empty() { node.attribute(*key) } else { child_attribute(node, name, key) }
+    };
+    attributes.iter().filter_map(value).collect::<Vec<_>>().join(" ")
 }

@@ -15,25 +15,43 @@ const ROOT_PORTS: usize = 14;
 
 /// Adds the UUID, MAC addresses and PCIe ports that are missing.
 pub(super) fn complete(root: Node<'_, '_>, id: Uuid) -> Vec<Edit> {
-    let name = child(root, "name").filter(|_| child(root, "uuid").is_none());
-    let mut edits = Vec::from_iter(name.map(|name| after(name, &[format!("<uuid>{id}</uuid>")])));
+    let mut edits = Vec::new();
+    add_uuid(&mut edits, root, id);
+    add_mac_addresses(&mut edits, root, id);
+    add_root_ports(&mut edits, root);
+    edits
+}
+
+fn add_uuid(edits: &mut Vec<Edit>, root: Node<'_, '_>, id: Uuid) {
+    let has_uuid = child(root, "uuid").is_some();
+    if !has_uuid && let Some(name) = child(root, "name") {
+        edits.push(after(name, &[format!("<uuid>{id}</uuid>")]));
+    }
+}
+
+fn add_mac_addresses(edits: &mut Vec<Edit>, root: Node<'_, '_>, id: Uuid) {
     let taken: Vec<_> =
         devices(root, "interface").filter_map(|interface| child_attribute(interface, "mac", "address")).collect();
     let free = (0..).map(|number| mac_address(id, number)).filter(|address| !taken.contains(&address.as_str()));
     let incomplete =
         devices(root, "interface").filter(|interface| child_attribute(*interface, "mac", "address").is_none());
-    edits.extend(incomplete.zip(free).map(|(interface, address)| match child(interface, "mac") {
-        Some(mac) => set(mac, "address", &address),
-        None => append(interface, &format!("<mac address='{address}'/>")),
-    }));
+    for (interface, address) in incomplete.zip(free) {
+        edits.push(match child(interface, "mac") {
+            Some(mac) => set(mac, "address", &address),
+            None => append(interface, &format!("<mac address='{address}'/>")),
+        });
+    }
+}
+
+fn add_root_ports(edits: &mut Vec<Edit>, root: Node<'_, '_>) {
     let machine = child(root, "os").and_then(|os| child_attribute(os, "type", "machine")).unwrap_or_default();
     // A definition with PCI controllers or addresses has a topology of its own.
     let has_topology = root.descendants().any(|node| node.attribute("type") == Some("pci"));
-    if let Some(list) = child(root, "devices").filter(|_| machine.contains("q35") && !has_topology) {
+    let needs_ports = machine.contains("q35") && !has_topology;
+    if needs_ports && let Some(list) = child(root, "devices") {
         let port = |index| format!("  <controller type='pci' index='{index}' model='pcie-root-port'/>\n  ");
         edits.push(append(list, &(1..=ROOT_PORTS).map(port).collect::<String>()));
     }
-    edits
 }
 
 /// A locally administered address. With libvirt's 24 random bits, one in nine clusters of 2,000 VMs would have a collision.

@@ -1,11 +1,11 @@
-//! libvirt's XML.
+//! Reads, checks and edits libvirt's XML.
 //!
 //! - `document`: parses text within limits, and reports errors with their position.
 //! - `definition`: reads a VM's definition.
 //! - `elements`: writes disks, leases and the arguments of calls.
 //! - `safety`: refuses disk options that would corrupt an sdm disk.
 //! - `edits`: changes parts of a text.
-//! - `identity`: completes what a guest needs to be the same at each start.
+//! - `identity`: adds the UUID, MAC addresses and ports, so that a guest sees the same hardware at each start.
 //! - `template`: fills in the disks of a user's file.
 //! - `stored`: converts between a user's file and a stored definition.
 //! - `hardware`: the devices of a VM for display, and the files of its firmware.

@@ -8,6 +8,7 @@ use super::document::child_attribute;
 use super::document::devices;
 use super::document::is;
 use super::document::quoted;
+use super::edits::Edit;
 use super::edits::append;
 use super::edits::apply;
 use super::edits::removal;
@@ -35,50 +36,43 @@ pub fn parse_definition(
     id: Uuid,
     resolve: impl Fn(&str) -> Result<DiskId, Refusal>,
 ) -> Result<Definition, Refusal> {
-    let (template, document) = (Template::parse(text)?, document::parse(text)?);
+    let template = Template::parse(text)?;
+    let document = document::parse(text)?;
+    // The disk options are checked with a placeholder volume in each disk.
     let any_volume = StableVolume { domain: id, disk: id, volume: id, qcow2: false, block: false };
     let any_disk = FilledDisk { chain: vec![any_volume], leased: false, discards: false };
     check_disks(&template.fill(&vec![any_disk; template.disks().len()], id))?;
     let root = document.root_element();
-    let (mut edits, mut used, mut drives) =
-        (identity::complete(root, id), template::device_names(root), Vec::<Drive>::new());
+
+    let mut edits = identity::complete(root, id);
     edits.extend(template::old_leases(root));
     // libvirt would delete the state of a transient VM's TPM at each stop, even if the cluster has not received it.
     let backends = devices(root, "tpm").filter_map(|tpm| child(tpm, "backend"));
-    edits.extend(
-        backends
-            .filter(|backend| backend.attribute("type") == Some("emulator"))
-            .map(|backend| set(backend, "persistent_state", "yes")),
-    );
+    for backend in backends.filter(|backend| backend.attribute("type") == Some("emulator")) {
+        edits.push(set(backend, "persistent_state", "yes"));
+    }
+
+    let mut used = template::device_names(root);
+    let mut drives = Vec::<Drive>::new();
     for element in devices(root, "disk") {
         let disk = template::named_disk(element)?.map(|name| resolve(&name)).transpose()?;
         let is_cdrom = definition::is_cdrom(element);
-        if disk.is_none() && (!is_cdrom || definition::has_source(element)) {
+        let is_empty_cdrom = is_cdrom && !definition::has_source(element);
+        if disk.is_none() && !is_empty_cdrom {
             continue;
         }
         let mut added = Vec::new();
         let device = template::name_device(&mut edits, element, &mut used, &mut added);
-        if drives.iter().any(|other| other.device == device || (disk.is_some() && other.disk == disk)) {
+        let repeats_device = drives.iter().any(|other| other.device == device);
+        let repeats_disk = disk.is_some() && drives.iter().any(|other| other.disk == disk);
+        if repeats_device || repeats_disk {
             let message = format!("the device {} has the name or the disk of another one", quoted(&device));
             return Err(XmlError::at(element, &message, "change or remove one of the two <disk> elements").into());
         }
-        edits.extend(element.children().filter(|node| is(*node, "backingStore") || is(*node, "mirror")).map(removal));
-        match child(element, "source") {
-            Some(source) => edits.push((source.range(), source_element(""))),
-            None => added.push(source_element("")),
-        }
-        // QEMU gives the disks on other buses a serial number, which the guest may already rely on.
-        let lacks_serial = device.starts_with("vd") && child(element, "serial").is_none();
-        added.extend(disk.filter(|_| lacks_serial).map(|disk| elements::serial_element(disk.uuid())));
-        // The cache mode cannot change when a medium is inserted.
-        match child(element, "driver") {
-            _ if !is_cdrom => {}
-            Some(driver) => edits.push(set(driver, "cache", "none")),
-            None => added.push("<driver name='qemu' cache='none'/>".to_owned()),
-        }
-        edits.push(append(element, &added.concat()));
+        edit_drive(&mut edits, element, &device, disk, added);
         drives.push(Drive { device, disk, read_only: definition::is_read_only(element), is_cdrom, added_on: None });
     }
+
     let xml = apply(document.input_text(), edits);
     if xml.len() > STORED_BYTES_MAX {
         let message = format!(
@@ -95,6 +89,34 @@ pub fn parse_definition(
     Ok(Definition { id, name: template.name().to_owned(), xml: xml.into(), drives })
 }
 
+/// Gives a drive's element its stored form. `added` has the children that the element gets in any case.
+fn edit_drive(
+    edits: &mut Vec<Edit>,
+    element: Node<'_, '_>,
+    device: &str,
+    disk: Option<DiskId>,
+    mut added: Vec<String>,
+) {
+    edits.extend(element.children().filter(|node| is(*node, "backingStore") || is(*node, "mirror")).map(removal));
+    match child(element, "source") {
+        Some(source) => edits.push((source.range(), source_element(""))),
+        None => added.push(source_element("")),
+    }
+    // QEMU gives the disks on other buses a serial number, which the guest may already rely on.
+    let lacks_serial = device.starts_with("vd") && child(element, "serial").is_none();
+    if lacks_serial && let Some(disk) = disk {
+        added.push(elements::serial_element(disk.uuid()));
+    }
+    // The cache mode cannot change when a medium is inserted.
+    if definition::is_cdrom(element) {
+        match child(element, "driver") {
+            Some(driver) => edits.push(set(driver, "cache", "none")),
+            None => added.push("<driver name='qemu' cache='none'/>".to_owned()),
+        }
+    }
+    edits.push(append(element, &added.concat()));
+}
+
 fn source_element(disk: &str) -> String {
     format!("<source sdm='{}'/>", escape(disk))
 }
@@ -108,23 +130,33 @@ fn sources<'a, 'i>(root: Node<'a, 'i>) -> impl Iterator<Item = (Node<'a, 'i>, No
 /// The XML with the current drives, in the form that users write. `name_of` returns a disk's name or id.
 pub fn render(definition: &Definition, name_of: impl Fn(DiskId) -> String) -> String {
     let Ok(document) = document::parse(&definition.xml) else { return definition.xml.to_string() };
-    let (root, mut edits) = (document.root_element(), Vec::new());
+    let root = document.root_element();
+    let mut edits = Vec::new();
     for (element, source) in sources(root) {
         let device = child_attribute(element, "target", "dev").unwrap_or_default();
         let drive = definition.drives.iter().find(|drive| drive.device == device && drive.added_on.is_none());
-        edits.push(match drive.map(|drive| drive.disk) {
-            Some(Some(disk)) => set(source, "sdm", &name_of(disk)),
-            Some(None) => removal(source),
+        edits.push(match drive {
+            Some(Drive { disk: Some(disk), .. }) => set(source, "sdm", &name_of(*disk)),
+            Some(Drive { disk: None, .. }) => removal(source),
             None => removal(element),
         });
     }
-    let added = definition.drives.iter().filter_map(|drive| {
-        let (disk, target) = (drive.disk?, elements::target(&drive.device, drive.added_on.as_ref()?));
-        let (source, serial) = (source_element(&name_of(disk)), elements::serial_element(disk.uuid()));
-        Some(format!("  <disk>{source}{target}{serial}{}</disk>\n  ", if drive.read_only { "<readonly/>" } else { "" }))
-    });
-    edits.extend(child(root, "devices").map(|list| append(list, &added.collect::<String>())));
+    if let Some(list) = child(root, "devices") {
+        let added: String = definition.drives.iter().filter_map(|drive| added_element(drive, &name_of)).collect();
+        edits.push(append(list, &added));
+    }
     apply(document.input_text(), edits)
+}
+
+/// The element of a drive that was added later and has a disk.
+fn added_element(drive: &Drive, name_of: impl Fn(DiskId) -> String) -> Option<String> {
+    let disk = drive.disk?;
+    let bus = drive.added_on.as_ref()?;
+    let target = elements::target(&drive.device, bus);
+    let source = source_element(&name_of(disk));
+    let serial = elements::serial_element(disk.uuid());
+    let read_only = if drive.read_only { "<readonly/>" } else { "" };
+    Some(format!("  <disk>{source}{target}{serial}{read_only}</disk>\n  "))
 }
 
 /// The device names of all disks, also of those that are not in the catalog.
@@ -154,24 +186,10 @@ pub fn foreign_devices(xml: &str) -> Vec<String> {
 /// a suffix, so are the disks of [`foreign_devices`], which the original writes.
 pub fn copy_definition(xml: &str, suffix: &str, replace: impl Fn(&str) -> Option<String>) -> Result<String, XmlError> {
     let document = document::parse(xml)?;
-    let (root, mut edits) = (document.root_element(), Vec::new());
+    let root = document.root_element();
+    let mut edits = Vec::new();
     if !suffix.is_empty() {
-        edits.extend(child(root, "name").map(|name| append(name, &escape(suffix))));
-        // The copy must share neither the UUID nor a file of firmware state with the original.
-        let smbios = child(root, "sysinfo")
-            .and_then(|info| child(info, "system"))
-            .into_iter()
-            .flat_map(|system| system.children());
-        let variables =
-            child(root, "os").and_then(|os| child(os, "nvram")).into_iter().flat_map(|nvram| nvram.children());
-        let tpm_states = devices(root, "tpm").filter_map(|tpm| child(child(tpm, "backend")?, "source"));
-        let ids = smbios.filter(|entry| entry.attribute("name") == Some("uuid")).chain(child(root, "uuid"));
-        edits.extend(ids.chain(variables).chain(tpm_states).map(|node| (node.range(), String::new())));
-        edits.extend(foreign_elements(root).map(removal));
-        for (element, attribute) in log_files(root) {
-            let path = element.attribute(attribute).unwrap_or_default();
-            edits.push(set(element, attribute, &format!("{path}{suffix}")));
-        }
+        separate_from_original(&mut edits, root, suffix);
     }
     for (element, source) in sources(root) {
         edits.push(match source.attribute("sdm").and_then(&replace) {
@@ -182,14 +200,42 @@ pub fn copy_definition(xml: &str, suffix: &str, replace: impl Fn(&str) -> Option
     Ok(apply(document.input_text(), edits))
 }
 
+/// Renames a copy and its log files, and removes what it must not share with the original.
+fn separate_from_original(edits: &mut Vec<Edit>, root: Node<'_, '_>, suffix: &str) {
+    if let Some(name) = child(root, "name") {
+        edits.push(append(name, &escape(suffix)));
+    }
+    // The copy must share neither the UUID nor a file of firmware state with the original.
+    let mut removed: Vec<Node<'_, '_>> = Vec::new();
+    if let Some(system) = child(root, "sysinfo").and_then(|info| child(info, "system")) {
+        removed.extend(system.children().filter(|entry| entry.attribute("name") == Some("uuid")));
+    }
+    removed.extend(child(root, "uuid"));
+    if let Some(nvram) = child(root, "os").and_then(|os| child(os, "nvram")) {
+        removed.extend(nvram.children());
+    }
+    removed.extend(devices(root, "tpm").filter_map(|tpm| child(child(tpm, "backend")?, "source")));
+    for node in removed {
+        edits.push((node.range(), String::new()));
+    }
+    edits.extend(foreign_elements(root).map(removal));
+    for (element, attribute) in log_files(root) {
+        let path = element.attribute(attribute).unwrap_or_default();
+        edits.push(set(element, attribute, &format!("{path}{suffix}")));
+    }
+}
+
 /// The elements that name a file to which a character device writes, each with the attribute that has the path.
 fn log_files<'a, 'i>(root: Node<'a, 'i>) -> Vec<(Node<'a, 'i>, &'static str)> {
     let mut found = Vec::new();
     for device in ["serial", "console", "parallel", "channel"].into_iter().flat_map(|kind| devices(root, kind)) {
-        if device.attribute("type") == Some("file") {
-            found.extend(child(device, "source").map(|source| (source, "path")));
+        let is_file = device.attribute("type") == Some("file");
+        if is_file && let Some(source) = child(device, "source") {
+            found.push((source, "path"));
         }
-        found.extend(child(device, "log").map(|log| (log, "file")));
+        if let Some(log) = child(device, "log") {
+            found.push((log, "file"));
+        }
     }
     found
 }

@@ -99,9 +99,11 @@ impl Template {
         let (mut leases, relabels) = (Vec::new(), definition::relabels(&self.text));
         for (element, disk) in ours.zip(disks) {
             fill_disk(&mut edits, element, disk, &mut used, relabels);
-            let leaf = disk.chain.last().filter(|_| disk.leased && !definition::is_read_only(element));
-            let lines = leaf.map(|leaf| elements::lease_element(leaf).lines().map(str::to_owned).collect::<Vec<_>>());
-            leases.extend(lines.map(|lines| after(element, &lines)));
+            let needs_lease = disk.leased && !definition::is_read_only(element);
+            if needs_lease && let Some(leaf) = disk.chain.last() {
+                let lines: Vec<String> = elements::lease_element(leaf).lines().map(str::to_owned).collect();
+                leases.push(after(element, &lines));
+            }
         }
         edits.extend(leases.into_iter().take(VM_LEASES_MAX));
         apply(document.input_text(), edits)
