@@ -2,16 +2,18 @@
 
 /// Keeps the order. An item that is heavier than `limit` gets a batch of its own. No batch is empty.
 pub fn batches<T>(items: impl IntoIterator<Item = T>, limit: usize, weight: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
-    let (mut batches, mut total): (Vec<Vec<T>>, usize) = (Vec::new(), 0);
+    let mut batches: Vec<Vec<T>> = Vec::new();
+    let mut batch_weight: usize = 0;
     for item in items {
-        let own = weight(&item);
-        total = total.saturating_add(own);
-        match batches.last_mut().filter(|_| total <= limit) {
-            Some(batch) => batch.push(item),
-            None => {
-                batches.push(vec![item]);
-                total = own;
-            }
+        let item_weight = weight(&item);
+        batch_weight = batch_weight.saturating_add(item_weight);
+        if batch_weight <= limit
+            && let Some(batch) = batches.last_mut()
+        {
+            batch.push(item);
+        } else {
+            batches.push(vec![item]);
+            batch_weight = item_weight;
         }
     }
     batches

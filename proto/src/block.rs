@@ -1,4 +1,4 @@
-//! The extents of a block domain, as the state allocates them and as workers are told of them (docs/adr/0030).
+//! The extents of a block domain, which the state allocates and grants to workers (docs/adr/0030).
 //!
 //! Extents are numbered from 0 across all LUNs of a domain. Only workers know where on which LUN an extent is. Rows
 //! store these types, so never rename a field.
@@ -75,24 +75,35 @@ impl RunSet {
 
     pub fn insert(&mut self, run: Run) {
         self.remove(run);
-        self.0.insert(self.0.partition_point(|own| own.first < run.first), run);
+        let position = self.0.partition_point(|own| own.first < run.first);
+        self.0.insert(position, run);
+        // Joins the runs that touch.
         self.0.dedup_by(|next, last| {
             let touches = last.end() == next.first;
-            last.count += if touches { next.count } else { 0 };
+            if touches {
+                last.count += next.count;
+            }
             touches
         });
     }
 
     pub fn remove(&mut self, run: Run) {
         let between = |first: u32, end: u32| Run { first, count: end.saturating_sub(first) };
-        let rest =
-            |own: &Run| [between(own.first, own.end().min(run.first)), between(own.first.max(run.end()), own.end())];
-        self.0 = self.0.iter().flat_map(rest).filter(|part| part.count > 0).collect();
+        let remainders = |own: &Run| {
+            let before = between(own.first, own.end().min(run.first));
+            let after = between(own.first.max(run.end()), own.end());
+            [before, after]
+        };
+        self.0 = self.0.iter().flat_map(remainders).filter(|part| part.count > 0).collect();
     }
 
     /// Removes up to `count` adjacent extents. They start at `next` if possible.
     pub fn take(&mut self, count: u32, next: Option<u32>) -> Option<Run> {
-        let own = self.0.iter().find(|own| Some(own.first) == next).or(self.0.first()).filter(|_| count > 0)?;
+        if count == 0 {
+            return None;
+        }
+        let preferred = self.0.iter().find(|own| Some(own.first) == next);
+        let own = preferred.or(self.0.first())?;
         let run = Run { first: own.first, count: own.count.min(count) };
         self.remove(run);
         Some(run)
@@ -191,9 +202,11 @@ pub struct BlockLayout {
 }
 
 impl BlockLayout {
-    /// The offset on the first LUN of the lease of a volume's slot, or else of the domain lease. These are oVirt's.
+    /// The offset on the first LUN of the lease of a volume's slot, or else of the domain lease. oVirt uses the same
+    /// offsets.
     pub fn lease_offset(&self, slot: Option<u32>) -> u64 {
-        self.leases_offset.saturating_add(slot.map_or(1, |slot| 100 + u64::from(slot)) << 20)
+        let offset_mib = slot.map_or(1, |slot| 100 + u64::from(slot));
+        self.leases_offset.saturating_add(offset_mib << 20)
     }
 
     /// Where the header is on the first LUN: of a domain that sdm created, and of an attached one.

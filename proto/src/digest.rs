@@ -147,7 +147,9 @@ mod tests {
             let cells: Vec<&str> = row.split('`').skip(1).step_by(2).collect();
             let [size, offsets @ .., expected] = &cells[..] else { panic!("{row}") };
             let mut digester = Digester::default();
-            offsets.iter().for_each(|offset| digester.update(offset.parse().unwrap(), b"abc"));
+            for offset in offsets {
+                digester.update(offset.parse().unwrap(), b"abc");
+            }
             assert_eq!(digester.finish(size.parse().unwrap()).to_hex().as_str(), *expected, "{row}");
             count += 1;
         }
@@ -168,7 +170,9 @@ mod tests {
             late.sort_by_key(|(index, _)| *index == 0);
             for order in [blocks, late] {
                 let mut tree = DigestTree::default();
-                order.into_iter().for_each(|(index, hash)| tree.add(index, Some(hash)));
+                for (index, hash) in order {
+                    tree.add(index, Some(hash));
+                }
                 prop_assert_eq!(tree.finish(7), expected);
                 prop_assert!(tree.subtrees.len() <= 2 * 28);
             }

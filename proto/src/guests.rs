@@ -1,4 +1,4 @@
-//! What a host is told about the volumes that its guests use in a block domain, and what it reports (docs/adr/0031).
+//! Describes the volumes that a host's guests use in a block domain, and the host's reports on them (docs/adr/0031).
 //!
 //! The log stores the reports, so never rename a field.
 
@@ -166,13 +166,14 @@ pub fn device_prefix(domain: Uuid) -> String {
     format!("sdm-{domain}-")
 }
 
-/// Follows the name of a volume's device or link, for the one that leads to its lease.
+/// The device or link of a volume's lease has the name of the volume's own, with this suffix.
 pub const LEASE_SUFFIX: &str = ".lease";
 
 impl HostVolume {
     /// The suffixes of its devices' names.
     pub fn suffixes(&self) -> impl Iterator<Item = &'static str> + use<> {
-        [""].into_iter().chain(self.has_lease.then_some(LEASE_SUFFIX))
+        let suffixes: &'static [&'static str] = if self.has_lease { &["", LEASE_SUFFIX] } else { &[""] };
+        suffixes.iter().copied()
     }
 }
 

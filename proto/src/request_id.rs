@@ -28,7 +28,10 @@ pub fn issued_at_ms(id: TxnId) -> Option<u64> {
 #[must_use]
 pub fn id_prefix(text: &str) -> Option<String> {
     let prefix = text.strip_suffix('…').unwrap_or(text);
-    let rest = "00000000-0000-0000-0000-000000000000".get(prefix.len()..).filter(|_| prefix.len() >= 8)?;
+    if prefix.len() < 8 {
+        return None;
+    }
+    let rest = "00000000-0000-0000-0000-000000000000".get(prefix.len()..)?;
     Uuid::try_parse(&format!("{prefix}{rest}")).is_ok().then(|| prefix.to_ascii_lowercase())
 }
 

@@ -37,7 +37,7 @@ impl Mount {
     /// Such as `3` or `4.2`.
     #[must_use]
     pub fn nfs_version(&self) -> Option<&str> {
-        self.option("vers").filter(|_| self.is_nfs())
+        if self.is_nfs() { self.option("vers") } else { None }
     }
 
     /// The value of the option `name=value`.

@@ -56,11 +56,10 @@ impl v1::BlockStorage {
     /// Such as "12 of 1000 used".
     #[must_use]
     pub fn slots_text(&self) -> String {
-        match self.mapped {
-            true => {
-                format!("{} of {} used", self.volume_slots.saturating_sub(self.free_volume_slots), self.volume_slots)
-            }
-            false => format!("{} in total", self.volume_slots),
+        if self.mapped {
+            format!("{} of {} used", self.volume_slots.saturating_sub(self.free_volume_slots), self.volume_slots)
+        } else {
+            format!("{} in total", self.volume_slots)
         }
     }
 }
@@ -118,9 +117,9 @@ impl v1::GetStatusResponse {
     #[must_use]
     pub fn tolerance_text(&self) -> String {
         let votes = Votes::of(self.members.iter().map(|member| (member.role.as_str(), member.reachable)));
-        match votes.spare().filter(|_| self.has_quorum) {
-            Some(spare) => format!("tolerates {}", plural(spare as u64, "failure")),
-            None => "no quorum".to_owned(),
+        match votes.spare() {
+            Some(spare) if self.has_quorum => format!("tolerates {}", plural(spare as u64, "failure")),
+            _ => "no quorum".to_owned(),
         }
     }
 }

@@ -83,7 +83,8 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn work(&self, order: &WireOrder) -> Result<Work, Malformed> {
-        let (attempt, ovirt_checksum) = (self.message.token.clone(), self.message.ovirt_checksum);
+        let attempt = self.message.token.clone();
+        let ovirt_checksum = self.message.ovirt_checksum;
         let order = match order {
             WireOrder::Copy(order) => return self.copy(order),
             WireOrder::Receive(order) => {
@@ -278,10 +279,9 @@ impl Reader<'_> {
             }
             Some(from) => {
                 let at = self.at(&from.domain, &from.placement_id)?;
-                (
-                    Some(SourceChain { at, volumes: volumes(&from.volumes)?, foreign: ids(&from.foreign_volume_ids)? }),
-                    None,
-                )
+                let chain =
+                    SourceChain { at, volumes: volumes(&from.volumes)?, foreign: ids(&from.foreign_volume_ids)? };
+                (Some(chain), None)
             }
         };
         let build = BuildChain {

@@ -65,8 +65,13 @@ fn live(result: &LiveResult) -> v1::LiveResult {
         LiveOutcome::Unchanged(cause) => (WireLiveOutcome::Unchanged, Some(cause.into())),
         LiveOutcome::Unknown(cause) => (WireLiveOutcome::Unknown, Some(cause.into())),
     };
-    let (untouched, frozen, note) = (result.untouched, result.frozen, result.note.to_string());
-    v1::LiveResult { outcome: outcome.into(), untouched, cause, frozen, note }
+    v1::LiveResult {
+        outcome: outcome.into(),
+        untouched: result.untouched,
+        cause,
+        frozen: result.frozen,
+        note: result.note.to_string(),
+    }
 }
 
 pub fn read_report(outcome: Option<Outcome>) -> Result<Report, Malformed> {

@@ -35,7 +35,7 @@ pub fn assignment(assignment: &Assignment, ovirt_checksum: bool) -> v1::Assignme
     v1::Assignment {
         transaction_id: assignment.txn.to_string(),
         attempt: assignment.attempt,
-        // One feature level brought both.
+        // The same feature level enables `digest_only` and checkpoints.
         digest_only: assignment.keeps_checkpoints,
         keeps_checkpoints: assignment.keeps_checkpoints,
         resume_point: assignment.resume_point.clone().into(),
@@ -121,8 +121,11 @@ fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
         }),
         Order::InitLeases(order) => {
             let LeaseFiles::Domain { io_timeout_s, from_pool } = order.files else { return None };
-            let (io_timeout_s, from_pool_id) = (io_timeout_s.into(), optional_id(from_pool));
-            WireOrder::InitLeases(v1::InitLeasesOrder { domain, io_timeout_s, from_pool_id })
+            WireOrder::InitLeases(v1::InitLeasesOrder {
+                domain,
+                io_timeout_s: io_timeout_s.into(),
+                from_pool_id: optional_id(from_pool),
+            })
         }
         Order::RenameDomain(order) => {
             WireOrder::RenameDomain(v1::RenameDomainOrder { domain, name: order.description.clone() })
@@ -163,18 +166,29 @@ fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
 }
 
 fn copy(order: &BuildPlacement, stream: Option<&Stream>) -> Option<WireOrder> {
-    let (new, mut volumes) = (placement(&order.placement), placed_volumes(&order.placement));
-    let (source, source_domain, pull) = match (&order.source, stream) {
-        (Source::Local(at), None) => (at.placement, target(&at.domain), None),
-        (Source::Pull, Some(Stream::Pull(from))) => (from.placement, None, pull(from)),
+    let new = placement(&order.placement);
+    let mut volumes = placed_volumes(&order.placement);
+    match (&order.source, stream) {
+        (Source::Local(at), None) => Some(WireOrder::Copy(v1::CopyOrder {
+            target: new,
+            volumes,
+            source_placement_id: at.placement.to_string(),
+            source_domain: target(&at.domain),
+            pull: None,
+        })),
+        (Source::Pull, Some(Stream::Pull(from))) => Some(WireOrder::Copy(v1::CopyOrder {
+            target: new,
+            volumes,
+            source_placement_id: from.placement.to_string(),
+            source_domain: None,
+            pull: pull(from),
+        })),
         (Source::Import, Some(Stream::Upload { ticket })) => {
             let ticket = ticket.clone().into();
-            return Some(WireOrder::Receive(v1::ReceiveOrder { target: new, volume: volumes.pop(), ticket }));
+            Some(WireOrder::Receive(v1::ReceiveOrder { target: new, volume: volumes.pop(), ticket }))
         }
-        _ => return None,
-    };
-    let source_placement_id = source.to_string();
-    Some(WireOrder::Copy(v1::CopyOrder { target: new, volumes, source_placement_id, source_domain, pull }))
+        _ => None,
+    }
 }
 
 fn build(order: &BuildChain, stream: Option<&Stream>) -> Option<WireOrder> {
@@ -218,7 +232,8 @@ fn build(order: &BuildChain, stream: Option<&Stream>) -> Option<WireOrder> {
 }
 
 fn send(order: &SendPlacement, stream: &Stream) -> Option<WireOrder> {
-    let (domain, placement_id) = (target(&order.domain), order.placement.to_string());
+    let domain = target(&order.domain);
+    let placement_id = order.placement.to_string();
     let mut sent = volumes(&order.volumes);
     let send = match stream {
         Stream::Download { ticket } => {

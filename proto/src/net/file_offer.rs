@@ -87,8 +87,8 @@ impl FileReport {
     /// A checksum of zeros stands for none.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
-        let [blake3, digest] =
-            [self.checksums.blake3, self.checksums.digest].map(|hash| hash.map_or([0; 32], |hash| hash.0));
+        let blake3 = self.checksums.blake3.map_or([0; 32], |hash| hash.0);
+        let digest = self.checksums.digest.map_or([0; 32], |hash| hash.0);
         [&self.position.to_le_bytes()[..], &blake3, &digest].concat()
     }
 

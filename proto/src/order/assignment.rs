@@ -93,23 +93,31 @@ impl Assignment {
             keeps_checkpoints,
             extent_bytes,
         } = self;
-        (txn, attempt, order, stream, lease) == (&other.txn, &other.attempt, &other.order, &other.stream, &other.lease)
-            && (owner, resume_point, keeps_checkpoints) == (&other.owner, &other.resume_point, &other.keeps_checkpoints)
+        *txn == other.txn
+            && *attempt == other.attempt
+            && *order == other.order
+            && *stream == other.stream
+            && *lease == other.lease
+            && *owner == other.owner
+            && *resume_point == other.resume_point
+            && *keeps_checkpoints == other.keeps_checkpoints
             && *extent_bytes == other.extent_bytes
     }
 
     /// Every path that the attempt touches.
     pub fn paths(&self) -> Vec<PathBuf> {
-        let domains = self.order.domains().into_iter().map(|domain| domain.path());
-        let leased = self.lease.iter().map(|lease| lease.lockspace.path.as_path());
-        let devices = match &self.order {
-            Order::CreateBlockDomain(order) => &order.options.devices[..],
-            Order::ExtendDomain(order) => &order.devices,
-            _ => &[],
-        };
-        let luns = if let Order::AttachLuns(order) = &self.order { &order.layout.luns[..] } else { &[] };
-        let devices = devices.iter().chain(luns.iter().map(|lun| &lun.path)).map(Path::new);
-        domains.chain(leased).chain(devices).collect::<BTreeSet<_>>().into_iter().map(PathBuf::from).collect()
+        let mut paths: Vec<&Path> = self.order.domains().into_iter().map(|domain| domain.path()).collect();
+        if let Some(lease) = &self.lease {
+            paths.push(lease.lockspace.path.as_path());
+        }
+        match &self.order {
+            Order::CreateBlockDomain(order) => paths.extend(order.options.devices.iter().map(Path::new)),
+            Order::ExtendDomain(order) => paths.extend(order.devices.iter().map(Path::new)),
+            Order::AttachLuns(order) => paths.extend(order.layout.luns.iter().map(|lun| Path::new(&lun.path))),
+            _ => {}
+        }
+        let distinct: BTreeSet<&Path> = paths.into_iter().collect();
+        distinct.into_iter().map(PathBuf::from).collect()
     }
 
     /// Whether the order runs in its domain's process. A lease holder cannot, because sanlock may kill it.
@@ -123,7 +131,7 @@ impl Assignment {
             || self.is_release()
     }
 
-    /// Whether it only lets go of another attempt's extents, and so is no attempt of a step or a job.
+    /// Whether it only releases another attempt's extents. It is then not an attempt of a step or a job.
     pub fn is_release(&self) -> bool {
         matches!(self.order, Order::ReleaseExtents(_))
     }

@@ -13,9 +13,9 @@ pub struct MapVolumes {
     pub domain: DomainRoot,
     /// With the extensions that the cluster does not know yet.
     pub volumes: Vec<HostVolume>,
-    /// If set, the order lists the devices.
+    /// If set, the order lists the devices. It names those that `removes` must keep.
     pub kept: Option<Vec<String>>,
-    /// It first removes those that are neither in `kept` nor open.
+    /// Whether the order removes the devices that are neither in `kept` nor open, before it returns the list.
     pub removes: bool,
 }
 
@@ -24,7 +24,7 @@ pub struct MapVolumes {
 pub struct SealVolume {
     pub domain: DomainRoot,
     pub allocation: Allocation,
-    /// That of the host which extended it.
+    /// The reserve of the host that extended the volume.
     pub reserve: RunSet,
     /// The guest has migrated and still writes it, so it keeps its length.
     pub is_in_use: bool,

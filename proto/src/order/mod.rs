@@ -7,6 +7,7 @@
 //! - `domain`, `placement`, `live`: the parameters of orders on a whole domain, on one placement and on a running VM.
 //! - `backup`: increments, the changes that a sync copies, and the manifest of a replica.
 //! - `guests`: the parameters of orders on the volumes of guests in a block domain.
+//! - `keys`: the parameters of orders on the SCSI reservations of a block domain.
 //! - `volume`, `hash`, `lease`: what orders say about volumes, their checksums and their leases.
 //! - `resume_point`: what a later attempt needs to resume a copy.
 //! - `wire`: assignments and reports in protobuf messages, and the parts of orders that direct calls to a worker carry.
@@ -238,7 +239,9 @@ impl Order {
     pub fn set_digest_only(&mut self, digest_only: bool) {
         match self {
             Self::BuildPlacement(BuildPlacement { placement, .. }) | Self::BuildChain(BuildChain { placement, .. }) => {
-                placement.volumes.iter_mut().for_each(|spec| spec.verification.digest_only = digest_only);
+                for spec in &mut placement.volumes {
+                    spec.verification.digest_only = digest_only;
+                }
             }
             Self::SendPlacement(order) => order.digest_only = digest_only,
             Self::HashVolume(order) => order.digest_only = digest_only,

@@ -58,8 +58,8 @@ impl CatalogVolume {
     pub fn placed(self, role: VolumeRole, sequence: u32) -> VolumeSpec {
         let Self { volume, format, parent, virtual_size, file_bytes, allocated_bytes, preallocated, illegal, recorded } =
             self;
-        let true_bytes = self.true_bytes();
-        let rounded = true_bytes.and_then(|bytes| bytes.checked_next_multiple_of(RAW_ROUNDING_BYTES));
+        let unrounded = self.true_bytes();
+        let rounded = unrounded.and_then(|bytes| bytes.checked_next_multiple_of(RAW_ROUNDING_BYTES));
         VolumeSpec {
             volume,
             format,
@@ -67,7 +67,7 @@ impl CatalogVolume {
             role,
             sequence,
             virtual_bytes: rounded.or(Some(virtual_size)).filter(|bytes| *bytes > 0),
-            true_bytes,
+            true_bytes: unrounded,
             preallocated,
             illegal,
             verification: recorded.into(),
@@ -120,11 +120,13 @@ impl VolumeSpec {
     pub fn chain(volumes: impl ExactSizeIterator<Item = CatalogVolume>, template: bool, shared: &[Uuid]) -> Vec<Self> {
         let count = volumes.len();
         let place = |(volume, sequence): (CatalogVolume, u32)| {
-            let role = match sequence as usize == count {
-                _ if template => VolumeRole::Shared,
-                true => VolumeRole::Leaf,
-                false if shared.contains(&volume.volume) => VolumeRole::Shared,
-                false => VolumeRole::Internal,
+            let is_top = sequence as usize == count;
+            let role = if is_top && !template {
+                VolumeRole::Leaf
+            } else if template || shared.contains(&volume.volume) {
+                VolumeRole::Shared
+            } else {
+                VolumeRole::Internal
             };
             volume.placed(role, sequence)
         };

@@ -38,7 +38,7 @@ pub fn read_id(text: &str, what: &str) -> Result<Uuid, Malformed> {
 
 /// An empty text means none.
 pub(crate) fn read_optional_id(text: &str, what: &str) -> Result<Option<Uuid>, Malformed> {
-    (!text.is_empty()).then(|| read_id(text, what)).transpose()
+    if text.is_empty() { Ok(None) } else { read_id(text, what).map(Some) }
 }
 
 pub(crate) fn optional_id(id: Option<Uuid>) -> String {
@@ -106,9 +106,10 @@ pub fn domain(root: &DomainRoot) -> v1::DomainTarget {
 }
 
 pub fn read_domain(target: &v1::DomainTarget, identity: PoolIdentity) -> Result<DomainRoot, Malformed> {
-    let (path, local) = (target.path.clone(), target.local);
-    let location = if target.block { Location::Block { device: path } } else { Location::File { path, local } };
-    let extents = (!target.extents.is_empty()).then(|| decoded(&target.extents)).transpose()?;
+    let path = target.path.clone();
+    let location =
+        if target.block { Location::Block { device: path } } else { Location::File { path, local: target.local } };
+    let extents = if target.extents.is_empty() { None } else { Some(decoded(&target.extents)?) };
     let header_offsets = target.header_offsets.clone();
     Ok(DomainRoot { extents, header_offsets, ..identity.root(read_id(&target.domain_id, "domain")?, location) })
 }

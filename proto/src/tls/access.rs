@@ -50,14 +50,16 @@ impl Peer {
         // A joined host's commands use its member identity, and the host with the admin's may be lost.
         let can_sign = principal.role == Role::Member && roles.contains(&Role::Admin);
         let roles: Vec<String> = roles.iter().map(Role::to_string).collect();
-        let hint = match roles.is_empty() {
-            true => "this server does not know the call; it may need an upgrade".to_owned(),
-            false if can_sign => format!(
+        let hint = if roles.is_empty() {
+            "this server does not know the call; it may need an upgrade".to_owned()
+        } else if can_sign {
+            format!(
                 "pass --tls-dir with an identity of the role {}; a member that has the CA's key can sign one: sdm cert \
                  issue root --role admin --dir ./admin --ca-dir MEMBER_IDENTITY_DIR",
                 roles.join(" or ")
-            ),
-            false => format!("use an identity with the role {}", roles.join(" or ")),
+            )
+        } else {
+            format!("use an identity with the role {}", roles.join(" or "))
         };
         Err(Refusal::new(Class::Denied, Reason::RoleDenied, format!("{principal} may not {action}")).hint(hint))
     }
