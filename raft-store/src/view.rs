@@ -145,14 +145,20 @@ impl ViewHandle {
     pub(crate) fn publish(&self, view: StateView, touched: impl IntoIterator<Item = Touched>) {
         self.replace(view, |rows| {
             if !rows.is_empty() {
-                touched.into_iter().filter_map(|row| rows.get(&row)).flatten().for_each(|(_, wake)| wake.notify_one());
+                for (_, wake) in touched.into_iter().filter_map(|row| rows.get(&row)).flatten() {
+                    wake.notify_one();
+                }
             }
         });
     }
 
     /// Publishes a view that replaces the whole state, so any row may have changed.
     pub(crate) fn publish_replacement(&self, view: StateView) {
-        self.replace(view, |rows| rows.values().flatten().for_each(|(_, wake)| wake.notify_one()));
+        self.replace(view, |rows| {
+            for (_, wake) in rows.values().flatten() {
+                wake.notify_one();
+            }
+        });
     }
 
     fn replace(&self, view: StateView, wake_rows: impl FnOnce(&HashMap<Touched, Vec<(u64, Arc<Notify>)>>)) {

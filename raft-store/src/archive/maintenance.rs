@@ -143,7 +143,10 @@ impl Archive {
         loop {
             let databases: Vec<Database> = locked(&self.catalog).databases.values().cloned().collect();
             let is_over = databases.iter().map(|database| database.bytes).sum::<u64>() > self.settings.bytes_max;
-            match databases.iter().filter(|_| is_over).min_by_key(|database| database.claimed.last()) {
+            if !is_over {
+                return;
+            }
+            match databases.iter().min_by_key(|database| database.claimed.last()) {
                 Some(oldest) => self.expire(oldest),
                 None => return,
             }

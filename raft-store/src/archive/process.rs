@@ -59,7 +59,9 @@ fn send(mut socket: &UnixStream, header: &impl Serialize, values: &[Bytes]) -> i
     let lengths: Vec<usize> = values.iter().map(Bytes::len).collect();
     let header = rmp_serde::to_vec(&(header, lengths)).map_err(io::Error::other)?;
     let mut message = [&(header.len() as u32).to_be_bytes()[..], &header].concat();
-    values.iter().for_each(|value| message.extend_from_slice(value));
+    for value in values {
+        message.extend_from_slice(value);
+    }
     socket.write_all(&message)
 }
 

@@ -128,10 +128,13 @@ impl<R: Record> Selection<R> {
     #[must_use]
     pub fn continued(&self) -> Self {
         let mut query = self.query.clone();
-        match self.farthest().filter(|_| self.records >= query.count as usize) {
-            Some((last, _)) if query.newest_first => query.after = last - 1,
-            Some((last, _)) => query.before = last + 1,
-            None => {}
+        let is_full = self.records >= query.count as usize;
+        if is_full && let Some((last, _)) = self.farthest() {
+            if query.newest_first {
+                query.after = last - 1;
+            } else {
+                query.before = last + 1;
+            }
         }
         Self::new(query)
     }

@@ -128,8 +128,13 @@ impl Archive {
             let mut blocks: Vec<(u64, Span)> = Vec::new();
             for summary in database.summaries()? {
                 let key = summary.bounds.and_then(|bounds| nearest_key(&query, &bounds));
-                let key = key.filter(|_| wanted.overlaps(entries_of(&summary)) && has_terms(&query, &summary));
-                blocks.extend(key.map(|key| (key, entries_of(&summary))));
+                let entries = entries_of(&summary);
+                if let Some(key) = key
+                    && wanted.overlaps(entries)
+                    && has_terms(&query, &summary)
+                {
+                    blocks.push((key, entries));
+                }
             }
             blocks.sort_by_key(|(key, _)| order(Some(*key)));
             for (key, entries) in blocks {
@@ -208,7 +213,7 @@ impl Archive {
         catalog.errors += u64::from(error.is_some());
         let had_failed = std::mem::replace(&mut catalog.write_error, error.map(ToString::to_string)).is_some();
         drop(catalog);
-        if let Some(error) = error.filter(|_| !had_failed) {
+        if !had_failed && let Some(error) = error {
             tracing::warn!(event = "archive_write_failed", %error, "cannot write the history archive");
         }
     }

@@ -192,8 +192,9 @@ impl RaftLogReader<TypeConfig> for LogReader {
             }
             let piece = reader.read(rest.clone(), READ_BYTES).await?;
             let first = piece.first().map(|entry| entry.log_id.index);
-            let Some(last) = piece.last().filter(|_| first == Some(rest.start)) else {
-                return Err(io::Error::from(RecordError::Missing(rest.start)));
+            let last = match piece.last() {
+                Some(last) if first == Some(rest.start) => last,
+                _ => return Err(io::Error::from(RecordError::Missing(rest.start))),
             };
             let rest = last.log_id.index + 1..rest.end;
             Ok(Some((stream::iter(piece.into_iter().map(Ok)), (reader, rest))))

@@ -116,7 +116,9 @@ pub(crate) fn seal(key: &[u8], body: &[u8]) -> Vec<u8> {
 fn seal_parts(key: &[u8], parts: [&[u8]; 2]) -> Vec<u8> {
     let mut value = Vec::with_capacity(4 + parts.iter().map(|part| part.len()).sum::<usize>());
     value.extend_from_slice(&[0; 4]);
-    parts.iter().for_each(|part| value.extend_from_slice(part));
+    for part in parts {
+        value.extend_from_slice(part);
+    }
     if let Some((sum, body)) = value.split_first_chunk_mut::<4>() {
         *sum = checksum(key, body).to_le_bytes();
     }

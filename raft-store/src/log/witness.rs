@@ -164,10 +164,10 @@ impl WitnessHandle {
 
 /// Skips the update if a vote is pending, because the vote writes newer metadata.
 fn write_behind(witness: &Mutex<Witness>, vote_waits: &AtomicBool, metadata: &LogMetadata) -> io::Result<()> {
-    match vote_waits.load(Ordering::Relaxed) {
-        true => Ok(()),
-        false => witness.lock().unwrap_or_else(PoisonError::into_inner).write(metadata),
+    if vote_waits.load(Ordering::Relaxed) {
+        return Ok(());
     }
+    witness.lock().unwrap_or_else(PoisonError::into_inner).write(metadata)
 }
 
 /// Writes the newest metadata periodically, and once more after the writer exits.

@@ -144,8 +144,8 @@ impl Writer {
         let mut writes = Vec::from_iter(first);
         let mut bytes: usize = writes.iter().map(Queued::bytes).sum();
         // A truncation ends its batch, because its deletion follows the metadata and would remove later entries too.
-        let goes_on = |last: &Queued| !matches!(last.write, Write::Truncate { .. });
-        while writes.last().is_some_and(goes_on) && bytes < BATCH_BYTES_MAX {
+        let continues_batch = |last: &Queued| !matches!(last.write, Write::Truncate { .. });
+        while writes.last().is_some_and(continues_batch) && bytes < BATCH_BYTES_MAX {
             let Ok(write) = self.queue.try_recv() else { break };
             bytes += write.bytes();
             writes.push(write);

@@ -151,7 +151,9 @@ mod tests {
         let disk = MemberDisk::open(dir.path()).await.expect("a new directory opens");
         let file = disk.snapshots.create("rows").expect("a file");
         let mut writer = SnapshotWriter::begin(file, &SnapshotHeader::of(view)).expect("written");
-        rows.for_each(|row| writer.row(&row).expect("written"));
+        for row in rows {
+            writer.row(&row).expect("written");
+        }
         writer.finish().expect("written");
         disk.snapshots.open("rows").expect("there")
     }

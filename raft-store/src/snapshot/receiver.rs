@@ -25,17 +25,18 @@ pub struct SnapshotReceiver {
 impl SnapshotReceiver {
     /// Makes the temporary file for a snapshot of `length` bytes.
     pub async fn begin(dir: &SnapshotDirectory, length: u64) -> io::Result<Self> {
-        let maker = dir.clone();
-        let (temporary, file) = dir.disk().blocking(move || maker.create_temporary()).await?;
+        let directory = dir.clone();
+        let (temporary, file) = dir.disk().blocking(move || directory.create_temporary()).await?;
         Ok(SnapshotReceiver { dir: dir.clone(), file: Some(file), temporary, announced: length, received: 0 })
     }
 
     /// Writes the next chunk. Fails if the announced length is exceeded. Any error ends the transfer.
     pub async fn append(&mut self, piece: Bytes) -> Result<(), SnapshotError> {
         self.received += piece.len() as u64;
-        let Some(mut file) = self.file.take().filter(|_| self.received <= self.announced) else {
+        let Some(mut file) = self.file.take() else { return Err(SnapshotError::Other) };
+        if self.received > self.announced {
             return Err(SnapshotError::Other);
-        };
+        }
         let written = self
             .dir
             .disk()
@@ -51,9 +52,10 @@ impl SnapshotReceiver {
     /// Syncs and verifies the file, and loads its state. A wrong length or hash, corruption or a newer version is
     /// refused here, before Raft discards any of its log.
     pub async fn finish(mut self, hash: [u8; 32]) -> Result<SnapshotFile, SnapshotError> {
-        let Some(mut file) = self.file.take().filter(|_| self.received == self.announced) else {
+        let Some(mut file) = self.file.take() else { return Err(SnapshotError::Other) };
+        if self.received != self.announced {
             return Err(SnapshotError::Other);
-        };
+        }
         let (dir, temporary) = (self.dir.clone(), self.temporary.clone());
         let received = self
             .dir

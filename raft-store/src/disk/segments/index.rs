@@ -105,10 +105,8 @@ impl Index {
 
     fn delete(&mut self, from: &[u8], to: &[u8]) -> bool {
         let (Some(from), Some(to)) = (Key::new(from), Key::new(to)) else { return false };
-        let keys: Vec<Key> = match from < to {
-            true => self.places.range(from..to).map(|(key, _)| *key).collect(),
-            false => Vec::new(),
-        };
+        let keys: Vec<Key> =
+            if from < to { self.places.range(from..to).map(|(key, _)| *key).collect() } else { Vec::new() };
         for key in keys {
             if let Some(place) = self.places.remove(&key) {
                 self.gone(&place);

@@ -127,7 +127,9 @@ pub(super) fn put_record(to: &mut Vec<u8>, segment: u64, record: u64, batch: &Ba
     let length = u32::try_from(changes.len()).map_err(|_| too_long())?;
     let sum = checksum(segment, record, changes);
     let fields = length.to_le_bytes().into_iter().chain(sum.to_le_bytes()).chain(record.to_le_bytes());
-    front.iter_mut().zip(fields).for_each(|(byte, field)| *byte = field);
+    for (byte, field) in front.iter_mut().zip(fields) {
+        *byte = field;
+    }
     Ok(())
 }
 
