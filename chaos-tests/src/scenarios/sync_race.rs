@@ -152,9 +152,10 @@ impl Writer {
         let record = record(self.durable + 1);
         file.write_all_at(&record, at)?;
         let called = Instant::now();
-        match self.bare {
-            true => file.sync_data()?,
-            false => sdm_raft_store::disk::sync_data(file)?,
+        if self.bare {
+            file.sync_data()?;
+        } else {
+            sdm_raft_store::disk::sync_data(file)?;
         }
         self.durable += 1;
         self.newest = Some((called, Instant::now()));

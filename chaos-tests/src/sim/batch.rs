@@ -233,9 +233,10 @@ impl Batch {
         if undecided > 0 {
             println!("seeds with an undecided linearizability check: {undecided}");
         }
-        let again = match self.check_determinism {
-            true => format!(", seeds that differed when run again: {:?}", sum.differed),
-            false => String::new(),
+        let again = if self.check_determinism {
+            format!(", seeds that differed when run again: {:?}", sum.differed)
+        } else {
+            String::new()
         };
         println!(
             "{}: {seeds} seeds, {} s simulated in {seconds:.0} s, {} operations, {} unknown, {} comparisons, \

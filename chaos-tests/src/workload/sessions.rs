@@ -22,7 +22,9 @@ pub async fn keep_alive(endpoints: &mut Endpoints, history: &History) {
         let asked = json!({ "session": session.id });
         history.event(kind, &format!("renewer-{number}"), "keepalive", "", asked);
     };
-    sessions.iter().enumerate().for_each(|(number, session)| event("invoke", number, session));
+    for (number, session) in sessions.iter().enumerate() {
+        event("invoke", number, session);
+    }
     let call = |channel| {
         let request = v1::KeepAliveRequest { sessions: sessions.clone() };
         async move { locks(channel).keep_alive(request).await }

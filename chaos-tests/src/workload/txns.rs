@@ -85,9 +85,10 @@ impl TxnClient {
         };
         let Some(known) = known else { return };
         let other_name = self.random.random_range(0..3) == 0;
-        let (name, expected) = match other_name {
-            true => (format!("{}-other", known.name), Reason::RequestIdReused.as_ref()),
-            false => (known.name.clone(), known.reason.as_str()),
+        let (name, expected) = if other_name {
+            (format!("{}-other", known.name), Reason::RequestIdReused.as_ref())
+        } else {
+            (known.name.clone(), known.reason.as_str())
         };
         let process = format!("txn-{}", self.number);
         if !other_name {

@@ -77,7 +77,13 @@ async fn entries_are_witnessed_lazily_and_earlier_crash_is_harmless() {
 
 #[tokio::test]
 async fn missing_or_damaged_witness_is_refused() {
-    for damage in [|bytes: &mut Vec<u8>| bytes.clear(), |bytes: &mut Vec<u8>| bytes.iter_mut().for_each(|b| *b ^= 1)] {
+    let clear: fn(&mut Vec<u8>) = |bytes| bytes.clear();
+    let flip_bits: fn(&mut Vec<u8>) = |bytes| {
+        for byte in bytes {
+            *byte ^= 1;
+        }
+    };
+    for damage in [clear, flip_bits] {
         let machine = SimulatedDisk::new();
         let mut opened = open(&machine.start(), 1).await.expect("opens");
         append(&mut opened.log_store, blanks(1, 0..3)).await;

@@ -56,7 +56,9 @@ impl Image {
         for at in (0..=self.bytes - self.run).step_by(self.step as usize) {
             blake3::Hasher::new().update(&at.to_le_bytes()).finalize_xof().fill(&mut data);
             if self.mask != u8::MAX {
-                data.iter_mut().for_each(|byte| *byte &= self.mask);
+                for byte in &mut data {
+                    *byte &= self.mask;
+                }
             }
             file.write_all_at(&data, at).expect("its data");
         }
@@ -149,7 +151,11 @@ impl Bench {
     fn move_to(&self, row: &str, target: f64, image: Image, to: &str, peer: impl Fn(&str, &str, &str)) {
         if is_selected(row) {
             self.make_disk(image, "left", None);
-            let undo = || ["disk move d --to left", "gc run"].into_iter().for_each(|line| drop(self.sdm(line)));
+            let undo = || {
+                for line in ["disk move d --to left", "gc run"] {
+                    drop(self.sdm(line));
+                }
+            };
             self.compare(row, target, &format!("disk move d --to {to}"), undo, peer);
         }
     }

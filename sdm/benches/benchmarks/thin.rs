@@ -56,7 +56,9 @@ fn measure(mut rig: Rig, case: &str) {
     let mib = setting("SDM_BENCH_MIB", 8192_u64).max(count * FILLED_EXTENTS_MIN * extent_mib);
     let _lun = create_domain(&rig, extent_mib);
     let disks: Vec<String> = (0..count).map(|index| format!("disk-{index}")).collect();
-    disks.iter().for_each(|disk| done(&rig, &format!("disk create {disk} --domain san --size 64G --format qcow2")));
+    for disk in &disks {
+        done(&rig, &format!("disk create {disk} --domain san --size 64G --format qcow2"));
+    }
     let (guest, console, file) = (host::linux_guest_dir(), rig.cluster.path("console"), rig.cluster.path("linux.xml"));
     let mut arguments = vec![SCRIPT, "xml", text(&guest), "linux", text(&console)];
     arguments.extend(disks.iter().map(String::as_str));

@@ -98,7 +98,9 @@ fn audit_distinguishes_orphaned_foreign_and_missing_entries() {
     assert!(found(&audit).iter().all(|(kind, _)| kind == "unknown"), "{audit:#}");
 
     // A member compares a large listing on another thread.
-    (0..2_100).for_each(|at| std::fs::write(images.join(format!("file-{at}")), "").expect("a file is written"));
+    for at in 0..2_100 {
+        std::fs::write(images.join(format!("file-{at}")), "").expect("a file is written");
+    }
     let large = sdm.done(&["gc", "audit", "share", "--grace", "200ms"]);
     assert_eq!(large["unknown"], found(&audit).len() + 2_100);
     assert_eq!(large["known"], 2);

@@ -60,7 +60,11 @@ fn check_form(value: &Value, place: &str) {
                 check_form(value, &format!("{place}.{key}"));
             }
         }
-        Value::Array(array) => array.iter().for_each(|value| check_form(value, place)),
+        Value::Array(array) => {
+            for value in array {
+                check_form(value, place);
+            }
+        }
         _ => {}
     }
 }

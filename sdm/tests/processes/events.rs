@@ -50,7 +50,9 @@ fn events_arrive_once_and_in_order_across_member_failure() {
         let others = cluster::Sdm { endpoints: endpoints[1..].to_vec(), ..cluster.sdm() };
         others.done(&["disk", "create", &format!("disk-{n}"), "--domain", "share-1", "--size", "1MiB"]);
     };
-    (0..4).for_each(make);
+    for n in 0..4 {
+        make(n);
+    }
     until("the first events arrive", || {
         let count = received.lock().expect("the mutex is not poisoned").len();
         if count >= 4 { Ok(()) } else { Err(format!("{count} events")) }

@@ -48,7 +48,9 @@ impl World {
         let world = Self::new();
         let daemons = HOSTS.map(|host| world.daemon(host));
         world.sdm.done(ENABLE);
-        HOSTS.iter().for_each(|host| _ = world.host(host));
+        for host in HOSTS {
+            _ = world.host(host);
+        }
         (world, daemons)
     }
 
@@ -200,7 +202,9 @@ fn sanlock_agrees_with_sdm_through_restarts_until_it_is_disabled() {
     world.cluster.kill("host-2");
     world.sdm.done(&["domain", "sanlock", "disable", "d1"]);
     world.cluster.start_node("host-2");
-    daemons.iter().for_each(await_no_lockspace);
+    for daemon in &daemons {
+        await_no_lockspace(daemon);
+    }
 }
 
 #[test]

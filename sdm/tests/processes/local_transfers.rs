@@ -99,7 +99,9 @@ fn command_reports_a_full_target_that_the_worker_could_not_write() {
 #[test]
 fn both_ends_of_a_pull_share_buffers_with_their_supervisors() {
     let (cluster, files) = (Cluster::start(&Topology::two_hosts()), Scratch::new("files"));
-    ["share-1", "share-2"].into_iter().for_each(|domain| drop(cluster.make_domain(domain)));
+    for domain in ["share-1", "share-2"] {
+        drop(cluster.make_domain(domain));
+    }
     let (sdm, file, exported) = (cluster.sdm(), noise(files.path(), "image", 64), files.join("exported"));
     sdm.done(&["disk", "import", text(&file), "--name", "web", "--domain", "share-1", "--format", "raw"]);
     run_observed(&cluster, "disk move web --to share-2", &["host-1", "host-2"], uses_shared_memory);

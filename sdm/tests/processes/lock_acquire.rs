@@ -193,7 +193,9 @@ fn shared_holders_coexist_and_exclusive_waits_for_all() {
     let cluster = Shared::cluster();
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let mut readers = ["a", "b"].map(|name| Holder::start(&sdm, &files, name, "shared", &["--mode", "S"]));
-    readers.iter_mut().for_each(|reader| _ = reader.held());
+    for reader in &mut readers {
+        _ = reader.held();
+    }
     let mut writer = Holder::start(&sdm, &files, "writer", "shared", &["--wait", "2m"]);
     waits_in_line(&sdm, "user/shared", 1);
     let [a, b] = readers;

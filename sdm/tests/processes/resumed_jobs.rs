@@ -119,7 +119,9 @@ impl SlowJob {
         let writers: Vec<_> =
             children_of(cluster.pid(worker)).into_iter().filter(|pid| writes_to(*pid, name)).collect();
         assert!(!writers.is_empty(), "no process writes the copy");
-        writers.into_iter().for_each(|writer| send(writer, Signal::KILL));
+        for writer in writers {
+            send(writer, Signal::KILL);
+        }
         self
     }
 
@@ -209,7 +211,9 @@ fn import_of_a_changed_file_starts_over() {
     let SlowJob { command, line, id, .. } = SlowJob::start(&sdm, &import_line(&image, "a"), &domain);
     command.kill();
     let file = File::options().write(true).open(&image).expect("the image");
-    (0..32).for_each(|table| file.write_all_at(&vec![0; 2 << 20], table << 29).expect("zeroed"));
+    for table in 0..32 {
+        file.write_all_at(&vec![0; 2 << 20], table << 29).expect("zeroed");
+    }
     sdm.done(&["job", "limit", &id, "none"]);
     let imported = sdm.done(&line.iter().map(String::as_str).collect::<Vec<_>>());
     run(

@@ -54,7 +54,9 @@ fn backups_rotate_and_a_failure_removes_nothing() {
     let (dir, name) = (cluster.path("node-a").join("backups"), file_name(&first));
     assert_eq!(first.parent(), Some(dir.as_path()));
     let foreign = [name.replace("node-a", "node-a-2"), format!("{name}.keep"), "notes".to_owned()];
-    foreign.iter().for_each(|name| std::fs::write(dir.join(name), "not ours").expect("written"));
+    for name in &foreign {
+        std::fs::write(dir.join(name), "not ours").expect("written");
+    }
     await_files(&sdm, |files| files.len() == 2 && !first.exists());
 
     // A directory in the place of the temporary file makes each attempt fail.

@@ -96,7 +96,9 @@ fn new_boot_at_a_new_address_waits_for_confirm_down() {
     cluster.set_launcher("host-1", ["unshare", "-m", "sh", "-c", script, text(&boot_id)].map(str::to_owned).into());
     cluster.add_worker("unused", &[]);
     let (old, new) = (cluster.address_of("host-1").to_owned(), cluster.address_of("unused").to_owned());
-    cluster.arguments_mut("host-1").iter_mut().filter(|word| **word == old).for_each(|word| word.clone_from(&new));
+    for word in cluster.arguments_mut("host-1").iter_mut().filter(|word| **word == old) {
+        word.clone_from(&new);
+    }
     cluster.start_node("host-1");
     let check = await_check(status(&sdm), "WORKER_CLONED");
     assert_eq!(sdm.done(&["worker", "show", "host-1"])["boot_id"], before["boot_id"]);

@@ -127,7 +127,9 @@ async fn lvm_reads_a_domain_through_its_life() {
         assert_lvm_agrees(&[a, b, c], 1).await;
 
         let luns = Luns::open(&FileStorage, &domain(a, 1)).await.unwrap();
-        (0..).map_while(|extent| luns.extent(extent)).for_each(|area| area.write(b"old data").unwrap());
+        for area in (0..).map_while(|extent| luns.extent(extent)) {
+            area.write(b"old data").unwrap();
+        }
         done(execute(&FileStorage, delete(a)).await);
         assert!(report(&[a, b, c], "pvs", "pv_name").is_empty());
         layout_after(&FileStorage, create(&[c, b, a], 2)).await;

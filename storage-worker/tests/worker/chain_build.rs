@@ -118,7 +118,9 @@ fn metadata(domain: &DomainRoot, placement: u128, number: u128) -> VolumeMetadat
 
 fn qemu_io(image: &Path, format: &str, commands: &[&str]) {
     let mut arguments = vec!["-f", format];
-    commands.iter().for_each(|command| arguments.extend(["-c", command]));
+    for command in commands {
+        arguments.extend(["-c", command]);
+    }
     arguments.push(text(image));
     tool("qemu-io", &arguments);
 }
@@ -181,7 +183,9 @@ async fn snapshots(domain: &DomainRoot, base: VolumeFormat, random: &mut Random)
     }
     for number in 2..=5 {
         let source: Vec<Layer> = chain.clone();
-        chain.iter_mut().for_each(|(.., from)| *from = LayerSource::Link);
+        for (.., from) in &mut chain {
+            *from = LayerSource::Link;
+        }
         chain.push((number, VolumeFormat::Qcow2, size(number), LayerSource::Fresh));
         let report = placed(execute(order(domain, number, &chain, Some((number - 1, &source)))).await);
         assert_eq!(report.volumes.len(), chain.len());

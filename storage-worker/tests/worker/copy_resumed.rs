@@ -226,7 +226,9 @@ async fn resume_from_any_checkpoint_gives_same_result_without_rereading() {
         assert!(points.len() >= 3, "{kind:?} has {} checkpoints", points.len());
         for ((checkpoint, point), number) in points.into_iter().enumerate().zip((10..).step_by(2)) {
             stage.rewind(checkpoint);
-            (0..=point.finished.len()).for_each(|volume| stage.write(volume, b"this must not be read again", 0));
+            for volume in 0..=point.finished.len() {
+                stage.write(volume, b"this must not be read again", 0);
+            }
             let reports = placed(stage.run(number, Some(point), OrderContext::silent(), |piece| piece).await).volumes;
             let files = stage.hashed(number, number + 1).await;
             assert_eq!(reports.len(), wanted.len());

@@ -490,9 +490,12 @@ impl SimulatedFile {
         end: u64,
         run: impl FnOnce(&mut Tree, NodeId) -> io::Result<T>,
     ) -> Result<T, StorageError> {
-        self.call(operation, |state| match state.tree.content(self.node)?.bytes >= end {
-            true => run(&mut state.tree, self.node),
-            false => Err(errno(Errno::IO)),
+        self.call(operation, |state| {
+            if state.tree.content(self.node)?.bytes >= end {
+                run(&mut state.tree, self.node)
+            } else {
+                Err(errno(Errno::IO))
+            }
         })
     }
 

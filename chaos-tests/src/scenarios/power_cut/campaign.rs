@@ -174,10 +174,10 @@ impl<'a> Campaign<'a> {
         let mut opened: Vec<bool> = (0..self.cluster.nodes.len()).map(|number| !victims.contains(&number)).collect();
         // Wait for service before pausing the clients, so that a member that cannot start is reported before they time
         // out.
-        let _held = match verify::await_service(&mut self.cluster, self.runtime, &self.history, &mut opened) {
-            true => self.runtime.block_on(load.pause()),
-            false => return Ok(None),
-        };
+        if !verify::await_service(&mut self.cluster, self.runtime, &self.history, &mut opened) {
+            return Ok(None);
+        }
+        let _held = self.runtime.block_on(load.pause());
         let agreement = verify::await_agreement(&mut self.cluster, self.runtime, &self.history, &mut opened);
         if let Some(agreement) = &agreement {
             self.leader.clone_from(&agreement.leader);

@@ -348,9 +348,10 @@ impl DiskClient {
         let (choice, domain) = (self.random.random_range(0..24), domain.to_owned());
         if own.is_empty() || (own.len() < BLOCK_DISKS_MAX && choice < 4) {
             let (name, content) = (self.new_name(), Content::of_one_guest(DISK_BYTES, self.random.random()));
-            return Some(match self.random.random() {
-                true => Op::Import { name, domain, content, size_unknown: self.random.random() },
-                false => Op::Create { name, domain, qcow2: self.random.random() },
+            return Some(if self.random.random::<bool>() {
+                Op::Import { name, domain, content, size_unknown: self.random.random() }
+            } else {
+                Op::Create { name, domain, qcow2: self.random.random() }
             });
         }
         let (disk, known) = pick(&mut self.random, own).clone();
@@ -440,22 +441,20 @@ impl DiskClient {
     }
 
     async fn follow(&mut self, id: &str, op: &Op, first: v1::Transaction) -> OpOutcome {
-        let transaction = match has_ended(&first) {
-            true => first,
-            false => {
-                let disturb_one_of = DISTURB_ONE_OF * self.rarity();
-                if !first.job_id.is_empty() && self.random.random_range(0..disturb_one_of) == 0 {
-                    let rates =
-                        if self.shared.plan.has_luns() { &job_control::HIGH_RATES } else { &job_control::RATES };
-                    job_control::disturb(&mut self.endpoints, &self.shared, &mut self.random, id, rates).await;
-                }
-                if self.random.random_range(0..ABORT_ONE_OF) == 0 {
-                    self.abort(id).await;
-                }
-                match follow(&mut self.endpoints, id, FOLLOW_TIMEOUT).await {
-                    Ok(ended) => ended,
-                    Err(why) => return OpOutcome::Unknown(why),
-                }
+        let transaction = if has_ended(&first) {
+            first
+        } else {
+            let disturb_one_of = DISTURB_ONE_OF * self.rarity();
+            if !first.job_id.is_empty() && self.random.random_range(0..disturb_one_of) == 0 {
+                let rates = if self.shared.plan.has_luns() { &job_control::HIGH_RATES } else { &job_control::RATES };
+                job_control::disturb(&mut self.endpoints, &self.shared, &mut self.random, id, rates).await;
+            }
+            if self.random.random_range(0..ABORT_ONE_OF) == 0 {
+                self.abort(id).await;
+            }
+            match follow(&mut self.endpoints, id, FOLLOW_TIMEOUT).await {
+                Ok(ended) => ended,
+                Err(why) => return OpOutcome::Unknown(why),
             }
         };
         let reason = transaction.refusal.as_ref().map(|refusal| refusal.reason.clone()).unwrap_or_default();

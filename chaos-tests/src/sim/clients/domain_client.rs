@@ -316,9 +316,10 @@ impl<'s> DomainClient<'s> {
 
     async fn attach(&mut self) -> Result<(), String> {
         let mut request = v1::AttachDomainRequest::default();
-        match self.shared.plan.is_block(SPARE) {
-            true => request.devices = SPARE_LUNS.map(|lun| format!("{SPARE_PATH}/{lun}")).into(),
-            false => SPARE_PATH.clone_into(&mut request.path),
+        if self.shared.plan.is_block(SPARE) {
+            request.devices = SPARE_LUNS.map(|lun| format!("{SPARE_PATH}/{lun}")).into();
+        } else {
+            SPARE_PATH.clone_into(&mut request.path);
         }
         let attach = |link, header| {
             let request = v1::AttachDomainRequest { header, ..request.clone() };

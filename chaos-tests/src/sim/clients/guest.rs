@@ -90,7 +90,9 @@ impl Content {
     /// All expected bytes of the disk at this size.
     pub fn image(&self, disk_bytes: usize) -> Vec<u8> {
         let mut image = vec![0; disk_bytes];
-        self.written.iter().for_each(|written| written.apply_to(&mut image));
+        for written in &self.written {
+            written.apply_to(&mut image);
+        }
         image
     }
 

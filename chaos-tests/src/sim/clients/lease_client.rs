@@ -226,13 +226,11 @@ impl LeaseClient {
         while (self.shared.now() < done || was_late) && self.shared.now() < until {
             self.write(resource, token);
             was_late = !was_late && self.random.random_range(0..LATE_ONE_OF) == 0;
-            let pause = match was_late {
-                true => {
-                    let ended = until.saturating_sub(self.believed(TTL)) + self.kept_by_the_leader();
-                    ended.saturating_sub(self.shared.now())
-                        + Duration::from_millis(self.random.random_range(0..LATE_BY_MS))
-                }
-                false => RENEW_EVERY,
+            let pause = if was_late {
+                let ended = until.saturating_sub(self.believed(TTL)) + self.kept_by_the_leader();
+                ended.saturating_sub(self.shared.now()) + Duration::from_millis(self.random.random_range(0..LATE_BY_MS))
+            } else {
+                RENEW_EVERY
             };
             tokio::time::sleep(pause).await;
             let sent = self.shared.now();

@@ -120,12 +120,11 @@ async fn confirm_down(shared: &Shared, mut members: Endpoints) {
             async move { workers(channel).get_worker(request).await }
         };
         if let Answer::Done(v1::GetWorkerResponse { worker: Some(lost), .. }) = members.call(TIMEOUT, call).await.0
-            && match is_mistake {
-                true => {
-                    !lost.fencing_transactions.is_empty() && shared.storage.serves(&worker) && has_successors(shared)
-                }
+            && if is_mistake {
+                !lost.fencing_transactions.is_empty() && shared.storage.serves(&worker) && has_successors(shared)
+            } else {
                 // The session that was read must not be that of the next boot.
-                false => named.borrow().as_ref() == Some(&worker),
+                named.borrow().as_ref() == Some(&worker)
             }
         {
             let call = |channel, header: Option<v1::MutationHeader>| {
@@ -202,10 +201,8 @@ async fn form(
     if shared.plan.fences {
         DomainClient::new(shared, members).enable_fencing().await?;
     }
-    let spare = match shared.plan.reattaches {
-        true => Some(DomainClient::new(shared, members).create_spare().await?),
-        false => None,
-    };
+    let spare =
+        if shared.plan.reattaches { Some(DomainClient::new(shared, members).create_spare().await?) } else { None };
     if shared.plan.planted == Some(Planted::StorageNotSynced) {
         // The domains must be durable, or no operation would ever succeed.
         shared.storage.files.forget_syncs();

@@ -254,7 +254,9 @@ impl Drive {
             Some(Job { work: Work::Commit { base, top }, .. }) if *top < leaf => base + 1..top + 1,
             _ => {
                 self.flush_target()?;
-                self.job.iter_mut().for_each(|job| job.is_ready = true);
+                if let Some(job) = &mut self.job {
+                    job.is_ready = true;
+                }
                 return Ok(Some(Step::Ready));
             }
         };
@@ -264,10 +266,8 @@ impl Drive {
             overlay.check_path(host)?;
         }
         overlay.set_backing(backing)?;
-        let (step, what) = match merged.end == leaf {
-            true => (Step::Pulled, "merged-by-pull"),
-            false => (Step::Committed, "merged-by-commit"),
-        };
+        let (step, what) =
+            if merged.end == leaf { (Step::Pulled, "merged-by-pull") } else { (Step::Committed, "merged-by-commit") };
         host.shared.coverage().count(what);
         self.end_job(host)?;
         self.chain.drain(merged);

@@ -187,7 +187,11 @@ impl Libvirtd {
         let incoming = target.prepare(definition, true).await?;
         if is_thin && rand::random_ratio(2, 3) {
             let until = self.shared.now() + BURST;
-            self.with_process(vm, pid, |qemu| qemu.guest.iter_mut().for_each(|guest| guest.burst_until = until));
+            self.with_process(vm, pid, |qemu| {
+                if let Some(guest) = &mut qemu.guest {
+                    guest.burst_until = until;
+                }
+            });
             (if rand::random() { self } else { target }).reached(Some(Step::Burst), vm);
             sleep(BURST).await;
         }

@@ -119,9 +119,8 @@ impl Qemu {
 
     /// A full file system counts for every drive that has a file.
     pub fn cause_of_pause(&self) -> Option<Pause> {
-        let is_full = |drive: &&Drive| match self.has_device_error() {
-            true => drive.error().is_some(),
-            false => !drive.chain[0].volume.block,
+        let is_full = |drive: &&Drive| {
+            if self.has_device_error() { drive.error().is_some() } else { !drive.chain[0].volume.block }
         };
         match self.state {
             VmState::Running | VmState::Paused => None,
@@ -170,7 +169,9 @@ impl Qemu {
             self.drives.iter_mut().flat_map(Drive::nodes).try_for_each(|node| node.check_path(host))?;
         }
         let Some(guest) = self.guest.as_mut().filter(|_| self.state == VmState::Running) else { return Ok(step) };
-        self.drives.iter_mut().filter_map(|drive| drive.leaf().device()).for_each(|device| device.error.set(None));
+        for device in self.drives.iter_mut().filter_map(|drive| drive.leaf().device()) {
+            device.error.set(None);
+        }
         match guest.run(host, &mut self.drives) {
             Err(GuestError::NoRoom) => {
                 host.shared.coverage().count(match self.drives.iter().find_map(Drive::error) {

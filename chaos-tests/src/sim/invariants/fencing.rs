@@ -408,11 +408,12 @@ fn judge_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> 
     }
     let is = |placement: &Option<String>| placement.as_deref() == Some(dir);
     let volume = !name.is_empty() && !name.contains('.');
-    match volume {
-        true if by.in_place.as_ref().is_some_and(|(placement, volume)| placement == dir && volume == name) => None,
-        false if is(&by.projects) || by.kind == DOMAIN => None,
-        true => Some("a published volume was changed by an order that may not write it"),
-        false => Some("a published placement was changed by an order that may not change it"),
+    if volume {
+        let may_write = by.in_place.as_ref().is_some_and(|(placement, volume)| placement == dir && volume == name);
+        if may_write { None } else { Some("a published volume was changed by an order that may not write it") }
+    } else {
+        let may_change = is(&by.projects) || by.kind == DOMAIN;
+        if may_change { None } else { Some("a published placement was changed by an order that may not change it") }
     }
 }
 

@@ -55,9 +55,10 @@ impl Nemesis {
         }
         for Strike { step, host, vm, .. } in self.strikes.extract_if(.., |strike| strike.at <= now).collect::<Vec<_>>()
         {
-            let (fault, (shortest, longest)) = match step == Step::Burst && self.random.random_ratio(3, 4) {
-                true => (Some(self.cut_off(host)), BURST_OUTAGE_MS),
-                false => (self.draw_against(host, vm), (40, 2_500)),
+            let (fault, (shortest, longest)) = if step == Step::Burst && self.random.random_ratio(3, 4) {
+                (Some(self.cut_off(host)), BURST_OUTAGE_MS)
+            } else {
+                (self.draw_against(host, vm), (40, 2_500))
             };
             if let Some(fault) = fault {
                 self.shared.coverage().count(step.struck());
@@ -96,7 +97,10 @@ impl Nemesis {
         let (host, vm) = pick(&mut self.random, &vms).clone();
         if self.has_lasting_fault() || self.away().contains(&host) || self.random.random_ratio(1, 2) {
             let time = millis(&mut self.random, 100, 6_000);
-            return self.draw_against(host, vm).into_iter().for_each(|fault| self.start(sim, fault, now, time));
+            if let Some(fault) = self.draw_against(host, vm) {
+                self.start(sim, fault, now, time);
+            }
+            return;
         }
         let cut = Fault::Cut("vm-host-cut-off", between(std::slice::from_ref(&host), &self.plan().member_names()));
         let faults = match self.random.random_range(0..6) {

@@ -64,9 +64,10 @@ impl OrderRunner for KillingRunner {
         let is_resumed = order.resume_point().is_some();
         let this = self.clone();
         async move {
-            let outcome = match this.shared.works() && rand::random_ratio(1, KILLED_ONE_OF) {
-                true => this.strike(order, context).await,
-                false => this.runner.run(order, context).await,
+            let outcome = if this.shared.works() && rand::random_ratio(1, KILLED_ONE_OF) {
+                this.strike(order, context).await
+            } else {
+                this.runner.run(order, context).await
             };
             if is_resumed && matches!(outcome, Outcome::Done(_)) {
                 this.shared.coverage().count("copies-resumed");

@@ -80,7 +80,9 @@ impl LookupCache {
     pub fn forget_beneath(&self, worker: &str, path: &str) {
         // `0` is the character after `/`.
         let [from, to] = ['/', '0'].map(|end| (worker.to_owned(), format!("{path}{end}")));
-        self.lookups().entries.extract_if(from..to, |_, _| true).for_each(drop);
+        for entry in self.lookups().entries.extract_if(from..to, |_, _| true) {
+            drop(entry);
+        }
     }
 
     pub fn renamed(&self, from: &str, to: &str) {

@@ -84,7 +84,9 @@ impl Operations {
     fn timed(&mut self, name: &'static str, command: Command) -> Reply {
         self.index += 1;
         let entry = Entry { stamp_ms: self.index, unix_ms: 0, entropy: [3; 16], command };
-        self.beyond.iter_mut().step_by(64).for_each(|byte| *byte = byte.wrapping_add(1));
+        for byte in self.beyond.iter_mut().step_by(64) {
+            *byte = byte.wrapping_add(1);
+        }
         std::hint::black_box(&self.beyond);
         let begun = Instant::now();
         let reply = self.state.apply(self.index, &entry);

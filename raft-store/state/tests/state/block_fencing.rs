@@ -106,9 +106,13 @@ impl BlockScene {
 
     fn begin_at_w1(&mut self, spec: Spec) -> TxnId {
         let others = ["w2", "w3"].map(worker_id);
-        others.into_iter().for_each(|worker| _ = self.site.world.begin(Spec::Worker(WorkerChange::Drain { worker })));
+        for worker in others {
+            _ = self.site.world.begin(Spec::Worker(WorkerChange::Drain { worker }));
+        }
         let txn = self.site.world.begin(spec);
-        others.into_iter().for_each(|worker| _ = self.site.world.begin(Spec::Worker(WorkerChange::Undrain { worker })));
+        for worker in others {
+            _ = self.site.world.begin(Spec::Worker(WorkerChange::Undrain { worker }));
+        }
         assert_eq!(assignment_of(&self.site.world, txn).expect("an attempt").0, "w1");
         txn
     }
@@ -209,7 +213,9 @@ fn lost_writer_without_guests_is_revoked_and_its_space_is_free_only_then() {
 fn idle_host_and_exporting_host_keep_their_keys() {
     let mut scene = BlockScene::fenced(false);
     let (disk, txn) = (scene.site.disks[0], scene.begin_at_w1(Spec::ExportDisk { disk: scene.site.disks[0] }));
-    ["w1", "w2"].into_iter().for_each(|host| scene.site.world.lose(host));
+    for host in ["w1", "w2"] {
+        scene.site.world.lose(host);
+    }
     scene.site.world.apply(Command::Abort { txn, reason: String::new() });
     scene.commit(Spec::DeleteDisk { disk });
     scene.settle();
@@ -408,9 +414,15 @@ fn lost_host_registers_on_a_new_lun_when_it_returns() {
 fn domain_recovers_after_all_hosts_were_to_be_revoked() {
     let mut scene = BlockScene::fenced(false);
     scene.start_guest();
-    HOSTS.into_iter().for_each(|host| scene.site.world.lose(host));
-    HOSTS.into_iter().for_each(|host| scene.site.confirm_down(host));
-    HOSTS.into_iter().for_each(|host| scene.reboot(host));
+    for host in HOSTS {
+        scene.site.world.lose(host);
+    }
+    for host in HOSTS {
+        scene.site.confirm_down(host);
+    }
+    for host in HOSTS {
+        scene.reboot(host);
+    }
     scene.settle();
     assert_eq!(HOSTS.map(|host| scene.key(host)), [Registered; 3]);
     assert!(scene.lengths(0) == [3] && scene.may_start("w2", 0));
@@ -519,7 +531,9 @@ fn take(scene: &mut BlockScene, step @ (action, host, disk, which): (u8, usize, 
         (37..39, _) if scene.site.world.worker(host).is_live() => scene.site.world.lose(host),
         (39..42, _) if is_observer => {
             let seen = [HostState::Live, HostState::Silent, HostState::Silent][which % 3];
-            lost.into_iter().for_each(|lost| scene.site.see(host, 0, lost, seen));
+            if let Some(lost) = lost {
+                scene.site.see(host, 0, lost, seen);
+            }
         }
         // The order fails, before or after it has changed the array.
         (42, Some((host, assignment, _))) => {

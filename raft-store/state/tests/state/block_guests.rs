@@ -200,7 +200,9 @@ fn seal_for_a_migration_is_repeated_if_the_guest_has_stopped() {
 #[test]
 fn another_worker_seals_for_a_fenced_host() {
     let mut scene = extended();
-    HOSTS.into_iter().for_each(|host| scene.site.world.lose(host));
+    for host in HOSTS {
+        scene.site.world.lose(host);
+    }
     scene.site.confirm_down("w1");
     assert!(HOSTS.iter().all(|host| scene.seal_of(host).is_none()));
     scene.site.connect("w2", "boot");

@@ -178,7 +178,9 @@ fn create(disk: &str, domain: DomainId, extents: u64) -> Spec {
 }
 
 fn work(world: &mut World) {
-    (0..4).for_each(|_| world.work("w1", world.session_of("w1")));
+    for _ in 0..4 {
+        world.work("w1", world.session_of("w1"));
+    }
 }
 
 fn commit(world: &mut World, spec: Spec) {
@@ -224,7 +226,9 @@ fn disks_return_with_their_extents_and_are_hidden_until_the_last_page() {
 
     commit(&mut group.world, create("rest", group.domain, u64::from(EXTENTS) - 4));
     let disks: Vec<DiskId> = group.world.state.disks.values().map(|disk| disk.id).collect();
-    disks.into_iter().for_each(|disk| commit(&mut group.world, Spec::DeleteDisk { disk }));
+    for disk in disks {
+        commit(&mut group.world, Spec::DeleteDisk { disk });
+    }
     collect(&mut group.world);
     assert_eq!(group.used(), 0);
 }

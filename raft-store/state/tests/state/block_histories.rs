@@ -91,7 +91,9 @@ fn start() -> History {
         world.add_disk("w1", first, disk, domains[domain]);
     }
     let mut history = History::of(world, domains);
-    (0..3).for_each(|worker| history.take(Step::Return { worker, rebooted: false }));
+    for worker in 0..3 {
+        history.take(Step::Return { worker, rebooted: false });
+    }
     history
 }
 

@@ -70,7 +70,9 @@ impl BlockScene {
         let disks = ["disk0", "disk1", "disk2"].map(|disk| add_thin_disk(&mut world, disk, san));
         let site = Site { world, domains: [san, file], disks };
         let mut scene = Self { site, array: Array::default(), ledgers: BTreeMap::new(), records: BTreeMap::new() };
-        HOSTS.into_iter().for_each(|host| scene.site.connect(host, "boot"));
+        for host in HOSTS {
+            scene.site.connect(host, "boot");
+        }
         scene.settle();
         scene
     }
@@ -106,7 +108,9 @@ impl BlockScene {
 
     fn unused(&self, told: &HostVolumes) -> RunSet {
         let mut unused = told.reserve.clone();
-        self.records.values().flatten().for_each(|extent| unused.remove(Run::one(*extent)));
+        for extent in self.records.values().flatten() {
+            unused.remove(Run::one(*extent));
+        }
         unused
     }
 
@@ -131,7 +135,11 @@ impl BlockScene {
         let (mut returned, mut revision) = (RunSet::default(), Token::default());
         if let Some(told) = self.told(host) {
             let mut unused = self.unused(&told);
-            (0..told.surplus).filter_map(|_| unused.take(1, None)).for_each(|run| returned.insert(run));
+            for _ in 0..told.surplus {
+                if let Some(run) = unused.take(1, None) {
+                    returned.insert(run);
+                }
+            }
             revision = told.revision;
         }
         let extensions = self.ledgers.get(host).cloned().unwrap_or_default();
@@ -187,7 +195,9 @@ impl BlockScene {
             _ => world.answer(assignment).expect("a report"),
         };
         if let Report::Live(result) = &mut report {
-            result.volumes.iter_mut().for_each(|volume| volume.file_size = EXTENT);
+            for volume in &mut result.volumes {
+                volume.file_size = EXTENT;
+            }
         }
         self.site.world.report(self.site.world.session_of(host), assignment.token, report);
     }
@@ -219,7 +229,9 @@ impl BlockScene {
 
     /// Reboots all hosts, and panics unless all work then ends and no space stays blocked.
     pub fn heal(&mut self) {
-        HOSTS.into_iter().for_each(|host| self.reboot(host));
+        for host in HOSTS {
+            self.reboot(host);
+        }
         for _ in 0..4 {
             self.settle();
             self.site.world.pass(60_000);

@@ -33,7 +33,9 @@ impl Move {
 
     fn start(&mut self, worker: &str, process: &str) -> SessionRef {
         let session = self.world.open_worker(worker, process);
-        self.domains.into_iter().for_each(|domain| self.world.reach(session, domain, 1 << 39));
+        for domain in self.domains {
+            self.world.reach(session, domain, 1 << 39);
+        }
         session
     }
 
@@ -93,7 +95,9 @@ fn paused_job_waits_for_its_worker_without_a_limit() {
     job.checkpoint(1);
     job.world.begin(Spec::Throttle(ThrottleChange::PauseJob { txn: job.txn }));
     job.world.apply(Command::CloseSession(job.session));
-    (0..5).for_each(|_| job.world.pass(400_000));
+    for _ in 0..5 {
+        job.world.pass(400_000);
+    }
     job.start("w1", "p2");
     assert_eq!(job.assigned("w1").unwrap().resume_point, [1]);
 }

@@ -487,6 +487,8 @@ fn handwritten_catalog_colliding_with_existing_or_pending_rows_is_refused() {
     hostile_to("already in the catalog or in the trash", |contents, trashed| {
         let placement = contents.disks[1].placement;
         contents.disks[1].id = trashed;
-        contents.placements.iter_mut().filter(|row| row.id == placement).for_each(|row| row.disk = trashed);
+        for row in contents.placements.iter_mut().filter(|row| row.id == placement) {
+            row.disk = trashed;
+        }
     });
 }

@@ -67,7 +67,9 @@ proptest! {
         // A member that loads a snapshot takes the runs in another order.
         let mut loaded = FreeRuns::default();
         loaded.grow_to(size);
-        taken.iter().rev().for_each(|run| loaded.take(*run));
+        for run in taken.iter().rev() {
+            loaded.take(*run);
+        }
         prop_assert_eq!(loaded, runs);
     }
 }

@@ -241,7 +241,9 @@ fn adopted_and_fenced(world: &mut World, session: SessionRef) {
     world.work("w1", session);
     world.reach(failing, domain, 0);
     world.report(failing, world.assignments("failing")[0].token, Report::Stopped);
-    ["revoked", "failing"].into_iter().for_each(|worker| world.lose(worker));
+    for worker in ["revoked", "failing"] {
+        world.lose(worker);
+    }
     world.begin(Spec::Worker(WorkerChange::ConfirmDown { worker: world::worker_id("revoked"), session: revoked.id }));
     world.work("w1", session);
     assert_eq!(world.worker("revoked").keys[&domain].state.as_str(), "revoked");

@@ -45,7 +45,9 @@ use sdm_state::tables::work::Report;
 fn operate(world: &mut World, spec: Spec, outcomes: &[LiveOutcome], phase: &str) {
     let txn = world.begin(spec);
     build(world, txn);
-    outcomes.iter().for_each(|outcome| answer(world, txn, outcome.clone()));
+    for outcome in outcomes {
+        answer(world, txn, outcome.clone());
+    }
     assert_eq!(world.phase(txn).as_str(), phase, "{:?}", world.state.txns.get(&txn));
 }
 

@@ -86,7 +86,9 @@ fn a_leaf_that_stays_dirty_is_not_frozen() {
     for (level, refusals) in [(7, 1), (FEATURE_LEVEL_MAX, 2)] {
         let mut scene = Scene::at_level(level);
         let txn = scene.world.begin(scene.snapshot("s1"));
-        (0..refusals).for_each(|_| scene.refuse(txn, "QCOW2_DIRTY"));
+        for _ in 0..refusals {
+            scene.refuse(txn, "QCOW2_DIRTY");
+        }
         assert_eq!(scene.world.refusal_of(txn).reason, "QCOW2_DIRTY");
     }
 }
@@ -202,12 +204,16 @@ fn deleting_a_raw_base(level: u32) -> (Scene, TxnId) {
 fn a_merge_into_a_raw_base_is_raw_unless_a_worker_refuses_that() {
     for (level, refusals, format) in [(8, 0, "raw"), (8, 1, "qcow2"), (7, 0, "qcow2")] {
         let (mut scene, txn) = deleting_a_raw_base(level);
-        (0..refusals).for_each(|_| scene.refuse(txn, "QCOW2_UNSUPPORTED"));
+        for _ in 0..refusals {
+            scene.refuse(txn, "QCOW2_UNSUPPORTED");
+        }
         scene.succeed(txn);
         assert_eq!((scene.chain().len(), scene.volume(scene.chain()[0]).format.as_str()), (1, format));
     }
     let (mut scene, txn) = deleting_a_raw_base(8);
-    (0..2).for_each(|_| scene.refuse(txn, "QCOW2_UNSUPPORTED"));
+    for _ in 0..2 {
+        scene.refuse(txn, "QCOW2_UNSUPPORTED");
+    }
     assert!(matches!(scene.world.phase(txn), Phase::Aborted(_)));
 }
 

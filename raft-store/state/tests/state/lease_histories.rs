@@ -187,7 +187,9 @@ impl History {
             }
             Action::AbortOrReload if pick.is_multiple_of(2) => {
                 let open = self.world.state.open_txns_from(0).next().map(|txn| txn.id);
-                open.into_iter().for_each(|txn| _ = self.world.apply(Command::Abort { txn, reason: "no".into() }));
+                if let Some(txn) = open {
+                    _ = self.world.apply(Command::Abort { txn, reason: "no".into() });
+                }
             }
             Action::AbortOrReload => {
                 self.world.state = State::from_rows(self.world.state.to_rows()).expect("rows decode")

@@ -297,7 +297,9 @@ fn a_lost_target_can_be_forgotten_once_the_run_has_ended() {
     let mut scene = LiveScene::new();
     let (txn, domain) = (switching_move(&mut scene), scene.domains[1]);
     scene.report(txn, failure(Reason::IoFailed));
-    ["w1", "w2"].into_iter().for_each(|worker| scene.world.unreach(scene.world.session_of(worker), domain));
+    for worker in ["w1", "w2"] {
+        scene.world.unreach(scene.world.session_of(worker), domain);
+    }
     let forget = Spec::Domain(DomainChange::Forget { domain });
     assert_eq!(scene.world.state.dry_run(&forget, None).unwrap_err().reason, "DOMAIN_IN_USE");
     end_run(&mut scene.world, false);
@@ -366,7 +368,9 @@ fn what_cannot_be_done_live_is_refused_before_anything_changes() {
         assert!(refusal.reason == "ATTACHED" && refusal.hint.as_str().contains("sdm vm stop web"), "{refusal}");
     }
     assert_eq!(refused(&scene, snapshot_vm("base")).reason, "SNAPSHOT_EXISTS");
-    [w1, scene.world.session_of("w2")].into_iter().for_each(|host| scene.world.reach(host, scene.domains[1], 1));
+    for host in [w1, scene.world.session_of("w2")] {
+        scene.world.reach(host, scene.domains[1], 1);
+    }
     assert_eq!(refused(&scene, scene.move_root()).reason, "NO_SPACE");
     scene.world.unreach(w1, scene.domains[1]);
     let refusal = refused(&scene, scene.move_root());

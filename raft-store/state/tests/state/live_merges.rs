@@ -31,7 +31,9 @@ const MIB: u64 = 1 << 20;
 /// A raw disk with these snapshots, which a VM writes.
 fn running(snapshots: &[&str]) -> Scene {
     let mut scene = Scene::new();
-    snapshots.iter().for_each(|snapshot| scene.commit(create(&scene, snapshot)));
+    for snapshot in snapshots {
+        scene.commit(create(&scene, snapshot));
+    }
     start_vm(&mut scene);
     scene
 }

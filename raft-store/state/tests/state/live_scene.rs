@@ -210,7 +210,9 @@ impl LiveScene {
     pub fn connect(&mut self, worker: &str) {
         let session = self.world.open_worker(worker, &format!("process {}", self.world.index));
         self.world.apply(Command::ReportVmHost { session });
-        self.domains.into_iter().for_each(|domain| self.world.reach(session, domain, 1 << 39));
+        for domain in self.domains {
+            self.world.reach(session, domain, 1 << 39);
+        }
     }
 
     pub fn confirm_down(&mut self, worker: &str) {

@@ -267,7 +267,9 @@ impl Run {
                 let owner = Owner::Session(session.id);
                 let own: Vec<u64> =
                     self.model.locks.iter().filter(|lock| lock.owner == owner).map(|lock| lock.id).collect();
-                own.into_iter().for_each(|id| self.model.give_back(id));
+                for id in own {
+                    self.model.give_back(id);
+                }
             }
             Step::Break { which } => self.break_one(which),
             Step::Noop { name, wait } => self.noop(name, if wait { 20_000 } else { 0 }, None),

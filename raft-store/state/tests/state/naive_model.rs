@@ -405,7 +405,9 @@ fn step(model: &mut Naive, entry: &Entry, reply: &Reply, state: &sdm_state::Stat
             Ok(())
         }
         Command::ExpireSessions { sessions } => {
-            sessions.iter().for_each(|session| model.lose(*session, cluster));
+            for session in sessions {
+                model.lose(*session, cluster);
+            }
             Ok(())
         }
         Command::ReportDomains { session, items } => {

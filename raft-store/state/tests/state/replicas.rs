@@ -108,7 +108,9 @@ pub fn golden_scenario(world: &mut World, session: SessionRef, domain: DomainId)
             None
         });
         // The recording has the encoding of a step only if an entry names it. A repetition is refused.
-        steps.into_iter().for_each(|spec| _ = world.begin(spec));
+        for spec in steps {
+            _ = world.begin(spec);
+        }
         let Some(end) = end else { break };
         // The promoted disk keeps its name, so the last replica has another source.
         let disks = vec![disks[usize::from(end == ReplicaChange::Promote)]];
@@ -209,7 +211,9 @@ fn sync_five_times(mut scene: Scene, level: u32) {
     assert_eq!(scene.sync(), [(2, false); 2]);
     assert_eq!(scene.snapshots(scene.target(1)).len(), 3, "the large base stays");
     assert_eq!(scene.points(), if level == 9 { &[2, 3][..] } else { &[1, 2, 3] });
-    (0..2).for_each(|_| _ = scene.sync());
+    for _ in 0..2 {
+        _ = scene.sync();
+    }
     let points: Vec<String> = replica(&scene.world).points.iter().map(|point| point.name.to_string()).collect();
     // From level 10 on, the base that the fourth sync has merged is large again, and keeps its name.
     let all = ["1970-01-04-000000", "1970-01-05-000000", "1970-01-06-000000"];
@@ -281,7 +285,9 @@ fn stopped_disks_are_frozen_one_by_one_if_one_is_dirty() {
 #[test]
 fn only_a_sync_changes_the_disks_of_a_replica_until_it_is_promoted() {
     let mut scene = Scene::new("1");
-    (0..2).for_each(|_| _ = scene.sync());
+    for _ in 0..2 {
+        _ = scene.sync();
+    }
     let disk = scene.target(0);
     let [base, point, _] = scene.world.state.disks.get(&disk).unwrap().volumes[..] else { panic!("three volumes") };
     for spec in [
@@ -324,7 +330,9 @@ fn an_increment_applies_only_to_its_base() {
         let txn = scene.refused(import(disk, wrong));
         assert_eq!(scene.world.refusal_of(txn).reason, Reason::WrongBase);
     }
-    [first, second].into_iter().for_each(|increment| commit(&mut scene.world, import(disk, increment)));
+    for increment in [first, second] {
+        commit(&mut scene.world, import(disk, increment));
+    }
     assert_eq!(scene.snapshots(disk), ["base", "first", "second"]);
 }
 

@@ -68,7 +68,9 @@ impl History {
             14 => {
                 let commands = self.site.world.entries.iter().map(|entry| &entry.command);
                 let late = commands.filter(|command| matches!(command, Command::Run { .. })).nth_back(pick).cloned();
-                late.into_iter().for_each(|command| _ = self.site.world.apply(command));
+                if let Some(command) = late {
+                    _ = self.site.world.apply(command);
+                }
             }
             15..=17 => {
                 let change = match pick / 3 {
@@ -175,11 +177,15 @@ impl History {
             self.connect(host);
             self.end_runs(host);
         }
-        HOSTS.into_iter().for_each(|host| self.work(host, 2));
+        for host in HOSTS {
+            self.work(host, 2);
+        }
         let state = &self.site.world.state;
         assert_eq!((state.runs.len(), state.attachments.len(), state.open_txns()), (0, 0, 0));
         let fences = state.events.values().filter(|event| event.kind == Kind::WorkerFenced).count();
-        (0..fences).for_each(|_| self.count(Kind::WorkerFenced));
+        for _ in 0..fences {
+            self.count(Kind::WorkerFenced);
+        }
     }
 }
 

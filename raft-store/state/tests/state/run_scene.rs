@@ -54,9 +54,13 @@ impl Site {
         let (w1, first) = world.with_domain("w1", "d1");
         let domains = [first, world.add_domain("w1", w1, "d2")];
         let disks = ["disk0", "disk1", "disk2"].map(|disk| world.add_disk("w1", w1, disk, first));
-        domains[..count].iter().for_each(|domain| world.with_sanlock(*domain, &["w1"]));
+        for domain in &domains[..count] {
+            world.with_sanlock(*domain, &["w1"]);
+        }
         let mut site = Self { world, domains, disks };
-        HOSTS.into_iter().for_each(|host| site.connect(host, "boot"));
+        for host in HOSTS {
+            site.connect(host, "boot");
+        }
         site
     }
 

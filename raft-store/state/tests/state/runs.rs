@@ -302,7 +302,9 @@ fn sanlock_fences_a_vm_only_if_leases_cover_all_of_its_writes() {
         site.request("w1", RunRequest::ConfirmLeases(token));
         site.commit(plug(&site, 1));
         site.fails(Spec::Domain(DomainChange::DisableSanlock { domain: site.domains[0] }), "DOMAIN_IN_USE");
-        gap.into_iter().for_each(|gap| gap(&mut site));
+        if let Some(gap) = gap {
+            gap(&mut site);
+        }
         // The restarted worker is lost before it has reported on its lockspaces.
         site.world.open_worker("w1", "restarted");
         site.world.lose("w1");

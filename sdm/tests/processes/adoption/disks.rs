@@ -240,7 +240,9 @@ fn incomplete_images_are_marked_and_nothing_is_deleted() {
     assert_eq!(kinds, ["unknown"; 4], "{audit:#}");
     site.done("gc run");
     let after = domain.hashes();
-    before.iter().for_each(|(path, hash)| assert_eq!(after.get(path), Some(hash), "{}", path.display()));
+    for (path, hash) in &before {
+        assert_eq!(after.get(path), Some(hash), "{}", path.display());
+    }
     site.done(&format!("volume set-legal {} --reason complete", id(11)));
     site.done("disk attach filling --host host-1");
 }
@@ -284,7 +286,9 @@ fn template_in_two_domains_gets_new_ids_in_the_second() {
     for clone in ["a", "c", "d"] {
         assert_blocks(&site.leaf(clone), &[1, 2]);
     }
-    ["one", "two"].iter().for_each(|domain| site.assert_consistent(domain));
+    for domain in ["one", "two"] {
+        site.assert_consistent(domain);
+    }
     for line in ["disk delete a", "disk delete b", "disk delete base", "gc run", "snapshot create c later"] {
         site.done(line);
     }

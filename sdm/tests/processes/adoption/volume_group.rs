@@ -187,9 +187,10 @@ impl VolumeGroup {
         let output = try_run("env", &arguments);
         let errors = String::from_utf8_lossy(&output.stderr);
         let is_consistent = !["nconsistent", "ignoring metadata", "outdated"].iter().any(|word| errors.contains(word));
-        match output.status.success() && is_consistent {
-            true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            false => Err(errors.into_owned()),
+        if output.status.success() && is_consistent {
+            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        } else {
+            Err(errors.into_owned())
         }
     }
 
@@ -290,7 +291,9 @@ impl VolumeGroup {
         let count = if extents.is_empty() { file.metadata().expect("a file").len().div_ceil(EXTENT) } else { 1 };
         let (group, name, first) = (&self.name, name_of(file), places.next().unwrap_or_default());
         self.lvm(&format!("lvcreate -an -Zn -l {count} --addtag {tags} -n {name} {group} {first}"));
-        places.for_each(|place| drop(self.lvm(&format!("lvextend -l +1 {group}/{name} {place}"))));
+        for place in places {
+            drop(self.lvm(&format!("lvextend -l +1 {group}/{name} {place}")));
+        }
     }
 
     /// Copies these files into their logical volumes, and their `.meta` files into their slots.
@@ -318,7 +321,9 @@ impl VolumeGroup {
 
     /// Adds and stores files, in extents that LVM chooses.
     pub fn add_all(&self, files: &[&Path]) {
-        files.iter().for_each(|file| self.add(file, &[]));
+        for file in files {
+            self.add(file, &[]);
+        }
         self.store(files);
     }
 

@@ -101,7 +101,9 @@ fn damaged_owner_record_is_found_and_repaired() {
     let found = site.check();
     site.done("domain check san --hash");
     assert_eq!(audit_findings(&site), Vec::<Value>::new());
-    found.volumes.values().for_each(|volume| volume.extents[&2].record.fill(MARKER));
+    for volume in found.volumes.values() {
+        volume.extents[&2].record.fill(MARKER);
+    }
 
     let refused = site.refused(&site.export_line("web"));
     refused.says(5, "DOMAIN_CORRUPT", &["owner record", "damaged"]);

@@ -45,5 +45,7 @@ fn detached_domain_returns_with_names_snapshots_and_labels() {
     luns::append(&site.lun, 8);
     site.done("domain extend san");
     site.check();
-    [("vm", "web"), ("new", "new")].iter().for_each(|(disk, original)| site.assert_holds(disk, original));
+    for (disk, original) in [("vm", "web"), ("new", "new")] {
+        site.assert_holds(disk, original);
+    }
 }

@@ -89,7 +89,9 @@ fn domain_grows_by_a_larger_and_by_a_new_lun() {
     assert_eq!(site.done("domain show san")["block"]["luns"][1]["path"], text(&second));
 
     site.done(&import);
-    ["old", "new"].iter().for_each(|disk| site.assert_holds(disk, disk));
+    for disk in ["old", "new"] {
+        site.assert_holds(disk, disk);
+    }
     assert_eq!(site.check().free.len(), 1);
     site.done("domain check san --hash");
 }

@@ -18,7 +18,9 @@ use crate::host::text;
 #[test]
 fn restore_from_an_old_backup_reads_the_maps_from_the_luns() {
     let mut site = Site::start(12);
-    ["kept", "changed", "gone"].iter().for_each(|disk| site.import(disk, 4));
+    for disk in ["kept", "changed", "gone"] {
+        site.import(disk, 4);
+    }
     let backup = site.cluster.path("state.backup");
     site.done(&format!("backup create {}", text(&backup)));
     site.done("disk delete gone");
@@ -48,7 +50,9 @@ fn restore_from_an_old_backup_reads_the_maps_from_the_luns() {
     site.done("disk delete gone");
     assert_eq!(site.check().free.len(), 6);
     site.import("new", 6);
-    ["kept", "changed", "reuser", "late", "new"].iter().for_each(|disk| site.assert_holds(disk, disk));
+    for disk in ["kept", "changed", "reuser", "late", "new"] {
+        site.assert_holds(disk, disk);
+    }
     site.done("disk delete changed");
     site.check();
     site.assert_holds("clone", "changed");

@@ -61,7 +61,9 @@ fn import_through_a_pipe_grows_until_the_domain_is_full() {
     import_through_a_pipe(&site, "large", 24).refusal().says(7, "NO_SPACE", &["san"]);
     assert_eq!(site.check().free.len(), 19);
     import_through_a_pipe(&site, "rest", 19).result();
-    ["fits", "rest"].iter().for_each(|disk| site.assert_holds(disk, disk));
+    for disk in ["fits", "rest"] {
+        site.assert_holds(disk, disk);
+    }
     site.check();
     nothing_is_open(&site.sdm);
 }
@@ -83,7 +85,9 @@ fn lost_hosts_block_space_until_they_return_or_are_confirmed_down() {
     const HOSTS: [&str; 3] = ["host-1", "host-2", "host-3"];
     let mut site = Site::with_topology(&Topology::standard().hosts(&HOSTS.map(|host| (host, &[][..]))).http(), 24);
     site.import("web", 4);
-    HOSTS.iter().for_each(|host| _ = site.done(&format!("worker drain {host}")));
+    for host in HOSTS {
+        _ = site.done(&format!("worker drain {host}"));
+    }
     let jobs = ["host-1", "host-2"].map(|host| {
         site.done(&format!("worker undrain {host}"));
         let begun = site.done(&format!("disk copy web of-{host} --limit 1KiB/s --no-wait"));

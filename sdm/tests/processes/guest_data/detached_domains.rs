@@ -98,7 +98,9 @@ fn hint_after_unfinished_foreign_merge_advises_import_not_delete_or_repair() {
     let leaf = site.leaf("vm");
     detach(&site);
     run("qemu-img", &["commit", "-q", text(&leaf)]);
-    [&leaf, &leaf.with_extension("meta")].iter().for_each(|file| std::fs::remove_file(file).expect("removed"));
+    for file in [&leaf, &leaf.with_extension("meta")] {
+        std::fs::remove_file(file).expect("removed");
+    }
     site.done(&attach_line(&site));
     site.cluster.await_reach("fast", &["host-1"]);
 

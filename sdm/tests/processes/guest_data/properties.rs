@@ -134,7 +134,9 @@ fn a_merge_below_the_leaf_keeps_the_gap_of_a_bitmap_that_exists_again() {
     for (disk, how) in [("a", ""), ("b", " --in-place")] {
         site.import(disk, "compat=1.1");
         for options in [&["--add gap", "--add removed"][..], &["--remove gap", "--remove removed"]] {
-            options.iter().for_each(|options| bitmap(&site, disk, options));
+            for options in options {
+                bitmap(&site, disk, options);
+            }
             site.done(&format!("snapshot create {disk} s{}", site.volumes(disk).len()));
         }
         site.done(&format!("snapshot create {disk} s3"));

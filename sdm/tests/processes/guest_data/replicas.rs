@@ -80,9 +80,9 @@ impl Site {
         self.done("disk create b --domain fast --size 64M --format qcow2");
         self.done(&format!("replica create r --disks a,b --to {to}"));
         for number in 1..=count {
-            ["a", "b"]
-                .iter()
-                .for_each(|disk| self.guest(disk, &[&format!("write -P {number} {} 64k", number * CLUSTER)]));
+            for disk in ["a", "b"] {
+                self.guest(disk, &[&format!("write -P {number} {} 64k", number * CLUSTER)]);
+            }
             self.sync();
         }
         self.points()
@@ -117,7 +117,11 @@ fn follow_the_model(site: &Site, to: &str, seed: u64, format: &str, options: &[&
                 model.resize(site.done("disk show web")["virtual_size"].as_u64().unwrap() as usize, 0);
             }
             3 => _ = site.done(&format!("snapshot create web own-{round}")),
-            4 => ["other", "fast"].iter().for_each(|to| _ = site.done(&format!("disk move web --to {to}"))),
+            4 => {
+                for to in ["other", "fast"] {
+                    _ = site.done(&format!("disk move web --to {to}"));
+                }
+            }
             5 => {
                 let snapshots = site.done("disk show web")["snapshots"].clone();
                 let anchor = snapshots.as_array().unwrap().last().unwrap();
@@ -152,7 +156,9 @@ fn follow_the_model(site: &Site, to: &str, seed: u64, format: &str, options: &[&
         let (kept, disk) = (site.points(), site.done("disk show r.web"));
         // The full copy stays after it has expired, until its merge is due.
         assert!(kept.len() <= 4 && made.iter().rev().take(3).all(|point| kept.contains(point)), "{kept:?}");
-        kept.iter().for_each(|point| site.assert_point(&disk, point, &points[point]));
+        for point in &kept {
+            site.assert_point(&disk, point, &points[point]);
+        }
     }
     let compared = site.done("replica sync r --compare")["point"].clone();
     assert_eq!(compared["method_reason"], "it was requested", "the increments have missed a change");
@@ -190,7 +196,9 @@ fn a_new_cluster_restores_from_the_directory_and_a_flipped_byte_fails_every_rest
     new.done(&from_directory(&format!("--point {}", points[1])));
     for (disk, format) in [("a-restored", "raw"), ("b-restored", "qcow2")] {
         assert_eq!(new.volumes(disk).iter().map(|volume| text_of(volume, "format")).collect::<Vec<_>>(), [format]);
-        ["1 64k 64k", "2 128k 64k", "0 192k 64k"].iter().for_each(|pattern| new.assert_holds(disk, pattern));
+        for pattern in ["1 64k 64k", "2 128k 64k", "0 192k 64k"] {
+            new.assert_holds(disk, pattern);
+        }
     }
     let manifest = std::fs::read(site.leaf("r.b").with_file_name("replica.json")).unwrap();
     let manifest: Value = serde_json::from_slice(&manifest).unwrap();

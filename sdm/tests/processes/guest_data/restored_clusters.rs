@@ -30,7 +30,9 @@ fn lose_and_restore(site: &mut Site) {
 
 fn release(site: &Site) {
     site.done("backup reconcile --release");
-    ["fast", "bulk"].iter().for_each(|domain| await_reach(&site.sdm, domain, true));
+    for domain in ["fast", "bulk"] {
+        await_reach(&site.sdm, domain, true);
+    }
 }
 
 /// The name and the state of each recovered disk.
@@ -115,7 +117,9 @@ fn a_snapshot_whose_volume_was_committed_into_after_the_backup_does_not_keep_its
 fn the_operator_chooses_between_two_placements_and_the_other_one_is_held() {
     let Some(mut site) = Site::start() else { return };
     let disks = ["keep-new", "keep-old"];
-    disks.iter().for_each(|disk| site.import(disk, "compat=1.1"));
+    for disk in disks {
+        site.import(disk, "compat=1.1");
+    }
     let old = disks.map(|disk| site.leaf(disk).parent().expect("a directory").to_owned());
     back_up(&site);
     for (disk, directory) in disks.iter().zip(&old) {
@@ -233,7 +237,9 @@ fn the_next_sync_compares_and_its_manifest_has_all_digests() {
     let restored =
         site.sdm.run(&["replica", "restore", "r", "--dir", text(&site.cluster.path("bulk")), "--to", "fast"]);
     assert!(restored.code == 0 && !restored.stderr.contains("cannot be verified"), "{restored:?}");
-    ["1 0 1M", "0 2M 64k", "2 2112k 960k"].iter().for_each(|pattern| site.assert_holds("web-restored", pattern));
+    for pattern in ["1 0 1M", "0 2M 64k", "2 2112k 960k"] {
+        site.assert_holds("web-restored", pattern);
+    }
 }
 
 #[test]

@@ -38,7 +38,9 @@ pub(super) fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 }
 
 fn flip_bits(bytes: &mut [u8]) {
-    bytes.iter_mut().skip(700).step_by(1_000).for_each(|byte| *byte ^= 4);
+    for byte in bytes.iter_mut().skip(700).step_by(1_000) {
+        *byte ^= 4;
+    }
 }
 
 #[track_caller]
@@ -71,7 +73,9 @@ fn new_member_and_damaged_archives_are_repaired_from_a_peer() {
 
     // The query starts the sled process if it has ended.
     answers_completely(&sdm);
-    children_of(cluster.pid("node-c")).into_iter().for_each(|pid| send(pid, Signal::KILL));
+    for pid in children_of(cluster.pid("node-c")) {
+        send(pid, Signal::KILL);
+    }
     answers_completely(&sdm);
     let hung = Stopped::new(children_of(cluster.pid("node-c")));
     assert_eq!(hung.pids().len(), 1);
@@ -86,7 +90,9 @@ fn new_member_and_damaged_archives_are_repaired_from_a_peer() {
     let damages: [fn(&mut Vec<u8>); 2] = [|bytes| bytes.truncate(bytes.len().min(500)), |bytes| flip_bits(bytes)];
     for damage in damages {
         let logged = cluster.read_log("node-c").len();
-        files_below(&dir).iter().filter(|file| !file.ends_with("index")).for_each(|file| edit(file, damage));
+        for file in files_below(&dir).iter().filter(|file| !file.ends_with("index")) {
+            edit(file, damage);
+        }
         cluster.start_node("node-c");
         cluster.await_members(3);
         answers_completely(&sdm);
@@ -132,7 +138,9 @@ fn range_that_no_member_has_is_reported() {
     drop(archive);
     // Index files are rebuilt without a peer.
     let files = files_below(&archive_dir(&cluster, "node-a"));
-    files.iter().filter(|file| file.ends_with("index")).for_each(|file| edit(file, |bytes| bytes[20] ^= 1));
+    for file in files.iter().filter(|file| file.ends_with("index")) {
+        edit(file, |bytes| bytes[20] ^= 1);
+    }
     start_members(&mut cluster);
     let sdm = cluster.sdm();
     await_checks(&sdm, &["HISTORY_GAP"]);
@@ -156,10 +164,9 @@ fn range_that_no_member_has_is_reported() {
 
     cluster.kill("node-a");
     let damaged = archive_dir(&cluster, "node-a").join("transactions-000001");
-    files_below(&damaged)
-        .iter()
-        .filter(|file| !file.ends_with("index"))
-        .for_each(|file| edit(file, |bytes| bytes.fill(7)));
+    for file in files_below(&damaged).iter().filter(|file| !file.ends_with("index")) {
+        edit(file, |bytes| bytes.fill(7));
+    }
     start_members(&mut cluster);
     assert_eq!(column(&sdm, "txn list", "id"), ids(1_100..1_200));
     await_checks(&sdm, &["ARCHIVE_DAMAGED", "HISTORY_GAP"]);

@@ -30,7 +30,9 @@ fn members(members: usize) -> Cluster {
 
 fn start_members(cluster: &mut Cluster) {
     let names = cluster.member_names();
-    names.iter().for_each(|name| cluster.start_node(name));
+    for name in &names {
+        cluster.start_node(name);
+    }
     cluster.await_members(names.len());
 }
 

@@ -29,7 +29,9 @@ fn every_member_tells_who_deleted_a_disk_after_the_state_has_pruned_it() {
     cluster.kill("node-c");
     run("cp", &["-a", text(&dir), text(&old)]);
     cluster.start_node("node-c");
-    (0..10).for_each(|number| _ = create(&format!("other-{number}")));
+    for number in 0..10 {
+        _ = create(&format!("other-{number}"));
+    }
     ask(&cluster.sdm_at(&["node-c"]), "disk list");
     cluster.kill_members();
     std::fs::remove_dir_all(&dir).expect("the archive is deleted");

@@ -218,9 +218,12 @@ fn text_is_refused_or_imported_with_a_warning() {
 fn download_uses_the_proxy_unless_the_host_is_exempt() {
     let site = Site::new("proxied");
     let answering = |body: &'static [u8]| {
-        serve(None, move |request, out| match request.starts_with("CONNECT") {
-            true => _ = out.write_all(b"HTTP/1.1 200 OK\r\n\r\n"),
-            false => _ = out.write_all(&response("200 OK", body)),
+        serve(None, move |request, out| {
+            if request.starts_with("CONNECT") {
+                _ = out.write_all(b"HTTP/1.1 200 OK\r\n\r\n");
+            } else {
+                _ = out.write_all(&response("200 OK", body));
+            }
         })
     };
     let (origin, proxy) = (answering(b"origin"), answering(b"proxy"));
@@ -255,9 +258,12 @@ fn https_needs_a_trusted_certificate() {
              -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
     );
     let plain = serve(None, |_, out| _ = out.write_all(&response("200 OK", b"plain")));
-    let server = serve(Some(site.files.path()), move |request, out| match request.starts_with("GET /image ") {
-        true => _ = out.write_all(&response("200 OK", b"image")),
-        false => _ = out.write_all(&response(&format!("302 Found\r\nlocation: http://{plain}/"), b"")),
+    let server = serve(Some(site.files.path()), move |request, out| {
+        if request.starts_with("GET /image ") {
+            _ = out.write_all(&response("200 OK", b"image"));
+        } else {
+            _ = out.write_all(&response(&format!("302 Found\r\nlocation: http://{plain}/"), b""));
+        }
     });
     let import = |path: &str, trusted: &str| {
         let url = format!("https://{server}/{path}");
@@ -285,7 +291,9 @@ fn lost_attempt_restarts_a_download_and_fails_standard_input() {
                 writers.retain(|pid| names.iter().any(|name| writes_to(*pid, name)));
                 if writers.is_empty() { Err(format!("{names:?}")) } else { Ok(writers) }
             });
-            writers.into_iter().for_each(|pid| send(pid, Signal::KILL));
+            for pid in writers {
+                send(pid, Signal::KILL);
+            }
         }
     };
 
@@ -298,7 +306,9 @@ fn lost_attempt_restarts_a_download_and_fails_standard_input() {
     let (answer, first) = (chunked(&whole), Mutex::new(Some(kill_writers)));
     let server = serve(None, move |_, out| {
         _ = out.write_all(&answer[..first_part]);
-        first.lock().unwrap().take().into_iter().for_each(|kill| kill());
+        if let Some(kill) = first.lock().unwrap().take() {
+            kill();
+        }
         _ = out.write_all(&answer[first_part..]);
     });
     let imported = site.import(&format!("http://{server}/a"), "fetched", &[]).result();

@@ -23,7 +23,9 @@ pub fn collect_and_check(sdm: &Sdm, domain: &str, lun: &Path) -> FoundDomain {
     });
     let found = FoundDomain::read(lun);
     check_domain(&found, &sdm.done(&["domain", "show", domain]), &disks.iter().collect::<Vec<_>>(), &[]);
-    found.volumes.values().for_each(|volume| drop(volume.read()));
+    for volume in found.volumes.values() {
+        drop(volume.read());
+    }
     found
 }
 

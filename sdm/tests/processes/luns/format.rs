@@ -216,7 +216,9 @@ impl FoundDomain {
     pub fn fill_free_extents(&self) {
         let markers = vec![MARKER; 1 << 20];
         let used = self.free.iter().filter(|extent| extent.data.read() != markers);
-        used.for_each(|extent| extent.data.fill(MARKER));
+        for extent in used {
+            extent.data.fill(MARKER);
+        }
     }
 }
 

@@ -73,5 +73,7 @@ pub fn make_first_lun(path: &Path, extents: u64) {
 pub fn append(path: &Path, mib: u64) {
     let file = File::options().create(true).truncate(false).write(true).open(path).expect("the LUN is writable");
     let (end, markers) = (file.metadata().expect("it has a size").len(), vec![MARKER; 1 << 20]);
-    (0..mib).for_each(|number| file.write_all_at(&markers, end + number * MIB).expect("it is written"));
+    for number in 0..mib {
+        file.write_all_at(&markers, end + number * MIB).expect("it is written");
+    }
 }

@@ -105,7 +105,9 @@ fn only_an_unrevoked_viewer_reads_more_than_the_probes() {
         check(&cluster, &viewer, address, 403, "CERTIFICATE_REVOKED");
     }
     // A restarted worker has forgotten the revocation until it reaches a member.
-    NODES.into_iter().for_each(|node| cluster.kill(node));
+    for node in NODES {
+        cluster.kill(node);
+    }
     let address = start_node(&mut cluster, "host-1");
     check(&cluster, &viewer, &address, 503, "revoked certificates");
 }
@@ -120,7 +122,9 @@ fn unfinished_handshakes_count_towards_the_connection_limit() {
     let before = descriptors();
     let mut unfinished: Vec<_> = (0..120).map(|_| TcpStream::connect(&address).unwrap()).collect();
     // The first byte of a handshake. The oldest connections are closed already.
-    unfinished.iter_mut().for_each(|stream| _ = stream.write(&[0x16]));
+    for stream in &mut unfinished {
+        _ = stream.write(&[0x16]);
+    }
     await_answer(&cluster, &[], &format!("https://{address}/healthz"), 200, "ok");
     assert!(descriptors() < before + 80, "it had {before} descriptors, and has {}", descriptors());
 }

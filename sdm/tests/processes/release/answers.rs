@@ -110,7 +110,9 @@ impl Comparison {
 fn forget_blake3(recorded: &mut Value) {
     for list in ["/output/volumes", "/output/disk/volumes"] {
         let volumes = recorded.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
-        volumes.filter_map(|volume| volume.get_mut("blake3")).for_each(|hash| *hash = Value::Null);
+        for hash in volumes.filter_map(|volume| volume.get_mut("blake3")) {
+            *hash = Value::Null;
+        }
     }
     if let Some(hash) = recorded.pointer_mut("/output/transaction/outcome/blake3") {
         *hash = Value::Null;

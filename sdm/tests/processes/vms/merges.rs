@@ -191,7 +191,9 @@ fn the_backup_cycle_copies_only_the_changes_and_keeps_the_format() {
         }
     }
     rig.verify(&[&vm]);
-    ["raw", "qcow2"].into_iter().for_each(|disk| leaf_io(&rig, disk, "read"));
+    for disk in ["raw", "qcow2"] {
+        leaf_io(&rig, disk, "read");
+    }
 }
 
 #[test]
@@ -279,7 +281,9 @@ fn merges_of_two_disks_outlast_their_commands_the_worker_and_libvirtd() {
     }
     vm.await_writes(2);
     rig.verify(&[&vm]);
-    ["root", "data"].into_iter().for_each(|disk| leaf_io(&rig, disk, "read"));
+    for disk in ["root", "data"] {
+        leaf_io(&rig, disk, "read");
+    }
 }
 
 #[test]

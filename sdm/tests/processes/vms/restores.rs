@@ -61,7 +61,9 @@ fn guests_run_through_a_restore_and_the_switch_mark_decides_between_placements()
     rig.sdm.done(&["snapshot", "delete", "merged", "old"]);
     rig.sdm.done(&["disk", "move", "moved", "--to", DOMAIN_2]);
     rig.collect_garbage();
-    uncollected.iter().for_each(|(old, saved)| std::fs::rename(saved, old).expect("it is put back"));
+    for (old, saved) in &uncollected {
+        std::fs::rename(saved, old).expect("it is put back");
+    }
     assert!(directory_of(&rig, "merged").join(".sdm.switch").exists(), "it was an active commit");
     let disks = ["same", "snap", "merged", "moved", "stuck"];
     let directories = disks.map(|disk| directory_of(&rig, disk));
@@ -86,7 +88,9 @@ fn guests_run_through_a_restore_and_the_switch_mark_decides_between_placements()
 
     rig.host(HOST_1).virsh(&["blockjob", "db", "vdb", "--abort"]);
     rig.sdm.done(&["backup", "reconcile", "--release"]);
-    [DOMAIN_1, DOMAIN_2].iter().for_each(|domain| rig.cluster.await_reach(domain, &[HOST_1]));
+    for domain in [DOMAIN_1, DOMAIN_2] {
+        rig.cluster.await_reach(domain, &[HOST_1]);
+    }
     until("both VMs are registered, and the link to the target of the move is gone", || {
         let links = links(&rig);
         let is_current = links.lines().count() == 5 && directories.iter().all(|at| links.contains(text(at)));

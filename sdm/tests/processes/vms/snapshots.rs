@@ -115,7 +115,9 @@ fn a_snapshot_that_loses_the_quorum_keeps_the_guest_running_and_is_committed_lat
     rig.cluster.kill_members();
     gate.open();
     vm.await_writes(10);
-    rig.cluster.member_names().iter().for_each(|member| rig.cluster.start_node(member));
+    for member in &rig.cluster.member_names() {
+        rig.cluster.start_node(member);
+    }
     rig.cluster.await_members(1);
     rig.await_transactions();
     assert_eq!(snapshots(&rig, "root"), ["s"]);

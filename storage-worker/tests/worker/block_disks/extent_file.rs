@@ -76,11 +76,15 @@ async fn a_volume_behaves_like_a_file_and_shows_no_earlier_bytes() {
 
         for round in 0..8 {
             let file = fixture.open(1).await.change_volume(placement_id(1), VOLUME).await.unwrap();
-            (0..5).for_each(|_| model.step(&*file));
+            for _ in 0..5 {
+                model.step(&*file);
+            }
             file.sync().unwrap();
             assert!(fixture.read_extents(id, model.bytes.len()).await == model.bytes, "seed {seed}, round {round}");
             let synced = model.bytes.clone();
-            (0..3).for_each(|_| model.step(&*file));
+            for _ in 0..3 {
+                model.step(&*file);
+            }
             fixture.storage.crash_torn(model.random);
             let found = fixture.read(1).await;
             assert_eq!(found.len(), synced.len());

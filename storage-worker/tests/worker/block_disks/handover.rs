@@ -163,9 +163,12 @@ async fn detach_without_space_is_refused_only_while_the_domain_is_attached() {
 
 #[tokio::test]
 async fn attach_survives_a_power_cut_at_every_call() {
-    let check = async |storage: &SimulatedStorage, is_done: bool| match is_attached(storage).await {
-        true => assert_eq!(assert_has_disk(storage).await, VOLUME),
-        false => assert!(!is_done),
+    let check = async |storage: &SimulatedStorage, is_done: bool| {
+        if is_attached(storage).await {
+            assert_eq!(assert_has_disk(storage).await, VOLUME);
+        } else {
+            assert!(!is_done);
+        }
     };
     cut_at_every_call(detached, attach(&detached().await).await, check).await;
 }

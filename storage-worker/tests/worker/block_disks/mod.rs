@@ -124,7 +124,9 @@ struct Fixture {
 impl Fixture {
     async fn new() -> Self {
         let storage = SimulatedStorage::new();
-        LUNS.iter().for_each(|(path, bytes)| storage.add_lun(Path::new(path), *bytes, MARKER).unwrap());
+        for (path, bytes) in LUNS {
+            storage.add_lun(Path::new(path), bytes, MARKER).unwrap();
+        }
         let location = Location::Block { device: LUNS[0].0.to_owned() };
         let root = DomainRoot { location, ..fixture::root(Path::new("/"), 1) };
         let devices = LUNS.map(|(path, _)| path.to_owned()).into();

@@ -134,7 +134,9 @@ async fn long_zeroing_reports_progress_and_can_be_cancelled() {
 async fn only_one_attempt_takes_over_a_checkpoint() {
     let fixture = Fixture::new().await;
     let id = fixture.grant(1, 1);
-    (2..=4).for_each(|number| fixture.set_map(number, &[id]));
+    for number in 2..=4 {
+        fixture.set_map(number, &[id]);
+    }
     let point = |number| ResumePoint {
         placement: placement_id(number),
         partial: Some((VOLUME, Prefix::default())),

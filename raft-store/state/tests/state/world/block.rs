@@ -176,7 +176,9 @@ impl Hosts {
                 assert!(is_kept, "a map of attempt {attempt} was freed by {command:?}");
                 for known in map.volumes.iter().map(|mapped| &mapped.allocation) {
                     let mut now = state.allocations.get(&known.id).map(|row| row.allocation.clone());
-                    now.iter_mut().for_each(|now| now.truncate(known.extent_count()));
+                    if let Some(now) = &mut now {
+                        now.truncate(known.extent_count());
+                    }
                     assert_eq!(now.as_ref(), Some(known), "extents of attempt {attempt} were freed by {command:?}");
                 }
             }

@@ -31,7 +31,9 @@ fn add_template<const N: usize>(group: &VolumeGroup, clones: [(u32, &str); N]) -
     let template = group.files.qcow2(20, &alias("base"), "compat=1.1");
     write_blocks(&template, 1);
     let leaves = clones.map(|(number, name)| group.files.clone_of(&template, number, name));
-    (2..).zip(&leaves).for_each(|(block, leaf)| write_blocks(leaf, block));
+    for (block, leaf) in (2..).zip(&leaves) {
+        write_blocks(leaf, block);
+    }
     group.add_all(&leaves.iter().chain([&template]).map(PathBuf::as_path).collect::<Vec<_>>());
     leaves
 }
@@ -112,7 +114,9 @@ fn adopted_group_is_used_extended_and_returned() {
     let leaves = expected.map(|(disk, _)| site.leaf_id(disk));
     site.detach("data");
     let (files, volumes) = (read_detached(&group), group.volumes());
-    expected.iter().zip(leaves).for_each(|((_, file), leaf)| assert_same_data(file, &files[&leaf]));
+    for ((_, file), leaf) in expected.iter().zip(leaves) {
+        assert_same_data(file, &files[&leaf]);
+    }
     assert!(!files.contains_key(name_of(&second)));
     for name in ["metadata", "ids", "leases", "inbox", "outbox", "xleases", "master"] {
         assert_eq!(volumes[name], special[name]);
@@ -132,7 +136,9 @@ fn volumes_that_are_no_disks_are_held_and_a_parent_mismatch_is_illegal() {
     let [base, unfinished, deleted, cleared] =
         [(10, "merged"), (20, "a"), (30, "b"), (40, "c")].map(|(number, name)| thin(number, name));
     let leaf = group.files.snapshot(&base, 12, "compat=1.1", false);
-    [&unfinished, &deleted, &cleared].iter().for_each(|file| write_blocks(file, 1));
+    for file in [&unfinished, &deleted, &cleared] {
+        write_blocks(file, 1);
+    }
     group.add_all(&[&base, &leaf, &unfinished, &deleted, &cleared]);
     std::fs::write(cleared.with_extension("meta"), "").expect("written");
     group.store(&[&cleared]);
@@ -174,7 +180,9 @@ fn volumes_that_are_no_disks_are_held_and_a_parent_mismatch_is_illegal() {
     site.done("domain activate data");
     let garbage = list(&site.sdm, "gc");
     assert_eq!(garbage.len(), 3, "{garbage:#?}");
-    garbage.iter().for_each(|item| drop(site.done(&format!("gc unhold {} --yes", text_of(item, "id")))));
+    for item in &garbage {
+        drop(site.done(&format!("gc unhold {} --yes", text_of(item, "id"))));
+    }
     site.detach("data");
     assert_eq!(group.volumes()["scratch"], before["scratch"]);
     group.lvm(&format!("lvremove -f {}/scratch", group.name));
@@ -211,7 +219,9 @@ fn created_domain_goes_to_ovirt_and_returns_with_its_changes() {
     site.detach("san");
 
     let (files, volumes) = (read_detached(&group), group.volumes());
-    [&raw, &vm].iter().for_each(|leaf| assert_same_data(&image, &files[*leaf]));
+    for leaf in [&raw, &vm] {
+        assert_same_data(&image, &files[leaf]);
+    }
     let master = site.cluster.path("master");
     group.copy_to_file(&volumes["master"], &master);
     run("e2fsck", &["-fn", text(&master)]);
@@ -251,16 +261,24 @@ fn template_in_two_groups_gets_new_ids_in_the_second() {
     let Some(site) = Site::start_with_lvm() else { return };
     let [one, two] = [(1, "one"), (2, "two")].map(|(number, name)| site.volume_group(number, name, &[6 * GIB]));
     let ([a], [b, c]) = (add_template(&one, [(30, "a")]), add_template(&two, [(40, "b"), (44, "c")]));
-    [&one, &two].iter().for_each(|group| site.attach_group(group));
+    for group in [&one, &two] {
+        site.attach_group(group);
+    }
     let templates = list(&site.sdm, "template");
     assert!(templates.len() == 2 && templates[0]["id"] == id(20) && templates[1]["id"] != id(20), "{templates:#?}");
-    [("a", &a), ("c", &c)].iter().for_each(|(disk, file)| site.assert_holds(disk, file));
-    ["one", "two"].iter().for_each(|domain| site.assert_consistent(domain));
+    for (disk, file) in [("a", &a), ("c", &c)] {
+        site.assert_holds(disk, file);
+    }
+    for domain in ["one", "two"] {
+        site.assert_consistent(domain);
+    }
 
     site.detach("two");
     let files = read_detached(&two);
     assert!(!files.contains_key(&id(21)), "{files:?}");
-    [&b, &c].iter().for_each(|leaf| assert_same_data(leaf, &files[name_of(leaf)]));
+    for leaf in [&b, &c] {
+        assert_same_data(leaf, &files[name_of(leaf)]);
+    }
     site.attach_group(&two);
     assert_eq!(list(&site.sdm, "template")[1]["id"], templates[1]["id"]);
 }

@@ -258,7 +258,9 @@ impl LibvirtHost {
     fn print_logs(&self) {
         let guests = std::fs::read_dir(self.directory.join("var/log/libvirt/qemu")).into_iter().flatten().flatten();
         let own = ["host.log", "libvirtd.log"].map(|name| self.directory.join(name));
-        own.into_iter().chain(guests.map(|entry| entry.path())).for_each(|log| print_end(&log));
+        for log in own.into_iter().chain(guests.map(|entry| entry.path())) {
+            print_end(&log);
+        }
     }
 }
 

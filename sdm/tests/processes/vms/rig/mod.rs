@@ -133,7 +133,9 @@ impl Rig {
         let hosts: Vec<_> =
             names.iter().map(|name| LibvirtHost::start(&cluster, name, layout.sanlock, &luns)).collect();
         if let Some(binary) = binary {
-            hosts.iter().for_each(|host| host.install(binary));
+            for host in &hosts {
+                host.install(binary);
+            }
         }
         cluster.await_members(layout.members);
         let mut rig = Self { sdm: hosts[0].sdm.clone(), hosts, mount, layout, cluster };
@@ -151,7 +153,11 @@ impl Rig {
                 rig.sdm.done(&["domain", "sanlock", "enable", domain, "--io-timeout", "1s"]);
             }
         }
-        names.iter().filter(|_| layout.sanlock).for_each(|name| rig.await_lockspaces(name));
+        if layout.sanlock {
+            for name in names {
+                rig.await_lockspaces(name);
+            }
+        }
         rig
     }
 
@@ -319,7 +325,9 @@ impl Rig {
 /// The space before the extents stays a hole, to save time.
 fn create_lun(file: &Path) -> LoopDevice {
     let (lun, old) = (std::fs::File::create_new(file).expect("the LUN is new"), vec![OLD_BYTE; 1 << 20]);
-    (124..284).for_each(|mib| lun.write_all_at(&old, mib << 20).expect("the LUN is written"));
+    for mib in 124..284 {
+        lun.write_all_at(&old, mib << 20).expect("the LUN is written");
+    }
     LoopDevice::attach(file)
 }
 

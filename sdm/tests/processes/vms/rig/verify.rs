@@ -27,10 +27,16 @@ impl Rig {
     pub fn verify(&self, vms: &[&Vm]) {
         self.await_transactions();
         for vm in vms {
-            self.hosts.iter().filter(|host| host.qemu_pid(vm).is_some()).for_each(|host| host.kill_qemu(vm));
+            for host in self.hosts.iter().filter(|host| host.qemu_pid(vm).is_some()) {
+                host.kill_qemu(vm);
+            }
         }
-        vms.iter().for_each(|vm| self.await_run_ended(vm));
-        vms.iter().for_each(|vm| self.verify_writes(vm));
+        for vm in vms {
+            self.await_run_ended(vm);
+        }
+        for vm in vms {
+            self.verify_writes(vm);
+        }
         self.verify_domains();
     }
 
@@ -151,7 +157,9 @@ impl Rig {
                 sdm.done(&["domain", "check", domain]);
                 continue;
             }
-            disks.iter().for_each(free_leaked_clusters);
+            for disk in &disks {
+                free_leaked_clusters(disk);
+            }
             let directory = self.domain_dir(domain);
             let mut images = ovirt::read_images(&directory);
             images.retain(|image| !trash.contains(image.name.as_str()));
