@@ -1,4 +1,4 @@
-//! Reads the rows of block domains: the maps that hosts are told, the free space, and the space that hosts block.
+//! Reads the rows of block domains: the maps that hosts are granted, the free space, and the space that hosts block.
 
 use crate::feature_level::LEVEL_10;
 use crate::index::extents::Room;
@@ -73,7 +73,7 @@ pub(crate) fn users(state: &State, allocation: Token) -> usize {
     state.index.extents.users.count(allocation)
 }
 
-/// A map as a worker is told it.
+/// A map in the form that an order carries.
 #[must_use]
 pub fn placement_map(state: &State, placement: PlacementId) -> Option<PlacementMap> {
     let map = state.extent_maps.get(&placement)?;
@@ -97,7 +97,7 @@ pub fn has_same_map(before: &State, after: &State, placement: PlacementId) -> bo
     }
 }
 
-/// What a worker was told for an attempt: one grant for each block domain.
+/// A worker's grants for an attempt, one for each block domain.
 pub(crate) fn grants_of(state: &State, attempt: Token, worker: WorkerId) -> impl Iterator<Item = &Grant> {
     let grants = state.index.extents.grants_by_attempt.get(attempt).filter_map(|id| state.grants.get(&id));
     grants.filter(move |grant| grant.worker == worker)
@@ -150,14 +150,18 @@ pub struct Capacity {
 /// What can be granted. Nothing is free in a domain whose maps are unknown.
 pub(crate) fn free_room(state: &State, domain: DomainId) -> Room {
     let is_mapped = state.domains.get(&domain).and_then(|row| row.block.as_ref()).is_some_and(|block| block.is_mapped);
-    let pools = state.index.extents.pools.get(&domain).filter(|_| is_mapped);
+    if !is_mapped {
+        return Room::default();
+    }
+    let pools = state.index.extents.pools.get(&domain);
     pools.map(|pools| pools.free().plus(pools.retired)).unwrap_or_default()
 }
 
 /// `None` for a file domain.
 #[must_use]
 pub fn capacity(state: &State, domain: DomainId) -> Option<Capacity> {
-    let (layout, free) = (layout(state, domain)?, free_room(state, domain));
+    let layout = layout(state, domain)?;
+    let free = free_room(state, domain);
     Some(Capacity {
         total_bytes: layout.bytes_of(layout.extents),
         free_bytes: layout.bytes_of(free.extents),
@@ -172,17 +176,22 @@ pub struct BlockedSpace {
     pub worker: WorkerId,
     pub placements: u64,
     pub bytes: u64,
-    /// When the host was first told of it, on the cluster's clock.
+    /// When it was first granted to the host, on the cluster's clock.
     pub since_ms: u64,
 }
 
 /// The blocked space of a domain, by host. A placement counts once. A live host normally lets go within milliseconds.
 #[must_use]
 pub fn blocked_space(state: &State, domain: DomainId) -> Vec<BlockedSpace> {
-    let (mut by_worker, mut counted) = (BTreeMap::new(), BTreeSet::new());
+    let mut by_worker = BTreeMap::new();
+    let mut counted = BTreeSet::new();
     for grant in state.grants.values().filter(|grant| grant.domain == domain && is_closed(state, grant)) {
         let Grant { worker, since_ms, .. } = *grant;
-        for placement in grant.placements.iter().filter(|id| !state.placements.contains(id) && counted.insert(**id)) {
+        for placement in &grant.placements {
+            let is_in_catalog = state.placements.contains(placement);
+            if is_in_catalog || !counted.insert(*placement) {
+                continue;
+            }
             let blocked = by_worker.entry(worker).or_insert(BlockedSpace { worker, placements: 0, bytes: 0, since_ms });
             blocked.placements += 1;
             blocked.bytes = blocked.bytes.saturating_add(own_bytes(state, *placement).unwrap_or(0));
@@ -218,12 +227,12 @@ pub fn release_hint(state: &State, worker: WorkerId) -> String {
 
 /// Refuses if the domain cannot supply this much.
 pub(crate) fn check_room(state: &State, domain: DomainId, needed: Room) -> Result<(), Refusal> {
-    let short = state
-        .domains
-        .get(&domain)
-        .filter(|_| !free_room(state, domain).covers(needed) || is_too_fragmented(state, domain, needed));
+    let Some(row) = state.domains.get(&domain) else { return Ok(()) };
+    if free_room(state, domain).covers(needed) && !is_too_fragmented(state, domain, needed) {
+        return Ok(());
+    }
     let bytes = layout(state, domain).map_or(0, |layout| layout.bytes_of(needed.extents));
-    short.map_or(Ok(()), |domain| Err(no_space(state, domain, bytes)))
+    Err(no_space(state, row, bytes))
 }
 
 /// Whether new volumes would have too many runs, whichever free extents they got.
@@ -256,7 +265,8 @@ pub(crate) fn no_space(state: &State, domain: &Domain, bytes: u64) -> Refusal {
     let name = &domain.name;
     let refusal = |message: String| Refusal::new(Class::Exhausted, Reason::NoSpace, message);
     let is_mapped = domain.block.as_ref().is_some_and(|block| block.is_mapped);
-    let Some(Capacity { free_bytes, volume_slots, .. }) = capacity(state, domain.id).filter(|_| is_mapped) else {
+    let known_capacity = if is_mapped { capacity(state, domain.id) } else { None };
+    let Some(Capacity { free_bytes, volume_slots, .. }) = known_capacity else {
         return refusal(format!("the extents of domain {name} have not been read since the restore"))
             .hint("sdm backup reconcile");
     };

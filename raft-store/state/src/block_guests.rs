@@ -61,7 +61,8 @@ impl UsedVolume<'_> {
     /// Enough for the block job, and for the headroom.
     pub fn min_extents(&self, state: &State) -> u32 {
         let Some(layout) = block::layout(state, self.domain) else { return 0 };
-        let (extents, virtual_bytes) = (state.meta.settings.thin_headroom, self.virtual_bytes);
+        let extents = state.meta.settings.thin_headroom;
+        let virtual_bytes = self.virtual_bytes;
         let filled = self.row.file_size.saturating_add(self.incoming_bytes).min(with_tables(self.row.virtual_size));
         if state.meta.feature_level < LEVEL_10 {
             return layout.extents_for(filled).saturating_add(extents.saturating_mul(2));
@@ -91,8 +92,8 @@ fn written_bytes(state: &State, disk: DiskId, volume: &Volume) -> u64 {
     if !grants_of_disk(state, disk).filter_map(Grant::growth).any(|growth| growth.allocation == allocation.id) {
         return data_bytes(volume);
     }
-    let (extents, extent_bytes) = (state.meta.settings.thin_headroom, layout.extent_bytes);
-    let headroom = Headroom { extents, extent_bytes, virtual_bytes: volume.virtual_size };
+    let extents = state.meta.settings.thin_headroom;
+    let headroom = Headroom { extents, extent_bytes: layout.extent_bytes, virtual_bytes: volume.virtual_size };
     data_bytes(volume).min(headroom.threshold(allocation.extent_count()))
 }
 
@@ -105,7 +106,8 @@ struct Incoming {
 }
 
 fn of_merge(state: &State, disk: &Disk, merge: &Merge<'_>) -> Incoming {
-    let ((source, target), mut bytes) = (merge.source_and_target(), merge.reserved_bytes());
+    let (source, target) = merge.source_and_target();
+    let mut bytes = merge.reserved_bytes();
     if state.meta.feature_level >= LEVEL_10 && !target.preallocated {
         bytes = bytes.min(with_tables(written_bytes(state, disk.id, source)));
     }
@@ -131,7 +133,10 @@ fn of_resize(state: &State, disk: &Disk, txn: &Txn) -> Option<Incoming> {
 /// The catalog's chain and the one that a live transaction has built, as far as they are in block domains. The result is
 /// the same in every stage after the build, so no device changes while QEMU switches.
 pub(crate) fn used_volumes(state: &State, id: DiskId) -> Vec<UsedVolume<'_>> {
-    let Some(disk) = state.disks.get(&id).filter(|_| block::has_domains(state)) else { return Vec::new() };
+    if !block::has_domains(state) {
+        return Vec::new();
+    }
+    let Some(disk) = state.disks.get(&id) else { return Vec::new() };
     let mut chains = vec![(disk.placement, state.chain(id).cloned().collect::<Vec<_>>())];
     let mut committed = Vec::new();
     let mut incoming = txn_of_disk(state, id).and_then(|txn| of_resize(state, disk, txn));
@@ -163,10 +168,12 @@ pub(crate) fn used_volumes(state: &State, id: DiskId) -> Vec<UsedVolume<'_>> {
             let own = incoming.as_ref().filter(|incoming| (incoming.placement, incoming.volume) == (placement, row.id));
             let is_written = Some(row.id) == leaf || committed.contains(&row.id);
             let is_mirror_target = own.is_some() && placement != disk.placement;
-            let written_bytes = match row.preallocated {
-                true => row.file_size,
-                false if is_mirror_target => 0,
-                false => written_bytes(state, id, &row),
+            let written_bytes = if row.preallocated {
+                row.file_size
+            } else if is_mirror_target {
+                0
+            } else {
+                written_bytes(state, id, &row)
             };
             used.push(UsedVolume {
                 domain,
@@ -211,7 +218,8 @@ pub fn unsealed(state: &State, disk: DiskId) -> Option<&Grant> {
     }
     let mut growths = grants_of_disk(state, disk).filter_map(|grant| Some((grant, grant.growth()?))).peekable();
     growths.peek()?;
-    let (host, used) = (writer(state, disk).map(|attachment| attachment.worker), used_volumes(state, disk));
+    let host = writer(state, disk).map(|attachment| attachment.worker);
+    let used = used_volumes(state, disk);
     let grows = |id: Token| used.iter().any(|used| used.grows && used.allocation.id == id);
     let mut ended = growths.filter(|(grant, growth)| {
         !grant.is_open_for_guest() || host != Some(grant.worker) || !grows(growth.allocation)
@@ -266,8 +274,12 @@ pub fn reserves_in(state: &State, domain: DomainId) -> impl Iterator<Item = &Res
 
 /// The reserve's target in a domain that may be nearly full. Half of the unused space stays free for refills.
 pub(crate) fn fair_target(state: &State, reserve: &Reserve) -> u32 {
-    let (hosts, reserved) = reserves_in(state, reserve.domain)
-        .fold((0_u32, 0_u32), |(hosts, sum), row| (hosts + 1, sum.saturating_add(row.extents.count())));
+    let mut hosts = 0_u32;
+    let mut reserved = 0_u32;
+    for row in reserves_in(state, reserve.domain) {
+        hosts += 1;
+        reserved = reserved.saturating_add(row.extents.count());
+    }
     let unused = reserved.saturating_add(block::free_room(state, reserve.domain).extents);
     reserve.target.min((unused / (2 * hosts.max(1))).max(1))
 }
@@ -283,9 +295,11 @@ pub(crate) fn is_withheld(state: &State, reserve: &Reserve) -> bool {
 pub fn host_volumes(state: &State, worker: WorkerId) -> Vec<HostVolumes> {
     let grants = state.index.extents.grants_by_worker.get(worker).filter_map(|id| state.grants.get(&id));
     let domains: BTreeSet<DomainId> = grants.filter(|grant| grant.guest.is_some()).map(|grant| grant.domain).collect();
+    if domains.is_empty() {
+        return Vec::new();
+    }
     let mut volumes = BTreeMap::<(DomainId, Token), HostVolume>::new();
-    let attachments = state.attachments_at(worker).take_while(|_| !domains.is_empty());
-    for attachment in attachments.filter(|attachment| !runs::is_link_unknown(state, attachment)) {
+    for attachment in state.attachments_at(worker).filter(|attachment| !runs::is_link_unknown(state, attachment)) {
         for used in used_volumes(state, attachment.disk) {
             let new = host_volume(state, attachment, &used);
             let known = volumes.entry((used.domain, used.allocation.id)).or_insert(new);
@@ -296,10 +310,7 @@ pub fn host_volumes(state: &State, worker: WorkerId) -> Vec<HostVolumes> {
     }
     let of_domain = |domain: DomainId| {
         let reserve = state.reserves.get(&(domain, worker)).filter(|reserve| !is_withheld(state, reserve));
-        let surplus = reserve.filter(|reserve| reserve.target > 0).map_or(0, |reserve| {
-            let (count, target) = (reserve.extents.count(), fair_target(state, reserve).saturating_add(reserve.owed));
-            if count / 2 > target { count - target } else { 0 }
-        });
+        let surplus = reserve.map_or(0, |reserve| surplus_extents(state, reserve));
         let own = volumes.iter().filter(|((of, _), _)| *of == domain);
         Some(HostVolumes {
             domain: state.root(domain)?,
@@ -313,6 +324,16 @@ pub fn host_volumes(state: &State, worker: WorkerId) -> Vec<HostVolumes> {
         })
     };
     domains.into_iter().filter_map(of_domain).collect()
+}
+
+/// The extents that a reserve has beyond its target, if it has more than about twice the target.
+fn surplus_extents(state: &State, reserve: &Reserve) -> u32 {
+    if reserve.target == 0 {
+        return 0;
+    }
+    let count = reserve.extents.count();
+    let target = fair_target(state, reserve).saturating_add(reserve.owed);
+    if count / 2 > target { count - target } else { 0 }
 }
 
 fn host_volume(state: &State, attachment: &Attachment, used: &UsedVolume<'_>) -> HostVolume {
@@ -333,7 +354,7 @@ fn host_volume(state: &State, attachment: &Attachment, used: &UsedVolume<'_>) ->
         virtual_bytes: used.row.virtual_size,
         mode,
         has_lease: is_written && state.domains.get(&used.domain).is_some_and(|domain| domain.sanlock.is_some()),
-        vm: attachment.vm().filter(|_| is_written),
+        vm: if is_written { attachment.vm() } else { None },
         is_migrating: is_written && runs::run_of_attachment(state, attachment).is_some_and(|run| run.is_migrating()),
     }
 }

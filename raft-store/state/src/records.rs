@@ -84,7 +84,8 @@ impl<'p> Scan<'p> {
         let allocations: BTreeMap<_, _> =
             placements.iter().flat_map(|found| recorded(found)).map(|allocation| (allocation.id, allocation)).collect();
         let broken = placements.iter().flat_map(|found| &found.broken).copied().collect();
-        let (mut records, mut slot_claims) = (vec![Record::Empty; layout.extents as usize], BTreeMap::new());
+        let mut records = vec![Record::Empty; layout.extents as usize];
+        let mut slot_claims = BTreeMap::new();
         // The mark of a placement that is being deleted can name an allocation whose slot has another owner by now.
         for allocation in allocations.values().copied().filter(|allocation| !allocation.runs.is_empty()) {
             *slot_claims.entry(allocation.slot).or_default() += 1;
@@ -97,7 +98,9 @@ impl<'p> Scan<'p> {
         let mut ownerless = BTreeSet::new();
         for run in pages.iter().flat_map(|page| &page.damaged) {
             for (extent, record) in run.extents().zip(covered(&mut records, *run)) {
-                ownerless.extend((*record == Record::Empty).then_some(extent));
+                if *record == Record::Empty {
+                    ownerless.insert(extent);
+                }
                 *record = Record::Damaged;
             }
         }
@@ -122,7 +125,8 @@ impl<'p> Scan<'p> {
         let Some(found) = self.allocations.get(&allocation.id).filter(|found| !found.runs.is_empty()) else {
             return Some("its owner records are missing".to_owned());
         };
-        let (count, needed) = (found.extent_count(), self.layout.extents_for(bytes));
+        let count = found.extent_count();
+        let needed = self.layout.extents_for(bytes);
         let is_recorded = |extent: &u32| self.records.get(*extent as usize) != Some(&Record::Empty);
         let has_same_extents = found.extents().take(needed as usize).eq(allocation.extents().take(needed as usize))
             && allocation.extents().filter(is_recorded).count() == count as usize;
@@ -201,8 +205,9 @@ fn damaged_volumes(
     let damage = |(placement, allocation): (PlacementId, &Allocation)| {
         let volume = VolumeId::from_uuid(allocation.volume);
         // In another placement, a volume with the same id can be another copy.
-        let row = before.volumes.get(&volume).filter(|_| before.domain_of_placement(placement).is_some());
-        Some(((placement, volume), scan.damage(allocation, row.map_or(0, |row| row.file_size), is_mapped)?))
+        let is_in_catalog = before.domain_of_placement(placement).is_some();
+        let bytes = if is_in_catalog { before.volumes.get(&volume).map_or(0, |row| row.file_size) } else { 0 };
+        Some(((placement, volume), scan.damage(allocation, bytes, is_mapped)?))
     };
     expected.into_iter().filter(|(id, _)| !garbage.contains(id)).filter_map(damage).collect()
 }
@@ -215,7 +220,8 @@ fn on_free_space(
     scan: &Scan<'_>,
 ) -> (Vec<RecordedPlacement>, BTreeSet<u32>) {
     let mut is_free = vec![true; block::layout(after, domain).map_or(0, |layout| layout.extents) as usize];
-    let (mut placements, mut mark_slots) = (BTreeSet::new(), BTreeSet::new());
+    let mut placements = BTreeSet::new();
+    let mut mark_slots = BTreeSet::new();
     let [earlier, later] = [before, after].map(|state| {
         placements.extend(state.garbage_in(domain).filter_map(|row| row.placement));
         let mut allocations = BTreeMap::new();
@@ -226,11 +232,9 @@ fn on_free_space(
         }
         // A host writes the records of an extension before it reports it.
         let reserved = block_guests::reserves_in(state, domain).flat_map(|reserve| reserve.extents.runs());
-        allocations
-            .values()
-            .flat_map(|own| &own.runs)
-            .chain(reserved)
-            .for_each(|run| covered(&mut is_free, *run).fill(false));
+        for run in allocations.values().flat_map(|own| &own.runs).chain(reserved) {
+            covered(&mut is_free, *run).fill(false);
+        }
         allocations
     });
     let is_free = |extent: &u32| is_free.get(*extent as usize) == Some(&true);
@@ -251,7 +255,9 @@ fn on_free_space(
                 unexplained.extend(free);
             } else {
                 let allocation = Allocation { runs: runs_of(free), ..*allocation };
-                volumes.extend((!allocation.runs.is_empty()).then_some(MappedVolume { allocation, users: 1 }));
+                if !allocation.runs.is_empty() {
+                    volumes.push(MappedVolume { allocation, users: 1 });
+                }
             }
         }
         let slot = found.map.slot.filter(|slot| !mark_slots.contains(slot));
@@ -264,7 +270,9 @@ fn on_free_space(
 
 fn runs_of(extents: impl IntoIterator<Item = u32>) -> Vec<Run> {
     let mut joined = Allocation { id: Token::default(), volume: Uuid::nil(), slot: NO_SLOT, runs: Vec::new() };
-    extents.into_iter().for_each(|extent| joined.append(Run::one(extent)));
+    for extent in extents {
+        joined.append(Run::one(extent));
+    }
     joined.runs
 }
 
@@ -329,6 +337,8 @@ pub fn pieces(found: &RecordedPlacement) -> Vec<RecordedPlacement> {
     });
     let mut pieces = batches(parts, ENTRY_WEIGHT_MAX - ROW_WEIGHT, volume_weight);
     // A mark without extents still occupies its slot.
-    pieces.resize_with(pieces.len().max(1), Vec::new);
+    if pieces.is_empty() {
+        pieces.push(Vec::new());
+    }
     pieces.into_iter().map(|volumes| with_map(found, found.map.slot, volumes)).collect()
 }

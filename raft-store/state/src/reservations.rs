@@ -20,7 +20,7 @@ pub fn of(state: &State, domain: DomainId) -> Option<&Reservation> {
     state.domains.get(&domain)?.block.as_ref()?.reservation.as_ref()
 }
 
-/// The domains that are.
+/// The domains that are fenced by reservations.
 pub(crate) fn domains(state: &State) -> impl Iterator<Item = DomainId> + '_ {
     state.index.extents.pools.keys().copied().filter(|id| of(state, *id).is_some())
 }
@@ -70,9 +70,8 @@ pub(crate) fn watched_leases(state: &State) -> impl Iterator<Item = Lease> + '_ 
 
 fn watched_lease(state: &State, worker: &Worker, domain: DomainId) -> Option<Lease> {
     let host = worker.keys.get(&domain).filter(|key| key.state == KeyState::Registered)?.host?;
-    leases::enabled(state, domain)
-        .filter(|_| has_guests(state, worker.identity.id, domain))
-        .map(|_| Lease { domain, host })
+    let is_watched = leases::enabled(state, domain).is_some() && has_guests(state, worker.identity.id, domain);
+    is_watched.then_some(Lease { domain, host })
 }
 
 /// Whether a registered key is to be revoked without an operator. A host with guests keeps it for as long as it renews its
@@ -88,7 +87,8 @@ pub(crate) fn is_revocable(state: &State, worker: &Worker, domain: DomainId) -> 
     watched_lease(state, worker, domain).is_some_and(|lease| {
         let views = leases::views(state, lease).filter(|(_, view)| view.generation == lease.host.generation);
         let seen: Vec<HostState> = views.map(|(_, view)| view.state).collect();
-        (seen.contains(&HostState::Silent) || seen.contains(&HostState::Dead)) && !seen.contains(&HostState::Live)
+        let has_stopped_renewing = seen.contains(&HostState::Silent) || seen.contains(&HostState::Dead);
+        has_stopped_renewing && !seen.contains(&HostState::Live)
     })
 }
 
@@ -115,7 +115,10 @@ pub(crate) fn depends_on_reservation(state: &State, worker: &Worker, domain: Dom
 
 /// Describes the proof that the host can no longer write to the domain, if there is one.
 pub(crate) fn evidence(state: &State, worker: WorkerId, domain: DomainId) -> Option<String> {
-    let row = state.domains.get(&domain).filter(|_| key_state(state, worker, domain) == Some(KeyState::Revoked))?;
+    if key_state(state, worker, domain) != Some(KeyState::Revoked) {
+        return None;
+    }
+    let row = state.domains.get(&domain)?;
     Some(format!(
         "the storage fenced worker {} in domain {}: its reservation key is revoked",
         state.worker_label(worker),

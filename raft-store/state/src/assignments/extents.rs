@@ -45,20 +45,26 @@ pub(super) fn add_extents(state: &State, order: &mut Order, attempt: Token, work
 
 /// `None` while a seal must wait.
 pub(super) fn release(state: &State, grant: &Grant) -> Option<Assignment> {
-    let (domain, probe) = (state.root_at(grant.domain, grant.location.clone()), state.domains.contains(&grant.domain));
-    let (order, lease) = match grant.guest.zip(grant.growth()).filter(|_| probe) {
-        Some((guest, growth)) => seal(state, grant, guest.disk, growth)?,
-        None => {
-            let maps =
-                grant.placements.iter().filter(|_| grant.guest.is_some()).filter_map(|id| state.extent_maps.get(id));
-            let devices = maps.flat_map(|map| map.allocations.clone()).collect();
-            (Order::ReleaseExtents(ReleaseExtents { domain, attempt: grant.attempt, probe, devices }), None)
-        }
+    let domain = state.root_at(grant.domain, grant.location.clone());
+    let is_in_catalog = state.domains.contains(&grant.domain);
+    if is_in_catalog
+        && let Some(guest) = grant.guest
+        && let Some(growth) = guest.growth
+    {
+        let (order, lease) = seal(state, grant, guest.disk, growth)?;
+        return Some(without_txn(grant.id, order, lease));
+    }
+    let devices = if grant.guest.is_some() {
+        let maps = grant.placements.iter().filter_map(|id| state.extent_maps.get(id));
+        maps.flat_map(|map| map.allocations.clone()).collect()
+    } else {
+        Vec::new()
     };
-    Some(without_txn(grant.id, order, lease))
+    let order = ReleaseExtents { domain, attempt: grant.attempt, probe: is_in_catalog, devices };
+    Some(without_txn(grant.id, Order::ReleaseExtents(order), None))
 }
 
-/// An order that is no attempt of a step or a job.
+/// The assignment of an order that does not belong to a step or a job.
 pub(super) fn without_txn(token: Token, order: Order, lease: Option<order::Lease>) -> Assignment {
     Assignment {
         token,
@@ -86,11 +92,9 @@ fn seal(state: &State, grant: &Grant, disk: DiskId, growth: Growth) -> Option<(O
     let is_in_use = block_guests::writer(state, disk).is_some_and(|attachment| attachment.worker != growth.host)
         && block_guests::used_volumes(state, disk).iter().any(|used| used.grows && used.allocation.id == allocation.id);
     // An operator's confirmation can be wrong, and QEMU then still has the lease.
-    let host = state
-        .workers
-        .get(&grant.worker)?
-        .joined(grant.domain)
-        .filter(|_| growth.fence == Fence::Inherited && !is_in_use);
+    let takes_lease = growth.fence == Fence::Inherited && !is_in_use;
+    let worker = state.workers.get(&grant.worker)?;
+    let host = if takes_lease { worker.joined(grant.domain) } else { None };
     let resource = order::Resource::Volume { placement: grant.placements.first()?.uuid(), volume: allocation.volume };
     let lease = leases::enabled(state, grant.domain).zip(host).map(|(lockspace, host)| order::Lease {
         offset: lockspace.layout.map(|layout| layout.lease_offset(Some(allocation.slot))),

@@ -2,7 +2,7 @@
 
 use sdm_proto::block::Run;
 
-/// Adjacent runs are joined, so the rows determine the content.
+/// Adjacent runs are joined, so the content depends only on the rows, and not on the order of their changes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FreeRuns {
     /// The length of each run, by its first number.
@@ -56,7 +56,9 @@ impl FreeRuns {
     pub fn give(&mut self, run: Run) {
         let before = run.first.checked_sub(1).and_then(|last| self.around(Run::one(last)));
         let after = self.around(Run::one(run.end()));
-        before.into_iter().chain(after).for_each(|neighbor| self.remove(neighbor));
+        for neighbor in before.into_iter().chain(after) {
+            self.remove(neighbor);
+        }
         let first = before.unwrap_or(run).first;
         self.insert(Run { first, count: after.unwrap_or(run).end().saturating_sub(first) });
     }

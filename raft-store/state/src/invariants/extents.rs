@@ -6,22 +6,39 @@ use crate::state::State;
 use crate::tables::extents::Reuse;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::Run;
+use sdm_proto::ids::DomainId;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 pub(super) fn check(state: &State, violations: &mut Vec<String>) {
     owners_are_unique(state, violations);
-    let attempts = state.index.attempts.keys().filter(|_| !state.extent_maps.is_empty());
-    let mut named: BTreeSet<_> = attempts.map(|token| token.placement(state.cluster_id())).collect();
+    maps_are_named(state, violations);
+    allocations_are_named(state, violations);
+    grants_are_complete(state, violations);
+    attachments_have_grants(state, violations);
+    volumes_have_extents(state, violations);
+}
+
+fn is_active_block_domain(state: &State, domain: DomainId) -> bool {
+    state.domains.get(&domain).is_some_and(|row| row.block.is_some() && !row.state.is_hidden())
+}
+
+fn maps_are_named(state: &State, violations: &mut Vec<String>) {
+    if state.extent_maps.is_empty() {
+        return;
+    }
+    let mut named: BTreeSet<_> = state.index.attempts.keys().map(|token| token.placement(state.cluster_id())).collect();
     let open = state.index.open_txns.iter().filter_map(|id| state.txns.get(id));
     named.extend(open.flat_map(|txn| &txn.built).map(|built| built.placement));
     named.extend(state.garbage.values().filter_map(|garbage| garbage.placement));
     for map in state.extent_maps.values() {
-        let (id, domain) = (map.placement, state.domains.get(&map.domain));
+        let id = map.placement;
+        let domain = state.domains.get(&map.domain);
         let is_named = named.contains(&id) || state.placements.contains(&id);
         // A restored cluster keeps the placements that its backup does not know.
         let may_be_unnamed = state.meta.restored.is_some() || domain.is_some_and(|row| row.state.is_hidden());
-        if if map.reuse == Reuse::Retired { is_named } else { !is_named && !may_be_unnamed } {
+        let is_wrong = if map.reuse == Reuse::Retired { is_named } else { !is_named && !may_be_unnamed };
+        if is_wrong {
             violations.push(format!(
                 "map {id} is {:?}, and named by a placement, garbage or an attempt: {is_named}",
                 map.reuse
@@ -34,14 +51,19 @@ pub(super) fn check(state: &State, violations: &mut Vec<String>) {
             violations.push(format!("map {id} names an allocation that its domain does not have"));
         }
     }
+}
+
+fn allocations_are_named(state: &State, violations: &mut Vec<String>) {
     for (id, _) in state.allocations.iter().filter(|(id, _)| block::users(state, **id) == 0) {
         violations.push(format!("no map names allocation {id}"));
     }
-    let is_active =
-        |domain| state.domains.get(&domain).is_some_and(|row| row.block.is_some() && !row.state.is_hidden());
+}
+
+/// The maps, the reserve and the worker that a grant names must exist.
+fn grants_are_complete(state: &State, violations: &mut Vec<String>) {
     for grant in state.grants.values() {
         let is_freed = |id| state.extent_maps.get(id).is_none_or(|map| map.reuse == Reuse::Retired);
-        if is_active(grant.domain) && grant.placements.iter().any(is_freed) {
+        if is_active_block_domain(state, grant.domain) && grant.placements.iter().any(is_freed) {
             violations.push(format!("extents were freed while attempt {} may still use them", grant.attempt));
         }
         if grant.growth().is_some_and(|growth| !state.reserves.contains(&(grant.domain, growth.host))) {
@@ -51,26 +73,30 @@ pub(super) fn check(state: &State, violations: &mut Vec<String>) {
             violations.push(format!("the worker of grant {} is unknown", grant.id));
         }
     }
+}
+
+fn attachments_have_grants(state: &State, violations: &mut Vec<String>) {
     for attachment in state.attachments.values() {
         for used in block_guests::used_volumes(state, attachment.disk) {
-            if !block::grants_on(state, used.placement)
-                .any(|grant| grant.worker == attachment.worker && grant.is_open_for_guest())
-            {
+            let mut grants = block::grants_on(state, used.placement);
+            let has_grant = grants.any(|grant| grant.worker == attachment.worker && grant.is_open_for_guest());
+            if !has_grant {
                 violations
                     .push(format!("attachment {} has no grant for placement {}", attachment.token, used.placement));
             }
         }
     }
+}
+
+fn volumes_have_extents(state: &State, violations: &mut Vec<String>) {
     // After a restore, the LUN may lack what the catalog names.
-    for placement in state.placements.values().filter(|row| state.meta.restored.is_none() && is_active(row.domain)) {
-        // So may that of a disk which oVirt changed while its domain was detached.
-        let volumes = state
-            .disks
-            .get(&placement.disk)
-            .filter(|disk| state.is_legal(disk))
-            .into_iter()
-            .flat_map(|disk| &disk.volumes);
-        for volume in volumes.filter_map(|id| state.volumes.get(id)) {
+    if state.meta.restored.is_some() {
+        return;
+    }
+    for placement in state.placements.values().filter(|row| is_active_block_domain(state, row.domain)) {
+        // The LUN may also lack volumes of an illegal disk, which oVirt changed while its domain was detached.
+        let Some(disk) = state.disks.get(&placement.disk).filter(|disk| state.is_legal(disk)) else { continue };
+        for volume in disk.volumes.iter().filter_map(|id| state.volumes.get(id)) {
             let allocation = block::allocation_of(state, placement.id, volume.id);
             let bytes = allocation
                 .zip(block::layout(state, placement.domain))

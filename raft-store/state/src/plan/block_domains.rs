@@ -116,7 +116,8 @@ pub(crate) fn refuse_former_writers(
     match state.grants.values().find(|grant| is_former(grant) && counts(grant)) {
         None => Ok(()),
         Some(grant) => {
-            let (worker, device) = (state.worker_label(grant.worker), &grant.location);
+            let worker = state.worker_label(grant.worker);
+            let device = &grant.location;
             let message = format!("worker {worker} may still write to {device}, the LUN of a former domain");
             Err(Refusal::new(Class::Precondition, Reason::FenceRequired, message)
                 .hint(block::release_hint(state, grant.worker)))
@@ -170,23 +171,25 @@ pub(super) fn plan_fencing(state: &State, id: DomainId, is_on: bool) -> Result<P
             .hint(format!("wait until `sdm domain show {name}` shows no fencing")));
     }
     let mut fenced = state.workers.values().filter(|worker| reservations::depends_on_reservation(state, worker, id));
-    if let Some(worker) = fenced.next().filter(|_| !is_on) {
+    if !is_on && let Some(worker) = fenced.next() {
         let host = &worker.identity.name;
         let message = format!("only the reservation keeps the fenced host {host} from writing to domain {name}");
-        let hint = match worker.is_live() {
-            true => format!("stop the domain's VMs on {host}, or reboot it"),
-            false => block::release_hint(state, worker.identity.id),
+        let hint = if worker.is_live() {
+            format!("stop the domain's VMs on {host}, or reboot it")
+        } else {
+            block::release_hint(state, worker.identity.id)
         };
         return Err(Refusal::new(Class::Precondition, Reason::FenceRequired, message).hint(hint));
     }
     state.plan_domain_state(id, if is_on { "enable fencing for domain" } else { "disable fencing for domain" }, "")
 }
 
-/// The next user of the LUNs could not write to them.
+/// Refuses while the LUNs are reserved, because their next user could not write to them.
 pub(super) fn refuse_reserved(state: &State, id: DomainId) -> Result<(), Refusal> {
-    let Some(Domain { name, .. }) = state.domains.get(&id).filter(|_| reservations::of(state, id).is_some()) else {
+    if reservations::of(state, id).is_none() {
         return Ok(());
-    };
+    }
+    let Some(Domain { name, .. }) = state.domains.get(&id) else { return Ok(()) };
     let message = format!("the LUNs of domain {name} are reserved for the hosts of this cluster");
     Err(Refusal::new(Class::Precondition, Reason::DomainInUse, message)
         .hint(format!("sdm domain fencing disable {name}, then retry")))

@@ -50,36 +50,46 @@ pub(crate) fn needs(state: &State, txn: &Txn) -> Option<(DomainId, Vec<Need>)> {
     let resumed = checkpoint.map(|checkpoint| checkpoint.token.placement(state.cluster_id()));
     let (domain, volumes) = new_volumes(state, txn)?;
     let layout = block::layout(state, domain)?;
-    let need = |(volume, linked, bytes): NewVolume| {
+    let need = |NewVolume { volume, linked, bytes }: NewVolume| {
         let shared = linked.or(resumed).and_then(|from| block::allocation_of(state, from, volume));
         shared.map_or(Need::New { volume, extents: layout.extents_for(bytes).max(1) }, |shared| Need::Shared(shared.id))
     };
     Some((domain, volumes.into_iter().map(need).collect()))
 }
 
-/// A volume, the placement that has it already, and otherwise its estimated length.
-type NewVolume = (VolumeId, Option<PlacementId>, u64);
+/// A volume of the placement that a stage builds.
+struct NewVolume {
+    volume: VolumeId,
+    /// The placement that already has the volume.
+    linked: Option<PlacementId>,
+    /// Its estimated length, if no placement has it.
+    bytes: u64,
+}
 
 fn new_volumes(state: &State, txn: &Txn) -> Option<(DomainId, Vec<NewVolume>)> {
     if txn.live().is_some_and(|live| live.stage != Stage::Build) {
         return None;
     }
     if let Spec::ImportDisk { domain, file_size, .. } = txn.spec {
-        return Some((domain, vec![(*txn.marker.as_ref()?.volumes.first()?, None, file_size)]));
+        let volume = *txn.marker.as_ref()?.volumes.first()?;
+        return Some((domain, vec![NewVolume { volume, linked: None, bytes: file_size }]));
     }
     if let Spec::MoveDisk { disk, to } = txn.spec {
-        return Some((to, state.chain(disk).map(|row| (row.id, None, row.file_size)).collect()));
+        let volumes = state.chain(disk).map(|row| NewVolume { volume: row.id, linked: None, bytes: row.file_size });
+        return Some((to, volumes.collect()));
     }
     let blueprint = state.blueprint(txn)?;
     let new_volume = |layer: &Layer| {
-        let linked = blueprint.source.as_ref().filter(|_| layer.from == LayerSource::Link);
-        (layer.volume.id, linked.map(|source| source.placement), length(&blueprint, layer))
+        let is_linked = layer.from == LayerSource::Link;
+        let linked = if is_linked { blueprint.source.as_ref().map(|source| source.placement) } else { None };
+        NewVolume { volume: layer.volume.id, linked, bytes: length(&blueprint, layer) }
     };
     Some((blueprint.target, blueprint.layers.iter().map(new_volume).collect()))
 }
 
 fn length(blueprint: &Blueprint, layer: &Layer) -> u64 {
-    let (row, source) = (&layer.volume, |id: &VolumeId| blueprint.source.as_ref()?.volume(*id));
+    let row = &layer.volume;
+    let source = |id: &VolumeId| blueprint.source.as_ref()?.volume(*id);
     match &layer.from {
         LayerSource::Link => 0,
         LayerSource::Changes { bytes, .. } | LayerSource::Received { bytes } => with_tables(*bytes),

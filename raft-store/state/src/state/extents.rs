@@ -19,7 +19,9 @@ use sdm_proto::token::Token;
 pub(crate) fn put_allocation(state: &mut State, row: DomainAllocation) {
     remove_allocation(state, row.allocation.id);
     if let Some(pools) = state.index.extents.pools.get_mut(&row.domain) {
-        row.allocation.runs.iter().for_each(|run| pools.extents.take(*run));
+        for run in &row.allocation.runs {
+            pools.extents.take(*run);
+        }
         pools.volume_slots.take(Run::one(row.allocation.slot));
     }
     state.allocations.put(row.allocation.id, row);
@@ -28,7 +30,9 @@ pub(crate) fn put_allocation(state: &mut State, row: DomainAllocation) {
 pub(crate) fn remove_allocation(state: &mut State, id: Token) {
     let Some(row) = state.allocations.get(&id) else { return };
     if let Some(pools) = state.index.extents.pools.get_mut(&row.domain) {
-        row.allocation.runs.iter().for_each(|run| pools.extents.give(*run));
+        for run in &row.allocation.runs {
+            pools.extents.give(*run);
+        }
         if row.allocation.slot != NO_SLOT {
             pools.volume_slots.give(Run::one(row.allocation.slot));
         }
@@ -59,7 +63,9 @@ pub(crate) fn remove_map(state: &mut State, placement: PlacementId) {
 
 fn index_map(state: &mut State, map: &ExtentMap, is_present: bool) {
     let index = &mut state.index.extents;
-    map.allocations.iter().for_each(|id| index.users.set(*id, map.placement, is_present));
+    for id in &map.allocations {
+        index.users.set(*id, map.placement, is_present);
+    }
     let maps = if map.reuse == Reuse::Retired { &mut index.retired } else { &mut index.maps };
     maps.set(map.domain, map.placement, is_present);
     let Some(pools) = index.pools.get_mut(&map.domain) else { return };
@@ -100,30 +106,38 @@ fn index_grant(state: &mut State, grant: &Grant, is_present: bool) {
     let index = &mut state.index.extents;
     index.grants_by_attempt.set(grant.attempt, grant.id, is_present);
     index.grants_by_worker.set(grant.worker, grant.id, is_present);
-    grant.guest.iter().for_each(|guest| index.grants_by_disk.set(guest.disk, grant.id, is_present));
+    if let Some(guest) = grant.guest {
+        index.grants_by_disk.set(guest.disk, grant.id, is_present);
+    }
     if let Some(growth) = grant.growth() {
         index.grants_by_reserve.set((grant.domain, growth.host), grant.id, is_present);
         index.changed_reserves.insert((grant.domain, growth.host));
     }
-    grant.placements.iter().for_each(|placement| index.grants_by_placement.set(*placement, grant.id, is_present));
+    for placement in &grant.placements {
+        index.grants_by_placement.set(*placement, grant.id, is_present);
+    }
 }
 
 pub(crate) fn put_reserve(state: &mut State, reserve: Reserve) {
     remove_reserve(state, (reserve.domain, reserve.worker));
     if let Some(pools) = state.index.extents.pools.get_mut(&reserve.domain) {
-        reserve.extents.runs().iter().for_each(|run| pools.extents.take(*run));
+        for run in reserve.extents.runs() {
+            pools.extents.take(*run);
+        }
     }
     state.reserves.put((reserve.domain, reserve.worker), reserve);
 }
 
 pub(crate) fn remove_reserve(state: &mut State, key: (DomainId, WorkerId)) {
     if let Some((reserve, pools)) = state.reserves.get(&key).zip(state.index.extents.pools.get_mut(&key.0)) {
-        reserve.extents.runs().iter().for_each(|run| pools.extents.give(*run));
+        for run in reserve.extents.runs() {
+            pools.extents.give(*run);
+        }
     }
     state.reserves.remove(&key);
 }
 
-/// Has the end of the entry compare the disk's grants with its attachments.
+/// Marks the disk, so that its grants are compared with its attachments at the end of the entry.
 pub(crate) fn mark_changed(state: &mut State, disk: DiskId) {
     if !state.index.extents.pools.is_empty() {
         state.index.extents.changed_disks.insert(disk);

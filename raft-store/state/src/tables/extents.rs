@@ -62,8 +62,8 @@ pub enum Reuse {
     Retired,
 }
 
-/// What one host was told about one domain for one attempt. It outlives the attempt, until the host has let go or is
-/// fenced.
+/// The placements of one domain that one host may use for one attempt. It outlives the attempt, until the host has
+/// released it or is fenced.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Grant {
     /// Also the token of the order that releases it.
@@ -87,7 +87,7 @@ pub struct Grant {
     /// No release is sent before this time; 0 if one may be.
     #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub retry_at_ms: u64,
-    /// Set if the host was told for an attachment, and not for an attempt. `attempt` is then the grant's first id.
+    /// Set if the grant is for an attachment, and not for an attempt. `attempt` is then the grant's first id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<GuestUse>,
     /// The attempt sends what it reads to a client or a worker. A reservation stops only writes, so it does not end this grant.

@@ -22,13 +22,14 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::token::Token;
 
-/// A volume that asks for more also gets up to this much that it has not asked for, so that it asks rarely.
+/// A volume that requests more extents also gets up to this many extra bytes, so that its requests are rare.
 const HEADROOM_BYTES: u64 = 4 << 30;
 
 /// Headroom takes at most one in this many of the free extents, so that it does not starve other work.
 const HEADROOM_SHARE: u32 = 8;
 
-/// The domain's pools, after removing as many retired maps as it takes to have this much. Nothing is removed in vain.
+/// Removes retired maps until `needed` is free, and returns a copy of the domain's pools. If even all retired maps would
+/// not be enough, it removes none.
 fn make_room(state: &mut State, domain: DomainId, needed: Room) -> Option<Pools> {
     if !block::free_room(state, domain).covers(needed) {
         return None;
@@ -65,21 +66,24 @@ pub(super) fn allocate(
     let bytes = block::layout(state, domain).map_or(0, |layout| layout.bytes_of(needed.extents));
     // Everything is chosen from a copy first, so that a failure changes nothing.
     let mut pools = make_room(state, domain, needed).ok_or(bytes)?;
-    let (mut allocations, mut new) = (Vec::new(), Vec::new());
+    let mut allocations = Vec::new();
+    let mut new = Vec::new();
     for need in needs {
         match *need {
             Need::Shared(id) => allocations.push(id),
             Need::New { volume, extents } => {
                 let slot = pools.volume_slots.choose(1, pools.volume_slots.lowest()).ok_or(bytes)?;
                 pools.volume_slots.take(slot);
-                let (id, volume) = (context.next_token(state), volume.uuid());
-                let empty = Allocation { id, volume, slot: slot.first, runs: Vec::new() };
+                let id = context.next_token(state);
+                let empty = Allocation { id, volume: volume.uuid(), slot: slot.first, runs: Vec::new() };
                 allocations.push(id);
                 new.push(extended(&mut pools, empty, extents).ok_or(bytes)?);
             }
         }
     }
-    new.into_iter().for_each(|allocation| put_allocation(state, DomainAllocation { domain, allocation }));
+    for allocation in new {
+        put_allocation(state, DomainAllocation { domain, allocation });
+    }
     put_map(state, ExtentMap { placement, domain, slot: pools.mark_slots.lowest(), allocations, reuse: Reuse::AtOnce });
     Ok(())
 }
@@ -87,18 +91,20 @@ pub(super) fn allocate(
 /// Makes an allocation hold at least `bytes`. Returns the bytes that it lacks if they cannot be granted.
 pub(super) fn grow(state: &mut State, id: Token, bytes: u64) -> Result<(), u64> {
     let DomainAllocation { domain, allocation } = state.allocations.get(&id).cloned().ok_or(bytes)?;
-    let (layout, present) = (block::layout(state, domain).ok_or(bytes)?, allocation.extent_count());
+    let layout = block::layout(state, domain).ok_or(bytes)?;
+    let present = allocation.extent_count();
     let missing = layout.extents_for(bytes).saturating_sub(present);
-    let (bytes, headroom) = (layout.bytes_of(missing), present.min(layout.extents_for(HEADROOM_BYTES)));
+    let missing_bytes = layout.bytes_of(missing);
+    let wanted_headroom = present.min(layout.extents_for(HEADROOM_BYTES));
     if missing == 0 {
         return Ok(());
     }
-    let mut pools = make_room(state, domain, Room { extents: missing, ..Room::default() }).ok_or(bytes)?;
-    // No result trims a volume that a guest has.
+    let mut pools = make_room(state, domain, Room { extents: missing, ..Room::default() }).ok_or(missing_bytes)?;
+    // An attached volume gets no headroom, because no result would trim it afterwards.
     let is_attached = block::grants_on_allocation(state, id).any(Grant::is_open_for_guest);
-    let headroom =
-        if is_attached { 0 } else { headroom }.min(pools.extents.free().saturating_sub(missing) / HEADROOM_SHARE);
-    let allocation = extended(&mut pools, allocation, missing + headroom).ok_or(bytes)?;
+    let available_headroom = pools.extents.free().saturating_sub(missing) / HEADROOM_SHARE;
+    let headroom = if is_attached { 0 } else { wanted_headroom.min(available_headroom) };
+    let allocation = extended(&mut pools, allocation, missing + headroom).ok_or(missing_bytes)?;
     put_allocation(state, DomainAllocation { domain, allocation });
     Ok(())
 }
@@ -115,7 +121,8 @@ pub(super) fn trim(state: &mut State, id: Token, bytes: u64) {
 pub(super) fn truncate(state: &mut State, id: Token, bytes: u64, is_reused_last: bool) {
     let Some(mut row) = state.allocations.get(&id).cloned() else { return };
     let used = block::layout(state, row.domain).map_or(u32::MAX, |layout| layout.extents_for(bytes).max(1));
-    let (domain, whole) = (row.domain, row.allocation.clone());
+    let domain = row.domain;
+    let whole = row.allocation.clone();
     row.allocation.truncate(used);
     put_allocation(state, row);
     let is_last = |user| state.extent_maps.get(&user).is_some_and(|map| map.reuse == Reuse::Last);
@@ -132,7 +139,9 @@ pub(super) fn retire(state: &mut State, domain: DomainId, extents: impl Iterator
     let placement = PlacementId::derive("trimmed extents", &[domain.bytes(), &first.to_be_bytes()]);
     let id = Token::adopted(placement);
     let mut allocation = Allocation { id, volume: placement.uuid(), slot: NO_SLOT, runs: Vec::new() };
-    extents.for_each(|extent| allocation.append(Run::one(extent)));
+    for extent in extents {
+        allocation.append(Run::one(extent));
+    }
     put_allocation(state, DomainAllocation { domain, allocation });
     put_map(state, ExtentMap { placement, domain, slot: None, allocations: vec![id], reuse: Reuse::Retired });
 }

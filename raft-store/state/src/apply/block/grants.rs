@@ -1,4 +1,4 @@
-//! Records what the hosts of each attempt are told about block domains, and frees space only after they have let go.
+//! Records which extents the hosts of each attempt may use, and frees space only after they have released it.
 //!
 //! ```text
 //!            its worker reports the result
@@ -74,27 +74,29 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
     let shortage = allocate(state, context, owner, attempt.token);
     for worker in attempt.workers() {
         let Some((_, (mut order, _))) = state.order_of(worker, owner, attempt) else { continue };
-        let writes = order.new_placement().is_some()
-            || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_))
-            || matches!(&order, Order::Live(live) if matches!(live.action, LiveAction::Grow | LiveAction::Commit));
+        let writes = writes_volumes(&order);
         let named: Vec<_> =
             order.placements_mut().into_iter().map(|(root, placement)| (root.domain, placement)).collect();
         let mut roots = order.domains();
         let mut seen = BTreeSet::new();
         roots.retain(|root| seen.insert(root.domain));
         for root in roots.into_iter().filter(|root| root.location.is_block()) {
-            let own =
-                named.iter().filter(|(domain, _)| *domain == root.domain).map(|(_, id)| PlacementId::from_uuid(*id));
+            let own: Vec<PlacementId> = named
+                .iter()
+                .filter(|(domain, _)| *domain == root.domain)
+                .map(|(_, id)| PlacementId::from_uuid(*id))
+                .collect();
             let is_target = root.domain == order.domain().domain;
+            let is_written = writes && is_target;
             let grant = Grant {
                 id: context.next_token(state),
                 attempt: attempt.token,
                 worker,
                 domain: DomainId::from_uuid(root.domain),
                 location: root.location.clone(),
-                placements: own.clone().filter(|id| state.extent_maps.contains(id)).collect(),
-                written: own.take(1).next().filter(|_| writes && is_target),
-                shortage: shortage.clone().filter(|_| writes && is_target),
+                placements: own.iter().copied().filter(|id| state.extent_maps.contains(id)).collect(),
+                written: if is_written { own.first().copied() } else { None },
+                shortage: if is_written { shortage.clone() } else { None },
                 lease: attempt.lease,
                 since_ms: state.meta.clock_ms,
                 failed_releases: 0,
@@ -107,8 +109,15 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
     }
 }
 
-/// Gives the placement that the attempt builds its map. A shortage goes to the worker, which refuses the order as it
-/// does on a full file system.
+/// Whether the order creates volumes or may extend them.
+fn writes_volumes(order: &Order) -> bool {
+    order.new_placement().is_some()
+        || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_))
+        || matches!(order, Order::Live(live) if matches!(live.action, LiveAction::Grow | LiveAction::Commit))
+}
+
+/// Stores the map of the placement that the attempt builds. A shortage goes to the worker, which refuses the order as
+/// it does on a full file system.
 fn allocate(state: &mut State, context: &mut ApplyContext, owner: Owner, attempt: Token) -> Option<Box<Refusal>> {
     let (domain, needs) = block_space::needs(state, state.owning_txn(owner)?)?;
     let placement = attempt.placement(state.cluster_id());
@@ -120,15 +129,19 @@ fn shortage(state: &State, domain: DomainId, bytes: u64) -> Option<Box<Refusal>>
     Some(Box::new(block::no_space(state, state.domains.get(&domain)?, bytes)))
 }
 
-/// Leaves the allocations of garbage that other maps name to those maps. Its deletion then clears exactly the rest, and
-/// of two deletions at the same time exactly one clears a volume that they shared.
+/// Removes from the map of garbage the allocations that other maps also name. Its deletion then clears exactly the
+/// rest, and of two deletions at the same time exactly one clears a volume that they shared.
 fn drop_shared(state: &mut State, garbage: Token) {
     let placement = state.garbage.get(&garbage).and_then(|row| row.placement);
     let Some(mut map) = placement.and_then(|id| state.extent_maps.get(&id)).cloned() else { return };
-    for id in map.allocations.iter().filter(|_| map.reuse == Reuse::Last) {
-        // One map is enough, because its own deletion passes that on.
-        let other = state.index.extents.users.get(*id).find(|user| *user != map.placement);
-        other.into_iter().for_each(|other| reuse_last(state, other));
+    if map.reuse == Reuse::Last {
+        for id in &map.allocations {
+            // It is enough to mark one other map, because its own deletion passes the mark on.
+            let other = state.index.extents.users.get(*id).find(|user| *user != map.placement);
+            if let Some(other) = other {
+                reuse_last(state, other);
+            }
+        }
     }
     map.allocations.retain(|id| block::users(state, *id) == 1);
     put_map(state, map);
@@ -154,16 +167,25 @@ pub(in crate::apply) fn awaits_release(state: &mut State, owner: Owner) -> bool 
     let Owner::Job(id) = owner else { return false };
     let Some(job) = state.jobs.get(&id).filter(|job| job.work.attempt.is_none()) else { return false };
     let is_block = job.target.is_some_and(|target| block::layout(state, target).is_some());
-    let Some(checkpoint) = job.work.checkpoint.as_ref().filter(|_| is_block) else { return false };
+    if !is_block {
+        return false;
+    }
+    let Some(checkpoint) = &job.work.checkpoint else { return false };
     let is_kept = state.garbage_made_by(checkpoint.token).is_some_and(|garbage| !garbage.is_deletion_assigned());
     // The attempts after the checkpoint's own have taken over its extents.
     let later = state.attempt_garbage(job.txn).filter(|garbage| garbage.made_by >= checkpoint.token);
     let is_written = later
         .filter_map(|garbage| garbage.placement)
         .any(|placement| block::grants_on(state, placement).any(|grant| grant.written == Some(placement)));
-    // When the wait has ended, the copy starts over, but only if a worker can take it.
-    if is_kept && (!is_written || checkpoint.awaited_until_ms > 0 || state.choose_worker(owner).is_none()) {
-        return is_written;
+    if is_kept {
+        if !is_written {
+            return false;
+        }
+        // When the wait has ended, the copy starts over, but only if a worker can take it.
+        let is_waiting = checkpoint.awaited_until_ms > 0;
+        if is_waiting || state.choose_worker(owner).is_none() {
+            return true;
+        }
     }
     state.drop_checkpoint(owner);
     false
@@ -173,14 +195,18 @@ pub(in crate::apply) fn awaits_release(state: &mut State, owner: Owner) -> bool 
 pub(in crate::apply) fn reported(state: &mut State, attempt: &Attempt, report: &Report) {
     for grant in block::grants_of(state, attempt.token, attempt.worker).cloned().collect::<Vec<_>>() {
         if let Report::Checkpoint { wanted, .. } = report {
-            wanted.iter().for_each(|wanted| supply(state, grant.id, *wanted));
+            for extents in wanted {
+                supply(state, grant.id, *extents);
+            }
         }
         // After any other end, a process or a failed write may be left.
         if report.is_result() {
             remove_grant(state, &grant);
         }
         if let (Report::Done { volumes, .. }, Some(written)) = (report, grant.written) {
-            volumes.iter().for_each(|result| trim(state, written, result));
+            for result in volumes {
+                trim(state, written, result);
+            }
         }
     }
 }
@@ -191,11 +217,12 @@ fn trim(state: &mut State, written: PlacementId, result: &VolumeResult) {
     // A volume never shrinks, so a wrong result must not free what the catalog knows to be in use.
     let published =
         state.users_of(result.volume).next().and_then(|disk| allocation_in(state.disks.get(&disk)?.placement));
-    let known =
-        state.volumes.get(&result.volume).filter(|_| published == Some(id)).map_or(0, |row| row.allocated_bytes);
+    let is_published = published == Some(id);
+    let known = if is_published { state.volumes.get(&result.volume).map_or(0, |row| row.allocated_bytes) } else { 0 };
     allocator::trim(state, id, known.max(result.allocated_bytes).max(result.file_size));
 }
 
+/// Gives an allocation the extents that its attempt requests, or records the shortage in the grant.
 fn supply(state: &mut State, grant: Token, wanted: WantedExtents) {
     let Some(grant) = state.grants.get(&grant).filter(|grant| grant.shortage.is_none()).cloned() else { return };
     let written = grant.written.and_then(|id| state.extent_maps.get(&id));
@@ -227,12 +254,13 @@ pub(in crate::apply) fn released(
     token: Token,
     report: &Report,
 ) -> bool {
-    let grant = state.grants.get(&token).filter(|grant| grant.worker == worker && block::is_closed(state, grant));
-    let Some(grant) =
-        grant.filter(|grant| grant.growth().is_none_or(|growth| growth.fence != Fence::NeedsWorker)).cloned()
-    else {
+    let Some(grant) = state.grants.get(&token) else { return false };
+    let is_own_release = grant.worker == worker && block::is_closed(state, grant);
+    let needs_other_worker = grant.growth().is_some_and(|growth| growth.fence == Fence::NeedsWorker);
+    if !is_own_release || needs_other_worker {
         return false;
-    };
+    }
+    let grant = grant.clone();
     if let Report::Sealed(result) = report
         && guests::sealed(state, context, &grant, result)
     {
@@ -276,7 +304,9 @@ pub(in crate::apply) fn domain_removed(state: &mut State, context: &mut ApplyCon
         // No volume is left to seal, and a fenced host has nothing to release.
         match grant.guest.as_mut().and_then(|guest| guest.growth.take()) {
             Some(growth) if growth.fence == Fence::NeedsWorker => {
-                state.grants.get(&grant.id).cloned().into_iter().for_each(|old| remove_grant(state, &old));
+                if let Some(old) = state.grants.get(&grant.id).cloned() {
+                    remove_grant(state, &old);
+                }
             }
             Some(_) | None => renew(state, context, grant),
         }
@@ -285,7 +315,9 @@ pub(in crate::apply) fn domain_removed(state: &mut State, context: &mut ApplyCon
 
 /// Hosts leave a lockspace that is turned off, which then proves nothing about their earlier writes.
 pub(in crate::apply) fn drop_leases(state: &mut State, domain: DomainId) {
-    grants_in(state, domain).into_iter().for_each(|grant| put_grant(state, Grant { lease: None, ..grant }));
+    for grant in grants_in(state, domain) {
+        put_grant(state, Grant { lease: None, ..grant });
+    }
 }
 
 /// Ends the closed grants of a host that can no longer write under them.
@@ -300,7 +332,9 @@ pub(in crate::apply) fn fence(state: &mut State, worker: WorkerId, is_fenced: im
         if grant.growth().is_some() && !failpoint::skips("plant.forget-extensions") {
             put_grant(state, guests::with_fence(grant.clone(), Fence::NeedsWorker));
         }
-        grant.placements.iter().for_each(|placement| reuse_last(state, *placement));
+        for placement in &grant.placements {
+            reuse_last(state, *placement);
+        }
     }
 }
 

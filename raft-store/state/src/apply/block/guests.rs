@@ -40,8 +40,14 @@ pub(in crate::apply) fn follow_attachments(state: &mut State, context: &mut Appl
     }
 }
 
-/// The grants that the disk's attachments need, without their ids.
-fn needed_grants(state: &State, disk: DiskId) -> Vec<(Grant, bool)> {
+/// A grant that an attachment needs. It has no id yet.
+struct NeededGrant {
+    grant: Grant,
+    /// Whether a live transaction adds data to the volume.
+    has_incoming_data: bool,
+}
+
+fn needed_grants(state: &State, disk: DiskId) -> Vec<NeededGrant> {
     let hosts: BTreeSet<WorkerId> = state.attachments_of(disk).map(|attachment| attachment.worker).collect();
     let used = if hosts.is_empty() { Vec::new() } else { block_guests::used_volumes(state, disk) };
     let grant = |worker, used: &UsedVolume<'_>, growth: Option<Growth>| {
@@ -61,7 +67,7 @@ fn needed_grants(state: &State, disk: DiskId) -> Vec<(Grant, bool)> {
             guest: Some(GuestUse { disk, is_open: true, growth }),
             is_sent: false,
         };
-        Some((grant, used.incoming_bytes > 0))
+        Some(NeededGrant { grant, has_incoming_data: used.incoming_bytes > 0 })
     };
     let mut needed = Vec::new();
     for host in hosts {
@@ -71,8 +77,9 @@ fn needed_grants(state: &State, disk: DiskId) -> Vec<(Grant, bool)> {
     }
     if let Some(host) = block_guests::writer(state, disk).map(|attachment| attachment.worker) {
         for used in used.iter().filter(|used| used.grows) {
-            let (allocation, min_extents) = (used.allocation.id, used.min_extents(state));
-            needed.extend(grant(host, used, Some(Growth { allocation, host, min_extents, fence: Fence::NotFenced })));
+            let min_extents = used.min_extents(state);
+            let growth = Growth { allocation: used.allocation.id, host, min_extents, fence: Fence::NotFenced };
+            needed.extend(grant(host, used, Some(growth)));
         }
     }
     needed
@@ -93,23 +100,7 @@ fn follow_disk(state: &mut State, context: &mut ApplyContext, disk: DiskId) {
     let needed = needed_grants(state, disk);
     let open = block_guests::grants_of_disk(state, disk).filter(|grant| grant.is_open_for_guest());
     for old in open.cloned().collect::<Vec<_>>() {
-        let mut grant = old.clone();
-        match needed.iter().find(|(new, _)| is_same_use(&old, new) && new.worker == old.worker) {
-            Some((new, is_filled)) => {
-                (grant.placements, grant.written) = (new.placements.clone(), new.written);
-                // The catalog's size of a growing volume includes its headroom, so only a block job raises the minimum.
-                if let Some((growth, new)) =
-                    grant.guest.as_mut().and_then(|guest| guest.growth.as_mut()).zip(new.growth())
-                    && *is_filled
-                {
-                    growth.min_extents = growth.min_extents.max(new.min_extents);
-                }
-            }
-            None => {
-                grant.guest.iter_mut().for_each(|guest| guest.is_open = false);
-                grant.since_ms = state.meta.clock_ms;
-            }
-        }
+        let grant = updated_grant(state, &old, &needed);
         if grant != old {
             put_grant(state, grant);
         }
@@ -120,12 +111,35 @@ fn follow_disk(state: &mut State, context: &mut ApplyContext, disk: DiskId) {
             context.workers_changed = true;
         }
     }
-    for (new, _) in needed {
+    for NeededGrant { grant: new, .. } in needed {
         if !block_guests::grants_of_disk(state, disk).any(|known| is_same_use(known, &new)) {
             let id = context.next_token(state);
             put_grant(state, Grant { id, attempt: id, ..new });
         }
     }
+}
+
+/// An open grant with its current placements, or closed if no attachment needs it any more.
+fn updated_grant(state: &State, old: &Grant, needed: &[NeededGrant]) -> Grant {
+    let mut grant = old.clone();
+    let Some(new) = needed.iter().find(|new| is_same_use(old, &new.grant) && new.grant.worker == old.worker) else {
+        if let Some(guest) = &mut grant.guest {
+            guest.is_open = false;
+        }
+        grant.since_ms = state.meta.clock_ms;
+        return grant;
+    };
+    grant.placements.clone_from(&new.grant.placements);
+    grant.written = new.grant.written;
+    // The catalog's size of a growing volume includes its headroom, so only a block job raises the minimum.
+    if new.has_incoming_data
+        && let Some(guest) = &mut grant.guest
+        && let Some(growth) = &mut guest.growth
+        && let Some(new_growth) = new.grant.growth()
+    {
+        growth.min_extents = growth.min_extents.max(new_growth.min_extents);
+    }
+    grant
 }
 
 /// Gives each fenced growth to a worker that reaches its domain.
@@ -144,15 +158,22 @@ pub(in crate::apply) fn assign_seals(state: &mut State, context: &mut ApplyConte
 }
 
 pub(super) fn with_fence(mut grant: Grant, fence: Fence) -> Grant {
-    grant.guest.iter_mut().flat_map(|guest| &mut guest.growth).for_each(|growth| growth.fence = fence);
+    if let Some(guest) = &mut grant.guest
+        && let Some(growth) = &mut guest.growth
+    {
+        growth.fence = fence;
+    }
     Grant { retry_at_ms: 0, ..grant }
 }
 
 /// Applies the result of a seal. Returns false if it names extents that are not in the reserve.
 pub(super) fn sealed(state: &mut State, context: &mut ApplyContext, grant: &Grant, result: &SealedVolume) -> bool {
     let Some((guest, growth)) = grant.guest.zip(grant.growth()) else { return false };
-    if !result.added.iter().all(|run| reserves::extend(state, (grant.domain, growth.host), growth.allocation, *run)) {
-        return false;
+    for run in &result.added {
+        let is_extended = reserves::extend(state, (grant.domain, growth.host), growth.allocation, *run);
+        if !is_extended {
+            return false;
+        }
     }
     context.workers_changed = true;
     mark_changed(state, guest.disk);
@@ -164,7 +185,8 @@ pub(super) fn sealed(state: &mut State, context: &mut ApplyContext, grant: &Gran
         (None, Some(host)) => {
             remove_grant(state, grant);
             let growth = Some(Growth { host, min_extents: 0, fence: Fence::NotFenced, ..growth });
-            let (id, guest) = (context.next_token(state), Some(GuestUse { is_open: true, growth, ..guest }));
+            let id = context.next_token(state);
+            let guest = Some(GuestUse { is_open: true, growth, ..guest });
             put_grant(state, Grant { id, attempt: id, worker: host, guest, failed_releases: 0, ..grant.clone() });
         }
         // The guest has stopped on the target meanwhile.
@@ -173,9 +195,11 @@ pub(super) fn sealed(state: &mut State, context: &mut ApplyContext, grant: &Gran
     true
 }
 
+/// Frees the spare extents of a sealed volume, and records its size in the catalog.
 fn shorten(state: &mut State, disk: DiskId, growth: Growth, bytes: u64) {
     let Some(row) = state.allocations.get(&growth.allocation) else { return };
-    let (domain, volume) = (row.domain, VolumeId::from_uuid(row.allocation.volume));
+    let domain = row.domain;
+    let volume = VolumeId::from_uuid(row.allocation.volume);
     // A device is only read up to its image's end, but an order can repair the records of all extents that it knows.
     if block::grants_on_allocation(state, growth.allocation).all(|grant| grant.guest.is_some()) {
         allocator::truncate(state, growth.allocation, bytes, growth.fence != Fence::NotFenced);

@@ -30,12 +30,14 @@ use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 
 fn put_reservation(state: &mut State, id: DomainId, reservation: Option<Reservation>) {
-    if let Some(mut domain) =
-        state.domains.get(&id).filter(|_| reservations::of(state, id) != reservation.as_ref()).cloned()
-    {
-        domain.block.iter_mut().for_each(|block| block.reservation.clone_from(&reservation));
-        state.put_domain(domain);
+    if reservations::of(state, id) == reservation.as_ref() {
+        return;
     }
+    let Some(mut domain) = state.domains.get(&id).cloned() else { return };
+    if let Some(block) = &mut domain.block {
+        block.reservation = reservation;
+    }
+    state.put_domain(domain);
 }
 
 fn put_key(state: &mut State, worker: WorkerId, domain: DomainId, key: HostKey) {
@@ -45,7 +47,7 @@ fn put_key(state: &mut State, worker: WorkerId, domain: DomainId, key: HostKey) 
     }
 }
 
-/// Changes each key that one worker has, or that all have.
+/// Changes each key of one worker, or of all workers. A key is removed if `change` returns `None`.
 fn change_keys(
     state: &mut State,
     worker: Option<WorkerId>,
@@ -94,7 +96,7 @@ pub(in crate::apply) fn set_fencing(state: &mut State, context: &mut ApplyContex
     context.workers_changed = true;
 }
 
-/// Has the hosts of a domain register on all LUNs after the `kept` ones, and reserves the LUNs after that.
+/// Makes the hosts of a domain register again on all LUNs except the first `kept`. The LUNs are then reserved again.
 pub(super) fn renew_all(state: &mut State, context: &mut ApplyContext, domain: DomainId, kept: usize) {
     let Some(reservation) = reservations::of(state, domain).cloned() else { return };
     put_reservation(state, domain, Some(Reservation { is_reserved: false, task: None, ..reservation }));
@@ -102,7 +104,8 @@ pub(super) fn renew_all(state: &mut State, context: &mut ApplyContext, domain: D
     for (worker, mut key) in keys.collect::<Vec<_>>() {
         key.registered_luns = key.registered_luns.min(kept);
         if key.state.is_to_register() {
-            (key.token, key.failures) = (context.next_token(state), Failures::default());
+            key.token = context.next_token(state);
+            key.failures = Failures::default();
         }
         put_key(state, worker, domain, key);
     }
@@ -138,7 +141,8 @@ pub(in crate::apply) fn host_restarted(state: &mut State, context: &mut ApplyCon
     });
 }
 
-/// For a host that an operator has confirmed down. Any other key could still be registered after its revocation.
+/// Revokes the registered keys of a host that an operator has confirmed down. A key in any other state could still be
+/// registered after its revocation.
 pub(in crate::apply) fn revoke_all(state: &mut State, worker: WorkerId) {
     change_keys(state, Some(worker), |state, domain, key| {
         let is_on = reservations::of(state, domain).is_some_and(|row| row.may_be_reserved && !row.is_closing);
@@ -153,13 +157,17 @@ fn revoking(key: HostKey) -> HostKey {
 /// Remembers an attempt whose grant has ended without its host's consent.
 pub(super) fn note_fenced(state: &mut State, grant: &Grant) {
     let key = state.workers.get(&grant.worker).and_then(|row| row.keys.get(&grant.domain));
-    if let Some(mut key) = key.filter(|_| grant.guest.is_none()).cloned() {
-        key.fenced_attempts.iter_mut().for_each(|attempts| attempts.push(grant.attempt));
+    if grant.guest.is_none()
+        && let Some(mut key) = key.cloned()
+    {
+        if let Some(attempts) = &mut key.fenced_attempts {
+            attempts.push(grant.attempt);
+        }
         put_key(state, grant.worker, grant.domain, key);
     }
 }
 
-/// The hosts may have other keys by now than a backup knows.
+/// Drops all keys after a restore, because the hosts may have got other keys since the backup.
 pub(super) fn forget_all(state: &mut State) {
     change_keys(state, None, |_, _, _| None);
     for domain in reservations::domains(state).collect::<Vec<_>>() {
@@ -193,16 +201,21 @@ pub(in crate::apply) fn follow_hosts(state: &mut State, context: &mut ApplyConte
     }
 }
 
+/// Ends the closed grants of a host whose key is revoked.
+fn fence_revoked_host(state: &mut State, context: &mut ApplyContext, id: WorkerId, domain: DomainId) {
+    // A seal that waits for another worker stays with the fenced one.
+    let is_fenced = |_: &State, grant: &Grant| {
+        let needs_other_worker = grant.growth().is_some_and(|growth| growth.fence == Fence::NeedsWorker);
+        grant.domain == domain && !grant.is_sent && !needs_other_worker
+    };
+    context.workers_changed |= block::closed_grants(state, id).any(|grant| is_fenced(state, grant));
+    grants::fence(state, id, is_fenced);
+}
+
+/// Offers a host its first key for a domain, or moves its key to the next state.
 fn follow_key(state: &mut State, context: &mut ApplyContext, id: WorkerId, domain: DomainId) {
     if reservations::key_state(state, id, domain) == Some(KeyState::Revoked) {
-        // A seal that waits for another worker stays with the fenced one.
-        let is_new = |_: &State, grant: &Grant| {
-            grant.domain == domain
-                && !grant.is_sent
-                && grant.growth().is_none_or(|growth| growth.fence != Fence::NeedsWorker)
-        };
-        context.workers_changed |= block::closed_grants(state, id).any(|grant| is_new(state, grant));
-        grants::fence(state, id, is_new);
+        fence_revoked_host(state, context, id, domain);
     }
     let Some((worker, reservation)) = state.workers.get(&id).zip(reservations::of(state, domain)) else { return };
     let Some(mut key) = worker.keys.get(&domain).cloned() else {
@@ -210,11 +223,8 @@ fn follow_key(state: &mut State, context: &mut ApplyContext, id: WorkerId, domai
         let is_restored = block::is_unmapped(state, domain)
             && state.domains.get(&domain).is_some_and(|row| worker.owns(&row.location));
         if worker.sees(domain) || (is_restored && worker.is_live()) {
-            let key = new_key(
-                state,
-                context,
-                if reservation.may_be_reserved { KeyState::Offered } else { KeyState::Renewing },
-            );
+            let key_state = if reservation.may_be_reserved { KeyState::Offered } else { KeyState::Renewing };
+            let key = new_key(state, context, key_state);
             put_key(state, id, domain, key);
         }
         return;
@@ -237,20 +247,24 @@ fn follow_key(state: &mut State, context: &mut ApplyContext, id: WorkerId, domai
         KeyState::Renewing if !worker.is_live() && !has_guests() => key.state = KeyState::Offered,
         // A lost host stays registered until it returns, so that it can be fenced.
         KeyState::Registered if worker.is_live() && key.registered_luns < lun_count(state, domain) => {
-            (key.state, key.token) = (KeyState::Renewing, context.next_token(state));
+            key.state = KeyState::Renewing;
+            key.token = context.next_token(state);
         }
         KeyState::Revoked if worker.is_live() && !has_guests() => {
             key = HostKey { fenced_attempts: key.fenced_attempts, ..new_key(state, context, KeyState::Offered) };
         }
         // No host is left to revoke its key, so it releases its grants itself.
         KeyState::Revoking if worker.is_live() && !has_guests() && !has_revoker() => {
-            (key.state, key.token, key.registered_luns) = (KeyState::Offered, context.next_token(state), 0);
+            key.state = KeyState::Offered;
+            key.token = context.next_token(state);
+            key.registered_luns = 0;
         }
         KeyState::Offered | KeyState::Renewing | KeyState::Registered | KeyState::Revoking | KeyState::Revoked => {}
     }
     put_key(state, id, domain, key);
 }
 
+/// Assigns the order that reserves the LUNs, revokes keys or clears the LUNs, if one is due.
 fn follow_task(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
     let Some(mut reservation) = reservations::of(state, domain).cloned() else { return };
     let with = |is_wanted: fn(KeyState) -> bool| {
@@ -273,12 +287,15 @@ fn follow_task(state: &mut State, context: &mut ApplyContext, domain: DomainId) 
     let must_wait = !reservation.is_reserved
         && (block::is_unmapped(state, domain)
             || state.workers.values().any(|row| reservations::delays_reservation(state, row, domain)));
-    let is_due = reservation.is_closing || (!must_wait && (!reservation.is_reserved || !revoked.is_empty()));
+    let has_work = !reservation.is_reserved || !revoked.is_empty();
+    let is_due = reservation.is_closing || (has_work && !must_wait);
     if is_due && reservation.task.is_none() && !able.is_empty() {
-        let worker =
-            able.iter().cycle().nth(reservation.failures.count as usize % able.len().max(1)).map(|row| row.identity.id);
-        reservation.task = worker.map(|worker| ReservationTask { token: context.next_token(state), worker, revoked });
-        reservation.may_be_reserved |= reservation.task.is_some() && !reservation.is_closing;
+        // Each failure passes the task to the next worker.
+        let worker = able[reservation.failures.count as usize % able.len()].identity.id;
+        reservation.task = Some(ReservationTask { token: context.next_token(state), worker, revoked });
+        if !reservation.is_closing {
+            reservation.may_be_reserved = true;
+        }
     }
     put_reservation(state, domain, Some(reservation));
 }
@@ -291,7 +308,10 @@ pub(in crate::apply) fn reported(
     token: Token,
     report: &Report,
 ) -> bool {
-    let Some(row) = state.workers.get(&worker).filter(|_| report.is_final()) else { return false };
+    if !report.is_final() {
+        return false;
+    }
+    let Some(row) = state.workers.get(&worker) else { return false };
     let is_task = |domain: &DomainId| {
         reservations::of(state, *domain)
             .and_then(|row| row.task.as_ref())
@@ -300,10 +320,13 @@ pub(in crate::apply) fn reported(
     let offered = row.keys.iter().find(|(_, key)| key.token == token && key.state.is_to_register());
     if let Some((domain, mut key)) = offered.map(|(domain, key)| (*domain, key.clone())) {
         if report.is_result() {
-            (key.state, key.failures, key.fenced_attempts) = (KeyState::Registered, Failures::default(), None);
+            key.state = KeyState::Registered;
+            key.failures = Failures::default();
+            key.fenced_attempts = None;
             key.registered_luns = lun_count(state, domain);
         } else {
-            (key.token, key.failures) = (context.next_token(state), failed(&key.failures, report));
+            key.token = context.next_token(state);
+            key.failures = failed(&key.failures, report);
         }
         put_key(state, worker, domain, key);
     } else if let Some(domain) = row.keys.keys().copied().find(is_task) {
@@ -328,12 +351,14 @@ fn failed(failures: &Failures, report: &Report) -> Failures {
 
 fn task_ended(state: &mut State, context: &mut ApplyContext, domain: DomainId, report: &Report) {
     let Some(mut reservation) = reservations::of(state, domain).cloned() else { return };
-    let (Some(task), is_closing) = (reservation.task.take(), reservation.is_closing) else { return };
+    let Some(task) = reservation.task.take() else { return };
+    let is_closing = reservation.is_closing;
     if !report.is_result() {
         let failures = failed(&reservation.failures, report);
         put_reservation(state, domain, Some(Reservation { failures, ..reservation }));
         // The storage may have lost all keys, and a new reservation must not cut off the other hosts.
-        if is_closing || matches!(report, Report::Refused(refusal) if refusal.reason == Reason::ReservationKeyLost) {
+        let is_key_lost = matches!(report, Report::Refused(refusal) if refusal.reason == Reason::ReservationKeyLost);
+        if is_closing || is_key_lost {
             renew_all(state, context, domain, 0);
         }
         return;

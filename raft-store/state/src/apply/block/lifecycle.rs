@@ -17,6 +17,7 @@ use crate::tables::leases::Sanlock;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
@@ -33,7 +34,10 @@ pub(in crate::apply) fn is_held_back(state: &mut State, context: &mut ApplyConte
     let Some((devices, work)) = change.devices().zip(txn.step.as_ref().filter(|work| work.attempt.is_none())) else {
         return false;
     };
-    let (id, domain, now, settings) = (txn.id, change.domain(), state.meta.clock_ms, &state.meta.settings);
+    let id = txn.id;
+    let domain = change.domain();
+    let now = state.meta.clock_ms;
+    let settings = &state.meta.settings;
     if let Some(pin) = &work.pinned {
         // Retries would finish the volume group. Unlike a file, it has no unsynced writes once the host has let go.
         let is_given_up = txn.pending_abort.is_some()
@@ -44,9 +48,10 @@ pub(in crate::apply) fn is_held_back(state: &mut State, context: &mut ApplyConte
         }
         return is_given_up;
     }
-    let Err(refusal) = refuse_former_writers(state, domain, |_| !devices.is_empty() && !work.is_unsettled()) else {
+    if devices.is_empty() || work.is_unsettled() {
         return false;
-    };
+    }
+    let Err(refusal) = refuse_former_writers(state, domain, |_| true) else { return false };
     if now < work.unassigned_since_ms.saturating_add(RELEASE_WAIT_MS) {
         state.put_work(owner, Work { retry_at_ms: now.saturating_add(settings.retry_first_ms), ..work.clone() });
     } else {
@@ -64,28 +69,13 @@ pub(in crate::apply) fn commit_layout(
     result: &LayoutResult,
 ) {
     let txn = state.owning_txn(owner).cloned();
-    let changed = txn.as_ref().and_then(|txn| {
-        let reservation =
-            if let Spec::Domain(change) = &txn.spec { reservations::of(state, change.domain()).cloned() } else { None };
-        let block = Some(Box::new(BlockDomain { reservation, ..BlockDomain::new(result.layout.clone()) }));
-        if let Spec::Domain(DomainChange::CreateBlock(create)) = &txn.spec {
-            let sanlock = Sanlock { io_timeout_s: create.options.io_timeout_s.into() };
-            let new = Domain::new(create.domain, create.name.clone(), create.location(), txn.id, state.meta.clock_ms);
-            return Some(Domain { block, sanlock: (create.sanlock && result.has_sanlock).then_some(sanlock), ..new });
-        }
-        // A repair changes no layout, also if a restored LUN has an older one.
-        if let Spec::Domain(DomainChange::Repair { domain }) = &txn.spec {
-            return state.domains.get(domain).cloned();
-        }
-        let Spec::Domain(DomainChange::Extend { domain, .. }) = &txn.spec else { return None };
-        let known = state.domains.get(domain)?;
-        is_growth(&known.block.as_ref()?.layout, &result.layout).then(|| Domain { block, ..known.clone() })
-    });
+    let changed = txn.as_ref().and_then(|txn| domain_with_layout(state, txn, result));
     let (Some(mut txn), Some(domain)) = (txn, changed) else {
         let error = format!("the result of attempt {} does not fit its order", attempt.token);
         return state.attempt_failed(context, owner, &error, true);
     };
-    let (id, is_new) = (domain.id, !state.domains.contains(&domain.id));
+    let id = domain.id;
+    let is_new = !state.domains.contains(&id);
     let lun_count = |state: &State| block::layout(state, id).map(|layout| layout.luns.len());
     let luns = lun_count(state);
     state.put_domain(domain);
@@ -96,9 +86,31 @@ pub(in crate::apply) fn commit_layout(
         state.see_new_domain(attempt.worker, id);
         give_host_ids(state);
     }
-    txn.step.iter_mut().for_each(|step| step.attempt = None);
+    if let Some(step) = &mut txn.step {
+        step.attempt = None;
+    }
     state.note(&mut txn, format!("committed attempt {} ({})", attempt.number, attempt.token));
     state.end(context, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
+}
+
+/// The domain's row after the transaction. `None` if the result does not fit the transaction.
+fn domain_with_layout(state: &State, txn: &Txn, result: &LayoutResult) -> Option<Domain> {
+    let Spec::Domain(change) = &txn.spec else { return None };
+    let reservation = reservations::of(state, change.domain()).cloned();
+    let block = Some(Box::new(BlockDomain { reservation, ..BlockDomain::new(result.layout.clone()) }));
+    if let DomainChange::CreateBlock(create) = change {
+        let has_sanlock = create.sanlock && result.has_sanlock;
+        let sanlock = Sanlock { io_timeout_s: create.options.io_timeout_s.into() };
+        let new = Domain::new(create.domain, create.name.clone(), create.location(), txn.id, state.meta.clock_ms);
+        return Some(Domain { block, sanlock: has_sanlock.then_some(sanlock), ..new });
+    }
+    // A repair changes no layout, even if a restored LUN has an older one.
+    if let DomainChange::Repair { domain } = change {
+        return state.domains.get(domain).cloned();
+    }
+    let DomainChange::Extend { domain, .. } = change else { return None };
+    let known = state.domains.get(domain)?;
+    is_growth(&known.block.as_ref()?.layout, &result.layout).then(|| Domain { block, ..known.clone() })
 }
 
 /// Whether every extent and slot of `old` is the same in `new`.
@@ -111,14 +123,20 @@ pub(in crate::apply) fn is_growth(old: &BlockLayout, new: &BlockLayout) -> bool 
 pub(in crate::apply) fn remove_maps(state: &mut State, domain: DomainId, most: usize) -> bool {
     let index = &state.index.extents;
     let maps: Vec<_> = index.maps.get(domain).chain(index.retired.get(domain)).take(most.saturating_add(1)).collect();
-    maps.iter().take(most).for_each(|placement| remove_map(state, *placement));
+    for placement in maps.iter().take(most) {
+        remove_map(state, *placement);
+    }
     maps.len() > most
 }
 
 /// Drops what a backup knows about extents, because they may have had other owners since.
 pub(in crate::apply) fn forget_extents(state: &mut State) {
-    state.grants.clone().values().for_each(|grant| remove_grant(state, grant));
-    state.reserves.clone().values().for_each(|row| remove_reserve(state, (row.domain, row.worker)));
+    for grant in state.grants.clone().values() {
+        remove_grant(state, grant);
+    }
+    for reserve in state.reserves.clone().values() {
+        remove_reserve(state, (reserve.domain, reserve.worker));
+    }
     state.index.extents.changed_reserves.clear();
     keys::forget_all(state);
     for mut domain in state.domains.values().cloned().collect::<Vec<_>>() {

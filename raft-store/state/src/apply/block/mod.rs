@@ -1,7 +1,7 @@
 //! Applies the changes of block domains.
 //!
 //! - `allocator`: takes and returns extents and slots.
-//! - `grants`: records what each attempt's hosts are told, until they let go or are fenced.
+//! - `grants`: records the extents that each attempt's hosts may use, until they release them or are fenced.
 //! - `guests`, `reserves`: the grants of attached disks; the extents with which hosts extend thin volumes.
 //! - `keys`: offers and revokes the keys of SCSI reservations.
 //! - `lifecycle`: creates and extends a domain, and removes its rows.

@@ -35,7 +35,8 @@ pub(super) fn extend(state: &mut State, key: (DomainId, WorkerId), allocation: T
     true
 }
 
-/// Skips what is applied already. A closed grant's extensions are left to its seal, which has been told the allocation.
+/// Applies a host's report of its reserve, and skips what is applied already. The extensions of a closed grant are left
+/// to its seal, whose order already has the allocation.
 pub(in crate::apply) fn reported(state: &mut State, worker: WorkerId, report: &ReserveReport) {
     let key = (report.domain, worker);
     if let Some(mut reserve) = state.reserves.get(&key).filter(|row| row.revision == report.revision).cloned()
@@ -44,7 +45,9 @@ pub(in crate::apply) fn reported(state: &mut State, worker: WorkerId, report: &R
         let own = reserve.extents.runs().iter().flat_map(|run| run.extents());
         let retired: Vec<u32> =
             own.filter(|extent| reserve.is_reused_last && report.returned.contains(Run::one(*extent))).collect();
-        report.returned.runs().iter().for_each(|run| reserve.extents.remove(*run));
+        for run in report.returned.runs() {
+            reserve.extents.remove(*run);
+        }
         put_changed(state, reserve);
         allocator::retire(state, report.domain, retired.into_iter());
     }
@@ -62,7 +65,9 @@ pub(in crate::apply) fn reported(state: &mut State, worker: WorkerId, report: &R
 /// Runs at the end of each entry. `has_space_changed` says whether extents may have become free.
 pub(in crate::apply) fn follow_growths(state: &mut State, has_space_changed: bool) {
     let changed = std::mem::take(&mut state.index.extents.changed_reserves);
-    changed.iter().for_each(|key| set_target(state, *key));
+    for key in &changed {
+        set_target(state, *key);
+    }
     if has_space_changed || !changed.is_empty() {
         let is_low = |row: &&Reserve| row.extents.count() < row.owed.saturating_add(row.target.div_ceil(2));
         for reserve in state.reserves.values().filter(is_low).cloned().collect::<Vec<_>>() {
@@ -72,11 +77,19 @@ pub(in crate::apply) fn follow_growths(state: &mut State, has_space_changed: boo
     state.index.extents.changed_reserves.clear();
 }
 
+/// Computes how many extents a reserve should have, or removes the reserve if no grant needs it.
 fn set_target(state: &mut State, key @ (domain, worker): (DomainId, WorkerId)) {
     let growths: Vec<_> =
         block_guests::growths_of(state, key).filter_map(|grant| grant.guest?.growth.zip(grant.guest)).collect();
-    let (extents, revision) = (RunSet::default(), Token::default());
-    let new = Reserve { domain, worker, extents, revision, target: 0, owed: 0, is_reused_last: false };
+    let new = Reserve {
+        domain,
+        worker,
+        extents: RunSet::default(),
+        revision: Token::default(),
+        target: 0,
+        owed: 0,
+        is_reused_last: false,
+    };
     let reserve = state.reserves.get(&key).cloned().unwrap_or(new);
     // Each seal has cleared the records that its volume left here, and the host takes extents only for an open grant.
     if growths.is_empty() {
@@ -86,26 +99,32 @@ fn set_target(state: &mut State, key @ (domain, worker): (DomainId, WorkerId)) {
         }
         return;
     }
-    let (mut growing, mut owed) = (0_u32, 0_u32);
+    let mut growing = 0_u32;
+    let mut owed = 0_u32;
     for (growth, _) in growths.iter().filter(|(_, guest)| guest.is_open) {
         let count = state.allocations.get(&growth.allocation).map_or(0, |row| row.allocation.extent_count());
-        (growing, owed) = (growing + 1, owed.saturating_add(growth.min_extents.saturating_sub(count)));
+        growing += 1;
+        owed = owed.saturating_add(growth.min_extents.saturating_sub(count));
     }
-    let (least, each) = (state.meta.settings.thin_reserve, state.meta.settings.thin_headroom.saturating_mul(2));
-    let target = growing.saturating_mul(each).clamp(least, least.saturating_mul(TARGET_FACTOR_MAX));
+    let least = state.meta.settings.thin_reserve;
+    let per_volume = state.meta.settings.thin_headroom.saturating_mul(2);
+    let target = growing.saturating_mul(per_volume).clamp(least, least.saturating_mul(TARGET_FACTOR_MAX));
     let is_fenced = block_guests::is_withheld(state, &reserve);
     let is_reused_last = reserve.is_reused_last || is_fenced;
     put_reserve(state, Reserve { target: if growing > 0 { target } else { 0 }, owed, is_reused_last, ..reserve });
 }
 
 fn refill(state: &mut State, mut reserve: Reserve) {
-    let (count, target) = (reserve.extents.count(), block_guests::fair_target(state, &reserve));
+    let count = reserve.extents.count();
+    let target = block_guests::fair_target(state, &reserve);
     if count >= reserve.owed.saturating_add(target.div_ceil(2)) {
         return;
     }
     let runs = allocator::choose(state, reserve.domain, reserve.owed.saturating_add(target) - count);
     if !runs.is_empty() {
-        runs.into_iter().for_each(|run| reserve.extents.insert(run));
+        for run in runs {
+            reserve.extents.insert(run);
+        }
         put_changed(state, reserve);
     }
 }

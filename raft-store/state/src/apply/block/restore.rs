@@ -42,7 +42,8 @@ const MAY_BE_A_DISKS: &str = "the extents may belong to a disk that is illegal n
 
 /// `None` once the domain is mapped, because a scan is then older than the state.
 fn unmapped(state: &State, id: DomainId) -> Result<Option<Domain>, Refusal> {
-    Ok(Some(state.known_domain(id)?).filter(|_| block::is_unmapped(state, id)).cloned())
+    let domain = state.known_domain(id)?;
+    Ok(block::is_unmapped(state, id).then(|| domain.clone()))
 }
 
 pub(in crate::apply) fn restore_layout(
@@ -86,7 +87,9 @@ pub(in crate::apply) fn restore_maps(
             } else {
                 "a host of the old cluster may still write to it"
             };
-            let (since_ms, place, txn) = (state.meta.clock_ms, Place::within(&domain), TxnId::default());
+            let since_ms = state.meta.clock_ms;
+            let place = Place::within(&domain);
+            let txn = TxnId::default();
             let evidence = format!("{} (found after a restore)", records::describe(found)).into();
             let row = garbage.get_or_insert_with(|| Garbage {
                 placement: Some(placement),
@@ -94,9 +97,11 @@ pub(in crate::apply) fn restore_maps(
                 ..Garbage::new(context.next_token(state), Kind::Orphan, place, found.token, txn, evidence, since_ms)
             });
             hold(state, row, reason);
-        } else if found.map.slot.is_none() {
+        } else if found.map.slot.is_none()
+            && let Some(row) = &mut garbage
+        {
             // The scan lists the volumes of a damaged mark under their creators, which may be superseded.
-            garbage.iter_mut().for_each(|row| hold(state, row, MAY_BE_A_DISKS));
+            hold(state, row, MAY_BE_A_DISKS);
         }
         extend_map(state, id, found);
         if let Some(row) = garbage.filter(|row| row.trash.is_none()) {
@@ -125,7 +130,8 @@ pub(in crate::apply) fn adopt_maps(
         let volumes: Vec<_> = found.map.volumes.iter().map(|mapped| mapped.allocation.volume.to_string()).collect();
         let evidence =
             format!("logical volumes that the attach found in no usable disk: {}", volumes.join(", ")).into();
-        let (reason, since_ms) = ("oVirt left it, so it may hold data".to_owned(), state.meta.clock_ms);
+        let reason = "oVirt left it, so it may hold data".to_owned();
+        let since_ms = state.meta.clock_ms;
         let row = Garbage {
             placement: Some(placement),
             cluster: maker(state, found),
@@ -154,22 +160,32 @@ fn complete_chains(state: &mut State, domain: DomainId) {
     for (placement, disk) in placements.map(|row| (row.id, row.disk)).collect::<Vec<_>>() {
         let chain: Vec<_> = state.chain(disk).map(|row| row.id).collect();
         for (position, volume) in chain.into_iter().enumerate() {
-            let is_missing = block::allocation_of(state, placement, volume).is_none();
-            let Some(found) = by_volume.get(&volume.uuid()).filter(|_| is_missing) else { continue };
-            if let Some(mut map) = state.extent_maps.get(&placement).filter(|_| found.len() == 1).cloned() {
+            if block::allocation_of(state, placement, volume).is_some() {
+                continue;
+            }
+            let Some(found) = by_volume.get(&volume.uuid()) else { continue };
+            if found.len() == 1
+                && let Some(mut map) = state.extent_maps.get(&placement).cloned()
+            {
                 let position = position.min(map.allocations.len());
                 map.allocations.splice(position..position, found.iter().copied());
                 put_map(state, map);
             }
             for id in found {
-                let users = state.index.extents.users.get(*id);
-                let rows: Option<Vec<_>> = users.map(|user| state.garbage.get(garbage.get(&user)?).cloned()).collect();
-                for mut row in rows.into_iter().flatten() {
-                    hold(state, &mut row, MAY_BE_A_DISKS);
-                    state.put_garbage(row);
-                }
+                hold_if_only_garbage(state, *id, &garbage);
             }
         }
+    }
+}
+
+/// Holds the garbage whose maps name the allocation, unless a map that is not garbage names it too.
+fn hold_if_only_garbage(state: &mut State, allocation: Token, garbage: &BTreeMap<PlacementId, Token>) {
+    let users = state.index.extents.users.get(allocation);
+    let rows: Option<Vec<_>> = users.map(|user| state.garbage.get(garbage.get(&user)?).cloned()).collect();
+    let Some(rows) = rows else { return };
+    for mut row in rows {
+        hold(state, &mut row, MAY_BE_A_DISKS);
+        state.put_garbage(row);
     }
 }
 
@@ -177,8 +193,12 @@ pub(in crate::apply) fn finish_maps(state: &mut State, id: DomainId) -> Result<R
     if let Some(mut domain) = unmapped(state, id)? {
         complete_chains(state, id);
         let attached: Vec<_> = state.attachments_in(id).map(|attachment| attachment.disk).collect();
-        attached.into_iter().for_each(|disk| mark_changed(state, disk));
-        domain.block.iter_mut().for_each(|block| block.is_mapped = true);
+        for disk in attached {
+            mark_changed(state, disk);
+        }
+        if let Some(block) = &mut domain.block {
+            block.is_mapped = true;
+        }
         state.put_domain(domain);
     }
     Ok(Reply::Done)
@@ -194,15 +214,17 @@ pub(in crate::apply) fn map_orphan(state: &mut State, id: DomainId, found: &Reco
     if is_mapped || state.domain_of_placement(placement).is_some() || garbage_of(state, found).is_some() {
         return Err("it is already in the catalog, or recorded as garbage".to_owned());
     }
-    if state.index.attempts.contains_key(&found.token)
-        || (maker(state, found).is_none() && is_future(state, found.token))
-    {
+    let is_running = state.index.attempts.contains_key(&found.token);
+    let is_of_this_cluster = maker(state, found).is_none();
+    if is_running || (is_of_this_cluster && is_future(state, found.token)) {
         return Err("an attempt with its token may still create it".to_owned());
     }
-    // A fenced host's late write lands exactly there.
+    // The late write of a fenced host lands in the extents of a retired map, so the orphan replaces such maps.
     let retired = state.index.extents.retired.get(id).filter_map(|retired| state.extent_maps.get(&retired));
     let retired: Vec<_> = retired.filter(|map| overlaps(state, map, found)).map(|map| map.placement).collect();
-    retired.into_iter().for_each(|retired| remove_map(state, retired));
+    for retired_placement in retired {
+        remove_map(state, retired_placement);
+    }
     extend_map(state, id, found);
     if state.extent_maps.get(&placement).is_some_and(|map| map.slot.is_none() && map.allocations.is_empty()) {
         remove_map(state, placement);
@@ -219,7 +241,7 @@ pub(in crate::apply) fn maker(state: &State, found: &RecordedPlacement) -> Optio
 /// Two clusters that were restored from one backup issue the same tokens, so the placement must match too.
 fn garbage_of<'s>(state: &'s State, found: &RecordedPlacement) -> Option<&'s Garbage> {
     let from = state.index.garbage_by_maker.range((found.token, Token::default())..);
-    let mut rows = from.take_while(|(maker, _)| *maker == found.token).filter_map(|(_, id)| state.garbage.get(id));
+    let mut rows = from.take_while(|(creator, _)| *creator == found.token).filter_map(|(_, id)| state.garbage.get(id));
     rows.find(|row| row.placement == Some(PlacementId::from_uuid(found.map.placement)))
 }
 
@@ -241,12 +263,15 @@ fn overlaps(state: &State, map: &ExtentMap, found: &RecordedPlacement) -> bool {
 
 /// A placement of another domain must not get this domain's extents. They are kept as unfinished work instead.
 fn renamed_if_elsewhere(state: &State, domain: DomainId, found: &RecordedPlacement) -> RecordedPlacement {
-    let (id, mut found) = (PlacementId::from_uuid(found.map.placement), found.clone());
+    let id = PlacementId::from_uuid(found.map.placement);
+    let mut found = found.clone();
     let mapped = state.extent_maps.get(&id).map(|map| map.domain);
     let homes = [mapped, state.domain_of_placement(id), garbage_of(state, &found).map(|row| row.place.domain)];
     if homes.into_iter().flatten().any(|home| home != domain) {
         let id = PlacementId::derive("placement of another domain", &[domain.bytes(), id.bytes()]);
-        (found.map.placement, found.token, found.is_published) = (id.uuid(), Token::adopted(id), false);
+        found.map.placement = id.uuid();
+        found.token = Token::adopted(id);
+        found.is_published = false;
     }
     found
 }
@@ -260,8 +285,11 @@ fn extend_map(state: &mut State, domain: DomainId, found: &RecordedPlacement) {
     let pools = state.index.extents.pools.get(&domain);
     map.slot = map.slot.or(found.map.slot.filter(|slot| pools.is_some_and(|pools| pools.mark_slots.contains(*slot))));
     for volume in &found.map.volumes {
-        let id = extend_allocation(state, domain, &volume.allocation).filter(|id| !map.allocations.contains(id));
-        map.allocations.extend(id);
+        if let Some(id) = extend_allocation(state, domain, &volume.allocation)
+            && !map.allocations.contains(&id)
+        {
+            map.allocations.push(id);
+        }
     }
     put_map(state, map);
 }
