@@ -29,7 +29,7 @@ fn invalid(message: String, hint: impl Into<String>) -> Refusal {
     Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint.into())
 }
 
-/// Its lock also delays a start.
+/// A plan that locks the VM. The lock also delays a start of the VM.
 fn plan_of(state: &State, definition: &Definition, summary: String) -> Plan {
     let object = format!("vm/{}", runs::definition_word(state, definition));
     plan(vec![(runs::disks_lock(definition.id), Mode::Exclusive)], summary, &[object])
@@ -41,76 +41,88 @@ pub(super) fn plan_change(state: &State, vm: Uuid, change: &DefinitionChange) ->
     } else {
         runs::known_definition(state, vm)?
     };
-    let (name, show) =
-        (vm_label(&definition.name), format!("sdm vm show {}", runs::definition_word(state, definition)));
     let summary = match change {
         DefinitionChange::Define { firmware, only_new, .. } => {
-            check_name(state, vm, &definition.name, *only_new)?;
-            check_drives(state, definition, &definition.drives, definition.drives.len())?;
-            if definition.disks().next().is_none() {
-                let message = format!("the definition of VM {name} names no disk of the catalog");
-                return Err(invalid(message, "name a disk with <disk><source sdm='DISK'/></disk>"));
-            }
-            if !firmware.0.is_empty() {
-                refuse_running(state, vm, "replace the firmware state of")?;
-            }
-            match runs::known_definition(state, vm) {
-                Ok(old) => {
-                    let dropped = old
-                        .disks()
-                        .filter(|disk| definition.drive_of(*disk).is_none())
-                        .filter_map(|disk| state.disks.get(&disk));
-                    let dropped: String = dropped.map(|disk| format!(", without disk {}", disk.name)).collect();
-                    let reset = if firmware.0.is_empty() { "" } else { " and the firmware state" };
-                    format!("replace the definition{reset} of VM {name}{dropped}")
-                }
-                Err(_) => format!("define VM {name}"),
-            }
+            let replaces_firmware = !firmware.0.is_empty();
+            check_define(state, vm, definition, replaces_firmware, *only_new)?
         }
         DefinitionChange::Undefine => {
             refuse_running(state, vm, "undefine")?;
-            format!("undefine VM {name}")
+            format!("undefine VM {}", vm_label(&definition.name))
         }
-        DefinitionChange::Attach(drive) => {
-            let (disk, _) = state.known_disk(drive.disk.unwrap_or_default())?;
-            if definition.drive_of(disk.id).is_some() {
-                let message = format!("VM {name} already has disk {}", disk.name);
-                return Err(Refusal::new(Class::Conflict, Reason::AlreadyAttached, message).hint(show));
-            }
-            match (&drive.added_on, definition.drives.iter().find(|old| old.device == drive.device)) {
-                (Some(bus), None) => vms::check_device(&drive.device, bus)?,
-                (Some(_), Some(old)) => {
-                    return Err(invalid(format!("VM {name} already has a device named {}", old.device), show));
-                }
-                (None, Some(old)) if old.disk.is_none() => {}
-                (None, _) => {
-                    let message = format!("the definition of VM {name} has no empty CD-ROM drive {}", drive.device);
-                    return Err(Refusal::new(Class::Precondition, Reason::NoEmptyDrive, message.trim_end().to_owned())
-                        .hint("eject a medium with `sdm vm eject VM --persistent`, or add <disk device='cdrom'/>"));
-                }
-            }
-            check_drives(
-                state,
-                definition,
-                std::slice::from_ref(drive),
-                definition.drives.len() + usize::from(!drive.is_cdrom),
-            )?;
-            format!(
-                "add disk {} to the definition of VM {name} {}",
-                disk.name,
-                vms::purpose(drive.is_cdrom, drive.read_only)
-            )
-        }
-        DefinitionChange::Detach(id) => {
-            let (disk, _) = state.known_disk(*id)?;
-            if definition.drive_of(*id).is_none() {
-                let message = format!("the definition of VM {name} does not have disk {}", disk.name);
-                return Err(Refusal::new(Class::Precondition, Reason::NotAttached, message).hint(show));
-            }
-            format!("remove disk {} from the definition of VM {name}", disk.name)
-        }
+        DefinitionChange::Attach(drive) => check_attach(state, definition, drive)?,
+        DefinitionChange::Detach(id) => check_detach(state, definition, *id)?,
     };
     Ok(plan_of(state, definition, summary))
+}
+
+fn show_hint(state: &State, definition: &Definition) -> String {
+    format!("sdm vm show {}", runs::definition_word(state, definition))
+}
+
+/// Checks a new or changed definition, and returns the plan's summary.
+fn check_define(
+    state: &State,
+    vm: Uuid,
+    definition: &Definition,
+    replaces_firmware: bool,
+    only_new: bool,
+) -> Result<String, Refusal> {
+    let name = vm_label(&definition.name);
+    check_name(state, vm, &definition.name, only_new)?;
+    check_drives(state, definition, &definition.drives, definition.drives.len())?;
+    if definition.disks().next().is_none() {
+        let message = format!("the definition of VM {name} names no disk of the catalog");
+        return Err(invalid(message, "name a disk with <disk><source sdm='DISK'/></disk>"));
+    }
+    if replaces_firmware {
+        refuse_running(state, vm, "replace the firmware state of")?;
+    }
+    let Ok(old) = runs::known_definition(state, vm) else { return Ok(format!("define VM {name}")) };
+    let dropped =
+        old.disks().filter(|disk| definition.drive_of(*disk).is_none()).filter_map(|disk| state.disks.get(&disk));
+    let dropped: String = dropped.map(|disk| format!(", without disk {}", disk.name)).collect();
+    let reset = if replaces_firmware { " and the firmware state" } else { "" };
+    Ok(format!("replace the definition{reset} of VM {name}{dropped}"))
+}
+
+/// Checks that the definition can take the drive, and returns the plan's summary.
+fn check_attach(state: &State, definition: &Definition, drive: &Drive) -> Result<String, Refusal> {
+    let name = vm_label(&definition.name);
+    let show = show_hint(state, definition);
+    let (disk, _) = state.known_disk(drive.disk.unwrap_or_default())?;
+    if definition.drive_of(disk.id).is_some() {
+        let message = format!("VM {name} already has disk {}", disk.name);
+        return Err(Refusal::new(Class::Conflict, Reason::AlreadyAttached, message).hint(show));
+    }
+    match (&drive.added_on, definition.drives.iter().find(|old| old.device == drive.device)) {
+        (Some(bus), None) => vms::check_device(&drive.device, bus)?,
+        (Some(_), Some(old)) => {
+            return Err(invalid(format!("VM {name} already has a device named {}", old.device), show));
+        }
+        (None, Some(old)) if old.disk.is_none() => {}
+        (None, _) => {
+            let message = format!("the definition of VM {name} has no empty CD-ROM drive {}", drive.device);
+            return Err(Refusal::new(Class::Precondition, Reason::NoEmptyDrive, message.trim_end().to_owned())
+                .hint("eject a medium with `sdm vm eject VM --persistent`, or add <disk device='cdrom'/>"));
+        }
+    }
+    // A medium fills an existing CD-ROM drive.
+    let added_drives = if drive.is_cdrom { 0 } else { 1 };
+    check_drives(state, definition, std::slice::from_ref(drive), definition.drives.len() + added_drives)?;
+    let purpose = vms::purpose(drive.is_cdrom, drive.read_only);
+    Ok(format!("add disk {} to the definition of VM {name} {purpose}", disk.name))
+}
+
+/// Checks that the definition has the disk, and returns the plan's summary.
+fn check_detach(state: &State, definition: &Definition, id: DiskId) -> Result<String, Refusal> {
+    let name = vm_label(&definition.name);
+    let (disk, _) = state.known_disk(id)?;
+    if definition.drive_of(id).is_none() {
+        let message = format!("the definition of VM {name} does not have disk {}", disk.name);
+        return Err(Refusal::new(Class::Precondition, Reason::NotAttached, message).hint(show_hint(state, definition)));
+    }
+    Ok(format!("remove disk {} from the definition of VM {name}", disk.name))
 }
 
 /// Checks that a VM can be defined with this UUID and name.
@@ -173,7 +185,8 @@ fn check_drives(state: &State, definition: &Definition, new: &[Drive], total: us
 }
 
 fn in_definition(state: &State, disk: &Disk, definition: &Definition) -> Refusal {
-    let (name, vm) = (&disk.name, runs::definition_word(state, definition));
+    let name = &disk.name;
+    let vm = runs::definition_word(state, definition);
     let message = format!("disk {name} is in the definition of VM {}", vm_label(&definition.name));
     Refusal::new(Class::Precondition, Reason::DiskInDefinition, message)
         .hint(format!("remove it from that VM first: sdm vm detach {vm} {name} --persistent"))
@@ -260,7 +273,7 @@ pub(crate) fn revert_target<'s>(
     Some((*disk, state.chain(*disk).find(|row| row.snapshot_id() == Some(*id))?))
 }
 
-/// For a dry run.
+/// The warnings that a dry run shows for the change.
 pub(crate) fn warnings(state: &State, vm: Uuid, change: &DefinitionChange) -> Vec<String> {
     let drops = match change {
         DefinitionChange::Define { firmware, .. } => !firmware.0.is_empty(),
@@ -269,7 +282,8 @@ pub(crate) fn warnings(state: &State, vm: Uuid, change: &DefinitionChange) -> Ve
     };
     let is_lost =
         drops && state.definitions.get(&vm).is_some_and(|row| row.firmware.0.values().any(|part| !part.is_empty()));
-    Vec::from_iter(
-        is_lost.then(|| "the VM loses its UEFI variables and TPM state, with any key to its disks".to_owned()),
-    )
+    if !is_lost {
+        return Vec::new();
+    }
+    vec!["the VM loses its UEFI variables and TPM state, with any key to its disks".to_owned()]
 }

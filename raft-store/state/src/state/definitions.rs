@@ -17,7 +17,9 @@ pub(crate) fn put_definition(state: &mut State, row: DefinedVm) {
 pub(crate) fn remove_definition(state: &mut State, id: Uuid) {
     let Some(DefinedVm { definition, .. }) = state.definitions.get(&id) else { return };
     state.index.definitions_by_name.remove(&definition.name);
-    definition.disks().for_each(|disk| _ = state.index.definitions_by_disk.remove(&(disk, id)));
+    for disk in definition.disks() {
+        state.index.definitions_by_disk.remove(&(disk, id));
+    }
     state.definitions.remove(&id);
 }
 

@@ -12,7 +12,9 @@ use crate::tables::runs::Uuid;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
@@ -33,7 +35,12 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
             row
         }
         (DefinitionChange::Detach(disk), Some(mut row)) => {
-            row.definition.drives.iter_mut().for_each(|drive| _ = drive.disk.take_if(|own| *own == disk));
+            for drive in &mut row.definition.drives {
+                if drive.disk == Some(disk) {
+                    drive.disk = None;
+                }
+            }
+            // A CD-ROM drive stays without its medium.
             row.definition.drives.retain(|drive| drive.disk.is_some() || drive.is_cdrom);
             row
         }
@@ -45,6 +52,8 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
     put_definition(state, row);
 }
 
+/// Stores a host's report of a VM's firmware state.
+///
 /// Only the host on which the guest runs has its firmware state. A fenced host has no side any more.
 pub(super) fn report_firmware(
     state: &mut State,
@@ -70,7 +79,7 @@ pub(in crate::apply) fn save_version(state: &mut State, vm: Uuid, key: (Uuid, Tx
     }
 }
 
-/// Removes the other versions of a VM or a replica.
+/// Removes the versions of a VM or a replica that are not in `kept`.
 pub(in crate::apply) fn keep_versions(state: &mut State, owner: Uuid, kept: &BTreeSet<TxnId>) {
     let keys =
         state.vm_versions.from_key(&(owner, TxnId::default())).map(|(key, _)| *key).take_while(|(of, _)| *of == owner);
@@ -83,31 +92,45 @@ pub(in crate::apply) fn keep_versions(state: &mut State, owner: Uuid, kept: &BTr
 pub(in crate::apply) fn txn_ended(state: &mut State, txn: &mut Txn) {
     if let Spec::Definition { change: DefinitionChange::Define { definition, firmware, .. }, .. } = &mut txn.spec {
         // Thousands of finished transactions are kept, and the history must have no secrets.
-        (definition.xml, *firmware) = Default::default();
+        definition.xml = Default::default();
+        *firmware = Firmware::default();
     }
     if !matches!(txn.phase, Phase::Committed(_)) {
         return;
     }
-    let vms = if let Spec::SnapshotVm { vm, .. } | Spec::SnapshotDisks { vm: Some(vm), .. } = txn.spec {
+    if let Spec::SnapshotVm { vm, .. } | Spec::SnapshotDisks { vm: Some(vm), .. } = txn.spec {
         save_version(state, vm, (vm, txn.id));
-        vec![vm]
+        remove_unused_versions(state, vm);
     } else if let Spec::RevertVm { vm, disks, snapshots, .. } = &txn.spec {
-        let snapshot = revert_target(state, disks, snapshots, 0).and_then(|(_, volume)| volume.snapshot.as_ref());
-        let version = snapshot.and_then(|snapshot| state.vm_versions.get(&(*vm, snapshot.txn)));
-        if let Some((version, mut row)) = version.zip(state.definitions.get(vm).cloned()) {
-            row.firmware.0.extend(version.firmware.0.clone());
-            put_definition(state, DefinedVm { firmware_host: None, ..row });
-        }
-        vec![*vm]
+        revert_firmware(state, *vm, disks, snapshots);
+        remove_unused_versions(state, *vm);
     } else if let Spec::DeleteSnapshot { disk, .. } | Spec::RevertSnapshot { disk, .. } = txn.spec {
-        runs::definitions_of(state, disk).map(|definition| definition.id).collect()
-    } else {
-        return;
-    };
-    for vm in vms {
-        let disks = state.definitions.get(&vm).into_iter().flat_map(|row| row.definition.disks());
-        let kept =
-            disks.flat_map(|disk| state.chain(disk)).filter_map(|row| Some(row.snapshot.as_ref()?.txn)).collect();
-        keep_versions(state, vm, &kept);
+        let vms: Vec<Uuid> = runs::definitions_of(state, disk).map(|definition| definition.id).collect();
+        for vm in vms {
+            remove_unused_versions(state, vm);
+        }
     }
+}
+
+/// Restores the firmware state that was saved with the snapshot of the VM's first disk, if there is one.
+fn revert_firmware(state: &mut State, vm: Uuid, disks: &[DiskId], snapshots: &[VolumeId]) {
+    let Some((_, volume)) = revert_target(state, disks, snapshots, 0) else { return };
+    let Some(snapshot) = &volume.snapshot else { return };
+    let Some(version) = state.vm_versions.get(&(vm, snapshot.txn)) else { return };
+    let Some(mut row) = state.definitions.get(&vm).cloned() else { return };
+    row.firmware.0.extend(version.firmware.0.clone());
+    put_definition(state, DefinedVm { firmware_host: None, ..row });
+}
+
+/// Removes each version of a VM whose snapshot is on none of the VM's disks.
+fn remove_unused_versions(state: &mut State, vm: Uuid) {
+    let mut kept = BTreeSet::new();
+    if let Some(row) = state.definitions.get(&vm) {
+        for volume in row.definition.disks().flat_map(|disk| state.chain(disk)) {
+            if let Some(snapshot) = &volume.snapshot {
+                kept.insert(snapshot.txn);
+            }
+        }
+    }
+    keep_versions(state, vm, &kept);
 }
