@@ -67,7 +67,7 @@ impl State {
         })
     }
 
-    /// A placement that is only read, so that any mark will do which derives its name.
+    /// A placement that is only read. It has no token, so the worker accepts any mark from which its name derives.
     fn source_placement(&self, domain: DomainId, placement: PlacementId) -> Option<LocalPlacement> {
         Some(LocalPlacement { domain: self.root(domain)?, placement: placement.uuid(), token: String::new() })
     }
@@ -157,7 +157,8 @@ impl State {
         let blueprint = self.blueprint(txn)?;
         let layers = blueprint.layers.iter().map(|layer| layer_source(self, txn, layer)).collect::<Option<Vec<_>>>()?;
         let receives = matches!(txn.spec, Spec::ImportIncrement { .. });
-        let (mut source, mut stream) = (None, receives.then(|| Stream::Upload { ticket: attempt.ticket.clone() }));
+        let mut source = None;
+        let mut stream = receives.then(|| Stream::Upload { ticket: attempt.ticket.clone() });
         if let Some(from) = &blueprint.source {
             let is_copied = |row: &Volume| layers.contains(&LayerSource::Bytes { volume: row.id.uuid() });
             let from = SourceChain {

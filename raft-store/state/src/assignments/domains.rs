@@ -24,9 +24,8 @@ use sdm_proto::ovirt::Uuid;
 
 impl State {
     pub(super) fn domain_order(&self, txn: &Txn, attempt: &Attempt, change: &DomainChange) -> Option<Order> {
-        if txn.preparation() == Some(Preparation::InitLeases)
-            && !matches!(change, DomainChange::Attach(attach) if attach.block.is_some())
-        {
+        let attaches_luns = matches!(change, DomainChange::Attach(attach) if attach.block.is_some());
+        if txn.preparation() == Some(Preparation::InitLeases) && !attaches_luns {
             let domain = if let DomainChange::Attach(attach) = change {
                 self.root_at(attach.domain, attach.location())
             } else {
@@ -40,11 +39,10 @@ impl State {
             return self.attach_order(txn, attempt, attach);
         }
         if let DomainChange::CreateBlock(create) = change {
-            let (domain, options) = (self.root_at(create.domain, create.location()), create.options.clone());
             return Some(Order::CreateBlockDomain(CreateBlockDomain {
-                domain,
+                domain: self.root_at(create.domain, create.location()),
                 description: create.name.to_string(),
-                options,
+                options: create.options.clone(),
             }));
         }
         if let DomainChange::Extend { domain, devices } = change {
@@ -62,7 +60,9 @@ impl State {
             return matches!(change, DomainChange::EnableSanlock { .. }).then_some(Order::Noop);
         };
         let rows = self.domain_catalog(domain, txn.began_index, txn.handover())?;
-        let (domain, catalog, attempt) = (self.root(domain)?, json(&rows), attempt.token.to_string());
+        let domain = self.root(domain)?;
+        let catalog = json(&rows);
+        let attempt = attempt.token.to_string();
         Some(match rows.piece {
             0 => Order::DetachDomain(DetachDomain { domain, catalog, attempt }),
             piece => Order::WriteCatalog(WriteCatalog { domain, piece, catalog, attempt }),
@@ -75,7 +75,8 @@ impl State {
             return Some(Order::RestoreGroup(self.root(attach.domain)?));
         }
         if txn.gives_back() {
-            let (domain, catalog) = (self.root(attach.domain)?, json(&self.catalog_given_back(attach)?));
+            let domain = self.root(attach.domain)?;
+            let catalog = json(&self.catalog_given_back(attach)?);
             return Some(Order::DetachDomain(DetachDomain { domain, catalog, attempt: token }));
         }
         if let Some(progress) = txn.adoption_progress() {
@@ -94,7 +95,7 @@ impl State {
             return Some(Order::ReadCatalog(ReadCatalog { domain, piece: txn.handover()?.piece, attempt: token }));
         }
         if let Some(layout) = attach.block.clone() {
-            let sanlock = txn.enables_sanlock().filter(|_| txn.preparation().is_some());
+            let sanlock = if txn.preparation().is_some() { txn.enables_sanlock() } else { None };
             return Some(Order::AttachLuns(AttachLuns {
                 domain,
                 description: attach.name.to_string(),

@@ -20,12 +20,12 @@ pub(crate) fn in_place_volume<'s>(state: &'s State, spec: &Spec) -> Option<&'s V
 /// The volume that the transaction's current job hashes, and its disk.
 pub(crate) fn hashed_volume<'s>(state: &'s State, txn: &Txn) -> Option<(DiskId, &'s Volume)> {
     let volume = if let Spec::AcceptVolume { volume, .. } | Spec::VerifyVolume { volume, .. } = txn.spec {
-        state.volumes.get(&volume)
+        state.volumes.get(&volume)?
+    } else if txn.preparation() == Some(Preparation::VerifyHash) {
+        in_place_volume(state, &txn.spec)?
     } else {
-        txn.preparation()
-            .filter(|preparation| *preparation == Preparation::VerifyHash)
-            .and_then(|_| in_place_volume(state, &txn.spec))
-    }?;
+        return None;
+    };
     Some((txn.spec.describe().disk?, volume))
 }
 
@@ -34,10 +34,13 @@ pub(crate) fn frozen_leaf<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume>
     let description = txn.spec.describe();
     let disk = state.disks.get(&description.disk?).filter(|disk| description.freezes_leaf && !disk.template)?;
     // QEMU keeps the refcounts of a leaf that it has open.
-    state.chain(disk.id).last().filter(|_| txn.live().is_none() && txn.stage() == 0)
+    if txn.live().is_some() || txn.stage() != 0 {
+        return None;
+    }
+    state.chain(disk.id).last()
 }
 
 /// The leaf whose refcounts the transaction's current step rebuilds.
 pub(crate) fn repaired_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
-    frozen_leaf(state, txn).filter(|_| txn.preparation() == Some(Preparation::RepairRefcounts))
+    if txn.preparation() == Some(Preparation::RepairRefcounts) { frozen_leaf(state, txn) } else { None }
 }

@@ -1,4 +1,4 @@
-//! Disks whose chain another program has changed under a VM: what they refuse, and what an operator can do.
+//! Refuses the use of a disk whose chain another program has changed under a VM, and says what an operator can do.
 
 use super::run_of_disk;
 use super::vm_label;
@@ -23,10 +23,11 @@ pub fn warnings(state: &State) -> impl Iterator<Item = (String, String)> {
 
 /// While the VM runs, each live operation compares the chains itself.
 pub(crate) fn refuse_use(state: &State, disk: &Disk) -> Result<(), Refusal> {
-    match disk.foreign_chain.as_deref().filter(|_| run_of_disk(state, disk.id).is_none()) {
-        Some(chain) => Err(refusal(state, disk, chain)),
-        None => Ok(()),
+    let Some(chain) = disk.foreign_chain.as_deref() else { return Ok(()) };
+    if run_of_disk(state, disk.id).is_some() {
+        return Ok(());
     }
+    Err(refusal(state, disk, chain))
 }
 
 pub(crate) fn refusal(state: &State, disk: &Disk, chain: &ForeignChain) -> Refusal {
@@ -41,10 +42,11 @@ pub(crate) fn is_merged(disk: &Disk, chain: &ForeignChain) -> bool {
 /// The volume that the guest wrote instead of the leaf, after the other program committed the leaf into it.
 pub(crate) fn overwritten_volume<'s>(state: &'s State, disk: &Disk) -> Option<&'s Volume> {
     let top = disk.foreign_chain.as_ref()?.volumes.last()?;
-    state.volumes.get(top).filter(|_| disk.volumes.contains(top) && disk.volumes.last() != Some(top))
+    let is_below_leaf = disk.volumes.contains(top) && disk.volumes.last() != Some(top);
+    if is_below_leaf { state.volumes.get(top) } else { None }
 }
 
-/// The volumes beneath those that the other program has removed from the chain. A commit cannot be told from a pull, so
+/// The volumes below those that the other program has removed from the chain. A commit looks the same as a pull, so
 /// they may have been written.
 pub(crate) fn merged_into<'s>(state: &'s State, disk: &'s Disk) -> impl Iterator<Item = &'s Volume> {
     let pairs = disk.foreign_chain.iter().flat_map(|chain| chain.volumes.windows(2));
@@ -57,11 +59,10 @@ pub(crate) fn merged_into<'s>(state: &'s State, disk: &'s Disk) -> impl Iterator
 /// The operation that resolves the disk's foreign chain.
 #[must_use]
 pub fn resolution(state: &State, disk: &Disk, committed: bool) -> Spec {
-    match overwritten_volume(state, disk).filter(|_| committed) {
-        Some(row) => {
-            Spec::RevertSnapshot { disk: disk.id, volume: row.snapshot_id().unwrap_or(row.id), discard_newer: true }
-        }
-        None => Spec::ResolveDisk { disk: disk.id, committed },
+    if committed && let Some(row) = overwritten_volume(state, disk) {
+        Spec::RevertSnapshot { disk: disk.id, volume: row.snapshot_id().unwrap_or(row.id), discard_newer: true }
+    } else {
+        Spec::ResolveDisk { disk: disk.id, committed }
     }
 }
 
@@ -71,12 +72,14 @@ pub(crate) fn message(state: &State, disk: &Disk, chain: &ForeignChain) -> Strin
         Some(path) => format!("added the overlay {path:?}"),
         None => "merged some of its volumes".to_owned(),
     };
-    let (vm, host) = (vm_label(&chain.vm_name), state.worker_label(chain.worker));
+    let vm = vm_label(&chain.vm_name);
+    let host = state.worker_label(chain.worker);
     format!("disk {} may lack writes of VM {vm} on host {host}: another program {change}", disk.name)
 }
 
 fn hint(state: &State, disk: &Disk, chain: &ForeignChain) -> String {
-    let (name, host) = (&disk.name, state.worker_label(chain.worker));
+    let name = &disk.name;
+    let host = state.worker_label(chain.worker);
     let commit = format!("to keep the guest's writes, run this on host {host}: sdm disk resolve {name} --commit");
     let discard = format!("sdm disk resolve {name} --discard");
     match run_of_disk(state, disk.id).map(|run| vm_word(state, run)) {

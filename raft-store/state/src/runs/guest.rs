@@ -9,7 +9,7 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::Stage;
 
-/// What users are told about such a guest.
+/// Why a guest is or may be paused or frozen, as users see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     Reported(Halt),
@@ -75,7 +75,8 @@ impl Condition {
 
     #[must_use]
     pub fn hint(self, state: &State, run: &Run) -> String {
-        let (vm, host) = (run.id, state.worker_label(run.worker()));
+        let vm = run.id;
+        let host = state.worker_label(run.worker());
         match self {
             Self::Reported(Halt::Suspended) => {
                 format!("unless a transaction of the VM needs an operator, resume it on host {host}: virsh resume {vm}")
@@ -107,7 +108,10 @@ impl Condition {
 pub fn condition(state: &State, run: &Run) -> Option<Condition> {
     let side = run.sides.first()?;
     let is_lost = state.workers.get(&side.worker).is_some_and(|worker| !worker.is_live());
-    is_lost.then(|| interrupted(state, run)).flatten().or(side.halt.map(Condition::Reported))
+    if is_lost && let Some(interruption) = interrupted(state, run) {
+        return Some(interruption);
+    }
+    side.halt.map(Condition::Reported)
 }
 
 /// What the loss of the VM's worker may leave behind.
@@ -115,11 +119,18 @@ pub(crate) fn interrupted(state: &State, run: &Run) -> Option<Condition> {
     let is_own = |txn: &&Txn| txn.live().is_some_and(|live| live.vm == run.id && live.run_ended.is_none());
     state.open_txns_from(0).filter(is_own).find_map(|txn| {
         let has_begun = state.work_of(State::work_owner(txn)).is_none_or(|work| work.attempts > 0);
-        let stage = txn.live().filter(|_| has_begun)?.stage;
-        let in_snapshot = (stage == Stage::Snapshot
-            && matches!(txn.spec.describe().live, Some(LiveForm::Snapshot { freeze: true, .. })))
-        .then_some(Condition::LostInSnapshot);
-        in_snapshot.or((stage == Stage::Switch).then_some(Condition::LostInSwitch))
+        if !has_begun {
+            return None;
+        }
+        let stage = txn.live()?.stage;
+        let freezes = matches!(txn.spec.describe().live, Some(LiveForm::Snapshot { freeze: true, .. }));
+        if stage == Stage::Snapshot && freezes {
+            Some(Condition::LostInSnapshot)
+        } else if stage == Stage::Switch {
+            Some(Condition::LostInSwitch)
+        } else {
+            None
+        }
     })
 }
 

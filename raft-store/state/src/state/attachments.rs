@@ -42,7 +42,8 @@ impl State {
         if let Some(domain) = self.domain_of_attached(attachment.disk) {
             self.index_attachment_in(domain, attachment.token);
         }
-        let (token, index) = (attachment.token, &mut self.index);
+        let token = attachment.token;
+        let index = &mut self.index;
         index.attachments_by_disk.insert((attachment.disk, token));
         index.attachments_by_worker.insert((attachment.worker, token));
         if attachment.is_unfenced() {

@@ -11,7 +11,10 @@ const RETRY_MS: u64 = 3_600_000;
 pub fn audit_due_ms(state: &State, domain: &Domain) -> Option<u64> {
     let interval = state.meta.settings.audit_interval_ms;
     let is_available = state.meta.feature_level >= crate::feature_level::LEVEL_8 && !state.is_suspended();
-    (interval > 0 && is_available && domain.state.is_active()).then(|| match &domain.last_audit {
+    if interval == 0 || !is_available || !domain.state.is_active() {
+        return None;
+    }
+    Some(match &domain.last_audit {
         None => domain.created_ms.saturating_add(interval),
         Some(last) if last.error.is_some() => last.at_ms.saturating_add(interval.min(RETRY_MS)),
         Some(last) => last.at_ms.saturating_add(interval),

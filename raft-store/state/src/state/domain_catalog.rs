@@ -48,7 +48,8 @@ fn weight_of_disk(disk: &Disk) -> usize {
 
 fn weight_of_volume(volume: &Volume) -> usize {
     let snapshot = volume.snapshot.as_ref().map_or(0, |snapshot| {
-        let ids = usize::from(snapshot.origin.is_some()) * ORIGIN_WEIGHT + snapshot.exports.len() * EXPORT_WEIGHT;
+        let origin = if snapshot.origin.is_some() { ORIGIN_WEIGHT } else { 0 };
+        let ids = origin + snapshot.exports.len() * EXPORT_WEIGHT;
         SNAPSHOT_WEIGHT + ids + weight_of_words(snapshot.name.as_str()) + weight_of_words(&snapshot.description)
     });
     VOLUME_WEIGHT.saturating_add(snapshot).saturating_add(if volume.overwritten { OVERWRITTEN_WEIGHT } else { 0 })
@@ -73,16 +74,18 @@ impl State {
     pub(crate) fn contents_from(&self, domain: DomainId, first: DiskId) -> (DomainContents, Option<DiskId>) {
         let rows_max = usize::try_from(self.meta.settings.domain_rows_max).unwrap_or(usize::MAX);
         let mut contents = DomainContents::default();
-        let (mut rows, mut weight) = (0_usize, 0_usize);
+        let mut rows = 0_usize;
+        let mut weight = 0_usize;
         for disk in self.disks_in_from(domain, first) {
             let Some(placement) = self.placements.get(&disk.placement) else { continue };
             let is_own = |id: &&VolumeId| self.users_of(**id).next() == Some(disk.id);
             let volumes: Vec<&Volume> =
                 disk.volumes.iter().filter(is_own).filter_map(|id| self.volumes.get(id)).collect();
             rows = rows.saturating_add(volumes.len()).saturating_add(2);
-            weight = volumes.iter().fold(weight.saturating_add(weight_of_disk(disk)), |sum, volume| {
-                sum.saturating_add(weight_of_volume(volume))
-            });
+            weight = weight.saturating_add(weight_of_disk(disk));
+            for volume in &volumes {
+                weight = weight.saturating_add(weight_of_volume(volume));
+            }
             if !contents.disks.is_empty() && (rows > rows_max || weight > PIECE_WEIGHT_MAX) {
                 return (contents, Some(disk.id));
             }
@@ -112,8 +115,10 @@ impl State {
             Some(Handover { piece, from: None, .. }) => (0, *piece, DiskId::default()),
         };
         let mut contents = self.contents_from(id, first).0;
-        contents.retention_ms = domain.retention_ms.filter(|_| piece == 0);
-        contents.sanlock = domain.sanlock.filter(|_| piece == 0);
+        if piece == 0 {
+            contents.retention_ms = domain.retention_ms;
+            contents.sanlock = domain.sanlock;
+        }
         Some(DomainCatalog {
             version: self.domain_catalog_version(),
             pool: self.meta.pool_id,

@@ -45,7 +45,8 @@ impl State {
     pub(crate) fn emit_event(&mut self, kind: Kind, object: String, txn: Option<TxnId>, text: impl Into<String>) {
         let Some(ordinal) = self.index.telling else { return };
         self.index.telling = Some(ordinal.saturating_add(1));
-        let (index, at_ms) = (self.meta.applied_index, self.meta.clock_ms);
+        let index = self.meta.applied_index;
+        let at_ms = self.meta.clock_ms;
         let unix_ms = if self.meta.feature_level >= LEVEL_8 { self.index.entry_unix_ms } else { 0 };
         self.put_event(Event { index, ordinal, at_ms, unix_ms, kind, object, txn, text: cut(text.into()).into() });
     }
@@ -138,7 +139,8 @@ impl State {
         };
         let txn = self.txn_of(owner);
         if let Some(attempt) = new.attempt.as_ref().filter(|attempt| old.and_then(token) != Some(attempt.token)) {
-            let (number, token) = (attempt.number, attempt.token);
+            let number = attempt.number;
+            let token = attempt.token;
             let text = format!("attempt {number} ({token}) assigned to worker {}", self.worker_label(attempt.worker));
             self.emit_event(Kind::AttemptAssigned, object, txn, text);
         } else if let Some(error) = new.last_error.as_ref()
@@ -184,7 +186,7 @@ impl State {
             Some(old) if old == disk => return,
             Some(old) if old.name != disk.name => (Kind::DiskChanged, format!("renamed from {}", old.name)),
             Some(old) if old.placement != disk.placement => (Kind::DiskChanged, chain_change_text(self, disk)),
-            // Its callers tell why.
+            // The code that changes a foreign chain emits its own event, with the cause.
             Some(old) if old.foreign_chain != disk.foreign_chain => return,
             Some(old) if old.unmeasured_since != disk.unmeasured_since => return,
             Some(_) => (Kind::DiskChanged, "changed".to_owned()),
@@ -269,7 +271,8 @@ fn chain_change_text(state: &State, new: &Disk) -> String {
     } else if let (Spec::MoveDisk { .. }, Some(domain)) = (&txn.spec, state.domain_of(new)) {
         format!("moved to domain {}", domain.name)
     } else if let Spec::DeleteSnapshot { volume, .. } = &txn.spec
-        && let Some(deleted) = snapshot(volume).filter(|_| !new.volumes.contains(volume))
+        && !new.volumes.contains(volume)
+        && let Some(deleted) = snapshot(volume)
     {
         format!("snapshot {} deleted", deleted.name)
     } else {

@@ -21,8 +21,8 @@ impl State {
     }
 
     /// Whether a garbage row exists for this attempt's files.
-    pub(crate) fn has_garbage_of(&self, maker: Token) -> bool {
-        let mut own = self.index.garbage_by_maker.range((maker, Token::default())..);
-        own.next().is_some_and(|(of, _)| *of == maker)
+    pub(crate) fn has_garbage_of(&self, creator: Token) -> bool {
+        let mut own = self.index.garbage_by_maker.range((creator, Token::default())..);
+        own.next().is_some_and(|(of, _)| *of == creator)
     }
 }

@@ -47,7 +47,10 @@ impl State {
             return (cluster != self.cluster_id()).then_some(cluster);
         }
         let made_by = |cluster: &ClusterId| placement.token.placement(*cluster) == placement.id;
-        let restored = self.meta.restored.as_ref().filter(|_| !made_by(&self.cluster_id()))?;
+        let restored = self.meta.restored.as_ref()?;
+        if made_by(&self.cluster_id()) {
+            return None;
+        }
         restored.ancestors.iter().copied().find(made_by)
     }
 

@@ -1,5 +1,5 @@
-//! Which restore points a replica keeps. It counts periods that have a point, and not ages, so neither a wrong clock
-//! nor a long outage can expire all points.
+//! Decides which restore points a replica keeps. It counts periods that have a point, and not ages, so neither a wrong
+//! clock nor a long outage can expire all points.
 
 use std::fmt;
 use std::str::FromStr;
@@ -44,14 +44,17 @@ impl Keep {
     #[must_use]
     pub fn select(self, local_s: &[u64]) -> Vec<bool> {
         let mut kept = vec![false; local_s.len()];
-        let (mut left, mut previous) = (self.0, [None; 6]);
+        let mut left = self.0;
+        let mut previous: [Option<u64>; 6] = [None; 6];
         for (number, (time, is_kept)) in (0..).zip(local_s.iter().zip(&mut kept).rev()) {
             let (year, month, _) = date_of(time / DAY_S);
             let week = time.saturating_add(WEEK_OFFSET_S) / (7 * DAY_S);
             let periods = [number, time / HOUR_S, time / DAY_S, week, year * 12 + month, year];
             *is_kept = number == 0;
             for ((period, left), previous) in periods.into_iter().zip(&mut left).zip(&mut previous) {
-                if previous.replace(period) != Some(period) && *left > 0 {
+                let is_newest_of_period = *previous != Some(period);
+                *previous = Some(period);
+                if is_newest_of_period && *left > 0 {
                     *left -= 1;
                     *is_kept = true;
                 }
@@ -70,7 +73,8 @@ impl FromStr for Keep {
             Refusal::new(Class::Invalid, Reason::BadReplica, format!("the retention {shown:?} {problem}"))
                 .hint("give counts of hours, days, weeks, months or years, such as 7d,4w,6m, or a number of points, such as 14")
         };
-        let (mut counts, lower) = ([None; 6], text.to_lowercase());
+        let mut counts = [None; 6];
+        let lower = text.to_lowercase();
         let is_separator = |c: char| c == ',' || c.is_whitespace();
         let mut rest = lower.trim_start_matches(is_separator);
         while !rest.is_empty() {
@@ -84,9 +88,11 @@ impl FromStr for Keep {
             }
             rest = after.trim_start_matches(is_separator);
         }
-        Some(Self(counts.map(Option::unwrap_or_default)))
-            .filter(|keep| keep.total() > 0)
-            .ok_or_else(|| invalid("keeps no point"))
+        let keep = Self(counts.map(Option::unwrap_or_default));
+        if keep.total() == 0 {
+            return Err(invalid("keeps no point"));
+        }
+        Ok(keep)
     }
 }
 

@@ -65,16 +65,20 @@ fn new_chain(state: &State, disk: &Disk, txn: TxnId, image: &OvirtImage) -> Resu
     if let Some(problem) = &image.problem {
         return Err(problem.clone());
     }
-    let (length, limit) = (image.chain.len() as u64, state.meta.settings.chain_max);
+    let length = image.chain.len() as u64;
+    let limit = state.meta.settings.chain_max;
     if !(1..=limit).contains(&length) {
         return Err(format!("the length of its chain is {length}; the allowed range is 1 to {limit}"));
     }
     let old: Vec<&Volume> = state.chain(disk.id).collect();
     let found = volume_rows(state, txn, DiskId::from_uuid(disk.placement.uuid()), image);
     let mut names: BTreeSet<Name> = old.iter().filter_map(|row| Some(row.snapshot.as_ref()?.name.clone())).collect();
-    let (mut chain, mut ids, mut snapshot_ids) = (Vec::<Volume>::new(), BTreeSet::new(), BTreeSet::new());
+    let mut chain = Vec::<Volume>::new();
+    let mut ids = BTreeSet::new();
+    let mut snapshot_ids = BTreeSet::new();
     for (at, row) in found.iter().enumerate() {
-        let (id, child) = (row.id, found.get(at + 1));
+        let id = row.id;
+        let child = found.get(at + 1);
         let known = old.iter().copied().find(|known| known.id == id);
         // What the child was based on. A merge commits downwards, so this volume now has that volume's contents.
         let source = child.and_then(|child| old.windows(2).find(|pair| pair[1].id == child.id)).map(|pair| pair[0]);
@@ -94,11 +98,10 @@ fn new_chain(state: &State, disk: &Disk, txn: TxnId, image: &OvirtImage) -> Resu
             _ => Volume {
                 disk: disk.id,
                 snapshot: match source {
-                    Some(source) => source
-                        .snapshot
-                        .clone()
-                        .filter(|_| source.disk == disk.id)
-                        .map(|snapshot| Snapshot { id: source.snapshot_id(), ..snapshot }),
+                    Some(source) if source.disk == disk.id => {
+                        source.snapshot.clone().map(|snapshot| Snapshot { id: source.snapshot_id(), ..snapshot })
+                    }
+                    Some(_) => None,
                     None => row.snapshot.clone().and_then(|snapshot| with_free_name(snapshot, &mut names)),
                 },
                 overwritten: known.is_some_and(|known| known.overwritten || known.snapshot.is_some()),

@@ -32,7 +32,8 @@ pub(super) fn report(state: &mut State, worker: WorkerId, report: &ChainReport) 
         let message = format!("the chain of disk {} cannot be compared now", disk.name);
         return Err(Refusal::new(Class::Precondition, Reason::Locked, message));
     }
-    let found = (report.volumes != disk.volumes || !report.overlays.is_empty()).then(|| ForeignChain {
+    let is_foreign = report.volumes != disk.volumes || !report.overlays.is_empty();
+    let found = is_foreign.then(|| ForeignChain {
         vm_name: run.name.clone(),
         worker,
         volumes: report.volumes.clone(),

@@ -374,9 +374,15 @@ fn describe_domain_change(change: &DomainChange) -> Description<'_> {
         DomainChange::Rename { domain, .. } => Description { leased_domain: Some(domain), ..base },
         DomainChange::Detach { domain } => Description { in_place, leased_domain: Some(domain), ..base },
         DomainChange::Attach(ref attach) => {
-            let (sanlock, adoption) = (attach.contents.sanlock, attach.adoption);
-            let level = if sanlock.is_some() || adoption.is_some() { LEVEL_8 } else { FEATURE_LEVEL_MIN };
-            let level = if attach.block.is_some() { LEVEL_9 } else { level };
+            let sanlock = attach.contents.sanlock;
+            let adoption = attach.adoption;
+            let level = if attach.block.is_some() {
+                LEVEL_9
+            } else if sanlock.is_some() || adoption.is_some() {
+                LEVEL_8
+            } else {
+                FEATURE_LEVEL_MIN
+            };
             Description { level, in_place, sanlock, adoption, ..base }
         }
         DomainChange::EnableSanlock { sanlock, .. } => Description { level: LEVEL_8, sanlock: Some(sanlock), ..base },
