@@ -83,7 +83,9 @@ impl Fill {
         }
         if self.waiting > 0 {
             put_session(&mut state, true);
-            (0..self.waiting).for_each(|_| put_session(&mut state, false));
+            for _ in 0..self.waiting {
+                put_session(&mut state, false);
+            }
         }
         Ok(state)
     }
@@ -100,8 +102,8 @@ impl Fill {
             // One extra session holds the contended lock.
             ("waiting lock requests", waiting, settings.sessions_max.min(settings.locks_max).saturating_sub(1)),
         ];
-        match bounds.into_iter().find(|(_, asked, most)| asked > most) {
-            Some((what, asked, most)) => Err(FillError::TooMany { what, asked, most }),
+        match bounds.into_iter().find(|(_, requested, most)| requested > most) {
+            Some((what, requested, most)) => Err(FillError::TooMany { what, asked: requested, most }),
             None => Ok(()),
         }
     }

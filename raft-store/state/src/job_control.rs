@@ -64,7 +64,8 @@ pub fn job_work<'s>(state: &'s State, txn: &'s Txn) -> Option<&'s Work> {
         txn.is_merge_in_place() && txn.stage() == 0 && txn.pending_abort.is_none() && txn.phase == Phase::Running;
     match txn.job {
         Some(id) => state.jobs.get(&id).map(|job| &job.work),
-        None => txn.step.as_ref().filter(|_| merges),
+        None if merges => txn.step.as_ref(),
+        None => None,
     }
 }
 
@@ -175,7 +176,9 @@ fn divide(mut jobs: Vec<(TxnId, BTreeMap<Scope, Rate>)>) -> BTreeMap<TxnId, Shar
                 jobs.push((id, limits));
                 continue;
             }
-            limits.into_keys().for_each(|scope| *given.entry(scope).or_default() += lowest.0);
+            for scope in limits.into_keys() {
+                *given.entry(scope).or_default() += lowest.0;
+            }
             shares.insert(id, share);
         }
     }

@@ -336,14 +336,18 @@ pub fn outlook(state: &State, lease: Lease) -> Outlook {
 /// The outlook for a transaction that waits for a lost worker which holds a lease.
 #[must_use]
 pub fn outlook_of(state: &State, txn: &Txn) -> Option<Outlook> {
-    let (worker, lease) = txn.step.as_ref().filter(|_| !txn.phase.is_final())?.in_place_writer()?;
-    lease.filter(|_| state.workers.get(&worker).is_some_and(|row| !row.is_live())).map(|lease| outlook(state, lease))
+    if txn.phase.is_final() {
+        return None;
+    }
+    let (worker, lease) = txn.step.as_ref()?.in_place_writer()?;
+    let is_lost = state.workers.get(&worker).is_some_and(|row| !row.is_live());
+    if is_lost { lease.map(|lease| outlook(state, lease)) } else { None }
 }
 
 /// The start of a hint that offers confirm-down for this transaction. It is empty if no lease applies.
 #[must_use]
 pub fn fencing_prefix(state: &State, txn: &Txn) -> String {
-    outlook_of(state, txn).map(|outlook| format!("{}; ", outlook.describe(state.meta.clock_ms))).unwrap_or_default()
+    outlook_of(state, txn).map(|forecast| format!("{}; ", forecast.describe(state.meta.clock_ms))).unwrap_or_default()
 }
 
 /// Refuses if each worker that could work in the lockspace has failed to join it. The first failure gives the reason

@@ -82,7 +82,10 @@ pub(crate) fn grown_size(volume: &Volume, found: u64) -> Option<u64> {
 /// The leaf's row with the measured sizes, or `None` if the measurement is void.
 pub(crate) fn measured_volume(state: &State, measurement: &Measurement) -> Option<Volume> {
     let Measurement { leaf, virtual_size: found, file_size, allocated_bytes } = *measurement;
-    let row = state.volumes.get(&leaf.volume).filter(|_| leaf_to_measure(state, leaf.disk) == Some(leaf))?;
+    let row = state.volumes.get(&leaf.volume)?;
+    if leaf_to_measure(state, leaf.disk) != Some(leaf) {
+        return None;
+    }
     // A leaf that has shrunk keeps its recorded size, so that checks report the loss.
     let grown = grown_size(row, found).filter(|size| *size <= state.meta.settings.disk_bytes_max);
     Some(Volume { virtual_size: grown.unwrap_or(row.virtual_size), file_size, allocated_bytes, ..row.clone() })

@@ -123,7 +123,7 @@ impl State {
     #[must_use]
     pub fn hang_deadline_ms(&self, owner: Owner, attempt: &Attempt) -> Option<u64> {
         let in_place = self.work_of(owner).is_some_and(|work| work.in_place);
-        hang_deadline_ms(owner, attempt, &self.meta.settings).filter(|_| !in_place)
+        if in_place { None } else { hang_deadline_ms(owner, attempt, &self.meta.settings) }
     }
 
     fn is_hung(&self, owner: Owner, attempt: &Attempt) -> bool {

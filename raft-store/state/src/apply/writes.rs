@@ -206,14 +206,22 @@ impl State {
 
     pub(crate) fn put_volume(&mut self, mut volume: Volume) {
         // An older member would drop these fields, and its rows would differ.
-        volume.digest = volume.digest.filter(|_| self.meta.feature_level >= LEVEL_8);
-        if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| self.meta.feature_level < LEVEL_8) {
+        if self.meta.feature_level < LEVEL_8 {
+            volume.digest = None;
+        }
+        if self.meta.feature_level < LEVEL_8
+            && let Some(snapshot) = &mut volume.snapshot
+        {
             snapshot.created_unix_ms = 0;
         }
-        if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| self.meta.feature_level < LEVEL_9) {
+        if self.meta.feature_level < LEVEL_9
+            && let Some(snapshot) = &mut volume.snapshot
+        {
             snapshot.clear_level_9_fields();
         }
-        if let Some(snapshot) = volume.snapshot.as_mut().filter(|_| volume.overwritten) {
+        if volume.overwritten
+            && let Some(snapshot) = &mut volume.snapshot
+        {
             // The volume's own id belonged to a snapshot that was deleted.
             snapshot.id.get_or_insert(VolumeId::derive("snapshot", &[snapshot.txn.bytes(), volume.id.bytes()]));
         }
@@ -260,7 +268,7 @@ impl State {
         self.emit_txn_event(&txn);
         let old = self.txns.get(&txn.id).and_then(|old| old.step.clone());
         // A finished transaction's step has nothing left to wait for.
-        let step = txn.step.as_ref().filter(|_| !txn.phase.is_final());
+        let step = if txn.phase.is_final() { None } else { txn.step.as_ref() };
         self.index_work(Owner::Step(txn.id), old, step);
         self.index.txns_by_age.insert(txn.began_index, txn.id);
         if txn.fencing.is_some() && !txn.phase.is_final() {
@@ -269,12 +277,19 @@ impl State {
             self.index.fencing_txns.remove(&txn.id);
         }
         let live = txn.live().or_else(|| self.txns.get(&txn.id)?.live());
-        live.map(|live| live.disks.clone()).into_iter().flatten().for_each(|disk| mark_changed(self, disk));
+        let live_disks = live.map(|live| live.disks.clone()).unwrap_or_default();
+        for disk in live_disks {
+            mark_changed(self, disk);
+        }
         for disk in self.txns.get(&txn.id).and_then(|old| old.live()).into_iter().flat_map(|live| &live.disks) {
             self.index.live_txns.remove(&(*disk, txn.id));
         }
-        for disk in txn.live().into_iter().filter(|_| !txn.phase.is_final()).flat_map(|live| &live.disks) {
-            self.index.live_txns.insert((*disk, txn.id));
+        if !txn.phase.is_final()
+            && let Some(live) = txn.live()
+        {
+            for disk in &live.disks {
+                self.index.live_txns.insert((*disk, txn.id));
+            }
         }
         if txn.has_lockspace() {
             self.index.lockspace_txns.insert(txn.id);

@@ -92,7 +92,7 @@ impl State {
         for draft in &drafts {
             self.check_start(draft)?;
         }
-        let asked = LockSet {
+        let requested = LockSet {
             // Queue behind every existing waiter.
             id: u64::MAX,
             owner: Owner::Txn(TxnId::default()),
@@ -104,10 +104,10 @@ impl State {
             txn: None,
         };
         // An operation under a client's lock never waits; it is refused if that lock does not cover it.
-        let covered = under.map(|under| self.lock_under(&under, &asked.resources)).transpose()?.flatten().is_some();
-        let mut waits_for = if covered { Vec::new() } else { self.lock_blockers(&asked) };
+        let covered = under.map(|under| self.lock_under(&under, &requested.resources)).transpose()?.flatten().is_some();
+        let mut waits_for = if covered { Vec::new() } else { self.lock_blockers(&requested) };
         if let Spec::Domain(DomainChange::Forget { domain }) = spec {
-            waits_for = self.lock_blockers_except(&asked, &self.ending_with_domain(*domain));
+            waits_for = self.lock_blockers_except(&requested, &self.ending_with_domain(*domain));
         }
         let (mut steps, mut placements, log_entries) = self.shown_work(spec, &drafts);
         steps.extend(limit.map(|rate| format!("limit the job to {rate}")));

@@ -46,7 +46,9 @@ impl AttemptQueue {
     pub(crate) fn remove(&mut self, owner: Owner, attempt: &Attempt) {
         if attempt.queued {
             remove_from(&mut self.lanes, Lane::of(owner, attempt), &(attempt.token, owner));
-            attempt.workers().for_each(|worker| remove_from(&mut self.by_worker, worker, &attempt.token));
+            for worker in attempt.workers() {
+                remove_from(&mut self.by_worker, worker, &attempt.token);
+            }
         }
     }
 

@@ -55,7 +55,9 @@ pub(crate) fn of_work(owner: Owner, work: &Work, settings: &Settings) -> Vec<(u6
                 times.push(attempt.peer_deadline_ms);
             }
             // A timeout does not prove that in-place writes have stopped.
-            if let Some(at) = hang_deadline_ms(owner, attempt, settings).filter(|_| !work.in_place) {
+            if !work.in_place
+                && let Some(at) = hang_deadline_ms(owner, attempt, settings)
+            {
                 times.push(at);
             }
         }

@@ -197,21 +197,21 @@ impl LockQueues {
     }
 
     /// Whether this request has to wait.
-    pub fn block(&self, asked: &LockSet) -> bool {
-        asked
+    pub fn block(&self, requested: &LockSet) -> bool {
+        requested
             .resources
             .iter()
-            .any(|(resource, mode)| self.queues.get(resource).is_some_and(|queue| queue.blocks(asked.id, *mode)))
+            .any(|(resource, mode)| self.queues.get(resource).is_some_and(|queue| queue.blocks(requested.id, *mode)))
     }
 
     /// The lock sets that this one must wait for: holders, and earlier waiters, in conflict with it.
     /// At most this many, the first ones of each resource.
-    pub fn blockers(&self, asked: &LockSet, most: usize) -> Vec<u64> {
+    pub fn blockers(&self, requested: &LockSet, most: usize) -> Vec<u64> {
         let mut found: Vec<u64> = Vec::new();
-        for (resource, mode) in &asked.resources {
+        for (resource, mode) in &requested.resources {
             let Some(queue) = self.queues.get(resource) else { continue };
             // Ask for extra ids, because known ones may repeat.
-            for id in queue.blockers(asked.id, *mode, most + found.len()) {
+            for id in queue.blockers(requested.id, *mode, most + found.len()) {
                 if found.len() < most && !found.contains(&id) {
                     found.push(id);
                 }
@@ -226,9 +226,9 @@ impl LockQueues {
         queue.flat_map(|queue| queue.held.iter().chain(&queue.waiting).flat_map(Ids::iter)).collect()
     }
 
-    /// Earlier waiters that conflict with `asked`, up to `most` per resource.
-    pub(crate) fn before(&self, asked: &LockSet, most: usize) -> BTreeSet<u64> {
-        self.beside(asked, most, |id| id < asked.id)
+    /// Earlier waiters that conflict with `requested`, up to `most` per resource.
+    pub(crate) fn before(&self, requested: &LockSet, most: usize) -> BTreeSet<u64> {
+        self.beside(requested, most, |id| id < requested.id)
     }
 
     /// Waiters that `lock` blocks, up to `most` per resource.

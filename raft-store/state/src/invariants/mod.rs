@@ -232,7 +232,10 @@ fn attempts_are_unique_and_live(state: &State, violations: &mut Vec<String>) {
             let txn = state.txn_of(*owner).and_then(|txn| state.txns.get(&txn));
             state.writes_in_place(*owner) && txn.is_some_and(|txn| txn.fencing.is_some())
         });
-        for worker in [Some(attempt.worker), attempt.source_worker].into_iter().flatten().filter(|_| !unfenced) {
+        if unfenced {
+            continue;
+        }
+        for worker in [Some(attempt.worker), attempt.source_worker].into_iter().flatten() {
             if !state.workers.get(&worker).is_some_and(crate::tables::workers::Worker::is_live) {
                 violations.push(format!("attempt {} is assigned to worker {worker}, which is not live", attempt.token));
             }

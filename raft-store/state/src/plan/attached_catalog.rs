@@ -143,15 +143,15 @@ impl State {
         if self.domain_of_placement(placement.id).is_some() {
             return Err("is already in the catalog".to_owned());
         }
-        let maker = placement.cluster.unwrap_or_else(|| self.cluster_id());
+        let creator = placement.cluster.unwrap_or_else(|| self.cluster_id());
         let token = placement.token;
         if token == Token::adopted(placement.id) && !self.is_level_7() {
             return if self.has_garbage_of(token) { Err("is garbage in this cluster".to_owned()) } else { Ok(()) };
         }
-        if token.placement(maker) != placement.id {
-            return Err(format!("does not match the name derived from token {token} of cluster {maker}"));
+        if token.placement(creator) != placement.id {
+            return Err(format!("does not match the name derived from token {token} of cluster {creator}"));
         }
-        if maker != self.cluster_id() {
+        if creator != self.cluster_id() {
             return Ok(());
         }
         if (token.epoch, token.index) >= (self.meta.epoch, self.meta.applied_index) {
@@ -182,11 +182,12 @@ impl State {
         let mut parent: Option<&Volume> = None;
         let (mut snapshots, mut snapshot_ids) = (BTreeSet::new(), BTreeSet::new());
         for id in &disk.volumes {
-            let known = || self.volumes.get(id).filter(|_| self.is_shared_in(*id, domain));
+            let known = || if self.is_shared_in(*id, domain) { self.volumes.get(id) } else { None };
             let volume = arriving.volumes.get(id).copied().or_else(known);
             let volume = volume.ok_or_else(|| format!("is missing volume {id}"))?;
             check_layer(volume, parent)?;
-            if let Some(snapshot) = volume.snapshot.as_ref().filter(|_| volume.disk == disk.id)
+            if volume.disk == disk.id
+                && let Some(snapshot) = &volume.snapshot
                 && !snapshots.insert(&snapshot.name)
             {
                 return Err(format!("has two snapshots named {}", snapshot.name));
@@ -196,7 +197,10 @@ impl State {
             }
             parent = Some(volume);
         }
-        let Some(leaf) = parent.filter(|_| !disk.template) else { return Ok(()) };
+        if disk.template {
+            return Ok(());
+        }
+        let Some(leaf) = parent else { return Ok(()) };
         if leaf.snapshot.is_some() {
             return Err(format!("would write into its snapshot {}", leaf.id));
         }

@@ -201,7 +201,7 @@ impl State {
             self.attachments_of(disk).filter(|at| worker.is_none_or(|worker| at.worker == worker)).collect();
         if fitting.iter().any(|at| at.vm().is_none()) {
             fitting.retain(|at| at.vm().is_none());
-        } else if let Some(first) = fitting.first().filter(|_| !stopped) {
+        } else if !stopped && let Some(first) = fitting.first() {
             return Err(refuse_detach_from_vm(self, first, &name));
         } else if worker.is_some() {
             // Several VMs on one host can read a disk. Each request ends one of them.

@@ -390,7 +390,7 @@ impl State {
     ) -> Option<Blueprint> {
         let snapshot = Snapshot {
             description: description.to_owned(),
-            frozen: txn.live().filter(|_| self.meta.feature_level >= LEVEL_9).map(|live| live.frozen),
+            frozen: if self.meta.feature_level >= LEVEL_9 { txn.live().map(|live| live.frozen) } else { None },
             ..new_snapshot(self, txn, name)
         };
         self.with_new_leaf(txn, disk, Some(snapshot), leaf)
@@ -467,7 +467,7 @@ pub(super) fn of_disk(disk: &Disk, source: Source, layers: Vec<Layer>) -> Bluepr
 fn merged(txn: &Txn, chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     let at = chain.iter().position(|row| row.id == gone)?;
     let (base, child) = (chain.get(at)?, chain.get(at + 1)?);
-    let inheritance = txn.inheritance.filter(|_| base.disk == child.disk);
+    let inheritance = if base.disk == child.disk { txn.inheritance } else { None };
     // Padding a raw file would change the size that the guest sees.
     let is_raw = inheritance == Some(Inheritance::Full)
         && base.format == Format::Raw
@@ -500,9 +500,9 @@ fn left_out(chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     let at = chain.iter().position(|row| row.id == gone)?;
     let (base, child) = (chain.get(at)?, chain.get(at + 1)?);
     let child = Volume { parent: base.parent, ..child.clone() };
-    let beneath = chain.iter().take(at).map(linked);
+    let below = chain.iter().take(at).map(linked);
     let above = chain.iter().skip(at + 2).map(linked);
-    Some(beneath.chain(std::iter::once(linked(&child))).chain(above).collect())
+    Some(below.chain(std::iter::once(linked(&child))).chain(above).collect())
 }
 
 /// A volume of a placement that is to be built.

@@ -155,9 +155,10 @@ impl State {
             ),
             ms => {
                 let twin = |row: &Garbage| row.trash.as_ref().is_some_and(|trash| trash.disk.name == disk.name);
-                let which = match self.garbage.values().any(twin) {
-                    true => "ID, using the id that the deletion prints (the trash already has a disk with this name)",
-                    false => disk.name.as_str(),
+                let which = if self.garbage.values().any(twin) {
+                    "ID, using the id that the deletion prints (the trash already has a disk with this name)"
+                } else {
+                    disk.name.as_str()
                 };
                 let seconds = ms / 1000;
                 format!(
@@ -178,10 +179,8 @@ pub(super) fn plan_resolve(state: &State, disk: DiskId, committed: bool) -> Resu
             .hint(format!("sdm disk show {}", disk.name)));
     };
     state.refuse_attached(disk, Access::Write)?;
-    let is_possible = match committed {
-        true => chain.volumes.last() == disk.volumes.last(),
-        false => !foreign_chain::is_merged(disk, chain),
-    };
+    let is_possible =
+        if committed { chain.volumes.last() == disk.volumes.last() } else { !foreign_chain::is_merged(disk, chain) };
     if !is_possible {
         return Err(foreign_chain::refusal(state, disk, chain));
     }

@@ -109,7 +109,7 @@ impl State {
                 .hint("list the restorable disks: sdm gc trash list"));
         };
         if row.is_deletion_assigned() {
-            return Err(self.doomed_refusal(row, trashed));
+            return Err(self.deletion_assigned_refusal(row, trashed));
         }
         for volume in &trashed.volumes {
             let Some(live) = self.volumes.get(&volume.id) else {
@@ -134,10 +134,10 @@ impl State {
         Ok(trashed)
     }
 
-    fn doomed_refusal(&self, row: &Garbage, trashed: &Trashed) -> Refusal {
-        let given = row.doomed.map_or_else(String::new, |doomed| {
-            let seconds = self.meta.clock_ms.saturating_sub(doomed.at_ms) / 1000;
-            format!(" to worker {} {seconds} s ago", self.worker_label(doomed.worker))
+    fn deletion_assigned_refusal(&self, row: &Garbage, trashed: &Trashed) -> Refusal {
+        let given = row.doomed.map_or_else(String::new, |start| {
+            let seconds = self.meta.clock_ms.saturating_sub(start.at_ms) / 1000;
+            format!(" to worker {} {seconds} s ago", self.worker_label(start.worker))
         });
         let message = format!("disk {} can no longer be restored: its deletion was assigned{given}", trashed.disk.name);
         let message = if given.is_empty() { format!("{message} to a worker") } else { message };

@@ -56,7 +56,7 @@ fn problem_of(state: &State, disk: &Disk) -> Option<String> {
     if state.chain(disk.id).any(|volume| !volume.legal) {
         return Some(format!("oVirt cannot use disk {name}, because it is illegal; see `sdm explain {name}`"));
     }
-    let is_template = |id: &DiskId| state.disks.get(id).is_some_and(|maker| maker.template);
+    let is_template = |id: &DiskId| state.disks.get(id).is_some_and(|owner| owner.template);
     let mut borrowed = state.chain(disk.id).filter(|volume| volume.disk != disk.id && !is_template(&volume.disk));
     if let Some(other) = borrowed.find_map(|volume| state.users_of(volume.id).find(|user| *user != disk.id)) {
         let other = &state.disks.get(&other)?.name;
@@ -67,8 +67,8 @@ fn problem_of(state: &State, disk: &Disk) -> Option<String> {
     }
     // oVirt's engine learns a chain only from a VM definition, and none can name a directory that sdm named.
     let placement = state.placements.get(&disk.placement)?;
-    let maker = state.maker_of(placement).unwrap_or_else(|| state.cluster_id());
-    if disk.volumes.len() == 1 || placement.token.placement(maker) != placement.id {
+    let creator = state.maker_of(placement).unwrap_or_else(|| state.cluster_id());
+    if disk.volumes.len() == 1 || placement.token.placement(creator) != placement.id {
         return None;
     }
     let fix = match state.kept_volumes(disk).count() {

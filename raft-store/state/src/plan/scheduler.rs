@@ -179,7 +179,10 @@ impl State {
                     (Some(source), Some(target)) => {
                         let both = contents.reaching(source).filter(|id| reaches(id, target) && fresh(id));
                         let direct = self.least_busy(work, written, both).map(alone);
-                        let pull = || self.choose_pull(work, source, target, suits).filter(|_| self.may_pull(job.txn));
+                        let pull = || {
+                            let choice = self.choose_pull(work, source, target, suits)?;
+                            self.may_pull(job.txn).then_some(choice)
+                        };
                         let can_write = |choice: &Choice| !self.is_read_only(choice.worker, written);
                         match direct {
                             Some(choice) if !can_write(&choice) => pull().filter(can_write).or(direct),

@@ -108,9 +108,10 @@ impl State {
         let message = format!("the chain of disk {} would have {length} volumes; the limit is {most}", disk.name);
         let delete = format!("delete unused snapshots: sdm snapshot delete {} SNAPSHOT", disk.name);
         // Flattening merges layers that are not the disk's snapshots into the layers above.
-        let hint = match self.kept_volumes(disk).count() < disk.volumes.len() {
-            true => format!("sdm disk flatten {}; or {delete}", disk.name),
-            false => delete,
+        let hint = if self.kept_volumes(disk).count() < disk.volumes.len() {
+            format!("sdm disk flatten {}; or {delete}", disk.name)
+        } else {
+            delete
         };
         let mut refusal = Refusal::new(Class::Exhausted, Reason::ChainTooLong, message).hint(hint);
         let frozen = disk.volumes.len().saturating_sub(1);

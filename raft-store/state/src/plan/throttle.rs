@@ -19,7 +19,7 @@ use sdm_proto::refusal::Refusal;
 pub(super) fn plan_throttle(state: &State, change: &ThrottleChange) -> Result<Plan, Refusal> {
     let of_job = |id: TxnId, slows: bool, words: &dyn Fn(&str) -> String| {
         let txn = open_job(state, id)?;
-        if let Some(worker) = Paces::new(state).old_worker_of(txn).filter(|_| slows) {
+        if slows && let Some(worker) = Paces::new(state).old_worker_of(txn) {
             return Err(too_old(state, worker));
         }
         let job = txn.job_id().unwrap_or_default();

@@ -52,13 +52,13 @@ pub const LAYERS_MAX: usize = 256;
 pub fn check_begin(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), Refusal> {
     check_definition(begin)?;
     check_disks(state, worker, begin).map_err(|refusal| match begin.kind {
-        BeginKind::Found => doubt_after_restore(state, begin, refusal),
+        BeginKind::Found => qualify_after_restore(state, begin, refusal),
         BeginKind::Start | BeginKind::Incoming | BeginKind::Restore => refusal,
     })
 }
 
 /// A worker suspends a guest whose disks belong to another VM or have changed. What a backup says does not prove that.
-fn doubt_after_restore(state: &State, begin: &BeginRun, refusal: Refusal) -> Refusal {
+fn qualify_after_restore(state: &State, begin: &BeginRun, refusal: Refusal) -> Refusal {
     let is_from_backup = |used: &RunDisk| {
         state.attachments_of(used.disk).any(|attachment| attachment.token.epoch < state.meta.epoch)
             || is_unreconciled(state, used.disk)

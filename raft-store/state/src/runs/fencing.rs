@@ -57,22 +57,22 @@ pub fn lost_sides(state: &State) -> impl Iterator<Item = (&Run, &RunSide)> {
 pub fn lost_hint(state: &State, run: &Run) -> Option<String> {
     let lost = |side: &RunSide| state.workers.get(&side.worker).filter(|worker| !worker.is_live());
     let (side, worker) = run.sides.iter().find_map(|side| Some((side, lost(side)?)))?;
-    let outlooks = covering_leases(state, run, side).into_iter().flatten().map(|lease| leases::outlook(state, lease));
+    let forecasts = covering_leases(state, run, side).into_iter().flatten().map(|lease| leases::outlook(state, lease));
     // Every lease must end, so the least hopeful one decides.
-    let slowest = outlooks.max_by_key(|outlook| match outlook {
+    let slowest = forecasts.max_by_key(|forecast| match forecast {
         Outlook::Due(at_ms) => (0, *at_ms),
         Outlook::Unknown => (1, 0),
         Outlook::Renews => (2, 0),
         Outlook::NoObserver => (3, 0),
         Outlook::NoWatchdog => (4, 0),
     });
-    let outlook = slowest.map_or_else(
+    let forecast = slowest.map_or_else(
         || "no automatic fencing, because sanlock leases do not cover the VM's disks".to_owned(),
-        |outlook| outlook.describe(state.meta.clock_ms),
+        |forecast| forecast.describe(state.meta.clock_ms),
     );
     let (host, session) = (state.host_to_name(side.worker), worker.last_session().unwrap_or_default());
     Some(format!(
-        "{outlook}; if host {host} is up, start its worker; when you have verified that the host is down: sdm worker \
+        "{forecast}; if host {host} is up, start its worker; when you have verified that the host is down: sdm worker \
          confirm-down {host} --session {session} --reason TEXT"
     ))
 }

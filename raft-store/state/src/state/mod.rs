@@ -362,24 +362,24 @@ impl State {
         }
     }
 
-    /// The first `BLOCKERS_SHOWN` lock sets that block `asked`.
+    /// The first `BLOCKERS_SHOWN` lock sets that block `requested`.
     #[must_use]
-    pub fn lock_blockers(&self, asked: &LockSet) -> Vec<u64> {
-        self.index.lock_queues.blockers(asked, crate::tables::locks::BLOCKERS_SHOWN)
+    pub fn lock_blockers(&self, requested: &LockSet) -> Vec<u64> {
+        self.index.lock_queues.blockers(requested, crate::tables::locks::BLOCKERS_SHOWN)
     }
 
-    /// Like `lock_blockers`, but omits the lock sets in `but`, which end before `asked` is granted.
-    pub(crate) fn lock_blockers_except(&self, asked: &LockSet, but: &[(u64, TxnId)]) -> Vec<u64> {
+    /// Like `lock_blockers`, but omits the lock sets in `but`, which end before `requested` is granted.
+    pub(crate) fn lock_blockers_except(&self, requested: &LockSet, but: &[(u64, TxnId)]) -> Vec<u64> {
         let but: BTreeSet<u64> = but.iter().map(|(lock, _)| *lock).collect();
-        let mut found = self.index.lock_queues.blockers(asked, crate::tables::locks::BLOCKERS_SHOWN + but.len());
+        let mut found = self.index.lock_queues.blockers(requested, crate::tables::locks::BLOCKERS_SHOWN + but.len());
         found.retain(|lock| !but.contains(lock));
         found.truncate(crate::tables::locks::BLOCKERS_SHOWN);
         found
     }
 
     #[must_use]
-    pub fn is_blocked(&self, asked: &LockSet) -> bool {
-        self.index.lock_queues.block(asked)
+    pub fn is_blocked(&self, requested: &LockSet) -> bool {
+        self.index.lock_queues.block(requested)
     }
 
     /// The domain of a live or trashed placement.

@@ -41,11 +41,14 @@ impl CertificateFacts {
     /// Whether both describe one certificate. Two CAs can use the same serial number.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
-        self.serial == other.serial
-            && match self.issuer.is_empty() || other.issuer.is_empty() {
-                true => self.principal == other.principal && self.expires_unix == other.expires_unix,
-                false => self.issuer == other.issuer,
-            }
+        if self.serial != other.serial {
+            return false;
+        }
+        if self.issuer.is_empty() || other.issuer.is_empty() {
+            self.principal == other.principal && self.expires_unix == other.expires_unix
+        } else {
+            self.issuer == other.issuer
+        }
     }
 }
 

@@ -145,7 +145,8 @@ impl Work {
     /// The worker that may still write in place for this work, and the lease that covers all of those writes.
     #[must_use]
     pub fn in_place_writer(&self) -> Option<(WorkerId, Option<Lease>)> {
-        match (self.attempt.as_ref().filter(|_| self.in_place), &self.pinned) {
+        let in_place_attempt = if self.in_place { self.attempt.as_ref() } else { None };
+        match (in_place_attempt, &self.pinned) {
             (Some(attempt), Some(pin)) => Some((attempt.worker, Lease::covering(attempt.lease, pin.lease))),
             (Some(attempt), None) => Some((attempt.worker, attempt.lease)),
             (None, pin) => pin.as_ref().map(|pin| (pin.worker, pin.lease)),

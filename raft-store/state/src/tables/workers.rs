@@ -233,10 +233,10 @@ impl Worker {
     /// Whether the path is under one of the worker's prefixes, compared by path component.
     #[must_use]
     pub fn owns_path(&self, path: &str) -> bool {
-        let beneath = |prefix: &String| {
+        let is_under = |prefix: &String| {
             let prefix = prefix.trim_end_matches('/');
             path == prefix || path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/'))
         };
-        self.identity.reach.is_empty() || self.identity.reach.iter().any(beneath)
+        self.identity.reach.is_empty() || self.identity.reach.iter().any(is_under)
     }
 }

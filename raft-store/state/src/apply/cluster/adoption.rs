@@ -145,7 +145,9 @@ impl State {
             self.remove_projection(replaced);
             self.remove_placement(replaced);
         }
-        volumes.into_iter().for_each(|volume| self.put_volume(volume));
+        for volume in volumes {
+            self.put_volume(volume);
+        }
         self.put_placement(placement.clone());
         self.put_disk(disk.clone());
         let old_chain = old.map(|old| old.volumes).unwrap_or_default();

@@ -17,7 +17,11 @@ pub(in crate::apply) fn change_certificates(state: &mut State, change: &Certific
     prune(state);
     check(state, change)?;
     match change {
-        CertificateChange::Observe { certificates } => certificates.iter().for_each(|facts| record(state, facts, "")),
+        CertificateChange::Observe { certificates } => {
+            for facts in certificates {
+                record(state, facts, "");
+            }
+        }
         CertificateChange::Issue { certificate, by } => record(state, certificate, by),
         CertificateChange::Renew { certificate, .. } => record(state, certificate, "renewal"),
         CertificateChange::Enroll { hash, enrollment, certificates } => {
@@ -25,7 +29,9 @@ pub(in crate::apply) fn change_certificates(state: &mut State, change: &Certific
             if let Some(token) = state.join_tokens.get(&id).cloned() {
                 let by = format!("token {id} of {}", token.created_by);
                 state.join_tokens.put(id, JoinToken { used: Some(enrollment.clone()), ..token });
-                certificates.iter().for_each(|facts| record(state, facts, &by));
+                for facts in certificates {
+                    record(state, facts, &by);
+                }
             }
         }
         CertificateChange::Revoke { certificate, revocation } => {

@@ -96,6 +96,9 @@ pub(in crate::apply) fn adopted_orphans(txn: &Txn) -> Option<u64> {
 
 /// `Work::volumes_missing` at level 7. Every wording of an error contains its reason code.
 pub(in crate::apply) fn volumes_missing(txn: &Txn) -> bool {
-    let error = txn.step.as_ref().and_then(|step| step.last_error.as_ref()).filter(|_| txn.is_merge_in_place());
+    if !txn.is_merge_in_place() {
+        return false;
+    }
+    let error = txn.step.as_ref().and_then(|step| step.last_error.as_ref());
     error.is_some_and(|error| VOLUMES_MISSING.iter().any(|reason| error.as_str().contains(reason.as_ref())))
 }

@@ -48,7 +48,7 @@ impl State {
             let VolumeResult { virtual_size: found, file_size, allocated_bytes, blake3, digest, .. } = *result;
             // Only a leaf may grow: a layer must not be larger than the layer above it.
             let is_leaf = !disk.template && disk.volumes.last() == Some(&row.id);
-            let grown = grown_size(&row, found).filter(|_| is_leaf);
+            let grown = if is_leaf { grown_size(&row, found) } else { None };
             let (has_grown, virtual_size) = (grown.is_some(), grown.unwrap_or(row.virtual_size));
             self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, check: None, ..row });
             replicas::distrust_volume(self, result.volume);

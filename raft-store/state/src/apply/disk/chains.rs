@@ -50,7 +50,9 @@ impl State {
         let mut volumes = volumes.to_vec();
         if self.is_level_7() {
             // An older member would drop the field.
-            volumes.iter_mut().for_each(|volume| volume.digest = None);
+            for volume in &mut volumes {
+                volume.digest = None;
+            }
         }
         let built = Built { domain: blueprint.target, placement, token: attempt.token, marker, volumes };
         txn.built.push(built);
@@ -78,7 +80,11 @@ impl State {
         id: TxnId,
         refusal: &Refusal,
     ) -> bool {
-        let Some(txn) = self.txns.get(&id).filter(|_| refusal.reason == Reason::Qcow2Unsupported) else { return false };
+        let is_unsupported = refusal.reason == Reason::Qcow2Unsupported;
+        if !is_unsupported {
+            return false;
+        }
+        let Some(txn) = self.txns.get(&id) else { return false };
         let (Spec::DeleteSnapshot { in_place: false, .. }, Some(job)) = (&txn.spec, txn.job) else { return false };
         let layers = self.blueprint(txn).map(|blueprint| blueprint.layers).unwrap_or_default();
         if !layers.iter().any(|layer| layer.volume.format == Format::Raw && layer.from != LayerSource::Link) {

@@ -22,7 +22,9 @@ pub(in crate::apply) fn record_digests(
     let domain = state.disks.get(&disk).and_then(|row| state.domain_of(row));
     if domain.is_some_and(|domain| !domain.state.is_hidden() && !is_in_transaction(state, disk, domain.id)) {
         let most = usize::try_from(state.meta.settings.work_per_entry).unwrap_or(usize::MAX);
-        volumes.iter().take(most).for_each(|verified| record_digest(state, verified));
+        for verified in volumes.iter().take(most) {
+            record_digest(state, verified);
+        }
     }
     Ok(Reply::Done)
 }
@@ -31,7 +33,9 @@ pub(in crate::apply) fn record_digests(
 pub(in crate::apply) fn record_digest(state: &mut State, verified: &VerifiedVolume) {
     let is_same = |row: &&Volume| row.blake3 == Some(verified.blake3) && row.digest.is_none();
     let row = state.volumes.get(&verified.volume).filter(is_same);
-    if let Some(row) = row.filter(|_| state.meta.feature_level >= LEVEL_8) {
+    if state.meta.feature_level >= LEVEL_8
+        && let Some(row) = row
+    {
         state.put_volume(Volume { digest: Some(verified.digest), ..row.clone() });
     }
 }
@@ -40,9 +44,10 @@ pub(in crate::apply) fn record_digest(state: &mut State, verified: &VerifiedVolu
 pub(in crate::apply) fn record_export(state: &mut State, volume: VolumeId, results: &[VolumeResult]) {
     /// Enough for both formats, before and after a merge below the snapshot.
     const EXPORTS_MAX: usize = 4;
-    let Some(mut row) = state.volumes.get(&volume).filter(|_| state.meta.feature_level >= LEVEL_9).cloned() else {
+    if state.meta.feature_level < LEVEL_9 {
         return;
-    };
+    }
+    let Some(mut row) = state.volumes.get(&volume).cloned() else { return };
     if let Some((snapshot, digest)) = row.snapshot.as_mut().zip(results.last().and_then(|result| result.digest)) {
         snapshot.exports.retain(|known| *known != digest);
         snapshot.exports.insert(0, digest);

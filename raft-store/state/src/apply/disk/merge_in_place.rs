@@ -119,7 +119,9 @@ impl State {
 
     /// Whether forgetting the domain ends the transaction. This applies only if an abort cannot end it.
     fn ends_with_domain(&self, txn: &Txn, id: DomainId) -> bool {
-        if let Some(live) = txn.live().filter(|_| txn.needs_result()) {
+        if let Some(live) = txn.live()
+            && txn.needs_result()
+        {
             let is_idle = self.work_of(Self::work_owner(txn)).is_some_and(|work| work.attempt.is_none());
             return live.run_ended.is_some() && is_idle && self.index.contents.reaching(id).next().is_none();
         }

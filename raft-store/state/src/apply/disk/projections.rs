@@ -120,7 +120,7 @@ impl State {
         }
         let Some(disk) = txn.spec.describe().in_place.and_then(InPlace::disk) else { return };
         let began = self.work_of(Owner::Step(txn.id)).is_some_and(|work| work.attempts > 0);
-        if let Some(placement) = self.disks.get(&disk).map(|row| row.placement).filter(|_| began) {
+        if began && let Some(placement) = self.disks.get(&disk).map(|row| row.placement) {
             self.project(context, placement);
         }
     }

@@ -82,9 +82,8 @@ impl State {
     /// The deferred refusal, if the measured disk has not reached the requested size.
     pub(in crate::apply) fn refusal_if_not_grown(&self, txn: &Txn, volumes: &[VolumeResult]) -> Option<Refusal> {
         let Spec::ResizeDisk { size, .. } = txn.spec else { return None };
-        txn.pending_abort
-            .clone()
-            .filter(|_| txn.is_measuring() && volumes.iter().any(|volume| volume.virtual_size < size))
+        let has_not_grown = txn.is_measuring() && volumes.iter().any(|volume| volume.virtual_size < size);
+        if has_not_grown { txn.pending_abort.clone() } else { None }
     }
 
     /// Records partial growth: some file systems extend a file as far as space allows. The next snapshot takes its size

@@ -294,7 +294,10 @@ fn reattach_hint(domain: DomainId, location: &Location) -> String {
 
 fn with_prefix(contents: &DomainContents, prefix: &str) -> Result<DomainContents, Refusal> {
     let mut contents = contents.clone();
-    for disk in contents.disks.iter_mut().filter(|_| !prefix.is_empty()) {
+    if prefix.is_empty() {
+        return Ok(contents);
+    }
+    for disk in &mut contents.disks {
         disk.name = format!("{prefix}{}", disk.name).parse::<Name>().map_err(|error| {
             Refusal::new(Class::Invalid, Reason::BadName, format!("disk {}: {error}", disk.name))
                 .hint("choose a shorter prefix")

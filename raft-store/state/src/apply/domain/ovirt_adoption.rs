@@ -97,10 +97,10 @@ impl AdoptionPreview {
         let replace = |id: Uuid| if replaced_ids.contains(&id) { replacement_id(domain, id) } else { id };
         let mut image = image.clone();
         image.name = image.name.parse().map_or(image.name.clone(), |id| replace(id).to_string());
-        image
-            .chain
-            .iter_mut()
-            .for_each(|volume| (volume.id, volume.owner) = (replace(volume.id), replace(volume.owner)));
+        for volume in &mut image.chain {
+            volume.id = replace(volume.id);
+            volume.owner = replace(volume.owner);
+        }
         let disk = self.state.adopt_image(&self.attach, TxnId::default(), &image);
         Some(self.fate(disk, replaced_ids))
     }
@@ -152,7 +152,7 @@ fn free_name(state: &State, prefix: &str, id: DiskId, image: &OvirtImage) -> Res
         | DiskType::EngineLockspace
         | DiskType::EngineMetadata
         | DiskType::EngineConfiguration => {
-            let transliterated = words(&image.ascii_name).filter(|_| state.meta.feature_level >= LEVEL_9);
+            let transliterated = if state.meta.feature_level >= LEVEL_9 { words(&image.ascii_name) } else { None };
             transliterated.or_else(|| words(&image.alias)).or_else(|| words(&image.description))
         }
     };
@@ -173,10 +173,11 @@ pub(super) fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &Ovirt
     for (at, found) in image.chain.iter().enumerate() {
         let child = image.chain.get(at + 1);
         let own_reason = found.illegal.then(|| format!("oVirt marked volume {} as illegal", found.id));
-        let problem = image.problem.clone().filter(|_| child.is_none());
+        let problem = if child.is_none() { image.problem.clone() } else { None };
         let reason = own_reason.into_iter().chain(problem).reduce(|own, problem| format!("{own}, and {problem}"));
         // oVirt keeps the names of snapshots in its engine. A snapshot was taken when the layer above it was created.
-        let snapshot = child.filter(|_| found.owner == disk.uuid()).and_then(|child| {
+        let own_child = if found.owner == disk.uuid() { child } else { None };
+        let snapshot = own_child.and_then(|child| {
             snapshots += 1;
             Some(Snapshot {
                 id: None,
@@ -296,7 +297,7 @@ impl State {
 
     /// Adds one disk, or says why it cannot be added.
     fn adopt_image(&mut self, attach: &AttachDomain, txn: TxnId, image: &OvirtImage) -> Result<Disk, String> {
-        let id = image.name.parse::<DiskId>().ok().filter(|_| !image.chain.is_empty());
+        let id = if image.chain.is_empty() { None } else { image.name.parse::<DiskId>().ok() };
         let id = id.ok_or_else(|| image.problem.clone().unwrap_or_default())?;
         let (placement, domain) = (PlacementId::from_uuid(id.uuid()), attach.domain);
         let prefix = attach.more.as_ref().map_or("", |more| more.prefix.as_str());

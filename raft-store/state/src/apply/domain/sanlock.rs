@@ -40,7 +40,7 @@ pub(in crate::apply) fn give_host_ids(state: &mut State) {
     for worker in without {
         let last = state.meta.last_host_id;
         let next_free = |max: u32| (0..max).map(|step| (last + step) % max + 1).find(|id| !taken.contains(id));
-        let portable = next_free(HOST_ID_PORTABLE_MAX).filter(|_| state.meta.feature_level >= LEVEL_9);
+        let portable = if state.meta.feature_level >= LEVEL_9 { next_free(HOST_ID_PORTABLE_MAX) } else { None };
         let Some(host_id) = portable.or_else(|| next_free(HOST_ID_MAX)) else { return };
         taken.insert(host_id);
         state.meta.last_host_id = host_id;
@@ -86,7 +86,10 @@ pub(in crate::apply) fn abort_unjoinable(state: &mut State, context: &mut ApplyC
     for id in state.index.lockspace_txns.clone() {
         let owner = Owner::Step(id);
         let is_waiting = state.work_of(owner).is_some_and(|work| work.attempts == 0);
-        let needed = leases::needed_lockspace(state, owner).filter(|_| is_waiting);
+        if !is_waiting {
+            continue;
+        }
+        let needed = leases::needed_lockspace(state, owner);
         if let Some(Err(refusal)) = needed.map(|lockspace| leases::check_joinable(state, lockspace)) {
             state.abort(context, id, refusal, false);
         }
@@ -113,8 +116,13 @@ pub(in crate::apply) fn commit_enable(
 pub(in crate::apply) fn disable(state: &mut State, context: &mut ApplyContext, domain: Domain) {
     for owner in state.index.leased.clone() {
         let is_here = leases::needed_lockspace(state, owner).is_some_and(|lockspace| lockspace.domain == domain.id);
-        let Some(mut work) = state.work_of(owner).filter(|_| is_here).cloned() else { continue };
-        work.pins_mut().for_each(|pin| pin.lease = None);
+        if !is_here {
+            continue;
+        }
+        let Some(mut work) = state.work_of(owner).cloned() else { continue };
+        for pin in work.pins_mut() {
+            pin.lease = None;
+        }
         work.must_take_lease = false;
         work.unassigned_since_ms = state.meta.clock_ms;
         state.put_work(owner, work);

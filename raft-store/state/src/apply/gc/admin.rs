@@ -62,7 +62,7 @@ impl State {
             }
             (None, _) => None,
         };
-        let domain = Some(row.place.domain).filter(|_| !row.place.whole_domain);
+        let domain = if row.place.whole_domain { None } else { Some(row.place.domain) };
         self.put_garbage(row);
         Outcome { domain, ..Outcome::default() }
     }

@@ -82,7 +82,7 @@ impl State {
         if !collectable || !self.assign(context, Owner::Deletion(id)) {
             return false;
         }
-        self.mark_doomed(id);
+        self.record_deletion_start(id);
         true
     }
 
@@ -103,11 +103,11 @@ impl State {
     }
 
     /// Records when the deletion was first assigned, for the refusal of a later restore.
-    fn mark_doomed(&mut self, id: Token) {
+    fn record_deletion_start(&mut self, id: Token) {
         let Some(row) = self.garbage.get(&id).filter(|row| row.doomed.is_none() && row.trash.is_some()) else { return };
         let Some(worker) = row.work.attempt.as_ref().map(|attempt| attempt.worker) else { return };
-        let doomed = Some(DeletionStart { at_ms: self.meta.clock_ms, worker });
-        let row = Garbage { doomed, ..row.clone() };
+        let deletion_start = DeletionStart { at_ms: self.meta.clock_ms, worker };
+        let row = Garbage { doomed: Some(deletion_start), ..row.clone() };
         self.put_garbage(row);
     }
 }

@@ -171,8 +171,8 @@ impl State {
         let (state, why) =
             if live { ("live", "is running the transaction") } else { ("lost, not fenced", "may still write") };
         let long = self.workers.get(&worker).map(|row| self.since(row.since_ms)).unwrap_or_default();
-        let standing = if live { format!("live{long}") } else { format!("lost{long}, not fenced,") };
-        let message = format!("refusing to break lock {id}: worker {name} is {standing} and {why} ({})", txn.summary);
+        let status = if live { format!("live{long}") } else { format!("lost{long}, not fenced,") };
+        let message = format!("refusing to break lock {id}: worker {name} is {status} and {why} ({})", txn.summary);
         let hint = if live {
             format!("abort the transaction instead, which is always safe: {abort}")
         } else {

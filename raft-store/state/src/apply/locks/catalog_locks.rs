@@ -44,9 +44,9 @@ fn intent_of(mode: Mode) -> Mode {
 
 impl State {
     /// The requested resources plus the domains of the requested disks.
-    pub(in crate::apply) fn session_set(&self, asked: &[(Resource, Mode)]) -> Result<Resources, Refusal> {
-        let mut set = asked.to_vec();
-        for (resource, mode) in asked {
+    pub(in crate::apply) fn session_set(&self, requested: &[(Resource, Mode)]) -> Result<Resources, Refusal> {
+        let mut set = requested.to_vec();
+        for (resource, mode) in requested {
             match resource {
                 Resource::User(_) => {}
                 Resource::Domain(id) => _ = self.known_domain(*id)?,
@@ -77,9 +77,9 @@ impl State {
 
     /// Checks that a set that waited still names the right domains.
     fn check_session_set(&self, lock: &LockSet) -> Result<(), Refusal> {
-        let asked: Vec<(Resource, Mode)> =
+        let requested: Vec<(Resource, Mode)> =
             lock.resources.iter().map(|(resource, mode)| (resource.clone(), *mode)).collect();
-        if self.session_set(&asked)? == lock.resources {
+        if self.session_set(&requested)? == lock.resources {
             return Ok(());
         }
         Err(Refusal::new(Class::Precondition, Reason::OtherLocks, "the disk is now in another domain"))

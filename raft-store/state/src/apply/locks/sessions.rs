@@ -245,7 +245,7 @@ impl State {
                 .hint("wait until locks are released; to see the holders and waiters: sdm lock list"));
         }
         let has_catalog_locks = acquire.resources.iter().any(|(resource, _)| !matches!(resource, Resource::User(_)));
-        let asked = LockSet {
+        let requested = LockSet {
             id: self.meta.applied_index,
             owner: LockOwner::Session(acquire.session.id),
             resources: if has_catalog_locks {
@@ -259,25 +259,25 @@ impl State {
             granted: None,
             txn: None,
         };
-        let blockers = self.lock_blockers(&asked);
+        let blockers = self.lock_blockers(&requested);
         if blockers.is_empty() {
             let token = context.next_token(self);
             let granted = Some(Granted { token, at_ms: self.meta.clock_ms });
-            let id = asked.id;
-            self.put_lock(LockSet { granted, ..asked });
+            let id = requested.id;
+            self.put_lock(LockSet { granted, ..requested });
             return Ok(Reply::Lock { id, token: Some(token) });
         }
         if acquire.wait_ms == 0 {
-            return Err(self.no_wait_refusal(&asked, &blockers));
+            return Err(self.no_wait_refusal(&requested, &blockers));
         }
-        let id = asked.id;
-        self.put_lock(asked);
+        let id = requested.id;
+        self.put_lock(requested);
         Ok(Reply::Lock { id, token: None })
     }
 
-    fn no_wait_refusal(&self, asked: &LockSet, blockers: &[u64]) -> Refusal {
+    fn no_wait_refusal(&self, requested: &LockSet, blockers: &[u64]) -> Refusal {
         let first = blockers.first().copied().unwrap_or_default();
-        self.locked_refusal(&format!("lock {}", self.describe_lock_resources(asked)), blockers).hint(format!(
+        self.locked_refusal(&format!("lock {}", self.describe_lock_resources(requested)), blockers).hint(format!(
             "wait for the lock (--wait 5m), or see its holder and the safe options: sdm lock explain {first}"
         ))
     }

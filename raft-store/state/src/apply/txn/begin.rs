@@ -189,7 +189,7 @@ impl State {
                 return self.refuse(context, txn, refusal);
             }
         }
-        let asked = LockSet {
+        let requested = LockSet {
             id: self.meta.applied_index,
             owner: LockOwner::Txn(txn.id),
             resources: plan.locks,
@@ -199,17 +199,17 @@ impl State {
             granted: None,
             txn: None,
         };
-        let mut blockers = self.lock_blockers(&asked);
+        let mut blockers = self.lock_blockers(&requested);
         if let Spec::Domain(DomainChange::Forget { domain }) = txn.spec {
-            blockers = self.lock_blockers_except(&asked, &self.ending_with_domain(domain));
+            blockers = self.lock_blockers_except(&requested, &self.ending_with_domain(domain));
             if blockers.is_empty() {
                 self.end_with_domain(context, domain);
             }
         }
         if blockers.is_empty() {
             let granted = Some(Granted { token: context.next_token(self), at_ms: self.meta.clock_ms });
-            txn.lock = Some(asked.id);
-            self.put_lock(LockSet { granted, ..asked });
+            txn.lock = Some(requested.id);
+            self.put_lock(LockSet { granted, ..requested });
             self.start(context, txn);
         } else if begin.lock_wait_ms == 0 {
             let refusal = self.locked_refusal(&txn.summary.to_string(), &blockers);
@@ -217,9 +217,9 @@ impl State {
         } else {
             let text = format!("waits for {}", self.describe_locks(&blockers));
             self.note(&mut txn, text);
-            txn.lock = Some(asked.id);
-            txn.phase = Phase::Waiting { deadline_ms: asked.deadline_ms };
-            self.put_lock(asked);
+            txn.lock = Some(requested.id);
+            txn.phase = Phase::Waiting { deadline_ms: requested.deadline_ms };
+            self.put_lock(requested);
             self.put_txn(txn);
         }
     }
@@ -297,7 +297,9 @@ impl State {
         self.note(&mut txn, "locks granted");
         // Other changes of a disk replace its placement.
         let description = txn.spec.describe();
-        if let Some(disk) = description.disk.filter(|_| description.keeps_placement) {
+        if description.keeps_placement
+            && let Some(disk) = description.disk
+        {
             forget_saves(self, disk);
         }
         if txn.live().is_some() {
@@ -426,7 +428,7 @@ impl State {
         let work = Work { unassigned_since_ms: self.meta.clock_ms, ..Work::default() };
         // The job id is the lock set's id, which is unique per transaction. Several transactions can run in turn under
         // one client lock set, so those use the index of the entry that began them.
-        let id = txn.lock.filter(|_| txn.client_lock.is_none()).unwrap_or(txn.began_index);
+        let id = if txn.client_lock.is_some() { txn.began_index } else { txn.lock.unwrap_or(txn.began_index) };
         let JobPlan { source, target, total_bytes, reserved_bytes, .. } = job_plan;
         // In a block domain, the extents of the attempt take the place of a reservation.
         let reserved_bytes =
@@ -446,11 +448,11 @@ impl State {
     }
 
     /// Grants a waiting lock set that is no longer blocked.
-    pub(in crate::apply) fn grant_waiting(&mut self, context: &mut ApplyContext, asked: LockSet) {
+    pub(in crate::apply) fn grant_waiting(&mut self, context: &mut ApplyContext, requested: LockSet) {
         let granted = Some(Granted { token: context.next_token(self), at_ms: self.meta.clock_ms });
-        let (owner, lock) = (asked.owner, asked.id);
-        let locks = asked.resources.clone();
-        self.put_lock(LockSet { granted, ..asked });
+        let (owner, lock) = (requested.owner, requested.id);
+        let locks = requested.resources.clone();
+        self.put_lock(LockSet { granted, ..requested });
         let id = match owner {
             LockOwner::Txn(id) => id,
             LockOwner::Session(session) => return self.granted_to_session(context, lock, session),

@@ -121,7 +121,7 @@ impl State {
             return self.defer_abort(id, refusal);
         }
         // If reading the size failed, keep the original reason for the abort.
-        let refusal = txn.pending_abort.clone().filter(|_| txn.is_measuring()).unwrap_or(refusal);
+        let refusal = if txn.is_measuring() { txn.pending_abort.clone().unwrap_or(refusal) } else { refusal };
         self.close_attempt(context, owner, &format!("transaction {id} was aborted: {}", refusal.message), leaves_names);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         if let Some(domain) = self.arriving_for(&txn) {
@@ -179,7 +179,9 @@ impl State {
         bytes: u64,
     ) {
         let Some(txn) = self.txns.get(&id).cloned() else { return };
-        if let Some(domain) = self.arriving_for(&txn).filter(|_| txn.gives_back()) {
+        if let Some(domain) = self.arriving_for(&txn)
+            && txn.gives_back()
+        {
             return self.domain_released(context, txn, attempt, domain);
         }
         if let Some(refusal) = self.refusal_if_not_grown(&txn, volumes) {
@@ -219,7 +221,7 @@ impl State {
                 self.commit_domain(id, attempt, name, Location::File { path, local })
             }
             Spec::ResizeDisk { disk, size } => {
-                let wanted = Some(size).filter(|_| txn.is_measuring());
+                let wanted = txn.is_measuring().then_some(size);
                 self.commit_resize(context, disk, wanted, volumes)
             }
             Spec::AcceptVolume { disk, .. } => self.commit_acceptance(context, &mut txn, disk, volumes),
@@ -232,10 +234,11 @@ impl State {
             Spec::MoveDisk { disk, to } => self.commit_move(context, id, attempt.token, disk, to, volumes),
             Spec::ExportDisk { disk } => self.commit_export(disk, None, None, volumes),
             Spec::ExportChain { disk, snapshot, format, form, .. } => {
-                snapshot
-                    .into_iter()
-                    .filter(|_| form.is_none())
-                    .for_each(|snapshot| record_export(self, snapshot, volumes));
+                if form.is_none()
+                    && let Some(snapshot) = snapshot
+                {
+                    record_export(self, snapshot, volumes);
+                }
                 self.commit_export(disk, snapshot, format, volumes)
             }
             Spec::VerifyVolume { disk, .. } => self.outcome_of_disk(disk),
@@ -243,7 +246,8 @@ impl State {
             Spec::Domain(_) | Spec::Vm(_) | blueprint_operations!() | immediate_operations!() => return,
         };
         let blake3 = volumes.last().and_then(|volume| volume.blake3);
-        let digest = volumes.last().and_then(|volume| volume.digest).filter(|_| self.meta.feature_level >= LEVEL_8);
+        let has_digests = self.meta.feature_level >= LEVEL_8;
+        let digest = if has_digests { volumes.last().and_then(|volume| volume.digest) } else { None };
         let outcome = Outcome { bytes, blake3, digest, ..outcome };
         // The committed attempt is no longer assigned, and its output must not become garbage.
         self.clear_attempt(&mut txn);
@@ -265,7 +269,7 @@ impl State {
         }
         let own = || self.seen_chain(disk, snapshot).last().map(|row| row.format);
         let format = self.export_conversion(disk, snapshot, format).or_else(own);
-        let format = format.filter(|_| self.meta.feature_level >= LEVEL_8);
+        let format = if self.meta.feature_level >= LEVEL_8 { format } else { None };
         Outcome { disk: Some(disk), format, ..Outcome::default() }
     }
 
@@ -439,7 +443,9 @@ impl State {
                 .filter(|row| row.work.attempt.is_some() || !row.work.late.is_empty())
                 .cloned();
             let id = self.discard(context, &placement, txn.id, Kind::Deleted, "the disk was deleted", retention);
-            if let Some(mut row) = id.and_then(|id| self.garbage.get(&id)).filter(|_| trash.is_some()).cloned() {
+            if trash.is_some()
+                && let Some(mut row) = id.and_then(|id| self.garbage.get(&id)).cloned()
+            {
                 row.trash = trash;
                 (outcome.trash, outcome.kept_ms) = (Some(row.id), Some(retention));
                 self.put_garbage(row.clone());
@@ -472,7 +478,9 @@ impl State {
 
     /// The value of [`Garbage::volumes`] for the placement of this disk.
     pub(in crate::apply) fn garbage_volumes(&self, disk: Option<&Disk>) -> Vec<VolumeId> {
-        let disk = disk.filter(|_| self.meta.feature_level >= LEVEL_8);
+        if self.meta.feature_level < LEVEL_8 {
+            return Vec::new();
+        }
         disk.map(|disk| disk.volumes.clone()).unwrap_or_default()
     }
 

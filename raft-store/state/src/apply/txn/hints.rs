@@ -53,7 +53,9 @@ impl State {
     pub(in crate::apply) fn with_catalog_hint(&self, txn: TxnId, refusal: Refusal) -> Refusal {
         let Some(txn) = self.txns.get(&txn) else { return refusal };
         let replica = txn.spec.describe().disk.and_then(|disk| holding_replica(self, disk));
-        if let Some(Replica { name, .. }) = replica.filter(|_| means_damage(&refusal)) {
+        if let Some(Replica { name, .. }) = replica
+            && means_damage(&refusal)
+        {
             return refusal.hint(format!(
                 "`sdm replica verify {name}` names the newest sound point; the next sync repairs the replica"
             ));

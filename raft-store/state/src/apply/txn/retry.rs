@@ -38,7 +38,7 @@ impl State {
             }
             Phase::Waiting { .. } => {
                 let lock = txn.lock.unwrap_or_default();
-                let blockers = self.locks.get(&lock).map(|asked| self.lock_blockers(asked)).unwrap_or_default();
+                let blockers = self.locks.get(&lock).map(|requested| self.lock_blockers(requested)).unwrap_or_default();
                 let message = format!(
                     "transaction {id} is waiting{} for its locks, not for a retry; blocked by: {}",
                     self.since(txn.began_ms),
@@ -101,7 +101,8 @@ impl State {
         txn: TxnId,
         token: Token,
     ) -> Reply {
-        if let Some((owner, attempt)) = self.attempt(token).filter(|_| self.can_try_another_worker(txn, token))
+        if let Some((owner, attempt)) = self.attempt(token)
+            && self.can_try_another_worker(txn, token)
             && let Some(worker) = self.workers.get(&attempt.worker)
         {
             let (name, address) = (&worker.identity.name, &worker.identity.address);

@@ -36,7 +36,8 @@ pub(crate) fn record_leases(state: &mut State, id: WorkerId) {
     for mut run in leased.map(|(run, _)| run.clone()).collect::<Vec<_>>() {
         for side in run.sides.iter_mut().filter(|side| side.worker == id) {
             // A worker that has just restarted has not reported yet, so the earlier record still applies.
-            let earlier = |domain| side.leases.get(&domain).copied().filter(|_| worker.lockspaces.is_unset());
+            let has_reported = !worker.lockspaces.is_unset();
+            let earlier = |domain| if has_reported { None } else { side.leases.get(&domain).copied() };
             let host = |domain| Some((domain, worker.joined(domain).or_else(|| earlier(domain))?));
             side.leases = leased_domains(state, side).into_iter().filter_map(host).collect();
         }
@@ -61,7 +62,9 @@ pub(crate) fn report_interrupted(state: &mut State, worker: WorkerId) {
 pub(in crate::apply) fn forget_evidence(state: &mut State) {
     state.saved_disks = Table::default();
     for mut run in state.runs.values().cloned().collect::<Vec<_>>() {
-        run.sides.iter_mut().for_each(|side| side.leases.clear());
+        for side in &mut run.sides {
+            side.leases.clear();
+        }
         put_run(state, run);
     }
 }
@@ -69,7 +72,11 @@ pub(in crate::apply) fn forget_evidence(state: &mut State) {
 /// Records that QEMU holds no lease for a disk that has moved to a domain without SANLock.
 pub(crate) fn follow_placement(state: &mut State, placement: &Placement) {
     let leased = runs::run_of_disk(state, placement.disk).filter(|run| run.is_leased(placement.disk));
-    let Some(mut run) = leased.filter(|_| leases::enabled(state, placement.domain).is_none()).cloned() else { return };
+    let Some(run) = leased else { return };
+    if leases::enabled(state, placement.domain).is_some() {
+        return;
+    }
+    let mut run = run.clone();
     for side in &mut run.sides {
         side.leased.remove(&placement.disk);
     }

@@ -50,7 +50,9 @@ pub(in crate::apply) fn commit(state: &mut State, txn: &Txn, change: &VmChange) 
 /// Records the device that the worker has chosen.
 pub(in crate::apply) fn record_device(state: &mut State, txn: &Txn, device: Option<&String>) {
     let (&Spec::Vm(VmChange::Plug { vm, disk, .. }), Some(device)) = (&txn.spec, device) else { return };
-    if let Some(mut run) = state.runs.get(&vm).filter(|_| state.meta.feature_level >= LEVEL_9).cloned() {
+    if state.meta.feature_level >= LEVEL_9
+        && let Some(mut run) = state.runs.get(&vm).cloned()
+    {
         run.devices.insert(disk, device.clone());
         put_run(state, run);
     }

@@ -64,7 +64,9 @@ pub(in crate::apply) fn request(
         RunRequest::ConfirmLeases(token) => {
             let own = runs::runs_at(state, worker).find(|(_, side)| side.token == *token);
             if let Some(mut run) = own.map(|(run, _)| run.clone()) {
-                run.sides.iter_mut().for_each(|side| side.leases_confirmed |= side.token == *token);
+                for side in run.sides.iter_mut().filter(|side| side.token == *token) {
+                    side.leases_confirmed = true;
+                }
                 put_run(state, run);
             }
             Ok(Reply::Done)
@@ -98,7 +100,9 @@ pub(in crate::apply) fn request(
 fn record_halt(state: &mut State, worker: WorkerId, token: Token, halt: Option<Halt>) {
     let changed = runs::runs_at(state, worker).find(|(_, side)| side.token == token && side.halt != halt);
     let Some(mut run) = changed.map(|(run, _)| run.clone()) else { return };
-    run.sides.iter_mut().filter(|side| side.token == token).for_each(|side| side.halt = halt);
+    for side in run.sides.iter_mut().filter(|side| side.token == token) {
+        side.halt = halt;
+    }
     let (kind, text) = match halt.map(Condition::Reported) {
         Some(condition) => (condition.event_kind(), condition.text()),
         None => (Kind::VmResumed, "runs again"),
@@ -120,7 +124,8 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
     let why =
         if begin.kind == BeginKind::Found { "it is registered again" } else { "libvirt has a new instance of it" };
     // Unless the VM migrates here, the check has allowed only a side on this machine, which is replaced.
-    let replaced = state.runs.get(&begin.vm).filter(|_| begin.kind != BeginKind::Incoming).map_or(worker, Run::worker);
+    let is_incoming = begin.kind == BeginKind::Incoming;
+    let replaced = if is_incoming { worker } else { state.runs.get(&begin.vm).map_or(worker, Run::worker) };
     end_side(state, context, begin.vm, replaced, why);
     let is_leased =
         |used: &&RunDisk| used.leased && used.access == Access::Write && leases::enabled(state, used.domain).is_some();

@@ -122,7 +122,8 @@ impl State {
             self.put_work(owner, work);
             return false;
         }
-        let Some(choice) = self.choose_worker(owner).filter(|_| !awaits_release) else {
+        let choice = if awaits_release { None } else { self.choose_worker(owner) };
+        let Some(choice) = choice else {
             if work.unassigned_since_ms == 0 {
                 work.unassigned_since_ms = self.meta.clock_ms;
                 self.put_work(owner, work);
@@ -172,7 +173,9 @@ impl State {
         let text = format!("attempt {number} ({token}) assigned to worker {worker}{source}{resumes}");
         let attempt = work.attempt.clone();
         self.put_work_and_note(owner, work, text);
-        attempt.iter().for_each(|attempt| grants::grant(self, context, owner, attempt));
+        if let Some(attempt) = &attempt {
+            grants::grant(self, context, owner, attempt);
+        }
         if failpoint::skips("plant.collect-running")
             && let (Some((place, txn)), Some(attempt)) = (self.place_of(owner), attempt)
         {
@@ -237,8 +240,11 @@ impl State {
                 | WorkKind::Job(_) => None,
             },
             Owner::Job(id) => {
+                let job = self.jobs.get(&id)?;
                 // A block job writes into a placement that the transaction already has.
-                let job = self.jobs.get(&id).filter(|_| !self.needs_result(owner))?;
+                if self.needs_result(owner) {
+                    return None;
+                }
                 Some((in_domain(job.target?)?, job.txn))
             }
             // All deletions of a garbage item use the same temporary name, so a closed one leaves nothing new.
@@ -280,7 +286,7 @@ impl State {
         attempt: &Attempt,
         evidence: &str,
     ) {
-        let placement = Some(attempt.token.placement(self.cluster_id())).filter(|_| !place.whole_domain);
+        let placement = if place.whole_domain { None } else { Some(attempt.token.placement(self.cluster_id())) };
         self.put_garbage(Garbage {
             placement,
             bytes: placement.and_then(|id| block::own_bytes(self, id)).unwrap_or(attempt.checkpoint_bytes),

@@ -116,13 +116,14 @@ impl State {
         }
     }
 
-    pub(in crate::apply) fn garbage_made_by(&self, maker: Token) -> Option<&Garbage> {
-        let own = self.index.garbage_by_maker.range((maker, Token::default())..).next().filter(|(of, _)| *of == maker);
+    pub(in crate::apply) fn garbage_made_by(&self, creator: Token) -> Option<&Garbage> {
+        let own =
+            self.index.garbage_by_maker.range((creator, Token::default())..).next().filter(|(of, _)| *of == creator);
         self.garbage.get(&own?.1)
     }
 
-    fn set_files_due(&mut self, maker: Token, due_ms: u64) {
-        if let Some(garbage) = self.garbage_made_by(maker) {
+    fn set_files_due(&mut self, creator: Token, due_ms: u64) {
+        if let Some(garbage) = self.garbage_made_by(creator) {
             self.put_garbage(Garbage { due_ms, ..garbage.clone() });
         }
     }

@@ -81,8 +81,11 @@ impl State {
     /// The worker that must report or be fenced before an abort takes effect.
     #[must_use]
     pub fn abort_awaits(&self, txn: &Txn) -> Option<WorkerId> {
-        let work = self.work_of(txn.job.map_or(Owner::Step(txn.id), Owner::Job)).filter(|_| !txn.phase.is_final())?;
-        let writer = work.attempt.as_ref().filter(|_| work.in_place).map(|attempt| attempt.worker);
+        if txn.phase.is_final() {
+            return None;
+        }
+        let work = self.work_of(txn.job.map_or(Owner::Step(txn.id), Owner::Job))?;
+        let writer = if work.in_place { work.attempt.as_ref().map(|attempt| attempt.worker) } else { None };
         writer.or(work.pinned.as_ref().map(|pin| pin.worker))
     }
 

@@ -82,10 +82,10 @@ pub(in crate::apply) fn evidence(state: &State, worker: WorkerId, lease: Lease) 
         return Some(evidence);
     }
     let host = lease.host;
-    let mut views =
-        leases::views(state, lease).filter(|_| host.watchdog || failpoint::skips("plant.fence-without-watchdog"));
+    let is_proof = || host.watchdog || failpoint::skips("plant.fence-without-watchdog");
+    let mut views = leases::views(state, lease);
     let (observer, view) =
-        views.find(|(_, view)| view.shows_end_of(host) || failpoint::skips("plant.fence-live-host"))?;
+        views.find(|(_, view)| is_proof() && (view.shows_end_of(host) || failpoint::skips("plant.fence-live-host")))?;
     let seen = match view.state {
         _ if view.generation > host.generation => format!("replaced by generation {}", view.generation),
         HostState::Free => "free".to_owned(),
@@ -121,7 +121,7 @@ pub(in crate::apply) fn fence_gone_hosts(state: &mut State, context: &mut ApplyC
         });
         // The work has waited long enough, so it is assigned in this entry.
         let waits = state.txn_of(owner).is_some() && state.index.pending.contains(&owner);
-        if let Some(work) = state.work_of(owner).filter(|_| waits).cloned() {
+        if waits && let Some(work) = state.work_of(owner).cloned() {
             state.put_work(owner, Work { retry_at_ms: 0, ..work });
         }
     }

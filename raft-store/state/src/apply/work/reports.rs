@@ -116,9 +116,9 @@ impl State {
             let newest = worker.domains.get(&item.domain).map_or(0, |probe| probe.sequence);
             let is_usable = self.domains.contains(&item.domain) && !block::is_unmapped(self, item.domain);
             if is_usable && item.probe.sequence >= newest {
-                let ownership = item.probe.ownership.filter(|_| self.meta.feature_level >= LEVEL_8);
+                let ownership = if self.meta.feature_level >= LEVEL_8 { item.probe.ownership } else { None };
                 let error = self.too_old_for(&worker, item.domain).or_else(|| item.probe.error.clone());
-                let mount = item.probe.mount.clone().filter(|_| !self.is_level_7());
+                let mount = if self.is_level_7() { None } else { item.probe.mount.clone() };
                 let mut probe = DomainProbe { seen_ms, error, ownership, mount, ..item.probe.clone() };
                 if self.meta.feature_level < LEVEL_10 {
                     probe.lun_faults.clear();
@@ -261,7 +261,7 @@ impl State {
                 }
                 let text = format!("{message} [{reason}]{}{hint}", if hint.is_empty() { "" } else { "; " });
                 let who = self.worker_label(worker);
-                let source = attempt.source_worker.filter(|_| *reason == Reason::SourceUnreachable);
+                let source = if *reason == Reason::SourceUnreachable { attempt.source_worker } else { None };
                 let source = source.map(|id| format!(", which pulls from worker {}", self.worker_label(id)));
                 let error = format!("attempt {token} failed at worker {who}{}: {text}", source.unwrap_or_default());
                 let wrote_nothing = attempt.lease.is_some() && *reason == Reason::LeaseHeld;
@@ -275,7 +275,7 @@ impl State {
             // The source of a pull reports only failures. The pulling worker reports the rest.
             _ if serves_source => {}
             Report::Checkpoint { durable_bytes, resume_point, allocated_bytes, .. } => {
-                let allocated_bytes = allocated_bytes.filter(|_| self.meta.feature_level >= LEVEL_9);
+                let allocated_bytes = if self.meta.feature_level >= LEVEL_9 { *allocated_bytes } else { None };
                 let attempt = Attempt { checkpoint_bytes: *durable_bytes, allocated_bytes, ..attempt };
                 self.record_checkpoint(owner, &attempt, resume_point);
                 self.put_attempt(owner, attempt);
@@ -448,7 +448,10 @@ impl State {
     /// Whether the image locks that this worker found may be those of an earlier attempt on another host. An NFS server
     /// keeps a dead host's locks until that host's NFS lease expires, which can be after it was fenced.
     fn may_meet_stale_locks(&self, owner: Owner, worker: WorkerId) -> bool {
-        let Some(work) = self.work_of(owner).filter(|_| self.will_write_in_place(owner)) else { return false };
+        let Some(work) = self.work_of(owner) else { return false };
+        if !self.will_write_in_place(owner) {
+            return false;
+        }
         // `failed_at` is short, so the retries push the other host out of it.
         let has_predecessor = work.advances > 0 || work.failed_at.iter().any(|earlier| *earlier != worker);
         !self.is_level_7() && has_predecessor && work.advances < STALE_LOCK_RETRIES_MAX

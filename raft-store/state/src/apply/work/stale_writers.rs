@@ -33,7 +33,10 @@ impl Owner {
 impl State {
     /// Records the current attempt's worker as a stale writer, before the attempt is closed without a report.
     pub(crate) fn leave_late_writer(&mut self, owner: Owner) {
-        let Some(mut work) = self.work_of(owner).filter(|_| owner.may_be_late()).cloned() else { return };
+        if !owner.may_be_late() {
+            return;
+        }
+        let Some(mut work) = self.work_of(owner).cloned() else { return };
         if let Some(mut late) = work.attempt.as_ref().and_then(|attempt| self.late_writer(attempt)) {
             if let Some(known) = work.late.iter().find(|known| known.worker == late.worker) {
                 late.lease = Lease::covering(known.lease, late.lease);

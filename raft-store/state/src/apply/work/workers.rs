@@ -111,7 +111,7 @@ impl State {
             ignores_limits: false,
             runs_vms: false,
             // The sanlock daemon of its previous machine may still use the old id.
-            host_id: known.filter(|_| same_machine.is_some()).map_or(0, |worker| worker.host_id),
+            host_id: if same_machine.is_some() { known.map_or(0, |worker| worker.host_id) } else { 0 },
             lockspaces: LockspaceReports::default(),
             keys: known.map(|worker| worker.keys.clone()).unwrap_or_default(),
         });

@@ -2,7 +2,6 @@
 
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
-use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::leases::Sanlock;
 use sdm_proto::block::BlockLayout;
@@ -150,7 +149,9 @@ impl DomainContents {
 
     /// Drops the details of illegal volumes: they use another cluster's clock, and older builds would not store them.
     pub fn clear_illegal_marks(&mut self) {
-        self.volumes.iter_mut().for_each(|volume| volume.illegal_mark = None);
+        for volume in &mut self.volumes {
+            volume.illegal_mark = None;
+        }
     }
 
     /// Drops the fields that a member at level 7 does not store.
@@ -161,15 +162,25 @@ impl DomainContents {
             disk.ovirt = None;
         }
         for volume in &mut self.volumes {
-            (volume.digest, volume.overwritten) = (None, false);
-            volume.snapshot.iter_mut().for_each(|snapshot| (snapshot.id, snapshot.created_unix_ms) = (None, 0));
+            volume.digest = None;
+            volume.overwritten = false;
+            if let Some(snapshot) = &mut volume.snapshot {
+                snapshot.id = None;
+                snapshot.created_unix_ms = 0;
+            }
         }
     }
 
     /// Drops the fields that a member at level 8 does not store.
     pub(crate) fn clear_level_9_fields(&mut self) {
-        self.disks.iter_mut().for_each(|disk| disk.foreign_chain = None);
-        self.volumes.iter_mut().flat_map(|volume| &mut volume.snapshot).for_each(Snapshot::clear_level_9_fields);
+        for disk in &mut self.disks {
+            disk.foreign_chain = None;
+        }
+        for volume in &mut self.volumes {
+            if let Some(snapshot) = &mut volume.snapshot {
+                snapshot.clear_level_9_fields();
+            }
+        }
     }
 }
 
