@@ -89,11 +89,12 @@ impl FileDriver {
                 answer => return answer,
             }
         }
-        let parent = path.split_last().filter(|_| ["unlink", "rmdir", "rename"].contains(&error.operation));
+        let changes_parent = ["unlink", "rmdir", "rename"].contains(&error.operation);
+        let parent = if changes_parent { path.split_last() } else { None };
         let (entry, stat) = parent.and_then(|(parent, _)| self.nearest(&parent)).unwrap_or((entry, stat));
-        let domain = self.ownership.filter(|_| self.is_in_domain);
+        let domain = if self.is_in_domain { self.ownership } else { None };
         let site = RepairSite::new(&self.display, mount_of(self.root.as_fd()).ok());
-        let requested = self.ownership.filter(|_| !self.is_in_domain).map(|ownership| ownership.files);
+        let requested = if self.is_in_domain { None } else { self.ownership.map(|ownership| ownership.files) };
         Err(ownership::explain(error, &site, &entry, &stat, domain, requested))
     }
 

@@ -1,4 +1,4 @@
-//! What sysfs says about a block device: its WWID, and what uses it.
+//! Reads a block device's WWID, and what uses the device, from sysfs.
 
 use std::fs;
 use std::os::fd::AsRawFd;
@@ -35,7 +35,10 @@ impl BlockDevice {
     }
 
     fn with_partition(&self, whole: String) -> String {
-        self.attribute("partition").map_or_else(|| whole.clone(), |number| format!("{whole}-part{number}"))
+        match self.attribute("partition") {
+            Some(number) => format!("{whole}-part{number}"),
+            None => whole,
+        }
     }
 
     fn identifier(&self) -> Option<String> {
@@ -65,9 +68,10 @@ impl BlockDevice {
         if let Some(holder) = self.related("holders").first() {
             let name = holder.attribute("dm/name").map_or_else(|| holder.name(), |name| format!("mapper/{name}"));
             let is_multipath = holder.attribute("dm/uuid").is_some_and(|uuid| uuid.starts_with("mpath-"));
-            return Some(match is_multipath {
-                true => format!("the multipath device /dev/{name}, of which it is one path"),
-                false => format!("the device /dev/{name}"),
+            return Some(if is_multipath {
+                format!("the multipath device /dev/{name}, of which it is one path")
+            } else {
+                format!("the device /dev/{name}")
             });
         }
         let partition = self.related(".").into_iter().find(|entry| entry.attribute("partition").is_some())?;
@@ -102,14 +106,15 @@ fn scsi_wwid(wwid: &str) -> String {
     }
 }
 
-/// That of the file behind a loop device.
+/// The WWID of the file behind a loop device.
 fn loop_wwid(device: BorrowedFd<'_>) -> Option<String> {
     // `struct loop_info64` of <linux/loop.h>. It begins with the file's device, inode, device number and offset.
     let mut status = [0_u64; 29];
     // SAFETY: the descriptor is open as long as it is borrowed, and the call writes one `loop_info64`, which has the size
     // and the alignment of `status`.
     let answer = unsafe { libc::ioctl(device.as_raw_fd(), LOOP_GET_STATUS64 as _, status.as_mut_ptr()) };
-    (answer == 0).then(|| file_wwid(status[1], status[3]))
+    let [_, inode, _, offset, ..] = status;
+    (answer == 0).then(|| file_wwid(inode, offset))
 }
 
 #[cfg(test)]
@@ -119,7 +124,8 @@ mod tests {
     #[test]
     fn lun_has_one_wwid_through_multipath_and_through_a_path() {
         let sysfs = tempfile::tempdir().expect("a temporary directory");
-        let (map, path) = (BlockDevice(sysfs.path().join("dm-3")), BlockDevice(sysfs.path().join("sdb")));
+        let map = BlockDevice(sysfs.path().join("dm-3"));
+        let path = BlockDevice(sysfs.path().join("sdb"));
         for (name, text) in [
             ("dm-3/dm/uuid", "mpath-36001405abc\n"),
             ("dm-3/dm/name", "san1\n"),

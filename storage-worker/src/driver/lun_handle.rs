@@ -1,4 +1,4 @@
-//! The real LUN: one `O_DIRECT` descriptor of a block device or a plain file.
+//! Implements `Lun` with one `O_DIRECT` descriptor of a block device or a plain file.
 
 use std::io;
 use std::ops::Range;
@@ -134,9 +134,10 @@ fn explain_denial(error: StorageError, is_device: bool) -> StorageError {
     if !error.is(StorageErrorKind::AccessDenied) {
         return error;
     }
-    let hint = match is_device {
-        true => "give the worker's user and its service access to the device: sdm host prepare --lun DEVICE",
-        false => "give the worker's user read and write access to the file",
+    let hint = if is_device {
+        "give the worker's user and its service access to the device: sdm host prepare --lun DEVICE"
+    } else {
+        "give the worker's user read and write access to the file"
     };
     let message = format!("the worker's user (uid {}) may not open it", rustix::process::geteuid().as_raw());
     StorageError::denied("open", error.entry, Denial { message, hint: hint.to_owned() })
@@ -214,8 +215,11 @@ impl Lun for LunHandle {
         }
         let mut memory = Vec::new();
         let zeros = aligned_zeros(&mut memory, COPY_BYTES);
-        let part = |at: u64| &zeros[..(range.end - at).min(COPY_BYTES as u64) as usize];
-        range.clone().step_by(COPY_BYTES).try_for_each(|at| self.write_aligned(part(at), at))
+        for at in range.clone().step_by(COPY_BYTES) {
+            let part_bytes = (range.end - at).min(COPY_BYTES as u64) as usize;
+            self.write_aligned(&zeros[..part_bytes], at)?;
+        }
+        Ok(())
     }
 
     fn flush(&self) -> Result<(), StorageError> {

@@ -36,7 +36,8 @@ fn parse(line: &str, path: &Path) -> Option<Mount> {
     options.retain(|option| option != "ro" && option != "rw");
     options.insert(0, if read_only { "ro" } else { "rw" }.to_owned());
     // The source of a bind mount on NFS already includes the bound directory.
-    let remote_path = path.strip_prefix(&mount_point).ok().filter(|_| kind == "nfs").map(|rest| {
+    let path_in_nfs_mount = if kind == "nfs" { path.strip_prefix(&mount_point).ok() } else { None };
+    let remote_path = path_in_nfs_mount.map(|rest| {
         if rest.as_os_str().is_empty() {
             source
         } else {

@@ -49,16 +49,16 @@ impl RepairSite {
 
     /// The entry's path in that command.
     fn shell_path(&self, entry: &EntryPath) -> String {
-        shell_word(&beneath(self.remote.as_ref().map_or(&self.root, |(_, path)| path), entry))
+        shell_word(&join_path(self.remote.as_ref().map_or(&self.root, |(_, path)| path), entry))
     }
 
     /// The entry's path on this host.
     pub fn name(&self, entry: &EntryPath) -> String {
-        beneath(&self.root, entry)
+        join_path(&self.root, entry)
     }
 }
 
-fn beneath(root: &str, entry: &EntryPath) -> String {
+fn join_path(root: &str, entry: &EntryPath) -> String {
     if entry.as_str().is_empty() { root.to_owned() } else { format!("{}/{entry}", root.trim_end_matches('/')) }
 }
 

@@ -61,13 +61,17 @@ impl Gate {
             return self.throttle.charge(direction, bytes as i128);
         }
         let _turn = self.turns[direction as usize].lock().unwrap_or_else(PoisonError::into_inner);
-        while let Some(wait) = self.throttle.try_start(direction, bytes).filter(|_| !self.cancel.is_set()) {
+        while let Some(wait) = self.throttle.try_start(direction, bytes)
+            && !self.cancel.is_set()
+        {
             std::thread::sleep(wait);
         }
     }
 
     async fn settle(&self) {
-        while let Some(wait) = self.throttle.unsettled().filter(|_| !self.cancel.is_set()) {
+        while let Some(wait) = self.throttle.unsettled()
+            && !self.cancel.is_set()
+        {
             tokio::time::sleep(wait).await;
         }
     }

@@ -101,11 +101,9 @@ pub struct Device {
 /// Blocks until the mapper replies. A load waits for as long as the LUN hangs.
 pub fn ask(request: &Request) -> io::Result<Vec<Device>> {
     let reply = exchange(request, &[]);
-    // A host on which the mapper has never run must be able to let go of a disk.
-    if reply.is_err()
-        && matches!(request, Request::List { .. })
-        && matches!(std::fs::exists(nodes_directory()), Ok(false))
-    {
+    // A host on which the mapper has never run must be able to release a disk.
+    let is_failed_list = reply.is_err() && matches!(request, Request::List { .. });
+    if is_failed_list && matches!(std::fs::exists(nodes_directory()), Ok(false)) {
         return Ok(Vec::new());
     }
     reply?.map_err(io::Error::other)

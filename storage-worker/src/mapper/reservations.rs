@@ -1,4 +1,5 @@
-//! The ioctls of <linux/pr.h>, for the type "write exclusive, all registrants". They are sent to single paths of a LUN.
+//! Changes and checks SCSI reservations of the type "write exclusive, all registrants" with the ioctls of <linux/pr.h>.
+//! They are sent to single paths of a LUN.
 
 use super::KeyAction;
 use super::paths::open_paths;
@@ -29,8 +30,13 @@ pub const KEY_LOST: &str = "the storage does not know this host's key, or anothe
 
 /// Each structure has one or two keys and two numbers. Returns false for a reservation conflict.
 fn send(lun: &File, command: u32, keys: &[u64], numbers: [u32; 2]) -> io::Result<bool> {
-    let bytes = keys.iter().flat_map(|key| key.to_ne_bytes()).chain(numbers.into_iter().flat_map(u32::to_ne_bytes));
-    let bytes: Vec<u8> = bytes.collect();
+    let mut bytes = Vec::<u8>::new();
+    for key in keys {
+        bytes.extend(key.to_ne_bytes());
+    }
+    for number in numbers {
+        bytes.extend(number.to_ne_bytes());
+    }
     let request = if keys.len() == 1 {
         libc::_IOW::<[u8; 16]>(b'p'.into(), command)
     } else {
@@ -60,9 +66,11 @@ pub(super) fn change_keys(lun: &str, key: u64, action: &KeyAction) -> io::Result
     let paths = open_paths(lun)?;
     match action {
         KeyAction::Register => {
-            // One path is enough to work. A later check finds the others when they are back.
-            let results: Vec<_> =
-                paths.iter().map(|path| send(path, REGISTER, &[0, key], [IGNORE_OLD_KEY, 0])).collect();
+            // Every path is tried, but one is enough to work. A later check finds the others when they are back.
+            let mut results = Vec::new();
+            for path in &paths {
+                results.push(send(path, REGISTER, &[0, key], [IGNORE_OLD_KEY, 0]));
+            }
             first_success(results)
         }
         KeyAction::Clear => first_success(paths.iter().map(|path| send(path, CLEAR, &[key], [0, 0]))),

@@ -63,7 +63,8 @@ fn read(path: &File, action: u8) -> io::Result<Vec<u8>> {
     let [length_high, length_low] = REPLY_BYTES.to_be_bytes();
     let command = [PERSISTENT_RESERVE_IN, action, 0, 0, 0, 0, 0, length_high, length_low, 0];
     let mut reply = vec![0_u8; REPLY_BYTES.into()];
-    let mut statuses = (0, 0);
+    let mut storage_status = 0;
+    let mut adapter_status = 0;
     for _ in 0..TRIES {
         let mut header = Header {
             interface_id: b'S'.into(),
@@ -93,14 +94,14 @@ fn read(path: &File, action: u8) -> io::Result<Vec<u8>> {
         if unsafe { libc::ioctl(path.as_raw_fd(), SG_IO as _, &raw mut header) } != 0 {
             return Err(io::Error::last_os_error());
         }
-        statuses = (header.status, header.host_status);
-        if statuses == (0, 0) {
+        storage_status = header.status;
+        adapter_status = header.host_status;
+        if storage_status == 0 && adapter_status == 0 {
             let length = u32::from_be_bytes([reply[4], reply[5], reply[6], reply[7]]);
             return Ok(reply[8..].iter().take(length as usize).copied().collect());
         }
     }
     Err(io::Error::other(format!(
-        "the storage answered with the status {:#x}, and the adapter with {:#x}",
-        statuses.0, statuses.1
+        "the storage answered with the status {storage_status:#x}, and the adapter with {adapter_status:#x}"
     )))
 }

@@ -32,6 +32,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::Mutex;
+use std::sync::MutexGuard;
 use std::sync::PoisonError;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -46,7 +47,7 @@ const CHECK_WAIT: Duration = Duration::from_secs(2);
 /// The kernel's limit for a name is 127 bytes, and that for the UUID, which repeats the name, is little more.
 const NAME_BYTES_MAX: usize = 120;
 
-/// What makes the devices.
+/// Creates and removes the devices.
 pub trait Backend: Send + Sync {
     /// Creates the device and its node in [`super::NODES`], or replaces its table.
     fn load(&self, name: &str, table: &Table) -> io::Result<()>;
@@ -66,10 +67,13 @@ enum AnyRequest {
     Luns(LunRequest),
 }
 
+/// A device's last table, behind the lock that orders the requests for its name.
+type Slot = Arc<Mutex<Option<Table>>>;
+
 pub struct Service {
     backend: Box<dyn Backend>,
     /// The last table of each device. Each has its own lock, because a load hangs with its LUN.
-    tables: Mutex<BTreeMap<String, Arc<Mutex<Option<Table>>>>>,
+    tables: Mutex<BTreeMap<String, Slot>>,
     /// The keys whose check is running.
     checked_keys: Arc<Mutex<BTreeSet<u64>>>,
 }
@@ -83,7 +87,8 @@ impl Service {
     /// Serves each connection on a thread of its own, until accepting fails.
     pub fn serve(self: Arc<Self>, listener: UnixListener) -> io::Result<()> {
         loop {
-            let (service, (stream, _)) = (Arc::clone(&self), listener.accept()?);
+            let service = Arc::clone(&self);
+            let (stream, _) = listener.accept()?;
             std::thread::Builder::new().spawn(move || {
                 if let Err(error) = service.converse(stream) {
                     tracing::warn!(%error, "cannot answer a worker");
@@ -122,8 +127,10 @@ impl Service {
     /// up, so a thread of its own sends the commands, and no second check with the same key starts meanwhile.
     fn check_keys(&self, luns: Vec<String>, pinned: Vec<File>, expected: ExpectedKeys) -> io::Result<Vec<LunFault>> {
         let hung = || io::Error::other("a path does not answer");
-        let (running, key) = (Arc::clone(&self.checked_keys), expected.own);
-        if !running.lock().unwrap_or_else(PoisonError::into_inner).insert(key) {
+        let running = Arc::clone(&self.checked_keys);
+        let key = expected.own;
+        let is_only_check = running.lock().unwrap_or_else(PoisonError::into_inner).insert(key);
+        if !is_only_check {
             return Err(hung());
         }
         let (sender, result) = mpsc::channel();
@@ -141,36 +148,54 @@ impl Service {
         | Request::Remove { name }
         | Request::List { prefix: name }
         | Request::ChangeKeys { prefix: name, .. }) = request;
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
-        if !name.starts_with("sdm-") || name.len() > NAME_BYTES_MAX || !name.bytes().all(is_plain) {
-            return Err(io::Error::other(format!("{name:?} is not the name of a device of sdm")));
-        }
-        let tables = || self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        require_own_name(name)?;
         match request {
             Request::List { prefix } => return self.backend.list(prefix),
             Request::ChangeKeys { prefix, luns, key, action } => {
-                let slot = Arc::clone(tables().entry(prefix.clone()).or_default());
+                let slot = self.slot(prefix);
                 let _turn = slot.lock().unwrap_or_else(PoisonError::into_inner);
-                luns.iter().try_for_each(|lun| self.backend.change_keys(lun, *key, action))?;
+                for lun in luns {
+                    self.backend.change_keys(lun, *key, action)?;
+                }
             }
             Request::Remove { name } => {
                 self.backend.remove(name)?;
-                tables().remove(name);
+                self.tables().remove(name);
             }
-            Request::Load { name, table } => {
-                let slot = Arc::clone(tables().entry(name.clone()).or_default());
-                let mut last = slot.lock().unwrap_or_else(PoisonError::into_inner);
-                // QEMU would read zeros where it has written, so a late load must not undo an extension.
-                let is_late = last.as_ref().is_some_and(|last| is_shortened(last, table))
-                    && self.backend.list(name)?.iter().any(|device| device.name == *name && device.is_open);
-                if !is_late {
-                    self.backend.load(name, table)?;
-                    *last = Some(table.clone());
-                }
-            }
+            Request::Load { name, table } => self.load(name, table)?,
         }
         Ok(Vec::new())
     }
+
+    fn load(&self, name: &str, table: &Table) -> io::Result<()> {
+        let slot = self.slot(name);
+        let mut last = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        // QEMU would read zeros where it has written, so a late load must not undo an extension.
+        let is_shorter = last.as_ref().is_some_and(|last| is_shortened(last, table));
+        let is_late = is_shorter && self.backend.list(name)?.iter().any(|device| device.name == name && device.is_open);
+        if !is_late {
+            self.backend.load(name, table)?;
+            *last = Some(table.clone());
+        }
+        Ok(())
+    }
+
+    fn tables(&self) -> MutexGuard<'_, BTreeMap<String, Slot>> {
+        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn slot(&self, name: &str) -> Slot {
+        Arc::clone(self.tables().entry(name.to_owned()).or_default())
+    }
+}
+
+fn require_own_name(name: &str) -> io::Result<()> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
+    let is_own = name.starts_with("sdm-") && name.len() <= NAME_BYTES_MAX && name.bytes().all(is_plain);
+    if !is_own {
+        return Err(io::Error::other(format!("{name:?} is not the name of a device of sdm")));
+    }
+    Ok(())
 }
 
 fn find_key_faults(luns: &[String], expected: &ExpectedKeys) -> io::Result<Vec<LunFault>> {
@@ -235,7 +260,8 @@ fn pin_luns(luns: Vec<&mut String>, user: u32) -> io::Result<Vec<File>> {
             if !found.file_type().is_block_device() {
                 return Err(io::Error::other(format!("the LUN {lun} is no block device, so no guest can use it")));
             }
-            if ![0, found.uid()].contains(&user) {
+            let is_root_or_owner = user == 0 || user == found.uid();
+            if !is_root_or_owner {
                 return Err(io::Error::other(format!("the LUN {lun} does not belong to the worker's user {user}")));
             }
             files.insert(lun.clone(), file);
