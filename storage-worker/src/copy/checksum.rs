@@ -45,7 +45,10 @@ pub(crate) struct UnitHashes {
 
 impl UnitHashes {
     pub fn add_blocks_to(&self, tree: &mut DigestTree) {
-        (self.index * UNIT_BLOCKS as u64..).zip(self.blocks).for_each(|(block, hash)| tree.add(block, hash));
+        let first_block = self.index * UNIT_BLOCKS as u64;
+        for (block, hash) in (first_block..).zip(self.blocks) {
+            tree.add(block, hash);
+        }
     }
 }
 

@@ -71,9 +71,10 @@ pub async fn copy_file(
     if may_share_blocks && context.done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, context)? {
         target.sync().map_err(|error| CopyError::target(error, 0))?;
         // No byte was moved, so reading the file serves only to verify a recorded checksum.
-        let checksums = match verification.recorded.is_known() || verification.needs_blake3() {
-            true => verify_file(&target, verification, threads, context.cancel, context.progress).await?,
-            false => Checksums::default(),
+        let checksums = if verification.recorded.is_known() || verification.needs_blake3() {
+            verify_file(&target, verification, threads, context.cancel, context.progress).await?
+        } else {
+            Checksums::default()
         };
         return Ok(Copied { bytes, checksums });
     }
@@ -87,12 +88,12 @@ pub async fn copy_file(
     // A server that copies halves the traffic: the data is still read for its hash, but not sent back.
     let on_server = may_share_blocks && server_copies(source.as_ref(), target.as_ref())?;
     let mut uncopied = 0..0;
-    let copy_range = |range: Range<u64>| match range.is_empty() {
-        true => Ok(()),
-        false => match target.copy_on_server(source.as_ref(), range).map_err(|error| CopyError::target(error, 0))? {
-            true => Ok(()),
-            false => Err(CopyError::ServerRefused),
-        },
+    let copy_range = |range: Range<u64>| -> Result<(), CopyError> {
+        if range.is_empty() {
+            return Ok(());
+        }
+        let is_copied = target.copy_on_server(source.as_ref(), range).map_err(|error| CopyError::target(error, 0))?;
+        if is_copied { Ok(()) } else { Err(CopyError::ServerRefused) }
     };
     loop {
         let missing = data_total.saturating_sub(data_done);
@@ -115,12 +116,14 @@ pub async fn copy_file(
         let Some(result) = pipeline.next().await? else { break };
         let (unit, hashes) = result.map_err(|failed| failed.into_error(missing))?;
         hasher.add(hashes);
-        for run in unit.data.iter().filter(|_| on_server) {
-            let run = unit.start + run.start as u64..unit.start + run.end as u64;
-            if run.start != uncopied.end || run.end - uncopied.start > SERVER_COPY_BYTES {
-                copy_range(std::mem::replace(&mut uncopied, run.clone()))?;
+        if on_server {
+            for run in &unit.data {
+                let run = unit.start + run.start as u64..unit.start + run.end as u64;
+                if run.start != uncopied.end || run.end - uncopied.start > SERVER_COPY_BYTES {
+                    copy_range(std::mem::replace(&mut uncopied, run.clone()))?;
+                }
+                uncopied.end = run.end;
             }
-            uncopied.end = run.end;
         }
         data_done = data_done.saturating_add(unit.data.iter().map(|run| run.len() as u64).sum());
         let end = unit.start + unit.length as u64;
@@ -204,7 +207,9 @@ fn copy_unit(
     for run in &unit.data {
         let run_bytes = data.get(run.clone()).unwrap_or_default();
         // The target has only ever received the source's bytes, so unwritten ranges read as zeros.
-        if let Some(target) = target.filter(|_| !is_zero(run_bytes)) {
+        if let Some(target) = target
+            && !is_zero(run_bytes)
+        {
             target.write_at(run_bytes, unit.start + run.start as u64).map_err(UnitFailed::Write)?;
         }
     }

@@ -123,6 +123,7 @@ pub async fn receive_file(
     let blake3 = !digest_only || receiving.verification.needs_blake3();
     let hashing = Hashing { file_bytes, stream_bytes: bytes, blake3 };
     let done = context.done.cloned().unwrap_or_default();
+    let is_resumed = context.done.is_some();
     let mut writing = UnitWriter {
         target,
         context,
@@ -137,7 +138,7 @@ pub async fn receive_file(
         hasher: FileHasher::resume(hashing, &done)?,
         checkpoints: Checkpoints::new(context, done.data_bytes),
         has_marks: false,
-        head: receiving.head.filter(|_| context.done.is_none()).map(|gate| Head::new(gate, bytes)),
+        head: if is_resumed { None } else { receiving.head.map(|gate| Head::new(gate, bytes)) },
     };
     let stated = loop {
         if context.cancel.is_set() {

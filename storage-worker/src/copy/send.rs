@@ -175,7 +175,10 @@ impl<'s> PieceStream<'s> {
 
     /// Sends a mark at the end of the last unit, if there is a stamp and the file continues.
     async fn put_mark(&mut self, offset: u64, stamp: Option<u64>) -> Result<(), CopyError> {
-        let Some(stamp) = stamp.filter(|_| offset < self.hashing.stream_bytes) else { return Ok(()) };
+        let Some(stamp) = stamp else { return Ok(()) };
+        if offset >= self.hashing.stream_bytes {
+            return Ok(());
+        }
         self.put_hole_until(offset).await?;
         self.put(Piece::Mark(Mark { offset, digest: self.hasher.digest_until(offset), stamp })).await
     }

@@ -30,7 +30,6 @@ use crate::copy::verify_file;
 use crate::driver::DomainFile;
 use crate::flatten::Baseline;
 use crate::flatten::flatten_to_qcow2;
-use crate::order::CatalogVolume;
 use crate::order::Piece;
 use crate::order::SourceChain;
 use crate::order::VolumeReport;
@@ -48,7 +47,8 @@ pub(super) async fn open_changed(
     changes: &Changes,
 ) -> Result<Vec<Arc<dyn DomainFile>>, OrderError> {
     let SourceChain { at, volumes, .. } = &changes.source;
-    let (domain, mut files) = (domains.open_with(&at.domain, at.placement, &at.token).await?, Vec::new());
+    let domain = domains.open_with(&at.domain, at.placement, &at.token).await?;
+    let mut files = Vec::new();
     for known in volumes {
         files.push(open_volume(&*domain, at.placement, known.volume).await?);
     }
@@ -64,7 +64,9 @@ impl ChainBuild<'_> {
         journal: &Journal<'_>,
         tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
-        let (cancel, threads, progress) = (&self.context.cancel, self.domain.io_threads(), tracker.progress());
+        let cancel = &self.context.cancel;
+        let threads = self.domain.io_threads();
+        let progress = tracker.progress();
         if let Some(base) = self.order.placement.volumes.iter().take(index).next_back() {
             // A cluster that was restored from a backup may not know that the replica was promoted and written.
             match self.require_unwritten(Some(base.volume), || progress(0, 0)).await {
@@ -75,27 +77,25 @@ impl ChainBuild<'_> {
                 checked => checked?,
             }
         }
-        let beneath = if changes.compares { 0 } else { changes.beneath };
+        let lower_layers = if changes.compares { 0 } else { changes.beneath };
         let volumes = changes.source.volumes.iter().zip(self.changed.iter().cloned());
-        let mut chain = read_chain(volumes.clone(), beneath, cancel)?;
+        let mut chain = read_chain(volumes.clone(), lower_layers, cancel)?;
+        chain.blake3 = !spec.verification.digest_only;
         // A backup must not share blocks with its source.
-        (chain.blake3, chain.may_share_blocks) = (!spec.verification.digest_only, false);
+        chain.may_share_blocks = false;
         if changes.compares {
-            let sources = self.sources()?;
-            let open =
-                |known: &CatalogVolume| sources.get(known.volume).map(|(known, open)| (known, open.file.clone()));
-            let kept = sources.chain.volumes.iter().take(index).map(open).collect::<Result<Vec<_>, _>>()?;
-            chain.baseline =
-                Some(Box::new(Baseline { chain: read_chain(kept, 0, cancel)?, anchor_layers: changes.beneath }));
+            chain.baseline = Some(Box::new(self.read_baseline(index, changes)?));
         }
         let virtual_bytes = chain.virtual_bytes().max(spec.virtual_bytes.unwrap_or(0)).next_multiple_of(512);
         require_size(virtual_bytes)?;
-        for (known, file) in
-            volumes.skip(beneath).filter(|(known, _)| known.recorded.digest.is_none() && journal.done(spec).is_none())
-        {
-            verify_source(&file, known, threads, self.context, || progress(0, virtual_bytes)).await?;
+        for (known, file) in volumes.skip(lower_layers) {
+            // The flatten verifies digests while it reads, but BLAKE3 needs a pass of its own.
+            if known.recorded.digest.is_none() && journal.done(spec).is_none() {
+                verify_source(&file, known, threads, self.context, || progress(0, virtual_bytes)).await?;
+            }
         }
-        let (target, backing) = (journal.open(spec, &progress).await?, self.backing(index));
+        let target = journal.open(spec, &progress).await?;
+        let backing = self.backing(index);
         let (done, watched) = watch::channel(0);
         let watched_progress = |bytes, total| {
             progress(bytes, total);
@@ -109,20 +109,27 @@ impl ChainBuild<'_> {
             written = flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), threads, context) => written?,
         };
         tracker.add(virtual_bytes);
-        report(
-            &VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() },
-            target.as_ref(),
-            None,
-            written.checksums,
-            None,
-        )
+        let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };
+        report(&spec, target.as_ref(), None, written.checksums, None)
+    }
+
+    /// Reads the chain below the layer at `index`, with which the other disk is compared.
+    fn read_baseline(&self, index: usize, changes: &Changes) -> Result<Baseline, OrderError> {
+        let sources = self.sources()?;
+        let mut kept = Vec::new();
+        for layer in sources.chain.volumes.iter().take(index) {
+            let (known, open) = sources.get(layer.volume)?;
+            kept.push((known, open.file.clone()));
+        }
+        let chain = read_chain(kept, 0, &self.context.cancel)?;
+        Ok(Baseline { chain, anchor_layers: changes.beneath })
     }
 
     /// Refuses a disk that no longer has the data of the increment's base. Its leaf must be empty, or be that base.
     async fn require_unwritten(&self, base: Option<Uuid>, heartbeat: impl Fn()) -> Result<(), OrderError> {
         let sources = self.sources()?;
-        let (leaf, open) =
-            sources.get(sources.chain.volumes.last().ok_or_else(|| invalid("the disk has no volume"))?.volume)?;
+        let last = sources.chain.volumes.last().ok_or_else(|| invalid("the disk has no volume"))?;
+        let (leaf, open) = sources.get(last.volume)?;
         if base == Some(leaf.volume) {
             return verify_source(&open.file, leaf, self.domain.io_threads(), self.context, heartbeat).await;
         }
@@ -130,13 +137,16 @@ impl ChainBuild<'_> {
         let image = FileImage::new(open.file.as_ref())?;
         let (header, _) =
             qcow2::check_layer_for_reading(&image, Backing::Named(&base.to_string()), &self.context.cancel)?;
-        let (size, mut map, mut at) = (header.virtual_bytes, Map::new(header), 0);
+        let size = header.virtual_bytes;
+        let mut map = Map::new(header);
+        let mut at = 0;
         while at < size
             && let (Mapped::Unallocated, length) = map.run_at(&image, at, size - at)?
         {
             at += length;
         }
-        if at < size || size > sources.virtual_bytes_in_use(base)? {
+        let is_written = at < size;
+        if is_written || size > sources.virtual_bytes_in_use(base)? {
             return Err(refused(
                 Reason::WrittenSinceBase,
                 "the disk was written or resized after the increment's base",
@@ -158,7 +168,9 @@ impl ChainBuild<'_> {
         let (Some(mut incoming), Some(backing)) = (incoming, self.backing(index)) else {
             return Err(invalid("an increment needs a stream and a base"));
         };
-        let (cancel, threads, progress) = (&self.context.cancel, self.domain.io_threads(), tracker.progress());
+        let cancel = &self.context.cancel;
+        let threads = self.domain.io_threads();
+        let progress = tracker.progress();
         self.require_unwritten(spec.parent, || progress(0, 0)).await?;
         let bytes = Some(spec.file_bytes).filter(|bytes| *bytes > 0);
         let options = ReceiveOptions {
@@ -188,10 +200,9 @@ impl ChainBuild<'_> {
         let mut head = [0; qcow2::INCREMENT_HEAD_BYTES];
         file.read_at(&mut head, 0)?;
         let found = qcow2::increment_in(&head).and_then(|content| serde_json::from_slice::<Increment>(content).ok());
-        if found.as_ref() != Some(increment)
-            || header.virtual_bytes != increment.virtual_size
-            || header.backing.as_ref() == Some(&backing.name)
-        {
+        let is_announced = found.as_ref() == Some(increment) && header.virtual_bytes == increment.virtual_size;
+        let names_new_backing = header.backing.as_ref() == Some(&backing.name);
+        if !is_announced || names_new_backing {
             return Err(refused(
                 Reason::IncrementInvalid,
                 "the file's header is not that of the announced increment",

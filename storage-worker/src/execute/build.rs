@@ -153,12 +153,12 @@ async fn receive_volumes(
             VolumeFormat::Qcow2 if is_judged => Some(qcow2::check(&FileImage::new(target.as_ref())?, &context.cancel)?),
             _ => None,
         };
-        let true_bytes = if is_rounded {
+        let actual_bytes = if is_rounded {
             Some(received.bytes).filter(|bytes| *bytes != received.file_bytes)
         } else {
             spec.true_bytes
         };
-        let mut made = report(spec, target.as_ref(), true_bytes, received.checksums, facts)?;
+        let mut made = report(spec, target.as_ref(), actual_bytes, received.checksums, facts)?;
         if order.source == Source::PullCopy {
             let heartbeat = || progress(received.bytes, received.bytes);
             made = prepare_template(attempt, spec, spec.verification.recorded.is_known(), made, context, heartbeat)
@@ -174,7 +174,7 @@ async fn receive_volumes(
 pub(crate) fn report(
     spec: &VolumeSpec,
     file: &dyn DomainFile,
-    true_bytes: Option<u64>,
+    actual_bytes: Option<u64>,
     checksums: Checksums,
     qcow2: Option<Qcow2Facts>,
 ) -> Result<VolumeReport, OrderError> {
@@ -190,7 +190,7 @@ pub(crate) fn report(
         file_bytes: stat.bytes,
         allocated_bytes: stat.allocated_bytes,
         virtual_bytes,
-        true_bytes,
+        true_bytes: actual_bytes,
         hash: checksums.blake3,
         digest: checksums.digest,
         qcow2,

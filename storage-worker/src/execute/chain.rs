@@ -72,7 +72,10 @@ pub(crate) async fn build_chain(
     order: &BuildChain,
     context: &mut OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
-    let incoming = context.incoming.take().filter(|_| order.receives());
+    let mut incoming = context.incoming.take();
+    if !order.receives() {
+        incoming = None;
+    }
     match (order.rebase, build(domains, order, incoming, context).await) {
         (Some(volume), Err(OrderError::Refused(refusal))) => {
             Err(refused_to_rebase(domains, order, volume, refusal).await)
@@ -160,9 +163,9 @@ fn require_chain(order: &BuildChain) -> Result<(), OrderError> {
             order.layers.len()
         )));
     }
-    let mut beneath: Option<&VolumeSpec> = None;
+    let mut previous: Option<&VolumeSpec> = None;
     for spec in volumes {
-        if spec.parent != beneath.map(|beneath| beneath.volume) {
+        if spec.parent != previous.map(|previous| previous.volume) {
             return Err(invalid(format!(
                 "the parent of volume {} is not the previous volume in the chain",
                 spec.volume
@@ -171,14 +174,14 @@ fn require_chain(order: &BuildChain) -> Result<(), OrderError> {
         if spec.parent.is_some() && spec.format == VolumeFormat::Raw {
             return Err(invalid(format!("raw volume {} cannot have a backing file", spec.volume)));
         }
-        if let (Some(child), Some(parent)) = (spec.virtual_bytes, beneath.and_then(|beneath| beneath.virtual_bytes))
+        if let (Some(child), Some(parent)) = (spec.virtual_bytes, previous.and_then(|previous| previous.virtual_bytes))
             && child < parent
         {
             let message =
                 format!("volume {} ({child} bytes) would be smaller than its parent ({parent} bytes)", spec.volume);
             return Err(refused(Reason::SizeInvalid, message, "a layer must be at least as large as its parent"));
         }
-        beneath = Some(spec);
+        previous = Some(spec);
     }
     Ok(())
 }
@@ -197,10 +200,11 @@ impl ChainBuild<'_> {
     async fn all(&self, mut incoming: Option<mpsc::Receiver<Piece>>) -> Result<BuiltVolumes, OrderError> {
         let mut tracker = ProgressTracker::new(self.context, self.total_bytes());
         let mut made = BuiltVolumes::durable(Vec::new());
-        let resumed = self.order.resume.as_ref().filter(|_| incoming.is_none());
+        let resumed = if incoming.is_none() { self.order.resume.as_ref() } else { None };
         let changed = self.changed.iter().map(|file| file.stat()).collect::<Result<Vec<_>, _>>()?;
         let stamp = stamp_of(self.sources.into_iter().flat_map(Sources::stats).chain(&changed), resumed)?;
-        if let Some(sources) = self.sources.filter(|_| resumed.is_none_or(|point| point.volumes().next().is_none())) {
+        let starts_empty = resumed.is_none_or(|point| point.volumes().next().is_none());
+        if starts_empty && let Some(sources) = self.sources {
             require_room(self.domain, sources.copied_bytes(self.order)).await?;
         }
         let mut journal =
@@ -258,8 +262,8 @@ impl ChainBuild<'_> {
 
     /// The backing file for the layer's header.
     pub(super) fn backing(&self, index: usize) -> Option<BackingFile> {
-        let beneath = index.checked_sub(1).and_then(|index| self.order.placement.volumes.get(index))?;
-        Some(backing_file(beneath.volume, beneath.format))
+        let below = index.checked_sub(1).and_then(|index| self.order.placement.volumes.get(index))?;
+        Some(backing_file(below.volume, below.format))
     }
 
     async fn fresh(
@@ -278,15 +282,19 @@ impl ChainBuild<'_> {
                 mirror_target(&*file, spec, bytes, backing.as_ref(), self.context, tracker)?
             }
             None => {
-                let copied = made.reports.last().filter(|_| self.order.changes().is_some());
+                let copied = if self.order.changes().is_some() { made.reports.last() } else { None };
                 let seen = self.backing_virtual_bytes(index)?.max(copied.map_or(0, |parent| parent.virtual_bytes));
-                let spec =
-                    VolumeSpec { virtual_bytes: spec.virtual_bytes.map(|asked| asked.max(seen)), ..spec.clone() };
+                let spec = VolumeSpec {
+                    virtual_bytes: spec.virtual_bytes.map(|requested| requested.max(seen)),
+                    ..spec.clone()
+                };
                 format_empty_volume(&*file, &spec, backing.as_ref(), self.context, tracker)?
             }
         };
         // Under a guest libvirt passes the bitmaps on, because only QEMU has their content.
-        if let Some(sources) = self.sources.filter(|_| !self.order.under_guest) {
+        if !self.order.under_guest
+            && let Some(sources) = self.sources
+        {
             sources.pass_on_bitmaps(spec, &*file, self.context)?;
         }
         let stat = file.stat()?;
@@ -401,34 +409,35 @@ impl ChainBuild<'_> {
         tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let sources = self.sources()?;
-        let beneath = self.beneath(index, volumes, sources)?;
+        let lower_layers = self.count_lower_layers(index, volumes, sources)?;
         let mut builder = ChainBuilder::default();
-        let taken = sources.chain.volumes.iter().take(beneath + volumes.len()).enumerate();
+        let taken = sources.chain.volumes.iter().take(lower_layers + volumes.len()).enumerate();
         let mut below = None::<String>;
         for (position, known) in taken {
             let (_, open) = sources.get(known.volume)?;
             let format = layer_format(known.format, below.as_deref());
             let (file, cancel) = (open.file.clone(), &self.context.cancel);
-            if position < beneath || !sources.is_superseded || sources.chain.foreign.contains(&known.volume) {
+            if position < lower_layers || !sources.is_superseded || sources.chain.foreign.contains(&known.volume) {
                 builder.beneath(file, format, cancel)?;
             } else {
                 builder.flattened(file, format, cancel)?;
             }
-            builder.expect_digest(known.recorded.digest.filter(|_| position >= beneath));
+            builder.expect_digest(if position >= lower_layers { known.recorded.digest } else { None });
             below = Some(known.volume.to_string());
         }
-        let mut chain = builder.finish(beneath);
+        let mut chain = builder.finish(lower_layers);
         (chain.blake3, chain.may_share_blocks) = (!spec.verification.digest_only, !spec.preallocated);
-        let bitmaps = sources.merged_bitmaps(beneath..beneath + volumes.len())?;
+        let bitmaps = sources.merged_bitmaps(lower_layers..lower_layers + volumes.len())?;
         if spec.format == VolumeFormat::Raw {
             bitmaps.require_empty()?;
         }
         // The catalog rounds down the size of a raw file that QEMU has grown.
-        let is_rounded_down = |asked: &u64| *asked == chain.virtual_bytes() / RAW_ALIGNMENT * RAW_ALIGNMENT;
-        let asked = spec.virtual_bytes.filter(|asked| !is_rounded_down(asked)).unwrap_or(chain.virtual_bytes());
-        require_size(asked)?;
+        let is_rounded_down = |requested: &u64| *requested == chain.virtual_bytes() / RAW_ALIGNMENT * RAW_ALIGNMENT;
+        let requested =
+            spec.virtual_bytes.filter(|requested| !is_rounded_down(requested)).unwrap_or(chain.virtual_bytes());
+        require_size(requested)?;
         let granularity = if spec.format == VolumeFormat::Raw { RAW_ALIGNMENT } else { 512 };
-        let virtual_bytes = asked.next_multiple_of(granularity);
+        let virtual_bytes = requested.next_multiple_of(granularity);
         if virtual_bytes < chain.virtual_bytes() {
             let message = format!(
                 "the requested size of {virtual_bytes} bytes is smaller than the source ({} bytes)",
@@ -467,14 +476,14 @@ impl ChainBuild<'_> {
             let verification = Verification { recorded: Default::default(), ..spec.verification };
             checksums = verify_file(&file, verification, threads, &self.context.cancel, |_, _| heartbeat()).await?;
         }
-        let true_bytes = spec.true_bytes.or(Some(asked).filter(|asked| *asked != virtual_bytes));
+        let actual_bytes = spec.true_bytes.or(Some(requested).filter(|requested| *requested != virtual_bytes));
         let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };
-        report(&spec, target.as_ref(), true_bytes, checksums, None)
+        report(&spec, target.as_ref(), actual_bytes, checksums, None)
     }
 
     /// Returns how many source layers are below the flattened ones, and verifies that the target has the same lower
     /// layers.
-    fn beneath(&self, index: usize, volumes: &[Uuid], sources: &Sources<'_>) -> Result<usize, OrderError> {
+    fn count_lower_layers(&self, index: usize, volumes: &[Uuid], sources: &Sources<'_>) -> Result<usize, OrderError> {
         let first = volumes.first().ok_or_else(|| invalid("a flatten needs at least one volume"))?;
         let start = sources.position(*first)?;
         let found = sources.chain.volumes.iter().skip(start).map(|known| known.volume);

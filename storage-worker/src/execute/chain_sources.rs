@@ -64,9 +64,10 @@ impl<'o> Sources<'o> {
                 continue;
             }
             let is_locked = !order.under_guest || is_copied(chain, order, volume.volume);
-            let opened = match is_locked {
-                true => open_volume(&*domain, chain.at.placement, volume.volume).await,
-                false => open_unlocked(&*domain, chain.at.placement, volume.volume).await,
+            let opened = if is_locked {
+                open_volume(&*domain, chain.at.placement, volume.volume).await
+            } else {
+                open_unlocked(&*domain, chain.at.placement, volume.volume).await
             };
             match opened {
                 // A revert is how an operator recovers from a lost leaf.
@@ -89,10 +90,10 @@ impl<'o> Sources<'o> {
 
     /// Refuses to freeze a leaf that is dirty or damaged: no guest opens a frozen volume for writing and repairs it.
     fn check_frozen_leaf(&self, order: &BuildChain, context: &OrderContext) -> Result<(), OrderError> {
-        let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
+        let Some((leaf, lower)) = self.chain.volumes.split_last() else { return Ok(()) };
         let is_frozen = order.placement.volumes.last().is_some_and(|top| top.parent == Some(leaf.volume));
         if is_frozen && leaf.format == VolumeFormat::Qcow2 {
-            let parent = beneath.last().map(|known| known.volume.to_string());
+            let parent = lower.last().map(|known| known.volume.to_string());
             let backing = Backing::of(parent.as_deref());
             check_layer(&FileImage::new(self.get(leaf.volume)?.1.file.as_ref())?, backing, &context.cancel)?;
         }
@@ -107,11 +108,11 @@ impl<'o> Sources<'o> {
         file: &dyn DomainFile,
         context: &OrderContext,
     ) -> Result<(), OrderError> {
-        let Some((leaf, beneath)) = self.chain.volumes.split_last() else { return Ok(()) };
+        let Some((leaf, lower)) = self.chain.volumes.split_last() else { return Ok(()) };
         if !self.is_superseded || spec.parent != Some(leaf.volume) || leaf.format != VolumeFormat::Qcow2 {
             return Ok(());
         }
-        let below = beneath.last().map(|known| known.volume.to_string());
+        let below = lower.last().map(|known| known.volume.to_string());
         let backing = Backing::of(below.as_deref());
         let frozen = LayerBitmaps::read(self.get(leaf.volume)?.1.file.as_ref(), backing)?;
         Ok(BitmapSet::inherited(&frozen).store(file, Backing::Named(&leaf.volume.to_string()), &context.cancel)?)
@@ -119,7 +120,10 @@ impl<'o> Sources<'o> {
 
     /// The bitmaps of the volume that replaces these layers. A copy is another disk, which has no backups yet.
     pub fn merged_bitmaps(&self, replaced: Range<usize>) -> Result<BitmapSet<'_>, OrderError> {
-        let layers = self.chain.volumes.iter().zip(&self.files).filter(|_| self.is_superseded);
+        if !self.is_superseded {
+            return merged_bitmaps(&[], replaced);
+        }
+        let layers = self.chain.volumes.iter().zip(&self.files);
         let layers: Vec<_> = layers.map_while(|(known, open)| Some((known, open.as_ref()?.file.as_ref()))).collect();
         merged_bitmaps(&layers, replaced)
     }

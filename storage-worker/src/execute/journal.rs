@@ -75,7 +75,9 @@ impl<'j> Journal<'j> {
         }
         let durable_bytes = resumed.partial.as_ref().map_or(0, |(_, prefix)| prefix.durable_bytes());
         journal.report(last, durable_bytes, Some(resumed.partial.clone()));
-        resumed.finished.iter().for_each(|report| (context.allocated)(report.volume, report.allocated_bytes));
+        for report in &resumed.finished {
+            (context.allocated)(report.volume, report.allocated_bytes);
+        }
         Ok(journal)
     }
 
@@ -113,7 +115,8 @@ impl<'j> Journal<'j> {
             return Ok(target);
         }
         let target = self.attempt.create_volume(spec.volume).await?;
-        if let Some(bytes) = spec.virtual_bytes.filter(|_| spec.preallocated && spec.format == VolumeFormat::Raw) {
+        let is_preallocated_raw = spec.preallocated && spec.format == VolumeFormat::Raw;
+        if is_preallocated_raw && let Some(bytes) = spec.virtual_bytes {
             let written = |done| {
                 allocated(done);
                 progress(0, bytes);
@@ -130,7 +133,7 @@ impl<'j> Journal<'j> {
         // A dirty template is repaired after its copy. The repair changes the prefix, so the copy cannot be resumed.
         let is_template =
             spec.role == VolumeRole::Shared && spec.format == VolumeFormat::Qcow2 && spec.parent.is_none();
-        let template = copied.filter(|_| is_template);
+        let template = if is_template { copied } else { None };
         move |prefix| {
             let is_clean = |file| FileImage::new(file).is_ok_and(|image| Header::read(&image).is_ok());
             let durable_bytes = prefix.durable_bytes();

@@ -55,7 +55,7 @@ pub(crate) async fn merge_in_place(
     order: &MergeInPlace,
     context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
-    let [beneath @ .., gone, child] = &order.volumes[..] else {
+    let [lower @ .., gone, child] = &order.volumes[..] else {
         return Err(invalid("a merge needs at least two volumes"));
     };
     if child.format != VolumeFormat::Qcow2 {
@@ -73,30 +73,30 @@ pub(crate) async fn merge_in_place(
         require_single_user(&*domain, &*file, child.volume, INSTEAD)?;
     }
     // A header that names the new parent does not prove a merge: QEMU writes it before it flushes the data.
-    if has_backing(&*file, beneath.last())? {
+    if has_backing(&*file, lower.last())? {
         match open_volume(&*domain, order.placement, gone.volume).await {
             Err(OrderError::Refused(refusal)) if refusal.code == Reason::VolumeMissing => {
-                repair_if_dirty(&*file, beneath.last().map(|known| known.volume), context)?;
+                repair_if_dirty(&*file, lower.last().map(|known| known.volume), context)?;
                 return report(&*file, child.volume);
             }
             opened => drop(opened?),
         }
         restore_backing(
             &*file,
-            beneath.last().map(|known| known.volume),
+            lower.last().map(|known| known.volume),
             &backing_file(gone.volume, gone.format),
             context,
         )?;
     }
     repair_if_dirty(&*file, Some(gone.volume), context)?;
     // The rebase cannot be undone, so check that it will succeed before writing anything.
-    let below = beneath.last().map(|known| backing_file(known.volume, known.format));
+    let below = lower.last().map(|known| backing_file(known.volume, known.format));
     qcow2::check_rebase(&*file, Backing::Named(&gone.volume.to_string()), below.as_ref())?;
     // The order's chain ends with the child. Every volume that has a parent is qcow2.
     let above = mark.volumes.iter().map(|report| report.volume).skip_while(|id| *id != child.volume).skip(1);
     let above: Vec<_> =
         above.map(|volume| CatalogVolume { volume, format: VolumeFormat::Qcow2, ..Default::default() }).collect();
-    let merged = merge_into(&*domain, order.placement, (beneath, gone), (child, &*file), &above, context).await;
+    let merged = merge_into(&*domain, order.placement, (lower, gone), (child, &*file), &above, context).await;
     if merged.is_err() {
         // No write may reach the storage after the error has been reported.
         settle(&*file)?;
@@ -129,9 +129,9 @@ fn rebase(file: &dyn DomainFile, from: Backing<'_>, to: Option<&BackingFile>) ->
     }
 }
 
-/// Whether the image's backing file is `beneath`.
-fn has_backing(file: &dyn DomainFile, beneath: Option<&CatalogVolume>) -> Result<bool, OrderError> {
-    let name = beneath.map(|beneath| beneath.volume.to_string());
+/// Whether the image's backing file is `parent`.
+fn has_backing(file: &dyn DomainFile, parent: Option<&CatalogVolume>) -> Result<bool, OrderError> {
+    let name = parent.map(|parent| parent.volume.to_string());
     let backing = Backing::of(name.as_deref());
     match Header::read_layer(&FileImage::new(file)?, backing) {
         Ok(_) => Ok(true),
@@ -143,18 +143,18 @@ fn has_backing(file: &dyn DomainFile, beneath: Option<&CatalogVolume>) -> Result
 async fn merge_into(
     domain: &dyn Domain,
     placement: Uuid,
-    (beneath, gone): (&[CatalogVolume], &CatalogVolume),
+    (lower, gone): (&[CatalogVolume], &CatalogVolume),
     (known_child, child): (&CatalogVolume, &dyn DomainFile),
     above: &[CatalogVolume],
     context: &OrderContext,
 ) -> Result<(), OrderError> {
     let mut builder = ChainBuilder::default();
     let (mut below, mut files) = (None::<String>, Vec::new());
-    for known in beneath.iter().chain([gone]) {
+    for known in lower.iter().chain([gone]) {
         let file = open_volume(domain, placement, known.volume).await?;
         files.push((known, file.clone()));
         let format = layer_format(known.format, below.as_deref());
-        if builder.len() < beneath.len() {
+        if builder.len() < lower.len() {
             builder.beneath(file, format, &context.cancel)?;
         } else {
             builder.flattened(file.clone(), format, &context.cancel)?;
@@ -167,10 +167,10 @@ async fn merge_into(
         files.push((known, open_volume(domain, placement, known.volume).await?));
     }
     let mut layers: Vec<_> = files.iter().map(|(known, file)| (*known, file.as_ref())).collect();
-    layers.insert(beneath.len() + 1, (known_child, child));
-    let bitmaps = merged_bitmaps(&layers, beneath.len()..beneath.len() + 2)?;
+    layers.insert(lower.len() + 1, (known_child, child));
+    let bitmaps = merged_bitmaps(&layers, lower.len()..lower.len() + 2)?;
     let reader = domain.open_volume(placement, known_child.volume).await?;
-    let mut chain = builder.finish(beneath.len());
+    let mut chain = builder.finish(lower.len());
     let tracker = ProgressTracker::new(context, chain.virtual_bytes());
     let progress = tracker.progress();
     let free_bytes = domain.space().await.map_err(DomainError::Storage)?.free_bytes;
@@ -195,7 +195,7 @@ fn report(file: &dyn DomainFile, volume: Uuid) -> Result<PlacementReport, OrderE
 }
 
 /// Returns a volume's parent in the source and its parent in the new placement.
-fn layers_beneath(order: &BuildChain, volume: Uuid) -> Result<(&CatalogVolume, Option<&VolumeSpec>), OrderError> {
+fn parents_of(order: &BuildChain, volume: Uuid) -> Result<(&CatalogVolume, Option<&VolumeSpec>), OrderError> {
     let source = order.source.as_ref().ok_or_else(|| invalid("the order has no source"))?;
     let at = source.volumes.iter().position(|known| known.volume == volume);
     let from = at.and_then(|at| source.volumes.get(at.checked_sub(1)?));
@@ -213,7 +213,7 @@ pub(crate) async fn rebase_in_attempt(
     order: &BuildChain,
     volume: Uuid,
 ) -> Result<(), OrderError> {
-    let (from, to) = layers_beneath(order, volume)?;
+    let (from, to) = parents_of(order, volume)?;
     let to = to.map(|spec| backing_file(spec.volume, spec.format));
     let file = attempt.change_volume(volume).await?;
     settle(&*file)?;
@@ -249,7 +249,7 @@ pub(crate) async fn refused_to_rebase(
 }
 
 async fn is_rebased(domains: Domains<'_>, order: &BuildChain, volume: Uuid) -> Result<bool, OrderError> {
-    let (_, to) = layers_beneath(order, volume)?;
+    let (_, to) = parents_of(order, volume)?;
     let source = order.source.as_ref().ok_or_else(|| invalid("the order has no source"))?;
     let domain = domains.open_with(&source.at.domain, source.at.placement, &source.at.token).await?;
     let file = domain.change_volume(source.at.placement, volume).await?;

@@ -41,7 +41,8 @@ pub(crate) fn format_empty_volume(
         (VolumeFormat::Qcow2, preallocated) => {
             // Sectors are the least that a guest can address.
             let bytes = requested_bytes.next_multiple_of(512);
-            let (reserved, progress) = (if preallocated { reserved_file_bytes(bytes)? } else { 0 }, tracker.progress());
+            let reserved = if preallocated { reserved_file_bytes(bytes)? } else { 0 };
+            let progress = tracker.progress();
             create_empty(file, bytes, backing)?;
             reserve_qcow2(file, spec, reserved, context, |done| progress(done, reserved))?;
             bytes
@@ -52,8 +53,11 @@ pub(crate) fn format_empty_volume(
         (context.allocated)(spec.volume, stat.allocated_bytes);
     }
     // The size before rounding.
-    let true_bytes = (requested_bytes != virtual_bytes).then_some(requested_bytes);
-    Ok(VolumeReport { true_bytes, ..sizes_report(spec.volume, stat.bytes, stat.allocated_bytes, virtual_bytes) })
+    let actual_bytes = (requested_bytes != virtual_bytes).then_some(requested_bytes);
+    Ok(VolumeReport {
+        true_bytes: actual_bytes,
+        ..sizes_report(spec.volume, stat.bytes, stat.allocated_bytes, virtual_bytes)
+    })
 }
 
 /// Like `format_empty_volume`, but the virtual size is not rounded, because QEMU mirrors only between equal sizes.
@@ -79,6 +83,7 @@ pub(crate) fn mirror_target(
         // QEMU probes the alignment of direct I/O on the first block. For a hole it assumes 4 KiB, and refuses this size.
         file.write_at(&[0; RAW_ALIGNMENT as usize], 0)?;
     }
-    let true_bytes = spec.true_bytes.filter(|_| spec.virtual_bytes == Some(virtual_bytes));
-    Ok(VolumeReport { virtual_bytes, true_bytes, ..report })
+    let has_planned_size = spec.virtual_bytes == Some(virtual_bytes);
+    let actual_bytes = if has_planned_size { spec.true_bytes } else { None };
+    Ok(VolumeReport { virtual_bytes, true_bytes: actual_bytes, ..report })
 }

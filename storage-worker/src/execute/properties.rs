@@ -22,19 +22,19 @@ pub(crate) fn merged_bitmaps<'f>(
     layers: &[(&CatalogVolume, &'f dyn DomainFile)],
     replaced: Range<usize>,
 ) -> Result<BitmapSet<'f>, OrderError> {
-    let (mut beneath, mut merged, mut above, mut below) = (Vec::new(), Vec::new(), Vec::new(), None::<String>);
+    let (mut lower, mut merged, mut above, mut below) = (Vec::new(), Vec::new(), Vec::new(), None::<String>);
     for (position, (known, file)) in layers.iter().enumerate() {
         if known.format == VolumeFormat::Qcow2 {
             let found = LayerBitmaps::read(*file, Backing::of(below.as_deref()))?;
             match position {
-                _ if position < replaced.start => beneath.push(found),
+                _ if position < replaced.start => lower.push(found),
                 _ if position < replaced.end => merged.push(found),
                 _ => above.push(found),
             }
         }
         below = Some(known.volume.to_string());
     }
-    Ok(BitmapSet::merged(&beneath, &merged, &above))
+    Ok(BitmapSet::merged(&lower, &merged, &above))
 }
 
 /// The file size of a preallocated qcow2 volume, if a file may be that large.

@@ -74,9 +74,10 @@ pub(crate) async fn prepare_template(
         return Ok(report);
     }
     // The copy verified the source. The repaired file's own hash would look like a mismatch to the cluster.
-    let Checksums { blake3: hash, digest } = match source_has_hash {
-        true => Checksums::default(),
-        false => verify_file(&file, spec.verification, 1, &context.cancel, |_, _| heartbeat()).await?,
+    let Checksums { blake3: hash, digest } = if source_has_hash {
+        Checksums::default()
+    } else {
+        verify_file(&file, spec.verification, 1, &context.cancel, |_, _| heartbeat()).await?
     };
     let stat = file.stat()?;
     Ok(VolumeReport { file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes, hash, digest, ..report })

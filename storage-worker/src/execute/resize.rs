@@ -73,8 +73,8 @@ pub(crate) async fn resize_volume(
         answer => answer?,
     }
     // A volume that is larger than requested was so before, and its size before rounding is unknown here.
-    let is_as_asked = virtual_bytes == order.virtual_bytes.next_multiple_of(RAW_ALIGNMENT);
-    let is_rounded = order.leaf.format == VolumeFormat::Raw && is_as_asked && virtual_bytes != order.virtual_bytes;
+    let is_as_requested = virtual_bytes == order.virtual_bytes.next_multiple_of(RAW_ALIGNMENT);
+    let is_rounded = order.leaf.format == VolumeFormat::Raw && is_as_requested && virtual_bytes != order.virtual_bytes;
     let sizes = sizes_report(order.leaf.volume, stat.bytes, stat.allocated_bytes, virtual_bytes);
     Ok(PlacementReport {
         volumes: vec![VolumeReport { true_bytes: is_rounded.then_some(order.virtual_bytes), ..sizes }],

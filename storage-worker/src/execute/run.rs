@@ -287,12 +287,14 @@ async fn send_placement(
     // The receiver's volumes may have other ids, but they have the same order.
     let finished = resumed.map_or(0, |point| point.finished.len());
     let mut done = resumed.and_then(|point| point.partial.as_ref()).map(|(_, prefix)| prefix);
-    files.iter().take(finished).for_each(|(_, _, stat)| tracker.add(stat.bytes));
+    for (_, _, stat) in files.iter().take(finished) {
+        tracker.add(stat.bytes);
+    }
     for (ordinal, (sent, file, stat)) in (0_u32..).zip(files).skip(finished) {
-        let true_bytes = sent.true_bytes().filter(|_| order.is_export);
+        let actual_bytes = if order.is_export { sent.true_bytes() } else { None };
         let sending = SendOptions {
             ordinal,
-            true_bytes,
+            true_bytes: actual_bytes,
             verification: Verification { recorded: sent.recorded, digest_only: order.digest_only },
             stamp: resumed.map(|_| stamp),
             threads: domain.io_threads(),
@@ -307,7 +309,7 @@ async fn send_placement(
             file_bytes: answer.file_bytes,
             allocated_bytes: stat.allocated_bytes,
             virtual_bytes: known.map_or(answer.file_bytes, |known| known.virtual_bytes),
-            true_bytes,
+            true_bytes: actual_bytes,
             hash: answer.checksums.blake3,
             digest: answer.checksums.digest,
             qcow2: known.and_then(|known| known.qcow2.clone()),
@@ -328,11 +330,11 @@ async fn send_chain(
     };
     let (requests, context) = (context.incoming.take(), &*context);
     let form = order.form.as_deref();
-    let (beneath, overlay) = match form {
-        Some(ExportForm::Increment { beneath, backing, backing_format, increment }) => {
+    let (lower_layers, overlay) = match form {
+        Some(ExportForm::Increment { beneath: lower_layers, backing, backing_format, increment }) => {
             let extension = serde_json::to_vec(increment).map_err(|error| invalid(error.to_string()))?;
             (
-                *beneath,
+                *lower_layers,
                 Some(Overlay {
                     backing: BackingFile { name: backing.clone(), format: backing_format.as_str() },
                     extension,
@@ -344,17 +346,24 @@ async fn send_chain(
     let mut files = Vec::new();
     for known in &order.flattened {
         let file = open_volume(domain, order.placement, known.volume).await?;
-        if known.recorded.digest.is_none() && files.len() >= beneath && !matches!(form, Some(ExportForm::Ranges { .. }))
+        if known.recorded.digest.is_none()
+            && files.len() >= lower_layers
+            && !matches!(form, Some(ExportForm::Ranges { .. }))
         {
             verify_source(&file, known, domain.io_threads(), context, || {}).await?;
         }
         files.push((known, file));
     }
-    let mut chain = read_chain(files, beneath, &context.cancel)?;
-    if let Some(ExportForm::Ranges { beneath }) = form {
+    let mut chain = read_chain(files, lower_layers, &context.cancel)?;
+    if let Some(ExportForm::Ranges { beneath: lower_layers }) = form {
         let report = sizes_report(sent.volume, 0, 0, chain.virtual_bytes());
-        send_ranges(chain, *beneath, requests.ok_or_else(|| invalid("the order has no incoming stream"))?, outgoing)
-            .await?;
+        send_ranges(
+            chain,
+            *lower_layers,
+            requests.ok_or_else(|| invalid("the order has no incoming stream"))?,
+            outgoing,
+        )
+        .await?;
         return Ok(PlacementReport { volumes: vec![report] });
     }
     chain.blake3 = !order.digest_only;

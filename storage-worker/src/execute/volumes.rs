@@ -102,17 +102,18 @@ pub(super) fn layer_format(format: VolumeFormat, backing: Option<&str>) -> Layer
 }
 
 /// The chain of these volumes, which are only read, so their bitmaps and internal snapshots need no refusal. The
-/// first `beneath` stay below the result, and the others are verified while they are read.
+/// first `lower_layers` stay below the result, and the others are verified while they are read.
 pub(super) fn read_chain<'v>(
     volumes: impl IntoIterator<Item = (&'v CatalogVolume, Arc<dyn DomainFile>)>,
-    beneath: usize,
+    lower_layers: usize,
     cancel: &CancelFlag,
 ) -> Result<Chain, OrderError> {
-    let (mut builder, mut below) = (ChainBuilder::default(), None::<String>);
+    let mut builder = ChainBuilder::default();
+    let mut below = None::<String>;
     for (position, (known, file)) in volumes.into_iter().enumerate() {
         builder.beneath(file, layer_format(known.format, below.as_deref()), cancel)?;
-        builder.expect_digest(known.recorded.digest.filter(|_| position >= beneath));
+        builder.expect_digest(if position >= lower_layers { known.recorded.digest } else { None });
         below = Some(known.volume.to_string());
     }
-    Ok(builder.finish(beneath))
+    Ok(builder.finish(lower_layers))
 }

@@ -155,13 +155,13 @@ impl ChainBuilder {
         self.layers.is_empty()
     }
 
-    /// The chain; its first `beneath` layers stay.
+    /// The chain; its first `lower_layers` layers stay.
     #[must_use]
-    pub fn finish(self, beneath: usize) -> Chain {
+    pub fn finish(self, lower_layers: usize) -> Chain {
         Chain {
             layers: self.layers,
             bytes: Arc::new(self.bytes),
-            beneath,
+            beneath: lower_layers,
             blake3: true,
             may_share_blocks: true,
             baseline: None,
@@ -231,11 +231,11 @@ impl Chain {
     }
 
     pub(super) fn look(&mut self, lowest: usize, offset: u64, mut limit: u64) -> Result<(Piece, u64), FlattenError> {
-        let shown_beneath = self.layers.get(..lowest).unwrap_or_default().iter().map(|layer| layer.virtual_bytes).max();
+        let lower_bytes = self.layers.get(..lowest).unwrap_or_default().iter().map(|layer| layer.virtual_bytes).max();
         for (number, layer) in self.layers.iter_mut().enumerate().skip(lowest).rev() {
             if offset >= layer.virtual_bytes {
                 // Past the end of a layer, the layers above read zeros, whatever the deeper layers hold.
-                return Ok(match shown_beneath {
+                return Ok(match lower_bytes {
                     Some(bytes) if offset < bytes => (Piece::Zero, limit.min(bytes - offset)),
                     _ => (Piece::Unallocated, limit),
                 });

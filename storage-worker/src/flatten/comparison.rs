@@ -52,10 +52,10 @@ impl<'p> Comparison<'p> {
         let Some((start, length)) = self.ahead.iter().flatten().map(|plan| (plan.start, plan.length)).min() else {
             return Ok(None);
         };
-        let [new, old] = self
-            .ahead
-            .each_mut()
-            .map(|ahead| ahead.take_if(|plan| plan.start == start).unwrap_or_else(|| UnitPlan::empty(start, length)));
+        let take_unit = |ahead: &mut Option<UnitPlan>| {
+            ahead.take_if(|plan| plan.start == start).unwrap_or_else(|| UnitPlan::empty(start, length))
+        };
+        let [new, old] = self.ahead.each_mut().map(take_unit);
         Ok(Some((new, Some(old))))
     }
 
@@ -66,17 +66,19 @@ impl<'p> Comparison<'p> {
         new: &mut UnitRead,
         old: &UnitRead,
     ) -> Result<(), FlattenError> {
-        let (start, end) = (new.plan.start, new.plan.start + new.plan.length as u64);
+        let start = new.plan.start;
+        let end = new.plan.start + new.plan.length as u64;
         let clusters = new.plan.clusters.iter_mut().zip((start..end).step_by(TARGET_CLUSTER_BYTES));
         for ((cluster, offset), (hash, old_hash)) in clusters.zip(new.blocks.iter().zip(&old.blocks)) {
-            *cluster = match hash {
-                _ if hash == old_hash => ClusterKind::Unallocated,
-                Some(_) => ClusterKind::Data,
-                None => ClusterKind::Zero,
-            };
-            if hash != old_hash && self.anchor_layers > 0 {
+            if hash == old_hash {
+                *cluster = ClusterKind::Unallocated;
+                continue;
+            }
+            *cluster = if hash.is_some() { ClusterKind::Data } else { ClusterKind::Zero };
+            if self.anchor_layers > 0 {
                 let length = (end - offset).min(TARGET_CLUSTER_BYTES as u64);
-                if chain.look(self.anchor_layers, offset, length)? == (Piece::Unallocated, length) {
+                let above_anchor = chain.look(self.anchor_layers, offset, length)?;
+                if above_anchor == (Piece::Unallocated, length) {
                     return Err(FlattenError::Diverged { offset });
                 }
             }

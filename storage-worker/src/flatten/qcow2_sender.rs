@@ -164,7 +164,9 @@ fn clusters_of(map: UnitMap) -> impl Iterator<Item = usize> {
 fn l2_table(layout: &mut NewImage, index: u64, maps: &[UnitMap], zeros: &[UnitMap], mut offset: u64) -> Vec<u64> {
     layout.enter(index * TABLE_SPAN);
     for (start, map) in units_of(index, zeros) {
-        clusters_of(map).for_each(|number| layout.zero(start + number as u64 * CLUSTER_BYTES));
+        for number in clusters_of(map) {
+            layout.zero(start + number as u64 * CLUSTER_BYTES);
+        }
     }
     for (start, map) in units_of(index, maps) {
         for number in clusters_of(map) {

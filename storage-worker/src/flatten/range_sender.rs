@@ -12,43 +12,50 @@ use crate::order::Checksums;
 use crate::order::PIECE_BYTES_MAX;
 use crate::order::Piece;
 
-/// Sends the ranges that read as zeros, and those that no layer above the first `beneath` holds, each as a volume of
-/// holes. Then it answers each hole from `requests` with its data, until they end.
+/// Sends the ranges that read as zeros, and those that no layer above the first `lower_layers` holds, each as a
+/// volume of holes. Then it answers each hole from `requests` with its data, until they end.
 ///
 /// # Errors
 /// See [`FlattenError`].
 pub async fn send_ranges(
     mut chain: Chain,
-    beneath: usize,
+    lower_layers: usize,
     mut requests: mpsc::Receiver<Piece>,
     outgoing: &mpsc::Sender<Piece>,
 ) -> Result<(), FlattenError> {
     let send = async |piece| outgoing.send(piece).await.map_err(|_| CopyError::Cancelled);
     let bytes = chain.virtual_bytes();
-    for (ordinal, lowest) in (0..).zip([0, beneath]) {
+    for (ordinal, lowest) in (0..).zip([0, lower_layers]) {
         send(Piece::Open { ordinal, bytes, digest_only: true }).await?;
-        let (mut at, mut start) = (if ordinal == 1 && beneath == 0 { bytes } else { 0 }, None);
+        // Without lower layers, the second map has no ranges.
+        let is_empty_map = ordinal == 1 && lower_layers == 0;
+        let mut at = if is_empty_map { bytes } else { 0 };
+        let mut hole_start = None;
         while at < bytes {
             let (content, length) = chain.look(lowest, at, bytes - at)?;
-            if content == Content::Unallocated || (lowest == 0 && content == Content::Zero) {
-                start.get_or_insert(at);
-            } else if let Some(offset) = start.take() {
+            let is_hole = content == Content::Unallocated || (lowest == 0 && content == Content::Zero);
+            if is_hole {
+                hole_start.get_or_insert(at);
+            } else if let Some(offset) = hole_start.take() {
                 send(Piece::Hole { offset, length: at - offset }).await?;
             }
             at += length.max(1);
         }
-        if let Some(offset) = start {
+        if let Some(offset) = hole_start {
             send(Piece::Hole { offset, length: bytes - offset }).await?;
         }
         send(Piece::End { bytes, hash: Checksums::default() }).await?;
     }
     while let Some(Piece::Hole { offset, length }) = requests.recv().await {
-        if !(1..=PIECE_BYTES_MAX as u64).contains(&length) || offset.saturating_add(length) > bytes {
+        let has_valid_length = (1..=PIECE_BYTES_MAX as u64).contains(&length);
+        let is_within_disk = offset.saturating_add(length) <= bytes;
+        if !has_valid_length || !is_within_disk {
             return Err(FlattenError::Order(format!(
                 "{length} bytes at offset {offset} cannot be read from {bytes} bytes"
             )));
         }
-        let (mut buffer, length) = (Buffer::take(), length as usize);
+        let mut buffer = Buffer::take();
+        let length = length as usize;
         chain.read(buffer.bytes_mut().get_mut(..length).unwrap_or_default(), offset)?;
         send(Piece::Data { offset, bytes: Bytes::from_owner(buffer).slice(..length) }).await?;
     }

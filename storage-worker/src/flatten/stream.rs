@@ -157,7 +157,11 @@ impl Stream {
         if self.target.read_at(unit, start).map_err(CopyError::Target)? < filled {
             return Err(CopyError::OtherCheckpoint);
         }
-        unit.get_mut(..TARGET_CLUSTER_BYTES).filter(|_| index == 0).unwrap_or_default().fill(0);
+        if index == 0
+            && let Some(header) = unit.get_mut(..TARGET_CLUSTER_BYTES)
+        {
+            header.fill(0);
+        }
         Ok(UnitBuffer { buffer, filled, origins: Vec::new() })
     }
 
@@ -199,7 +203,9 @@ impl Stream {
         let (head, tail) = place.split_at_mut(bytes.len().min(place.len()));
         head.copy_from_slice(bytes.get(..head.len()).unwrap_or_default());
         tail.fill(0);
-        if let Some((layer, offset)) = from.filter(|_| bytes.len() == TARGET_CLUSTER_BYTES) {
+        if let Some((layer, offset)) = from
+            && bytes.len() == TARGET_CLUSTER_BYTES
+        {
             let origins = &mut self.filling.origins;
             match origins.last_mut() {
                 Some(last)

@@ -71,7 +71,7 @@ impl Buckets {
         let nanos = debt.checked_div(self.pace.bytes_per_second.into()).filter(|nanos| *nanos > 0);
         let wait = nanos.map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)).min(RECHECK));
         let wait = if self.pace.paused { Some(RECHECK) } else { wait };
-        wait.filter(|_| !self.is_exempt)
+        if self.is_exempt { None } else { wait }
     }
 
     fn charge(&mut self, direction: Direction, bytes: i128) {

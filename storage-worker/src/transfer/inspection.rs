@@ -120,9 +120,10 @@ impl Inspector {
             from_pool,
         };
         devices.iter().try_for_each(|device| self.require_reach(device))?;
-        let order = match devices.is_empty() {
-            true => Order::InspectDomain(order),
-            false => Order::InspectLuns(InspectLuns { inspect: order, devices }),
+        let order = if devices.is_empty() {
+            Order::InspectDomain(order)
+        } else {
+            Order::InspectLuns(InspectLuns { inspect: order, devices })
         };
         match self.run(order).await? {
             Done::Inspected(page) => Ok(wire::InspectDomainResponse {

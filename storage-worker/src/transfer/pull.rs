@@ -88,7 +88,8 @@ impl PullClient {
                 .unwrap_or_else(|_| Err(Status::unavailable("the request timed out")));
             let refusal = match opened {
                 Ok(response) => {
-                    let resume = resume.filter(|_| response.metadata().contains_key(RESUMES_HEADER));
+                    let source_resumes = response.metadata().contains_key(RESUMES_HEADER);
+                    let resume = if source_resumes { resume } else { None };
                     return Ok((response.into_inner(), resume));
                 }
                 Err(status) if net::is_connect_failure(&status) => {

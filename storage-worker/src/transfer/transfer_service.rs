@@ -84,7 +84,7 @@ impl TransferService for Transfers {
         let open = opening(&mut stream).await?;
         let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
         let (answer, mut answered) = oneshot::channel();
-        let offer = FileOffer::from_wire(&open.file_offer).filter(|_| open.offset == 0);
+        let offer = if open.offset == 0 { FileOffer::from_wire(&open.file_offer) } else { None };
         // An empty channel has room for one.
         let _ = to.try_send(Piece::Open { ordinal: 0, bytes: open.file_size, digest_only: open.digest_only });
         self.tickets

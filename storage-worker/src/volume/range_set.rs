@@ -12,8 +12,11 @@ impl RangeSet {
         if start >= end {
             return;
         }
-        while let Some((&other_end, &other_start)) = self.0.range(start..).next().filter(|(_, other)| **other <= end) {
-            (start, end) = (start.min(other_start), end.max(other_end));
+        while let Some((&other_end, &other_start)) = self.0.range(start..).next()
+            && other_start <= end
+        {
+            start = start.min(other_start);
+            end = end.max(other_end);
             self.0.remove(&other_end);
         }
         self.0.insert(end, start);
@@ -28,7 +31,8 @@ impl RangeSet {
     /// The first range below `end` that is not in the set.
     pub fn first_gap(&self, end: u64) -> Option<Range<u64>> {
         let start = self.first_in(0..end).filter(|first| first.start == 0).map_or(0, |first| first.end);
-        Some(start..self.first_in(start..end).map_or(end, |next| next.start)).filter(|gap| !gap.is_empty())
+        let gap_end = self.first_in(start..end).map_or(end, |next| next.start);
+        Some(start..gap_end).filter(|gap| !gap.is_empty())
     }
 
     /// The parts of `within` that are not in the set.

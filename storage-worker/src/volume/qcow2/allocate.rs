@@ -96,7 +96,7 @@ impl<'f> ClusterAllocator<'f> {
     /// Whether the cluster at a guest address hid the backing file before this batch.
     pub fn holds(&mut self, guest: u64) -> Result<bool, Qcow2Error> {
         let table = self.table_of(guest);
-        if self.asked.as_ref().is_none_or(|(asked, _)| *asked != table) {
+        if self.asked.as_ref().is_none_or(|(cached, _)| *cached != table) {
             let bytes = match self.table_at(table) {
                 0 => Vec::new(),
                 offset => {

@@ -61,7 +61,9 @@ pub fn rename_backing(file: &dyn DomainFile, to: &str) -> Result<(), Qcow2Error>
         file.sync()?;
     }
     let fields = offset.to_be_bytes().into_iter().chain((to.len() as u32).to_be_bytes());
-    sector.iter_mut().skip(OFFSET_AT).zip(fields).for_each(|(byte, new)| *byte = new);
+    for (byte, new) in sector.iter_mut().skip(OFFSET_AT).zip(fields) {
+        *byte = new;
+    }
     file.write_at(&sector, 0)?;
     Ok(file.sync()?)
 }

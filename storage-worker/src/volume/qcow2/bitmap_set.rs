@@ -87,11 +87,11 @@ impl<'f> BitmapSet<'f> {
         Self { planned: recording.map(PlannedBitmap::empty_like).collect() }
     }
 
-    /// The bitmaps of the layer that replaces `merged`, between `beneath` and `above`. Each list is base first.
+    /// The bitmaps of the layer that replaces `merged`, between `lower` and `above`. Each list is base first.
     #[must_use]
-    pub fn merged(beneath: &[LayerBitmaps<'f>], merged: &[LayerBitmaps<'f>], above: &[LayerBitmaps<'f>]) -> Self {
+    pub fn merged(lower: &[LayerBitmaps<'f>], merged: &[LayerBitmaps<'f>], above: &[LayerBitmaps<'f>]) -> Self {
         let names: BTreeSet<&Vec<u8>> = merged.iter().flat_map(|layer| layer.by_name.keys()).collect();
-        Self { planned: names.into_iter().filter_map(|name| merge(name, beneath, merged, above)).collect() }
+        Self { planned: names.into_iter().filter_map(|name| merge(name, lower, merged, above)).collect() }
     }
 
     #[must_use]
@@ -113,7 +113,7 @@ impl<'f> BitmapSet<'f> {
 
 fn merge<'f>(
     name: &[u8],
-    beneath: &[LayerBitmaps<'f>],
+    lower: &[LayerBitmaps<'f>],
     merged: &[LayerBitmaps<'f>],
     above: &[LayerBitmaps<'f>],
 ) -> Option<PlannedBitmap<'f>> {
@@ -128,7 +128,7 @@ fn merge<'f>(
     }
     let mut planned = PlannedBitmap::empty_like(top);
     // The merge would hide a gap, so the bitmap is marked as inconsistent instead.
-    let mut has_gap = !below.is_empty() && beneath.iter().any(has);
+    let mut has_gap = !below.is_empty() && lower.iter().any(has);
     for layer in holders {
         let found = layer.by_name.get(name);
         has_gap |= !found.is_some_and(|bitmap| bitmap.is_enabled);

@@ -180,7 +180,9 @@ fn each_dirty_range(
             let bytes = read_bytes(&image, offset, index(to.div_ceil(8) - from / 8))?;
             for (number, byte) in (from / 8..).zip(bytes).filter(|(_, byte)| *byte != 0) {
                 let bits = from.max(number * 8)..to.min(number * 8 + 8);
-                bits.filter(|bit| byte >> (bit % 8) & 1 == 1).for_each(|bit| each(bit * grain..(bit + 1) * grain));
+                for bit in bits.filter(|bit| byte >> (bit % 8) & 1 == 1) {
+                    each(bit * grain..(bit + 1) * grain);
+                }
             }
         }
         from = to;

@@ -26,7 +26,10 @@ impl ClusterUsage {
     pub fn new(file_bytes: u64, cluster_bits: u32) -> Result<Self, Qcow2Error> {
         let clusters = file_bytes.div_ceil(1 << cluster_bits);
         let too_many = || Qcow2Error::Unsupported(format!("a file of {clusters} clusters, more than {CLUSTERS_MAX},"));
-        let count = usize::try_from(clusters).ok().filter(|_| clusters <= CLUSTERS_MAX).ok_or_else(too_many)?;
+        if clusters > CLUSTERS_MAX {
+            return Err(too_many());
+        }
+        let count = usize::try_from(clusters).map_err(|_| too_many())?;
         Ok(Self {
             cluster_bits,
             file_bytes,

@@ -73,7 +73,9 @@ pub(super) fn extension_in(head: &[u8], kind: u32) -> Option<&[u8]> {
         let after = rest.get(8..).unwrap_or_default();
         let Some(content) = after.get(..length as usize) else { break };
         // QEMU uses the last one.
-        found = Some(content).filter(|_| own == kind).or(found);
+        if own == kind {
+            found = Some(content);
+        }
         rest = after.get(content.len().next_multiple_of(8)..).unwrap_or_default();
     }
     found

@@ -101,7 +101,7 @@ pub struct Header {
 /// The virtual size in an image's first bytes; `None` if they are not a qcow2 header. Nothing else is validated.
 #[must_use]
 pub fn virtual_bytes_in(head: &[u8]) -> Option<u64> {
-    u64_at(head, 24).filter(|_| u32_at(head, 0) == Some(MAGIC))
+    if u32_at(head, 0) == Some(MAGIC) { u64_at(head, 24) } else { None }
 }
 
 /// Reads the virtual size from a file's header; `None` if it is not qcow2. Nothing else is validated.
@@ -189,7 +189,7 @@ impl Header {
         let has_bitmaps = version == 3 && fields.u64(88) & AUTOCLEAR_BITMAPS != 0;
         let bitmaps = read_extensions(image, header_bytes, header.cluster_bytes())?;
         // Without its autoclear bit the extension is stale: some program wrote the image without knowing bitmaps.
-        header.bitmaps = bitmaps.filter(|_| has_bitmaps);
+        header.bitmaps = if has_bitmaps { bitmaps } else { None };
         Ok(header)
     }
 

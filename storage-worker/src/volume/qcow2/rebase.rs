@@ -98,7 +98,9 @@ fn sector(image: &FileImage<'_>, header: &Header, format: Option<&str>) -> Resul
     let length = u32_at(&old, HEADER_LENGTH_AT).and_then(|length| usize::try_from(length).ok()).unwrap_or(usize::MAX);
     let stored_format = backing_format(&old, length)?;
     let mut sector = old.get(..length).ok_or_else(too_long)?.to_vec();
-    if let Some(format) = format.map(str::as_bytes).or(stored_format).filter(|_| header.backing.is_some()) {
+    if header.backing.is_some()
+        && let Some(format) = format.map(str::as_bytes).or(stored_format)
+    {
         sector.extend(BACKING_FORMAT.to_be_bytes().iter().skip(4));
         sector.extend(u32::try_from(format.len()).unwrap_or(0).to_be_bytes());
         sector.extend(format);

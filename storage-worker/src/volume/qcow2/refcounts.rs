@@ -155,7 +155,10 @@ pub fn allocated_end(file: &dyn DomainFile) -> Result<Option<(u64, u64)>, Qcow2E
         blocks.push(RefcountBlock { index, offset });
         Ok(())
     })?;
-    for block in blocks.iter().rev().filter(|_| !header.dirty) {
+    if header.dirty {
+        return Ok(None);
+    }
+    for block in blocks.iter().rev() {
         let counts = read_bytes(&image, block.offset, header.cluster_bytes() as usize)?;
         // Whole pages are compared first, which is quick.
         let used = counts.chunks(512).rposition(|page| page != [0; 512]).map_or(0, |page| (page + 1) * 512);

@@ -33,9 +33,12 @@ impl UsedBytes {
     }
 
     pub fn add(&mut self, range: Range<u64>) {
-        let whole = range.start.div_ceil(1 << self.cluster_bits)..range.end >> self.cluster_bits;
+        let first_whole = range.start.div_ceil(1 << self.cluster_bits);
+        let end_of_whole = range.end >> self.cluster_bits;
+        let whole = first_whole..end_of_whole;
         if whole.is_empty() {
-            return self.parts.insert(range);
+            self.parts.insert(range);
+            return;
         }
         self.parts.insert(range.start..whole.start << self.cluster_bits);
         self.parts.insert(whole.end << self.cluster_bits..range.end);
@@ -92,7 +95,8 @@ pub fn used_ranges(file: &dyn DomainFile, cancel: &CancelFlag) -> Result<(RangeS
 
 /// The number of clusters that have a refcount, but that no table refers to. A dirty image has no valid refcounts.
 pub fn leaked_clusters(file: &dyn DomainFile, cancel: &CancelFlag) -> Result<u64, Qcow2Error> {
-    let (header, image) = (super::read_foreign_header(file)?, FileImage::new(file)?);
+    let header = super::read_foreign_header(file)?;
+    let image = FileImage::new(file)?;
     if header.dirty {
         return Ok(0);
     }
