@@ -1,4 +1,4 @@
-//! The two ends of an attempt: the checks before its order runs, and the report on its outcome.
+//! Checks an assignment before its order runs, and builds the report on its outcome.
 //!
 //! - `validation`, `allowed_paths`: decode and validate an assignment; the `--reach` check.
 //! - `report`: an order's outcome as a report.

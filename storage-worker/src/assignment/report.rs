@@ -125,10 +125,10 @@ fn is_raw(order: &Order, volume: uuid::Uuid) -> bool {
 
 fn volume(order: &Order, report: &order::VolumeReport) -> VolumeResult {
     // The cluster keeps a raw volume's size before rounding; `file_size` is the rounded one.
-    let true_bytes = report.true_bytes.filter(|_| is_raw(order, report.volume));
+    let actual_bytes = if is_raw(order, report.volume) { report.true_bytes } else { None };
     VolumeResult {
         volume: VolumeId::from_uuid(report.volume),
-        virtual_size: true_bytes.unwrap_or(report.virtual_bytes),
+        virtual_size: actual_bytes.unwrap_or(report.virtual_bytes),
         file_size: report.file_bytes,
         allocated_bytes: report.allocated_bytes,
         blake3: report.hash.map(|hash| hash.0),
@@ -188,9 +188,11 @@ pub(crate) fn is_host_specific(order: &Order, answer: &Report) -> bool {
 pub(crate) fn at_worker(answer: Report, worker: &str) -> Report {
     match answer {
         Report::Refused(mut refusal) if is_of_host(&refusal) => {
-            refusal.message = match LEASE_FAILURES.iter().any(|code| refusal.reason == *code) {
-                true => format!("worker {worker} {}", refusal.message).into(),
-                false => format!("{} at worker {worker}", refusal.message).into(),
+            let is_lease_failure = LEASE_FAILURES.iter().any(|code| refusal.reason == *code);
+            refusal.message = if is_lease_failure {
+                format!("worker {worker} {}", refusal.message).into()
+            } else {
+                format!("{} at worker {worker}", refusal.message).into()
             };
             Report::Refused(refusal)
         }

@@ -48,7 +48,10 @@ pub(crate) fn decode(message: &v1::Assignment, identity: PoolIdentity) -> Result
 /// Decodes a later version of a running attempt's assignment, of which only the extents are used.
 pub(crate) fn decode_update(message: &v1::Assignment) -> Result<Assignment, Malformed> {
     let assignment = wire::read_assignment(message)?;
-    flaw_of_extents(assignment.order.domain()).map_or(Ok(assignment), |flaw| Err(Malformed(flaw.to_owned())))
+    if let Some(flaw) = flaw_of_extents(assignment.order.domain()) {
+        return Err(Malformed(flaw.to_owned()));
+    }
+    Ok(assignment)
 }
 
 /// `identity` is that of the session.
@@ -56,8 +59,10 @@ pub(crate) fn validate(assignment: &Assignment, identity: PoolIdentity, reach: &
     if let Some(flaw) = flaw(assignment, identity) {
         return Err(Rejection::Invalid(Malformed(flaw.to_owned())));
     }
-    let outside = assignment.paths().into_iter().find(|path| !reach.covers(path));
-    outside.map_or(Ok(()), |path| Err(Rejection::OutOfReach(path)))
+    if let Some(path) = assignment.paths().into_iter().find(|path| !reach.covers(path)) {
+        return Err(Rejection::OutOfReach(path));
+    }
+    Ok(())
 }
 
 fn flaw(assignment: &Assignment, identity: PoolIdentity) -> Option<&'static str> {
@@ -100,7 +105,8 @@ fn flaw(assignment: &Assignment, identity: PoolIdentity) -> Option<&'static str>
 }
 
 fn flaw_of_luns(Assignment { order, lease, extent_bytes, .. }: &Assignment) -> Option<&'static str> {
-    let (root, domains) = (order.domain(), order.domains());
+    let root = order.domain();
+    let domains = order.domains();
     if root.extents.is_some() && !extent_bytes.is_some_and(is_extent_size) {
         return Some("its extents have no valid size");
     }
@@ -165,7 +171,8 @@ fn flaw_of_pull(order: &BuildChain, from: &PullSource) -> Option<&'static str> {
     copies.ne(order.layers.iter().cloned()).then_some("every layer of a pull must be a byte copy of its source volume")
 }
 
-/// Adds the time, which new files record for display, and has a pulled chain received volume by volume.
+/// Turns the build of a pulled chain into an order that receives it volume by volume, and adds the time, which new
+/// files record for display.
 pub(crate) fn complete(assignment: &mut Assignment, now_s: u64) {
     if let (Order::BuildChain(order), Some(Stream::Pull(from))) = (&assignment.order, &assignment.stream) {
         let mut placement = order.placement.clone();
@@ -216,7 +223,7 @@ mod tests {
         let source = v1::BuildSource {
             placement_id: ID.into(),
             volumes: vec![v1::VolumeSpec { digest: vec![8; 32].into(), ..volume() }],
-            domain: domain("/a").filter(|_| !is_pulled),
+            domain: if is_pulled { None } else { domain("/a") },
             pull: is_pulled.then(v1::PullSource::default),
             ..Default::default()
         };
@@ -229,8 +236,12 @@ mod tests {
     }
 
     fn decoded(order: WireOrder) -> Assignment {
-        let (token, transaction_id) = ("3-7-0".into(), ID.into());
-        let message = v1::Assignment { token, transaction_id, order: Some(order), ..Default::default() };
+        let message = v1::Assignment {
+            token: "3-7-0".into(),
+            transaction_id: ID.into(),
+            order: Some(order),
+            ..Default::default()
+        };
         let old = decode(&message, PoolIdentity::default()).unwrap();
         assert_eq!(decode(&wire::assignment(&old, None), PoolIdentity::default()).as_ref(), Ok(&old));
         old
@@ -262,7 +273,8 @@ mod tests {
 
     #[test]
     fn every_new_lun_must_be_in_reach_and_every_run_valid() {
-        let (identity, base) = (PoolIdentity::default(), decoded(WireOrder::Build(build(link(), false))));
+        let identity = PoolIdentity::default();
+        let base = decoded(WireOrder::Build(build(link(), false)));
         let root = identity.root(Default::default(), Location::Block { device: "/dev/a".into() });
         let extend = |domain, device: &str| {
             let order = Order::ExtendDomain(ExtendDomain { domain, devices: vec![device.to_owned()] });

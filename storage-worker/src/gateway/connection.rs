@@ -206,7 +206,8 @@ impl Gateway {
             Some(link) => {
                 let silent = link.heard_ms + self.lease.timeout_ms();
                 // A full link is checked again at the next ping.
-                let report = self.outbox.next_due_ms().filter(|_| link.room() > 0).unwrap_or(u64::MAX);
+                let due_ms = self.outbox.next_due_ms().unwrap_or(u64::MAX);
+                let report = if link.room() > 0 { due_ms } else { u64::MAX };
                 silent.min(link.ping_at_ms).min(report)
             }
         };

@@ -20,10 +20,10 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Starts a new or resumed session that was requested at `asked_ms`.
-    pub(super) fn begin(&mut self, ttl_ms: u64, asked_ms: u64) {
+    /// Starts a new or resumed session that was requested at `requested_ms`.
+    pub(super) fn begin(&mut self, ttl_ms: u64, requested_ms: u64) {
         self.ttl_ms = ttl_ms;
-        self.until_ms = asked_ms + ttl_ms;
+        self.until_ms = requested_ms + ttl_ms;
         self.sent.clear();
     }
 

@@ -60,9 +60,10 @@ impl Pending {
     /// It is encoded only now, because the next member may be of another release.
     fn message(&self, token: &str, encoded_orders: bool) -> v1::Report {
         let empty = v1::Report { token: token.to_owned(), sequence: self.sequence, ..Default::default() };
-        match encoded_orders {
-            true => v1::Report { encoded: wire::report(&self.report), ..empty },
-            false => v1::Report { outcome: Some(legacy::report(&self.report)), ..empty },
+        if encoded_orders {
+            v1::Report { encoded: wire::report(&self.report), ..empty }
+        } else {
+            v1::Report { outcome: Some(legacy::report(&self.report)), ..empty }
         }
     }
 }
@@ -158,7 +159,9 @@ impl Outbox {
     /// Updates an assigned lockspace's state. It is sent, and the result is true, if more than a countdown has changed.
     pub(crate) fn lockspace(&self, report: LockspaceReport) -> bool {
         let without_countdowns = |mut report: LockspaceReport| {
-            report.hosts.iter_mut().for_each(|host| host.dead_in_ms = 0);
+            for host in &mut report.hosts {
+                host.dead_in_ms = 0;
+            }
             report
         };
         let mut content = self.content();
@@ -184,7 +187,8 @@ impl Outbox {
     }
 
     pub(super) fn on_reply(&self, reply: RunReply) {
-        if let Some(question) = self.content().question.take_if(|asked| asked.request.sequence == reply.sequence) {
+        if let Some(question) = self.content().question.take_if(|question| question.request.sequence == reply.sequence)
+        {
             let _ = question.reply.send(reply);
         }
     }
@@ -192,10 +196,14 @@ impl Outbox {
     /// Marks everything as unsent, after a switch to another member.
     pub(super) fn rewind(&self) {
         let mut content = self.content();
-        content.reports.values_mut().for_each(|pending| pending.sent_ms = None);
+        for pending in content.reports.values_mut() {
+            pending.sent_ms = None;
+        }
         content.domains_to_send = content.domains.keys().map(|id| (id.clone(), ())).collect();
         content.lockspaces_are_due |= !content.lockspaces.is_empty();
-        content.question.iter_mut().for_each(|question| question.due_ms = 0);
+        if let Some(question) = &mut content.question {
+            question.due_ms = 0;
+        }
     }
 
     /// Returns up to `limit` messages that are due.
@@ -215,7 +223,7 @@ impl Outbox {
         }
         content.question.take_if(|question| question.reply.is_closed());
         if let Some(question) =
-            content.question.as_mut().filter(|asked| asked.due_ms <= now_ms && messages.len() < limit)
+            content.question.as_mut().filter(|question| question.due_ms <= now_ms && messages.len() < limit)
         {
             question.due_ms = now_ms + REPEAT_MS;
             messages.push(WorkerMessage { message: Some(Message::Run(question.request.clone())) });
@@ -288,14 +296,14 @@ mod tests {
         assert_eq!([0, 1, REPEAT_MS].map(|now_ms| outbox.due(now_ms, 100, true).len()), [1, 0, 1]);
         drop(abandoned);
         assert!(outbox.due(2 * REPEAT_MS, 100, true).is_empty());
-        let mut asked = outbox.ask(Request::End(Default::default()));
+        let mut pending_reply = outbox.ask(Request::End(Default::default()));
         let sent = outbox.due(0, 100, true);
         outbox.rewind();
         assert_eq!(outbox.due(0, 100, true), sent);
         outbox.on_reply(RunReply { sequence: 1, ..RunReply::default() });
-        assert!(asked.try_recv().is_err());
+        assert!(pending_reply.try_recv().is_err());
         outbox.on_reply(RunReply { sequence: 2, ..RunReply::default() });
-        assert!(asked.try_recv().is_ok() && outbox.next_due_ms().is_none());
+        assert!(pending_reply.try_recv().is_ok() && outbox.next_due_ms().is_none());
     }
 
     #[test]

@@ -105,7 +105,7 @@ impl Sanlock {
         if let Some((_, status)) = kept.as_ref().filter(|(at, _)| at.elapsed() < STATUS_KEPT) {
             return status.clone();
         }
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let status = self.promptly(async {
             let body = self.query(Command::Status, protocol::LOCKSPACE_STATE, &[]).await?;
             Ok(Arc::from(State::decode_all(&body.unwrap_or_default())?))
@@ -113,8 +113,8 @@ impl Sanlock {
         let status = status.await;
         // A timeout is shared too, so that the domains do not wait for it one after the other.
         *kept = match &status {
-            Ok(_) => Some((asked, status.clone())),
-            Err(_) => (asked.elapsed() >= ANSWER_WITHIN).then(|| (Instant::now(), status.clone())),
+            Ok(_) => Some((requested_at, status.clone())),
+            Err(_) => (requested_at.elapsed() >= ANSWER_WITHIN).then(|| (Instant::now(), status.clone())),
         };
         status
     }

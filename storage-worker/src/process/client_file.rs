@@ -43,12 +43,17 @@ struct Client {
 impl Client {
     /// Returns `None` if the client is on another host, or passes no regular file.
     fn connect(offer: FileOffer) -> Option<(Self, Arc<dyn DomainFile>)> {
-        let (mut socket, mut proof) = (offer.connect().ok()?, [0; 32]);
+        let mut socket = offer.connect().ok()?;
         socket.set_nonblocking(false).ok()?;
         socket.set_read_timeout(Some(OFFER_TIMEOUT)).ok()?;
         socket.write_all(offer.worker_proof().as_bytes()).ok()?;
-        let file = receive_descriptor(&socket, &mut proof).ok()?.filter(|_| offer.client_proof() == proof)?;
-        if !rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(&file).ok()?.st_mode).is_file() {
+        let mut proof = [0_u8; 32];
+        let file = receive_descriptor(&socket, &mut proof).ok()??;
+        if offer.client_proof() != proof {
+            return None;
+        }
+        let stat = rustix::fs::fstat(&file).ok()?;
+        if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
             return None;
         }
         socket.set_read_timeout(None).ok()?;
@@ -109,7 +114,8 @@ pub(super) fn read(offer: FileOffer, bytes: u64, digest_only: bool, order: &mpsc
 /// write to `forward`. Without a file, it leaves all pieces in the channel. Blocks.
 pub(super) fn write(offer: FileOffer, pieces: &mut mpsc::Receiver<Piece>, forward: impl Fn(Piece)) {
     let Some((mut client, file)) = Client::connect(offer) else { return };
-    let (runtime, mut writes) = (Handle::current(), Pipeline::new(THREADS));
+    let runtime = Handle::current();
+    let mut writes = Pipeline::new(THREADS);
     loop {
         let piece = pieces.blocking_recv();
         let is_last = piece.is_none();

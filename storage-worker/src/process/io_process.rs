@@ -293,9 +293,9 @@ impl RunningOrder {
     ) -> impl Future<Output = Infallible> + use<> {
         let (id, frames, mut state) = (self.id, self.frames.clone(), self.state());
         async move {
-            let has_asked = state.wait_for(|state| !state.wanted.is_empty()).await.is_ok();
+            let has_requested = state.wait_for(|state| !state.wanted.is_empty()).await.is_ok();
             supply.mark_changed();
-            while has_asked && supply.changed().await.is_ok() {
+            while has_requested && supply.changed().await.is_ok() {
                 let frame = ToChild::Supply { id, supply: Box::new(supply.borrow_and_update().clone()) };
                 let _ = frames.send((frame, Bytes::new())).await;
             }

@@ -72,7 +72,8 @@ impl SharedBuffers {
         }?;
         let start = reserved.wrapping_byte_add(reserved.addr().wrapping_neg() % HUGE_PAGE_BYTES);
         let buffers = Self { reserved, start: start.cast() };
-        let (access, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::FIXED);
+        let access = ProtFlags::READ | ProtFlags::WRITE;
+        let flags = MapFlags::SHARED | MapFlags::FIXED;
         // SAFETY: it replaces only a part of the reservation.
         unsafe { rustix::mm::mmap(start, FILE_BYTES, access, flags, file, 0) }?;
         Ok(Arc::new(buffers))
@@ -88,15 +89,26 @@ impl SharedBuffers {
         self.start.wrapping_add(usize::from(slot) * SLOT_BYTES)
     }
 
+    /// Claims the first slot that is not in use. Returns it with its previous state.
+    fn claim_slot(&self) -> Option<(u8, u8)> {
+        for slot in 0..SLOTS {
+            let before = self.state(slot).swap(CLAIMED, Ordering::AcqRel);
+            if before != CLAIMED {
+                return Some((slot, before));
+            }
+        }
+        None
+    }
+
     /// Copies the payload to a free slot, which the other process must then `take`.
     pub(super) fn put(&self, payload: &[u8]) -> Option<u8> {
         if !(PAYLOAD_BYTES_MIN..=SLOT_BYTES).contains(&payload.len()) {
             return None;
         }
-        let claim = |slot| (slot, self.state(slot).swap(CLAIMED, Ordering::AcqRel));
-        let (slot, before) = (0..SLOTS).map(claim).find(|(_, before)| *before != CLAIMED)?;
+        let (slot, before) = self.claim_slot()?;
         let address = self.address(slot);
-        if before == NEVER_USED && payload.len() == SLOT_BYTES && address.addr().is_multiple_of(HUGE_PAGE_BYTES) {
+        let suits_huge_page = payload.len() == SLOT_BYTES && address.addr().is_multiple_of(HUGE_PAGE_BYTES);
+        if before == NEVER_USED && suits_huge_page {
             // Direct I/O is faster from a huge page. The kernel makes one only of a range that has a page already.
             // SAFETY: the slot is claimed, and the advice changes no content. If it fails, the pages stay small.
             unsafe {
@@ -151,7 +163,8 @@ mod tests {
     #[tokio::test]
     async fn payloads_use_the_stream_only_while_all_slots_are_held() {
         let (ours, file) = SharedBuffers::create().unwrap();
-        let (ours, theirs) = (Some(ours), SharedBuffers::map(&file).ok());
+        let ours = Some(ours);
+        let theirs = SharedBuffers::map(&file).ok();
         let payload = |number| Bytes::from(vec![number; SLOT_BYTES]);
         let pass = async |number: u8| {
             let mut stream = Vec::new();

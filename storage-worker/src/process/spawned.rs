@@ -119,12 +119,12 @@ fn spawn(
 ) -> io::Result<Started> {
     let (ours, theirs) = UnixStream::pair()?;
     // Without shared buffers, the child is only slower.
-    let (buffers, file) = SharedBuffers::create().ok().unzip();
+    let (mut buffers, file) = SharedBuffers::create().ok().unzip();
     let is_sent = file.is_some_and(|file| send_descriptor(&ours, &[1], Some(file.as_fd())).is_ok());
     if !is_sent {
         send_descriptor(&ours, &[0], None)?;
+        buffers = None;
     }
-    let buffers = buffers.filter(|_| is_sent);
     let mut command = Command::new(program);
     command
         .arg0("sdm")

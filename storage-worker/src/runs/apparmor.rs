@@ -1,4 +1,4 @@
-//! AppArmor rules that let a VM open its own volumes in any placement, and no others.
+//! Writes AppArmor rules that let a VM open its own volumes in any placement, and no others.
 //!
 //! libvirt's profile for a VM names each volume's real path, which a live operation changes. So the hook makes the
 //! profile include the directory `/run/sdm/apparmor/<vm>`, in which a live order keeps one file for each disk. libvirt
@@ -103,8 +103,9 @@ impl Profile {
         let mut text = fs::read_to_string(&self.path)?;
         // libvirt's own include is in the VM's profile, whatever else an administrator has put into the file.
         let own = text.find(&format!("libvirt-{}.files", self.vm));
-        let before = own.and_then(|at| text.get(..at)?.rfind('\n'));
-        text.insert_str(before.ok_or_else(|| io::Error::other("it lacks libvirt's rules"))? + 1, &self.include());
+        let newline = own.and_then(|at| text.get(..at)?.rfind('\n'));
+        let line_start = newline.ok_or_else(|| io::Error::other("it lacks libvirt's rules"))? + 1;
+        text.insert_str(line_start, &self.include());
         let temporary = self.path.with_file_name(format!(".sdm-{}", self.vm));
         fs::write(&temporary, text)?;
         // The profile of a persistent VM outlives a power cut.
@@ -122,7 +123,9 @@ mod tests {
     #[test]
     fn rules_name_the_real_path_literally() {
         let scratch = tempfile::tempdir().unwrap();
-        let (root, disk, volume) = (scratch.path(), Uuid::from_u128(2), Uuid::from_u128(3));
+        let root = scratch.path();
+        let disk = Uuid::from_u128(2);
+        let volume = Uuid::from_u128(3);
         fs::create_dir(root.join("a *\",\né")).unwrap();
         std::os::unix::fs::symlink("a *\",\né", root.join("link")).unwrap();
         let access = |writable| VolumeAccess { domain: root.join("link"), volume, writable };
@@ -142,8 +145,8 @@ mod tests {
         assert_eq!(found.path, Path::new(&format!("/etc/apparmor.d/libvirt/libvirt-{VM}")));
         let scratch = tempfile::tempdir().unwrap();
         let profile = Profile { path: scratch.path().join("profile"), ..found };
-        let (head, tail) =
-            ("profile p {\n  /mine r,\n", format!("  #include <libvirt/libvirt-{VM}.files>\n}}\nprofile q {{}}\n"));
+        let head = "profile p {\n  /mine r,\n";
+        let tail = format!("  #include <libvirt/libvirt-{VM}.files>\n}}\nprofile q {{}}\n");
         fs::write(&profile.path, format!("{head}{tail}")).unwrap();
         for _ in 0..2 {
             profile.include_rules().unwrap();

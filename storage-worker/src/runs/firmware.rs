@@ -44,6 +44,14 @@ pub(crate) struct StoredFirmware {
 /// The content of a `NoteKind::CurrentFirmware`: the parts, or why they cannot be read.
 pub(crate) type CurrentFirmware = Result<BTreeMap<String, String>, String>;
 
+/// Changes when a file is written or replaced.
+#[derive(PartialEq)]
+struct FileVersion {
+    inode: u64,
+    modified_s: i64,
+    modified_ns: i64,
+}
+
 pub struct FirmwareFiles {
     vm: Uuid,
     files: Vec<(&'static str, PathBuf)>,
@@ -73,10 +81,11 @@ impl FirmwareFiles {
                 },
                 // A power cut can leave an empty file.
                 Some(_) if stored.is_own && fs::metadata(path).is_ok_and(|file| file.len() > 0) => {}
-                Some(text) => replace_file(
-                    path,
-                    &read_all(ZlibDecoder::new(&BASE64_STANDARD.decode(text).map_err(io::Error::other)?[..]))?,
-                )?,
+                Some(text) => {
+                    let compressed = BASE64_STANDARD.decode(text).map_err(io::Error::other)?;
+                    let content = read_all(ZlibDecoder::new(&compressed[..]))?;
+                    replace_file(path, &content)?;
+                }
             }
         }
         self.notes.remove_note(NoteKind::StoredFirmware, self.vm)
@@ -89,7 +98,8 @@ impl FirmwareFiles {
 
     /// Passes each change to the worker, until `end_watch` or the next `begin_watch`.
     pub fn watch(&self) -> io::Result<()> {
-        let (mark, mut passed) = (File::open(self.notes.note_path(NoteKind::FirmwareWatch, self.vm))?, None);
+        let mark = File::open(self.notes.note_path(NoteKind::FirmwareWatch, self.vm))?;
+        let mut passed = None;
         loop {
             let versions = Some(self.versions());
             // File times are coarse. After this pause, a later write has a later time.
@@ -115,14 +125,18 @@ impl FirmwareFiles {
         self.pass_to_worker()
     }
 
-    fn versions(&self) -> Vec<Option<(u64, i64, i64)>> {
-        let version = |file: fs::Metadata| (file.ino(), file.mtime(), file.mtime_nsec());
+    fn versions(&self) -> Vec<Option<FileVersion>> {
+        let version = |file: fs::Metadata| FileVersion {
+            inode: file.ino(),
+            modified_s: file.mtime(),
+            modified_ns: file.mtime_nsec(),
+        };
         self.files.iter().map(|(_, path)| fs::metadata(path).ok().map(version)).collect()
     }
 
     fn pass_to_worker(&self) -> io::Result<()> {
         let parts = self.read();
-        // A read beside a write can see a state that the flash memory never had.
+        // A read during a write can see a state that the flash memory never had.
         if parts != self.read() {
             return Err(io::Error::other("the firmware state is being written"));
         }
@@ -135,10 +149,10 @@ impl FirmwareFiles {
             // QEMU's user owns the directory, and must not make root read another file.
             let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
             let failed = |error| format!("cannot read {}: {error}", path.display());
-            let Some(bytes) = if_present(file.and_then(read_all)).map_err(failed)?.filter(|bytes| !bytes.is_empty())
-            else {
+            let Some(bytes) = if_present(file.and_then(read_all)).map_err(failed)? else { continue };
+            if bytes.is_empty() {
                 continue;
-            };
+            }
             let compressed = read_all(ZlibEncoder::new(&bytes[..], Compression::default())).map_err(failed)?;
             parts.insert((*part).to_owned(), BASE64_STANDARD.encode(compressed));
         }
@@ -156,11 +170,12 @@ fn read_all(reader: impl Read) -> io::Result<Vec<u8>> {
 
 /// The file gets the owner of its directory. libvirt gives a TPM's directory and files to swtpm's user afterwards.
 fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let (directory, temporary) = (path.parent().unwrap_or(path), path.with_added_extension("sdm"));
+    let directory = path.parent().unwrap_or(path);
+    let temporary = path.with_added_extension("sdm");
     fs::DirBuilder::new().recursive(true).mode(0o711).create(directory)?;
     if_present(fs::remove_file(&temporary))?;
-    let (mut file, owner) =
-        (File::options().write(true).create_new(true).mode(0o600).open(&temporary)?, fs::metadata(directory)?);
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let owner = fs::metadata(directory)?;
     std::os::unix::fs::fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
     file.write_all(content)?;
     file.sync_all()?;

@@ -63,11 +63,11 @@ impl HookHandle {
             return Ok(());
         }
         let (reply, replied) = oneshot::channel();
-        let asked = async {
+        let exchange = async {
             self.0.as_ref()?.send(HookRequest { call: HookCall { operation, vm }, reply }).await.ok()?;
             replied.await.ok()
         };
-        let answer = asked.await.unwrap_or_else(|| Err(no_worker("it is not running")));
+        let answer = exchange.await.unwrap_or_else(|| Err(no_worker("it is not running")));
         if operation.may_refuse() { answer } else { Ok(()) }
     }
 }

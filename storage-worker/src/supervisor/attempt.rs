@@ -272,7 +272,7 @@ impl Attempt {
         row: &ProgressRow,
     ) -> DriveEnd {
         let mut state = running.state();
-        let mut asked = false;
+        let mut is_stopping = false;
         let start_ms = self.context.clock.now_ms();
         let mut reported =
             Reported { durable_bytes: 0, allocated_bytes: 0, wanted: Vec::new(), start_ms, last_ms: start_ms };
@@ -293,8 +293,8 @@ impl Attempt {
                     let now = state.borrow().clone();
                     self.report_checkpoint(&now, &mut reported).await;
                 }
-                () = self.stop.cancelled(), if !asked => {
-                    asked = true;
+                () = self.stop.cancelled(), if !is_stopping => {
+                    is_stopping = true;
                     match own {
                         Some(process) => {
                             if let Some(end) = self.wind_down(running).await {
@@ -328,7 +328,7 @@ impl Attempt {
         let (durable_bytes, allocated_bytes) = (state.durable_bytes(), state.allocated_bytes());
         let (wanted, last_ms) = (state.wanted.clone(), self.context.clock.now_ms());
         *reported = Reported { durable_bytes, allocated_bytes, wanted: wanted.clone(), last_ms, ..*reported };
-        let point = state.resume.as_ref().filter(|_| self.assignment.keeps_checkpoints);
+        let point = if self.assignment.keeps_checkpoints { state.resume.as_ref() } else { None };
         let resume_point = point.and_then(ResumePoint::encode).unwrap_or_default();
         self.report(Report::Checkpoint { durable_bytes, resume_point, allocated_bytes: Some(allocated_bytes), wanted })
             .await;

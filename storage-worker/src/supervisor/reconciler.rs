@@ -202,7 +202,9 @@ impl Supervisor {
         if self.tenure != wanted.tenure {
             self.tenure = wanted.tenure;
             // Killing stops all writes at once. Cancelling each step could take longer than the lease has left.
-            self.domains.values().for_each(|(_, process)| process.kill());
+            for (_, process) in self.domains.values() {
+                process.kill();
+            }
         }
         self.drop_absent(&items, wanted.tenure);
         self.apply_links(&wanted);
@@ -237,7 +239,7 @@ impl Supervisor {
         let outbox = &self.outbox;
         // Without a valid set (the lease expired), everything stops, but nothing is forgotten: the next set may name it
         // again.
-        let asked = self.wanted.assignments.is_some();
+        let has_valid_set = self.wanted.assignments.is_some();
         self.entries.retain(|token, entry| {
             let item = items.get(token.as_str());
             let (named, stopped) = (item.is_some(), item.is_some_and(|item| item.stop));
@@ -247,10 +249,10 @@ impl Supervisor {
                     entry.phase = Phase::Stopping;
                 }
             }
-            if asked && !named {
+            if has_valid_set && !named {
                 outbox.forget(token);
             }
-            if entry.alive || !asked {
+            if entry.alive || !has_valid_set {
                 return true;
             }
             named && entry.settle(token, outbox)
@@ -460,7 +462,9 @@ impl Supervisor {
         let Some(entry) = self.entries.get_mut(token) else { return };
         entry.alive = false;
         // The order may have ended because its VM has.
-        if let Some(vms) = self.vms.as_ref().filter(|_| entry.is_live) {
+        if entry.is_live
+            && let Some(vms) = &self.vms
+        {
             vms.paths.compare_now();
         }
         if let Some(set) = &self.wanted.assignments {

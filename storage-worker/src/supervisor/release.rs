@@ -17,7 +17,8 @@ const PROBE_AGAIN_MS: u64 = 1_000;
 
 impl Attempt {
     pub(super) async fn release(&self, order: &ReleaseExtents, domain: &DomainProcess) {
-        let (target, paths) = (WriteTarget::Attempt(order.attempt), self.assignment.paths());
+        let target = WriteTarget::Attempt(order.attempt);
+        let paths = self.assignment.paths();
         if self.stop.run_until_cancelled(self.context.write_queue.take(target, &paths)).await.is_none() {
             return;
         }
@@ -48,9 +49,10 @@ impl Attempt {
         self.stop.run_until_cancelled(wait).await.ok_or(Report::Stopped)
     }
 
-    /// Waits until this host has the devices that the order needs, or has let go of those that it releases or seals.
+    /// Waits until this host has the devices that the order needs, or has removed those that it releases or seals.
     pub(super) async fn await_devices(&self) -> Result<(), Report> {
-        let (Some(volumes), order) = (&self.volumes, &self.assignment.order) else { return Ok(()) };
+        let Some(volumes) = &self.volumes else { return Ok(()) };
+        let order = &self.assignment.order;
         let wait = async {
             if let Order::ReleaseExtents(order) = order {
                 volumes.await_release(order.domain.domain, &order.devices).await;

@@ -11,15 +11,21 @@ use crate::hypervisor::paths;
 use std::io;
 use tokio::sync::mpsc;
 
-/// The id by which each event is subscribed, and the procedure as which it arrives.
-const IO_ERROR: (u32, u32) = (6, 324);
-const THRESHOLD: (u32, u32) = (24, 385);
+struct EventKind {
+    /// The id by which the event is subscribed.
+    id: u32,
+    /// The procedure as which it arrives.
+    procedure: u32,
+}
+
+const IO_ERROR: EventKind = EventKind { id: 6, procedure: 324 };
+const THRESHOLD: EventKind = EventKind { id: 24, procedure: 385 };
 
 pub(super) async fn forward(
     mut connection: Connection,
     events: mpsc::Sender<DiskEvent>,
 ) -> Result<(), HypervisorError> {
-    for (id, _) in [IO_ERROR, THRESHOLD] {
+    for id in [IO_ERROR.id, THRESHOLD.id] {
         // The second argument says that no VM is named.
         connection.call(Procedure::RegisterEvents, Arguments::default().u32(id).u32(0)).await.map_err(broken)??;
     }
@@ -34,12 +40,15 @@ pub(super) async fn forward(
 }
 
 fn decode(procedure: u32, mut body: Values<'_>) -> io::Result<Option<DiskEvent>> {
-    let (_subscription, vm) = (body.u32()?, body.domain()?);
-    if procedure != THRESHOLD.1 {
-        return Ok((procedure == IO_ERROR.1).then_some(DiskEvent::IoError { vm }));
+    let _subscription = body.u32()?;
+    let vm = body.domain()?;
+    if procedure != THRESHOLD.procedure {
+        return Ok((procedure == IO_ERROR.procedure).then_some(DiskEvent::IoError { vm }));
     }
     let _device = body.string()?;
     let volume = if body.u32()? == 0 { None } else { paths::parse_volume(&body.string()?, true) };
-    let offset = body.u64()?.saturating_add(body.u64()?);
+    let threshold = body.u64()?;
+    let excess = body.u64()?;
+    let offset = threshold.saturating_add(excess);
     Ok(volume.map(|volume| DiskEvent::Threshold { volume, offset }))
 }

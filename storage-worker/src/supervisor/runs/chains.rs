@@ -36,13 +36,16 @@ pub(super) async fn compare(host: Arc<VmHost>) {
         host.clock.sleep_until(host.clock.now_ms() + INTERVAL_MS.max(count * INTERVAL_PER_VM_MS)).await;
         let view = host.view.borrow().clone();
         host.known_chains().retain(|(token, _), _| view.set.runs.iter().any(|run| run.token == *token));
-        for run in view.set.runs.iter().filter(|run| view.offline_since_ms.is_none() && is_comparable(run)) {
+        if view.offline_since_ms.is_some() {
+            continue;
+        }
+        for run in view.set.runs.iter().filter(|run| is_comparable(run)) {
             let Ok(id) = run.vm_id.parse() else { continue };
             // libvirt does not answer about a VM whose hook runs.
             let described = host.until(host.clock.now_ms() + INTERVAL_MS, host.hypervisor.describe(id)).await;
             let Some(Ok(vm)) = described else { continue };
             for disk in &run.disks {
-                let Some(report) = host.news(run, disk, &vm) else { continue };
+                let Some(report) = host.unreported_chain(run, disk, &vm) else { continue };
                 // The next round repeats a report that fails.
                 if host.ask(Request::Chain(report.clone())).await.is_ok() {
                     host.known_chains().entry(key(run, disk)).or_default().accepted = Some(report);
@@ -67,16 +70,20 @@ fn differs(report: &wire::ChainReport) -> bool {
 impl KnownChain {
     /// `None` for a disk that is read-only, or is being plugged or unplugged.
     fn observe(&mut self, run: &wire::HostRun, disk: &wire::RunDisk, vm: &Vm) -> Option<wire::ChainReport> {
+        if disk.read_only {
+            return None;
+        }
         let found =
             vm.disks.iter().find(|found| found.chain.iter().any(|layer| layer.disk.to_string() == disk.disk_id));
         let (volumes, overlays) = match found {
-            _ if disk.read_only => return None,
             Some(found) => {
                 self.device = Some(found.device.clone());
                 (found.chain.iter().map(|layer| layer.volume.to_string()).collect(), found.overlays.clone())
             }
             // A block copy or a pull has left the device without any of the disk's volumes.
-            None if self.device.as_ref().is_some_and(|device| vm.other_devices.contains(device)) => Default::default(),
+            None if self.device.as_ref().is_some_and(|device| vm.other_devices.contains(device)) => {
+                (Vec::new(), Vec::new())
+            }
             None => {
                 self.device = None;
                 return None;
@@ -94,13 +101,18 @@ impl VmHost {
     }
 
     /// The disk's chain, unless the cluster knows it.
-    fn news(&self, run: &wire::HostRun, disk: &wire::RunDisk, vm: &Vm) -> Option<wire::ChainReport> {
+    fn unreported_chain(&self, run: &wire::HostRun, disk: &wire::RunDisk, vm: &Vm) -> Option<wire::ChainReport> {
         let mut chains = self.known_chains();
         let known = chains.entry(key(run, disk)).or_default();
-        let report = known.observe(run, disk, vm).filter(|_| known.last.is_none())?;
-        let is_known = match disk.has_foreign_chain {
-            true => differs(&report) && known.accepted.as_ref() == Some(&report),
-            false => !differs(&report),
+        let report = known.observe(run, disk, vm)?;
+        let has_ended = known.last.is_some();
+        if has_ended {
+            return None;
+        }
+        let is_known = if disk.has_foreign_chain {
+            differs(&report) && known.accepted.as_ref() == Some(&report)
+        } else {
+            !differs(&report)
         };
         (!is_known).then_some(report)
     }
@@ -113,7 +125,7 @@ impl VmHost {
             let known = chains.entry(key(&run, disk)).or_default();
             let is_recorded = disk.has_foreign_chain || known.accepted.as_ref().is_some_and(differs);
             let report = known.observe(&run, disk, vm).filter(|report| {
-                // After a failed start, the definition may have the leaf without the layers beneath it.
+                // After a failed start, the definition may have the leaf without the layers below it.
                 let has_leaf = report.overlays.is_empty() && report.volumes.last() == report.expected.last();
                 is_recorded || !has_leaf
             });

@@ -57,7 +57,7 @@ pub(super) async fn run(host: Arc<VmHost>) {
             biased;
             Some(Ok((difference, (delay_ms, problem)))) = tasks.join_next() => {
                 if let Some(progress) = differences.get_mut(&difference) {
-                    if let Some(why) = problem.as_ref().filter(|_| problem != progress.problem) {
+                    if problem != progress.problem && let Some(why) = &problem {
                         match difference {
                             (vm, Some(_)) => tracing::warn!(%vm, why, "a VM has stopped, but its run cannot end yet"),
                             (vm, None) => tracing::warn!(%vm, why, "cannot register a running VM"),
@@ -104,9 +104,10 @@ pub(super) async fn run(host: Arc<VmHost>) {
                 progress.is_running = true;
                 let (host, view, difference) = (Arc::clone(&host), view.clone(), difference.clone());
                 tasks.spawn(async move {
-                    let finding = match is_over {
-                        true => (INTERVAL_MS / 2, host.end(&view, difference.0).await.err().map(|e| e.to_string())),
-                        false => host.examine(difference.0).await,
+                    let finding = if is_over {
+                        (INTERVAL_MS / 2, host.end(&view, difference.0).await.err().map(|e| e.to_string()))
+                    } else {
+                        host.examine(difference.0).await
                     };
                     (difference, finding)
                 });

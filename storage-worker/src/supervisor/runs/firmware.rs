@@ -16,7 +16,10 @@ pub(super) async fn report_changes(host: Arc<VmHost>) {
         host.clock.sleep_until(host.clock.now_ms() + POLL_INTERVAL_MS).await;
         let view = host.view.borrow().clone();
         host.firmware.lock().await.retain(|token, _| view.set.runs.iter().any(|run| run.token == *token));
-        for run in view.set.runs.iter().filter(|run| view.offline_since_ms.is_none() && !run.migrating) {
+        if view.offline_since_ms.is_some() {
+            continue;
+        }
+        for run in view.set.runs.iter().filter(|run| !run.migrating) {
             // The next round repeats a report that fails.
             let _ = host.report_firmware(run).await;
         }
@@ -26,7 +29,10 @@ pub(super) async fn report_changes(host: Arc<VmHost>) {
 impl VmHost {
     /// Fails if the cluster lacks a state that it could store.
     pub(super) async fn report_firmware(&self, run: &wire::HostRun) -> Result<(), Refusal> {
-        let Some(vm) = run.vm_id.parse().ok().filter(|_| run.is_defined) else { return Ok(()) };
+        if !run.is_defined {
+            return Ok(());
+        }
+        let Ok(vm) = run.vm_id.parse() else { return Ok(()) };
         // The lock keeps an older state from being sent after a newer one.
         let mut reported = self.firmware.lock().await;
         let Some(note) = self.run_dir.note(NoteKind::CurrentFirmware, vm).map_err(note_failed)? else { return Ok(()) };

@@ -56,10 +56,11 @@ pub(super) async fn watch(host: Arc<VmHost>) {
         let view = host.view.borrow().clone();
         // Read before the list, so that a guest which the list lacks has left the pause that its note is about.
         let held = host.run_dir.noted_vms(NoteKind::Hold).unwrap_or_default();
-        if view.offline_since_ms.is_some() || (view.set.runs.is_empty() && held.is_empty()) {
+        let is_idle = view.set.runs.is_empty() && held.is_empty();
+        if view.offline_since_ms.is_some() || is_idle {
             continue;
         }
-        // The comparison logs libvirt's absence.
+        // The module `comparison` logs it if libvirt does not answer.
         let Ok(paused) = host.hypervisor.paused_vms().await else { continue };
         for vm in held.into_iter().filter(|vm| !paused.contains(vm)) {
             let _ = host.run_dir.remove_note(NoteKind::Hold, vm);
@@ -97,7 +98,9 @@ impl Guest<'_> {
         // Every switch suspends a guest, and every snapshot freezes it, so these count only if they last for a round.
         let is_lasting = state == self.memory.seen || !matches!(state, GuestState::Suspended | GuestState::Frozen);
         self.memory.seen = state;
-        if is_lasting && ![state, GuestState::Unrecorded].contains(&self.run.guest_state()) {
+        let recorded = self.run.guest_state();
+        let is_outdated = recorded != state && recorded != GuestState::Unrecorded;
+        if is_lasting && is_outdated {
             // The next round repeats a request that failed.
             let report = wire::ReportGuest { token: self.run.token.clone(), state: state.into() };
             let _ = self.host.ask(Request::ReportGuest(report)).await;
@@ -121,7 +124,8 @@ impl Guest<'_> {
 
     /// Resumes the guest if this host reaches all domains of its disks.
     async fn resume_if_reachable(&mut self) -> Result<(), HypervisorError> {
-        let (host, view) = (self.host, self.host.view.borrow().clone());
+        let host = self.host;
+        let view = self.host.view.borrow().clone();
         // On the target of a migration, the error lasts until the volume's last extension is mapped.
         if !self.owns_disks() || host.volumes.has_incoming(self.vm) {
             return Ok(());
@@ -142,7 +146,8 @@ impl Guest<'_> {
 
     async fn resume_if_room(&mut self, devices: &[String]) -> Result<(), HypervisorError> {
         let host = self.host;
-        let (described, view) = (host.hypervisor.describe(self.vm).await?, host.view.borrow().clone());
+        let described = host.hypervisor.describe(self.vm).await?;
+        let view = host.view.borrow().clone();
         let mut are_all_thin = true;
         for device in devices {
             // The space is known only for a leaf in a domain.
@@ -156,7 +161,7 @@ impl Guest<'_> {
                 return Ok(());
             }
         }
-        // Only their extension knows when thin volumes have room.
+        // `volumes::growth` resumes such a guest, because only it knows when thin volumes have room.
         if are_all_thin {
             return Ok(());
         }

@@ -80,17 +80,17 @@ impl StablePaths {
             || view.offline_since_ms.is_some()
         {
             self.identity = Some(identity);
-            let told = self.block_volumes(set);
-            if let Some(told) = &told {
-                self.volumes.follow(told, !set.keep_links);
+            let assigned = self.block_volumes(set);
+            if let Some(assigned) = &assigned {
+                self.volumes.follow(assigned, !set.keep_links);
             }
-            let failures = self.update(set, told.as_deref());
+            let failures = self.update(set, assigned.as_deref());
             for (disk, failure) in failures.iter().filter(|(disk, _)| !view.link_failures.contains_key(*disk)) {
                 tracing::error!(disk, %failure, "a stable path is missing or outdated");
             }
             view.link_failures = failures;
             view.block_domains.clear();
-            for HostVolumes { domain, .. } in told.iter().flatten() {
+            for HostVolumes { domain, .. } in assigned.iter().flatten() {
                 view.block_domains.insert(domain.domain, (domain.clone(), process_of(domain.clone())));
             }
             view.domains.clear();
@@ -112,15 +112,15 @@ impl StablePaths {
 
     /// `None` if they cannot be read, in which case no device changes.
     fn block_volumes(&self, set: &wire::Assignments) -> Option<Vec<HostVolumes>> {
-        let told = if set.block_volumes.is_empty() { Ok(Vec::new()) } else { decoded(&set.block_volumes) };
-        let mut told: Vec<HostVolumes> = told
+        let assigned = if set.block_volumes.is_empty() { Ok(Vec::new()) } else { decoded(&set.block_volumes) };
+        let mut assigned: Vec<HostVolumes> = assigned
             .inspect_err(|error| {
                 tracing::error!(%error, "cannot read the volumes of block domains; upgrade this worker");
                 self.volumes.go_offline();
             })
             .ok()?;
-        told.retain(|told| self.reach.covers(told.domain.path()));
-        Some(told)
+        assigned.retain(|assigned| self.reach.covers(assigned.domain.path()));
+        Some(assigned)
     }
 
     pub fn go_offline(&self, now_ms: u64) {
@@ -154,7 +154,7 @@ impl StablePaths {
     }
 
     /// Returns the failures by disk id.
-    fn update(&self, set: &wire::Assignments, told: Option<&[HostVolumes]>) -> BTreeMap<String, Refusal> {
+    fn update(&self, set: &wire::Assignments, assigned: Option<&[HostVolumes]>) -> BTreeMap<String, Refusal> {
         let mut present = self.links.list().unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot list the stable paths");
             BTreeMap::new()
@@ -172,14 +172,17 @@ impl StablePaths {
                 failures.insert(link.disk_id.clone(), link_failure(&link.domain_id, &link.disk_id, &cause));
             }
         }
-        for (name, entries) in device_links(told.unwrap_or_default()) {
+        for (name, entries) in device_links(assigned.unwrap_or_default()) {
             present.remove(&name);
             if let Err(error) = self.links.set_volumes(name, &entries) {
                 let disk = name.disk.to_string();
                 failures.insert(disk.clone(), link_failure(&name.domain.to_string(), &disk, &error.to_string()));
             }
         }
-        for name in present.into_keys().filter(|_| !set.keep_links && told.is_some()) {
+        if set.keep_links || assigned.is_none() {
+            return failures;
+        }
+        for name in present.into_keys() {
             match self.links.remove(name) {
                 Ok(()) => tracing::info!(disk = %name.disk, domain = %name.domain, "removed the link of a disk"),
                 Err(error) => tracing::warn!(disk = %name.disk, %error, "cannot remove the link of a disk"),
@@ -196,10 +199,11 @@ fn link_failure(domain: &str, disk: &str, cause: &str) -> Refusal {
 }
 
 /// The links from the volumes of each disk to their devices.
-fn device_links(told: &[HostVolumes]) -> BTreeMap<LinkName, BTreeMap<String, PathBuf>> {
+fn device_links(assigned: &[HostVolumes]) -> BTreeMap<LinkName, BTreeMap<String, PathBuf>> {
     let mut links = BTreeMap::<_, BTreeMap<_, _>>::new();
     let nodes = nodes_directory();
-    for (domain, volume) in told.iter().flat_map(|told| told.volumes.iter().map(|volume| (told.domain.domain, volume)))
+    for (domain, volume) in
+        assigned.iter().flat_map(|assigned| assigned.volumes.iter().map(|volume| (assigned.domain.domain, volume)))
     {
         let (id, device) = (volume.allocation.volume, device_name(domain, volume.allocation.id));
         for &disk in &volume.disks {

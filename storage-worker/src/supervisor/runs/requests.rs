@@ -47,11 +47,11 @@ impl VmHost {
 
     /// A request that gets no reply may still be applied. The comparison then ends a run that it began.
     pub(in crate::supervisor) async fn ask(&self, request: Request) -> Result<wire::RunReply, Refusal> {
-        let asked = async {
+        let exchange = async {
             let _asking = self.asking.lock().await;
             self.outbox.ask(request).await.ok()
         };
-        let reply = self.until(self.clock.now_ms() + QUORUM_WAIT_MS, asked).await.flatten().ok_or_else(no_quorum)?;
+        let reply = self.until(self.clock.now_ms() + QUORUM_WAIT_MS, exchange).await.flatten().ok_or_else(no_quorum)?;
         match &reply.refused {
             Some(refusal) => Err(refusal.into()),
             None => Ok(reply),
@@ -77,8 +77,8 @@ impl VmHost {
 
     /// The cluster cannot know that a restore fails only because libvirt has not reported the save.
     fn blame_version(&self, vm: &Vm, mut refusal: Refusal) -> Refusal {
-        if let Some(version) =
-            self.hypervisor.version_without_saves().filter(|_| refusal.reason == Reason::SavedStateStale)
+        if let Some(version) = self.hypervisor.version_without_saves()
+            && refusal.reason == Reason::SavedStateStale
         {
             refusal.message = format!(
                 "VM {} cannot be restored: libvirt {version} does not report a save to sdm, so its disks are not known \

@@ -39,13 +39,14 @@ struct Watched {
     is_migrating: bool,
 }
 
-/// What the last look at a VM has left.
+/// What the last examination of a VM has found and done.
 #[derive(Default)]
 struct Memory {
     watched: Vec<Watched>,
     due_ms: u64,
     /// The devices and the time of the last resume.
-    resumed: (Vec<Watched>, u64),
+    watched_at_resume: Vec<Watched>,
+    resumed_ms: u64,
 }
 
 fn watched(host: &VmHost) -> BTreeMap<Uuid, Vec<Watched>> {
@@ -59,14 +60,13 @@ fn watched(host: &VmHost) -> BTreeMap<Uuid, Vec<Watched>> {
             // libvirt takes a threshold of 0 for none.
             let threshold = Step::threshold(last, headroom, count).max(1);
             let bytes = u64::from(count) * headroom.extent_bytes;
-            let (is_incoming, is_migrating) = (loaded.mode == MapMode::Incoming, loaded.is_migrating);
             vms.entry(vm).or_default().push(Watched {
                 domain: *id,
                 volume: loaded.allocation.volume,
                 bytes,
                 threshold,
-                is_incoming,
-                is_migrating,
+                is_incoming: loaded.mode == MapMode::Incoming,
+                is_migrating: loaded.is_migrating,
             });
         }
     }
@@ -88,43 +88,53 @@ pub(super) async fn run(host: Arc<VmHost>) {
             }
         };
         tokio::select! {
-        biased;
-        () = subscription => {}
-        () = attend_all(&host, events) => {}
+            biased;
+            () = subscription => {}
+            () = attend_all(&host, events) => {}
         }
     }
 }
 
 /// Returns when no VM has a thin volume.
 async fn attend_all(host: &Arc<VmHost>, mut events: mpsc::Receiver<DiskEvent>) {
-    let (mut progress, mut tasks) = (host.volumes.progress.subscribe(), JoinSet::new());
-    let (mut memories, mut busy, mut failed) = (BTreeMap::<Uuid, Memory>::new(), BTreeSet::new(), BTreeSet::new());
-    let (mut vms, mut poll_ms) = (watched(host), 0);
+    let mut progress = host.volumes.progress.subscribe();
+    let mut tasks = JoinSet::new();
+    let mut memories = BTreeMap::<Uuid, Memory>::new();
+    // The VMs that a task is examining.
+    let mut busy = BTreeSet::<Uuid>::new();
+    // The VMs that have had an I/O error since their last examination began.
+    let mut failed = BTreeSet::<Uuid>::new();
+    let mut vms = watched(host);
+    let mut poll_ms = 0;
     while !vms.is_empty() {
         tokio::select! {
-        biased;
-        Some(event) = events.recv() => match event {
-        DiskEvent::Threshold { volume, offset } => host.volumes.reached(&volume, offset, host.clock.now_ms()),
-        DiskEvent::IoError { vm } => _ = failed.insert(vm),
-        },
-        Some(Ok((vm, memory))) = tasks.join_next() => {
-        busy.remove(&vm);
-        memories.insert(vm, memory);
-        }
-        _ = progress.changed() => vms = watched(host),
-        () = host.clock.sleep_until(poll_ms) => poll_ms = host.clock.now_ms() + POLL_MS,
+            biased;
+            Some(event) = events.recv() => match event {
+                DiskEvent::Threshold { volume, offset } => host.volumes.reached(&volume, offset, host.clock.now_ms()),
+                DiskEvent::IoError { vm } => _ = failed.insert(vm),
+            },
+            Some(Ok((vm, memory))) = tasks.join_next() => {
+                busy.remove(&vm);
+                memories.insert(vm, memory);
+            }
+            _ = progress.changed() => vms = watched(host),
+            () = host.clock.sleep_until(poll_ms) => poll_ms = host.clock.now_ms() + POLL_MS,
         }
         memories.retain(|vm, _| vms.contains_key(vm));
         failed.retain(|vm| vms.contains_key(vm));
-        let (now_ms, repeat_ms) = (host.clock.now_ms(), REPEAT_MS.max(vms.len() as u64 * REPEAT_PER_VM_MS));
+        let now_ms = host.clock.now_ms();
+        let repeat_ms = REPEAT_MS.max(vms.len() as u64 * REPEAT_PER_VM_MS);
         for (&vm, watched) in &vms {
             let is_current =
                 memories.get(&vm).is_some_and(|memory| memory.watched == *watched && now_ms < memory.due_ms);
-            if (is_current && !failed.contains(&vm)) || !busy.insert(vm) {
+            let is_due = !is_current || failed.contains(&vm);
+            if !is_due || busy.contains(&vm) {
                 continue;
             }
+            busy.insert(vm);
             let mut memory = Memory { watched: watched.clone(), ..memories.remove(&vm).unwrap_or_default() };
-            let (host, has_failed) = (Arc::clone(host), failed.remove(&vm));
+            let host = Arc::clone(host);
+            let has_failed = failed.remove(&vm);
             tasks.spawn(async move {
                 let is_armed =
                     host.until(now_ms + ANSWER_WAIT_MS, arm(&host, vm, &memory.watched)).await == Some(Ok(true));
@@ -134,7 +144,8 @@ async fn attend_all(host: &Arc<VmHost>, mut events: mpsc::Receiver<DiskEvent>) {
                     tracing::debug!(%vm, %error, "cannot examine a guest with thin disks");
                 }
                 // The event of an error comes before the pause.
-                memory.due_ms = host.clock.now_ms() + if is_armed && !has_failed { repeat_ms } else { POLL_MS };
+                let delay_ms = if is_armed && !has_failed { repeat_ms } else { POLL_MS };
+                memory.due_ms = host.clock.now_ms() + delay_ms;
                 (vm, memory)
             });
         }
@@ -159,33 +170,34 @@ async fn check_room(
     let mut with_room = 0;
     for disk in host.hypervisor.describe(vm).await?.disks.into_iter().filter(|disk| is_selected(&disk.device)) {
         let Some(leaf) = disk.chain.last() else { continue };
-        if let Some(known) =
-            watched.iter().find(|it| (it.domain, it.volume) == (leaf.domain, leaf.volume) && !it.is_incoming)
-        {
-            let offset = host.hypervisor.highest_write(vm, disk.device).await?;
-            host.volumes.reached(leaf, offset, host.clock.now_ms());
-            with_room += usize::from(offset <= known.bytes);
+        let is_leaf = |it: &&Watched| it.domain == leaf.domain && it.volume == leaf.volume && !it.is_incoming;
+        let Some(known) = watched.iter().find(is_leaf) else { continue };
+        let offset = host.hypervisor.highest_write(vm, disk.device).await?;
+        host.volumes.reached(leaf, offset, host.clock.now_ms());
+        if offset <= known.bytes {
+            with_room += 1;
         }
     }
     Ok(with_room)
 }
 
 async fn resume(host: &VmHost, vm: Uuid, memory: &mut Memory) -> Result<(), HypervisorError> {
-    let Memory { watched, resumed, .. } = memory;
+    let Memory { watched, watched_at_resume, resumed_ms, .. } = memory;
     let is_incoming = watched.iter().any(|it| it.is_incoming);
-
-    let has_changed = resumed.0 != *watched;
+    let has_changed = *watched_at_resume != *watched;
     let may_resume = match host.hypervisor.pause(vm).await? {
         Some(Pause::NoSpace(devices)) => {
-            check_room(host, vm, watched, |device| devices.contains(device)).await? == devices.len()
-                && (has_changed || host.clock.now_ms() >= resumed.1 + RESUME_AGAIN_MS)
+            let with_room = check_room(host, vm, watched, |device| devices.contains(device)).await?;
+            let all_have_room = with_room == devices.len();
+            all_have_room && (has_changed || host.clock.now_ms() >= *resumed_ms + RESUME_AGAIN_MS)
         }
         // The last segment on a migration's target causes these. `runs::guests` handles all other causes.
         Some(Pause::IoError) => !is_incoming && has_changed,
         Some(Pause::Suspended | Pause::Other) | None => false,
     };
     if may_resume && host.resume_after_error(vm, || true).await? {
-        *resumed = (watched.clone(), host.clock.now_ms());
+        watched_at_resume.clone_from(watched);
+        *resumed_ms = host.clock.now_ms();
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What a host has done with its reserve in one domain, until the cluster's assignments show it.
+//! Records what a host has done with its reserve in one domain, until the cluster's assignments show it.
 //!
 //! It is stored in a note before any record is written. An extent whose record may still land thus goes to no other
 //! volume, also after a restart of the worker.
@@ -27,27 +27,31 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub fn new(told: HostVolumes) -> Self {
-        Self { told, extensions: Vec::new(), returned: RunSet::default(), loaded: BTreeMap::new() }
+    pub fn new(assigned: HostVolumes) -> Self {
+        Self { told: assigned, extensions: Vec::new(), returned: RunSet::default(), loaded: BTreeMap::new() }
     }
 
-    pub fn follow(&mut self, told: HostVolumes) {
-        if told.revision != self.told.revision {
+    pub fn follow(&mut self, assigned: HostVolumes) {
+        if assigned.revision != self.told.revision {
             self.returned = RunSet::default();
         }
         let is_applied = |extension: &Extension| {
-            let volume = told.volumes.iter().find(|volume| volume.allocation.id == extension.allocation);
+            let volume = assigned.volumes.iter().find(|volume| volume.allocation.id == extension.allocation);
             volume.is_some_and(|volume| volume.allocation.extent_count() > extension.position)
         };
-        self.extensions.retain(|extension| told.growths.contains(&extension.grant) && !is_applied(extension));
-        self.told = told;
+        self.extensions.retain(|extension| assigned.growths.contains(&extension.grant) && !is_applied(extension));
+        self.told = assigned;
     }
 
     /// The volume with the extensions that the cluster does not know yet.
     pub fn extended(&self, volume: &HostVolume) -> HostVolume {
         let mut volume = volume.clone();
         let id = volume.allocation.id;
-        self.extensions.iter().filter(|it| it.allocation == id).for_each(|it| volume.allocation.append(it.run));
+        for extension in &self.extensions {
+            if extension.allocation == id {
+                volume.allocation.append(extension.run);
+            }
+        }
         volume
     }
 
@@ -62,20 +66,23 @@ impl Ledger {
     /// gives up the surplus.
     pub fn spend(&mut self, wanted: &BTreeMap<Token, u32>) {
         let mut unused = self.told.reserve.clone();
-        self.extensions.iter().map(|it| &it.run).chain(self.returned.runs()).for_each(|run| unused.remove(*run));
-        // The first pass keeps one volume from taking what the others need to go on.
+        for extension in &self.extensions {
+            unused.remove(extension.run);
+        }
+        for run in self.returned.runs() {
+            unused.remove(*run);
+        }
+        // The first pass keeps one volume from taking what the others need to continue.
         for limit in [self.told.headroom, u32::MAX] {
             for volume in &self.told.volumes {
                 let MapMode::Thin { grant, min_extents } = volume.mode else { continue };
                 let mut allocation = self.extended(volume).allocation;
-                let goal = min_extents
-                    .max(wanted.get(&grant).copied().unwrap_or(0))
-                    .min(allocation.extent_count().saturating_add(limit));
-                while allocation.runs.len() < RUNS_MAX
-                    && let position = allocation.extent_count()
-                    && let Some(run) =
-                        unused.take(goal.saturating_sub(position), allocation.runs.last().map(|run| run.end()))
-                {
+                let needed = min_extents.max(wanted.get(&grant).copied().unwrap_or(0));
+                let goal = needed.min(allocation.extent_count().saturating_add(limit));
+                while allocation.runs.len() < RUNS_MAX {
+                    let position = allocation.extent_count();
+                    let last_end = allocation.runs.last().map(|run| run.end());
+                    let Some(run) = unused.take(goal.saturating_sub(position), last_end) else { break };
                     self.extensions.push(Extension { grant, allocation: allocation.id, position, run });
                     allocation.append(run);
                 }
@@ -96,12 +103,14 @@ impl Ledger {
             volume.is_some_and(|volume| volume.allocation.extent_count() > extension.position)
         };
         let extensions: Vec<_> = self.extensions.iter().filter(is_loaded).take(REPORT_ITEMS_MAX).copied().collect();
-        let (domain, revision) = (DomainId::from_uuid(self.told.domain.domain), self.told.revision);
-        (!extensions.is_empty() || self.returned.count() > 0).then(|| ReserveReport {
-            domain,
+        if extensions.is_empty() && self.returned.count() == 0 {
+            return None;
+        }
+        Some(ReserveReport {
+            domain: DomainId::from_uuid(self.told.domain.domain),
             extensions,
             returned: self.returned.clone(),
-            revision,
+            revision: self.told.revision,
         })
     }
 }
@@ -120,7 +129,7 @@ mod tests {
     }
 
     /// Two thin volumes of one extent each, and the reserve 10..20.
-    fn told() -> HostVolumes {
+    fn assigned() -> HostVolumes {
         let volume = |index: u32| HostVolume {
             allocation: Allocation {
                 id: token(index.into()),
@@ -150,54 +159,54 @@ mod tests {
         }
     }
 
-    fn extents(ledger: &Ledger, index: usize) -> Vec<u32> {
-        ledger.extended(&ledger.told.volumes[index]).allocation.extents().collect()
+    fn extents(usage: &Ledger, index: usize) -> Vec<u32> {
+        usage.extended(&usage.told.volumes[index]).allocation.extents().collect()
     }
 
     #[test]
     fn a_fast_volume_leaves_the_headroom_to_another() {
-        let mut ledger = Ledger::new(told());
-        ledger.spend(&[(token(101), 100), (token(102), 100)].into());
-        assert_eq!((extents(&ledger, 0).len(), extents(&ledger, 1)), (9, vec![2, 12, 13]));
+        let mut usage = Ledger::new(assigned());
+        usage.spend(&[(token(101), 100), (token(102), 100)].into());
+        assert_eq!((extents(&usage, 0).len(), extents(&usage, 1)), (9, vec![2, 12, 13]));
     }
 
     #[test]
     fn an_extension_does_not_load_the_lease_again() {
-        let mut ledger = Ledger::new(told());
-        let volume = HostVolume { has_lease: true, ..ledger.told.volumes[0].clone() };
-        ledger.spend(&[(token(101), 3)].into());
-        let grown = ledger.extended(&volume);
-        assert_eq!(ledger.changed_part(&grown), grown, "it has no devices yet");
-        ledger.loaded.insert(token(1), HostVolume { has_lease: false, ..volume.clone() });
-        assert_eq!(ledger.changed_part(&grown), grown, "its lease has no device yet");
-        ledger.loaded.insert(token(1), volume);
-        assert_eq!(ledger.changed_part(&grown), HostVolume { has_lease: false, ..grown });
+        let mut usage = Ledger::new(assigned());
+        let volume = HostVolume { has_lease: true, ..usage.told.volumes[0].clone() };
+        usage.spend(&[(token(101), 3)].into());
+        let grown = usage.extended(&volume);
+        assert_eq!(usage.changed_part(&grown), grown, "it has no devices yet");
+        usage.loaded.insert(token(1), HostVolume { has_lease: false, ..volume.clone() });
+        assert_eq!(usage.changed_part(&grown), grown, "its lease has no device yet");
+        usage.loaded.insert(token(1), volume);
+        assert_eq!(usage.changed_part(&grown), HostVolume { has_lease: false, ..grown });
     }
 
     #[test]
     fn an_extent_goes_to_no_other_volume_until_its_seal() {
-        let mut ledger = Ledger::new(told());
-        ledger.spend(&[(token(101), 3)].into());
-        assert_eq!(ledger.report(), None, "its records are not durable yet");
-        let mut closed = told();
+        let mut usage = Ledger::new(assigned());
+        usage.spend(&[(token(101), 3)].into());
+        assert_eq!(usage.report(), None, "its records are not durable yet");
+        let mut closed = assigned();
         closed.volumes.remove(0);
-        ledger.follow(closed.clone());
-        ledger.spend(&[(token(102), 2)].into());
-        assert_eq!(extents(&ledger, 0), [2, 12]);
-        ledger.follow(HostVolumes { growths: vec![token(102)], ..closed });
-        ledger.spend(&[(token(102), 100)].into());
-        assert!(extents(&ledger, 0).ends_with(&[19, 10, 11]));
+        usage.follow(closed.clone());
+        usage.spend(&[(token(102), 2)].into());
+        assert_eq!(extents(&usage, 0), [2, 12]);
+        usage.follow(HostVolumes { growths: vec![token(102)], ..closed });
+        usage.spend(&[(token(102), 100)].into());
+        assert!(extents(&usage, 0).ends_with(&[19, 10, 11]));
     }
 
     #[test]
     fn returned_extents_stay_unused_until_the_reserve_changes() {
-        let mut ledger = Ledger::new(HostVolumes { surplus: 9, ..told() });
-        ledger.spend(&BTreeMap::new());
-        assert_eq!(ledger.report().map(|report| report.returned.count()), Some(9));
-        ledger.spend(&[(token(101), 3)].into());
-        assert_eq!(extents(&ledger, 0), [1, 19]);
-        ledger.follow(HostVolumes { revision: token(2), ..told() });
-        ledger.spend(&[(token(101), 3)].into());
-        assert_eq!(extents(&ledger, 0), [1, 19, 10]);
+        let mut usage = Ledger::new(HostVolumes { surplus: 9, ..assigned() });
+        usage.spend(&BTreeMap::new());
+        assert_eq!(usage.report().map(|report| report.returned.count()), Some(9));
+        usage.spend(&[(token(101), 3)].into());
+        assert_eq!(extents(&usage, 0), [1, 19]);
+        usage.follow(HostVolumes { revision: token(2), ..assigned() });
+        usage.spend(&[(token(101), 3)].into());
+        assert_eq!(extents(&usage, 0), [1, 19, 10]);
     }
 }

@@ -71,20 +71,19 @@ struct DomainVolumes {
 }
 
 impl DomainVolumes {
-    fn new(ledger: Ledger) -> Self {
-        let (wanted, steps, urgent, failures, wake) = Default::default();
+    fn new(usage: Ledger) -> Self {
         Self {
-            ledger,
+            ledger: usage,
             is_online: false,
             may_remove: false,
-            wanted,
-            steps,
-            urgent,
+            wanted: BTreeMap::new(),
+            steps: BTreeMap::new(),
+            urgent: BTreeMap::new(),
             requested: 0,
             answered: 0,
-            failures,
+            failures: BTreeMap::new(),
             devices: Ok(Vec::new()),
-            wake,
+            wake: Arc::default(),
         }
     }
 
@@ -99,17 +98,26 @@ impl DomainVolumes {
         let name = device_name(self.ledger.told.domain.domain, allocation);
         let is_own =
             |device: &Device| device.name.strip_suffix(sdm_proto::guests::LEASE_SUFFIX).unwrap_or(&device.name) == name;
-        !self.ledger.told.volumes.iter().any(|volume| volume.allocation.id == allocation)
-            && self.devices.as_ref().map_or(true, |devices| devices.iter().any(is_own))
+        let is_assigned = self.ledger.told.volumes.iter().any(|volume| volume.allocation.id == allocation);
+        if is_assigned {
+            return false;
+        }
+        match &self.devices {
+            Ok(devices) => devices.iter().any(is_own),
+            // Without a list, the device may still exist.
+            Err(_) => true,
+        }
     }
 
     fn thin(&self, volume: Uuid) -> Option<(&HostVolume, Token)> {
-        self.ledger.told.volumes.iter().filter(|known| known.allocation.volume == volume).find_map(|known| match known
-            .mode
-        {
-            MapMode::Thin { grant, .. } => Some((known, grant)),
-            MapMode::ReadOnly | MapMode::Fixed | MapMode::Incoming => None,
-        })
+        for known in &self.ledger.told.volumes {
+            if known.allocation.volume == volume
+                && let MapMode::Thin { grant, .. } = known.mode
+            {
+                return Some((known, grant));
+            }
+        }
+        None
     }
 }
 
@@ -125,30 +133,33 @@ fn unmapped(cause: &str) -> Refusal {
 impl Volumes {
     /// Continues from the notes of an earlier worker, so that guests also grow after a restart without members.
     pub fn new(run_dir: Arc<dyn RunDir>) -> Self {
-        let noted = run_dir.noted_vms(NoteKind::Volumes).unwrap_or_default().into_iter().filter_map(|domain| {
-            let ledger = wire::decoded(&run_dir.note(NoteKind::Volumes, domain).ok()??);
-            let ledger = ledger
-                .inspect_err(|error| tracing::error!(%domain, %error, "cannot read the note of a domain's volumes"))
-                .ok()?;
-            Some((domain, DomainVolumes::new(ledger)))
-        });
-        Self { domains: Mutex::new(noted.collect()), run_dir, progress: watch::Sender::default() }
+        let mut domains = BTreeMap::new();
+        for domain in run_dir.noted_vms(NoteKind::Volumes).unwrap_or_default() {
+            let Ok(Some(note)) = run_dir.note(NoteKind::Volumes, domain) else { continue };
+            match wire::decoded(&note) {
+                Ok(usage) => {
+                    domains.insert(domain, DomainVolumes::new(usage));
+                }
+                Err(error) => tracing::error!(%domain, %error, "cannot read the note of a domain's volumes"),
+            }
+        }
+        Self { domains: Mutex::new(domains), run_dir, progress: watch::Sender::default() }
     }
 
     fn domains(&self) -> MutexGuard<'_, BTreeMap<Uuid, DomainVolumes>> {
         self.domains.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn store(&self, ledger: &Ledger) -> Result<(), String> {
-        let written = self.run_dir.write_note(NoteKind::Volumes, ledger.told.domain.domain, &wire::encoded(ledger));
+    fn store(&self, usage: &Ledger) -> Result<(), String> {
+        let written = self.run_dir.write_note(NoteKind::Volumes, usage.told.domain.domain, &wire::encoded(usage));
         written.map_err(|error| format!("cannot write to /run/sdm/notes: {error}"))
     }
 
     /// Takes new assignments. Call it before any of their attempts starts.
-    pub fn follow(&self, told: &[HostVolumes], may_remove: bool) {
+    pub fn follow(&self, assignments: &[HostVolumes], may_remove: bool) {
         let mut domains = self.domains();
-        for told in told {
-            domains.entry(told.domain.domain).or_insert_with(|| DomainVolumes::new(Ledger::new(told.clone())));
+        for assigned in assignments {
+            domains.entry(assigned.domain.domain).or_insert_with(|| DomainVolumes::new(Ledger::new(assigned.clone())));
         }
         for (id, domain) in domains.iter_mut() {
             let old = &domain.ledger.told;
@@ -159,14 +170,17 @@ impl Volumes {
                 surplus: 0,
                 ..old.clone()
             };
-            let told = told.iter().find(|told| told.domain.domain == *id).cloned().unwrap_or_else(empty);
-            if (&told, true, may_remove) == (old, domain.is_online, domain.may_remove) {
+            let assigned =
+                assignments.iter().find(|assigned| assigned.domain.domain == *id).cloned().unwrap_or_else(empty);
+            let is_unchanged = assigned == *old && domain.is_online && domain.may_remove == may_remove;
+            if is_unchanged {
                 continue;
             }
-            domain.wanted.retain(|grant, _| told.growths.contains(grant));
-            domain.steps.retain(|grant, _| told.growths.contains(grant));
-            domain.ledger.follow(told);
-            (domain.is_online, domain.may_remove) = (true, may_remove);
+            domain.wanted.retain(|grant, _| assigned.growths.contains(grant));
+            domain.steps.retain(|grant, _| assigned.growths.contains(grant));
+            domain.ledger.follow(assigned);
+            domain.is_online = true;
+            domain.may_remove = may_remove;
             // The round fails with the same error.
             _ = self.store(&domain.ledger);
             domain.request_round();
@@ -175,7 +189,9 @@ impl Volumes {
     }
 
     pub fn go_offline(&self) {
-        self.domains().values_mut().for_each(|domain| domain.is_online = false);
+        for domain in self.domains().values_mut() {
+            domain.is_online = false;
+        }
     }
 
     pub fn is_thin(&self, volume: &StableVolume) -> bool {
@@ -193,17 +209,22 @@ impl Volumes {
         let mut domains = self.domains();
         let Some(domain) = domains.get_mut(&volume.domain) else { return };
         let Some((known, grant)) = domain.thin(volume.volume) else { return };
-        let (allocation, headroom) = (domain.ledger.extended(known).allocation, domain.ledger.told.headroom_of(known));
+        let allocation = domain.ledger.extended(known).allocation;
+        let headroom = domain.ledger.told.headroom_of(known);
         let last = domain.steps.get(&grant).copied();
         let is_near = |count: u32| offset >= Step::threshold(last.as_ref(), headroom, count);
         let count = allocation.extent_count();
-        if is_near(count) && domain.wanted.get(&grant).is_none_or(|wanted| *wanted <= count) {
+        let is_extension_pending = domain.wanted.get(&grant).is_some_and(|wanted| *wanted > count);
+        if is_near(count) && !is_extension_pending {
             let step = Step::after(last.as_ref(), headroom, offset, now_ms);
             domain.wanted.insert(grant, step.extended_count(headroom, count));
             domain.steps.insert(grant, step);
         }
-        if domain.ledger.loaded.get(&allocation.id).is_none_or(|loaded| is_near(loaded.allocation.extent_count())) {
-            domain.urgent.entry(allocation.id).or_insert((now_ms, now_ms)).1 = now_ms;
+        let loaded = domain.ledger.loaded.get(&allocation.id);
+        let is_urgent = loaded.is_none_or(|loaded| is_near(loaded.allocation.extent_count()));
+        if is_urgent {
+            let (_, last_seen_ms) = domain.urgent.entry(allocation.id).or_insert((now_ms, now_ms));
+            *last_seen_ms = now_ms;
             domain.wake.notify_one();
         }
     }
@@ -213,8 +234,12 @@ impl Volumes {
         let mut progress = self.progress.subscribe();
         let round = self.domains().get_mut(&id)?.request_round();
         loop {
-            if let Some(domain) = Some(self.domains().get(&id)?).filter(|domain| domain.answered >= round) {
-                return Some(look(domain));
+            {
+                let domains = self.domains();
+                let domain = domains.get(&id)?;
+                if domain.answered >= round {
+                    return Some(look(domain));
+                }
             }
             progress.changed().await.ok()?;
         }
@@ -233,10 +258,8 @@ impl Volumes {
                     if !unused && let Some(cause) = domain.failures.get(&volume.allocation.id) {
                         return Err(unmapped(cause));
                     }
-                    if unused
-                        && volume.mode != MapMode::ReadOnly
-                        && devices.iter().any(|it| it.name == name && it.is_open)
-                    {
+                    let must_be_closed = unused && volume.mode != MapMode::ReadOnly;
+                    if must_be_closed && devices.iter().any(|it| it.name == name && it.is_open) {
                         let message =
                             format!("a process has the device {}/{name} open", crate::mapper::nodes_directory());
                         return Err(Refusal::new(Class::Precondition, Reason::VolumeInUse, message)
@@ -265,16 +288,20 @@ impl Volumes {
 /// Runs until it is dropped.
 pub(super) async fn run(host: Arc<VmHost>, context: AttemptContext) {
     let domains = async {
-        let (mut progress, mut tasks, mut running) =
-            (host.volumes.progress.subscribe(), JoinSet::new(), BTreeSet::new());
+        let mut progress = host.volumes.progress.subscribe();
+        let mut tasks = JoinSet::new();
+        let mut running = BTreeSet::new();
         loop {
-            for id in host.volumes.domains().keys().filter(|id| running.insert(**id)) {
-                tasks.spawn(rounds::run(Arc::clone(&host), context.clone(), *id));
+            for id in host.volumes.domains().keys() {
+                let is_new = running.insert(*id);
+                if is_new {
+                    tasks.spawn(rounds::run(Arc::clone(&host), context.clone(), *id));
+                }
             }
             tokio::select! {
-            biased;
-            Some(Ok(id)) = tasks.join_next() => { running.remove(&id); }
-            _ = progress.changed() => {}
+                biased;
+                Some(Ok(id)) = tasks.join_next() => { running.remove(&id); }
+                _ = progress.changed() => {}
             }
         }
     };

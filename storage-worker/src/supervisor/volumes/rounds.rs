@@ -11,6 +11,7 @@ use crate::process::OrderEnd;
 use crate::runs::NoteKind;
 use crate::supervisor::attempt::AttemptContext;
 use crate::supervisor::runs::VmHost;
+use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
 use sdm_proto::guests::device_name;
 use sdm_proto::order::wire;
@@ -41,8 +42,11 @@ pub(super) async fn run(host: Arc<VmHost>, context: AttemptContext, id: Uuid) ->
 
 async fn report(host: &VmHost, id: Uuid, news: &Notify) -> Option<()> {
     loop {
-        let report =
-            host.volumes.domains().get(&id).map(|domain| domain.ledger.report().filter(|_| domain.is_online))?;
+        let report = {
+            let domains = host.volumes.domains();
+            let domain = domains.get(&id)?;
+            if domain.is_online { domain.ledger.report() } else { None }
+        };
         match report {
             Some(report) => {
                 _ = host.ask(Request::Reserve(wire::encoded(&report))).await;
@@ -53,18 +57,33 @@ async fn report(host: &VmHost, id: Uuid, news: &Notify) -> Option<()> {
     }
 }
 
+struct Round {
+    order: MapVolumes,
+    /// The order's volumes, each reduced to what must be loaded.
+    changed: Vec<HostVolume>,
+    /// The latest request that this round answers, if it lists the devices.
+    number: u64,
+    /// The result of storing the note, which must happen before any record is written.
+    stored: Result<(), String>,
+}
+
+/// Extends the volumes from the reserve, stores that in the note, and plans the order. `None` if the domain is gone.
+fn begin_round(host: &VmHost, id: Uuid) -> Option<Round> {
+    let mut domains = host.volumes.domains();
+    let domain = domains.get_mut(&id)?;
+    domain.ledger.spend(&domain.wanted);
+    let order = plan(domain, host.clock.now_ms());
+    let changed = order.volumes.iter().map(|volume| domain.ledger.changed_part(volume)).collect();
+    let stored = host.volumes.store(&domain.ledger);
+    Some(Round { order, changed, number: domain.requested, stored })
+}
+
 async fn rounds(host: &VmHost, context: &AttemptContext, id: Uuid, news: &Notify) -> Option<()> {
-    let (volumes, mut process) = (&host.volumes, None);
+    let volumes = &host.volumes;
+    let mut process = None;
     let wake = Arc::clone(&volumes.domains().get(&id)?.wake);
     loop {
-        let (order, changed, round, stored) = {
-            let mut domains = volumes.domains();
-            let domain = domains.get_mut(&id)?;
-            domain.ledger.spend(&domain.wanted);
-            let order = plan(domain, host.clock.now_ms());
-            let changed = order.volumes.iter().map(|volume| domain.ledger.changed_part(volume)).collect();
-            (order, changed, domain.requested, volumes.store(&domain.ledger))
-        };
+        let Round { order, changed, number, stored } = begin_round(host, id)?;
         let result = match stored {
             Ok(()) if order.volumes.is_empty() && order.kept.is_none() => {
                 Ok(MappedDevices { failures: BTreeMap::new(), devices: None })
@@ -78,26 +97,23 @@ async fn rounds(host: &VmHost, context: &AttemptContext, id: Uuid, news: &Notify
             let is_listed = order.kept.is_some();
             record(domain, order, result, host.clock.now_ms());
             if is_listed {
-                domain.answered = round;
+                domain.answered = number;
             }
             _ = volumes.store(&domain.ledger);
             volumes.progress.send_replace(());
-            let told = &domain.ledger.told;
+            let assigned = &domain.ledger.told;
             let is_clean = domain.devices.as_ref().is_ok_and(|devices| {
-                let names: BTreeSet<_> = device_names(told).collect();
+                let names: BTreeSet<_> = device_names(assigned).collect();
                 devices.iter().all(|device| names.contains(&device.name))
             });
-            if is_clean
-                && domain.is_online
-                && domain.answered == domain.requested
-                && told.volumes.is_empty()
-                && told.growths.is_empty()
-            {
+            let is_answered = domain.answered == domain.requested;
+            let has_nothing_assigned = assigned.volumes.is_empty() && assigned.growths.is_empty();
+            if is_clean && domain.is_online && is_answered && has_nothing_assigned {
                 domains.remove(&id);
                 return volumes.run_dir.remove_note(NoteKind::Volumes, id).ok();
             }
             let must_repeat = domain.is_online && (!is_clean || !domain.failures.is_empty());
-            if must_repeat && domain.answered == domain.requested {
+            if must_repeat && is_answered {
                 domain.requested += 1;
             }
             must_repeat
@@ -111,23 +127,26 @@ async fn rounds(host: &VmHost, context: &AttemptContext, id: Uuid, news: &Notify
     }
 }
 
-fn device_names(told: &HostVolumes) -> impl Iterator<Item = String> {
-    told.volumes.iter().flat_map(|volume| {
-        volume.suffixes().map(|suffix| device_name(told.domain.domain, volume.allocation.id) + suffix)
+fn device_names(assigned: &HostVolumes) -> impl Iterator<Item = String> {
+    assigned.volumes.iter().flat_map(|volume| {
+        volume.suffixes().map(|suffix| device_name(assigned.domain.domain, volume.allocation.id) + suffix)
     })
 }
 
 /// Without current assignments the host may be fenced, so it then writes only for a guest that it has seen writing.
 fn plan(domain: &DomainVolumes, now_ms: u64) -> MapVolumes {
-    let (ledger, told) = (&domain.ledger, &domain.ledger.told);
-    let volumes = told.volumes.iter().map(|volume| ledger.extended(volume)).filter(|volume| {
+    let usage = &domain.ledger;
+    let assigned = &domain.ledger.told;
+    let volumes = assigned.volumes.iter().map(|volume| usage.extended(volume)).filter(|volume| {
         let id = volume.allocation.id;
         let is_seen = domain.urgent.get(&id).is_some_and(|(_, last_ms)| now_ms < last_ms + SEEN_MS);
-        (domain.is_online || is_seen) && ledger.loaded.get(&id) != Some(volume)
+        let may_write = domain.is_online || is_seen;
+        let is_loaded = usage.loaded.get(&id) == Some(volume);
+        may_write && !is_loaded
     });
-    let kept = (domain.answered < domain.requested).then(|| device_names(told).collect());
+    let kept = (domain.answered < domain.requested).then(|| device_names(assigned).collect());
     MapVolumes {
-        domain: told.domain.clone(),
+        domain: assigned.domain.clone(),
         volumes: volumes.collect(),
         kept,
         removes: domain.is_online && domain.may_remove,
@@ -158,33 +177,40 @@ async fn execute(
 }
 
 fn record(domain: &mut DomainVolumes, order: MapVolumes, result: Result<MappedDevices, String>, now_ms: u64) {
-    let DomainVolumes { ledger, failures, urgent, devices, .. } = domain;
+    let DomainVolumes { ledger: usage, failures, urgent, devices, .. } = domain;
     for volume in order.volumes {
-        let (id, since_ms) = (volume.allocation.id, urgent.remove(&volume.allocation.id));
-        let (name, extents) = (volume.allocation.volume, volume.allocation.extent_count());
-        if let Some(cause) = result.as_ref().map_or_else(Some, |mapped| mapped.failures.get(&id)) {
-            if failures.insert(id, cause.clone()).as_ref() != Some(cause) {
+        let id = volume.allocation.id;
+        let waiting = urgent.remove(&id);
+        let name = volume.allocation.volume;
+        let extents = volume.allocation.extent_count();
+        let failure = match &result {
+            Ok(mapped) => mapped.failures.get(&id),
+            Err(cause) => Some(cause),
+        };
+        if let Some(cause) = failure {
+            let previous = failures.insert(id, cause.clone());
+            if previous.as_ref() != Some(cause) {
                 tracing::error!(volume = %name, cause, "cannot map a volume");
             }
             // Its table may be the old one or the new one.
-            ledger.loaded.entry(id).and_modify(|loaded| loaded.disks.clear());
+            usage.loaded.entry(id).and_modify(|loaded| loaded.disks.clear());
             continue;
         }
-        if let Some((since_ms, _)) = since_ms {
+        if let Some((since_ms, _)) = waiting {
             tracing::info!(volume = %name, extents, ms = now_ms - since_ms, "extended a thin volume");
         }
         failures.remove(&id);
-        ledger.loaded.insert(id, volume);
+        usage.loaded.insert(id, volume);
     }
-    let told: BTreeSet<Token> = ledger.told.volumes.iter().map(|volume| volume.allocation.id).collect();
-    failures.retain(|id, _| told.contains(id));
-    urgent.retain(|id, _| told.contains(id));
-    ledger.loaded.retain(|id, _| told.contains(id));
+    let assigned: BTreeSet<Token> = usage.told.volumes.iter().map(|volume| volume.allocation.id).collect();
+    failures.retain(|id, _| assigned.contains(id));
+    urgent.retain(|id, _| assigned.contains(id));
+    usage.loaded.retain(|id, _| assigned.contains(id));
     if order.kept.is_some() {
         *devices = result.map(|mapped| mapped.devices.unwrap_or_default());
         if let Ok(devices) = devices {
             let names: BTreeSet<_> = devices.iter().map(|device| &device.name).collect();
-            ledger.loaded.retain(|id, _| names.contains(&device_name(order.domain.domain, *id)));
+            usage.loaded.retain(|id, _| names.contains(&device_name(order.domain.domain, *id)));
         }
     }
 }

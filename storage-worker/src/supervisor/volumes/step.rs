@@ -1,4 +1,4 @@
-//! The size of a thin volume's extension, which follows the rate at which its guest writes.
+//! Chooses the size of a thin volume's extension, which follows the rate at which its guest writes.
 
 use sdm_proto::guests::Headroom;
 
@@ -42,7 +42,8 @@ impl Step {
     /// The extents that a volume of `count` extents has after this extension.
     pub fn extended_count(&self, headroom: Headroom, count: u32) -> u32 {
         let needed = headroom.extents_after(self.offset.saturating_add(1));
-        let stepped = needed.max(count + 1).saturating_add(self.extents.max(count / VOLUME_SHARE) - 1);
+        let step_extents = self.extents.max(count / VOLUME_SHARE);
+        let stepped = needed.max(count + 1).saturating_add(step_extents - 1);
         let full = headroom.full_extents();
         if count < full { stepped.min(full).max(needed) } else { stepped }
     }
@@ -57,13 +58,16 @@ mod tests {
 
     /// The sizes of the first extensions of a guest that writes at a constant rate.
     fn steps_at(mib_per_second: u64) -> Vec<u32> {
-        let (mut count, mut last, mut steps) = (9, None, Vec::new());
+        let mut count = 9;
+        let mut last = None;
+        let mut steps = Vec::new();
         for _ in 0..6 {
             let offset = Step::threshold(last.as_ref(), HEADROOM, count);
             let step = Step::after(last.as_ref(), HEADROOM, offset, offset / MIB * 1000 / mib_per_second);
             let extended = step.extended_count(HEADROOM, count);
             steps.push(extended - count);
-            (count, last) = (extended, Some(step));
+            count = extended;
+            last = Some(step);
         }
         steps
     }
@@ -77,7 +81,8 @@ mod tests {
 
     #[test]
     fn a_fast_guest_is_extended_earlier_until_its_disk_is_full() {
-        let (last, full) = (Step { extents: 16, offset: 0, at_ms: 0 }, HEADROOM.full_extents());
+        let last = Step { extents: 16, offset: 0, at_ms: 0 };
+        let full = HEADROOM.full_extents();
         assert_eq!([None, Some(&last)].map(|last| Step::threshold(last, HEADROOM, 100) / (128 * MIB)), [92, 84]);
         assert_eq!(Step::threshold(Some(&last), HEADROOM, full), HEADROOM.threshold(full));
     }
