@@ -104,9 +104,10 @@ pub(crate) fn unavailable(skipped: &[Skipped]) -> Error {
         (Reason::Unavailable, format!("no endpoint of the expected cluster can serve the request: {responded}"), hint)
     } else if alive > 0 {
         let mut hints = skipped.iter().filter(|endpoint| endpoint.alive).map(|endpoint| endpoint.refusal.hint.as_str());
-        let hint = match any(Reason::NotAMemberYet) {
-            true => "a member that is joining serves requests as soon as it has joined",
-            false => hints.find(|hint| !hint.is_empty()).unwrap_or("retry, or use other members with --endpoints"),
+        let hint = if any(Reason::NotAMemberYet) {
+            "a member that is joining serves requests as soon as it has joined"
+        } else {
+            hints.find(|hint| !hint.is_empty()).unwrap_or("retry, or use other members with --endpoints")
         };
         (Reason::Unavailable, format!("no endpoint can serve the request: {responded}"), hint)
     } else if any(Reason::NotAMember) {

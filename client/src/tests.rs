@@ -107,11 +107,11 @@ impl Fixture {
 
     /// Starts a member on the host `name` and returns its request counter.
     async fn member(&self, name: &'static str, refuses: Option<Refusal>) -> Arc<AtomicUsize> {
-        let asked = Arc::new(AtomicUsize::new(0));
-        let member = Member { name, refuses, asked: Arc::clone(&asked), phase: self.phase.subscribe() };
+        let requests = Arc::new(AtomicUsize::new(0));
+        let member = Member { name, refuses, asked: Arc::clone(&requests), phase: self.phase.subscribe() };
         let (_, incoming) = self.network.host(name).listen(format!("{name}:1")).await.unwrap();
         tokio::spawn(server().add_service(TransactionServiceServer::new(member)).serve_with_incoming(incoming));
-        asked
+        requests
     }
 
     fn cluster(&self, hosts: &[&str]) -> Cluster {

@@ -22,12 +22,15 @@ static ALLOCATOR: cap::Cap<System> = cap::Cap::new(System, 64 << 20);
 
 /// Without a known name, the program prints all names and exits.
 static TARGET: LazyLock<&Target> = LazyLock::new(|| {
-    let (all, name) =
-        (worker::TARGETS.iter().chain(cli::TARGETS), std::env::var("SDM_FUZZ_TARGET").unwrap_or_default());
-    all.clone().find(|target| target.name == name).unwrap_or_else(|| {
-        all.for_each(|target| println!("{}", target.name));
-        std::process::exit(if name.is_empty() { 0 } else { 2 })
-    })
+    let all = worker::TARGETS.iter().chain(cli::TARGETS);
+    let name = std::env::var("SDM_FUZZ_TARGET").unwrap_or_default();
+    if let Some(target) = all.clone().find(|target| target.name == name) {
+        return target;
+    }
+    for target in all {
+        println!("{}", target.name);
+    }
+    std::process::exit(if name.is_empty() { 0 } else { 2 })
 });
 
 fn write_seeds(target: &Target) {

@@ -143,7 +143,9 @@ impl LockSession {
     async fn wait_for(&self, request: &v1::AcquireRequest, wait: Duration) -> Result<v1::AcquireResponse, Error> {
         let until = Instant::now() + wait + RESPONSE_GRACE;
         let mut skipped: Vec<Skipped> = Vec::new();
-        while let Some((index, endpoint)) = self.cluster.current().filter(|_| Instant::now() < until) {
+        while let Some((index, endpoint)) = self.cluster.current()
+            && Instant::now() < until
+        {
             let mut client = services::locks(endpoint.link.clone());
             match tokio::time::timeout(WAIT_ATTEMPT_TIMEOUT, client.acquire(request.clone())).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),

@@ -348,7 +348,7 @@ impl<T: Send + 'static> Streams<T> {
             }
             (Err(mut error), _) => {
                 let is_peer_gone = error.refusal.is_any(&[Reason::SourceGone, Reason::ReaderGone]);
-                if let Some(cause) = self.unreachable.filter(|_| is_peer_gone) {
+                if is_peer_gone && let Some(cause) = self.unreachable {
                     let refusal = &mut error.refusal;
                     refusal.message = format!("{cause}, so {}", refusal.message).into();
                     refusal.hint = format!("{WORKER_PORT_HINT}; then {}", refusal.hint).into();

@@ -48,7 +48,8 @@ impl Checksums {
 
     /// Compares with the checksums in a message, of which either may be empty. `None` if no kind is on both sides.
     pub(super) fn matches(&self, blake3: &[u8], digest: &[u8]) -> Option<bool> {
-        let equals = |own: Option<blake3::Hash>, other: &[u8]| Some(own.filter(|_| !other.is_empty())? == *other);
+        let equals =
+            |own: Option<blake3::Hash>, other: &[u8]| if other.is_empty() { None } else { Some(own? == *other) };
         [equals(self.blake3, blake3), equals(Some(self.digest), digest)].into_iter().flatten().reduce(|a, b| a && b)
     }
 }
@@ -116,7 +117,9 @@ impl LogicalHash {
     pub fn hole_until(&mut self, offset: u64) -> Result<(), OutOfOrder> {
         let position = self.position;
         let mut left = offset.checked_sub(position).ok_or(OutOfOrder { offset, position })?;
-        while let Some(hasher) = self.blake3.as_mut().filter(|_| left > 0) {
+        while left > 0
+            && let Some(hasher) = self.blake3.as_mut()
+        {
             let part = usize::try_from(left).unwrap_or(usize::MAX).min(ZEROS.len());
             hasher.update(ZEROS.get(..part).unwrap_or(ZEROS));
             left -= part as u64;

@@ -22,14 +22,18 @@ const LOCAL_FILE_SYSTEMS: [u32; 5] = [0xEF53, 0x5846_5342, 0x9123_683E, 0x2FC1_2
 
 /// Opens the file again with O_DIRECT. The new descriptor shares neither flags nor locks with the first.
 pub(super) fn reopen_direct(file: BorrowedFd<'_>, access: OFlags) -> Option<File> {
-    let (path, flags) = (format!("/proc/self/fd/{}", file.as_raw_fd()), access | OFlags::DIRECT | OFlags::CLOEXEC);
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    let flags = access | OFlags::DIRECT | OFlags::CLOEXEC;
     rustix::fs::open(path, flags, rustix::fs::Mode::empty()).ok().map(File::from)
 }
 
 /// Returns a descriptor for the worker, if the file is on a local file system.
 pub(super) fn reopen_for_worker(file: BorrowedFd<'_>, access: OFlags) -> Option<File> {
     let kind = rustix::fs::fstatfs(file).ok()?.f_type as u32;
-    LOCAL_FILE_SYSTEMS.contains(&kind).then(|| reopen_direct(file, access))?
+    if !LOCAL_FILE_SYSTEMS.contains(&kind) {
+        return None;
+    }
+    reopen_direct(file, access)
 }
 
 /// A socket at which the worker can ask for a file. Dropping it withdraws the offer.
@@ -65,7 +69,8 @@ impl Offer {
 
     async fn accept(self, file: File) -> io::Result<UnixStream> {
         loop {
-            let (mut socket, mut proof) = (self.listener.accept().await?.0, [0; 32]);
+            let (mut socket, _) = self.listener.accept().await?;
+            let mut proof = [0_u8; 32];
             if socket.read_exact(&mut proof).await.is_ok() && self.key.worker_proof() == proof {
                 send_descriptor(&socket, self.key.client_proof().as_bytes(), Some(file.as_fd()))?;
                 return Ok(socket);
@@ -83,7 +88,8 @@ mod tests {
     #[tokio::test]
     async fn file_is_passed_only_for_the_right_proof() {
         let offer = Offer::new().unwrap();
-        let (key, mut reports) = (offer.key, Vec::new());
+        let key = offer.key;
+        let mut reports = Vec::new();
         let report = FileReport { position: 7, checksums: blake3::hash(b"abc").into() };
         let worker = tokio::task::spawn_blocking(move || {
             [key.client_proof(), key.worker_proof()].map(|proof| {

@@ -72,10 +72,13 @@ pub fn read_ranges(
     let (publish, maps) = watch::channel(None);
     let queue = Arc::new(Mutex::new(queue));
     let start = move |transfer: v1::Transfer| {
-        let (link, queue, publish) = (cluster.worker(&transfer.address), queue.clone(), publish.clone());
+        let link = cluster.worker(&transfer.address);
+        let queue = queue.clone();
+        let publish = publish.clone();
         async move { serve(link?, transfer, queue, publish).await }
     };
-    (RangeReader { requests, maps }, async move { Ok(run(cluster, txn, &Counters::default(), start, |_| {}).await?.0) })
+    let serving = async move { Ok(run(cluster, txn, &Counters::default(), start, |_| {}).await?.0) };
+    (RangeReader { requests, maps }, serving)
 }
 
 async fn serve(
@@ -113,7 +116,8 @@ async fn serve(
             let (Some(Message::Piece(piece)), Ok((request, answer))) = (response.message, waiting.try_recv()) else {
                 return Err(broken());
             };
-            if (piece.offset, piece.data.len()) != (request.offset, request.length as usize) {
+            let is_requested_range = piece.offset == request.offset && piece.data.len() == request.length as usize;
+            if !is_requested_range {
                 return Err(broken());
             }
             _ = answer.send(piece.data);

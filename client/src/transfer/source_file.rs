@@ -130,7 +130,10 @@ impl SourceFile {
 
     /// A descriptor that a worker can read instead of a stream: with direct I/O, and without padding.
     pub(super) fn for_worker(&self) -> Option<File> {
-        let direct = self.direct.as_ref().filter(|_| self.size.is_multiple_of(DIRECT_ALIGNMENT as u64))?;
+        if !self.size.is_multiple_of(DIRECT_ALIGNMENT as u64) {
+            return None;
+        }
+        let direct = self.direct.as_ref()?;
         reopen_for_worker(direct.as_fd(), OFlags::RDONLY)
     }
 

@@ -97,7 +97,9 @@ impl SourceStream {
         hashing: Hashing,
         mut take: impl FnMut(Part) -> bool,
     ) -> Result<(), Error> {
-        if let Some(reopen) = self.reopen.as_ref().filter(|_| cursor.position > REPLAY_BYTES) {
+        if let Some(reopen) = self.reopen.as_ref()
+            && cursor.position > REPLAY_BYTES
+        {
             (cursor.reader, cursor.position) = (reopen()?, 0);
         }
         let mut hash = LogicalHash::new(hashing);

@@ -41,7 +41,7 @@ pub(super) async fn upload(
     source.require_support(&link).await?;
     let may_block = matches!(source, Source::Stream(_));
     let mut client = services::transfers(link).max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
-    let offer = match &source {
+    let mut offer = match &source {
         Source::File(file) => file.for_worker().and_then(|file| Some((Offer::new().ok()?, file))),
         Source::Stream(_) => None,
     };
@@ -60,7 +60,10 @@ pub(super) async fn upload(
     };
     counters.done.store(offset, Ordering::Relaxed);
     // A resumed upload is streamed, because its checksum must also cover what the worker already has.
-    let offer = offer.filter(|_| features.reaches_file_offer && offset == 0);
+    let is_resumed = offset != 0;
+    if is_resumed || !features.reaches_file_offer {
+        offer = None;
+    }
     let (pieces, stream) = mpsc::channel(PIECES_AHEAD);
     let open = v1::TransferOpen {
         ticket: transfer.ticket,

@@ -14,5 +14,7 @@ pub const TARGETS: &[Target] = &[
 
 #[test]
 fn every_seed_is_accepted() {
-    TARGETS.iter().for_each(Target::assert_seeds_accepted);
+    for target in TARGETS {
+        Target::assert_seeds_accepted(target);
+    }
 }

@@ -15,6 +15,21 @@ use tokio::net::UnixStream;
 const SIZE: u64 = 4 * 4096 + 512;
 const ZEROS: [Range<u64>; 2] = [4096..8192, 12_288..16_384];
 const STRUCTURED_REPLY: [u8; 4] = 0x668e_33ef_u32.to_be_bytes();
+const OPTION_REPLY: [u8; 4] = [0, 3, 0xe8, 0x89];
+const REQUEST_MAGIC: u32 = 0x2560_9513;
+const GREETING_BYTES: usize = 18;
+
+// The options of the handshake.
+const LIST: u32 = 3;
+const GO: u32 = 7;
+const USE_STRUCTURED_REPLIES: u32 = 8;
+const SET_META_CONTEXT: u32 = 10;
+
+// The commands.
+const READ: u32 = 0;
+const WRITE: u32 = 1;
+const DISCONNECT: u32 = 2;
+const BLOCK_STATUS: u32 = 7;
 
 static CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {
     (0..SIZE).map(|at| if ZEROS.iter().any(|zeros| zeros.contains(&at)) { 0 } else { (at % 251) as u8 }).collect()
@@ -26,15 +41,24 @@ fn words(words: &[u32]) -> Vec<u8> {
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let option = |option, data: &[u8]| [&b"IHAVEOPT"[..], &words(&[option, data.len() as u32]), data].concat();
-    let request = |command, offset, length| words(&[0x2560_9513, command, 0, 1, 0, offset, length]);
+    let request = |command, offset, length| words(&[REQUEST_MAGIC, command, 0, 1, 0, offset, length]);
     let contexts = [&words(&[0, 2, 15])[..], b"base:allocation", &words(&[19]), b"qemu:dirty-bitmap:a"].concat();
-    let handshake = [words(&[3]), option(3, &[]), option(8, &[]), option(10, &contexts), option(7, &[0; 6])];
-    // Two reads, the block status, a write, and the end.
-    let requests = [(0, 4000, 12_896), (0, 4100, 7), (7, 0, 16_896), (1, 0, 0), (2, 0, 0)];
-    vec![
-        [handshake.concat(), requests.map(|(command, offset, length)| request(command, offset, length)).concat()]
-            .concat(),
-    ]
+    let client_flags = words(&[3]);
+    let handshake = [
+        client_flags,
+        option(LIST, &[]),
+        option(USE_STRUCTURED_REPLIES, &[]),
+        option(SET_META_CONTEXT, &contexts),
+        option(GO, &[0; 6]),
+    ];
+    let requests = [
+        request(READ, 4000, 12_896),
+        request(READ, 4100, 7),
+        request(BLOCK_STATUS, 0, 16_896),
+        request(WRITE, 0, 0),
+        request(DISCONNECT, 0, 0),
+    ];
+    vec![[handshake.concat(), requests.concat()].concat()]
 }
 
 pub fn run(input: &[u8]) -> bool {
@@ -51,18 +75,19 @@ pub fn run(input: &[u8]) -> bool {
         let sending = async { writer.write_all(input).await.and(writer.shutdown().await) };
         _ = tokio::join!(disk.connection(server), sending, reader.read_to_end(&mut output));
     });
-    count_reads(&output[18..]) > 0
+    count_reads(&output[GREETING_BYTES..]) > 0
 }
 
 /// Checks the replies that follow the server's greeting.
 fn count_reads(mut output: &[u8]) -> usize {
     let mut reads = 0;
     // A reply to an option has its length at the same offset as a structured reply.
-    while output.starts_with(&[0, 3, 0xe8, 0x89]) || output.starts_with(&STRUCTURED_REPLY) {
+    while output.starts_with(&OPTION_REPLY) || output.starts_with(&STRUCTURED_REPLY) {
         let header = output.split_off(..20).expect("a whole header");
         let length = u32::from_be_bytes(*header.last_chunk().expect("a length"));
         let body = output.split_off(..length as usize).expect("a whole reply");
-        if header.starts_with(&STRUCTURED_REPLY) && header[6..8] == [0, 1] {
+        let has_data = header.starts_with(&STRUCTURED_REPLY) && header[6..8] == [0, 1];
+        if has_data {
             let (offset, data) = body.split_first_chunk().expect("an offset");
             assert!(CONTENT[u64::from_be_bytes(*offset) as usize..].starts_with(data));
             reads += 1;

@@ -47,7 +47,8 @@ impl BlockDomain {
             BlockOptions { devices: vec![LUN.to_owned()], extent_bytes: 1 << 20, volumes: Some(4), io_timeout_s: 1 };
         let create = CreateBlockDomain { domain: root.clone(), description: "san".to_owned(), options };
         let mut disk = fixture::placement(&root, 1, VolumeFormat::Raw, Some(DISK_BYTES));
-        let (id, placement) = (Token { epoch: 1, index: 1, ordinal: 1 }, disk.placement);
+        let id = Token { epoch: 1, index: 1, ordinal: 1 };
+        let placement = disk.placement;
         let allocation = Allocation { id, volume: fixture::VOLUME, slot: 0, runs: vec![Run::one(0), Run::one(2)] };
         let map = PlacementMap { placement, slot: Some(0), volumes: vec![MappedVolume { allocation, users: 1 }] };
         disk.domain.extents = Some(Box::new(GrantedExtents { maps: vec![map], shortage: None }));

@@ -44,7 +44,8 @@ pub fn run(input: &[u8]) -> bool {
     let Some((area, offset)) = DOMAIN.with(records).into_iter().nth(usize::from(*number)) else { return false };
     let original = area.read().expect("the area is read");
     let head = [&original[offset..][..LENGTH_OFFSET], &(body.len() as u32).to_le_bytes()].concat();
-    let record = [&head[..], &crc32c::crc32c_append(crc32c::crc32c(&head), body).to_le_bytes(), body].concat();
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&head), body);
+    let record = [&head[..], &checksum.to_le_bytes(), body].concat();
     let Some(rest) = original.get(offset + record.len()..) else { return false };
     area.write(&[&original[..offset], &record, rest].concat()).expect("the record is written");
     let is_intact = DOMAIN.with(scan);

@@ -16,6 +16,15 @@ const REPLY: u8 = 0;
 const ERROR: u8 = 1;
 const THRESHOLD: u8 = 2;
 
+// The client's calls. Any greater number also watches the disks.
+const STATE: u8 = 0;
+const ACTIVE_VMS: u8 = 1;
+const PAUSE: u8 = 2;
+const BLOCK_JOB: u8 = 3;
+const CAPACITY: u8 = 4;
+const DESCRIBE: u8 = 5;
+const WATCH_DISKS: u8 = 6;
+
 const HEADER_BYTES: usize = 28;
 const SHUT_OFF: u32 = 5;
 const NO_DOMAIN: u32 = 42;
@@ -34,14 +43,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let path = xml.split(['\'', '"']).find(|value| value.starts_with("/run/sdm/")).expect("a stable path");
     let event = [message(THRESHOLD, &[0, 0, 1, 2, 3, 4, 1, 0, 1]), string(path), vec![1; 16]].concat();
     let scripts = [
-        (0, vec![reply(&[1, 1])]),
-        (0, vec![message(ERROR, &[38, 18, 1, 0, 2, 0, 0, 0, 0, 2])]),
-        (1, vec![reply(&[1, 0, 1, 2, 3, 4, 1, 1])]),
-        (2, vec![reply(&[3, 5]), reply(&[1, 0, 2])]),
-        (3, vec![reply(&[1, 2, 0, 0, 0, 1, 0, 2])]),
-        (4, vec![reply(&[0, 1, 0, 2, 0, 3])]),
-        (5, vec![[reply(&[]), string(&xml)].concat()]),
-        (6, vec![reply(&[0]), reply(&[1]), event]),
+        (STATE, vec![reply(&[1, 1])]),
+        (STATE, vec![message(ERROR, &[38, 18, 1, 0, 2, 0, 0, 0, 0, 2])]),
+        (ACTIVE_VMS, vec![reply(&[1, 0, 1, 2, 3, 4, 1, 1])]),
+        (PAUSE, vec![reply(&[3, 5]), reply(&[1, 0, 2])]),
+        (BLOCK_JOB, vec![reply(&[1, 2, 0, 0, 0, 1, 0, 2])]),
+        (CAPACITY, vec![reply(&[0, 1, 0, 2, 0, 3])]),
+        (DESCRIBE, vec![[reply(&[]), string(&xml)].concat()]),
+        (WATCH_DISKS, vec![reply(&[0]), reply(&[1]), event]),
     ];
     let greeting = [reply(&[1, 0]), reply(&[]), reply(&[0, 9_000_000])];
     scripts.map(|(call, script)| [vec![call], [&greeting[..], &script].concat().join(&SEPARATOR)].concat()).into()
@@ -52,19 +61,21 @@ pub fn run(input: &[u8]) -> bool {
     let mut messages = script.split(|byte| *byte == SEPARATOR);
     let has_word = |word: u32| script.windows(4).any(|bytes| bytes == word.to_be_bytes());
     let client = async |socket| {
-        let (libvirt, vm, device) = (Libvirt::new(Some(socket)), Uuid::nil(), "vda".to_owned());
-        match call {
-            0 => {
+        let libvirt = Libvirt::new(Some(socket));
+        let vm = Uuid::nil();
+        let device = "vda".to_owned();
+        match *call {
+            STATE => {
                 let state = libvirt.state(vm).await;
                 // The worker releases the disks of a VM that does not run.
                 assert!(state != Err(HypervisorError::NotRunning) || has_word(SHUT_OFF) || has_word(NO_DOMAIN));
                 !matches!(state, Err(HypervisorError::Unavailable { .. }))
             }
-            1 => libvirt.active_vms().await.is_ok(),
-            2 => libvirt.pause(vm).await.is_ok(),
-            3 => libvirt.block_job(vm, device).await.is_ok(),
-            4 => libvirt.capacity(vm, device).await.is_ok(),
-            5 => libvirt.describe(vm).await.is_ok(),
+            ACTIVE_VMS => libvirt.active_vms().await.is_ok(),
+            PAUSE => libvirt.pause(vm).await.is_ok(),
+            BLOCK_JOB => libvirt.block_job(vm, device).await.is_ok(),
+            CAPACITY => libvirt.capacity(vm, device).await.is_ok(),
+            DESCRIBE => libvirt.describe(vm).await.is_ok(),
             _ => {
                 let (sender, events) = tokio::sync::mpsc::channel(input.len());
                 _ = libvirt.watch_disks(sender).await;
@@ -77,7 +88,8 @@ pub fn run(input: &[u8]) -> bool {
 
 async fn serve(mut stream: UnixStream, messages: &mut impl Iterator<Item = &[u8]>) -> Option<()> {
     const REGISTER_EVENTS: u32 = 316;
-    let (mut header, mut subscriptions) = ([0; HEADER_BYTES / 4], 0);
+    let mut header = [0; HEADER_BYTES / 4];
+    let mut subscriptions = 0;
     loop {
         let (&kind, body) = messages.next()?.split_first()?;
         // After its two subscriptions, the client sends nothing more.
@@ -86,7 +98,9 @@ async fn serve(mut stream: UnixStream, messages: &mut impl Iterator<Item = &[u8]
                 *word = stream.read_u32().await.ok()?;
             }
             stream.read_exact(&mut vec![0; header[0] as usize - HEADER_BYTES]).await.ok()?;
-            subscriptions += u8::from(header[3] == REGISTER_EVENTS);
+            if header[3] == REGISTER_EVENTS {
+                subscriptions += 1;
+            }
         }
         let [_, program, version, procedure, _, serial, _] = header;
         let fields = match kind {

@@ -84,8 +84,10 @@ fn decode(input: &[u8]) -> (Vec<Piece>, Vec<u8>, bool) {
             _ => {
                 let mut hash = checksums(&volume);
                 let stated = |hash: Option<FileHash>, absent: u8| {
-                    hash.filter(|_| flags & absent == 0)
-                        .map(|hash| if flags & WRONG == 0 { hash } else { FileHash([7; 32]) })
+                    if flags & absent != 0 {
+                        return None;
+                    }
+                    hash.map(|hash| if flags & WRONG == 0 { hash } else { FileHash([7; 32]) })
                 };
                 (hash.blake3, hash.digest) = (stated(hash.blake3, NO_BLAKE3), stated(hash.digest, NO_DIGEST));
                 let needed = if is_digest_only { NO_DIGEST } else { NO_BLAKE3 };
@@ -111,7 +113,9 @@ fn decode(input: &[u8]) -> (Vec<Piece>, Vec<u8>, bool) {
 pub async fn run(input: &[u8]) -> bool {
     let (pieces, mut volume, is_valid) = decode(input);
     let (sender, mut incoming) = tokio::sync::mpsc::channel(pieces.len() + 1);
-    pieces.iter().for_each(|piece| sender.try_send(piece.clone()).expect("the channel has room"));
+    for piece in &pieces {
+        sender.try_send(piece.clone()).expect("the channel has room");
+    }
     drop(sender);
     let target = Arc::new(super::put(&super::storage(), "volume", &[]).await);
     let is_wanted = |head: &[u8], bytes: u64| {

@@ -20,8 +20,10 @@ const HEADER_BYTES: usize = 32;
 /// A state record whose name is the nil UUID, and the empty structure that follows it.
 fn record(kind: u32, host_id: u32, values: &str, structure_bytes: usize) -> Vec<u8> {
     let head = [kind, 0, host_id, 0].map(u32::to_ne_bytes);
-    let (name, length) = (format!("{:\0<48}", Uuid::nil().to_string()), [values.len() as u32, 0].map(u32::to_ne_bytes));
-    let (id, structure) = (u64::from(host_id).to_ne_bytes(), vec![0; structure_bytes]);
+    let name = format!("{:\0<48}", Uuid::nil().to_string());
+    let length = [values.len() as u32, 0].map(u32::to_ne_bytes);
+    let id = u64::from(host_id).to_ne_bytes();
+    let structure = vec![0; structure_bytes];
     [head.as_flattened(), &id, name.as_bytes(), length.as_flattened(), values.as_bytes(), &structure].concat()
 }
 
