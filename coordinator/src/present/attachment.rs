@@ -26,7 +26,8 @@ pub(crate) fn attachment(state: &State, attachment: &Attachment) -> v1::Attachme
     };
     let run = runs::run_of_attachment(state, attachment);
     let has_link = run.is_some() || state.workers.get(&attachment.worker).is_some_and(|host| host.runs_vms);
-    let stable_path = domain.filter(|_| has_link).map(|domain| stable_path(domain.id.uuid(), attachment.disk.uuid()));
+    let stable_path =
+        if has_link { domain.map(|domain| stable_path(domain.id.uuid(), attachment.disk.uuid())) } else { None };
     v1::Attachment {
         token: Some(token(attachment.token)),
         disk_id: attachment.disk.to_string(),

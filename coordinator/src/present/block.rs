@@ -29,6 +29,7 @@ pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1:
     let mut blocked = block::blocked_space(state, domain.id);
     blocked.sort_by_key(|blocked| Reverse(blocked.bytes));
     let mut reserves: Vec<_> = reserves_in(state, domain.id).collect();
+    // The reserves with the lowest percentage of their target come first.
     reserves.sort_by_key(|reserve| {
         (u64::from(reserve.extents.count()) * 100).checked_div(reserve.target.into()).unwrap_or(u64::MAX)
     });
@@ -60,21 +61,7 @@ fn fencing(state: &State, domain: DomainId, reservation: &Reservation) -> v1::Sc
     let mut keys: Vec<_> =
         state.workers.values().filter_map(|worker| Some((worker, worker.keys.get(&domain)?))).collect();
     keys.sort_by_key(|(worker, key)| (key.state == KeyState::Registered, &worker.identity.name));
-    let delays = |worker: &&Worker| {
-        !reservation.is_reserved && !reservation.is_closing && reservations::delays_reservation(state, worker, domain)
-    };
-    let problem = match state.workers.values().find(delays) {
-        Some(worker) => {
-            let error =
-                worker.keys.get(&domain).map(|key| key.failures.error.as_str()).filter(|error| !error.is_empty());
-            let why = error.or((!worker.is_live()).then_some("its worker is lost, and it has disks attached"));
-            why.map(|why| format!("host {} has not registered: {why}", worker.identity.name)).unwrap_or_default()
-        }
-        None if !keys.iter().any(|(worker, _)| worker.reaches(domain)) && !reservation.is_closing => {
-            "no live worker has a key".to_owned()
-        }
-        None => reservation.failures.error.clone(),
-    };
+    let problem = fencing_problem(state, domain, reservation, &keys);
     let shown = |(worker, key): (&Worker, &HostKey)| v1::ScsiKey {
         worker: worker.identity.name.to_string(),
         key: format!("{:#x}", key.value),
@@ -86,6 +73,25 @@ fn fencing(state: &State, domain: DomainId, reservation: &Reservation) -> v1::Sc
         problem,
         keys: keys.into_iter().take(SHOWN_MAX).map(shown).collect(),
     }
+}
+
+/// What prevents SCSI fencing in the domain. It is empty if no problem is known.
+fn fencing_problem(state: &State, domain: DomainId, reservation: &Reservation, keys: &[(&Worker, &HostKey)]) -> String {
+    let is_pending = !reservation.is_reserved && !reservation.is_closing;
+    let delays = |worker: &&Worker| reservations::delays_reservation(state, worker, domain);
+    if is_pending && let Some(worker) = state.workers.values().find(delays) {
+        let error = worker.keys.get(&domain).map_or("", |key| key.failures.error.as_str());
+        if error.is_empty() && worker.is_live() {
+            return String::new();
+        }
+        let why = if error.is_empty() { "its worker is lost, and it has disks attached" } else { error };
+        return format!("host {} has not registered: {why}", worker.identity.name);
+    }
+    let has_live_key = keys.iter().any(|(worker, _)| worker.reaches(domain));
+    if !has_live_key && !reservation.is_closing {
+        return "no live worker has a key".to_owned();
+    }
+    reservation.failures.error.clone()
 }
 
 /// The space that one host blocks, by domain.
@@ -119,8 +125,11 @@ fn blocked_space(state: &State, domain: DomainId, blocked: &BlockedSpace, now_ms
 
 /// The worker whose host keeps the garbage from being assigned for deletion. Of several, a lost one is chosen.
 pub(crate) fn blocking_worker(state: &State, garbage: &Garbage) -> Option<WorkerId> {
-    let placement =
-        garbage.placement.filter(|_| garbage.work.attempt.is_none() && state.is_garbage_blocked(garbage))?;
+    let placement = garbage.placement?;
+    let is_assigned = garbage.work.attempt.is_some();
+    if is_assigned || !state.is_garbage_blocked(garbage) {
+        return None;
+    }
     block::grants_on(state, placement).map(|grant| grant.worker).max_by_key(|worker| is_lost(state, *worker))
 }
 

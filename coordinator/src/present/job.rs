@@ -49,7 +49,7 @@ pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, progress: Option<v1::Job
         total_bytes,
         checkpoint_bytes,
         reserved_bytes: row.map_or(0, |row| row.reserved_bytes),
-        retry_at_ms: work.filter(|_| attempt.is_none()).map_or(0, |work| work.retry_at_ms),
+        retry_at_ms: if attempt.is_none() { work.map_or(0, |work| work.retry_at_ms) } else { 0 },
         last_error: work.map_or(&txn.last_error, |work| &work.last_error).clone().unwrap_or_default().into(),
         progress,
         summary: txn.summary.to_string(),

@@ -134,11 +134,11 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
     };
     let txn = if let Owner::Step(id) = owner { state.txns.get(&id) } else { None };
     let is_lost = state.workers.get(&worker).is_some_and(|row| !row.is_live());
-    let outlook = is_lost.then(|| leases::outlook(state, lease));
+    let forecast = is_lost.then(|| leases::outlook(state, lease));
     let now_ms = state.meta.clock_ms;
-    let fence_at_ms = if let Some(Outlook::Due(at_ms)) = outlook { at_ms.max(now_ms + 1) } else { 0 };
+    let fence_at_ms = if let Some(Outlook::Due(at_ms)) = forecast { at_ms.max(now_ms + 1) } else { 0 };
     let (worker, host) = (state.worker_label(worker), lease.host);
-    let fencing = outlook.map(|outlook| format!("; the worker is lost: {}", outlook.describe(now_ms)));
+    let fencing = forecast.map(|forecast| format!("; the worker is lost: {}", forecast.describe(now_ms)));
     Some(v1::StorageLease {
         domain: lockspace.name.to_string(),
         lockspace: lease.domain.to_string(),
@@ -150,7 +150,7 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
         watchdog: host.watchdog,
         transaction_id: txn.map(|txn| txn.id.to_string()).unwrap_or_default(),
         lock_id: txn.and_then(|txn| txn.lock).map(|id| id.to_string()).unwrap_or_default(),
-        fencing: outlook.map_or("not_needed", Outlook::as_str).to_owned(),
+        fencing: forecast.map_or("not_needed", Outlook::as_str).to_owned(),
         fence_at_ms,
         fence_in_ms: fence_at_ms.saturating_sub(now_ms),
         description: format!(
@@ -171,14 +171,17 @@ pub(crate) fn leases(state: &State, of: Option<WorkerId>) -> Vec<v1::StorageLeas
 }
 
 pub(crate) fn lease_of(state: &State, txn: &Txn) -> Option<v1::StorageLease> {
-    let (worker, held) = txn.step.as_ref().filter(|_| !txn.phase.is_final())?.in_place_writer()?;
+    if txn.phase.is_final() {
+        return None;
+    }
+    let (worker, held) = txn.step.as_ref()?.in_place_writer()?;
     lease(state, (Owner::Step(txn.id), worker, held?))
 }
 
 /// A last clause on whether sanlock fences the transaction's lost worker. It is empty if no lease applies.
 pub(super) fn outlook_suffix(state: &State, txn: &Txn) -> String {
-    let outlook = leases::outlook_of(state, txn);
-    outlook.map(|outlook| format!("; {}", outlook.describe(state.meta.clock_ms))).unwrap_or_default()
+    let forecast = leases::outlook_of(state, txn);
+    forecast.map(|forecast| format!("; {}", forecast.describe(state.meta.clock_ms))).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -74,15 +74,18 @@ pub(super) fn idle_text(state: &State, live: &Live, work: &Work) -> String {
 }
 
 /// Corrects the next action of a stage that needs a result: it has no deadline, and other commands end it.
-pub(super) fn adjust(state: &State, txn: &Txn, (standing, commands): &mut NextAction) {
-    let (Some(live), Some(work)) = (txn.live().filter(|_| txn.needs_result()), current_work(state, txn)) else {
+pub(super) fn adjust(state: &State, txn: &Txn, (status, commands): &mut NextAction) {
+    if !txn.needs_result() {
+        return;
+    }
+    let (Some(live), Some(work)) = (txn.live(), current_work(state, txn)) else {
         return;
     };
-    (standing.deadline_ms, standing.at_deadline) = (0, String::new());
-    let run = state.runs.get(&live.vm).filter(|_| live.run_ended.is_none());
+    (status.deadline_ms, status.at_deadline) = (0, String::new());
+    let run = if live.run_ended.is_none() { state.runs.get(&live.vm) } else { None };
     let lost_host = state.workers.get(&live.worker).filter(|host| run.is_some() && !host.is_live());
     if let Some(host) = lost_host {
-        standing.awaits = format!(
+        status.awaits = format!(
             "the return of worker {}, or proof that VM {} has stopped: {}",
             host.identity.name,
             live.label(),
@@ -97,13 +100,13 @@ pub(super) fn adjust(state: &State, txn: &Txn, (standing, commands): &mut NextAc
         return;
     }
     if let Some(obstacle) = obstacle(state, live, work) {
-        standing.awaits = obstacle;
+        status.awaits = obstacle;
     }
     if let Some(cause) = &live.unknown {
-        "chain_unknown".clone_into(&mut standing.state);
-        (standing.owner_kind, standing.owner) = ("operator".to_owned(), String::new());
+        "chain_unknown".clone_into(&mut status.state);
+        (status.owner_kind, status.owner) = ("operator".to_owned(), String::new());
         if !cause.hint.is_empty() {
-            standing.awaits = format!("{}; {}", standing.awaits, cause.hint);
+            status.awaits = format!("{}; {}", status.awaits, cause.hint);
         }
     }
     let last_resort = match run {
@@ -146,7 +149,7 @@ pub(super) fn copied_bytes(txn: &Txn) -> u64 {
 /// volumes and then mirrors the leaf.
 pub(crate) fn whole_progress(state: &State, txn: &Txn) -> impl Fn(v1::JobProgress) -> v1::JobProgress + use<> {
     let is_move = txn.live().is_some_and(|live| live.operation == Operation::Move);
-    let job = current_job(state, txn).filter(|_| is_move);
+    let job = if is_move { current_job(state, txn) } else { None };
     let (copied, estimate) = job.map_or((0, 0), |job| (copied_bytes(txn), job.total_bytes));
     let is_mirror = txn.live_stage() == Some(Stage::Mirror);
     move |progress| {

@@ -16,8 +16,8 @@ const WARNINGS_MAX: usize = 20;
 pub(crate) fn warnings(state: &State, domain: &Domain) -> Vec<v1::HealthCheck> {
     let mut warnings = Vec::new();
     for worker in state.workers.values().filter(|worker| worker.is_live()) {
-        let faults = worker.domains.get(&domain.id).into_iter().flat_map(|probe| &probe.lun_faults);
-        for warning in faults.filter_map(|fault| warning(state, domain, worker, *fault)) {
+        let Some(probe) = worker.domains.get(&domain.id) else { continue };
+        for warning in probe.lun_faults.iter().filter_map(|fault| warning(state, domain, worker, *fault)) {
             if warnings.len() < WARNINGS_MAX && !warnings.contains(&warning) {
                 warnings.push(warning);
             }
@@ -29,7 +29,8 @@ pub(crate) fn warnings(state: &State, domain: &Domain) -> Vec<v1::HealthCheck> {
 fn warning(state: &State, domain: &Domain, worker: &Worker, fault: LunFault) -> Option<v1::HealthCheck> {
     let block = domain.block.as_ref()?;
     let path = &block.layout.luns.get(usize::from(fault.lun))?.path;
-    let (name, host) = (&domain.name, &worker.identity.name);
+    let name = &domain.name;
+    let host = &worker.identity.name;
     let lun = format!("the LUN {path} of domain {name}");
     let repair = format!("find out what else writes to the LUN, and then run: sdm domain repair {name}");
     let enable = format!("sdm domain fencing enable {name}");

@@ -21,8 +21,8 @@ use sdm_state::tables::workers::Worker;
 
 /// Returns `None` for a finished transaction.
 pub(crate) fn next_action(state: &State, txn: &Txn) -> Option<v1::Standing> {
-    let (standing, commands) = describe(state, txn)?;
-    Some(v1::Standing { next_commands: commands.into_iter().map(|next| next.command).collect(), ..standing })
+    let (status, commands) = describe(state, txn)?;
+    Some(v1::Standing { next_commands: commands.into_iter().map(|next| next.command).collect(), ..status })
 }
 
 /// The commands of [`next_action`], each with its purpose. Returns `None` for a finished transaction.
@@ -71,12 +71,12 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         Phase::Committed(_) | Phase::Aborted(_) | Phase::Refused(_) => return None,
     };
     live::adjust(state, txn, &mut action);
-    let (mut standing, mut commands) = action;
+    let (mut status, mut commands) = action;
     if txn.paused && Paces::new(state).of(txn) == Pace::Paused {
         commands.insert(0, suggest("continue the job", format!("sdm job resume {}", txn.job_id().unwrap_or_default())));
         // The other states need someone else to act as well.
-        if matches!(standing.state.as_str(), "running" | "queued" | "unassigned") {
-            standing = v1::Standing {
+        if matches!(status.state.as_str(), "running" | "queued" | "unassigned") {
+            status = v1::Standing {
                 state: "paused".to_owned(),
                 owner_kind: "operator".to_owned(),
                 awaits: "a request to resume the job, which keeps its locks until then".to_owned(),
@@ -84,21 +84,21 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
             };
         }
     }
-    if let Some(outlook) = leases::outlook_of(state, txn) {
-        standing.awaits += &outlook_suffix(state, txn);
-        if let Outlook::Due(at_ms) = outlook {
-            standing.deadline_ms = at_ms;
-            "the host is fenced, and the work continues on another worker".clone_into(&mut standing.at_deadline);
+    if let Some(forecast) = leases::outlook_of(state, txn) {
+        status.awaits += &outlook_suffix(state, txn);
+        if let Outlook::Due(at_ms) = forecast {
+            status.deadline_ms = at_ms;
+            "the host is fenced, and the work continues on another worker".clone_into(&mut status.at_deadline);
         }
-        if matches!(outlook, Outlook::Due(_) | Outlook::Unknown) {
-            (standing.owner_kind, standing.owner) = ("nobody".to_owned(), String::new());
+        if matches!(forecast, Outlook::Due(_) | Outlook::Unknown) {
+            (status.owner_kind, status.owner) = ("nobody".to_owned(), String::new());
             commands.insert(0, suggest("wait for sanlock to fence the host", format!("sdm txn watch {}", txn.id)));
         }
     }
     if let Some(work) = current_work(state, txn) {
-        standing.attempt = work.attempts;
-        standing.attempts_max = work.attempts_allowed(settings.attempts_max);
-        standing.last_error = work.last_error.clone().unwrap_or_default().into();
+        status.attempt = work.attempts;
+        status.attempts_max = work.attempts_allowed(settings.attempts_max);
+        status.last_error = work.last_error.clone().unwrap_or_default().into();
     }
     if let Some(ending) = &txn.pending_abort {
         // An abort is already recorded, so another one is not suggested.
@@ -111,7 +111,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         } else {
             "unless the in-place change has finished by then, in which case it is committed"
         };
-        standing.awaits = format!("{}; then the transaction is aborted ({}), {end}", standing.awaits, ending.message);
+        status.awaits = format!("{}; then the transaction is aborted ({}), {end}", status.awaits, ending.message);
     } else if let Some(effect) = live::abort_effect(txn) {
         if txn.live_stage().is_some_and(Stage::can_cancel) {
             commands.push(suggest(&format!("abort the transaction: {effect}"), format!("sdm txn abort {}", txn.id)));
@@ -121,7 +121,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
                        is unchanged; an in-place change ends when its worker reports or is fenced";
         commands.push(suggest(purpose, format!("sdm txn abort {}", txn.id)));
     }
-    Some((standing, commands))
+    Some((status, commands))
 }
 
 /// Explains why an abort would be deferred, and until when. Returns `None` if it would take effect immediately.
@@ -170,7 +170,7 @@ fn pinned(state: &State, txn: &Txn, work: &Work, pin: &Pin) -> NextAction {
     } else {
         vec![confirm_down(&name, session)]
     };
-    let standing = v1::Standing {
+    let status = v1::Standing {
         state: "pinned".to_owned(),
         owner_kind: "worker".to_owned(),
         owner: name.clone(),
@@ -186,7 +186,7 @@ fn pinned(state: &State, txn: &Txn, work: &Work, pin: &Pin) -> NextAction {
         }],
         ..Default::default()
     };
-    (standing, commands)
+    (status, commands)
 }
 
 fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> NextAction {
@@ -202,7 +202,7 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> NextAction {
         .collect();
     let explain = |id| suggest("see what blocks the transaction", format!("sdm lock explain {id}"));
     let commands = blockers.first().map(explain).into_iter().collect();
-    let standing = v1::Standing {
+    let status = v1::Standing {
         state: "waiting_for_locks".to_owned(),
         owner_kind: "lock".to_owned(),
         owner: blockers.first().map(ToString::to_string).unwrap_or_default(),
@@ -212,7 +212,7 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> NextAction {
         waits_for,
         ..Default::default()
     };
-    (standing, commands)
+    (status, commands)
 }
 
 fn running(state: &State, txn: &Txn, attempt: &Attempt) -> NextAction {
@@ -220,7 +220,7 @@ fn running(state: &State, txn: &Txn, attempt: &Attempt) -> NextAction {
     let worker = state.worker_label(attempt.worker);
     let commands = vec![suggest("wait for the transaction to finish", format!("sdm txn watch {}", txn.id))];
     if attempt.peer_deadline_ms > 0 {
-        let standing = v1::Standing {
+        let status = v1::Standing {
             state: "waiting_for_peer".to_owned(),
             owner_kind: "command".to_owned(),
             owner: txn.initiator.clone(),
@@ -229,14 +229,15 @@ fn running(state: &State, txn: &Txn, attempt: &Attempt) -> NextAction {
             awaits: format!("a connection from the client to worker {worker}"),
             ..Default::default()
         };
-        return (standing, commands);
+        return (status, commands);
     }
     let hang = state.hang_deadline_ms(owner, attempt);
-    let (word, awaits) = match attempt.queued {
-        true => ("queued", format!("the end of earlier work, because worker {worker} or its source has no room")),
-        false => ("running", format!("a report from worker {worker} that attempt {} is complete", attempt.number)),
+    let (word, awaits) = if attempt.queued {
+        ("queued", format!("the end of earlier work, because worker {worker} or its source has no room"))
+    } else {
+        ("running", format!("a report from worker {worker} that attempt {} is complete", attempt.number))
     };
-    let standing = v1::Standing {
+    let status = v1::Standing {
         state: word.to_owned(),
         owner_kind: "worker".to_owned(),
         owner: worker.clone(),
@@ -245,14 +246,14 @@ fn running(state: &State, txn: &Txn, attempt: &Attempt) -> NextAction {
         awaits,
         ..Default::default()
     };
-    (standing, commands)
+    (status, commands)
 }
 
 fn unassigned(state: &State, txn: &Txn, work: &Work) -> NextAction {
     let retries = work.retry_at_ms > state.meta.clock_ms;
     let deadline_ms = work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms);
     let mut commands = vec![retry(txn), suggest("list the workers", "sdm worker list".to_owned())];
-    let mut standing = v1::Standing {
+    let mut status = v1::Standing {
         state: if retries { "retrying" } else { "unassigned" }.to_owned(),
         owner_kind: "nobody".to_owned(),
         deadline_ms,
@@ -272,21 +273,21 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> NextAction {
     };
     let lockspace = leases::needed_lockspace(state, Owner::Step(txn.id));
     if let Some(lockspace) = lockspace.filter(|needed| !leases::has_joined_worker(state, needed.domain)) {
-        standing.awaits = format!("a worker that has joined the sanlock lockspace of domain {}", lockspace.name);
+        status.awaits = format!("a worker that has joined the sanlock lockspace of domain {}", lockspace.name);
         commands = vec![suggest("see the workers' state in the lockspace", "sdm status".to_owned())];
     }
     if work.must_take_lease {
-        (standing.deadline_ms, standing.at_deadline) = (0, String::new());
-        "an attempt that gets the sanlock lease, which an earlier one may still hold".clone_into(&mut standing.awaits);
+        (status.deadline_ms, status.at_deadline) = (0, String::new());
+        "an attempt that gets the sanlock lease, which an earlier one may still hold".clone_into(&mut status.awaits);
     }
-    (standing, commands)
+    (status, commands)
 }
 
 fn fencing(state: &State, txn: &Txn) -> NextAction {
     let (worker, session) = state.writer_of(txn).unwrap_or_default();
     let name = state.worker_label(worker);
     let commands = vec![confirm_down(&name, session)];
-    let standing = v1::Standing {
+    let status = v1::Standing {
         state: "fencing".to_owned(),
         owner_kind: "operator".to_owned(),
         owner: name.clone(),
@@ -301,7 +302,7 @@ fn fencing(state: &State, txn: &Txn) -> NextAction {
         }],
         ..Default::default()
     };
-    (standing, commands)
+    (status, commands)
 }
 
 #[cfg(test)]

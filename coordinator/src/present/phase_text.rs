@@ -35,9 +35,9 @@ pub(super) fn of(state: &State, txn: &Txn) -> String {
         Phase::Running if txn.fencing.is_some() => fencing(state, txn),
         Phase::Running => match current_work(state, txn) {
             Some(Work { attempt: Some(attempt), .. }) => attempted(state, txn, attempt),
-            Some(work) => match txn.live().filter(|_| txn.needs_result()) {
-                Some(live) => live::idle_text(state, live, work),
-                None => unassigned(state, txn, work),
+            Some(work) => match txn.live() {
+                Some(live) if txn.needs_result() => live::idle_text(state, live, work),
+                _ => unassigned(state, txn, work),
             },
             None => "in progress".to_owned(),
         },
@@ -58,11 +58,11 @@ fn fencing(state: &State, txn: &Txn) -> String {
     } else {
         ""
     };
-    let outlook = super::leases::outlook_suffix(state, txn);
+    let forecast = super::leases::outlook_suffix(state, txn);
     format!(
         "worker {worker} was lost {seconds} s ago and may still be writing in place: waiting until it \
              returns, its host reboots, or it is confirmed down (sdm worker confirm-down {worker} --session {} \
-             --reason TEXT){outlook}{ending}",
+             --reason TEXT){forecast}{ending}",
         fencing.session
     )
 }
@@ -91,7 +91,9 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> String {
 fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
     let worker = state.worker_label(attempt.worker);
     let again = if attempt.number > 1 { format!(" (attempt {})", attempt.number) } else { String::new() };
-    if let Some(live) = txn.live().filter(|_| !attempt.queued) {
+    if !attempt.queued
+        && let Some(live) = txn.live()
+    {
         return format!("{}{again}", live::activity(state, txn, live, attempt));
     }
     let durable = current_job(state, txn).map(|job| durable(job, attempt)).unwrap_or_default();

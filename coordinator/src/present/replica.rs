@@ -39,8 +39,9 @@ const STATUS_REPLICAS_MAX: usize = 100;
 pub(crate) fn local_seconds(policy: &Policy) -> u64 {
     let now_s = unix_ms() / 1000;
     let now = i64::try_from(now_s).ok().and_then(|seconds| Timestamp::from_second(seconds).ok());
-    let zone = Some(policy.time_zone.as_str()).filter(|zone| *zone != "UTC").and_then(|zone| TimeZone::get(zone).ok());
-    now_s.saturating_add_signed(zone.zip(now).map_or(0, |(zone, now)| zone.to_offset(now).seconds().into()))
+    let zone = if policy.time_zone == "UTC" { None } else { TimeZone::get(&policy.time_zone).ok() };
+    let (Some(zone), Some(now)) = (zone, now) else { return now_s };
+    now_s.saturating_add_signed(zone.to_offset(now).seconds().into())
 }
 
 /// When the newest sound point was made.
@@ -79,7 +80,7 @@ fn state_word(state: &State, row: &Replica) -> &'static str {
 fn disk(state: &State, disk: &ReplicaDisk) -> v1::ReplicaDisk {
     let target = disk.target.and_then(|id| state.disks.get(&id));
     let (name, id) = target.map(|target| (target.name.to_string(), target.id.to_string())).unwrap_or_default();
-    let standing = match disk.standing {
+    let status = match disk.standing {
         Standing::Source => "source",
         Standing::Missing => "missing",
         Standing::Dropped => "dropped",
@@ -90,7 +91,7 @@ fn disk(state: &State, disk: &ReplicaDisk) -> v1::ReplicaDisk {
         disk: name,
         disk_id: id,
         format: disk.format.as_str().to_owned(),
-        standing: standing.to_owned(),
+        standing: status.to_owned(),
         ..Default::default()
     }
 }
@@ -148,10 +149,11 @@ fn stable_directory(state: &State, row: &Replica) -> Option<String> {
     (state.meta.feature_level >= LEVEL_10).then_some(path)
 }
 
-/// A replica as a list has it.
+/// Converts a replica for a list. `replica_detail` adds the large parts.
 pub(crate) fn replica(state: &State, row: &Replica) -> v1::Replica {
-    let (policy, expired) = (&row.policy, expiry::expired_points(state, row));
-    let next_s = policy.next_after(row.scheduled_until_s).filter(|_| !row.is_removed);
+    let policy = &row.policy;
+    let expired = expiry::expired_points(state, row);
+    let next_s = if row.is_removed { None } else { policy.next_after(row.scheduled_until_s) };
     let omission = |Omission { text, hint }| v1::ReplicaOmission { text, hint };
     let replaced = row.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
     v1::Replica {
@@ -202,8 +204,9 @@ pub(crate) fn replica_detail(state: &State, row: &Replica) -> v1::Replica {
     let mut shown = replica(state, row);
     for (shown, disk) in shown.disks.iter_mut().zip(&row.disks) {
         let DiskProperties { description, labels, preallocated } = disk.properties.clone();
-        (shown.description, shown.labels, shown.preallocated) =
-            (description, labels.into_iter().collect(), preallocated);
+        shown.description = description;
+        shown.labels = labels.into_iter().collect();
+        shown.preallocated = preallocated;
     }
     for shown in &mut shown.points {
         let Some(point) = row.points.iter().find(|point| point.name.as_str() == shown.name) else { continue };
@@ -211,9 +214,9 @@ pub(crate) fn replica_detail(state: &State, row: &Replica) -> v1::Replica {
         shown.missing = point.missing.iter().map(ToString::to_string).collect();
     }
     for disk in &row.disks {
+        let Some(target) = disk.target else { continue };
         // The empty leaf matters only if it is damaged.
-        let chain = disk.target.into_iter().flat_map(|target| state.chain(target));
-        let files = chain.filter(|volume| volume.snapshot.is_some() || volume.check.is_some());
+        let files = state.chain(target).filter(|volume| volume.snapshot.is_some() || volume.check.is_some());
         shown.files.extend(files.map(|volume| file(disk, volume)));
     }
     shown

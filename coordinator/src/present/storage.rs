@@ -36,7 +36,10 @@ const UNSAFE_MOUNTS: &[Rule] = &[
     LOCAL_LOCKS,
     Rule {
         code: Reason::MountHard,
-        find: |domain, mount| mount.any_of(&["hard"]).filter(|_| mount.is_nfs() && domain.sanlock.is_some()),
+        find: |domain, mount| {
+            let has_leases_on_nfs = mount.is_nfs() && domain.sanlock.is_some();
+            if has_leases_on_nfs { mount.any_of(&["hard"]) } else { None }
+        },
         consequence: "if the server stops answering during work in place, the writes of a killed lease holder stay \
                       pending, and the watchdog resets the host with all its virtual machines",
         fix: "mount it with soft,timeo=100,retrans=3, as oVirt does, unless you prefer the reset to the small risk of a \
@@ -97,7 +100,10 @@ impl Rule {
 /// The live hosts that reach the domain, by name. A worker of the first release reports no mount, and no host
 /// mounts a block domain.
 fn hosts<'s>(state: &'s State, domain: &Domain) -> Vec<(&'s str, Option<&'s Mount>)> {
-    let workers = state.workers_reaching(domain.id).filter(|_| !domain.location.is_block());
+    if domain.location.is_block() {
+        return Vec::new();
+    }
+    let workers = state.workers_reaching(domain.id);
     let mut hosts: Vec<_> = workers.map(|worker| (worker.identity.name.as_str(), worker.mount(domain.id))).collect();
     hosts.sort_unstable_by_key(|(name, _)| *name);
     hosts

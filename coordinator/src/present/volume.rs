@@ -14,8 +14,8 @@ pub(super) const USERS_SHOWN: usize = 100;
 
 /// The path is in the directory of the disk that created the volume or, if that disk is gone, of its first user.
 pub(crate) fn volume(state: &State, volume: &Volume) -> v1::Volume {
-    let maker = state.disks.get(&volume.disk).filter(|disk| disk.volumes.contains(&volume.id));
-    let user = maker.or_else(|| state.users_of(volume.id).find_map(|id| state.disks.get(&id)));
+    let creator = state.disks.get(&volume.disk).filter(|disk| disk.volumes.contains(&volume.id));
+    let user = creator.or_else(|| state.users_of(volume.id).find_map(|id| state.disks.get(&id)));
     volume_at(state, volume, &user.map(|disk| directory(state, disk)).unwrap_or_default())
 }
 

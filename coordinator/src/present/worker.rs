@@ -25,6 +25,7 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
     });
     let fencing = state.fencing_txns().filter(|txn| txn.fencing.as_ref().is_some_and(|at| at.worker == identity.id));
     let fencing = fencing.take(SHOWN_MAX).map(|txn| txn.id.to_string());
+    let confirmed_down = if worker.is_live() { None } else { worker.confirmed_down.as_ref() };
     v1::Worker {
         id: identity.id.to_string(),
         name: identity.name.to_string(),
@@ -43,13 +44,11 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
             by: draining.by.clone(),
             reason: draining.reason.clone(),
         }),
-        confirmed_down: worker.confirmed_down.as_ref().filter(|_| !worker.is_live()).map(|down| {
-            v1::WorkerConfirmedDown {
-                session_id: down.session.to_string(),
-                at_ms: down.at_ms,
-                by: down.by.clone(),
-                reason: down.reason.clone(),
-            }
+        confirmed_down: confirmed_down.map(|down| v1::WorkerConfirmedDown {
+            session_id: down.session.to_string(),
+            at_ms: down.at_ms,
+            by: down.by.clone(),
+            reason: down.reason.clone(),
         }),
         limit_bytes_per_second: Rate::to_wire(worker.limit),
         ignores_limits: worker.ignores_limits,

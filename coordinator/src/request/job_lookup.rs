@@ -21,7 +21,9 @@ const MATCHES_SHOWN: usize = 8;
 pub(crate) fn job<'s>(state: &'s State, text: &str) -> Result<&'s Txn, Refusal> {
     let (noun, bare) = text.trim().split_once('/').unwrap_or(("", text.trim()));
     let may_be = |wanted: &str| noun.is_empty() || noun == wanted;
-    if let Some(txn) = bare.parse().ok().filter(|_| may_be("job")).and_then(|id| txn_of_job(state, id)) {
+    if may_be("job")
+        && let Some(txn) = bare.parse().ok().and_then(|id| txn_of_job(state, id))
+    {
         return Ok(txn);
     }
     let shown = resolve::short(text);

@@ -53,7 +53,8 @@ pub(crate) fn with_ticket(
     mut shown: v1::Transaction,
 ) -> v1::Transaction {
     let may_transfer = caller.is_none_or(|caller| matches!(caller.principal.role, Role::Operator | Role::Admin));
-    if let Some(transfer) = shown.transfer.as_mut().filter(|_| may_transfer)
+    if may_transfer
+        && let Some(transfer) = shown.transfer.as_mut()
         && let Some(txn) = shown.id.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id))
         && tls::check_owner(caller, &txn.initiator, "the ticket").is_ok()
         && let Some(attempt) = present::current_work(state, txn).and_then(|work| work.sent_attempt())

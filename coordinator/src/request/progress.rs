@@ -65,9 +65,9 @@ impl ProgressReader {
 
     /// Progress by token, of those whose worker answered in time.
     pub(crate) async fn ask(&self, questions: Vec<ProgressQuery>) -> HashMap<String, JobProgress> {
-        let mut asked: FuturesUnordered<_> = questions.into_iter().map(|question| self.ask_one(question)).collect();
+        let mut pending: FuturesUnordered<_> = questions.into_iter().map(|question| self.ask_one(question)).collect();
         let mut progress = HashMap::new();
-        while let Some(answer) = asked.next().await {
+        while let Some(answer) = pending.next().await {
             progress.extend(answer);
         }
         progress

@@ -41,7 +41,10 @@ pub(crate) fn txn_id(text: &str) -> Result<TxnId, Refusal> {
 /// Like [`txn_id`], but also accepts the start of the id of one transaction in the state.
 pub(crate) fn txn_id_or_prefix(state: &State, text: &str) -> Result<TxnId, Refusal> {
     const MATCHES_SHOWN: usize = 8;
-    let Some(prefix) = id_prefix(text).filter(|_| text.parse::<TxnId>().is_err()) else { return txn_id(text) };
+    if text.parse::<TxnId>().is_ok() {
+        return txn_id(text);
+    }
+    let Some(prefix) = id_prefix(text) else { return txn_id(text) };
     let found: Vec<_> = state.txns.values().filter(|txn| txn.id.to_string().starts_with(&prefix)).collect();
     match found[..] {
         [txn] => Ok(txn.id),

@@ -172,9 +172,10 @@ fn detach_warning(state: &State, attachment: &Attachment, is_tested: bool) -> Op
 /// All workers that `text` names. A reinstalled host has the same name as its predecessor.
 fn workers_named(state: &State, found: &Worker, text: &str) -> Vec<WorkerId> {
     let name = &found.identity.name;
-    match name.as_str() == text {
-        true => state.workers.values().filter(|row| row.identity.name == *name).map(|row| row.identity.id).collect(),
-        false => vec![found.identity.id],
+    if name.as_str() == text {
+        state.workers.values().filter(|row| row.identity.name == *name).map(|row| row.identity.id).collect()
+    } else {
+        vec![found.identity.id]
     }
 }
 
@@ -191,11 +192,11 @@ fn attached_host(state: &State, disk: DiskId, text: &str) -> Result<WorkerId, Re
             let refusal =
                 Refusal::new(Class::Invalid, Reason::HostAmbiguous, message).hint("specify the host by id: --host ID");
             Err(hosts.iter().filter_map(|id| state.workers.get(id)).fold(refusal, |refusal, host| {
-                let standing = if host.is_live() { "live" } else { "lost" };
+                let liveness = if host.is_live() { "live" } else { "lost" };
                 refusal.blocker(
                     "worker",
                     host.identity.id.to_string(),
-                    format!("{standing}, at {}", host.identity.address),
+                    format!("{liveness}, at {}", host.identity.address),
                 )
             }))
         }

@@ -88,12 +88,13 @@ fn compacted(since: u64, gaps: &Gaps) -> Refusal {
     let message = format!(
         "some events after index {since} are no longer retained: the history is complete only after index {floor}"
     );
-    let outlook = match gaps.may_exist() {
-        true => "a member that did not answer may have the missed events (see sdm status)",
-        false => "the missed events cannot be recovered",
+    let availability = if gaps.may_exist() {
+        "a member that did not answer may have the missed events (see sdm status)"
+    } else {
+        "the missed events cannot be recovered"
     };
     Refusal::new(Class::Precondition, Reason::Compacted, message)
-        .hint(format!("{outlook}; to continue: sdm events --since {floor}"))
+        .hint(format!("{availability}; to continue: sdm events --since {floor}"))
         .blocker("index", floor.to_string(), "the oldest index after which all events are retained")
 }
 
@@ -168,7 +169,7 @@ impl EventWatch {
         } else if !found.gaps.entries().is_empty() {
             return Err(compacted(self.query.after, &found.gaps));
         }
-        let last = found.records.last().filter(|_| found.has_more);
+        let last = if found.has_more { found.records.last() } else { None };
         let index = last.map_or(state.applied_index().max(self.query.after), |event| event.index);
         self.query.after = index;
         // Entries without a matching event get no response of their own. The next heartbeat covers them.

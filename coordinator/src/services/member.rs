@@ -80,7 +80,7 @@ fn leads(core: &Core) -> bool {
         if leadership.own.is_none() {
             return false;
         }
-        leadership.raft_members.values().filter(|seat| seat.voter).count() <= 1
+        leadership.raft_members.values().filter(|raft_member| raft_member.voter).count() <= 1
     };
     let acked = core.raft().data_metrics().borrow_watched().last_quorum_acked;
     alone || acked.is_some_and(|at| at.elapsed() < QUORUM_ACK_TIMEOUT)
@@ -92,7 +92,7 @@ pub(crate) fn role(core: &Core) -> &'static str {
     let leadership = core.leadership().borrow();
     match leadership.raft_members.get(&core.node_id()) {
         _ if leads => "leader",
-        Some(seat) if seat.voter => "follower",
+        Some(raft_member) if raft_member.voter => "follower",
         _ => "learner",
     }
 }

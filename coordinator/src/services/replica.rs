@@ -45,7 +45,7 @@ pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaReques
             .hint("pass --disks or --vm"));
     }
     let change = |state: &State, _: &Name| {
-        let vm = (!request.vm.is_empty()).then(|| runs::find_vm(state, &request.vm)).transpose()?;
+        let vm = if request.vm.is_empty() { None } else { Some(runs::find_vm(state, &request.vm)?) };
         let disks = match vm {
             None => {
                 request.disks.iter().map(|disk| Ok(resolve::disk(state, disk)?.id)).collect::<Result<_, Refusal>>()?
@@ -63,8 +63,10 @@ pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaReques
 pub(crate) async fn set_replica(core: &Core, request: v1::SetReplicaRequest) -> Result<MutationResult, Refusal> {
     let policy = policy_change(request.settings.unwrap_or_default())?;
     let hash = hash_of("replica-set", &request.replica, &policy).flag("prune", request.prune);
-    let hash = with_list(with_list(hash, "exclude", &request.exclude), "include", &request.include);
-    let hash = with_list(with_list(hash, "hold", &request.hold), "unhold", &request.unhold);
+    let hash = with_list(hash, "exclude", &request.exclude);
+    let hash = with_list(hash, "include", &request.include);
+    let hash = with_list(hash, "hold", &request.hold);
+    let hash = with_list(hash, "unhold", &request.unhold);
     let change = |state: &State, name: &Name| {
         let replica = known_replica(state, name)?;
         let mut policy = policy;
@@ -129,8 +131,8 @@ pub(crate) async fn get_replica(
     request: v1::GetReplicaRequest,
 ) -> Result<v1::GetReplicaResponse, Refusal> {
     let view = Call::begin(core).read().await?;
-    let replica =
-        present::replica_detail(&view.state, known_replica(&view.state, &resolve::new_name(&request.replica)?)?);
+    let name = resolve::new_name(&request.replica)?;
+    let replica = present::replica_detail(&view.state, known_replica(&view.state, &name)?);
     Ok(v1::GetReplicaResponse { replica: Some(replica), revision: view.state.applied_index() })
 }
 
@@ -217,6 +219,7 @@ fn excluded(state: &State, vm: Option<Uuid>, disks: &[ReplicaDisk], text: &str) 
     Err(Refusal::new(Class::Invalid, Reason::BadReplica, message).hint("name a disk that the replica would copy"))
 }
 
+/// Resolves the disk or the device whose exclusion is to end.
 fn included(state: &State, replica: &Replica, text: &str) -> Result<Exclusion, Refusal> {
     let as_device = Exclusion::Device(text.to_owned());
     if replica.policy.excluded.contains(&as_device) {

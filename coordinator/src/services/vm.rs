@@ -127,9 +127,9 @@ pub(crate) async fn detach_vm_disk(core: &Core, request: v1::DetachVmDiskRequest
 
 /// Changes only the definition if QEMU has nothing to do.
 fn live_or_stored(change: VmChange, is_live: bool) -> Spec {
-    match change.definition_change().filter(|_| !is_live) {
-        Some(stored) => Spec::Definition { vm: change.vm(), change: stored },
-        None => Spec::Vm(change),
+    match change.definition_change() {
+        Some(stored) if !is_live => Spec::Definition { vm: change.vm(), change: stored },
+        _ => Spec::Vm(change),
     }
 }
 
@@ -198,12 +198,9 @@ pub(crate) async fn get_vm_definition(
     request: v1::GetVmDefinitionRequest,
 ) -> Result<v1::GetVmDefinitionResponse, Refusal> {
     let view = Call::begin(core).read().await?;
-    let name = |id| {
-        view.state
-            .disks
-            .get(&id)
-            .filter(|_| !request.disk_ids)
-            .map_or_else(|| id.to_string(), |disk| disk.name.to_string())
+    let name = |id| match view.state.disks.get(&id) {
+        Some(disk) if !request.disk_ids => disk.name.to_string(),
+        _ => id.to_string(),
     };
     Ok(v1::GetVmDefinitionResponse { xml: xml::render(runs::find_definition(&view.state, &request.vm)?, name) })
 }

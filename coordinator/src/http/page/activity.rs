@@ -75,7 +75,8 @@ pub(super) fn progress(job: &v1::Job) -> Markup {
                     @if let Some(live) = &job.progress {
                         (live.phase)
                         @if rate > 0 { " · " (Rate(rate)) }
-                        @if let Some(left) = time_left_text(done, total, rate).filter(|_| total > 0) {
+                        @let time_left = if total > 0 { time_left_text(done, total, rate) } else { None };
+                        @if let Some(left) = time_left {
                             " · " (left) " left"
                         }
                     } @else if job.state == "running" {

@@ -57,7 +57,7 @@ pub(super) fn page(context: &Context, name: &str) -> Page {
     page
 }
 
-fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
+fn one(context: &Context, requested_name: &str, explained: &v1::Explanation) -> Page {
     let state = context.state;
     let kind = explained.kind.as_str();
     let disk = disk_of(state, explained).map(|disk| present::disk(state, disk));
@@ -65,9 +65,10 @@ fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
         "job" => job.id == explained.id,
         _ => job.transaction_id == explained.id,
     });
-    let domain = explained.id.parse().ok().filter(|_| kind == "domain").and_then(|id| state.domains.get(&id));
-    let vm = explained.id.parse().ok().filter(|_| kind == "vm").and_then(|id| present::whole_vm(state, id));
-    let host = explained.id.parse().ok().filter(|_| kind == "worker");
+    let domain = if kind == "domain" { explained.id.parse().ok().and_then(|id| state.domains.get(&id)) } else { None };
+    let vm = if kind == "vm" { explained.id.parse().ok().and_then(|id| present::whole_vm(state, id)) } else { None };
+    let host = if kind == "worker" { explained.id.parse().ok() } else { None };
+    let explained_disk = if kind == "disk" { disk.as_ref() } else { None };
     let replica = explained.name.strip_prefix("replica/").and_then(|name| state.replicas.get(&name.parse().ok()?));
     let body = html! {
         section.subject id="subject" aria-labelledby="subject-title" tabindex="-1" {
@@ -101,7 +102,7 @@ fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
                 (links(context, "blocks", "Blocks", &explained.blocks))
                 (links(context, "related", "Related objects", &explained.chain))
             }
-            div { (facts(explained, disk.as_ref().filter(|_| kind == "disk"))) (actions(explained)) }
+            div { (facts(explained, explained_disk)) (actions(explained)) }
         }
         @if !explained.events.is_empty() {
             (card("events", "Recent events", html! {}, activity::event_table(context, explained.events.iter().rev().cloned())))
@@ -110,7 +111,7 @@ fn one(context: &Context, asked: &str, explained: &v1::Explanation) -> Page {
     // Updates ask for a name with a kind, because any other lookup reads all volumes for snapshots of that name.
     let name = match kind {
         "snapshot" => format!("volume/{}", explained.id),
-        _ if asked.contains('/') => asked.to_owned(),
+        _ if requested_name.contains('/') => requested_name.to_owned(),
         _ => explained.name.clone(),
     };
     Page { source: Some(object_url(&name)), ..Page::new(&explained.name, body) }
@@ -138,7 +139,7 @@ fn chain(disk: &v1::Disk, current: &str) -> Markup {
             @for volume in disk.volumes.iter().rev() {
                 @let others = volume.users.iter().filter(|user| user.id != disk.id);
                 @let hidden = volume.users_count.saturating_sub(1 + SHARERS_SHOWN as u64);
-                @let maker = volume.made_by.as_ref().filter(|maker| maker.id != disk.id && !maker.name.is_empty());
+                @let creator = volume.made_by.as_ref().filter(|creator| creator.id != disk.id && !creator.name.is_empty());
                 li.(volume.role) data-key=(volume.id) aria-current=[(volume.id == current).then_some("true")] {
                     div.line {
                         span.name {
@@ -147,7 +148,7 @@ fn chain(disk: &v1::Disk, current: &str) -> Markup {
                                 name => format!("snapshot {name}"),
                             };
                             (link(&format!("volume/{}", volume.id), &label))
-                            @if let Some(maker) = maker { " of " (named("disk", &maker.name)) }
+                            @if let Some(creator) = creator { " of " (named("disk", &creator.name)) }
                         }
                         (badge(&volume.format))
                         @if volume.preallocated { (badge("preallocated")) }
@@ -221,7 +222,7 @@ fn facts(explained: &v1::Explanation, disk: Option<&v1::Disk>) -> Markup {
                 @if !disk.path.is_empty() { dt { "path" } dd.id { (disk.path) } }
             }
             @for fact in facts {
-                @let bytes = fact.value.parse::<u64>().ok().filter(|_| fact.name.ends_with("bytes"));
+                @let bytes = if fact.name.ends_with("bytes") { fact.value.parse::<u64>().ok() } else { None };
                 dt { (fact.name) }
                 dd {
                     @if let Some(bytes) = bytes { (count(bytes)) " (" (bytes_text(bytes)) ")" } @else { (fact.value) }

@@ -52,12 +52,13 @@ fn snapshot_times(state: &State, disk: &Disk) -> Vec<u64> {
 
 /// The disks that pass the filters, in the chosen order.
 pub(super) fn select<'s>(state: &'s State, params: &Params) -> Result<Vec<&'s Disk>, Refusal> {
-    let domain = Some(params.domain.trim())
-        .filter(|name| !name.is_empty())
-        .map(|name| resolve::domain(state, name))
-        .transpose()?;
+    let domain = match params.domain.trim() {
+        "" => None,
+        name => Some(resolve::domain(state, name)?),
+    };
     let conditions = params.label.split([',', ' ']).filter(|condition| !condition.is_empty()).map(str::to_owned);
-    let (labels, text) = (LabelFilter::parse(&conditions.collect::<Vec<_>>())?, params.text.trim().to_lowercase());
+    let labels = LabelFilter::parse(&conditions.collect::<Vec<_>>())?;
+    let text = params.text.trim().to_lowercase();
     let has_text = |disk: &Disk| {
         format!("{} {} {}", disk.name, disk.description, labels_text(&disk.labels)).to_lowercase().contains(&text)
     };
@@ -77,7 +78,8 @@ pub(super) fn select<'s>(state: &'s State, params: &Params) -> Result<Vec<&'s Di
 }
 
 pub(super) fn page(context: &Context, params: &Params) -> Page {
-    let (state, Params { text, label, domain, sort, from, .. }) = (context.state, params);
+    let state = context.state;
+    let Params { text, label, domain, sort, from, .. } = params;
     let is_plain = [text, label, domain, sort].iter().all(|value| value.is_empty());
     let (summary, list) = if is_plain {
         // The order by name has an index, so every page costs the same.
@@ -99,8 +101,8 @@ pub(super) fn page(context: &Context, params: &Params) -> Page {
             Err(refusal) => return Page::refused("Disks", form(params), &refusal),
         };
         let [text, label, domain, sort] = [text, label, domain, sort].map(|value| encode(value));
-        let (window, path) =
-            (Window::page(params.page), format!("disks?text={text}&label={label}&domain={domain}&sort={sort}"));
+        let window = Window::page(params.page);
+        let path = format!("disks?text={text}&label={label}&domain={domain}&sort={sort}");
         let list = html! { (disk_table(state, window.of(&disks).copied())) (window.footer(&path, disks.len())) };
         (format!("{} of {}", count(disks.len()), count(state.disks.len())), list)
     };
@@ -128,7 +130,8 @@ fn form(params: &Params) -> Markup {
 /// This avoids `present::disk`, which reads every linked clone of a disk's template.
 fn disk_table<'s>(state: &State, disks: impl Iterator<Item = &'s Disk>) -> Markup {
     let rows = disks.map(|disk| {
-        let (attachment, snapshots) = (state.attachments_of(disk.id).next(), snapshot_times(state, disk));
+        let attachment = state.attachments_of(disk.id).next();
+        let snapshots = snapshot_times(state, disk);
         let running = attachment.and_then(|attachment| runs::run_of_attachment(state, attachment)).map(|run| (run.id, &run.name));
         let vm = running.or_else(|| runs::definitions_of(state, disk.id).next().map(|vm| (vm.id, &vm.name)));
         let cells = [

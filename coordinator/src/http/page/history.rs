@@ -23,13 +23,11 @@ fn unix_ms(day: &str, later_days: u64) -> Result<u64, Refusal> {
     if day.trim().is_empty() {
         return Ok(0);
     }
-    let start = format!("{}T00:00Z", day.trim())
-        .parse::<jiff::Timestamp>()
-        .ok()
-        .and_then(|time| u64::try_from(time.as_millisecond()).ok());
-    start
-        .map(|ms| ms + later_days * 86_400_000)
-        .ok_or_else(|| Refusal::new(Class::Invalid, Reason::BadRequest, "a date must have the form 2026-01-31"))
+    let start = format!("{}T00:00Z", day.trim()).parse::<jiff::Timestamp>().ok();
+    let Some(start_ms) = start.and_then(|time| u64::try_from(time.as_millisecond()).ok()) else {
+        return Err(Refusal::new(Class::Invalid, Reason::BadRequest, "a date must have the form 2026-01-31"));
+    };
+    Ok(start_ms + later_days * 86_400_000)
 }
 
 pub(super) async fn search(core: &Core, params: &Params) -> Result<v1::ListTransactionsResponse, Refusal> {

@@ -27,16 +27,27 @@ use sdm_state::tables::workers::Worker;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
+/// The groups of the list, in their order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Group {
+    NeedsAttention,
+    Running,
+    Stopped,
+}
+
 /// VMs that need attention come first, and stopped ones last. The overview omits an empty list.
 pub(super) fn list(context: &Context, window: Window) -> Markup {
     let state = context.state;
     let is_fine = |side: &RunSide| side.halt.is_none() && state.workers.get(&side.worker).is_some_and(Worker::is_live);
-    let running = state.runs.values().map(|run| (u8::from(run.sides.iter().all(is_fine)), &run.name, run.id));
+    let running = state.runs.values().map(|run| {
+        let group = if run.sides.iter().all(is_fine) { Group::Running } else { Group::NeedsAttention };
+        (group, &run.name, run.id)
+    });
     let stopped = state
         .definitions
         .iter()
         .filter(|(id, _)| !state.runs.contains(id))
-        .map(|(id, row)| (2, &row.definition.name, *id));
+        .map(|(id, row)| (Group::Stopped, &row.definition.name, *id));
     let vms: BTreeSet<_> = running.chain(stopped).collect();
     let body = html! { (vm_table(state, window.of(&vms).map(|(_, _, id)| *id))) (window.footer("vms", vms.len())) };
     let summary = html! { (count(vms.len())) " in total, " (count(vms.len() - state.runs.len())) " stopped" };

@@ -54,9 +54,10 @@ pub(crate) async fn create_backup(
             .hint("wait for one to finish, or use another member")
     })?;
     let view = Call::begin(core).read().await?;
-    let survivor = match stale::is_requested() {
-        true => Some(Survivor::read(StateView::clone(&view), core.inner.log.clone()).await),
-        false => None,
+    let survivor = if stale::is_requested() {
+        Some(Survivor::read(StateView::clone(&view), core.inner.log.clone()).await)
+    } else {
+        None
     };
     let survivor = survivor.transpose().map_err(|error| interrupted(&error))?;
     let member = core.member_name().to_string();

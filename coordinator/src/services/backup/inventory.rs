@@ -156,7 +156,9 @@ impl DomainInventory {
             Kind::Other => {
                 self.counts.others += 1;
                 // Its mark is damaged, and only a command can free its extents.
-                if let Some(id) = name.parse::<PlacementId>().ok().filter(|_| self.is_block) {
+                if self.is_block
+                    && let Ok(id) = name.parse::<PlacementId>()
+                {
                     let (token, cluster) = (Token::adopted(id), Some(ClusterId::default()));
                     let (domain, disk, txn) = (self.domain, DiskId::default(), TxnId::default());
                     self.unknown.push((Placement { id, domain, disk, token, txn, cluster }, 0));
@@ -227,9 +229,10 @@ impl DomainInventory {
         }
         self.missing.extend(self.found.extract_if(.., |disk| damaged.contains(disk)));
         let is_unmapped = block::is_unmapped(state, domain.id);
-        let next = match is_unmapped {
-            true => "the takeover makes them held garbage (sdm gc list)".to_owned(),
-            false => format!("sdm gc audit {} --apply", domain.name),
+        let next = if is_unmapped {
+            "the takeover makes them held garbage (sdm gc list)".to_owned()
+        } else {
+            format!("sdm gc audit {} --apply", domain.name)
         };
         for found in differences.unmapped.iter().filter(|found| records::is_unexplained(found)) {
             self.add_item("damaged", &found.map.placement.to_string(), format!("{}; {next}", records::describe(found)));
@@ -342,7 +345,7 @@ mod tests {
         wire::FoundImage {
             name: disk.placement.to_string(),
             kind: Kind::Placement.into(),
-            volume_ids: disk.volumes.iter().filter(|_| volumes).map(ToString::to_string).collect(),
+            volume_ids: if volumes { disk.volumes.iter().map(ToString::to_string).collect() } else { Vec::new() },
             ..Default::default()
         }
     }

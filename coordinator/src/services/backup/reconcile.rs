@@ -121,7 +121,9 @@ impl Reconciliation {
         if !self.choices.adopt.is_empty() || !self.choices.discard.is_empty() {
             // A wrong choice must change nothing.
             let mut preview = Recovery::default();
-            read.iter().for_each(|result| self.add_candidates(&mut preview, result));
+            for result in &read {
+                self.add_candidates(&mut preview, result);
+            }
             preview.check_choices(&self.choices)?;
         }
         if !self.dry_run {

@@ -128,7 +128,7 @@ impl Recovery {
             let candidates = self.disks.get(&disk).map(Vec::as_slice).unwrap_or_default();
             let recorded = candidates.iter().find(|found| found.shown.in_catalog).map(|found| &found.placement.id);
             let is_candidate = candidates.iter().any(|found| found.placement.id == *id);
-            if let Some(other) = disks.get(&disk).copied().or(recorded).filter(|_| is_candidate) {
+            if is_candidate && let Some(other) = disks.get(&disk).copied().or(recorded) {
                 return Err(bad(format!("placement {id} is one of the candidates of a disk that must be decided"))
                     .hint(format!("an adoption discards the other candidates: sdm backup reconcile --adopt {other}")));
             }
@@ -297,7 +297,8 @@ async fn recover(
     let unread = newest.recorded.as_ref().filter(|recorded| !read_domains.contains(&recorded.domain));
     let mut possible = candidates.iter().filter(|found| !found.is_ruled_out);
     let only = possible.next().filter(|only| (only.is_automatic || only.shown.in_catalog) && unread.is_none());
-    let only = only.filter(|_| possible.next().is_none());
+    let is_ambiguous = possible.next().is_some();
+    let only = if is_ambiguous { None } else { only };
     let Some(choice) = candidates.iter().find(|found| chosen.contains(&found.placement.id)).or(only) else {
         report.state = "undecided".to_owned();
         report.message = match (unread, candidates.len()) {

@@ -110,10 +110,14 @@ pub(crate) fn disk_rows(
             IllegalMark { since_ms: state.meta.clock_ms, by: String::new(), reason: reason.to_owned().into() };
         (row.legal, row.illegal_mark) = (false, Some(Box::new(illegal_mark)));
     };
-    if let Some(leaf) = volumes.last_mut().filter(|_| top.illegal) {
+    if top.illegal
+        && let Some(leaf) = volumes.last_mut()
+    {
         mark_illegal(leaf, "its metadata says ILLEGAL: the disk was in the trash or out of use");
     }
-    volumes.iter_mut().filter(|row| damaged.contains(&row.id)).for_each(|row| mark_illegal(row, DAMAGED_RECORDS));
+    for row in volumes.iter_mut().filter(|row| damaged.contains(&row.id)) {
+        mark_illegal(row, DAMAGED_RECORDS);
+    }
     let ids = volumes.iter().map(|row| row.id).collect();
     let disk = match state.disks.get(&placement.disk) {
         Some(known) => Disk { placement: placement.id, volumes: ids, ..known.clone() },

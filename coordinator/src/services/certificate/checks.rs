@@ -101,9 +101,10 @@ fn warning(state: &State, facts: &CertificateFacts, now: u64) -> (String, String
         );
         return (format!("the certificate of {principal} expired at {date}"), hint);
     }
-    let hint = match role.is_server() {
-        true => format!("automatic renewal has not succeeded; check that {role} {name} is running, and read its log"),
-        false => format!("run `sdm cert renew` with that identity; if it is unused: sdm cert revoke {principal}"),
+    let hint = if role.is_server() {
+        format!("automatic renewal has not succeeded; check that {role} {name} is running, and read its log")
+    } else {
+        format!("run `sdm cert renew` with that identity; if it is unused: sdm cert revoke {principal}")
     };
     (format!("the certificate of {principal} expires at {date}"), hint)
 }

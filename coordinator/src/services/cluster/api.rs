@@ -167,8 +167,8 @@ async fn change(core: &Core, change: Change) -> Result<v1::ChangeMembershipRespo
     let leadership = core.leadership().borrow().clone();
     let (mut voters, mut leader) = (changed.voters, changed.leader);
     if voters.is_empty() {
-        let known = leadership.raft_members.values().filter(|seat| seat.voter);
-        voters = known.map(|seat| seat.node.name.clone()).collect();
+        let known = leadership.raft_members.values().filter(|raft_member| raft_member.voter);
+        voters = known.map(|raft_member| raft_member.node.name.clone()).collect();
     }
     if leader.is_empty() {
         leader = leadership.leader_name().unwrap_or_default().to_owned();
@@ -211,11 +211,11 @@ fn members(core: &Core, leadership: &Leadership, view: &Arc<StateView>, pings: &
     let matched = core.raft().data_metrics().borrow_watched().replication.clone().unwrap_or_default();
     let role = |id: NodeId| match leadership.raft_members.get(&id) {
         _ if leader == Some(id) => LEADER,
-        Some(seat) if seat.voter => "follower",
+        Some(raft_member) if raft_member.voter => "follower",
         Some(_) => "learner",
         None => JOINING,
     };
-    let own_address = leadership.raft_members.get(&core.node_id()).map(|seat| seat.node.address.clone());
+    let own_address = leadership.raft_members.get(&core.node_id()).map(|raft_member| raft_member.node.address.clone());
     let (hash_index, state_hash) = last_hash(&own);
     let mut members = vec![v1::Member {
         name: core.member_name().to_string(),
@@ -298,7 +298,7 @@ fn checks(
     answered_by: &str,
 ) -> Vec<v1::HealthCheck> {
     let mut checks = Vec::new();
-    let voters = leadership.raft_members.values().filter(|seat| seat.voter).count();
+    let voters = leadership.raft_members.values().filter(|raft_member| raft_member.voter).count();
     if !has_quorum {
         let message = format!("no leader confirmed this status: it comes from member {answered_by} and may be stale");
         let votes = |member: &&v1::Member| member.reachable && member.role != "learner" && !is_pending(member);
@@ -319,14 +319,15 @@ fn checks(
     }
     for member in members.iter().filter(|member| !member.reachable && member.role != ANNOUNCED) {
         let message = format!("member {} at {} is unreachable: {}", member.name, member.address, member.error);
-        let lost = match has_quorum {
-            true => format!(
+        let lost = if has_quorum {
+            format!(
                 "`sdm member remove {0}`, or start a member with --learner and run `sdm member replace {0} --with NEW`",
                 member.name
-            ),
-            false => "run `sdm member remove` once a majority is running; if a majority cannot be recovered, `sdm \
-                     backup create FILE --stale` and `sdm backup restore`"
-                .to_owned(),
+            )
+        } else {
+            "run `sdm member remove` once a majority is running; if a majority cannot be recovered, `sdm \
+             backup create FILE --stale` and `sdm backup restore`"
+                .to_owned()
         };
         let hint =
             format!("start the member with its data directory, or fix the network; if it is permanently lost: {lost}");

@@ -17,28 +17,15 @@ use sdm_state::tables::catalog::Domain;
 const RELEASE_MS_MAX: u64 = 60_000;
 
 pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
-    let [mut blocked, mut low_reserves, mut few_slots, mut unmapped, mut foreign] = [const { Vec::new() }; 5];
+    let mut blocked = Vec::new();
+    let mut low_reserves = Vec::new();
+    let mut few_slots = Vec::new();
+    let mut unmapped = Vec::new();
+    let mut foreign = Vec::new();
     for domain in state.domains.values().filter(|domain| !domain.state.is_hidden()) {
         let Some(storage) = present::block::storage(state, domain, state.meta.clock_ms) else { continue };
-        let lasting = storage.blocked_space.iter().filter(|space| space.worker_lost || space.age_ms > RELEASE_MS_MAX);
-        blocked.extend(lasting.map(|space| {
-            let (amount, age) = (space.amount_text(), age_text(space.age_ms));
-            (format!("domain {} has had {amount} blocked for {age}: {}", domain.name, space.cause), space.hint.clone())
-        }));
-        low_reserves
-            .extend(storage.reserves.iter().filter(|reserve| reserve.bytes < reserve.target_bytes / 2).map(|reserve| {
-            let (name, host, left) = (&domain.name, &reserve.worker, bytes_text(reserve.bytes));
-            let message = format!(
-                "domain {name} is too full to refill the reserve of host {host}; \
-                 its thin guests can write {left} more before they pause"
-            );
-            (
-                message,
-                format!(
-                    "free space (`sdm gc run`), move disks away, or add a LUN: sdm domain extend {name} --device PATH"
-                ),
-            )
-        }));
+        blocked.extend(storage.blocked_space.iter().filter_map(|space| blocked_warning(&domain.name, space)));
+        low_reserves.extend(storage.reserves.iter().filter_map(|reserve| reserve_warning(&domain.name, reserve)));
         few_slots.extend(slots_warning(&domain.name, &storage));
         unmapped.extend(maps_warning(&domain.name, &storage));
         checks.extend(storage.warnings);
@@ -49,6 +36,33 @@ pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     push_warnings(checks, Reason::DomainLowSlots, few_slots);
     push_warnings(checks, Reason::DomainUnmapped, unmapped);
     push_warnings(checks, Reason::EvidenceMismatch, foreign);
+}
+
+/// The message and the hint, if a lost worker blocks the space, or a live one has blocked it for too long.
+fn blocked_warning(name: &Name, space: &v1::BlockedSpace) -> Option<(String, String)> {
+    let is_lasting = space.worker_lost || space.age_ms > RELEASE_MS_MAX;
+    if !is_lasting {
+        return None;
+    }
+    let amount = space.amount_text();
+    let age = age_text(space.age_ms);
+    Some((format!("domain {name} has had {amount} blocked for {age}: {}", space.cause), space.hint.clone()))
+}
+
+/// The message and the hint, if the reserve has less than half of its target.
+fn reserve_warning(name: &Name, reserve: &v1::Reserve) -> Option<(String, String)> {
+    if reserve.bytes >= reserve.target_bytes / 2 {
+        return None;
+    }
+    let host = &reserve.worker;
+    let left = bytes_text(reserve.bytes);
+    let message = format!(
+        "domain {name} is too full to refill the reserve of host {host}; \
+         its thin guests can write {left} more before they pause"
+    );
+    let hint =
+        format!("free space (`sdm gc run`), move disks away, or add a LUN: sdm domain extend {name} --device PATH");
+    Some((message, hint))
 }
 
 /// The message and the hint, if the collector holds garbage that has another disk's records.
@@ -68,8 +82,10 @@ fn foreign_records_warning(state: &State, domain: &Domain) -> Option<(String, St
 
 /// The message and the hint, if few slots are free.
 pub(crate) fn slots_warning(name: &Name, storage: &v1::BlockStorage) -> Option<(String, String)> {
-    let (free, total) = (u64::from(storage.free_volume_slots), u64::from(storage.volume_slots));
-    (storage.mapped && free * 100 < total * LOW_PERCENT).then(|| {
+    let free = u64::from(storage.free_volume_slots);
+    let total = u64::from(storage.volume_slots);
+    let has_few_slots = free * 100 < total * LOW_PERCENT;
+    (storage.mapped && has_few_slots).then(|| {
         let message =
             format!("domain {name} has {free} of {total} volume slots free; each disk and snapshot needs one");
         let hint = format!(
@@ -97,7 +113,8 @@ mod tests {
 
     /// The codes of the warnings after this time has passed on the clock for display.
     fn codes(sample: &Sample, later_ms: u64) -> Vec<String> {
-        let (mut state, mut checks) = (sample.state.clone(), Vec::new());
+        let mut state = sample.state.clone();
+        let mut checks = Vec::new();
         state.meta.clock_ms += later_ms;
         block_checks(&state, &mut checks);
         checks.into_iter().map(|check| check.code).collect()
@@ -116,7 +133,9 @@ mod tests {
     #[test]
     fn less_than_a_tenth_of_the_slots_is_reported() {
         let mut sample = Sample::with_block_domain();
-        (0..18).for_each(|number| sample.make_disk_in(&format!("db-{number}"), "san1"));
+        for number in 0..18 {
+            sample.make_disk_in(&format!("db-{number}"), "san1");
+        }
         assert_eq!(codes(&sample, 0), [""; 0]);
         sample.make_disk_in("db-18", "san1");
         assert_eq!(codes(&sample, 0), ["DOMAIN_LOW_SLOTS"]);
@@ -124,7 +143,8 @@ mod tests {
 
     #[test]
     fn unread_maps_are_not_reported_as_a_lack_of_slots() {
-        let (name, storage) = ("san1".parse().unwrap(), v1::BlockStorage { volume_slots: 20, ..Default::default() });
+        let name = "san1".parse().unwrap();
+        let storage = v1::BlockStorage { volume_slots: 20, ..Default::default() };
         assert!(maps_warning(&name, &storage).is_some() && slots_warning(&name, &storage).is_none());
     }
 }

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 
-/// More than a report is delayed on a working connection, and far less than certificates tolerate.
+/// The limit is above the delay of a report on a working connection, and far below what certificates tolerate.
 const SKEW_MAX_MS: u64 = 30_000;
 
 /// The last report of each connected worker, and the time at which it arrived.
@@ -51,7 +51,8 @@ impl<'a> Process<'a> {
 
 /// The warnings about the workers that are connected to this member.
 pub(crate) fn of_workers(core: &Core, state: &State) -> Vec<v1::HealthCheck> {
-    let (own, name) = (HostStatus::now(&**core.transport()), core.member_name());
+    let own = HostStatus::now(&**core.transport());
+    let name = core.member_name();
     let member = Process::new(Role::Member, name.as_str(), &own, own.unix_ms);
     let reports = core.inner.worker_hosts.0.lock().unwrap_or_else(PoisonError::into_inner);
     let workers = reports.iter().filter_map(|(id, (report, at_unix_ms))| {
@@ -69,7 +70,8 @@ pub(super) fn host_checks(
     began_unix_ms: u64,
     checks: &mut Vec<v1::HealthCheck>,
 ) {
-    let (own, name) = (HostStatus::now(&**core.transport()), core.member_name());
+    let own = HostStatus::now(&**core.transport());
+    let name = core.member_name();
     let answers = || pings.iter().filter_map(|ping| ping.answer.as_ref().ok());
     let mut members = vec![Process::new(Role::Member, name.as_str(), &own, own.unix_ms)];
     members.extend(answers().filter_map(|answer| {
@@ -111,15 +113,20 @@ fn clock_skew(process: &Process<'_>, member: &Process<'_>) -> Option<(String, St
 
 /// The first step of "Replacing the CA" that the process lacks, judged by this member's files.
 fn ca_mismatch(process: &Process<'_>, member: &Process<'_>) -> Option<(String, String)> {
-    let (own, theirs) = (process.cas?, member.cas?);
-    let (Process { role, name, .. }, other) = (process, member.name);
+    let own = process.cas?;
+    let theirs = member.cas?;
+    let Process { role, name, .. } = process;
+    let other = member.name;
     let trusts = |who: &CaNames, whom: &CaNames| whom.issuers.iter().any(|issuer| who.trusted.contains(issuer));
-    let (issuer, signer) = (own.issuers.first()?, &theirs.signer);
+    let issuer = own.issuers.first()?;
+    let signer = &theirs.signer;
+    let trusts_member = trusts(own, theirs);
+    let trusts_signer = signer.is_empty() || own.trusted.contains(signer);
     let renew = format!(
         "run `sdm cert renew --tls-dir DIR` with the identity of {role} {name}; every ca.pem must have both CAs until then"
     );
-    let (fault, hint) = if !trusts(own, theirs) || !(signer.is_empty() || own.trusted.contains(signer)) {
-        let lacking = if trusts(own, theirs) { signer } else { theirs.issuers.first()? };
+    let (fault, hint) = if !trusts_member || !trusts_signer {
+        let lacking = if trusts_member { signer } else { theirs.issuers.first()? };
         (
             format!("does not trust {lacking}, which member {other} uses"),
             format!("append that CA to the ca.pem of {role} {name}"),
@@ -159,8 +166,9 @@ mod tests {
             trusted: trusted.iter().map(ToString::to_string).collect(),
             signer: signer.into(),
         };
-        let (left_out, prepared, replaced) =
-            (cas(&["old"], "old"), cas(&["old", "new"], "old"), cas(&["old", "new"], "new"));
+        let left_out = cas(&["old"], "old");
+        let prepared = cas(&["old", "new"], "old");
+        let replaced = cas(&["old", "new"], "new");
         let member = |name, cas| Process { role: Role::Member, name, ahead_ms: 0, cas: Some(cas) };
         assert!(messages(&[member("a", &left_out), member("b", &prepared)]).is_empty());
         let found = messages(&[member("a", &left_out), member("b", &replaced)]);

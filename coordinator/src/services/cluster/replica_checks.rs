@@ -44,7 +44,8 @@ fn damaged(state: &State, replica: &Replica) -> Warnings {
     vec![(refusal.message.to_string(), refusal.hint.to_string())]
 }
 
-/// A scheduled sync can find damage and repair it at once, and nobody would learn that points are gone.
+/// Warns that a repair has dropped points, for as long as their remaining data is held as garbage. One scheduled sync
+/// can both find and repair damage, so without this warning nobody would learn of the loss.
 fn repaired(state: &State, replica: &Replica) -> Warnings {
     let replaced = replica.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
     let mut warnings = Vec::new();
@@ -63,7 +64,8 @@ fn old(state: &State, replica: &Replica) -> Warnings {
     if !present::is_overdue(state, replica) {
         return Vec::new();
     }
-    let (name, age) = (&replica.name, age_text(present::replica_age_ms(state, replica)));
+    let name = &replica.name;
+    let age = age_text(present::replica_age_ms(state, replica));
     let message = match health::newest_sound_point(state, replica) {
         Some(_) => format!("the newest sound point of replica {name} is {age} old"),
         None if replica.points.is_empty() => format!("replica {name} has no point yet"),
@@ -78,9 +80,12 @@ fn incomplete(state: &State, replica: &Replica) -> Warnings {
 }
 
 fn beside_source(state: &State, replica: &Replica) -> Warnings {
+    if replica.is_removed {
+        return Vec::new();
+    }
     let mut warnings = Vec::new();
     for disk in replica.sources().filter_map(|disk| state.disks.get(&disk.source)) {
-        if !replica.is_removed && state.domain_of(disk).is_some_and(|domain| domain.id == replica.domain) {
+        if state.domain_of(disk).is_some_and(|domain| domain.id == replica.domain) {
             let message = format!("disk {} is in the same domain as its replica {}", disk.name, replica.name);
             warnings.push((message, format!("sdm disk move {} --to DOMAIN", disk.name)));
         }
@@ -89,7 +94,7 @@ fn beside_source(state: &State, replica: &Replica) -> Warnings {
 }
 
 fn failed(_: &State, replica: &Replica) -> Warnings {
-    // The command has reported the failure of a sync that it started.
+    // Without a schedule, a command has started the sync and has already reported its failure.
     if replica.policy.every_s == 0 && !replica.is_removed {
         return Vec::new();
     }

@@ -23,7 +23,9 @@ pub(super) fn observed_checks(core: &Core, pings: &[Ping], checks: &mut Vec<v1::
 
 /// The warning for a lost worker whose name a newer worker has, as after a reinstallation.
 pub(super) fn replaced(state: &State, lost: &Worker) -> Option<v1::HealthCheck> {
-    let (id, name, session) = (lost.identity.id, &lost.identity.name, lost.last_session().unwrap_or_default());
+    let id = lost.identity.id;
+    let name = &lost.identity.name;
+    let session = lost.last_session().unwrap_or_default();
     let is_successor = |other: &&Worker| other.identity.name == *name && other.last_session() > lost.last_session();
     let successor = state.workers.values().find(is_successor)?.identity.id;
     let confirm = format!(

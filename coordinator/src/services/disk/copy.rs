@@ -104,19 +104,19 @@ pub(crate) async fn copy_disk(core: &Core, request: v1::CopyDiskRequest) -> Resu
 pub(crate) async fn clone_disk(core: &Core, request: v1::CloneDiskRequest) -> Result<v1::CloneDiskResponse, Refusal> {
     let name = resolve::new_name(&request.name)?;
     let description = description(request.description)?;
-    let asked = clone_kind(request.kind)?;
+    let requested = clone_kind(request.kind)?;
     let hash = RequestHash::of("disk-clone")
         .text("disk", &request.disk)
         .text("snapshot", &request.snapshot)
         .text("name", name.as_str())
         .text("description", &description)
-        .text("clone-kind", asked.as_str_name());
+        .text("clone-kind", requested.as_str_name());
     let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
     let mut chosen = None;
     let resolve = |state: &State| {
         let disk = resolve::disk(state, &request.disk)?;
         let snapshot = resolve::snapshot_if_any(state, disk, &request.snapshot)?;
-        let (kind, why) = choose_kind(asked, disk, snapshot.is_some());
+        let (kind, why) = choose_kind(requested, disk, snapshot.is_some());
         chosen = Some((kind, format!("{why}{}", new_format(state, kind, disk, snapshot))));
         if kind == v1::CloneKind::Linked {
             return Ok(Spec::CloneLinked { disk: disk.id, snapshot, name, description });
@@ -157,8 +157,8 @@ fn clone_kind(kind: i32) -> Result<v1::CloneKind, Refusal> {
 }
 
 /// Returns the kind of clone and the reason for choosing it.
-fn choose_kind(asked: v1::CloneKind, disk: &Disk, of_snapshot: bool) -> (v1::CloneKind, &'static str) {
-    match asked {
+fn choose_kind(requested: v1::CloneKind, disk: &Disk, of_snapshot: bool) -> (v1::CloneKind, &'static str) {
+    match requested {
         v1::CloneKind::Unspecified if disk.template => {
             (v1::CloneKind::Linked, "the source is a template, which is meant to be shared")
         }
@@ -168,7 +168,7 @@ fn choose_kind(asked: v1::CloneKind, disk: &Disk, of_snapshot: bool) -> (v1::Clo
         v1::CloneKind::Unspecified => {
             (v1::CloneKind::Full, "the source is writable, so sharing it would add a layer to its chain")
         }
-        asked => (asked, "as requested"),
+        requested => (requested, "as requested"),
     }
 }
 
@@ -205,7 +205,7 @@ mod tests {
         let sample = Sample::with_disk();
         let disk = sample.disk("web-01").clone();
         let template = Disk { template: true, ..disk.clone() };
-        let kind = |asked, disk: &Disk, snapshot| choose_kind(asked, disk, snapshot).0;
+        let kind = |requested, disk: &Disk, snapshot| choose_kind(requested, disk, snapshot).0;
         let unspecified = v1::CloneKind::Unspecified;
         assert_eq!(kind(unspecified, &disk, false), v1::CloneKind::Full);
         assert_eq!(kind(unspecified, &disk, true), v1::CloneKind::Linked);

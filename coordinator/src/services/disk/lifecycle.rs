@@ -88,13 +88,12 @@ pub(crate) async fn import_disk(core: &Core, request: v1::ImportDiskRequest) -> 
 }
 
 async fn import_increment(core: &Core, request: v1::ImportDiskRequest) -> Result<MutationResult, Refusal> {
-    let increment: Box<Increment> = serde_json::from_slice(&request.increment)
-        .ok()
-        .filter(|_| request.increment.len() < INCREMENT_BYTES_MAX)
-        .ok_or_else(|| {
-            Refusal::new(Class::Invalid, Reason::IncrementInvalid, "the file is not an increment")
-                .hint("create one: sdm disk export DISK FILE --snapshot NEW --since OLD")
-        })?;
+    let is_within_limit = request.increment.len() < INCREMENT_BYTES_MAX;
+    let parsed = if is_within_limit { serde_json::from_slice(&request.increment).ok() } else { None };
+    let increment: Box<Increment> = parsed.ok_or_else(|| {
+        Refusal::new(Class::Invalid, Reason::IncrementInvalid, "the file is not an increment")
+            .hint("create one: sdm disk export DISK FILE --snapshot NEW --since OLD")
+    })?;
     let file_size = if request.file_size == 0 { 0 } else { check_size(request.file_size)? };
     let hash =
         RequestHash::of("disk-import").text("onto", &request.onto).text("snapshot", &increment.snapshot_id.to_string());

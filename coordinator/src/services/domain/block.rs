@@ -64,7 +64,8 @@ fn parse_creation(request: &v1::CreateBlockDomainRequest) -> Result<(CreateBlock
 pub(crate) async fn extend_domain(core: &Core, request: v1::ExtendDomainRequest) -> Result<MutationResult, Refusal> {
     let v1::ExtendDomainRequest { header, domain, devices } = request;
     let hash = with_devices(RequestHash::of("domain-extend").text("domain", &domain), &devices)?;
-    let (mutation, view) = (Mutation::parse(header, hash)?, core.view());
+    let mutation = Mutation::parse(header, hash)?;
+    let view = core.view();
     if !mutation.is_known(&view.state) {
         require_visible(core, &view.state, &domain, &devices).await?;
     }
@@ -86,22 +87,31 @@ pub(crate) async fn repair_domain(core: &Core, request: v1::RepairDomainRequest)
 async fn require_visible(core: &Core, state: &State, domain: &str, devices: &[String]) -> Result<(), Refusal> {
     let Some(domain) = resolve::domain(state, domain).ok().filter(|row| row.block.is_some()) else { return Ok(()) };
     let workers: Vec<&Worker> = state.workers_reaching(domain.id).collect();
-    for path in devices.iter().filter(|_| workers.len() > 1) {
+    if workers.len() <= 1 {
+        return Ok(());
+    }
+    for path in devices {
         // A probe of a device that is not the domain's first LUN is refused, for a reason that says whether it exists.
         let mut request = wire::CheckPlacementsRequest { probe: true, ..check_request(state, domain, Vec::new()) };
-        request.domain.iter_mut().for_each(|target| target.path.clone_from(path));
+        if let Some(target) = &mut request.domain {
+            target.path.clone_from(path);
+        }
         let mut probes = Vec::new();
         for worker in &workers {
-            let (identity, request) = (&worker.identity, request.clone());
+            let identity = &worker.identity;
+            let request = request.clone();
             let call = async move |mut client: worker_call::WorkerClient| client.check_placements(request).await;
             probes.push(worker_call::ask_for(OPEN_WITHIN, core, identity.id, &identity.address, call));
         }
         let mut lacking = Vec::new();
         for (worker, answer) in workers.iter().zip(join_all(probes).await) {
             let is_missing = answer.is_err_and(|refusal| refusal.is_any(&[Reason::PathMissing]));
-            lacking.extend(is_missing.then(|| worker.identity.name.to_string()));
+            if is_missing {
+                lacking.push(worker.identity.name.to_string());
+            }
         }
-        if (1..workers.len()).contains(&lacking.len()) {
+        let is_partly_visible = !lacking.is_empty() && lacking.len() < workers.len();
+        if is_partly_visible {
             let message = format!("the device {path} does not exist on the host of worker {}", lacking.join(", "));
             return Err(Refusal::new(Class::Precondition, Reason::LunMissing, message).hint(
                 "make the LUN visible at that path on every host of the domain, and retry; nothing was changed",

@@ -136,7 +136,8 @@ impl DomainCheck {
             let expected: Vec<wire::ExpectedPlacement> =
                 batch.iter().filter_map(|id| expected(&before.state, &self.domain, *id)).collect();
             summary.placements += expected.len() as u64;
-            let hashed = batch.first().filter(|_| self.hash && !expected.is_empty());
+            let computes_hashes = self.hash && !expected.is_empty();
+            let hashed = if computes_hashes { batch.first() } else { None };
             let (answer, worker) = self.compare(&before.state, expected).await?;
             summary.worker = before.state.worker_label(worker.0);
             last_worker = Some(worker);
@@ -158,7 +159,9 @@ impl DomainCheck {
             send(to, &mut summary, findings).await?;
             summary.revision = after.state.applied_index();
         }
-        if let Some(worker) = last_worker.filter(|_| self.scans_records) {
+        if self.scans_records
+            && let Some(worker) = last_worker
+        {
             let mut findings = self.record_findings(&worker).await?;
             // The worker reads the records of each volume that it checks.
             findings.retain(|found| !reported.contains(&(found.placement_id.clone(), found.volume_id.clone())));
@@ -361,16 +364,16 @@ pub(crate) fn present_finding(
     }
     let name = disk.name.as_str();
     let is_block = after.domain_of(&disk).is_some_and(|domain| domain.block.is_some());
-    let replica = holding_replica(after, disk.id).filter(|_| is_damage(&finding.reason));
+    let damaged_replica = if is_damage(&finding.reason) { holding_replica(after, disk.id) } else { None };
     let hint = match reason {
         _ if finding.projection_mends => format!("sdm volume repair {name}"),
-        Some(Reason::Unreadable) if replica.is_some() => format!(
+        Some(Reason::Unreadable) if damaged_replica.is_some() => format!(
             "check the storage and the kernel log on the worker's host; if the file stays unreadable, the next sync \
              repairs the replica after: sdm volume set-illegal {} --reason TEXT",
             finding.volume_id
         ),
-        _ if replica.is_some() && reason != Some(Reason::RecordWrong) => {
-            let name = replica.map_or("", |replica| replica.name.as_str());
+        _ if damaged_replica.is_some() && reason != Some(Reason::RecordWrong) => {
+            let name = damaged_replica.map_or("", |replica| replica.name.as_str());
             format!("`sdm replica show {name}` names the newest sound point; the next sync repairs the replica")
         }
         Some(Reason::Unreadable) if is_block => {

@@ -278,8 +278,8 @@ pub(super) async fn read_catalog(
     let mut last = no_owner();
     for (worker, address) in owners {
         let inspect = inspection(state, request, id);
-        let asked = worker_call::ask(core, worker, &address, async |mut client| client.inspect_domain(inspect).await);
-        match asked.await {
+        let call = worker_call::ask(core, worker, &address, async |mut client| client.inspect_domain(inspect).await);
+        match call.await {
             Ok(page) => {
                 let id = page.domain_id.parse().unwrap_or(id);
                 refuse_known(state, id)?;

@@ -46,7 +46,8 @@ pub(crate) async fn differences(
     (worker, address): &WorkerAddress,
 ) -> Result<Differences, Refusal> {
     let Some(block) = &domain.block else { return Ok(Differences::default()) };
-    let (mut pages, mut cursor) = (Vec::new(), None);
+    let mut pages = Vec::new();
+    let mut cursor = None;
     loop {
         let request = wire::ScanRecordsRequest {
             domain: Some(worker_call::target(domain)),
@@ -70,7 +71,9 @@ pub(crate) async fn differences(
             Some(_) => cursor = next,
         }
     }
-    let (before, after, id) = (Arc::clone(before), Call::begin(core).read().await?, domain.id);
+    let before = Arc::clone(before);
+    let after = Call::begin(core).read().await?;
+    let id = domain.id;
     let placements: usize = pages.iter().map(|page| page.placements.len()).sum();
     let items = placements.max(after.state.allocations.len()).max(block.layout.extents as usize / EXTENTS_PER_ITEM);
     compute(items, move || records::compare(&before.state, &after.state, id, &pages)).await

@@ -16,7 +16,7 @@ use super::checksums::is_damage;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 
-/// A file that could not be read may be intact.
+/// The volumes that the check has found damaged or sound. An unreadable file is not damaged, because it may be intact.
 fn results(disk: &Disk, findings: &[v1::DomainFinding], checks: &[v1::VolumeCheck]) -> Vec<(VolumeId, CheckResult)> {
     let mut results = Vec::new();
     for volume in &disk.volumes {
@@ -25,12 +25,12 @@ fn results(disk: &Disk, findings: &[v1::DomainFinding], checks: &[v1::VolumeChec
             found.volume_id == id || (found.reason == Reason::PlacementMissing && found.disk == disk.name.as_str())
         };
         let mut own = findings.iter().filter(is_about_volume);
-        if let Some(found) = own.find(|found| is_damage(&found.reason) && found.reason != Reason::Unreadable) {
+        let damage = own.find(|found| is_damage(&found.reason) && found.reason != Reason::Unreadable);
+        let is_verified =
+            |check: &v1::VolumeCheck| check.volume_id == id && check.status() == v1::volume_check::Status::Verified;
+        if let Some(found) = damage {
             results.push((*volume, CheckResult::Damaged(found.message.as_str().into())));
-        } else if checks
-            .iter()
-            .any(|check| check.volume_id == id && check.status() == v1::volume_check::Status::Verified)
-        {
+        } else if checks.iter().any(is_verified) {
             results.push((*volume, CheckResult::Sound));
         }
     }

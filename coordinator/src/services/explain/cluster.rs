@@ -103,9 +103,10 @@ pub(super) fn of_worker(state: &State, id: WorkerId) -> v1::Explanation {
     } else {
         explanation.suggest("restart the worker with its data directory: it resumes automatically", "");
         explanation.suggest(
-            match blocked.is_empty() {
-                true => "if the host is really down and an operation is waiting for fencing, confirm it",
-                false => "if the host is really down, confirm it, which frees the blocked space",
+            if blocked.is_empty() {
+                "if the host is really down and an operation is waiting for fencing, confirm it"
+            } else {
+                "if the host is really down, confirm it, which frees the blocked space"
             },
             format!(
                 "sdm worker confirm-down {} --session {} --reason WHY",

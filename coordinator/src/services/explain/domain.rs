@@ -136,14 +136,16 @@ fn of_forgotten(state: &State, id: DomainId) -> v1::Explanation {
     let ago = super::parts::seconds(state.meta.clock_ms, row.at_ms);
     // The row has only the path.
     let is_block = is_device_path(&row.path);
-    let cleanup = match is_block {
-        true => "save the disks that you need, then wipe its LUNs".to_owned(),
-        false => format!("save the files that you need, then remove the directory {id} there by hand"),
+    let cleanup = if is_block {
+        "save the disks that you need, then wipe its LUNs".to_owned()
+    } else {
+        format!("save the files that you need, then remove the directory {id} there by hand")
     };
-    let mut ways_out =
+    let mut remedies =
         vec![suggestion("show the transaction that forgot the domain", format!("sdm txn show {}", row.txn))];
-    ways_out
-        .extend((!is_block).then(|| suggestion(format!("to import a disk from the domain, {IMPORT_CHAIN_HINT}"), "")));
+    if !is_block {
+        remedies.push(suggestion(format!("to import a disk from the domain, {IMPORT_CHAIN_HINT}"), ""));
+    }
     v1::Explanation {
         kind: "domain".to_owned(),
         id: id.to_string(),
@@ -156,7 +158,7 @@ fn of_forgotten(state: &State, id: DomainId) -> v1::Explanation {
             fact("should its storage come back", format!("this cluster never uses the domain again: {cleanup}")),
         ],
         chain: vec![txn_link(state, "forgotten by", row.txn)],
-        ways_out,
+        ways_out: remedies,
         events: events(state, &[format!("txn/{}", row.txn)], Some(row.txn)),
         ..Default::default()
     }

@@ -68,8 +68,8 @@ pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
     if let Some(txn) = owner_txn(lock).and_then(|id| state.txns.get(&id)) {
         explanation.facts.extend(present::leases::lease_of(state, txn).iter().flat_map(lease_facts));
         match leases::outlook_of(state, txn) {
-            Some(outlook @ (Outlook::Due(_) | Outlook::Unknown)) => {
-                let wait = format!("wait: {}", outlook.describe(now_ms));
+            Some(forecast @ (Outlook::Due(_) | Outlook::Unknown)) => {
+                let wait = format!("wait: {}", forecast.describe(now_ms));
                 explanation.ways_out.insert(0, suggestion(wait, format!("sdm txn watch {}", txn.id)));
             }
             Some(Outlook::Renews) => {
@@ -143,7 +143,9 @@ fn add_txn_owner(state: &State, lock: &LockSet, txn: Option<&Txn>, explanation: 
             explanation.ways_out.extend(end);
         }
     }
-    if let Some(job) = txn.job_id().filter(|_| txn.paused) {
+    if txn.paused
+        && let Some(job) = txn.job_id()
+    {
         explanation.ways_out.insert(0, suggestion("continue the paused job", format!("sdm job resume {job}")));
     }
 }

@@ -44,10 +44,10 @@ pub(super) fn of_txn(state: &State, id: TxnId) -> v1::Explanation {
     if let Some(live) = txn.live() {
         put("running VM", format!("{} on host {}", live.label(), state.worker_label(live.worker)));
     }
-    if let Some(standing) = &shown.standing {
-        put("awaits", standing.awaits.clone());
-        put("then", standing.at_deadline.clone());
-        put("last error", standing.last_error.clone());
+    if let Some(status) = &shown.standing {
+        put("awaits", status.awaits.clone());
+        put("then", status.at_deadline.clone());
+        put("last error", status.last_error.clone());
     }
     if let Some(refusal) = &shown.refusal {
         put("refusal", format!("{} [{}]", refusal.message, refusal.reason));

@@ -117,10 +117,11 @@ impl Audit {
 
 /// Audits a domain without changing anything.
 pub(super) async fn count_findings(core: &Core, domain: DomainId, grace: Duration) -> Result<AuditCounts, Refusal> {
-    let (asked, before) = (domain.to_string(), Call::begin(core).read().await?);
-    let domain = resolve::domain(&before.state, &asked)?.clone();
+    let requested = domain.to_string();
+    let before = Call::begin(core).read().await?;
+    let domain = resolve::domain(&before.state, &requested)?.clone();
     let header = v1::MutationHeader::default();
-    let scan = Scan { core: core.clone(), before, domain, asked, grace, apply: false, header };
+    let scan = Scan { core: core.clone(), before, domain, asked: requested, grace, apply: false, header };
     let (first, _) = scan.list().await?;
     Ok(counts_of(&scan.compare(first).await?.0.summary))
 }

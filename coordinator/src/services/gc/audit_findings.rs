@@ -117,7 +117,9 @@ impl AuditFindings {
                 found.classify(after, name, seen, domain.location.placement_noun());
             }
         }
-        differences.unmapped.iter().for_each(|recorded| found.add_unmapped(after, domain, recorded, second));
+        for recorded in &differences.unmapped {
+            found.add_unmapped(after, domain, recorded, second);
+        }
         if let Some((evidence, hint)) = differences.layout.as_ref().map(|layout| layout_difference(domain, layout)) {
             found.record(v1::AuditFinding { hint, ..unknown("layout", evidence) });
         }
@@ -291,7 +293,10 @@ impl AuditFindings {
         for row in
             after.garbage.values().filter(|row| row.place.domain == domain.id && before.garbage.contains(&row.id))
         {
-            let Some(trash) = row.trash.as_deref().filter(|_| !row.is_deletion_assigned()) else { continue };
+            if row.is_deletion_assigned() {
+                continue;
+            }
+            let Some(trash) = row.trash.as_deref() else { continue };
             let volumes: Vec<&Volume> = trash.volumes.iter().collect();
             for (name, evidence) in lost_parts(trash.placement.id, &volumes) {
                 let evidence = format!("{evidence}; the disk is in the trash ({})", row.id);

@@ -90,7 +90,7 @@ pub(crate) fn of(state: &State) -> v1::GetGarbageStatusResponse {
         total.add(row);
         kinds.entry(row.kind.as_str()).or_default().add(row);
         states.entry(present::garbage_state(state, row)).or_default().add(row);
-        let place = Some(row.place.domain).filter(|_| !row.place.whole_domain);
+        let place = if row.place.whole_domain { None } else { Some(row.place.domain) };
         places.entry(place).or_default().add(state, row);
         oldest_ms = oldest_ms.min(row.since_ms);
     }

@@ -45,37 +45,37 @@ enum WaitStatus {
 pub(super) async fn acquire(
     core: &Core,
     caller: Option<&CertificateInfo>,
-    asked: v1::AcquireRequest,
+    message: v1::AcquireRequest,
 ) -> Result<v1::AcquireResponse, Refusal> {
-    let session = request::session(asked.session)?;
+    let session = request::session(message.session)?;
     check_sessions(core, caller, &[session]).await?;
-    let sequence = request::sequence(asked.sequence)?;
-    let asked = AcquireLocks {
+    let sequence = request::sequence(message.sequence)?;
+    let command = AcquireLocks {
         session,
         sequence,
-        resources: catalog::lock_set(core, session, sequence, &asked.resources).await?,
-        wait_ms: request::wait_ms(asked.wait_ms)?,
-        why: request::why(asked.why)?,
+        resources: catalog::lock_set(core, session, sequence, &message.resources).await?,
+        wait_ms: request::wait_ms(message.wait_ms)?,
+        why: request::why(message.why)?,
     };
-    if let Some(id) = known(&core.view().state, &asked) {
+    if let Some(id) = known(&core.view().state, &command) {
         // A retry of a waiting request needs no log entry. The read proves that this member's view is current.
         let follow = async {
             Call::begin(core).read().await?;
-            follow(core, &Waiting { id, session, asked }).await
+            follow(core, &Waiting { id, session, asked: command }).await
         };
         return Ok(granted(id, Box::pin(follow).await?));
     }
-    let kept = (asked.wait_ms > 0).then(|| asked.clone());
+    let kept = (command.wait_ms > 0).then(|| command.clone());
     let call = Call::begin(core);
-    let answered = call.propose_answer(Command::AcquireLocks(asked)).await?;
+    let answered = call.propose_answer(Command::AcquireLocks(command)).await?;
     match (answered.reply, kept) {
         (Reply::Lock { id, token: Some(token) }, _) => Ok(granted(id, token)),
-        (Reply::Lock { id, token: None }, Some(asked)) => {
+        (Reply::Lock { id, token: None }, Some(command)) => {
             tracing::debug!(session = session.id, lock = id, "waiting for a lock");
             // Boxed, so that the common case of an immediate grant has a small future.
             let follow = async {
                 call.applied_here(answered.index).await?;
-                follow(core, &Waiting { id, session, asked }).await
+                follow(core, &Waiting { id, session, asked: command }).await
             };
             Ok(granted(id, Box::pin(follow).await?))
         }
@@ -84,10 +84,10 @@ pub(super) async fn acquire(
 }
 
 /// The lock set of this request, if this member has already applied it and it may have to wait.
-fn known(state: &State, asked: &AcquireLocks) -> Option<u64> {
-    let session = state.sessions.get(&asked.session.id).filter(|row| row.epoch == asked.session.epoch)?;
+fn known(state: &State, command: &AcquireLocks) -> Option<u64> {
+    let session = state.sessions.get(&command.session.id).filter(|row| row.epoch == command.session.epoch)?;
     match session.last_reply {
-        Some(Reply::Lock { id, .. }) if asked.wait_ms > 0 && session.last_sequence == asked.sequence => Some(id),
+        Some(Reply::Lock { id, .. }) if command.wait_ms > 0 && session.last_sequence == command.sequence => Some(id),
         _ => None,
     }
 }
@@ -152,7 +152,7 @@ impl Waiting {
 
     /// Builds the timeout refusal. The blockers are looked up now: the entry that ended the wait changed nothing else.
     fn timeout(&self, state: &State) -> Refusal {
-        let asked = LockSet {
+        let requested = LockSet {
             id: self.id,
             owner: Owner::Session(self.session.id),
             resources: joined(self.asked.resources.iter().cloned()),
@@ -162,7 +162,7 @@ impl Waiting {
             granted: None,
             txn: None,
         };
-        let blockers = state.lock_blockers(&asked);
+        let blockers = state.lock_blockers(&requested);
         let mut refusal = state.locked_refusal(&format!("lock {}", self.words()), &blockers);
         refusal.class = Class::Timeout;
         refusal.reason = Reason::LockWaitTimeout.into();
@@ -196,13 +196,13 @@ fn closing(core: &Core) -> Refusal {
 pub(super) async fn release(
     core: &Core,
     caller: Option<&CertificateInfo>,
-    asked: v1::ReleaseRequest,
+    message: v1::ReleaseRequest,
 ) -> Result<v1::ReleaseResponse, Refusal> {
-    let session = request::session(asked.session)?;
+    let session = request::session(message.session)?;
     check_sessions(core, caller, &[session]).await?;
-    let sequence = request::sequence(asked.sequence)?;
+    let sequence = request::sequence(message.sequence)?;
     // Lock id 0 means the lock of the session's previous request.
-    let lock = if asked.lock_id.is_empty() { 0 } else { request::lock_id(&asked.lock_id)? };
+    let lock = if message.lock_id.is_empty() { 0 } else { request::lock_id(&message.lock_id)? };
     match Call::begin(core).propose_answer(Command::ReleaseLocks { session, sequence, lock }).await {
         Ok(_) => Ok(v1::ReleaseResponse {}),
         // The cancelled request never arrived. If it arrives later, it is refused.

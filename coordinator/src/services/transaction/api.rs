@@ -72,11 +72,11 @@ pub(crate) async fn list_transactions(
     core: &Core,
     request: v1::ListTransactionsRequest,
 ) -> Result<v1::ListTransactionsResponse, Refusal> {
-    let mut asked = request.page.clone().unwrap_or_default();
+    let mut page_request = request.page.clone().unwrap_or_default();
     if request.with_history {
-        asked.page_size = asked.page_size.clamp(1, HISTORY_PAGE_SIZE_MAX);
+        page_request.page_size = page_request.page_size.clamp(1, HISTORY_PAGE_SIZE_MAX);
     }
-    let page = Page::<u64>::parse("transactions", Some(&asked))?;
+    let page = Page::<u64>::parse("transactions", Some(&page_request))?;
     let kind_prefix = resolve::kind_prefix("transaction", &request.kind, &Spec::KINDS)?;
     let view = Call::begin(core).read().await?;
     let state = &view.state;
@@ -93,10 +93,10 @@ pub(crate) async fn list_transactions(
         open_only: request.open_only,
         ..Query::default()
     };
-    let limit = if asked.page_token.is_empty() { request.limit } else { 0 };
+    let limit = if page_request.page_token.is_empty() { request.limit } else { 0 };
     let found = search::first_page::<v1::Transaction>(core, &core.display_state(state), &query, limit).await?;
     let gaps = search::describe::<v1::Transaction>(core, state, &query, &found.gaps).await;
-    let last = found.records.last().filter(|_| found.has_more);
+    let last = if found.has_more { found.records.last() } else { None };
     let next_page_token = last.map(|txn| page.token_after(txn.began_index)).unwrap_or_default();
     let caller = tls::caller();
     Ok(v1::ListTransactionsResponse {

@@ -166,9 +166,12 @@ impl TransactionWatch {
     fn poll_progress(&mut self, state: &State, txn: &Txn) {
         let attempt = present::current_work(state, txn).and_then(|work| work.attempt.as_ref());
         let questions = ProgressQuery::about(state, attempt.into_iter());
-        let Some(token) = attempt.map(|attempt| attempt.token.to_string()).filter(|_| !questions.is_empty()) else {
-            self.ask_at = Instant::now() + PROGRESS_EVERY;
-            return;
+        let token = match attempt {
+            Some(attempt) if !questions.is_empty() => attempt.token.to_string(),
+            _ => {
+                self.ask_at = Instant::now() + PROGRESS_EVERY;
+                return;
+            }
         };
         let (progress, whole) = (self.progress.clone(), present::whole_progress(state, txn));
         self.asking = Some(Box::pin(async move { progress.ask(questions).await.remove(&token).map(whole) }));

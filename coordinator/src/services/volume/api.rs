@@ -49,9 +49,11 @@ pub(crate) async fn set_volume_legality(
         let consequence = "the volume stays illegal";
         let checked = check::require_files(core, &view.state, disk, Some(volume), consequence).await;
         // A shared volume is intact if another disk still has its link.
-        match view.state.users_of(volume).find(|other| *other != disk).filter(|_| checked.is_err()) {
-            Some(other) => check::require_files(core, &view.state, other, Some(volume), consequence).await?,
-            None => checked?,
+        match view.state.users_of(volume).find(|other| *other != disk) {
+            Some(other) if checked.is_err() => {
+                check::require_files(core, &view.state, other, Some(volume), consequence).await?
+            }
+            _ => checked?,
         }
     }
     let MutationResult { transaction, plan } = mutation.begin(core, resolve).await?;

@@ -101,15 +101,16 @@ pub(crate) async fn require_no_writer(
     let reaching = before.workers_reaching(domain.id).filter(|worker| host.is_none_or(|id| id == worker.identity.id));
     let (hiding, sharing): (Vec<&Worker>, Vec<&Worker>) =
         reaching.partition(|worker| may_hide_locks(worker, domain.id));
-    let asked: Vec<WorkerId> =
+    let tested_workers: Vec<WorkerId> =
         sharing.iter().take(1).chain(hiding.iter().take(HOSTS_ASKED_MAX)).map(|worker| worker.identity.id).collect();
-    if asked.is_empty() || !is_testable(before, spec) {
+    if tested_workers.is_empty() || !is_testable(before, spec) {
         return Ok(false);
     }
-    let tests: Vec<_> = asked.iter().map(|worker| findings(core, before, disk, *worker, LOCK_TEST_WITHIN)).collect();
+    let tests: Vec<_> =
+        tested_workers.iter().map(|worker| findings(core, before, disk, *worker, LOCK_TEST_WITHIN)).collect();
     let answers = join_all(tests).await;
     let mut is_tested = true;
-    for (worker, answer) in asked.into_iter().zip(answers) {
+    for (worker, answer) in tested_workers.into_iter().zip(answers) {
         match answer {
             Ok(found) => refuse_writer(core, before, spec, disk, worker, &found).await?,
             Err(refusal) => {
@@ -184,10 +185,10 @@ async fn refuse_writer(
     let Some(found) = findings.iter().find(|finding| finding.reason == Reason::InUse) else { return Ok(()) };
     // A transaction that started during the test may be the writer.
     let after = Call::begin(core).read().await?;
-    let Some(disk) = before.disks.get(&disk).filter(|_| is_testable(before, spec) && is_testable(&after.state, spec))
-    else {
+    let Some(disk) = before.disks.get(&disk) else { return Ok(()) };
+    if !is_testable(before, spec) || !is_testable(&after.state, spec) {
         return Ok(());
-    };
+    }
     let seen = format!("{}, as seen from host {}", found.words, before.worker_label(worker));
     let message = format!("volume {} of disk {} is open for writing: {seen}", found.volume_id, disk.name);
     Err(Refusal::new(Class::Precondition, Reason::VolumeInUse, message)
