@@ -44,8 +44,10 @@ fn route(call: IncomingCall) -> ResponseFuture {{
 
 /// The match arm that passes an RPC to its handler.
 fn route(method: &MethodDescriptor) -> String {
-    let (service, name) = (method.parent_service(), method.name());
-    let (module, handler) = (snake_case(service.name().trim_end_matches("Service")), snake_case(name));
+    let service = method.parent_service();
+    let name = method.name();
+    let module = snake_case(service.name().trim_end_matches("Service"));
+    let handler = snake_case(name);
     let [input, output] = [method.input(), method.output()].map(|message| format!("v1::{}", message.name()));
     let (kind, request, finish) = match (method.is_client_streaming(), method.is_server_streaming()) {
         (false, false) => ("unary".to_owned(), format!("decode::<{input}>(request)?"), format!("reply::<{output}>")),
@@ -64,20 +66,22 @@ fn route(method: &MethodDescriptor) -> String {
     )
 }
 
-/// Converts a `MutationResult` to this message, if it has the same fields.
+/// The code that converts a `MutationResult` to this message, if the message has the same fields.
 fn mutation_conversion(message: &MessageDescriptor) -> Option<String> {
-    let (name, fields) = (message.name(), message.descriptor_proto().field.iter());
-    fields.map(|field| field.name()).eq(["transaction", "plan"]).then(|| {
-        format!(
-            "
+    let name = message.name();
+    let field_names = message.descriptor_proto().field.iter().map(|field| field.name());
+    if !field_names.eq(["transaction", "plan"]) {
+        return None;
+    }
+    Some(format!(
+        "
 impl From<MutationResult> for v1::{name} {{
     fn from(MutationResult {{ transaction, plan }}: MutationResult) -> Self {{
         Self {{ transaction, plan }}
     }}
 }}
 "
-        )
-    })
+    ))
 }
 
 fn snake_case(name: &str) -> String {

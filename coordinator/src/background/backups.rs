@@ -28,7 +28,9 @@ const HUNG_AFTER_MAX: Duration = Duration::from_secs(600);
 pub(crate) fn report(core: &Core) -> Option<v1::MemberBackups> {
     let mut report = core.inner.backups.borrow().clone()?;
     let now_ms = unix_ms();
-    report.files.iter_mut().for_each(|file| file.age_ms = now_ms.saturating_sub(file.created_unix_ms));
+    for file in &mut report.files {
+        file.age_ms = now_ms.saturating_sub(file.created_unix_ms);
+    }
     Some(report)
 }
 

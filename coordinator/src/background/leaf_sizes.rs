@@ -114,16 +114,16 @@ mod tests {
         sample.see("b", "nfs1", None);
         let (disk, worker, domain) =
             (sample.disk("web-01").id, sample.worker("b").identity.id, sample.domain("nfs1").id);
-        let asked = |sample: &Sample, round, backoffs: &mut Backoffs| -> Vec<WorkerId> {
+        let queried = |sample: &Sample, round, backoffs: &mut Backoffs| -> Vec<WorkerId> {
             plan_round(&sample.state, round, backoffs).into_keys().collect()
         };
         let mut backoffs = Backoffs::from([((worker, domain), Backoff { failures: 1, next_round: 2 })]);
-        assert_eq!(asked(&sample, 2, &mut backoffs), []);
+        assert_eq!(queried(&sample, 2, &mut backoffs), []);
 
         sample.begin(Spec::Attachment(AttachmentChange::Attach { disk, worker, access: Access::Write, session: None }));
-        assert_eq!([1, 2, 3].map(|round| asked(&sample, round, &mut backoffs)), [vec![], vec![worker], vec![worker]]);
+        assert_eq!([1, 2, 3].map(|round| queried(&sample, round, &mut backoffs)), [vec![], vec![worker], vec![worker]]);
 
         sample.begin(Spec::Attachment(AttachmentChange::Detach { disk, worker: None, stopped: false }));
-        assert_ne!(asked(&sample, 2, &mut backoffs), asked(&sample, 3, &mut backoffs));
+        assert_ne!(queried(&sample, 2, &mut backoffs), queried(&sample, 3, &mut backoffs));
     }
 }

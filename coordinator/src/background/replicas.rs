@@ -33,7 +33,12 @@ pub(crate) async fn run(core: Core) {
         let mut changes = core.watch_row(Touched::Replicas);
         loop {
             _ = tokio::time::timeout(PAUSE, changes.changed()).await;
-            if core.leadership().borrow().own.is_some() && !round(&core).await {
+            let is_leader = core.leadership().borrow().own.is_some();
+            if !is_leader {
+                continue;
+            }
+            let has_succeeded = round(&core).await;
+            if !has_succeeded {
                 tokio::time::sleep(PAUSE).await;
             }
         }
@@ -66,6 +71,7 @@ async fn round(core: &Core) -> bool {
     failures.is_empty()
 }
 
+/// Starts a scheduled sync if the replica has no task, and otherwise proposes the task's next step.
 async fn advance(core: &Core, state: &State, replica: &Replica) -> Result<(), Refusal> {
     if replica.task.is_none() {
         let header =

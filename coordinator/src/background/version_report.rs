@@ -56,7 +56,7 @@ async fn raise(core: &Core) {
         if view.state.meta.feature_level >= own_max {
             return;
         }
-        if let Some(level) = next_level(&view.state, own_max).filter(|_| leads) {
+        if leads && let Some(level) = next_level(&view.state, own_max) {
             let from = view.state.meta.feature_level;
             drop(view);
             let raised = core.propose(Command::RaiseFeatureLevel { level }, Instant::now() + limits::LEADER_WAIT).await;

@@ -15,16 +15,16 @@ use std::time::Duration;
 /// The pause between rounds. Each round calls the new workers and those that failed.
 const INTERVAL: Duration = Duration::from_secs(7);
 
-/// Every so many rounds call all workers.
+/// One round in this many calls all workers.
 const FULL_ROUND_EVERY: u64 = 8;
 
-/// So many failures in a row span more than a lease, so a worker that has just died is not reported.
+/// This many failures in a row span more than a lease, so a worker that has just died is not reported.
 const FAILURES_REPORTED: u32 = 3;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const CALLS_AT_ONCE: usize = 32;
 
-/// Longer than a round. The warning ends earlier if a call succeeds or the session ends.
+/// How long a warning is shown, which is longer than a round. It ends earlier if a call succeeds or the session ends.
 const SHOWN_MS: u64 = 600_000;
 
 /// The failures in a row, by worker and session.
@@ -43,11 +43,13 @@ pub(crate) async fn run(core: Core) {
 }
 
 async fn round(core: &Core, before: &Failures, is_full: bool) -> Failures {
-    let (mut failures, mut due) = (Failures::new(), Vec::new());
+    let mut failures = Failures::new();
+    let mut due = Vec::new();
     for worker in core.view().state.workers.values() {
         let Some(key) = worker.session.map(|session| (worker.identity.id, session)) else { continue };
         failures.insert(key, 0);
-        if is_full || before.get(&key) != Some(&0) {
+        let is_new_or_failing = before.get(&key) != Some(&0);
+        if is_full || is_new_or_failing {
             due.push((key, worker.identity.address.clone()));
         }
     }
@@ -71,8 +73,11 @@ async fn round(core: &Core, before: &Failures, is_full: bool) -> Failures {
             );
         }
     }
-    for (worker, _) in before.keys().filter(|key| failures.get(key).is_none_or(|count| *count == 0)) {
-        observations.clear(Reason::WorkerUnreachable, &worker.to_string());
+    for key @ (worker, _) in before.keys() {
+        let still_fails = failures.get(key).is_some_and(|count| *count > 0);
+        if !still_fails {
+            observations.clear(Reason::WorkerUnreachable, &worker.to_string());
+        }
     }
     failures
 }
@@ -81,7 +86,8 @@ fn problem(core: &Core, worker: WorkerId, address: &str, cause: Refusal) -> Refu
     if cause.message.as_str().contains(address) {
         return Refusal { reason: Reason::WorkerUnreachable.into(), ..cause };
     }
-    let (member, name) = (core.member_name(), core.view().state.worker_label(worker));
+    let member = core.member_name();
+    let name = core.view().state.worker_label(worker);
     let message = format!("member {member} cannot call worker {name} at {address}: {}", cause.message);
     Refusal::new(Class::Unavailable, Reason::WorkerUnreachable, message).hint(cause.hint)
 }

@@ -186,16 +186,16 @@ async fn ask_all(
             (id, address.clone(), ask(core, id, address, request, time).await)
         }
     };
-    let mut asked: FuturesUnordered<_> =
+    let mut check_ins: FuturesUnordered<_> =
         all.into_iter().map(|(id, address)| asking(id, address, Duration::ZERO)).collect();
     let mut responses = Responses::default();
     // Wait for the address that the operator gave, because it may belong to another cluster.
     let mut via_is_open = via.is_some();
     let enough = !via_is_open && are_enough(core.node_id(), voters, &responses);
     let mut until = Instant::now() + if enough { LATE_TIME } else { time };
-    while let Ok(Some((asked_id, address, answer))) = tokio::time::timeout_at(until, asked.next()).await {
-        via_is_open &= asked_id.is_some();
-        silent.remove(&asked_id);
+    while let Ok(Some((peer_id, address, answer))) = tokio::time::timeout_at(until, check_ins.next()).await {
+        via_is_open &= peer_id.is_some();
+        silent.remove(&peer_id);
         match answer {
             Ok(answer) => {
                 responses.answered.insert(answer.node_id);
@@ -205,17 +205,17 @@ async fn ask_all(
                 let leader = (answer.leader_id, answer.leader_address);
                 if ![0, core.node_id()].contains(&leader.0) && known.insert(leader.clone()) {
                     silent.insert(Some(leader.0));
-                    asked.push(asking(Some(leader.0), leader.1, Duration::ZERO));
+                    check_ins.push(asking(Some(leader.0), leader.1, Duration::ZERO));
                 }
             }
             Err(refusal) if is_fatal(&refusal) => return Err(refusal),
-            Err(refusal) if asked_id.is_none() && refusal.reason == Reason::WrongCluster => {
+            Err(refusal) if peer_id.is_none() && refusal.reason == Reason::WrongCluster => {
                 return Err(of_another_cluster(via.unwrap_or_default(), &refusal));
             }
             Err(refusal) => {
                 tracing::debug!(%refusal, "no answer to the check-in");
                 // Retry this peer now. It may be about to start, while others stay silent for the entire round.
-                asked.push(asking(asked_id, address, LATE_TIME));
+                check_ins.push(asking(peer_id, address, LATE_TIME));
             }
         }
         if silent.is_empty() {
@@ -363,9 +363,9 @@ pub(crate) async fn monitor(core: &Core) -> Refusal {
     loop {
         report(core).await;
         let others = reachability::others(core);
-        let asked: Option<(NodeId, MemberNode)> = others.into_iter().nth(turn);
-        turn = if asked.is_some() { turn + 1 } else { 0 };
-        if let Some((id, node)) = asked {
+        let peer: Option<(NodeId, MemberNode)> = others.into_iter().nth(turn);
+        turn = if peer.is_some() { turn + 1 } else { 0 };
+        if let Some((id, node)) = peer {
             match ask(core, Some(id), node.address, request(core, false), ASK_TIME).await {
                 Err(refusal) if is_fatal(&refusal) => return refusal,
                 Err(refusal) => tracing::debug!(%refusal, "no answer to the check-in"),

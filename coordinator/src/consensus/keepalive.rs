@@ -109,7 +109,9 @@ impl Watched {
         if self.leases.len() > 2 * state.sessions.len() + ENDED_MAX {
             let ended: Vec<SessionRef> =
                 self.leases.keys().filter(|session| !lives(state, **session)).copied().collect();
-            ended.into_iter().for_each(|session| self.forget(session));
+            for session in ended {
+                self.forget(session);
+            }
         }
     }
 
@@ -185,7 +187,7 @@ impl Leases {
             // An unknown session was resumed under a new epoch. An expiry of the earlier epoch does not apply.
             let expiring = watched.leases.get(session).is_some_and(|lease| lease.expiring)
                 && !failpoint::skips("plant.keepalive-expiring");
-            if let Some(ttl_ms) = ttl_ms.filter(|_| !expiring) {
+            if !expiring && let Some(ttl_ms) = ttl_ms {
                 watched.set(*session, Lease::given(now_ms, ttl_ms));
                 renewed.insert(*session);
             }
@@ -245,8 +247,8 @@ pub(crate) async fn keep_alive(
 }
 
 /// Sends all waiting keepalives to the leader in one request, for `coalesce::drive`.
-pub(crate) async fn round(core: Core, asked: Vec<Vec<SessionRef>>, deadline: Instant) -> Result<Renewal, Refusal> {
-    let sessions: BTreeSet<SessionRef> = asked.into_iter().flatten().collect();
+pub(crate) async fn round(core: Core, requests: Vec<Vec<SessionRef>>, deadline: Instant) -> Result<Renewal, Refusal> {
+    let sessions: BTreeSet<SessionRef> = requests.into_iter().flatten().collect();
     let sessions: Vec<SessionRef> = sessions.into_iter().collect();
     at_leader(&core, deadline, |leader| {
         let (core, sessions) = (&core, &sessions);

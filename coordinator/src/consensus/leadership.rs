@@ -40,21 +40,24 @@ impl Leadership {
         let leads = metrics.state.is_leader() && vote.committed && vote.leader_id.node_id == metrics.id;
         let membership = metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
-        let seat =
+        let raft_member =
             |(id, node): (&NodeId, &MemberNode)| (*id, RaftMember { node: node.clone(), voter: voters.contains(id) });
         Self {
             term: vote.leader_id.term,
             leader: metrics.current_leader,
             own: leads.then_some(vote.leader_id),
-            raft_members: Arc::new(membership.nodes().map(seat).collect()),
+            raft_members: Arc::new(membership.nodes().map(raft_member).collect()),
             voters: Arc::new(membership.get_joint_config().clone()),
         }
     }
 
     /// Address of the leader, unless it is this member or its address is unknown.
     pub fn remote_leader(&self) -> Option<(NodeId, &MemberNode)> {
-        let id = self.leader.filter(|_| self.own.is_none())?;
-        self.raft_members.get(&id).map(|seat| (id, &seat.node))
+        if self.own.is_some() {
+            return None;
+        }
+        let id = self.leader?;
+        self.raft_members.get(&id).map(|member| (id, &member.node))
     }
 
     /// Whether both have the same leader at the same address. A joining member learns the leader's id before its
@@ -64,7 +67,7 @@ impl Leadership {
     }
 
     pub fn leader_name(&self) -> Option<&str> {
-        self.raft_members.get(&self.leader?).map(|seat| seat.node.name.as_str())
+        self.raft_members.get(&self.leader?).map(|member| member.node.name.as_str())
     }
 }
 

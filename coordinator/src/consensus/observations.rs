@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
-/// Callers choose the subjects, and every ping carries all entries.
+/// The entries are limited, because remote callers choose the subjects, and every ping carries all entries.
 const ENTRIES_MAX: usize = 64;
 
 /// By reason and subject, each with the time at which it expires.
@@ -34,8 +34,12 @@ impl Observations {
             }
             tracing::warn!(reason = problem.reason, "{}; {}", problem.message, problem.hint);
         }
-        let (reason, message, hint) = (problem.reason.clone(), problem.message.to_string(), problem.hint.to_string());
-        entries.insert(key, (now_ms.saturating_add(kept_ms), Observation { reason, message, hint }));
+        let observation = Observation {
+            reason: problem.reason.clone(),
+            message: problem.message.to_string(),
+            hint: problem.hint.to_string(),
+        };
+        entries.insert(key, (now_ms.saturating_add(kept_ms), observation));
     }
 
     pub fn clear(&self, reason: Reason, subject: &str) {

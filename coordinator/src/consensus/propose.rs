@@ -147,10 +147,11 @@ pub(crate) async fn write_here(
         return Ok(Proposed { index: view.applied_index().unwrap_or_default(), reply: Reply::Refused(refusal) });
     }
     let meta = &view.state.meta;
-    let stamp_ms = match divergence::agrees(&view) {
-        true => inner.stopwatch.stamp(leader, meta.clock_ms, meta.settings.clock_step_max_ms),
+    let stamp_ms = if divergence::agrees(&view) {
+        inner.stopwatch.stamp(leader, meta.clock_ms, meta.settings.clock_step_max_ms)
+    } else {
         // These entries may resolve the divergence. They must not make anything due.
-        false => inner.stopwatch.paused_stamp(leader, meta.clock_ms),
+        inner.stopwatch.paused_stamp(leader, meta.clock_ms)
     };
     let Some(stamp_ms) = stamp_ms else {
         return Err(WriteError::NotAppended(not_leader(core)));
@@ -239,14 +240,17 @@ pub(crate) async fn propose_forwarded(
     if command.len() > limits::COMMAND_BYTES_MAX {
         return Err(invalid(format!("a forwarded command of {} bytes is too large", command.len())));
     }
-    let command = envelope::decode_command(command).map_err(|error| match error.is_newer() {
-        true => Refusal::new(
-            Class::Unsupported,
-            Reason::NewerVersion,
-            format!("the leader cannot decode the command: {error}"),
-        )
-        .hint("upgrade all members"),
-        false => invalid(error.to_string()),
+    let command = envelope::decode_command(command).map_err(|error| {
+        if error.is_newer() {
+            Refusal::new(
+                Class::Unsupported,
+                Reason::NewerVersion,
+                format!("the leader cannot decode the command: {error}"),
+            )
+            .hint("upgrade all members")
+        } else {
+            invalid(error.to_string())
+        }
     })?;
     let entropy: [u8; 16] = entropy.try_into().map_err(|_| invalid("the entropy must be 16 bytes long".to_owned()))?;
     Ok(write_here(core, own, Box::new(command), entropy).await?)

@@ -107,7 +107,7 @@ pub(crate) fn others(core: &Core) -> BTreeMap<NodeId, MemberNode> {
     let joined: BTreeMap<NodeId, MemberNode> = joined.collect();
     let leadership = core.inner.leadership.borrow();
     let mut all: BTreeMap<NodeId, MemberNode> =
-        leadership.raft_members.iter().map(|(id, seat)| (*id, seat.node.clone())).collect();
+        leadership.raft_members.iter().map(|(id, member)| (*id, member.node.clone())).collect();
     // A new address appears in the member's row first.
     all.extend(joined);
     all.remove(&core.node_id());
@@ -116,11 +116,11 @@ pub(crate) fn others(core: &Core) -> BTreeMap<NodeId, MemberNode> {
 
 /// Pings all other members in parallel.
 pub(crate) async fn ping_all(core: &Core, time: Duration) -> Vec<Ping> {
-    let asked = others(core).into_iter().map(|(id, node)| async move {
+    let pings = others(core).into_iter().map(|(id, node)| async move {
         let answer = ping(core, id, &node.address, 0, time).await;
         Ping { id, node, answer }
     });
-    futures_util::future::join_all(asked).await
+    futures_util::future::join_all(pings).await
 }
 
 /// Whether a peer has lost the leader too. A timeout counts as no.
@@ -155,8 +155,8 @@ fn named(name: &str, id: NodeId) -> String {
 pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refusal>, time: Duration) -> Refusal {
     let pings = core.inner.reachability.recent(core, time).await;
     let leadership = core.inner.leadership.borrow().clone();
-    let votes = |id: NodeId| leadership.raft_members.get(&id).is_some_and(|seat| seat.voter);
-    let voters = leadership.raft_members.values().filter(|seat| seat.voter).count();
+    let votes = |id: NodeId| leadership.raft_members.get(&id).is_some_and(|member| member.voter);
+    let voters = leadership.raft_members.values().filter(|member| member.voter).count();
     let (answered, silent): (Vec<&Ping>, Vec<&Ping>) =
         pings.iter().filter(|ping| votes(ping.id)).partition(|ping| ping.answer.is_ok());
     let reached = answered.len() + usize::from(votes(core.node_id()));

@@ -139,9 +139,9 @@ async fn read_index(core: &Core) -> Attempt<LogId> {
 /// The refusal of a leader without a quorum.
 fn not_followed(core: &Core, followed_by: &BTreeSet<NodeId>) -> Refusal {
     let leadership = core.inner.leadership.borrow();
-    let voters: Vec<_> = leadership.raft_members.iter().filter(|(_, seat)| seat.voter).collect();
+    let voters: Vec<_> = leadership.raft_members.iter().filter(|(_, member)| member.voter).collect();
     let silent = voters.iter().filter(|(id, _)| **id != core.node_id() && !followed_by.contains(id));
-    let silent: Vec<&str> = silent.map(|(_, seat)| seat.node.name.as_str()).collect();
+    let silent: Vec<&str> = silent.map(|(_, member)| member.node.name.as_str()).collect();
     let message = format!(
         "leader {} lost its quorum: {} of {} voters did not confirm its leadership ({})",
         core.member_name(),

@@ -48,12 +48,14 @@ impl Newcomers {
     /// Refuses a process that may be a clone. While the class is `Unavailable`, the worker calls again.
     pub(super) async fn check(&self, core: &Core, state: &State, newcomer: &WorkerIdentity) -> Result<(), Refusal> {
         let Some(known) = state.workers.get(&newcomer.id) else { return Ok(()) };
-        let (old, subject) = (&known.identity, newcomer.id.to_string());
+        let old = &known.identity;
+        let subject = newcomer.id.to_string();
         let report = |problem: Refusal, kept_ms| {
             core.inner.observations.record(&subject, &problem, core.clock().now_ms(), kept_ms);
             problem
         };
-        let (is_new_boot, has_moved) = (old.boot_id != newcomer.boot_id, old.address != newcomer.address);
+        let is_new_boot = old.boot_id != newcomer.boot_id;
+        let has_moved = old.address != newcomer.address;
         if old.machine_id != newcomer.machine_id {
             // The state refuses another machine by itself.
             if known.is_live() {
@@ -62,7 +64,8 @@ impl Newcomers {
             return Ok(());
         }
         // A copy of a running machine's memory, or of a container, even has the same boot id.
-        if let Some(session) = known.session.filter(|_| is_new_boot || has_moved) {
+        let may_be_clone = is_new_boot || has_moved;
+        if may_be_clone && let Some(session) = known.session {
             if self.has_waited(core, newcomer.id, session) && is_still_open(core, session).await? {
                 return Err(report(cloned(known, newcomer), REFUSED_SHOWN_MS));
             }
@@ -70,10 +73,12 @@ impl Newcomers {
             return Err(Refusal::new(Class::Unavailable, Reason::WorkerLive, message));
         }
         let session = known.last_session().unwrap_or_default();
-        if is_new_boot && has_moved && state.is_needed(known) && !state.fenced(old.id, session) {
+        let may_be_another_host = is_new_boot && has_moved;
+        // The original may only be cut off from the members, and may still use its disks.
+        if may_be_another_host && state.is_needed(known) && !state.fenced(old.id, session) {
             return Err(report(moved(state, known, newcomer), WAITING_SHOWN_MS));
         }
-        if is_new_boot || has_moved {
+        if may_be_clone {
             core.inner.observations.clear(Reason::WorkerCloned, &subject);
         }
         Ok(())
@@ -81,11 +86,12 @@ impl Newcomers {
 
     /// Whether the session should have expired since a newcomer first called.
     fn has_waited(&self, core: &Core, worker: WorkerId, session: u64) -> bool {
-        let (term, now_ms) = (core.inner.leadership.borrow().term, core.clock().now_ms());
+        let term = core.inner.leadership.borrow().term;
+        let now_ms = core.clock().now_ms();
         let mut waits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // An old entry belongs to an earlier newcomer. The host may really have rebooted since.
         waits.retain(|_, wait| now_ms.saturating_sub(wait.since_ms) < 3 * RENEWED_AFTER_MS);
-        let known = waits.remove(&worker).filter(|wait| (wait.session, wait.term) == (session, term));
+        let known = waits.remove(&worker).filter(|wait| wait.session == session && wait.term == term);
         let wait = known.unwrap_or(Wait { session, term, since_ms: now_ms });
         let has_waited = now_ms.saturating_sub(wait.since_ms) >= RENEWED_AFTER_MS;
         if !has_waited {
@@ -97,7 +103,8 @@ impl Newcomers {
 
 /// Commits an entry first, because a leader that cannot commit cannot expire a session either.
 async fn is_still_open(core: &Core, session: u64) -> Result<bool, Refusal> {
-    let (call, term) = (Call::begin(core), core.inner.leadership.borrow().term);
+    let call = Call::begin(core);
+    let term = core.inner.leadership.borrow().term;
     call.propose(Command::Tick).await?;
     tokio::time::sleep(EXPIRY_GRACE).await;
     Ok(call.read().await?.state.sessions.contains(&session) && core.inner.leadership.borrow().term == term)
@@ -113,7 +120,8 @@ fn cloned(known: &Worker, newcomer: &WorkerIdentity) -> Refusal {
 }
 
 fn moved(state: &State, known: &Worker, newcomer: &WorkerIdentity) -> Refusal {
-    let (old, session) = (&known.identity, known.last_session().unwrap_or_default());
+    let old = &known.identity;
+    let session = known.last_session().unwrap_or_default();
     let message = format!(
         "worker {} has booted at {} and must wait: it may be a clone of the host at {}, which may still use disks",
         old.name, newcomer.address, old.address

@@ -56,7 +56,10 @@ impl LockspaceInputs {
 
     /// The lockspaces that the worker is to be in.
     pub(super) fn lockspaces(&self, state: &State, worker: WorkerId) -> Vec<v1::Lockspace> {
-        let Some(worker) = state.workers.get(&worker).filter(|_| self.host_id > 0) else { return Vec::new() };
+        if self.host_id == 0 {
+            return Vec::new();
+        }
+        let Some(worker) = state.workers.get(&worker) else { return Vec::new() };
         let owned = leases::lockspaces(state).into_iter().filter(|lockspace| worker.owns_path(lockspace.path));
         let wire = owned.map(|lockspace| {
             let watched = self.watched.range((lockspace.domain, 0)..=(lockspace.domain, u32::MAX));

@@ -213,7 +213,7 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
         file_system: cut_to(ITEM_BYTES_MAX, message.file_system_id),
         sequence: message.sequence,
         seen_ms: 0,
-        mount: message.mount.filter(|_| message.reachable).map(|mount| Box::new(mount.into())),
+        mount: if message.reachable { message.mount.map(|mount| Box::new(mount.into())) } else { None },
         lun_faults: lun_faults(&message.lun_faults),
     };
     Ok(DomainReport { domain, probe })

@@ -80,7 +80,8 @@ impl RunQueue {
                 Err(refusal) => Err(refusal),
             };
             let mut message = reply(sequence, answer);
-            if let Some(vm) = begun.filter(|_| message.refused.is_none())
+            if let Some(vm) = begun
+                && message.refused.is_none()
                 && let Err(refusal) = add_firmware(&core, vm, &mut message).await
             {
                 return reply(sequence, Err(refusal));

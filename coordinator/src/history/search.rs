@@ -57,7 +57,9 @@ pub(crate) struct Found<R> {
 pub(crate) async fn page<R: Recent>(core: &Core, state: &State, query: &Query) -> Result<Found<R>, Refusal> {
     let (mut selection, mut gaps) =
         search_here::<R>(core, state, Query { count: query.count + 1, ..query.clone() }).await;
-    if let Some(history) = core.inner.history.as_ref().filter(|_| !gaps.missing.is_empty()) {
+    if let Some(history) = core.inner.history.as_ref()
+        && !gaps.missing.is_empty()
+    {
         // Asking again for entries that no peer had a moment ago would slow down every query.
         let known = history.unobtainable(R::SERIES).unwrap_or_default();
         let mut all_answered = known.all_peers_answered;
@@ -95,7 +97,10 @@ pub(crate) async fn first_page<R: Recent>(
     let scan = Query { with_history: false, count: PAGE_SIZE_MAX as u32, ..query.clone() };
     let start = read_backwards::<R>(core, state, &scan, limit).await?;
     let truncated = start.truncated;
-    let after = start.records.first().filter(|_| truncated).map_or(query.after, |oldest| oldest.facts().key - 1);
+    let after = match start.records.first() {
+        Some(oldest) if truncated => oldest.facts().key - 1,
+        _ => query.after,
+    };
     Ok(Found { truncated, ..page(core, state, &Query { after, ..query.clone() }).await? })
 }
 
@@ -117,7 +122,9 @@ async fn read_backwards<R: Recent>(core: &Core, state: &State, query: &Query, li
         tokio::task::yield_now().await;
     }
     found.records.drain(..found.records.len().saturating_sub(left));
-    if let Some(oldest) = found.records.first().filter(|_| found.has_more) {
+    if found.has_more
+        && let Some(oldest) = found.records.first()
+    {
         found.gaps = found.gaps.without(&Spans::between(0, oldest.facts().key));
     }
     Ok(Found { truncated: found.has_more, has_more: has_newer, ..found })
@@ -129,8 +136,9 @@ async fn search_here<R: Recent>(core: &Core, state: &State, query: Query) -> (Se
     let preferred = Spans::between(query.after, if query.open_only { 0 } else { R::archive_floor(state) });
     let mut selection = Selection::new(query);
     R::select(state, &mut selection);
-    let Some(history) = core.inner.history.as_ref().filter(|_| !preferred.is_empty()) else {
-        return (selection, Gaps { expired: needed, ..Gaps::default() });
+    let history = match core.inner.history.as_ref() {
+        Some(history) if !preferred.is_empty() => history,
+        _ => return (selection, Gaps { expired: needed, ..Gaps::default() }),
     };
     let mut archived = selection.continued();
     let searched = history.read(R::SERIES, needed.last(), move |archive| {

@@ -172,8 +172,8 @@ async fn no_member(peers: &Peers, address: &str) -> Refusal {
 async fn is_worker(peers: &Peers, address: &str) -> bool {
     let Ok(channel) = channel(peers.transport(), address) else { return false };
     let service = transfer_service_server::SERVICE_NAME.to_owned();
-    let asked = async move { HealthClient::new(channel).check(HealthCheckRequest { service }).await };
-    matches!(tokio::time::timeout(ASK_TIME, asked).await, Ok(Ok(_)))
+    let health_check = async move { HealthClient::new(channel).check(HealthCheckRequest { service }).await };
+    matches!(tokio::time::timeout(ASK_TIME, health_check).await, Ok(Ok(_)))
 }
 
 fn is_retryable(refusal: &Refusal) -> bool {

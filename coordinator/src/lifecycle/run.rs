@@ -126,7 +126,9 @@ async fn run_on(
         }
     };
     let close = async {
-        if let Some(tasks) = life.tasks.as_ref().filter(|_| outcome.is_ok()) {
+        if outcome.is_ok()
+            && let Some(tasks) = life.tasks.as_ref()
+        {
             tasks.hand_over().await;
         }
         closing.cancel();
@@ -151,8 +153,8 @@ async fn next_step(
     let pending = file.read().await?;
     if let Some(identity) = known {
         if identity.name != config.name.as_str() {
-            let asked = config.name.to_string();
-            return Err(MemberError::AnotherName { found: identity.name.clone(), asked });
+            let requested = config.name.to_string();
+            return Err(MemberError::AnotherName { found: identity.name.clone(), asked: requested });
         }
         if let (Start::Join(via), Some(SetupStep::Joining { incarnation, .. })) = (&config.start, &pending) {
             // This member has an id but is not admitted yet. The member that it asked first may be gone.

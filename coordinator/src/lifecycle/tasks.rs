@@ -140,11 +140,13 @@ impl Tasks {
                 closing: closing.clone(),
             }),
         };
-        let asked = core.clone();
-        loops.spawn(coalesce::drive(readers, closing.clone(), move |_, deadline| read::round(asked.clone(), deadline)));
-        let asked = core.clone();
+        let reading_core = core.clone();
+        loops.spawn(coalesce::drive(readers, closing.clone(), move |_, deadline| {
+            read::round(reading_core.clone(), deadline)
+        }));
+        let renewing_core = core.clone();
         loops.spawn(coalesce::drive(renewers, closing, move |sessions, deadline| {
-            keepalive::round(asked.clone(), sessions, deadline)
+            keepalive::round(renewing_core.clone(), sessions, deadline)
         }));
         loops.spawn(timekeeper::run(core.clone()));
         loops.spawn(display_clock::run(core.clone()));

@@ -132,8 +132,9 @@ pub(crate) async fn caught_up(core: &Core, id: NodeId, lag_max: u64, time: Durat
         "a member has caught up",
     );
     let Ok(near) = tokio::time::timeout(time, near).await else {
-        let seat = core.leadership().borrow().raft_members.get(&id).cloned();
-        let (name, address) = seat.map_or_else(Default::default, |seat| (seat.node.name, seat.node.address));
+        let raft_member = core.leadership().borrow().raft_members.get(&id).cloned();
+        let (name, address) =
+            raft_member.map_or_else(Default::default, |raft_member| (raft_member.node.name, raft_member.node.address));
         let metrics = core.raft().data_metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log.map_or(0, |id| id.index);

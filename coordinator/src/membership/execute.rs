@@ -269,7 +269,10 @@ impl ChangeContext<'_> {
         let leaving = match self.member(old) {
             Ok(leaving) => leaving,
             Err(unknown) => {
-                let removed = self.removed(old).filter(|_| votes).ok_or(unknown)?;
+                if !votes {
+                    return Err(unknown);
+                }
+                let removed = self.removed(old).ok_or(unknown)?;
                 return Ok(self.answer(false, format!("{removed}, and {name} is a voter")));
             }
         };
@@ -330,8 +333,8 @@ impl ChangeContext<'_> {
     /// because that passes through two voters.
     fn refuse_shrinking(&self, leaving: &Member, name: &Name, id: NodeId, was_only_voter: bool) -> Result<(), Refusal> {
         let voters = &self.membership.voters;
-        let goes_on = was_only_voter && *voters == BTreeSet::from([leaving.id, id]);
-        if !voters.contains(&leaving.id) || goes_on {
+        let continues_replacement = was_only_voter && *voters == BTreeSet::from([leaving.id, id]);
+        if !voters.contains(&leaving.id) || continues_replacement {
             return Ok(());
         }
         let old = &leaving.name;

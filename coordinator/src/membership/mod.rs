@@ -45,9 +45,8 @@ use tokio::time::Instant;
 /// Whether `who` (a name or an id) is the only voter in this member's view.
 pub(crate) fn is_only_voter(core: &Core, who: &str) -> bool {
     let membership = CurrentMembership::now(core);
-    let mut voters = membership.voters.iter();
-    let only = voters.next().filter(|_| voters.next().is_none() && !membership.joint);
-    only.is_some_and(|id| membership.name(*id) == who || who.parse() == Ok(*id))
+    let has_one_voter = membership.voters.len() == 1 && !membership.joint;
+    has_one_voter && membership.voters.iter().any(|id| membership.name(*id) == who || who.parse() == Ok(*id))
 }
 
 /// Whether `who` names this member, and its row exists in the local view.

@@ -48,9 +48,9 @@ fn plan(membership: &CurrentMembership, applied: &CurrentMembership, state: &Sta
         return Some(Repair::RemoveFromRaft(*id));
     }
     state.members.values().find_map(|row| {
-        let seat = membership.nodes.get(&row.id)?;
-        let node = MemberNode { address: row.address.clone(), ..seat.clone() };
-        (node != *seat).then_some(Repair::Move(row.id, node))
+        let raft_node = membership.nodes.get(&row.id)?;
+        let node = MemberNode { address: row.address.clone(), ..raft_node.clone() };
+        (node != *raft_node).then_some(Repair::Move(row.id, node))
     })
 }
 
@@ -123,9 +123,9 @@ mod tests {
     fn finishes_dead_leaders_change_and_ignores_joining_member() {
         let mut sample = Sample::new();
         let founder = sample.state.members.get(&1).expect("the founder").clone();
-        let seat = node(founder.name.as_str(), &founder.address);
+        let raft_node = node(founder.name.as_str(), &founder.address);
         let mut membership = CurrentMembership::default();
-        membership.nodes.insert(1, seat.clone());
+        membership.nodes.insert(1, raft_node.clone());
         membership.voters.insert(1);
         let at_rest = membership.clone();
         assert_eq!(plan(&membership, &membership, &sample.state), None);

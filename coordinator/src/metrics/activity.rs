@@ -53,8 +53,10 @@ impl Default for Counts {
 impl Counts {
     fn count(&mut self, state: &State, event: &Event) {
         *self.events.entry([event.kind.as_str()]).or_default() += 1;
-        let finished = event.txn.filter(|_| event.kind == Kind::TxnFinished);
-        let Some(txn) = finished.and_then(|id| state.txns.get(&id)) else { return };
+        if event.kind != Kind::TxnFinished {
+            return;
+        }
+        let Some(txn) = event.txn.and_then(|id| state.txns.get(&id)) else { return };
         let kind = txn.spec.kind();
         *self.transactions.entry([kind, txn.phase.as_str()]).or_default() += 1;
         let Phase::Committed(outcome) = &txn.phase else { return };

@@ -139,7 +139,7 @@ impl RaftService for RaftServer {
         let response = self.core.inner.raft.vote(request).await.map_err(stopped)?;
         if response.vote_granted {
             let raft_members = self.core.inner.leadership.borrow().raft_members.clone();
-            let candidate = raft_members.get(&asking.node_id).map_or("unknown", |seat| seat.node.name.as_str());
+            let candidate = raft_members.get(&asking.node_id).map_or("unknown", |member| member.node.name.as_str());
             let member = self.core.member_name().as_str();
             tracing::info!(event = "vote_granted", member, candidate, term = asking.term, "voted for another member");
         }

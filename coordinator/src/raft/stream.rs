@@ -127,7 +127,7 @@ where
             tokio::select! {
                 biased;
                 response = responses.message() => {
-                    let sent = self.in_flight.front().map(|asked| asked.sent);
+                    let sent = self.in_flight.front().map(|sent_request| sent_request.sent);
                     return Some((sent, self.on_response(response)));
                 }
                 request = next_request(&mut self.input, self.requests.as_ref()),
@@ -173,7 +173,7 @@ where
             self.requests = None;
             return Ok(());
         };
-        let asked = SentRequest { range: convert::range(&request), sent: Instant::now() };
+        let sent_request = SentRequest { range: convert::range(&request), sent: Instant::now() };
         let mut message = convert::append(&request).map_err(|error| error.to_string())?;
         // Commit notifications are half of the traffic under light load. They need no response, because the peer
         // acknowledges the entries themselves.
@@ -196,7 +196,7 @@ where
         if self.in_flight.is_empty() {
             self.deadline = Instant::now() + ANSWER_TIME;
         }
-        self.in_flight.push_back(asked);
+        self.in_flight.push_back(sent_request);
         self.send(message)
     }
 
@@ -217,9 +217,9 @@ where
         self.has_answered = true;
         self.deadline = Instant::now() + ANSWER_TIME;
         // A commit notification is answered only if refused. The peer then also lacks all later entries.
-        let asked = self.in_flight.pop_front().map(|asked| asked.range);
-        match convert::read_append_response(asked.unwrap_or((self.matching, None)), &response) {
-            Ok(Ok(_)) if asked.is_none() => self.fail("received an answer without a request".to_owned()),
+        let sent_range = self.in_flight.pop_front().map(|request| request.range);
+        match convert::read_append_response(sent_range.unwrap_or((self.matching, None)), &response) {
+            Ok(Ok(_)) if sent_range.is_none() => self.fail("received an answer without a request".to_owned()),
             Ok(result) => {
                 self.matching = result.as_ref().ok().copied().flatten().max(self.matching);
                 // Both ends stop reading after a refusal.

@@ -109,17 +109,17 @@ impl Collector {
     }
 
     async fn execute(&mut self, plan: Plan) {
-        let asked = plan.collect.len();
+        let requested = plan.collect.len();
         let deadline = Instant::now() + limits::CALL_TIMEOUT;
         let answer = self.core.propose(Command::Collect { garbage: plan.collect.clone() }, deadline).await;
         match answer.map(|proposed| proposed.reply) {
             Ok(Reply::Collected(assigned)) if !assigned.is_empty() => {
-                tracing::info!(asked, assigned = assigned.len(), %plan, "deleting garbage");
+                tracing::info!(asked = requested, assigned = assigned.len(), %plan, "deleting garbage");
                 self.backoff_ms = BACKOFF_FIRST_MS;
                 return;
             }
-            Ok(reply) => tracing::debug!(asked, %reply, "nothing was left to collect"),
-            Err(refusal) => tracing::debug!(asked, %refusal, "could not propose a collection"),
+            Ok(reply) => tracing::debug!(asked = requested, %reply, "nothing was left to collect"),
+            Err(refusal) => tracing::debug!(asked = requested, %refusal, "could not propose a collection"),
         }
         self.pause(self.backoff_ms).await;
         self.backoff_ms = (self.backoff_ms * 2).min(BACKOFF_MAX_MS);

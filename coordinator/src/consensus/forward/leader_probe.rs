@@ -78,7 +78,9 @@ pub(crate) async fn run(core: Core) {
                     Some((id, node)) => hold(&core, id, node, &mut last_election).await,
                     None => {
                         core.inner.forwarder.close();
-                        if let Some(last_election) = last_election.filter(|_| known.leader.is_none()) {
+                        if known.leader.is_none()
+                            && let Some(last_election) = last_election
+                        {
                             retry_election(&core, last_election).await;
                         }
                         std::future::pending().await
@@ -214,9 +216,9 @@ async fn ask_whether_lost(core: &Core, gone: NodeId) -> bool {
         (membership.get_joint_config().clone(), nodes)
     };
     let mut lost = BTreeSet::from([core.node_id()]);
-    let asked = nodes.iter().filter(|(id, _)| **id != gone && **id != core.node_id());
-    let asked = asked.filter(|(id, _)| configs.iter().any(|config| config.contains(id)));
-    let mut answers: FuturesUnordered<_> = asked
+    let others = nodes.iter().filter(|(id, _)| **id != gone && **id != core.node_id());
+    let other_voters = others.filter(|(id, _)| configs.iter().any(|config| config.contains(id)));
+    let mut answers: FuturesUnordered<_> = other_voters
         .map(|(id, node)| async move { (*id, reachability::has_lost(core, *id, node, gone, ANSWER_TIME).await) })
         .collect();
     while !is_majority(&configs, &lost) {
@@ -238,7 +240,7 @@ async fn start_election(core: &Core, gone: NodeId) {
     }
     let turn = {
         let leadership = core.inner.leadership.borrow();
-        let voters = leadership.raft_members.iter().filter(|(id, seat)| seat.voter && **id != gone);
+        let voters = leadership.raft_members.iter().filter(|(id, member)| member.voter && **id != gone);
         voters.map(|(id, _)| *id).position(|id| id == core.node_id())
     };
     // A learner waits for the others.
