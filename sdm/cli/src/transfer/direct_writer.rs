@@ -91,7 +91,9 @@ impl DirectWriter {
 impl Drop for DirectWriter {
     /// Waits for the writes, because the next attempt may use the same device.
     fn drop(&mut self) {
-        self.writing.drain(..).for_each(|write| drop(write.join()));
+        for write in self.writing.drain(..) {
+            drop(write.join());
+        }
     }
 }
 

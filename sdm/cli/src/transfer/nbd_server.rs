@@ -59,6 +59,7 @@ const CMD_WRITE_ZEROES: u16 = 6;
 const CMD_BLOCK_STATUS: u16 = 7;
 const CMD_FLAG_REQ_ONE: u16 = 1 << 3;
 
+const REPLY_FLAG_DONE: u16 = 1;
 const REPLY_OFFSET_DATA: u16 = 1;
 const REPLY_BLOCK_STATUS: u16 = 5;
 const REPLY_ERROR: u16 = 1 << 15 | 1;
@@ -103,6 +104,26 @@ struct Request {
     cookie: u64,
     offset: u64,
     length: u32,
+}
+
+impl Request {
+    /// A simple reply without data. An `error` of 0 means success.
+    fn simple_reply(&self, error: u32) -> Vec<u8> {
+        [&SIMPLE_REPLY_MAGIC.to_be_bytes()[..], &error.to_be_bytes(), &self.cookie.to_be_bytes()].concat()
+    }
+
+    /// The header of one chunk of a structured reply. `length` bytes must follow it.
+    fn chunk_header(&self, is_last: bool, kind: u16, length: usize) -> Vec<u8> {
+        let flags = if is_last { REPLY_FLAG_DONE } else { 0 };
+        [
+            &STRUCTURED_REPLY_MAGIC.to_be_bytes()[..],
+            &flags.to_be_bytes(),
+            &kind.to_be_bytes(),
+            &self.cookie.to_be_bytes(),
+            &(length as u32).to_be_bytes(),
+        ]
+        .concat()
+    }
 }
 
 impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
@@ -155,7 +176,22 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
         (0..).zip(std::iter::once("base:allocation".to_owned()).chain(bitmap))
     }
 
-    /// `None` if the client ends the connection instead.
+    /// The contexts that the queries name. A listing also matches `NAMESPACE:` as a prefix.
+    /// A listing without queries has all contexts.
+    fn matching_contexts(&self, queries: &[&[u8]], is_listing: bool) -> Vec<(u32, String)> {
+        let mut found = Vec::new();
+        for (id, name) in self.contexts() {
+            let is_named = queries.contains(&name.as_bytes());
+            let has_prefix = queries.iter().any(|query| query.ends_with(b":") && name.as_bytes().starts_with(query));
+            let is_listed = is_listing && (queries.is_empty() || has_prefix);
+            if is_named || is_listed {
+                found.push((id, name));
+            }
+        }
+        found
+    }
+
+    /// Negotiates the options. Returns `None` if the client ends the connection instead.
     async fn handshake(&self, socket: &mut UnixStream) -> io::Result<Option<Session>> {
         let flags = FLAG_FIXED_NEWSTYLE | FLAG_NO_ZEROES;
         socket
@@ -170,8 +206,9 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
         let export = [&self.maps.size.to_be_bytes()[..], &flags.to_be_bytes()].concat();
         let mut session = Session::default();
         loop {
-            let (magic, option, length) =
-                (socket.read_u64().await?, socket.read_u32().await?, socket.read_u32().await?);
+            let magic = socket.read_u64().await?;
+            let option = socket.read_u32().await?;
+            let length = socket.read_u32().await?;
             if magic != OPTION_MAGIC || length > OPTION_BYTES_MAX {
                 return Err(not_nbd());
             }
@@ -180,7 +217,8 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
             let mut replies: Vec<(u32, Vec<u8>)> = Vec::new();
             let last = match option {
                 OPT_EXPORT_NAME => {
-                    socket.write_all(&[&export[..], &[0; 124][..if wants_padding { 124 } else { 0 }]].concat()).await?;
+                    let padding: &[u8] = if wants_padding { &[0; 124] } else { &[] };
+                    socket.write_all(&[&export[..], padding].concat()).await?;
                     return Ok(Some(session));
                 }
                 OPT_ABORT => REP_ACK,
@@ -202,41 +240,33 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
                     session.is_structured = true;
                     REP_ACK
                 }
-                OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => {
-                    match queries(&data).filter(|_| session.is_structured) {
-                        Some(queries) => {
-                            let lists = option == OPT_LIST_META_CONTEXT;
-                            let is_wanted = |name: &[u8]| {
-                                (lists && queries.is_empty())
-                                    || queries.iter().any(|query| {
-                                        *query == name || (lists && query.ends_with(b":") && name.starts_with(query))
-                                    })
-                            };
-                            let found: Vec<_> =
-                                self.contexts().filter(|(_, name)| is_wanted(name.as_bytes())).collect();
-                            if !lists {
-                                session.contexts = found.iter().map(|(id, _)| *id).collect();
-                            }
-                            let reply = |(id, name): (u32, String)| {
-                                (
-                                    REP_META_CONTEXT,
-                                    [&(if lists { 0 } else { id }).to_be_bytes(), name.as_bytes()].concat(),
-                                )
-                            };
-                            replies.extend(found.into_iter().map(reply));
-                            REP_ACK
+                OPT_LIST_META_CONTEXT | OPT_SET_META_CONTEXT => match queries(&data) {
+                    Some(queries) if session.is_structured => {
+                        let is_listing = option == OPT_LIST_META_CONTEXT;
+                        let found = self.matching_contexts(&queries, is_listing);
+                        if !is_listing {
+                            session.contexts = found.iter().map(|(id, _)| *id).collect();
                         }
-                        None => REP_ERR_INVALID,
+                        for (id, name) in found {
+                            let id: u32 = if is_listing { 0 } else { id };
+                            replies.push((REP_META_CONTEXT, [&id.to_be_bytes()[..], name.as_bytes()].concat()));
+                        }
+                        REP_ACK
                     }
-                }
+                    _ => REP_ERR_INVALID,
+                },
                 _ => REP_ERR_UNSUP,
             };
-            for (kind, data) in replies.into_iter().chain([(last, Vec::new())]) {
+            replies.push((last, Vec::new()));
+            for (kind, data) in replies {
                 let fields = [option, kind, data.len() as u32].map(u32::to_be_bytes);
                 socket.write_all(&[&OPTION_REPLY_MAGIC.to_be_bytes(), fields.as_flattened(), &data].concat()).await?;
             }
-            if matches!(option, OPT_GO | OPT_ABORT) && last == REP_ACK {
-                return Ok(Some(session).filter(|_| option == OPT_GO));
+            if option == OPT_ABORT {
+                return Ok(None);
+            }
+            if option == OPT_GO && last == REP_ACK {
+                return Ok(Some(session));
             }
         }
     }
@@ -244,30 +274,15 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
     async fn reply(&self, session: &Session, request: &Request) -> Vec<u8> {
         let range = request.offset..request.offset.saturating_add(request.length.into());
         let is_inside = !range.is_empty() && range.end <= self.maps.size;
-        let simple = |error: u32| {
-            [&SIMPLE_REPLY_MAGIC.to_be_bytes()[..], &error.to_be_bytes(), &request.cookie.to_be_bytes()].concat()
-        };
-        let chunk = |is_last: bool, kind: u16, length: usize| {
-            let (flags, length) = (u16::from(is_last).to_be_bytes(), (length as u32).to_be_bytes());
-            [
-                &STRUCTURED_REPLY_MAGIC.to_be_bytes()[..],
-                &flags,
-                &kind.to_be_bytes(),
-                &request.cookie.to_be_bytes(),
-                &length,
-            ]
-            .concat()
-        };
         let known_flags = if request.command == CMD_BLOCK_STATUS { CMD_FLAG_REQ_ONE } else { 0 };
         let error = match request.command {
             CMD_READ | CMD_BLOCK_STATUS if request.flags & !known_flags != 0 => EINVAL,
             CMD_READ if is_inside && request.length <= READ_BYTES_MAX => {
-                let mut reply = match session.is_structured {
-                    true => {
-                        [&chunk(true, REPLY_OFFSET_DATA, 8 + request.length as usize)[..], &range.start.to_be_bytes()]
-                            .concat()
-                    }
-                    false => simple(0),
+                let mut reply = if session.is_structured {
+                    let header = request.chunk_header(true, REPLY_OFFSET_DATA, 8 + request.length as usize);
+                    [&header[..], &range.start.to_be_bytes()].concat()
+                } else {
+                    request.simple_reply(0)
                 };
                 match self.read(range, &mut reply).await {
                     Some(()) => return reply,
@@ -275,50 +290,65 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
                 }
             }
             CMD_BLOCK_STATUS if is_inside && !session.contexts.is_empty() => {
-                let most = if request.flags & CMD_FLAG_REQ_ONE == 0 { EXTENTS_MAX } else { 1 };
-                let mut reply = Vec::new();
-                for id in &session.contexts {
-                    // A hole that reads as zeros has both flags, and a dirty range has one.
-                    let (ranges, flags) =
-                        if *id == 0 { (&self.maps.zeros, [0, 3]) } else { (&self.maps.unchanged, [1, 0]) };
-                    let extents = extents(ranges, range.clone())
-                        .take(most)
-                        .flat_map(|(length, is_listed)| [length as u32, flags[usize::from(is_listed)]]);
-                    let data: Vec<u8> = std::iter::once(*id).chain(extents).flat_map(u32::to_be_bytes).collect();
-                    reply.extend(chunk(session.contexts.last() == Some(id), REPLY_BLOCK_STATUS, data.len()));
-                    reply.extend(data);
-                }
-                return reply;
+                return self.block_status(session, request, range);
             }
             CMD_WRITE | CMD_TRIM | CMD_WRITE_ZEROES => EPERM,
             _ => EINVAL,
         };
         // The error has a message of length 0.
         if session.is_structured {
-            [&chunk(true, REPLY_ERROR, 6)[..], &error.to_be_bytes(), &[0, 0]].concat()
+            [&request.chunk_header(true, REPLY_ERROR, 6)[..], &error.to_be_bytes(), &[0, 0]].concat()
         } else {
-            simple(error)
+            request.simple_reply(error)
         }
+    }
+
+    /// The reply to a block status request: one chunk for each context that the client has selected.
+    fn block_status(&self, session: &Session, request: &Request, range: Range<u64>) -> Vec<u8> {
+        let extents_max = if request.flags & CMD_FLAG_REQ_ONE == 0 { EXTENTS_MAX } else { 1 };
+        let mut reply = Vec::new();
+        for id in &session.contexts {
+            let is_allocation = *id == 0;
+            let ranges = if is_allocation { &self.maps.zeros } else { &self.maps.unchanged };
+            let mut data = id.to_be_bytes().to_vec();
+            for (length, is_listed) in extents(ranges, range.clone()).take(extents_max) {
+                let flags: u32 = match (is_allocation, is_listed) {
+                    // A hole that reads as zeros has both flags.
+                    (true, true) => 3,
+                    // A range outside `unchanged` is dirty.
+                    (false, false) => 1,
+                    (true, false) | (false, true) => 0,
+                };
+                data.extend((length as u32).to_be_bytes());
+                data.extend(flags.to_be_bytes());
+            }
+            let is_last = session.contexts.last() == Some(id);
+            reply.extend(request.chunk_header(is_last, REPLY_BLOCK_STATUS, data.len()));
+            reply.extend(data);
+        }
+        reply
     }
 
     /// Appends the data of a range. `None` if the export has ended.
     async fn read(&self, range: Range<u64>, to: &mut Vec<u8>) -> Option<()> {
-        let (start, end) =
-            (range.start - range.start % BLOCK_BYTES, range.end.next_multiple_of(BLOCK_BYTES).min(self.maps.size));
+        let start = range.start - range.start % BLOCK_BYTES;
+        let end = range.end.next_multiple_of(BLOCK_BYTES).min(self.maps.size);
         let piece = async |offset: u64| {
             let length = (end - offset).min(RANGE_BYTES_MAX.into());
-            match extents(&self.maps.zeros, offset..offset + length).next() == Some((length, true)) {
-                true => Some(vec![0; length as usize].into()),
-                false => (self.reader)(offset, length as u32).await,
+            let is_all_zeros = extents(&self.maps.zeros, offset..offset + length).next() == Some((length, true));
+            if is_all_zeros {
+                Some(vec![0; length as usize].into())
+            } else {
+                (self.reader)(offset, length as u32).await
             }
         };
         let offsets = (start..end).step_by(RANGE_BYTES_MAX as usize);
         for (offset, bytes) in offsets.clone().zip(join_all(offsets.map(piece)).await) {
             let bytes = bytes?;
-            to.extend_from_slice(
-                bytes
-                    .get(range.start.saturating_sub(offset) as usize..bytes.len().min((range.end - offset) as usize))?,
-            );
+            // Whole blocks were read, so the first and the last one may have bytes outside the range.
+            let wanted_start = range.start.saturating_sub(offset) as usize;
+            let wanted_end = bytes.len().min((range.end - offset) as usize);
+            to.extend_from_slice(bytes.get(wanted_start..wanted_end)?);
         }
         Some(())
     }
@@ -333,8 +363,11 @@ async fn read_request(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
     if input.read_u32().await? != REQUEST_MAGIC {
         return Err(not_nbd());
     }
-    let (flags, command) = (input.read_u16().await?, input.read_u16().await?);
-    let (cookie, offset, length) = (input.read_u64().await?, input.read_u64().await?, input.read_u32().await?);
+    let flags = input.read_u16().await?;
+    let command = input.read_u16().await?;
+    let cookie = input.read_u64().await?;
+    let offset = input.read_u64().await?;
+    let length = input.read_u32().await?;
     if command == CMD_WRITE {
         tokio::io::copy(&mut input.take(length.into()), &mut tokio::io::sink()).await?;
     }
@@ -344,8 +377,8 @@ async fn read_request(input: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
 /// Takes a string that follows its length.
 fn string<'d>(rest: &mut &'d [u8]) -> Option<&'d [u8]> {
     let (length, after) = rest.split_first_chunk()?;
-    let text;
-    (text, *rest) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    let (text, remainder) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    *rest = remainder;
     Some(text)
 }
 

@@ -24,7 +24,8 @@ impl Checksum {
         let is_named = ["sha256", "sha-256", "sha2-256"].iter().any(|name| line.starts_with(name));
         // In BSD style, the file name comes first and may contain a hash.
         let value = if is_named { values.next_back() } else { values.next().filter(|value| line.starts_with(value)) };
-        value.filter(|_| !line.contains('\n')).map(|value| Self(value.to_owned())).ok_or_else(|| {
+        let value = if line.contains('\n') { None } else { value };
+        value.map(|value| Self(value.to_owned())).ok_or_else(|| {
             let message = format!("--checksum: {text:?} is not one SHA-256 value");
             Refusal::new(Class::Invalid, Reason::BadChecksum, message)
                 .hint("specify sha256: and the 64 hex digits that sha256sum prints")

@@ -65,7 +65,7 @@ impl Conversion {
             }
         };
         // The files beside an OVA are not part of its image.
-        let path = origin.file.as_ref().filter(|_| member.is_none()).map(|file| file.path.as_path());
+        let path = if member.is_none() { origin.file.as_ref().map(|file| file.path.as_path()) } else { None };
         let mut chain = Chain::new(origin.options, path);
         let image = chain.open(&origin.name, file, format).await?;
         Ok(Self { chain, image, progress })

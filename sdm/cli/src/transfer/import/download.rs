@@ -116,11 +116,12 @@ impl Client {
         });
         let size = response.body().content_length();
         let announced = Announced {
-            size: size.filter(|_| coding.is_none()),
+            size: if coding.is_none() { size } else { None },
             content_type: header(&response, "content-type").unwrap_or_default().to_ascii_lowercase(),
             is_unframed: size.is_none() && coding.is_none() && codings(&response, "transfer-encoding").is_empty(),
         };
-        let (name, encoding) = (self.url.shown.clone(), codings(&response, "content-encoding"));
+        let name = self.url.shown.clone();
+        let encoding = codings(&response, "content-encoding");
         let body = response.into_body().into_reader();
         let mut reader: Reader =
             Box::new(Download { client: self, location, body, validator, encoding, size, done: 0 });
@@ -160,8 +161,10 @@ impl Client {
             if response.status().is_success() {
                 return Ok((url, response));
             }
-            let location = response.headers().get("location").filter(|_| response.status().is_redirection());
-            let location = location.ok_or_else(|| Failure::of_status(&response))?;
+            if !response.status().is_redirection() {
+                return Err(Failure::of_status(&response));
+            }
+            let location = response.headers().get("location").ok_or_else(|| Failure::of_status(&response))?;
             let mut next = url
                 .join(location.as_bytes())
                 .ok_or_else(|| fatal("the server redirects to something that is not an http or https URL"))?;
@@ -201,7 +204,9 @@ impl Client {
         if let Some(authorization) = &url.authorization {
             request = request.header("authorization", authorization);
         }
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
         request.call().map_err(|error| self.broken(error))
     }
 
@@ -267,7 +272,7 @@ impl Download {
         Failure::new(Retry::IfStarted, "the server closed the connection")
     }
 
-    /// Requests the rest.
+    /// Requests the rest of the file. `name` and `value` are the validator, which proves that the file is unchanged.
     fn resume(&mut self, name: &str, value: &str) -> Result<(), Failure> {
         let fatal = |why: &str| Err(Failure::new(Retry::Never, format!("it cannot continue, because {why}")));
         let range = format!("bytes={}-", self.done);
@@ -292,12 +297,17 @@ impl Download {
         }
         // A partial response need not repeat the header.
         let encoding = codings(&response, "content-encoding");
-        if encoding != self.encoding && (response.status() == 200 || !encoding.is_empty()) {
+        let states_encoding = response.status() == 200 || !encoding.is_empty();
+        if states_encoding && encoding != self.encoding {
             return fatal("its Content-Encoding has changed on the server");
         }
-        (self.location, self.body, self.size) = (location, response.into_body().into_reader(), self.size.or(size));
-        let skipped = io::copy(&mut self.body.by_ref().take(skip), &mut io::sink());
-        if skipped.map_err(|error| self.client.broken(error))? < skip { Err(Self::closed()) } else { Ok(()) }
+        self.location = location;
+        self.body = response.into_body().into_reader();
+        self.size = self.size.or(size);
+        // A server that ignores the range repeats the bytes that were already read.
+        let skipped =
+            io::copy(&mut self.body.by_ref().take(skip), &mut io::sink()).map_err(|error| self.client.broken(error))?;
+        if skipped < skip { Err(Self::closed()) } else { Ok(()) }
     }
 }
 

@@ -195,9 +195,9 @@ impl Origin {
         let promised = promised_format(content.member.as_ref().unwrap_or(&self.name));
         let is_little_text = content.head.len() < TEXT_BYTES_MAX && is_text(&content.head);
         // A fixed VHD is raw data with a footer. The end of a stream comes too late, so there the name decides.
-        let is_fixed_vhd = match self.file.as_ref().filter(|_| !content.is_unpacked()) {
-            Some(file) => file.tail()?.starts_with(VHD_MAGIC),
-            None => promised == Some("vhd") && !is_little_text,
+        let is_fixed_vhd = match self.file.as_ref() {
+            Some(file) if !content.is_unpacked() => file.tail()?.starts_with(VHD_MAGIC),
+            _ => promised == Some("vhd") && !is_little_text,
         };
         if is_fixed_vhd {
             return Ok(Some(Known::Image(ImageFormat::Vhd)));
@@ -210,12 +210,12 @@ impl Origin {
         if is_little_text && (promised.is_some() || has_text_type || is_document(&content.head)) {
             return Ok(Some(Known::Other(TEXT)));
         }
-        let doubt = match promised {
+        let suspicion = match promised {
             Some(extension) => Some(format!("is named .{extension} but lacks that format's signature")),
             None => is_little_text.then(|| format!("has only {} bytes of text", content.head.len())),
         };
-        if let Some(doubt) = doubt.filter(|_| is_detected) {
-            let what = format!("{} {doubt}, and is imported as raw guest data", self.name);
+        if is_detected && let Some(suspicion) = suspicion {
+            let what = format!("{} {suspicion}, and is imported as raw guest data", self.name);
             self.options.printer.warn(&what, "if this is a mistake, run `sdm disk delete` and get the image again");
         }
         Ok(None)
@@ -347,7 +347,7 @@ impl Input {
         }
         // Without the option, the cluster judges the sizes that are known in advance.
         if origin.options.max_size.is_some() {
-            let declared = qcow2::virtual_bytes_in(&head).filter(|_| format == ImageFormat::Qcow2);
+            let declared = if format == ImageFormat::Qcow2 { qcow2::virtual_bytes_in(&head) } else { None };
             origin.options.check_size(&origin.name, size.max(declared).unwrap_or(0))?;
         }
         Ok(Self { format, compression, member, origin, reader, head, size })
@@ -355,7 +355,7 @@ impl Input {
 
     /// The header extension, if the input is an increment.
     pub fn increment(&self) -> Option<&[u8]> {
-        qcow2::increment_in(&self.head).filter(|_| self.format == ImageFormat::Qcow2)
+        if self.format == ImageFormat::Qcow2 { qcow2::increment_in(&self.head) } else { None }
     }
 
     /// Whether qemu-img has to turn the input into an image that a worker accepts.
@@ -369,7 +369,8 @@ impl Input {
 
     /// The local file, if it is the image itself.
     pub(super) fn plain_file(&self) -> Option<LocalFile> {
-        self.origin.file.clone().filter(|_| self.compression.is_none() && self.member.is_none())
+        let is_packed = self.compression.is_some() || self.member.is_some();
+        if is_packed { None } else { self.origin.file.clone() }
     }
 
     /// Returns the content as it is.

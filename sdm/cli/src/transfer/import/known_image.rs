@@ -118,7 +118,10 @@ pub fn promised_format(name: &str) -> Option<&'static str> {
     let name = name.to_ascii_lowercase();
     let name = [".gz", ".xz", ".zst"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
     // The extent of a flat VMDK is raw data.
-    let (_, extension) = name.rsplit_once('.').filter(|_| !name.ends_with("-flat.vmdk"))?;
+    if name.ends_with("-flat.vmdk") {
+        return None;
+    }
+    let (_, extension) = name.rsplit_once('.')?;
     ["qcow2", "vmdk", "vhd", "vhdx", "vdi", "ova"].into_iter().find(|known| *known == extension)
 }
 

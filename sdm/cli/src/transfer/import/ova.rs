@@ -40,8 +40,11 @@ pub fn open_disk(name: &str, reader: Reader) -> Result<(Member, Reader), Error> 
     let disk = archive.find_disk().map_err(|error| read_error(name, error))?;
     let mut is_finished = false;
     let reader = reader_of(move |buffer| {
-        let read = if is_finished { 0 } else { archive.read(buffer)? };
-        if read == 0 && !is_finished {
+        if is_finished {
+            return Ok(0);
+        }
+        let read = archive.read(buffer)?;
+        if read == 0 {
             while archive.next_member()?.is_some() {}
             io::copy(&mut archive.reader, &mut io::sink())?;
             is_finished = true;
@@ -65,10 +68,10 @@ impl Archive {
         let decoded = percent_decode_str(&wanted).decode_utf8_lossy();
         while let Some(member) = self.next_member()? {
             if member.name == wanted || member.name == decoded {
-                return match member.is_plain {
-                    true => Ok(member),
-                    false => Err(self.unsupported(&format!("stores {wanted:?} as a link or a sparse file"))),
-                };
+                if !member.is_plain {
+                    return Err(self.unsupported(&format!("stores {wanted:?} as a link or a sparse file")));
+                }
+                return Ok(member);
             }
         }
         Err(self.damaged(&format!("is truncated or incomplete: it lacks the disk {wanted:?}")))
@@ -80,7 +83,9 @@ impl Archive {
             let Some(member) = self.next_member()? else { return Err(self.unsupported("has no OVF descriptor")) };
             let name = member.name.to_ascii_lowercase();
             // macOS stores the attributes of a file before it, as `._NAME`.
-            if member.size == 0 || name.starts_with("._") || name.ends_with(".mf") || name.ends_with(".cert") {
+            let is_attributes = name.starts_with("._");
+            let is_manifest_or_certificate = name.ends_with(".mf") || name.ends_with(".cert");
+            if member.size == 0 || is_attributes || is_manifest_or_certificate {
                 continue;
             }
             if name.ends_with(".ovf") {
@@ -110,6 +115,7 @@ impl Archive {
             if is_from_source(&error) { error } else { self.damaged("is truncated or damaged: a header is not valid") }
         })?;
         self.unread = member.as_ref().map_or(0, |member| member.size);
+        // A member is padded to a whole number of blocks.
         self.padding = self.unread.wrapping_neg() % BLOCK_BYTES;
         Ok(member)
     }

@@ -72,13 +72,11 @@ impl OvaFile {
             return Err(io::Error::other("it must have exactly one OVF descriptor"));
         };
         let directory = descriptor.name.trim_end_matches(|letter| letter != '/').to_owned();
-        let (descriptor, manifest) = (descriptor.text()?, ending(".mf").next().map(Entry::text).transpose()?);
+        let descriptor = descriptor.text()?;
+        let manifest = ending(".mf").next().map(Entry::text).transpose()?;
         for entry in &mut entries {
             entry.name = entry.name.strip_prefix(&directory).unwrap_or(&entry.name).to_owned();
-            let name = format!("({})", entry.name);
-            let mut lines = manifest.iter().flat_map(|text| text.lines());
-            let sum = lines.find_map(|line| line.strip_prefix("SHA256")?.trim_start().strip_prefix(&name));
-            entry.sha256 = sum.map(|sum| format!("sha256:{}", sum.trim_matches([' ', '='])));
+            entry.sha256 = manifest.as_deref().and_then(|manifest| sha256_in(manifest, &entry.name));
         }
         Ok(Self { descriptor, has_manifest: manifest.is_some(), entries })
     }
@@ -90,28 +88,38 @@ impl OvaFile {
     }
 }
 
+/// Finds a file's checksum in a manifest, whose lines have the form `SHA256(NAME)= HEX`.
+fn sha256_in(manifest: &str, file_name: &str) -> Option<String> {
+    let name = format!("({file_name})");
+    let sum = manifest.lines().find_map(|line| line.strip_prefix("SHA256")?.trim_start().strip_prefix(&name))?;
+    Some(format!("sha256:{}", sum.trim_matches([' ', '='])))
+}
+
 fn list(path: &Path) -> io::Result<Vec<Entry>> {
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    let (mut archive, mut entries) = (tar::Archive::new(File::open(path)?), Vec::new());
+    let mut archive = tar::Archive::new(File::open(path)?);
+    let mut entries = Vec::new();
     for entry in archive.entries_with_seek()? {
         let mut entry = entry.map_err(|_| io::Error::other("it is damaged, or is not an uncompressed tar archive"))?;
-        let (Member { name, size, is_plain }, offset) = (member_of(&mut entry)?, entry.raw_file_position());
-        let fault = if name.starts_with('/') || name.split(['/', '\\']).any(|part| part == "..") {
-            "leaves the archive's directory"
-        } else if !is_plain && !entry.header().entry_type().is_dir() {
-            "is a link, a device or a sparse file"
-        } else if offset.saturating_add(size) > metadata.len() {
-            "is truncated"
-        } else if entries.len() == ENTRIES_MAX {
-            &format!("exceeds the limit of {ENTRIES_MAX} entries")
-        } else {
-            entries.push(Entry { archive: path.to_owned(), name, size, offset, sha256: None });
-            continue;
-        };
-        return Err(io::Error::other(format!("its entry {} {fault}", quoted(&name))));
+        let Member { name, size, is_plain } = member_of(&mut entry)?;
+        let offset = entry.raw_file_position();
+        let bad_entry = |fault: &str| io::Error::other(format!("its entry {} {fault}", quoted(&name)));
+        if name.starts_with('/') || name.split(['/', '\\']).any(|part| part == "..") {
+            return Err(bad_entry("leaves the archive's directory"));
+        }
+        if !is_plain && !entry.header().entry_type().is_dir() {
+            return Err(bad_entry("is a link, a device or a sparse file"));
+        }
+        if offset.saturating_add(size) > metadata.len() {
+            return Err(bad_entry("is truncated"));
+        }
+        if entries.len() == ENTRIES_MAX {
+            return Err(bad_entry(&format!("exceeds the limit of {ENTRIES_MAX} entries")));
+        }
+        entries.push(Entry { archive: path.to_owned(), name, size, offset, sha256: None });
     }
     Ok(entries)
 }

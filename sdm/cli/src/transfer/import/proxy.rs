@@ -26,7 +26,8 @@ pub fn proxy_for(uri: &Uri, environment: impl Fn(&str) -> Option<String>) -> Res
 }
 
 fn is_exempt(host: &str, list: &str) -> bool {
-    let (host, list) = (host.trim_matches(['[', ']', '.']).to_ascii_lowercase(), list.to_ascii_lowercase());
+    let host = host.trim_matches(['[', ']', '.']).to_ascii_lowercase();
+    let list = list.to_ascii_lowercase();
     let address = host.parse::<IpAddr>().ok();
     list.split([',', ' ', '\t']).filter(|entry| !entry.is_empty()).any(|entry| {
         let name = entry.trim_matches(['[', ']', '.']);
@@ -34,11 +35,11 @@ fn is_exempt(host: &str, list: &str) -> bool {
             Some(address) => name.parse() == Ok(address) || name.parse().is_ok_and(|net: IpNet| net.contains(&address)),
             None => host.strip_suffix(name).is_some_and(|rest| rest.is_empty() || rest.ends_with('.')),
         };
-        // Release 0.2 also accepted `*.example.org`, `10.*` and `10.`.
-        let prefix = entry.strip_suffix('*').or(entry.ends_with('.').then_some(entry));
-        is_named
-            || prefix.is_some_and(|prefix| host.starts_with(prefix))
-            || entry.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix))
+        // For compatibility with release 0.2, `*.example.org`, `10.*` and `10.` match too.
+        let prefix = if entry.ends_with('.') { Some(entry) } else { entry.strip_suffix('*') };
+        let has_prefix = prefix.is_some_and(|prefix| host.starts_with(prefix));
+        let has_suffix = entry.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix));
+        is_named || has_prefix || has_suffix
     })
 }
 

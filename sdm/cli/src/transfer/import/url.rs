@@ -62,7 +62,8 @@ impl Url {
         let location = percent_encode(location, UNSENDABLE).to_string();
         let location = location.split('#').next()?;
         let (reference, query) = location.split_at(location.find('?').unwrap_or(location.len()));
-        let (base, reference) = (strictly_encoded(&self.shown), strictly_encoded(reference));
+        let base = strictly_encoded(&self.shown);
+        let reference = strictly_encoded(reference);
         let target = UriReferenceStr::new(&reference).ok()?.resolve_against(UriAbsoluteStr::new(&base).ok()?);
         Self::parse(&format!("{target}{query}"))?.ok()
     }
@@ -72,9 +73,12 @@ impl Url {
     pub(super) fn authorization_for(&self, target: &Self) -> Option<String> {
         let service =
             |url: &Self| (url.is_https(), url.uri.port_u16().unwrap_or(if url.is_https() { 443 } else { 80 }));
-        let (from, to) = (service(self), service(target));
+        let from = service(self);
+        let to = service(target);
         let is_same_host = self.uri.host()?.eq_ignore_ascii_case(target.uri.host()?);
-        self.authorization.clone().filter(|_| is_same_host && (from == to || (from, to) == ((false, 80), (true, 443))))
+        let is_same_service = from == to;
+        let is_upgrade = from == (false, 80) && to == (true, 443);
+        if is_same_host && (is_same_service || is_upgrade) { self.authorization.clone() } else { None }
     }
 }
 
@@ -93,7 +97,10 @@ fn strictly_encoded(text: &str) -> String {
 
 /// The header value for `USER:PASSWORD`. ureq would send it without percent-decoding it.
 fn basic_authorization(user: &str) -> String {
-    let bytes: Vec<u8> = percent_decode_str(user).chain((!user.contains(':')).then_some(b':')).collect();
+    let mut bytes: Vec<u8> = percent_decode_str(user).collect();
+    if !user.contains(':') {
+        bytes.push(b':');
+    }
     format!("Basic {}", BASE64_STANDARD.encode(bytes))
 }
 
