@@ -118,9 +118,11 @@ fn execute(cli: Cli, stale_use: &StaleUse, run_server: ServerRunner) -> ExitCode
 /// they also use one thread. TOKIO_WORKER_THREADS overrides this.
 fn runtime_of(command: &Command) -> tokio::runtime::Builder {
     let moves_data = matches!(command, Command::Worker(_) | Command::Demo(_) | Command::Backup(_));
-    let mut runtime = match moves_data || std::env::var_os("TOKIO_WORKER_THREADS").is_some() {
-        true => tokio::runtime::Builder::new_multi_thread(),
-        false => tokio::runtime::Builder::new_current_thread(),
+    let uses_threads = moves_data || std::env::var_os("TOKIO_WORKER_THREADS").is_some();
+    let mut runtime = if uses_threads {
+        tokio::runtime::Builder::new_multi_thread()
+    } else {
+        tokio::runtime::Builder::new_current_thread()
     };
     runtime.enable_all();
     runtime
@@ -189,9 +191,9 @@ fn without_global_options(mut error: clap::Error) -> clap::Error {
 /// Prints a clap error in the requested format. Help and version requests count as success.
 fn usage(error: clap::Error, format: Format) -> ExitCode {
     use clap::error::ErrorKind;
-    let asked = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+    let is_help_or_version = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
     // If the output is closed, the exit code still reports the result.
-    if asked {
+    if is_help_or_version {
         _ = error.print();
         return ExitCode::Done;
     }

@@ -226,7 +226,9 @@ mod tests {
         if is_leaf && !example {
             found.push(path.clone());
         }
-        visible().for_each(|sub| find_missing_examples(sub, &path, found));
+        for sub in visible() {
+            find_missing_examples(sub, &path, found);
+        }
     }
 
     #[test]

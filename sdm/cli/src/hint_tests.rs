@@ -237,7 +237,9 @@ fn nouns() -> Vec<String> {
 fn every_command_in_a_message_parses() {
     let (root, nouns) = (workspace(), nouns());
     let mut files = Vec::new();
-    SOURCE_DIRS.iter().for_each(|directory| sources(&root.join(directory), &mut files));
+    for directory in SOURCE_DIRS {
+        sources(&root.join(directory), &mut files);
+    }
     // This file contains deliberately invalid commands.
     files.retain(|file| !file.ends_with("hint_tests.rs"));
     let mut found = Vec::new();

@@ -151,12 +151,16 @@ impl GlobalOptions {
 
     /// Prints those warnings, for client commands.
     pub fn warn_of_secret(&self, printer: &Printer) {
-        self.secret_warnings().iter().for_each(|(warning, hint)| printer.warn(warning, hint));
+        for (warning, hint) in self.secret_warnings() {
+            printer.warn(&warning, &hint);
+        }
     }
 
     /// Logs those warnings, for members and workers.
     pub fn log_secret_warning(&self) {
-        self.secret_warnings().iter().for_each(|(warning, hint)| tracing::warn!("{warning}; {hint}"));
+        for (warning, hint) in self.secret_warnings() {
+            tracing::warn!("{warning}; {hint}");
+        }
     }
 
     /// Parses `--timeout`.

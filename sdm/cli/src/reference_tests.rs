@@ -64,7 +64,7 @@ fn command_section(command: &Command, shared: &BTreeMap<String, usize>) -> Strin
         return text;
     }
     // The help of `exit-codes` repeats errors.md.
-    let after = command.get_after_help().filter(|_| command.get_name() != "exit-codes");
+    let after = if command.get_name() == "exit-codes" { None } else { command.get_after_help() };
     let after = after.map(ToString::to_string).unwrap_or_default();
     let (notes, examples) = after.split_at(after.find("Example").unwrap_or(after.len()));
     if !notes.is_empty() {

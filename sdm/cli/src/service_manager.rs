@@ -34,9 +34,11 @@ const PERMANENT: [Reason; 6] = [
 /// Gives a permanent failure the exit code that the unit asks for.
 pub fn prevent_useless_restart(failure: Failure) -> Failure {
     let code = std::env::var(NO_RESTART_VARIABLE).ok().and_then(|code| code.parse::<std::num::NonZeroU8>().ok());
-    match code.filter(|_| failure.refusal.is_any(&PERMANENT)) {
-        Some(code) => Failure { exit_code: ExitCode::OfCommand(code.get()), ..failure },
-        None => failure,
+    match code {
+        Some(code) if failure.refusal.is_any(&PERMANENT) => {
+            Failure { exit_code: ExitCode::OfCommand(code.get()), ..failure }
+        }
+        _ => failure,
     }
 }
 
@@ -148,7 +150,9 @@ mod tests {
         let mut manager = ServiceManager::default();
         let (member, worker) = (manager.heartbeat(), manager.heartbeat());
         let mut is_alive = |beating: &[&Heartbeat]| {
-            beating.iter().for_each(|part| _ = part.0.send_replace(true));
+            for part in beating {
+                _ = part.0.send_replace(true);
+            }
             manager.next_beats().now_or_never().is_some()
         };
         assert!(is_alive(&[&member]), "the worker has not started");

@@ -81,7 +81,9 @@ async fn check(global: &GlobalOptions, configuration: Configuration) -> Result<C
         let hint = "name one with --config FILE, or create one with `sdm init` or `sdm join`";
         return Err(Refusal::new(Class::NotFound, Reason::BadConfiguration, message).hint(hint).into());
     }
-    if let Some(file) = configuration.file.as_ref().filter(|_| configuration.is_file_empty()) {
+    if let Some(file) = configuration.file.as_ref()
+        && configuration.is_file_empty()
+    {
         let message = format!("{} has no keys", file.display());
         return Err(Refusal::new(Class::Invalid, Reason::BadConfiguration, message)
             .hint("restore or remove it")

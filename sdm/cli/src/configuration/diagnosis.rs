@@ -42,8 +42,11 @@ impl Configuration {
     pub fn with_endpoints_hint(&self, mut failure: Failure) -> Failure {
         let refusal = &mut failure.refusal;
         let is_listed = refusal.blockers.iter().any(|one| one.kind == "endpoint" && lists(&self.values, &one.id));
+        if !is_listed {
+            return failure;
+        }
         let origin = self.values.iter().find(|value| value.key.name == "endpoints").map(|value| &value.origin);
-        let Some(origin @ Origin::File { path, .. }) = origin.filter(|_| is_listed) else { return failure };
+        let Some(origin @ Origin::File { path, .. }) = origin else { return failure };
         let advice = format!(
             "start a listed member, add the other members to `endpoints` at {origin}, or pass --config {} --endpoints ADDR",
             shell_word(&path.to_string_lossy())

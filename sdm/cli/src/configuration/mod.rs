@@ -76,8 +76,11 @@ impl Configuration {
         }
         let mut values = file.as_deref().map_or(Ok(Vec::new()), file::read);
         // The default file describes one cluster. Its identity and options must not apply to another.
-        let endpoints = matches.get_many::<String>("endpoints").filter(|_| is_client && named.is_none());
-        if endpoints.is_some_and(|mut given| !given.all(|one| values.as_ref().is_ok_and(|all| lists(all, one)))) {
+        let uses_default_file = is_client && named.is_none();
+        if uses_default_file
+            && let Some(mut given) = matches.get_many::<String>("endpoints")
+            && !given.all(|one| values.as_ref().is_ok_and(|all| lists(all, one)))
+        {
             return Ok(Self::default());
         }
         if let Ok(values) = &mut values {

@@ -62,9 +62,12 @@ impl Value {
 
     /// The command-line arguments that give this value.
     pub fn arguments(&self) -> Vec<OsString> {
-        let argument = |text: &OsString| match self.key.is_switch() {
-            true => (text == "true").then(|| self.key.flag().into()),
-            false => Some([self.key.flag().into(), text.clone()].join("=".as_ref() as &std::ffi::OsStr)),
+        let argument = |text: &OsString| {
+            if self.key.is_switch() {
+                (text == "true").then(|| self.key.flag().into())
+            } else {
+                Some([self.key.flag().into(), text.clone()].join("=".as_ref() as &std::ffi::OsStr))
+            }
         };
         self.texts.iter().filter_map(argument).collect()
     }

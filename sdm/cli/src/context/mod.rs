@@ -67,9 +67,10 @@ impl Context {
     /// After Ctrl-C, aborts a transaction that needs this command's data, which releases its locks at once. A second
     /// Ctrl-C skips the wait.
     pub async fn abort_on_interrupt(&self, failure: Failure) -> Failure {
-        let Some(id) = self.attachment.transfer().filter(|_| failure.exit_code == ExitCode::Interrupted) else {
+        if failure.exit_code != ExitCode::Interrupted {
             return failure;
-        };
+        }
+        let Some(id) = self.attachment.transfer() else { return failure };
         let ended = tokio::select! {
             ended = try_abort(&self.cluster, &id, Reason::Interrupted.as_ref()) => ended,
             () = self.shutdown.clone().requested_times(2) => false,

@@ -96,9 +96,10 @@ impl Context {
     pub fn warn_of_stale_reads(&self) {
         let Some(label) = self.cluster.stale_reads().oldest() else { return };
         let age = age_text(label.without_leader_ms);
-        let leader = match label.since_start {
-            true => format!("has had no leader since it started {age} ago"),
-            false => format!("last had contact with a leader {age} ago"),
+        let leader = if label.since_start {
+            format!("has had no leader since it started {age} ago")
+        } else {
+            format!("last had contact with a leader {age} ago")
         };
         let unconfirmed = match label.unconfirmed_entries {
             0 => String::new(),

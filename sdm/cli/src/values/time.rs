@@ -40,7 +40,10 @@ fn span_of(text: &str) -> Option<Span> {
     }
     // jiff adds months and "ago". It would read "1M" as a minute, and "1,000s" as a second.
     let is_ambiguous = text.contains(',') || text.trim_end().ends_with('M');
-    text.trim().to_lowercase().parse().ok().filter(|_| !is_ambiguous)
+    if is_ambiguous {
+        return None;
+    }
+    text.trim().to_lowercase().parse().ok()
 }
 
 fn period_of(text: &str, now: &ZonedDateTime) -> Option<Range<u64>> {

@@ -13,21 +13,19 @@ pub(super) fn layout_fields(block: &v1::BlockStorage) -> Vec<Field> {
         |lun: &v1::Lun| ("LUN", format!("{}   {}   WWID {}", lun.path, bytes_text(lun.bytes), or_dash(&lun.wwid)));
     let mut fields: Vec<Field> = block.luns.iter().map(lun).collect();
     fields.extend([("extent size", bytes_text(block.extent_bytes)), ("volume slots", block.slots_text())]);
-    fields.extend(block.reserves.iter().map(|reserve| {
-        (
-            "reserve",
-            format!("{} of {} on host {}", bytes_text(reserve.bytes), bytes_text(reserve.target_bytes), reserve.worker),
-        )
-    }));
+    for reserve in &block.reserves {
+        let size = format!("{} of {}", bytes_text(reserve.bytes), bytes_text(reserve.target_bytes));
+        fields.push(("reserve", format!("{size} on host {}", reserve.worker)));
+    }
     if let Some(v1::ScsiFencing { state, problem, keys }) = &block.fencing {
-        let with = |text: String, problem: &str| {
+        let with_problem = |text: String, problem: &str| {
             if problem.is_empty() { text } else { format!("{text}: {}", one_line(problem)) }
         };
-        fields.push(("SCSI fencing", with(state.clone(), problem)));
-        fields.extend(
-            keys.iter()
-                .map(|key| ("key", with(format!("{} of host {}, {}", key.key, key.worker, key.state), &key.error))),
-        );
+        fields.push(("SCSI fencing", with_problem(state.clone(), problem)));
+        for key in keys {
+            let text = format!("{} of host {}, {}", key.key, key.worker, key.state);
+            fields.push(("key", with_problem(text, &key.error)));
+        }
     }
     for warning in &block.warnings {
         fields.push(("warning", format!("{} [{}]", one_line(&warning.message), warning.code)));

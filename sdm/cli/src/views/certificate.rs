@@ -17,14 +17,13 @@ impl Row for v1::Certificate {
     const EMPTY_TEXT: &'static str = "No certificates found.";
 
     fn cells(&self) -> Vec<String> {
-        let (expires, by) = (date_text(self.expires_unix), or_dash(&self.issued_by));
         vec![
             self.name.clone(),
             self.role.clone(),
             self.state.clone(),
-            expires,
+            date_text(self.expires_unix),
             self.serial.clone(),
-            by,
+            or_dash(&self.issued_by),
             or_dash(&self.ca),
         ]
     }
@@ -57,7 +56,8 @@ impl IdentityView {
 impl Report for IdentityView {
     fn text(&self) -> String {
         let Self { role, name, serial, .. } = self;
-        let (dir, expires) = (one_line(&self.dir), date_text(self.expires_unix));
+        let dir = one_line(&self.dir);
+        let expires = date_text(self.expires_unix);
         format!("Saved the identity of {role}/{name} in {dir} (serial {serial}, valid until {expires}).\n")
     }
 }

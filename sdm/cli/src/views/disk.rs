@@ -87,10 +87,10 @@ impl Report for v1::Disk {
             ("created", time_text(self.created_unix_ms)),
             ("created by", format!("txn {}", self.created_by)),
         ];
-        fields.extend(self.foreign_chain.as_ref().map(|chain| {
+        if let Some(chain) = &self.foreign_chain {
             let layers = [&chain.volumes[..], &chain.overlays].concat().join(", ");
-            ("foreign chain", format!("{} (VM {} on {})", or_dash(&layers), chain.vm, chain.worker))
-        }));
+            fields.push(("foreign chain", format!("{} (VM {} on {})", or_dash(&layers), chain.vm, chain.worker)));
+        }
         fields.extend(unless_empty("name in oVirt", &self.ovirt_alias));
         let mut table = Table::new(&[
             "VOLUME",

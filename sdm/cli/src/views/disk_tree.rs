@@ -32,11 +32,11 @@ impl Report for DiskTree {
 
 fn layer(volume: &v1::Volume, disk: &str) -> String {
     // A volume frozen by another disk is that disk's snapshot, not this one's.
-    let what = match (volume.snapshot.as_str(), volume.made_by.as_ref().filter(|maker| maker.id != disk)) {
+    let what = match (volume.snapshot.as_str(), volume.made_by.as_ref().filter(|creator| creator.id != disk)) {
         ("", _) => volume.role.clone(),
         (name, None) => format!("snapshot {name}"),
-        (_, Some(maker)) if maker.name.is_empty() => "layer of a deleted disk".to_owned(),
-        (name, Some(maker)) => format!("snapshot {name} of {}", maker.name),
+        (_, Some(creator)) if creator.name.is_empty() => "layer of a deleted disk".to_owned(),
+        (name, Some(creator)) => format!("snapshot {name} of {}", creator.name),
     };
     let mut line = format!(
         "{}  {}  {what}  virtual size {}, allocated {}",

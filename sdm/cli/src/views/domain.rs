@@ -57,11 +57,16 @@ fn sanlock_fields(domain: &v1::Domain) -> Vec<(&'static str, String)> {
 
 /// What `sdm domain create` prints about the storage.
 pub fn new_domain_fields(domain: &v1::Domain) -> Vec<(&'static str, String)> {
-    let block = domain
-        .block
-        .iter()
-        .flat_map(|block| [layout_fields(block), vec![free_field(domain)], sanlock_fields(domain)].concat());
-    block.chain(domain.storage.iter().flat_map(|storage| storage_fields(storage, &domain.name))).collect()
+    let mut fields = Vec::new();
+    if let Some(block) = &domain.block {
+        fields.extend(layout_fields(block));
+        fields.push(free_field(domain));
+        fields.extend(sanlock_fields(domain));
+    }
+    if let Some(storage) = &domain.storage {
+        fields.extend(storage_fields(storage, &domain.name));
+    }
+    fields
 }
 
 impl Row for v1::Domain {
@@ -107,7 +112,10 @@ impl Fields for v1::Domain {
         let mut fields = vec![("name", self.name.clone()), ("id", self.id.clone()), ("type", self.r#type.clone())];
         let state = ("state", format!("{}   {}", self.state, why(self)));
         match &self.block {
-            Some(block) => fields.extend([state].into_iter().chain(layout_fields(block))),
+            Some(block) => {
+                fields.push(state);
+                fields.extend(layout_fields(block));
+            }
             None => fields.extend([
                 ("path", format!("{}{}", self.path, if self.local { "   (local: no mount point needed)" } else { "" })),
                 state,
@@ -134,7 +142,9 @@ impl Fields for v1::Domain {
             ("created by", format!("txn {}", self.created_by)),
         ]);
         fields.extend(sanlock_fields(self));
-        fields.extend(self.storage.iter().flat_map(|storage| storage_fields(storage, &self.name)));
+        if let Some(storage) = &self.storage {
+            fields.extend(storage_fields(storage, &self.name));
+        }
         fields
     }
 }

@@ -59,9 +59,9 @@ impl Report for ExplanationView {
         if !explanation.ways_out.is_empty() {
             text.push_str(" safe actions\n");
         }
-        for (at, way) in explanation.ways_out.iter().enumerate() {
-            let command = if way.command.is_empty() { String::new() } else { format!("  -> {}", way.command) };
-            _ = writeln!(text, "   {}. {}{command}", at + 1, one_line(&way.text));
+        for (at, remedy) in explanation.ways_out.iter().enumerate() {
+            let command = if remedy.command.is_empty() { String::new() } else { format!("  -> {}", remedy.command) };
+            _ = writeln!(text, "   {}. {}{command}", at + 1, one_line(&remedy.text));
         }
         for not_safe in &explanation.not_safe {
             _ = writeln!(text, "   not safe: {}", one_line(not_safe));

@@ -51,11 +51,15 @@ impl Fields for v1::Lock {
         ];
         fields.extend(unless_empty("token", &self.token));
         let v1::Lock { owner_id, session_epoch, under_transaction_id, wait_position, .. } = self;
-        fields.extend((*session_epoch > 0).then(|| ("session", format!("{owner_id}/{session_epoch}"))));
-        fields.extend(
-            (!under_transaction_id.is_empty()).then(|| ("used by", format!("transaction {under_transaction_id}"))),
-        );
-        fields.extend((*wait_position > 0).then(|| ("position", wait_position.to_string())));
+        if *session_epoch > 0 {
+            fields.push(("session", format!("{owner_id}/{session_epoch}")));
+        }
+        if !under_transaction_id.is_empty() {
+            fields.push(("used by", format!("transaction {under_transaction_id}")));
+        }
+        if *wait_position > 0 {
+            fields.push(("position", wait_position.to_string()));
+        }
         let blockers: Vec<_> =
             self.blockers.iter().map(|b| format!("{} {}: {}", b.kind, b.id, b.description)).collect();
         fields.extend(unless_empty("waits for", &blockers.join("; ")));

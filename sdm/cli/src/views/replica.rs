@@ -18,8 +18,11 @@ pub fn schedule_text(replica: &v1::Replica) -> String {
     let (Some(settings), Some(next_ms)) = (&replica.settings, replica.next_sync_in_ms) else {
         return "none".to_owned();
     };
-    let (every, at, zone) = (age_text(settings.every_seconds() * 1000), settings.at_seconds(), settings.time_zone());
-    format!("every {every} from {:02}:{:02} {zone}; the next sync is in {}", at / 3600, at / 60 % 60, age_text(next_ms))
+    let every = age_text(settings.every_seconds() * 1000);
+    let hour = settings.at_seconds() / 3600;
+    let minute = settings.at_seconds() / 60 % 60;
+    let zone = settings.time_zone();
+    format!("every {every} from {hour:02}:{minute:02} {zone}; the next sync is in {}", age_text(next_ms))
 }
 
 impl Row for v1::Replica {
@@ -47,9 +50,12 @@ impl Row for v1::Replica {
 
 /// The state of a point's own files: the worst result, and the oldest check.
 fn check_text(replica: &v1::Replica, point: &v1::ReplicaPoint) -> String {
-    let files = || replica.files.iter().filter(|file| file.point == point.name);
-    match files().map(|file| file.checked_unix_ms).min().flatten() {
-        _ if point.damaged => "damaged".to_owned(),
+    if point.damaged {
+        return "damaged".to_owned();
+    }
+    let files = replica.files.iter().filter(|file| file.point == point.name);
+    // `None` is the minimum, so one unchecked file makes the point unchecked.
+    match files.map(|file| file.checked_unix_ms).min().flatten() {
         Some(checked_ms) => time_text(checked_ms),
         None => "not yet".to_owned(),
     }
@@ -91,12 +97,12 @@ fn points_table(replica: &v1::Replica) -> String {
 }
 
 fn disk_text(disk: &v1::ReplicaDisk) -> String {
-    let standing = match disk.standing.as_str() {
+    let note = match disk.standing.as_str() {
         "dropped" => "; no longer synced",
         "missing" => "; not in the cluster",
         _ => "",
     };
-    format!("{} ({}), stored in {}{standing}", disk.source, disk.format, or_dash(&disk.disk))
+    format!("{} ({}), stored in {}{note}", disk.source, disk.format, or_dash(&disk.disk))
 }
 
 fn interval_text(seconds: u64, otherwise: &str) -> String {
@@ -139,7 +145,8 @@ pub struct ReplicaDetail(pub v1::Replica);
 
 impl Report for ReplicaDetail {
     fn text(&self) -> String {
-        let (replica, settings) = (&self.0, self.0.settings.clone().unwrap_or_default());
+        let replica = &self.0;
+        let settings = replica.settings.clone().unwrap_or_default();
         let mut fields =
             vec![("name", replica.name.clone()), ("state", replica.state.clone()), ("domain", replica.domain.clone())];
         fields.extend(unless_empty("directory", &replica.directory));
@@ -155,7 +162,9 @@ impl Report for ReplicaDetail {
             ("newest point", replica.age_ms.map_or("none".to_owned(), |ms| format!("{} old", age_text(ms)))),
             ("allocated", bytes_text(replica.allocated_bytes)),
         ]);
-        fields.extend(replica.task.as_ref().and_then(|task| unless_empty("transaction", &task.transaction_id)));
+        if let Some(task) = &replica.task {
+            fields.extend(unless_empty("transaction", &task.transaction_id));
+        }
         fields.extend(problems(replica));
         let points = if replica.points.is_empty() { String::new() } else { format!("\n{}", points_table(replica)) };
         fields_text(&fields) + &points

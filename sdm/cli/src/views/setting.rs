@@ -21,10 +21,8 @@ impl Row for v1::Setting {
 impl Fields for v1::Setting {
     fn fields(&self) -> Vec<(&'static str, String)> {
         let text = |value| unit_of(self).text(value);
-        let allowed = match self.read_only {
-            true => "read-only".to_owned(),
-            false => format!("{} to {}", text(self.min), text(self.max)),
-        };
+        let allowed =
+            if self.read_only { "read-only".to_owned() } else { format!("{} to {}", text(self.min), text(self.max)) };
         vec![
             ("key", self.key.clone()),
             ("value", text(self.value)),

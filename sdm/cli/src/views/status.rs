@@ -75,8 +75,10 @@ impl StatusView {
         };
         let reachable = self.status.members.iter().filter(|member| member.reachable).count();
         let leader = or_dash(&self.status.leader);
-        let (voters_text, learners_text) = (plural(voters as u64, "voter"), plural(learners as u64, "learner"));
-        let (term, tolerated) = (self.status.term, self.status.tolerance_text());
+        let voters_text = plural(voters as u64, "voter");
+        let learners_text = plural(learners as u64, "learner");
+        let term = self.status.term;
+        let tolerated = self.status.tolerance_text();
         let table = table_of(&self.status.members).indented(10);
         format!(
             "members   {voters_text}, {learners_text}{expected}, {reachable} reachable, leader {leader} (term {term}); \

@@ -42,11 +42,14 @@ pub fn storage_fields(storage: &v1::DomainStorage, domain: &str) -> Vec<(&'stati
     match &storage.probe {
         Some(probe) => {
             let mount = probe.mount.clone().unwrap_or_default();
-            let (luns, age) = (luns_text(&mount), age_text(probe.age_ms));
-            let features = luns.is_none().then(|| ("features", features_text(probe)));
+            let luns = luns_text(&mount);
+            let has_file_system = luns.is_none();
             let kind = luns.unwrap_or_else(|| type_text(&mount));
+            let age = age_text(probe.age_ms);
             fields.push(("storage", format!("{kind}   (probed {age} ago by {})", probe.worker)));
-            fields.extend(features);
+            if has_file_system {
+                fields.push(("features", features_text(probe)));
+            }
             fields.extend(unless_empty("not tested", &probe.incomplete));
         }
         None => fields.push(("storage", format!("unknown   (to probe it: sdm domain check {domain})"))),

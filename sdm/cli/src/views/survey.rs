@@ -46,9 +46,12 @@ impl Report for AttachPlanView {
                 ]);
             }
             let subject = if image.name.is_empty() { format!("images/{}", image.entry) } else { image.name.clone() };
-            let problem = (!image.problem.is_empty()).then_some((image.state.as_str(), &image.problem));
-            for (kind, finding) in problem.into_iter().chain(image.notes.iter().map(|note| ("note", note))) {
-                findings += &format!("{}\n", one_line(&format!("{kind}: {subject}: {finding}")));
+            let line = |kind: &str, finding: &str| format!("{}\n", one_line(&format!("{kind}: {subject}: {finding}")));
+            if !image.problem.is_empty() {
+                findings += &line(&image.state, &image.problem);
+            }
+            for note in &image.notes {
+                findings += &line("note", note);
             }
         }
         let count = |state: &str| self.images.iter().filter(|image| image.state == state).count();

@@ -7,18 +7,18 @@ use crate::output::or_dash;
 use sdm_proto::wire::v1;
 
 /// The state, owner and attempt in one line.
-pub(super) fn standing_text(standing: &v1::Standing) -> String {
-    let who = match (standing.owner_kind.as_str(), standing.owner.as_str()) {
-        ("nobody", _) | (_, "") => standing.owner_kind.clone(),
+pub(super) fn standing_text(status: &v1::Standing) -> String {
+    let who = match (status.owner_kind.as_str(), status.owner.as_str()) {
+        ("nobody", _) | (_, "") => status.owner_kind.clone(),
         (kind, owner) => format!("{kind} {owner}"),
     };
-    let attempt = match standing.attempt {
+    let attempt = match status.attempt {
         0 => String::new(),
         // A stage that needs a result is retried beyond the limit.
-        attempt if attempt > standing.attempts_max => format!(", attempt {attempt}"),
-        attempt => format!(", attempt {attempt} of {}", standing.attempts_max),
+        attempt if attempt > status.attempts_max => format!(", attempt {attempt}"),
+        attempt => format!(", attempt {attempt} of {}", status.attempts_max),
     };
-    format!("{}   owner: {who}{attempt}", standing.state)
+    format!("{}   owner: {who}{attempt}", status.state)
 }
 
 /// The summary, or the objects if the request was refused before it got a summary.

@@ -42,9 +42,9 @@ impl TransactionDetail {
             let took = age_text(txn.finished_ms.saturating_sub(txn.began_ms));
             put("ended", format!("{}   after {took}", clock_text(txn.finished_ms, self.clock_ms)));
         } else {
-            if let Some(standing) = &txn.standing {
-                put("status", standing_text(standing));
-                put("awaits", standing.awaits.clone());
+            if let Some(status) = &txn.standing {
+                put("status", standing_text(status));
+                put("awaits", status.awaits.clone());
             }
             if txn.deadline_ms > 0 {
                 put("deadline", clock_text(txn.deadline_ms, self.clock_ms));
@@ -64,7 +64,7 @@ impl TransactionDetail {
         if !txn.under_token.is_empty() {
             put("runs under", format!("client lock with token {}", txn.under_token));
         }
-        put("next", txn.standing.as_ref().map(|standing| standing.next_commands.join("   ")).unwrap_or_default());
+        put("next", txn.standing.as_ref().map(|status| status.next_commands.join("   ")).unwrap_or_default());
         put("result", self.outcome());
         fields
     }

@@ -31,17 +31,21 @@ impl Fields for v1::Vm {
     fn fields(&self) -> Vec<(&'static str, String)> {
         let mut fields =
             vec![("name", self.name.clone()), ("uuid", self.id.clone()), ("state", state_and_reason(self))];
-        fields.extend((!self.state_text.is_empty()).then(|| ("", format!("the guest {}", self.state_text))));
+        if !self.state_text.is_empty() {
+            fields.push(("", format!("the guest {}", self.state_text)));
+        }
         fields.push(("host", hosts(self)));
         fields.push(("definition", if self.defined { "stored in the cluster" } else { "not stored" }.to_owned()));
         fields.extend(unless_empty("firmware state", &self.firmware.join(", ")));
-        if self.state != "stopped" && self.disks.iter().any(|disk| disk.sanlock && !disk.read_only) {
+        let needs_leases = self.disks.iter().any(|disk| disk.sanlock && !disk.read_only);
+        if self.state != "stopped" && needs_leases {
             let held = "QEMU holds a lease for each writable disk";
             let missing = "QEMU's leases are missing or not confirmed yet, so a host failure needs confirm-down";
             fields.push(("sanlock", if self.leased { held } else { missing }.to_owned()));
         }
         for disk in &self.disks {
-            let (size, volumes) = (bytes_text(disk.virtual_size), plural(disk.chain.len() as u64, "volume"));
+            let size = bytes_text(disk.virtual_size);
+            let volumes = plural(disk.chain.len() as u64, "volume");
             let access = if disk.read_only { ", read-only" } else { "" };
             let until = if self.defined && !disk.persistent { ", until the VM stops" } else { "" };
             let device = if disk.device.is_empty() { String::new() } else { format!("{}: ", disk.device) };

@@ -65,7 +65,9 @@ impl Fields for WorkerView {
             ("assignments", worker.assignments.to_string()),
             ("version", or_dash(&worker.version)),
         ];
-        fields.extend((worker.host_id > 0).then(|| ("host id", worker.host_id.to_string())));
+        if worker.host_id > 0 {
+            fields.push(("host id", worker.host_id.to_string()));
+        }
         for domain in &worker.domains {
             let state = if domain.reachable { "reachable" } else { domain.error.as_str() };
             fields.push(("domain", format!("{}   {state}", domain.domain)));

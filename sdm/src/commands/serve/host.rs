@@ -60,7 +60,9 @@ impl Identity {
 
 /// Adds the defaults that depend on other keys.
 pub fn add_defaults(configuration: &mut Configuration) {
-    if let Some(address) = member_address(configuration).filter(|_| configuration.has(Section::Worker)) {
+    if configuration.has(Section::Worker)
+        && let Some(address) = member_address(configuration)
+    {
         configuration.set_default("worker.coordinators", address);
     }
 }
@@ -162,7 +164,12 @@ impl Host {
         let worker = async {
             let _stops_member = stop_member.drop_guard_ref();
             let may_start = stop_worker.run_until_cancelled(member_ready.cancelled()).await.is_some();
-            let Some(((command, global), heartbeat)) = worker.filter(|_| may_start) else {
+            let mut worker = worker;
+            if !may_start {
+                // This drops the heartbeat before the wait below.
+                worker = None;
+            }
+            let Some(((command, global), heartbeat)) = worker else {
                 worker_ready.cancel();
                 stop_worker.cancelled().await;
                 return Ok(());

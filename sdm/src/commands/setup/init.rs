@@ -55,9 +55,12 @@ pub async fn run(command: InitCommand, global: &GlobalOptions) -> Result<ExitCod
     let files: Vec<PathBuf> = files.collect();
     host.layout.refuse_existing(&files)?;
     // No other host knows the CA yet, and it would block the next try.
-    let initialized = create(&host, command.tokens)
-        .await
-        .inspect_err(|_| files.iter().for_each(|file| _ = std::fs::remove_file(file)))?;
+    let remove_files = |_: &Failure| {
+        for file in &files {
+            _ = std::fs::remove_file(file);
+        }
+    };
+    let initialized = create(&host, command.tokens).await.inspect_err(remove_files)?;
     let printer = Printer::new(global.output);
     host.warn_of_standalone(printer);
     printer.print(&initialized)

@@ -37,11 +37,10 @@ struct Joined {
 impl Report for Joined {
     fn text(&self) -> String {
         let HostView { start, options, .. } = &self.host;
-        let access = match self.can_read {
-            true => {
-                format!("Here, `sdm status{options}` and other commands that only read will work. To make changes too")
-            }
-            false => "Commands on this host have no identity. To give them one".to_owned(),
+        let access = if self.can_read {
+            format!("Here, `sdm status{options}` and other commands that only read will work. To make changes too")
+        } else {
+            "Commands on this host have no identity. To give them one".to_owned()
         };
         format!(
             "This host has its certificates and its configuration.\n{}\nStart it to complete the join:\n\n  {start}\n\n\
@@ -74,7 +73,7 @@ async fn join(command: JoinCommand, global: &GlobalOptions) -> Result<ExitCode, 
     let (layout, has_member) = (&host.layout, host.roles.contains(&Role::Member));
     // Do the local steps first, so that a failure does not use up the token. They can all be repeated.
     layout.create_directories(&host.roles)?;
-    if let Some(via) = token.endpoints.first().filter(|_| has_member) {
+    if has_member && let Some(via) = token.endpoints.first() {
         let first_start = FirstStart::Join { via: via.clone(), stay_learner: command.learner };
         prepare_first_start(&layout.data_dir(Role::Member), first_start).await?;
     }
@@ -83,7 +82,11 @@ async fn join(command: JoinCommand, global: &GlobalOptions) -> Result<ExitCode, 
     tls::enroll(&token, host.name.as_str(), hosts, &identities).await.map_err(with_start_hint)?;
     // The keys are kept, and with the same keys the token can be used again.
     let completed = host.complete(has_member.then_some(Role::Member), &token.endpoints, command.learner);
-    let undo = |_: &Failure| identities.iter().for_each(|(_, dir)| _ = std::fs::remove_file(dir.join("cert.pem")));
+    let undo = |_: &Failure| {
+        for (_, dir) in &identities {
+            _ = std::fs::remove_file(dir.join("cert.pem"));
+        }
+    };
     let view = completed.inspect_err(undo)?;
     let (printer, admin_identity) = (Printer::new(global.output), layout.identity(Role::Admin));
     host.warn_of_standalone(printer);
