@@ -261,7 +261,9 @@ impl Cluster {
     /// Like [`call`](Self::call), for acquiring or releasing a lock over a stream that batches concurrent requests.
     pub async fn call_lock(&self, call: &v1::lock_call::Call) -> Result<v1::lock_answer::Outcome, Error> {
         self.call_endpoints(|endpoint| {
-            let (stream, link, call) = (endpoint.locks.clone(), endpoint.link.clone(), call.clone());
+            let stream = endpoint.locks.clone();
+            let link = endpoint.link.clone();
+            let call = call.clone();
             async move { stream.call(link, call).await }
         })
         .await
@@ -332,7 +334,8 @@ impl Cluster {
         let store = |response: Response<T>| {
             response.map(|message| *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(message))
         };
-        let (send, store) = (&send, &store);
+        let send = &send;
+        let store = &store;
         self.fail_over(&|endpoint| {
             let sent = send(endpoint);
             Box::pin(async move { sent.await.map(store) })

@@ -67,7 +67,8 @@ fn without_leader(address: &str, status: &v1::GetStatusResponse) -> Option<Skipp
         return None;
     }
     let voters = || status.members.iter().filter(|member| matches!(member.role.as_str(), "leader" | "follower"));
-    let (reached, all) = (voters().filter(|member| member.reachable).count(), voters().count());
+    let reached = voters().filter(|member| member.reachable).count();
+    let all = voters().count();
     let message = format!("{} reaches {reached} of {all} voters and knows no leader with a quorum", status.answered_by);
     let refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message);
     Some(Skipped { address: address.to_owned(), refusal, alive: true })

@@ -92,7 +92,8 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
 
 /// Returns the error for a request that no endpoint could serve.
 pub(crate) fn unavailable(skipped: &[Skipped]) -> Error {
-    let (alive, total) = (skipped.iter().filter(|endpoint| endpoint.alive).count(), skipped.len());
+    let alive = skipped.iter().filter(|endpoint| endpoint.alive).count();
+    let total = skipped.len();
     let any = |reason: Reason| skipped.iter().any(|endpoint| endpoint.refusal.reason == reason);
     let responded = format!("{alive} of {total} {} responded", if total == 1 { "endpoint" } else { "endpoints" });
     let (reason, message, hint) = if any(Reason::NoQuorum) {

@@ -57,7 +57,8 @@ impl<'a, T> Subscription<'a, T> {
                 self.open(&open).await?;
                 continue;
             };
-            let (index, address) = (*index, *address);
+            let index = *index;
+            let address = *address;
             let (status, closed) = match tokio::time::timeout(SILENCE_LIMIT, stream.message()).await {
                 Ok(Ok(Some(message))) => {
                     self.last_message = Instant::now();

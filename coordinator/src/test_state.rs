@@ -103,7 +103,8 @@ impl Sample {
     /// Adds san1, which has 100 extents of 4 MiB and 20 volume slots.
     pub(crate) fn with_block_domain() -> Self {
         let mut sample = Self::new();
-        let (path, extent_bytes) = ("/dev/mapper/san1".to_owned(), 4 << 20);
+        let path = "/dev/mapper/san1".to_owned();
+        let extent_bytes = 4 << 20;
         let options = BlockOptions { devices: vec![path.clone()], extent_bytes, volumes: Some(20), io_timeout_s: 10 };
         let create =
             CreateBlockDomain { domain: DomainId::derive("sample", &[]), name: name("san1"), options, sanlock: false };
@@ -264,7 +265,8 @@ impl Sample {
     /// Begins an import of 1 MiB.
     pub(crate) fn begin_import(&mut self, disk: &str, domain: &str) -> TxnId {
         let domain = self.domain(domain).id;
-        let (file_size, allocated_bytes) = (1 << 20, 1 << 20);
+        let file_size = 1 << 20;
+        let allocated_bytes = 1 << 20;
         self.begin(Spec::ImportDisk { name: name(disk), domain, format: Format::Raw, file_size, allocated_bytes })
     }
 

@@ -191,7 +191,10 @@ impl Guard {
 
     fn check_identity(&self, own: &OwnIdentity, metadata: &MetadataMap) -> Result<Caller, Refusal> {
         let field = |key: &str| metadata.get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let (cluster, epoch, from, to) = (field(CLUSTER), field(EPOCH), field(FROM), field(TO));
+        let cluster = field(CLUSTER);
+        let epoch = field(EPOCH);
+        let from = field(FROM);
+        let to = field(TO);
         if cluster.is_empty() && self.newcomers {
             return Ok(Caller(from.to_owned()));
         }

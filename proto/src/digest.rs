@@ -86,7 +86,8 @@ impl Digester {
     /// Adds `bytes` at `offset`, which must not be before the end of the previous piece. Gaps are zeros.
     pub fn update(&mut self, mut offset: u64, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            let (index, start) = (offset / BLOCK_BYTES as u64, (offset % BLOCK_BYTES as u64) as usize);
+            let index = offset / BLOCK_BYTES as u64;
+            let start = (offset % BLOCK_BYTES as u64) as usize;
             let (part, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - start));
             if index != self.index {
                 self.tree.add(self.index, hash_block(&self.partial));
@@ -99,7 +100,8 @@ impl Digester {
                 self.partial.resize(start, 0);
                 self.partial.extend_from_slice(part);
             }
-            (offset, bytes) = (offset + part.len() as u64, rest);
+            offset = offset + part.len() as u64;
+            bytes = rest;
         }
     }
 

@@ -31,7 +31,8 @@ pub fn humanize_sizes(text: &str) -> String {
 
 fn humanize_line(line: &str) -> String {
     let words: Vec<&str> = line.split(' ').collect();
-    let (mut formatted, mut at) = (Vec::new(), 0);
+    let mut formatted = Vec::new();
+    let mut at = 0;
     while let Some(rest @ [word, ..]) = words.get(at..) {
         let (text, taken) = humanize_count(rest).unwrap_or(((*word).to_owned(), 1));
         formatted.push(text);
@@ -91,7 +92,9 @@ pub fn clock_text(at_ms: u64, now_ms: u64) -> String {
 pub fn utc_text(unix_ms: u64) -> String {
     let seconds = unix_ms / 1000;
     let (year, month, day) = date_of(seconds / 86_400);
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    let hour = seconds / 3600 % 24;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 
@@ -109,7 +112,8 @@ pub fn date_of(days: u64) -> (u64, u64, u64) {
     /// Days from 0000-03-01 to 1970-01-01.
     const DAYS_BEFORE_1970: u64 = 719_468;
     let days = days + DAYS_BEFORE_1970;
-    let (era, day_of_era) = (days / DAYS_OF_ERA, days % DAYS_OF_ERA);
+    let era = days / DAYS_OF_ERA;
+    let day_of_era = days % DAYS_OF_ERA;
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let month_from_march = (5 * day_of_year + 2) / 153;

@@ -67,7 +67,8 @@ impl OwnershipRequest {
     pub fn parse(owner: Option<&str>, mode: Option<&str>) -> Result<Self, Refusal> {
         let text = owner.unwrap_or_default();
         let (user, group) = text.split_once(':').unwrap_or((text, ""));
-        let (user, group) = (user.trim().to_owned(), group.trim().to_owned());
+        let user = user.trim().to_owned();
+        let group = group.trim().to_owned();
         if owner.is_some() && user.is_empty() && group.is_empty() {
             return Err(bad_owner(text));
         }

@@ -139,7 +139,8 @@ mod conversion {
     impl From<v1::StorageProbe> for StorageProbe {
         fn from(probe: v1::StorageProbe) -> Self {
             let v1::StorageProbe { hard_links, locks, hole_map, fallocate, reflink, .. } = probe;
-            let (mount, incomplete) = (probe.mount.unwrap_or_default().into(), cut(probe.incomplete));
+            let mount = probe.mount.unwrap_or_default().into();
+            let incomplete = cut(probe.incomplete);
             Self { mount, hard_links, locks, hole_map, fallocate, reflink, incomplete }
         }
     }

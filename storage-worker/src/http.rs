@@ -22,7 +22,8 @@ pub(crate) fn router(
     transport: &Arc<dyn Transport>,
     is_public: bool,
 ) -> Router {
-    let (scraped, transport) = (desired.clone(), Arc::clone(transport));
+    let scraped = desired.clone();
+    let transport = Arc::clone(transport);
     let scrape = move || async move {
         // A copy, so that the gateway does not wait for the scrape.
         let desired = scraped.borrow().clone();

@@ -70,7 +70,8 @@ impl LockSession {
         let lease = Lease { key, ttl_ms: opened.ttl_ms.max(1), until_ms: sent_ms + opened.ttl_ms, clock };
         let renewing = AbortOnDropHandle::new(tokio::spawn(lease.renew(cluster.starting_at(0), sent_ms, sender)));
         let ttl = Duration::from_millis(opened.ttl_ms);
-        let (cluster, cluster_id) = (cluster.starting_at(0), opened.cluster_id);
+        let cluster = cluster.starting_at(0);
+        let cluster_id = opened.cluster_id;
         Ok(Self { cluster, key, cluster_id, ttl, sequence: 0, lost, _renewing: renewing })
     }
 

@@ -83,7 +83,9 @@ pub async fn import(
     let source = source.into();
     let counters = Arc::new(Counters { done: 0.into(), total: source.size().into() });
     let start = |transfer: v1::Transfer| {
-        let (link, source, counters) = (cluster.worker(&transfer.address), source.clone(), Arc::clone(&counters));
+        let link = cluster.worker(&transfer.address);
+        let source = source.clone();
+        let counters = Arc::clone(&counters);
         async move {
             let token = transfer.token.clone();
             match upload(link?, transfer, source.clone(), hashing, counters).await {
@@ -112,7 +114,9 @@ pub async fn export<S: ImageSink>(
 ) -> Result<(v1::Transaction, Option<Downloaded<S>>), Error> {
     let counters = Arc::new(Counters::default());
     let start = |transfer: v1::Transfer| {
-        let (link, create, counters) = (cluster.worker(&transfer.address), create.clone(), Arc::clone(&counters));
+        let link = cluster.worker(&transfer.address);
+        let create = create.clone();
+        let counters = Arc::clone(&counters);
         async move { download(link?, transfer, create, hashing, counters).await }
     };
     run(cluster, txn, &counters, start, observe).await
@@ -226,7 +230,9 @@ where
 
 /// A failure is ignored: the request is repeated, and a member of an older release refuses it.
 async fn request_another_worker(cluster: &Cluster, id: &str, token: &str) {
-    let (id, unreachable_token, initiator) = (id.to_owned(), token.to_owned(), cluster.initiator().to_owned());
+    let id = id.to_owned();
+    let unreachable_token = token.to_owned();
+    let initiator = cluster.initiator().to_owned();
     let request = v1::RetryTransactionRequest { id, initiator, dry_run: false, unreachable_token };
     _ = cluster.call(async |link| services::transactions(link).retry_transaction(request.clone()).await).await;
 }
@@ -289,7 +295,8 @@ impl<T: Send + 'static> Streams<T> {
             self.refused = None;
             let name = txn.attempt.as_ref().map_or("", |attempt| &attempt.worker);
             self.worker = format!("worker {name} at {}", transfer.address);
-            (self.unreachable, self.connect_failures) = (None, 0);
+            self.unreachable = None;
+            self.connect_failures = 0;
         }
         if self.tasks.is_empty() && self.result.is_none() && self.refused.is_none() {
             let stream = start(transfer.clone());
@@ -323,7 +330,8 @@ impl<T: Send + 'static> Streams<T> {
     }
 
     fn progress<'a>(&self, txn: &'a v1::Transaction, counters: &Counters) -> TransferEvent<'a> {
-        let (done, total) = (counters.done.load(Ordering::Relaxed), counters.total.load(Ordering::Relaxed));
+        let done = counters.done.load(Ordering::Relaxed);
+        let total = counters.total.load(Ordering::Relaxed);
         if self.tasks.is_empty() && self.result.is_none() {
             TransferEvent::Waiting(txn)
         } else if self.result.is_some() || (done >= total && total > 0) {

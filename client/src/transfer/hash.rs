@@ -140,7 +140,8 @@ impl LogicalHash {
 
     /// Returns the checksums of the complete content.
     pub fn finish_content(mut self) -> Result<ContentHash, OutOfOrder> {
-        let (bytes, file) = (self.position, self.finish());
+        let bytes = self.position;
+        let file = self.finish();
         self.hole_until(bytes.checked_next_multiple_of(STORED_MULTIPLE_BYTES).unwrap_or(bytes))?;
         Ok(ContentHash { bytes, file, padded: self.finish() })
     }

@@ -152,7 +152,8 @@ impl SourceFile {
         let saved = || self.hashed.lock().unwrap_or_else(PoisonError::into_inner);
         saved().retain(|hash| hash.position() <= start && hash.hashing() == hashing);
         let mut hash = saved().front().cloned().unwrap_or_else(|| LogicalHash::new(hashing));
-        let (mut position, mut unsaved_bytes) = (hash.position(), 0);
+        let mut position = hash.position();
+        let mut unsaved_bytes = 0;
         let is_complete = self.read_data(position, |offset, bytes| {
             if offset > position && !take(Part::Hole(position, offset - position)) {
                 return Ok(false);
@@ -190,7 +191,8 @@ impl SourceFile {
 
     /// Passes the data from `start` on to `take`, and reads ahead on other threads. Returns `false` if `take` does.
     fn read_data(&self, start: u64, mut take: impl FnMut(u64, Bytes) -> Result<bool, Error>) -> Result<bool, Error> {
-        let (mut next, mut hole) = (start, start);
+        let mut next = start;
+        let mut hole = start;
         std::thread::scope(|scope| {
             let mut reads = VecDeque::new();
             loop {
@@ -199,7 +201,8 @@ impl SourceFile {
                         (next, hole) = self.next_extent(next)?;
                         continue;
                     }
-                    let (offset, length) = (next, (hole - next).min(BUFFER_BYTES as u64 - next % BUFFER_BYTES as u64));
+                    let offset = next;
+                    let length = (hole - next).min(BUFFER_BYTES as u64 - next % BUFFER_BYTES as u64);
                     reads.push_back((offset, scope.spawn(move || self.read_piece(offset, length as usize))));
                     next += length;
                 }

@@ -100,12 +100,14 @@ impl SourceStream {
         if let Some(reopen) = self.reopen.as_ref()
             && cursor.position > REPLAY_BYTES
         {
-            (cursor.reader, cursor.position) = (reopen()?, 0);
+            cursor.reader = reopen()?;
+            cursor.position = 0;
         }
         let mut hash = LogicalHash::new(hashing);
         for index in 0.. {
             let piece = cursor.kept.get(index).cloned().map_or_else(|| self.next_piece(cursor), Ok)?;
-            let (offset, length) = (hash.position(), piece.len() as u64);
+            let offset = hash.position();
+            let length = piece.len() as u64;
             let part = if piece.is_empty() {
                 break;
             } else if ZEROS.starts_with(&piece) {

@@ -56,8 +56,11 @@ pub(crate) async fn run(core: Core) {
 /// Queues views that together contain every record.
 async fn capture(core: &Core, queue: mpsc::Sender<Arc<StateView>>) -> Option<()> {
     let mut changes = core.watch();
-    let (mut captured, mut captured_ms, mut previous) = (0, None, core.view());
-    let (mut counted, mut pending) = (0, Pending::default());
+    let mut captured = 0;
+    let mut captured_ms = None;
+    let mut previous = core.view();
+    let mut counted = 0;
+    let mut pending = Pending::default();
     loop {
         changes.mark_unchanged();
         let view = core.view();
@@ -72,7 +75,8 @@ async fn capture(core: &Core, queue: mpsc::Sender<Arc<StateView>>) -> Option<()>
         counted = state.applied_index();
         if is_overtaken || is_due(state, &pending, captured_ms) {
             pending = Pending::default();
-            (captured, captured_ms) = (state.applied_index(), Some(state.meta.clock_ms));
+            captured = state.applied_index();
+            captured_ms = Some(state.meta.clock_ms);
             queue.send(Arc::clone(&view)).await.ok()?;
         }
         let settings = &state.meta.settings;
@@ -136,7 +140,8 @@ fn copy<'a, R: Recent>(
                 None => runs.push(Run { entries, records }),
             }
         }
-        (holes, clock_ms) = (holes.minus(&available), state.meta.clock_ms);
+        holes = holes.minus(&available);
+        clock_ms = state.meta.clock_ms;
     }
     // The archive logs and reports the error, and the next repair tries again.
     _ = archive.append(&runs, clock_ms);
@@ -158,8 +163,11 @@ async fn maintain(core: &Core, history: &History) {
 
 /// Fills the holes up to entry `last` from peers, and then from the state.
 async fn repair<R: Recent>(core: &Core, history: &History, last: u64) {
-    let (series, archive) = (R::SERIES, &history.archive);
-    let (mut offered, mut expired_at_peers, mut all_peers_answered) = (Spans::default(), 0, true);
+    let series = R::SERIES;
+    let archive = &history.archive;
+    let mut offered = Spans::default();
+    let mut expired_at_peers = 0;
+    let mut all_peers_answered = true;
     let before = archive.holes(series, last);
     let has_space = !before.is_empty() && history.blocking(Archive::has_space).await == Some(true);
     for (id, node) in others(core) {

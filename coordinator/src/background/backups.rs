@@ -97,7 +97,8 @@ impl Scheduler<'_> {
             let Ok(view) = self.core.read(Instant::now() + limits::LEADER_WAIT).await else {
                 return Ok(Duration::from_secs(1));
             };
-            let (facts, keep) = (BackupFacts::now(self.core.member_name().to_string(), None), self.schedule.keep);
+            let facts = BackupFacts::now(self.core.member_name().to_string(), None);
+            let keep = self.schedule.keep;
             let path = self.in_directory(move |directory| directory.add(&view, facts, keep)).await?;
             tracing::info!(event = "backup_written", file = %path.display(), "wrote a scheduled backup");
             self.files = self.in_directory(BackupDirectory::list).await?;
@@ -125,7 +126,8 @@ impl Scheduler<'_> {
 
     /// A member that has just started gets time to catch up, so a new, upgraded or restarted cluster is healthy.
     fn is_overdue(&self) -> bool {
-        let (running, limit) = (self.started.elapsed(), self.schedule.interval.max(HUNG_AFTER_MIN) * 2);
+        let running = self.started.elapsed();
+        let limit = self.schedule.interval.max(HUNG_AFTER_MIN) * 2;
         running > limit.min(PAUSE_MAX * 2) && self.newest_age().unwrap_or(running) > limit
     }
 

@@ -74,7 +74,8 @@ async fn record_seen(core: &Core, tls: &Tls) {
             }
         };
         let view = core.view();
-        let (state, level) = (&view.state, view.state.meta.feature_level);
+        let state = &view.state;
+        let level = view.state.meta.feature_level;
         if level < LEVEL_9 {
             without_issuer.extend(seen.iter().map(|certificate| (certificate.id(), certificate.clone())));
         }

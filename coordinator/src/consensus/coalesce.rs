@@ -52,7 +52,8 @@ where
     let serve = async {
         while let Some(first) = waiters.recv().await {
             let mut deadline = first.deadline;
-            let (mut questions, mut answers) = (vec![first.question], vec![first.answer]);
+            let mut questions = vec![first.question];
+            let mut answers = vec![first.answer];
             while let Ok(next) = waiters.try_recv() {
                 deadline = deadline.max(next.deadline);
                 questions.push(next.question);

@@ -251,7 +251,8 @@ pub(crate) async fn round(core: Core, requests: Vec<Vec<SessionRef>>, deadline: 
     let sessions: BTreeSet<SessionRef> = requests.into_iter().flatten().collect();
     let sessions: Vec<SessionRef> = sessions.into_iter().collect();
     at_leader(&core, deadline, |leader| {
-        let (core, sessions) = (&core, &sessions);
+        let core = &core;
+        let sessions = &sessions;
         async move {
             match leader {
                 Leader::Here(own) => match renew_here(core, own, sessions).await {

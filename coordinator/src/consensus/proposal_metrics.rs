@@ -35,7 +35,8 @@ impl ProposalMetrics {
     }
 
     pub fn collect(&self, scrape: &mut Scrape) {
-        let (committed, failed) = (self.committed.get(), self.failed.get());
+        let committed = self.committed.get();
+        let failed = self.failed.get();
         let help =
             "Entries that this member proposed as the leader. A failed one was not confirmed, and may be retried";
         scrape.counters(

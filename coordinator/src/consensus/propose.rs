@@ -88,7 +88,8 @@ async fn propose_boxed(core: &Core, command: Box<Command>, deadline: Instant) ->
     // The command is encoded separately only if it is forwarded.
     let bytes = OnceLock::new();
     at_leader(core, deadline, |leader| {
-        let (command, bytes) = (&command, &bytes);
+        let command = &command;
+        let bytes = &bytes;
         async move {
             match leader {
                 Leader::Here(own) => match write_here(core, own, command.clone(), entropy).await {

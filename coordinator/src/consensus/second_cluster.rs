@@ -28,7 +28,8 @@ pub(crate) fn on_foreign_call(core: &Core, addressee: &str, cause: &Refusal) {
     let is_restored = state.meta.restored.is_some();
     if is_restored || !alone || state.members.len() != 1 || !state.domains.is_empty() || state.meta.clock_ms > YOUNG_MS
     {
-        let (name, cause) = (core.member_name(), cause.message.as_str());
+        let name = core.member_name();
+        let cause = cause.message.as_str();
         let message =
             format!("another cluster expects its {addressee:.64} at the address of member {name}: {cause:.512}");
         let hint = if is_restored {

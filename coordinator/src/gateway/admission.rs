@@ -31,7 +31,8 @@ pub(super) async fn admit(core: &Core, newcomers: &Newcomers, hello: CheckedHell
     let call = Call::begin(core);
     let view = call.read().await?;
     check_cluster(&view.state, &hello.cluster_id, core.member_name().as_str())?;
-    let (worker, encoded_orders) = (hello.identity.id, hello.abilities.encoded_orders);
+    let worker = hello.identity.id;
+    let encoded_orders = hello.abilities.encoded_orders;
     // The certificate must cover both the claimed name and the name that the claimed id already has.
     for identity in view.state.workers.get(&worker).map(|known| &known.identity).into_iter().chain([&hello.identity]) {
         check_name(Role::Worker, identity.name.as_str())?;

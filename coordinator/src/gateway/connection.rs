@@ -311,7 +311,8 @@ impl Connection {
             return;
         }
         self.pings += 1;
-        let (core, session) = (self.core.clone(), self.session);
+        let core = self.core.clone();
+        let session = self.session;
         self.underway.push(Box::pin(async move {
             let deadline = Instant::now() + limits::SESSION_TTL;
             let acknowledged = match core.keep_alive(vec![session], deadline).await {

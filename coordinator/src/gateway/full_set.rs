@@ -104,7 +104,8 @@ impl FullSet {
 
     /// Names every assignment, so that none is stopped, but defers the new and changed orders beyond `bytes_max`.
     fn encode(&mut self, previous: Option<&Self>, bytes_max: usize) -> Vec<v1::Assignment> {
-        let (mut items, mut bytes) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut bytes = 0;
         self.assignments.retain(|item| {
             let known = previous.and_then(|previous| previous.assignment(item.token));
             let is_deferred = bytes >= bytes_max && !known.is_some_and(|known| known.has_same_work(item));

@@ -74,7 +74,8 @@ impl WorkerGatewayService for WorkerGateway {
         let caller = request.extensions().get::<Caller>().cloned();
         let mut inbound = request.into_inner();
         let hello = hello::first_message(&mut inbound, caller.as_ref()).await.map_err(|refusal| to_status(&refusal))?;
-        let (abilities, requires_tls) = (hello.abilities, hello.requires_tls);
+        let abilities = hello.abilities;
+        let requires_tls = hello.requires_tls;
         let admitted =
             admission::admit(&self.core, &self.newcomers, hello).await.map_err(|refusal| to_status(&refusal))?;
         if !requires_tls && self.core.transport().tls().is_some() {

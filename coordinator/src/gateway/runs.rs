@@ -116,7 +116,8 @@ async fn add_firmware(core: &Core, vm: Uuid, reply: &mut v1::RunReply) -> Result
     }
     if let Some(row) = view.state.definitions.get(&vm) {
         let host = view.state.runs.get(&vm).and_then(|run| run.sides.last()).map(|side| side.worker);
-        (reply.firmware, reply.is_own_firmware) = (row.firmware.to_wire(), host.is_some() && host == row.firmware_host);
+        reply.firmware = row.firmware.to_wire();
+        reply.is_own_firmware = host.is_some() && host == row.firmware_host;
     }
     Ok(())
 }
@@ -134,7 +135,8 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
     let begin = match request.ok_or_else(unknown)? {
         Request::Begin(begin) => begin,
         Request::Firmware(report) => {
-            let (token, firmware) = (parse("token", &report.token)?, Firmware::new(report.parts)?);
+            let token = parse("token", &report.token)?;
+            let firmware = Firmware::new(report.parts)?;
             return Ok(RunRequest::ReportFirmware { token, firmware });
         }
         Request::Chain(report) => return chain_report(report).map(RunRequest::ReportChain),

@@ -35,7 +35,8 @@ pub(super) async fn search<R: Recent>(core: &Core, mut holes: Spans, selection: 
     let request = wire::SearchArchiveRequest { series: R::SERIES.into(), wanted: holes.iter().collect(), query };
     let mut answers = FuturesUnordered::new();
     for (id, node) in others(core) {
-        let (client, request) = (core.inner.peers.member(id, &node.address), within(request.clone(), READ_TIME));
+        let client = core.inner.peers.member(id, &node.address);
+        let request = within(request.clone(), READ_TIME);
         answers.push(async move { answer_of(client.ok()?.search_archive(request)).await });
     }
     let mut all_answered = true;
@@ -97,9 +98,11 @@ pub(crate) async fn serve_fetch(
 ) -> Result<wire::FetchArchiveResponse, Refusal> {
     let Some(history) = &core.inner.history else { return Ok(wire::FetchArchiveResponse::default()) };
     let fetched = history.read(request.series(), 0, move |archive| {
-        let (series, wanted) = (request.series(), Spans::from_iter(request.wanted));
+        let series = request.series();
+        let wanted = Spans::from_iter(request.wanted);
         let blocks = if request.without_blocks { Vec::new() } else { archive.export(series, &wanted) };
-        let (covered, expired) = (archive.coverage(series).iter().collect(), archive.expired(series));
+        let covered = archive.coverage(series).iter().collect();
+        let expired = archive.expired(series);
         wire::FetchArchiveResponse { covered, expired, blocks }
     });
     fetched.await.ok_or_else(|| busy(core))

@@ -107,7 +107,9 @@ pub(crate) async fn first_page<R: Recent>(
 /// Reads the newest `limit` matches page by page, and returns the oldest page.
 async fn read_backwards<R: Recent>(core: &Core, state: &State, query: &Query, limit: u32) -> Result<Found<R>, Refusal> {
     let mut query = Query { newest_first: true, count: query.count.min(limit), ..query.clone() };
-    let (mut found, mut left, mut has_newer) = (page::<R>(core, state, &query).await?, limit as usize, false);
+    let mut found = page::<R>(core, state, &query).await?;
+    let mut left = limit as usize;
+    let mut has_newer = false;
     while found.has_more && found.records.len() < left {
         let rest = left - found.records.len();
         query.before = found.records.first().map_or(1, |record| record.facts().key);
@@ -116,7 +118,9 @@ async fn read_backwards<R: Recent>(core: &Core, state: &State, query: &Query, li
         if older.records.is_empty() {
             found.has_more = false;
         } else {
-            (found, left, has_newer) = (older, rest, true);
+            found = older;
+            left = rest;
+            has_newer = true;
         }
         // The state is searched on the thread that also runs Raft.
         tokio::task::yield_now().await;

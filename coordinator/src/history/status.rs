@@ -19,7 +19,8 @@ pub(crate) fn of(core: &Core) -> Option<ArchiveStatus> {
     let state = &core.view().state;
     let floors =
         [(Series::Transactions, v1::Transaction::floor(state)), (Series::Events, v1::ClusterEvent::floor(state))];
-    let (mut behind, mut gaps) = (Spans::default(), Spans::default());
+    let mut behind = Spans::default();
+    let mut gaps = Spans::default();
     for (series, floor) in floors {
         // Before the first repair, a hole cannot be told from a gap.
         let Some(unobtainable) = history.unobtainable(series) else { continue };

@@ -22,7 +22,8 @@ pub(crate) fn startup_router() -> Router {
 }
 
 pub(crate) fn router(core: &Core, gate: &ReadinessGate, metrics: Arc<MemberMetrics>) -> Router {
-    let (probed, gate) = (core.clone(), gate.clone());
+    let probed = core.clone();
+    let gate = gate.clone();
     Router::new()
         .route("/healthz", get(healthz))
         .route("/metrics", get(move || async move { metrics.scrape().await.ok_or(StatusCode::SERVICE_UNAVAILABLE) }))

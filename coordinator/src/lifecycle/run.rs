@@ -345,7 +345,8 @@ impl Member {
             None => return Err(MemberError::NothingThere(self.config.data_dir.clone())),
             Some(SetupStep::Founding | SetupStep::FoundingWith { .. }) => bootstrap::new_identity(&self.config.name),
             Some(SetupStep::Joining { via, incarnation, .. }) => {
-                let (name, level) = (&self.config.name, self.config.feature_level_max);
+                let name = &self.config.name;
+                let level = self.config.feature_level_max;
                 join::ask_for_id(peers, name, via, &self.address, *incarnation, level).await?
             }
         };

@@ -160,12 +160,14 @@ impl ChangeContext<'_> {
         }
         let role = if learner { "learner" } else { "voter" };
         let place = if address.is_empty() { String::new() } else { format!(" from {address}") };
-        let (name, own) = (&announced.name, self.membership.nodes.get(&self.core.node_id()));
+        let name = &announced.name;
+        let own = self.membership.nodes.get(&self.core.node_id());
         let via = own.map_or("ANY_MEMBER", |node| node.address.as_str());
         let listen = if address.is_empty() { "HOST:PORT" } else { address };
         let secret = if self.core.secret().is_set() { " --secret-file FILE" } else { "" };
         let identity = if self.core.transport().tls().is_some() { " --tls-dir IDENTITY" } else { "" };
-        let (listen, via) = (shell_word(listen), shell_word(via));
+        let listen = shell_word(listen);
+        let via = shell_word(via);
         let issues_tokens = secret.is_empty() && self.core.transport().tls().is_some_and(|tls| tls.authority().is_ok());
         let start = if issues_tokens {
             let at = |(host, port): (&str, &str)| format!(" --advertise {} --port {port}", shell_word(host));
@@ -195,7 +197,8 @@ impl ChangeContext<'_> {
 
     async fn promote(&self, who: &str) -> Result<ChangeMembershipResponse, Refusal> {
         let member = self.admitted(who)?;
-        let (id, name) = (member.id, &member.name);
+        let id = member.id;
+        let name = &member.name;
         if self.membership.voters.contains(&id) {
             return Ok(self.answer(false, format!("{name} is already a voter")));
         }
@@ -206,7 +209,8 @@ impl ChangeContext<'_> {
 
     /// A voter that is dead or far behind would hold up every commit that needs it.
     async fn check_can_vote(&self, member: &Member, reach: &Reach) -> Result<(), Refusal> {
-        let (id, name) = (member.id, &member.name);
+        let id = member.id;
+        let name = &member.name;
         if let Some(why) = reach.silent.get(&id) {
             let message = format!("{name} cannot become a voter: it is unreachable at {}: {why}", member.address);
             return Err(Refusal::new(Class::Precondition, Reason::MemberUnreachable, message)
@@ -240,7 +244,8 @@ impl ChangeContext<'_> {
                 return self.removed(who).map(|message| self.answer(false, message)).ok_or(unknown);
             }
         };
-        let (id, name) = (member.id, &member.name);
+        let id = member.id;
+        let name = &member.name;
         if self.membership.voters.contains(&id) {
             let mut voters = self.membership.voters.clone();
             voters.remove(&id);
@@ -264,7 +269,8 @@ impl ChangeContext<'_> {
     async fn replace(&self, replace: &Replace) -> Result<ChangeMembershipResponse, Refusal> {
         let Replace { old, new, only_voter } = replace;
         let arriving = self.admitted(new)?;
-        let (id, name) = (arriving.id, &arriving.name);
+        let id = arriving.id;
+        let name = &arriving.name;
         let votes = self.membership.voters.contains(&id);
         let leaving = match self.member(old) {
             Ok(leaving) => leaving,

@@ -94,7 +94,8 @@ fn sanlock(scrape: &mut Scrape, state: &State) {
     });
     let hosts = zeros(["joined", "no_watchdog", "joining", "failed"]).chain(hosts);
     scrape.gauges("sdm_sanlock_hosts", "Live workers in lockspaces, once for each lockspace", ["state"], hosts);
-    let (all, lost) = (leases::holders(state).count() as u64, leases::lost_holders(state).count() as u64);
+    let all = leases::holders(state).count() as u64;
+    let lost = leases::lost_holders(state).count() as u64;
     let held = [(["live"], all - lost), (["lost"], lost)];
     scrape.gauges("sdm_sanlock_leases", "Storage leases, by the state of their worker", ["state"], held);
 }
@@ -193,7 +194,8 @@ impl Sums {
             BTreeMap::from(["waiting", "trash", "held", "due", "blocked", "deleting"].map(|word| (word, (0, 0_u64))));
         for row in state.garbage.values() {
             let (rows, bytes) = states.entry(present::garbage_state(state, row)).or_default();
-            (*rows, *bytes) = (*rows + 1, bytes.saturating_add(row.bytes));
+            *rows += 1;
+            *bytes = bytes.saturating_add(row.bytes);
         }
         let collectable = state.garbage.values().filter(|row| row.held.is_none());
         Self { taken: Instant::now(), states, oldest_due_ms: collectable.map(|row| row.due_ms).min() }

@@ -15,7 +15,8 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
     let workers: Vec<String> = reaching().map(|worker| worker.identity.name.to_string()).collect();
     let space = super::space(state, domain.id, reaching());
     let reachable = !workers.is_empty();
-    let (path, local) = (domain.location.to_string(), matches!(domain.location, Location::File { local: true, .. }));
+    let path = domain.location.to_string();
+    let local = matches!(domain.location, Location::File { local: true, .. });
     v1::Domain {
         id: domain.id.to_string(),
         name: domain.name.to_string(),

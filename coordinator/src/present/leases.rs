@@ -42,8 +42,10 @@ fn domain_lease_offset(state: &State, domain: DomainId) -> u64 {
 pub(crate) fn lockspace(state: &State, lockspace: Lockspace<'_>) -> v1::Lockspace {
     let workers = leases::joiners(state, lockspace).count() as u64;
     let hosts = || leases::joiners(state, lockspace).filter_map(|row| row.joined(lockspace.domain));
-    let (joined, armed) = (hosts().count() as u64, hosts().filter(|host| host.watchdog).count() as u64);
-    let (io_timeout_s, host_dead_s) = (lockspace.sanlock.io_timeout_s, lockspace.sanlock.host_dead_s());
+    let joined = hosts().count() as u64;
+    let armed = hosts().filter(|host| host.watchdog).count() as u64;
+    let io_timeout_s = lockspace.sanlock.io_timeout_s;
+    let host_dead_s = lockspace.sanlock.host_dead_s();
     let fencing = match armed {
         0 if joined > 0 => "; no host has a usable watchdog, so none is fenced automatically".to_owned(),
         _ if armed == joined && joined > 0 => format!(", so a silent host is dead after {host_dead_s} s"),
@@ -86,7 +88,8 @@ fn first_hosts(mut hosts: Vec<v1::LockspaceHost>) -> Vec<v1::LockspaceHost> {
 }
 
 fn host(worker: &Worker, lockspace: Lockspace<'_>) -> v1::LockspaceHost {
-    let (joined, error) = (worker.joined(lockspace.domain), worker.join_error(lockspace.domain));
+    let joined = worker.joined(lockspace.domain);
+    let error = worker.join_error(lockspace.domain);
     let (state, detail) = match (joined, &error) {
         (Some(host), _) => {
             let watchdog = match worker.daemon_details(lockspace.domain).late_watchdog_s {
@@ -137,7 +140,8 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
     let forecast = is_lost.then(|| leases::outlook(state, lease));
     let now_ms = state.meta.clock_ms;
     let fence_at_ms = if let Some(Outlook::Due(at_ms)) = forecast { at_ms.max(now_ms + 1) } else { 0 };
-    let (worker, host) = (state.worker_label(worker), lease.host);
+    let worker = state.worker_label(worker);
+    let host = lease.host;
     let fencing = forecast.map(|forecast| format!("; the worker is lost: {}", forecast.describe(now_ms)));
     Some(v1::StorageLease {
         domain: lockspace.name.to_string(),

@@ -20,7 +20,8 @@ use sdm_state::tables::workers::Worker;
 
 /// What an attempt of the current stage does.
 pub(super) fn activity(state: &State, txn: &Txn, live: &Live, attempt: &Attempt) -> String {
-    let (vm, worker) = (live.label(), state.worker_label(attempt.worker));
+    let vm = live.label();
+    let worker = state.worker_label(attempt.worker);
     if live.is_after_run(attempt) {
         return format!("VM {vm} has stopped; worker {worker} is checking which chain applies");
     }
@@ -81,7 +82,8 @@ pub(super) fn adjust(state: &State, txn: &Txn, (status, commands): &mut NextActi
     let (Some(live), Some(work)) = (txn.live(), current_work(state, txn)) else {
         return;
     };
-    (status.deadline_ms, status.at_deadline) = (0, String::new());
+    status.deadline_ms = 0;
+    status.at_deadline = String::new();
     let run = if live.run_ended.is_none() { state.runs.get(&live.vm) } else { None };
     let lost_host = state.workers.get(&live.worker).filter(|host| run.is_some() && !host.is_live());
     if let Some(host) = lost_host {
@@ -104,7 +106,8 @@ pub(super) fn adjust(state: &State, txn: &Txn, (status, commands): &mut NextActi
     }
     if let Some(cause) = &live.unknown {
         "chain_unknown".clone_into(&mut status.state);
-        (status.owner_kind, status.owner) = ("operator".to_owned(), String::new());
+        status.owner_kind = "operator".to_owned();
+        status.owner = String::new();
         if !cause.hint.is_empty() {
             status.awaits = format!("{}; {}", status.awaits, cause.hint);
         }

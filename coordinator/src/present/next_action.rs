@@ -91,7 +91,8 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
             "the host is fenced, and the work continues on another worker".clone_into(&mut status.at_deadline);
         }
         if matches!(forecast, Outlook::Due(_) | Outlook::Unknown) {
-            (status.owner_kind, status.owner) = ("nobody".to_owned(), String::new());
+            status.owner_kind = "nobody".to_owned();
+            status.owner = String::new();
             commands.insert(0, suggest("wait for sanlock to fence the host", format!("sdm txn watch {}", txn.id)));
         }
     }
@@ -277,7 +278,8 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> NextAction {
         commands = vec![suggest("see the workers' state in the lockspace", "sdm status".to_owned())];
     }
     if work.must_take_lease {
-        (status.deadline_ms, status.at_deadline) = (0, String::new());
+        status.deadline_ms = 0;
+        status.at_deadline = String::new();
         "an attempt that gets the sanlock lease, which an earlier one may still hold".clone_into(&mut status.awaits);
     }
     (status, commands)

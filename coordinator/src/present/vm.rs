@@ -101,7 +101,8 @@ pub(crate) fn whole_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
             .map(|(kind, description)| v1::VmDevice { kind: kind.to_owned(), description })
             .collect();
     }
-    let (disks, mut snapshots) = (runs::writable_disks(state, id), BTreeMap::new());
+    let disks = runs::writable_disks(state, id);
+    let mut snapshots = BTreeMap::new();
     for disk in disks.iter().filter_map(|disk| state.disks.get(disk)) {
         for snapshot in state.snapshots_of(disk).filter_map(|volume| volume.snapshot.as_ref()) {
             let shown = snapshots.entry(&snapshot.name).or_insert_with(|| v1::VmSnapshot {

@@ -173,12 +173,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         Box::pin(async move {
             let client = self.client()?;
             let peer = format!("member {} at {}", self.target, self.address);
-            let (known, target) = (self.peers.acknowledgements().clone(), self.target);
+            let known = self.peers.acknowledgements().clone();
+            let target = self.target;
             // All requests of one stream are of one leadership.
             let vote = Arc::new(OnceLock::new());
             let of_requests = Arc::clone(&vote);
             let input = input.inspect(move |request| _ = of_requests.set(request.vote));
-            let (view, mut urgency) = (self.view.clone(), CommitUrgency::default());
+            let view = self.view.clone();
+            let mut urgency = CommitUrgency::default();
             let is_urgent = Box::new(move |request: &_| urgency.record(request, &view.load().state));
             let output = stream::session(client, peer, input, is_urgent);
             Ok(output.map(move |(sent, answer)| known.on_answer(target, vote.get().copied(), sent, answer)).boxed())

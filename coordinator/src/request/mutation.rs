@@ -131,10 +131,13 @@ impl Mutation {
             }
             given => given,
         };
-        let (initiator, reason, dry_run) = (attributed(header.initiator), header.reason, header.dry_run);
+        let initiator = attributed(header.initiator);
+        let reason = header.reason;
+        let dry_run = header.dry_run;
         let granted_by = header.under.as_ref().map(|under| under.cluster_id.clone()).unwrap_or_default();
         let under = header.under.map(under_of).transpose()?;
-        let (request_hash, limit) = (hash.finish(), Rate::from_wire(header.limit_bytes_per_second));
+        let request_hash = hash.finish();
+        let limit = Rate::from_wire(header.limit_bytes_per_second);
         let outcome_wait = Duration::from_millis(header.outcome_wait_ms.into()).min(OUTCOME_WAIT_MAX);
         Ok(Self {
             respond_by: (!outcome_wait.is_zero()).then(|| Instant::now() + outcome_wait),
@@ -196,7 +199,8 @@ impl Mutation {
         require_no_hidden_writer(core, state, &spec).await?;
         measure::before_transaction(core, state, &spec, self.under).await;
         tracing::info!(txn = %id, kind = spec.kind(), initiator = self.initiator, "proposing a transaction");
-        let (respond_by, begin) = (self.respond_by, self.command(state, id, spec));
+        let respond_by = self.respond_by;
+        let begin = self.command(state, id, spec);
         drop(view);
         let mut view = call.propose(Command::Begin(begin)).await?.view;
         if let Some(deadline) = respond_by {
@@ -222,7 +226,9 @@ impl Mutation {
                  nothing and returns that transaction",
             transaction.id, transaction.phase
         );
-        let (summary, objects, revision) = (transaction.summary, transaction.objects, state.applied_index());
+        let summary = transaction.summary;
+        let objects = transaction.objects;
+        let revision = state.applied_index();
         let plan = v1::DryRun { summary, objects, warnings: vec![known], revision, ..Default::default() };
         MutationResult { transaction: None, plan: Some(plan) }
     }

@@ -146,7 +146,8 @@ pub(crate) fn worker_where<'a>(
     let message = format!("{} workers are named {text}", named.len());
     let refusal = Refusal::new(Class::Invalid, Reason::HostAmbiguous, message).hint("pass one of their ids instead");
     Err(named.iter().take(SUGGESTIONS_MAX).fold(refusal, |refusal, row| {
-        let (word, session) = (worker_state(row), row.last_session().unwrap_or_default());
+        let word = worker_state(row);
+        let session = row.last_session().unwrap_or_default();
         let seconds = state.meta.clock_ms.saturating_sub(row.since_ms) / 1000;
         let description = format!("{word} for {seconds} s, at {}, session {session}", row.identity.address);
         refusal.blocker("worker", row.identity.id.to_string(), description)
@@ -282,7 +283,8 @@ fn unknown<'a>(noun: &str, reason: Reason, text: &str, count: usize, names: impl
 
 /// Whether the names differ in one position, or one is a prefix of the other.
 fn is_similar(name: &str, text: &str) -> bool {
-    let (name, text) = (name.to_ascii_lowercase(), text.to_ascii_lowercase());
+    let name = name.to_ascii_lowercase();
+    let text = text.to_ascii_lowercase();
     if name.starts_with(&text) || text.starts_with(&name) {
         return true;
     }

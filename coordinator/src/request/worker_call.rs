@@ -127,7 +127,8 @@ where
     F: Future<Output = Result<Response<T>, Status>>,
 {
     let unusable = |error: &dyn std::fmt::Display| {
-        let (member, name) = (core.member_name(), core.view().state.worker_label(worker));
+        let member = core.member_name();
+        let name = core.view().state.worker_label(worker);
         let message = format!("member {member} cannot reach worker {name} at {address}: {error}");
         Refusal::new(Class::Unavailable, Reason::WorkerUnreachable, message).hint(WORKER_PORT_HINT)
     };

@@ -165,7 +165,8 @@ fn ending_writers(state: &State, disk: DiskId, host: Option<WorkerId>) -> Vec<&A
 }
 
 fn detach_warning(state: &State, attachment: &Attachment, is_tested: bool) -> Option<v1::HealthCheck> {
-    let (domain, host) = (state.domain_of(state.disks.get(&attachment.disk)?)?, state.workers.get(&attachment.worker)?);
+    let domain = state.domain_of(state.disks.get(&attachment.disk)?)?;
+    let host = state.workers.get(&attachment.worker)?;
     present::detach_warning(domain, host.identity.name.as_str(), host.mount(domain.id), is_tested)
 }
 

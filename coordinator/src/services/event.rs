@@ -159,7 +159,8 @@ impl EventWatch {
     /// The next response, or `None` if there is nothing new.
     async fn answer(&mut self) -> Result<Option<v1::WatchEventsResponse>, Refusal> {
         let view = self.core.view();
-        let (core, state) = (&self.core, &view.state);
+        let core = &self.core;
+        let state = &view.state;
         let limit = std::mem::take(&mut self.limit);
         let found = search::first_page::<v1::ClusterEvent>(core, state, &self.query, limit).await?;
         let mut gaps = Vec::new();

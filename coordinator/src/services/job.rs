@@ -81,6 +81,7 @@ pub(crate) async fn resume_job(core: &Core, request: v1::ResumeJobRequest) -> Re
 
 pub(crate) async fn limit_job(core: &Core, request: v1::LimitJobRequest) -> Result<MutationResult, Refusal> {
     let v1::LimitJobRequest { header, job, limit_bytes_per_second: rate } = request;
-    let (hash, limit) = (RequestHash::of("job-limit").number("limit", rate), Rate::from_wire(rate));
+    let hash = RequestHash::of("job-limit").number("limit", rate);
+    let limit = Rate::from_wire(rate);
     change(core, header, hash, &job, |txn| ThrottleChange::LimitJob { txn, limit }).await
 }

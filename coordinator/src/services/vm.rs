@@ -96,8 +96,10 @@ pub(crate) async fn attach_vm_disk(core: &Core, request: v1::AttachVmDiskRequest
         hash = hash.flag("persistent", persistent).flag("cdrom", cdrom);
     }
     let spec = |state: &State| {
-        let (vm, disk) = (runs::find_vm(state, &vm)?, resolve::disk(state, &disk)?.id);
-        let (run, read_only) = (state.runs.get(&vm), read_only || cdrom);
+        let vm = runs::find_vm(state, &vm)?;
+        let disk = resolve::disk(state, &disk)?.id;
+        let run = state.runs.get(&vm);
+        let read_only = read_only || cdrom;
         if run.is_some() && !persistent {
             return Ok(Spec::Vm(VmChange::Plug { vm, disk, read_only, device, bus, cdrom, persistent }));
         }
@@ -117,7 +119,8 @@ pub(crate) async fn detach_vm_disk(core: &Core, request: v1::DetachVmDiskRequest
         hash = hash.flag("persistent", true);
     }
     let spec = |state: &State| {
-        let (vm, disk) = (runs::find_vm(state, &vm)?, resolve::disk(state, &disk)?.id);
+        let vm = runs::find_vm(state, &vm)?;
+        let disk = resolve::disk(state, &disk)?.id;
         let is_live = state.runs.get(&vm).is_some_and(|run| !persistent || run.disks.contains_key(&disk));
         let persistent = !is_live || (persistent && runs::known_definition(state, vm)?.drive_of(disk).is_some());
         Ok(live_or_stored(VmChange::Unplug { vm, disk, persistent }, is_live))
@@ -142,7 +145,8 @@ fn choose_device(
     cdrom: bool,
 ) -> Result<(String, String), Refusal> {
     let known = run.and_then(|run| run.devices.get(&disk)).cloned().or((!device.is_empty()).then_some(device));
-    let (bus, defined) = (xml::plug_bus(known.as_deref().unwrap_or_default(), bus), xml::used_devices(definition));
+    let bus = xml::plug_bus(known.as_deref().unwrap_or_default(), bus);
+    let defined = xml::used_devices(definition);
     let is_plugged = |name: &str| run.is_some_and(|run| run.devices.values().any(|used| used == name));
     let device = match known {
         Some(device) if !cdrom && defined.contains(&device) && definition.drive_of(disk).is_none() => {
@@ -168,7 +172,8 @@ pub(crate) async fn resume_vm(core: &Core, request: v1::ResumeVmRequest) -> Resu
 
 pub(crate) async fn define_vm(core: &Core, request: v1::DefineVmRequest) -> Result<MutationResult, Refusal> {
     let v1::DefineVmRequest { header, xml: text, only_new, firmware } = request;
-    let (template, firmware) = (xml::Template::parse(&text)?, Firmware::new(firmware)?);
+    let template = xml::Template::parse(&text)?;
+    let firmware = Firmware::new(firmware)?;
     let hash = RequestHash::of("vm-define")
         .text("xml", &text)
         .flag("only-new", only_new)
@@ -222,7 +227,8 @@ pub(crate) async fn revert_vm(core: &Core, request: v1::RevertVmRequest) -> Resu
 }
 
 pub(crate) async fn snapshot_vm(core: &Core, request: v1::SnapshotVmRequest) -> Result<MutationResult, Refusal> {
-    let (name, description) = (resolve::new_name(&request.name)?, description(request.description)?);
+    let name = resolve::new_name(&request.name)?;
+    let description = description(request.description)?;
     let freeze = !request.no_freeze;
     let freeze_options = FreezeOptions { required: request.require_freeze, timeout_ms: request.freeze_timeout_ms };
     check_freeze(freeze, freeze_options)?;
@@ -248,7 +254,8 @@ pub(crate) async fn snapshot_vm(core: &Core, request: v1::SnapshotVmRequest) -> 
 }
 
 fn check_freeze(freeze: bool, options: FreezeOptions) -> Result<(), Refusal> {
-    let (min, max) = (limits::FREEZE_TIMEOUT_MIN, limits::FREEZE_TIMEOUT_MAX);
+    let min = limits::FREEZE_TIMEOUT_MIN;
+    let max = limits::FREEZE_TIMEOUT_MAX;
     let message = if !freeze && !options.is_default() {
         "a snapshot without a freeze can neither require one nor have a freeze timeout".to_owned()
     } else if options.timeout_ms != 0 && !(min..=max).contains(&Duration::from_millis(options.timeout_ms)) {

@@ -109,7 +109,9 @@ impl GrpcMetrics {
 
     /// Adds the methods that have been called.
     pub fn collect(&self, scrape: &mut Scrape) {
-        let (mut requests, mut open, mut durations) = (Vec::new(), Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut open = Vec::new();
+        let mut durations = Vec::new();
         for (index, called) in self.0.iter().enumerate() {
             let Some(called) = called.get() else { continue };
             let names = METHODS.get(index).and_then(|(path, _)| path[1..].split_once('/'));

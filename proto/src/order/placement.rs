@@ -249,7 +249,8 @@ impl SendPlacement {
     /// Sends these files as they are.
     pub fn of(at: LocalPlacement, volumes: Vec<CatalogVolume>) -> Self {
         let LocalPlacement { domain, placement, token } = at;
-        let (flattened, resume) = (Vec::new(), None);
+        let flattened = Vec::new();
+        let resume = None;
         Self {
             domain,
             placement,

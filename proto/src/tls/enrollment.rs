@@ -44,7 +44,8 @@ pub async fn enroll(
 ) -> Result<Vec<CertificateInfo>, Refusal> {
     // An earlier try may have been interrupted between two identities.
     let is_incomplete = directories.iter().any(|(_, dir)| !dir.join(directory::CERTIFICATE).exists());
-    let (mut identities, mut requests) = (Vec::new(), Vec::new());
+    let mut identities = Vec::new();
+    let mut requests = Vec::new();
     for (role, dir) in directories {
         Principal::new(*role, name)?;
         let new = if is_incomplete && trusts(dir, token) { NewIdentity::resume(dir) } else { NewIdentity::begin(dir) }?;

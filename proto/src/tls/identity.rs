@@ -95,7 +95,8 @@ impl Loaded {
         })?;
         let key = PrivateKeyDer::from_pem_slice(directory::read(dir, KEY)?.as_bytes())
             .map_err(|_| directory::unusable(dir, KEY, "it is not an unencrypted private key in PEM format"))?;
-        let (mut roots, mut ca_not_after) = (RootCertStore::empty(), 0);
+        let mut roots = RootCertStore::empty();
+        let mut ca_not_after = 0;
         let issuers = chain.iter().filter_map(|der| Some(certificate::ca_name(certificate::parse(der).ok()?.issuer())));
         let mut ca_names = CaNames { issuers: issuers.collect(), ..CaNames::default() };
         for ca in directory::read_certificates(dir, CA)?.1 {
@@ -155,7 +156,8 @@ impl Tls {
         if std::mem::replace(&mut loaded.0, now) != now {
             match Loaded::read(&self.0.dir) {
                 Ok(new) => {
-                    let (serial, expires) = (&new.certificate.serial, super::date_text(new.certificate.not_after));
+                    let serial = &new.certificate.serial;
+                    let expires = super::date_text(new.certificate.not_after);
                     tracing::info!(serial, expires, "reloaded the TLS identity");
                     self.note_seen(&new.certificate);
                     loaded.1 = Arc::new(new);
@@ -214,7 +216,8 @@ impl Tls {
 
     /// Like `check_server`, but changes nothing. It accepts a certificate that `signer` would renew.
     pub fn inspect_server(&self, role: Role, name: &str, signer: &Self) -> Result<(), Refusal> {
-        let (own, needed) = (self.certificate(), Principal::new(role, name)?);
+        let own = self.certificate();
+        let needed = Principal::new(role, name)?;
         if own.principal != needed {
             let reason = if own.principal.role == role { Reason::WrongPrincipal } else { Reason::WrongRole };
             let message = format!("{} is the identity of {}, not of {needed}", self.dir().display(), own.principal);

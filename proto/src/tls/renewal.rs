@@ -122,7 +122,8 @@ impl Tls {
     }
 
     async fn repair_with(&self, signer: &Self) {
-        let (tls, signer) = (self.clone(), signer.clone());
+        let tls = self.clone();
+        let signer = signer.clone();
         let repair = tokio::task::spawn_blocking(move || tls.renew_if_invalid(&signer));
         if let Err(refusal) = repair.await.map_err(failed).flatten() {
             tracing::warn!("cannot replace the certificate: {refusal}");

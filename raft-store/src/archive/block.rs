@@ -41,7 +41,8 @@ impl Framing {
 
     pub fn frame(self, message: &impl Message) -> Vec<u8> {
         let body = message.encode_to_vec();
-        let (length, checksum) = (body.len() as u32, crc32c::crc32c_append(self.0, &body));
+        let length = body.len() as u32;
+        let checksum = crc32c::crc32c_append(self.0, &body);
         [&length.to_be_bytes()[..], &checksum.to_be_bytes(), &body].concat()
     }
 
@@ -78,13 +79,17 @@ impl Block {
     /// Packs all records of `entries`, which are in log order. `clock_ms` dates a block without records.
     pub fn pack<R: Record>(framing: Framing, entries: Span, records: &[R], clock_ms: u64) -> io::Result<Vec<Self>> {
         let mut blocks = Vec::new();
-        let (mut first, mut start, mut plain) = (entries.first, 0, Vec::new());
+        let mut first = entries.first;
+        let mut start = 0;
+        let mut plain = Vec::new();
         for (at, record) in records.iter().enumerate() {
             record.encode_length_delimited(&mut plain)?;
-            let (last, next) = (record.facts().entry, records.get(at + 1).map(|next| next.facts().entry));
+            let last = record.facts().entry;
+            let next = records.get(at + 1).map(|next| next.facts().entry);
             if plain.len() >= PLAIN_BYTES && next.is_some_and(|next| next > last) {
                 blocks.push(Self::new(framing, Span { first, last }, &records[start..=at], &plain, clock_ms)?);
-                (first, start) = (last + 1, at + 1);
+                first = last + 1;
+                start = at + 1;
                 plain.clear();
             }
         }
@@ -115,7 +120,9 @@ impl Block {
             actors: lines(actors),
             names: names.into_iter().flat_map(u32::to_be_bytes).collect(),
         });
-        let (entries, bounds, plain_bytes) = (Some(entries), Some(bounds), plain.len() as u64);
+        let entries = Some(entries);
+        let bounds = Some(bounds);
+        let plain_bytes = plain.len() as u64;
         let summary = Some(wire::ArchiveSummary { entries, bounds, terms: terms.collect(), plain_bytes });
         let records = zstd::bulk::compress(plain, ZSTD_LEVEL)?.into();
         Self::verify(framing, framing.frame(&wire::ArchiveBlock { summary, records }).into())
@@ -123,7 +130,8 @@ impl Block {
 
     pub fn records<R: Record>(&self) -> io::Result<Vec<R>> {
         let plain = zstd::bulk::decompress(&self.records, self.summary.plain_bytes as usize)?;
-        let (mut rest, mut records) = (plain.as_slice(), Vec::new());
+        let mut rest = plain.as_slice();
+        let mut records = Vec::new();
         while !rest.is_empty() {
             records.push(R::decode_length_delimited(&mut rest).map_err(damaged)?);
         }
@@ -160,7 +168,9 @@ pub(super) fn widened(a: wire::ArchiveBounds, b: wire::ArchiveBounds) -> wire::A
 
 /// The key from which a query would read records with these bounds, or `None` if none of them can match.
 pub(super) fn nearest_key(query: &Query, bounds: &wire::ArchiveBounds) -> Option<u64> {
-    let (keys, unix_ms, clock_ms) = (bounds.keys?, bounds.unix_ms?, bounds.clock_ms?);
+    let keys = bounds.keys?;
+    let unix_ms = bounds.unix_ms?;
+    let clock_ms = bounds.clock_ms?;
     let can_match = keys.last > query.after
         && (query.before == 0 || keys.first < query.before)
         && unix_ms.last >= query.since_unix_ms

@@ -103,7 +103,9 @@ impl Database {
 
     /// Stops all use until the next verification.
     pub fn suspect(&mut self) {
-        (self.coverage, self.takes, self.verify_at) = (Spans::default(), None, None);
+        self.coverage = Spans::default();
+        self.takes = None;
+        self.verify_at = None;
     }
 
     /// The summaries up to the first damage in the index file, and whether that is the whole file.
@@ -166,7 +168,8 @@ impl Database {
             }
         }
         // After an error the index also keeps the unreadable blocks, because the error may pass.
-        let (readable, known) = (coverage_of(&intact), coverage_of(&indexed));
+        let readable = coverage_of(&intact);
+        let known = coverage_of(&indexed);
         if !is_whole || (readable != known && (errors.is_empty() || !readable.minus(&known).is_empty())) {
             let unreadable =
                 indexed.into_iter().filter(|old| !errors.is_empty() && !readable.contains(entries_of(old)));

@@ -132,8 +132,8 @@ impl Archive {
         known.takes = None;
         catalog.errors += 1;
         drop(catalog);
-        let (dir, error) =
-            (database.dir.display(), error.map_or_else(|| "blocks are missing".to_owned(), |error| error.to_string()));
+        let dir = database.dir.display();
+        let error = error.map_or_else(|| "blocks are missing".to_owned(), |error| error.to_string());
         tracing::warn!(event = "archive_damaged", %dir, error, lost_entries = lost, "a database of the history archive is damaged");
         false
     }
@@ -156,7 +156,8 @@ impl Archive {
     fn expire(&self, database: &Database) {
         self.expire_through(database.series, database.claimed.last());
         self.delete(database);
-        let (dir, last_entry) = (database.dir.display(), database.claimed.last());
+        let dir = database.dir.display();
+        let last_entry = database.claimed.last();
         tracing::info!(event = "archive_expired", %dir, last_entry, "deleted the oldest history");
     }
 

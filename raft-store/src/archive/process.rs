@@ -160,7 +160,8 @@ impl Process {
 /// Serves the requests on standard input for the databases in `dir`, and exits when the member does.
 pub fn process_main(dir: &Path) -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let (for_panics, for_requests) = (socket.try_clone()?, socket.try_clone()?);
+    let for_panics = socket.try_clone()?;
+    let for_requests = socket.try_clone()?;
     std::panic::set_hook(Box::new(move |panic| {
         let cause = panic.payload_as_str().unwrap_or("unknown cause");
         _ = send(&for_panics, &Reply::Err(format!("sled failed: {cause}")), &[]);

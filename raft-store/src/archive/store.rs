@@ -160,7 +160,8 @@ impl Archive {
         let export_from = |database: &Database| -> io::Result<Vec<Bytes>> {
             let mut spans: Vec<Span> = database.summaries()?.iter().map(entries_of).collect();
             spans.sort_by_key(|span| Reverse(span.last));
-            let (mut blocks, mut bytes) = (Vec::new(), 0);
+            let mut blocks = Vec::new();
+            let mut bytes = 0;
             for entries in spans.into_iter().filter(|span| wanted.overlaps(*span)) {
                 let block = database.read(&self.process, entries)?.framed;
                 bytes += block.len();
@@ -221,12 +222,14 @@ impl Archive {
     /// Fails if the file system has no more free space than the rest of the member needs.
     fn check_space(&self) -> io::Result<()> {
         let space = rustix::fs::statvfs(self.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new(".")))?;
-        let (free, total) = (space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize);
+        let free = space.f_bavail * space.f_frsize;
+        let total = space.f_blocks * space.f_frsize;
         let reserved = RESERVED_BYTES.min(total / 4);
         if free >= reserved {
             return Ok(());
         }
-        let (free, reserved) = (free >> 20, reserved >> 20);
+        let free = free >> 20;
+        let reserved = reserved >> 20;
         let message = format!("its file system has {free} MiB free, and {reserved} MiB are reserved for the Raft log");
         Err(io::Error::new(io::ErrorKind::StorageFull, message))
     }
@@ -269,7 +272,8 @@ impl Archive {
     /// How many of the blocks fit into a database and into one write.
     fn room_in(&self, database: &Database, blocks: &[Block]) -> usize {
         let room = (self.settings.bytes_max / PARTS).min(DATABASE_BYTES_MAX).saturating_sub(database.bytes);
-        let (mut bytes, mut bounds) = (0, database.bounds);
+        let mut bytes = 0;
+        let mut bounds = database.bounds;
         let fits = |block: &&Block| {
             bytes += block.framed.len() as u64;
             bounds = widened(bounds, block.summary.bounds.unwrap_or_default());

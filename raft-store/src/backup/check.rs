@@ -160,7 +160,9 @@ fn read_header(file: &Section) -> Result<(BackupHeader, u64), BackupError> {
 fn read_trailer(file: &Section) -> Result<(u64, [u8; 32]), BackupError> {
     let cut = || BackupError::Truncated("its trailer is missing; the copy may be incomplete".to_owned());
     let at = file.length.checked_sub(TRAILER_BYTES).ok_or_else(cut)?;
-    let (mut end, mut length, mut hash) = ([0; 8], [0; 8], [0; 32]);
+    let mut end = [0; 8];
+    let mut length = [0; 8];
+    let mut hash = [0; 32];
     read(file, &mut end, at)?;
     read(file, &mut length, at + 8)?;
     read(file, &mut hash, at + 16)?;

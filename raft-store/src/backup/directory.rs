@@ -92,7 +92,8 @@ impl BackupDirectory {
         let name = name.ok_or_else(|| io::Error::other("the system time is out of range"))?;
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
         // The name is fixed, so a crash leaves at most one such file, and the next backup replaces it.
-        let (part, path) = (self.path.join(format!(".{}part", self.prefix)), self.path.join(&name));
+        let part = self.path.join(format!(".{}part", self.prefix));
+        let path = self.path.join(&name);
         remove_if_present(&part)?;
         if let Err(error) = self.write(&part, view, facts).and_then(|()| std::fs::rename(&part, &path)) {
             _ = std::fs::remove_file(&part);
@@ -120,7 +121,8 @@ impl BackupDirectory {
 
     /// The largest backup that leaves the Raft log its reserve.
     fn room(&self) -> io::Result<u64> {
-        let (here, log) = (rustix::fs::statvfs(&self.path)?, rustix::fs::statvfs(&self.data_dir)?);
+        let here = rustix::fs::statvfs(&self.path)?;
+        let log = rustix::fs::statvfs(&self.data_dir)?;
         // Subvolumes of one btrfs have different devices and the same size.
         let is_shared = self.path.metadata()?.dev() == self.data_dir.metadata()?.dev() || here.f_blocks == log.f_blocks;
         let free = log.f_bavail.saturating_mul(log.f_frsize);

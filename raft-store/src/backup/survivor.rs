@@ -45,7 +45,8 @@ impl Survivor {
     #[must_use]
     pub fn into_view(self) -> (StateView, Unconfirmed) {
         let Self { committed, entries } = self;
-        let (mut view, count) = (committed.clone(), entries.len() as u64);
+        let mut view = committed.clone();
+        let count = entries.len() as u64;
         for entry in entries {
             view.apply(entry);
         }

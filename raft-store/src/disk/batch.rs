@@ -28,7 +28,8 @@ pub struct Batch {
 
 impl Batch {
     pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         self.bytes += key.len() + value.len();
         self.changes.push(Change::Put { key, value });
     }

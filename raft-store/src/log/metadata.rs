@@ -95,7 +95,8 @@ fn put_vote(to: &mut Vec<u8>, vote: &Vote) {
 }
 
 fn get_vote(from: &mut &[u8]) -> Option<Vote> {
-    let (term, node_id) = (get_u64(from)?, get_u64(from)?);
+    let term = get_u64(from)?;
+    let node_id = get_u64(from)?;
     let (committed, rest) = from.split_first()?;
     *from = rest;
     let committed = match committed {

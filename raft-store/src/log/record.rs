@@ -253,7 +253,8 @@ impl<'a> Frame<'a> {
         if self.before == found {
             return Ok(());
         }
-        let (expected, found) = (self.before.to_string(), found.to_string());
+        let expected = self.before.to_string();
+        let found = found.to_string();
         Err(RecordError::Chain { index: self.id.index, expected, found })
     }
 

@@ -101,7 +101,8 @@ impl StoppedDataDir {
     /// Locks a data directory and copies it below `scratch`, which needs space for the log. The original is never
     /// modified. Fails if a member is running on it, or if it is not a readable data directory.
     pub async fn open(dir: &Path, scratch: &Path) -> Result<Self, StoppedError> {
-        let (from, below) = (dir.to_owned(), scratch.to_owned());
+        let from = dir.to_owned();
+        let below = scratch.to_owned();
         let copying = tokio::task::spawn_blocking(move || {
             let lock = lock(&from)?;
             let scratch = copy(&from, &below)?;

@@ -117,7 +117,8 @@ pub(super) async fn log_range(log: &mut LogStore) -> io::Result<LogRange> {
     let state = log.get_log_state().await?;
     let committed = log.read_committed().await?;
     let index = |id: Option<LogId>| id.map(|id| id.index);
-    let (purged, last) = (index(state.last_purged_log_id), index(state.last_log_id));
+    let purged = index(state.last_purged_log_id);
+    let last = index(state.last_log_id);
     let next = purged.map_or(0, |purged| purged.saturating_add(1));
     Ok(LogRange {
         first: last.filter(|last| *last >= next).map(|_| next),
@@ -138,7 +139,8 @@ pub(super) async fn each_entry(
     let range = log_range(&mut opened.log_store).await?;
     let (Some(first), Some(last)) = (range.first, range.last) else { return Ok(()) };
     let mut reader = opened.log_store.get_log_reader().await;
-    let (mut next, end) = (from.max(first), to.min(last).saturating_add(1));
+    let mut next = from.max(first);
+    let end = to.min(last).saturating_add(1);
     while next < end {
         let entries = reader.try_get_log_entries(next..end.min(next.saturating_add(ENTRIES_AT_ONCE))).await?;
         if entries.is_empty() {

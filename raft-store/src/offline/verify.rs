@@ -30,7 +30,8 @@ impl StoppedDataDir {
         let files = self.disk.snapshots.clone();
         let names = files.names().map_err(|source| self.log_read_error(source))?;
         for (index, name) in snapshot_names(&names) {
-            let (files, opened) = (files.clone(), name.clone());
+            let files = files.clone();
+            let opened = name.clone();
             let checked = self.disk.blocking(move || {
                 let file = files.open(&opened)?;
                 let state = read_contents(file.as_ref()).map_err(io::Error::from)?.state;

@@ -82,7 +82,8 @@ struct ParallelDecoder<'a, 'f> {
 
 impl ParallelDecoder<'_, '_> {
     fn batch(&mut self) -> Raw {
-        let (mut rows, mut bytes) = (Raw::new(), 0);
+        let mut rows = Raw::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES
             && let Some(row) = self.reader.next()
         {

@@ -99,7 +99,9 @@ impl SnapshotFile {
 
     /// Reads one chunk and updates the hash. At the last chunk, verifies the hash and the footer.
     async fn chunk(&self, offset: u64, size: usize, mut hasher: blake3::Hasher) -> io::Result<(Bytes, blake3::Hasher)> {
-        let (reader, hash, length) = (self.reader.clone(), self.hash, self.length);
+        let reader = self.reader.clone();
+        let hash = self.hash;
+        let length = self.length;
         let rest = usize::try_from(length - offset).unwrap_or(usize::MAX);
         let mut piece = vec![0; size.min(rest)];
         let covered = length.saturating_sub(FOOTER_BYTES);

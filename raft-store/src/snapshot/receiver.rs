@@ -56,13 +56,15 @@ impl SnapshotReceiver {
         if self.received != self.announced {
             return Err(SnapshotError::Other);
         }
-        let (dir, temporary) = (self.dir.clone(), self.temporary.clone());
+        let dir = self.dir.clone();
+        let temporary = self.temporary.clone();
         let received = self
             .dir
             .disk()
             .blocking(move || {
                 file.sync()?;
-                let (disk, transfers) = (dir.disk(), dir.transfers());
+                let disk = dir.disk();
+                let transfers = dir.transfers();
                 Ok(SnapshotFile::open(disk, temporary.name(), Some(temporary.clone()), transfers))
             })
             .await?;

@@ -76,7 +76,8 @@ impl Fill {
             return Err(FillError::Refused(refusal.to_string()));
         }
         let domains = (0..self.domains).map(|number| put_domain(&mut state, number)).collect::<Result<Vec<_>, _>>()?;
-        let (each, more) = (self.volumes / self.disks, self.volumes % self.disks);
+        let each = self.volumes / self.disks;
+        let more = self.volumes % self.disks;
         for (number, domain) in (0..self.disks).zip(domains.iter().cycle()) {
             state.meta.applied_index += 1;
             put_disk(&mut state, number, *domain, each + u64::from(number < more))?;

@@ -126,7 +126,8 @@ impl<'s> Paces<'s> {
         if !has_open_job(self.state, txn) || is_settling {
             return Pace::Full;
         }
-        let (limits, own) = (limits_on(self.state, txn), Scope::Job(txn.id));
+        let limits = limits_on(self.state, txn);
+        let own = Scope::Job(txn.id);
         match self.old_worker_of(txn) {
             _ if limits.is_empty() && !txn.paused => Pace::Full,
             Some(worker) => Pace::IgnoredBy(worker),

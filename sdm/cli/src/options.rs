@@ -133,7 +133,8 @@ impl GlobalOptions {
     fn secret_warnings(&self) -> Vec<(String, String)> {
         let Some(path) = &self.secret_file else { return Vec::new() };
         let Ok(metadata) = std::fs::metadata(path) else { return Vec::new() };
-        let (mut warnings, file) = (Vec::new(), shell_word(&path.to_string_lossy()));
+        let mut warnings = Vec::new();
+        let file = shell_word(&path.to_string_lossy());
         if metadata.permissions().mode() & GROUP_AND_OTHERS != 0 {
             let warning = format!("secret file {file} is accessible to its group or to all users");
             warnings.push((warning, format!("restrict it: chmod 600 {file}")));

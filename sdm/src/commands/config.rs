@@ -67,7 +67,8 @@ impl Report for Listing {
 }
 
 pub async fn run(command: ConfigCommand, global: &GlobalOptions) -> Result<ExitCode, Failure> {
-    let (printer, configuration) = (Printer::new(global.output), global.configuration.clone());
+    let printer = Printer::new(global.output);
+    let configuration = global.configuration.clone();
     match command {
         ConfigCommand::Check(overrides) => printer.print(&check(global, configuration.with(&overrides)?).await?),
         ConfigCommand::Show(overrides) => printer.print(&show(configuration.with(&overrides)?)?),
@@ -92,7 +93,8 @@ async fn check(global: &GlobalOptions, configuration: Configuration) -> Result<C
     global.timeout()?;
     global.context(Shutdown::never())?;
     global.warn_of_secret(&Printer::new(global.output));
-    let (file, sections) = (configuration.file.clone(), configured_sections(&configuration));
+    let file = configuration.file.clone();
+    let sections = configured_sections(&configuration);
     for (warning, hint) in Host::check(configuration, &sections).await?.warnings() {
         Printer::new(global.output).warn(&warning, hint);
     }

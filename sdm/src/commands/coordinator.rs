@@ -26,7 +26,8 @@ use std::path::Path;
 
 /// Validates the options.
 pub(super) async fn resolve(command: &CoordinatorCommand, global: &GlobalOptions) -> Result<MemberConfig, Failure> {
-    let (secret, transport) = (global.secret()?, global.transport()?);
+    let secret = global.secret()?;
+    let transport = global.transport()?;
     let authenticates = secret.is_set() || transport.tls().is_some();
     let Listening { listen, advertise } =
         Listening::resolve(&command.listen, command.advertise.as_deref(), authenticates).await?;

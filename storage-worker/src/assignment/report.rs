@@ -82,7 +82,8 @@ fn done_of(order: &Order, done: order::Done) -> Report {
                 order::LiveOutcome::Unchanged(cause) => LiveOutcome::Unchanged(refusal_by_storage(cause)),
                 order::LiveOutcome::Unknown(cause) => LiveOutcome::Unknown(refusal_by_storage(cause)),
             };
-            let (volumes, note) = (results(&volumes), note.into());
+            let volumes = results(&volumes);
+            let note = note.into();
             Report::Live(Box::new(LiveResult { outcome, untouched, volumes, bytes, frozen, note, device, switched }))
         }
         order::Done::Deleted(report) => Report::Done { volumes: Vec::new(), bytes: report.freed_bytes },

@@ -114,7 +114,8 @@ impl FileHasher {
 
     /// The state from which `resume` continues at `offset`, the end of the last added unit or of a hole after it.
     pub fn prefix(&self, offset: u64, data_bytes: u64) -> Prefix {
-        let (digest, subtrees) = (self.digest.clone(), self.blake3[1].subtrees());
+        let digest = self.digest.clone();
+        let subtrees = self.blake3[1].subtrees();
         Prefix { offset, data_bytes, digest, subtrees, ..Prefix::default() }
     }
 

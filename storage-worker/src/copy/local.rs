@@ -83,7 +83,8 @@ pub async fn copy_file(
     let mut hasher = FileHasher::resume(hashing, &done)?;
     let mut units = Units::new(source.clone(), bytes, done.offset..bytes, hashing.blake3)?;
     let mut checkpoints = Checkpoints::new(context, done.data_bytes);
-    let (mut data_done, mut allocated_bytes) = (done.data_bytes, done.data_bytes);
+    let mut data_done = done.data_bytes;
+    let mut allocated_bytes = done.data_bytes;
     let mut pipeline = Pipeline::new(threads);
     // A server that copies halves the traffic: the data is still read for its hash, but not sent back.
     let on_server = may_share_blocks && server_copies(source.as_ref(), target.as_ref())?;
@@ -110,7 +111,8 @@ pub async fn copy_file(
                 Ok(())
             });
             let Some(unit) = unit? else { break };
-            let (source, target) = (source.clone(), (!on_server).then(|| target.clone()));
+            let source = source.clone();
+            let target = (!on_server).then(|| target.clone());
             pipeline.push(move || copy_unit(source.as_ref(), target.as_deref(), unit, hashing));
         }
         let Some(result) = pipeline.next().await? else { break };

@@ -39,7 +39,8 @@ impl<R: Send + 'static> Pipeline<R> {
         let receiver = Arc::new(Mutex::new(receiver));
         let threads = (0..threads)
             .map(|_| {
-                let (receiver, stopped) = (receiver.clone(), stopped.clone());
+                let receiver = receiver.clone();
+                let stopped = stopped.clone();
                 std::thread::spawn(move || {
                     loop {
                         let job = receiver.lock().unwrap_or_else(PoisonError::into_inner).recv();

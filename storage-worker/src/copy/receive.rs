@@ -314,7 +314,8 @@ impl UnitWriter<'_> {
         if piece.len() > PIECE_BYTES_MAX {
             return Err(CopyError::Stream(format!("a piece of {} bytes is too large", piece.len())));
         }
-        let (mut at, mut rest) = (offset, piece.as_ref());
+        let mut at = offset;
+        let mut rest = piece.as_ref();
         while !rest.is_empty() {
             let index = at / UNIT_BYTES as u64;
             self.advance_to(index).await?;
@@ -360,7 +361,9 @@ impl UnitWriter<'_> {
         while self.pipeline.is_full() {
             self.take_result().await?;
         }
-        let (target, filling, index) = (self.target.clone(), self.filling.take(), self.unit);
+        let target = self.target.clone();
+        let filling = self.filling.take();
+        let index = self.unit;
         let hashing = self.hashing;
         self.pipeline.push(move || hash_and_write(target.as_ref(), filling, index, hashing));
         self.unit += 1;
@@ -382,7 +385,8 @@ impl UnitWriter<'_> {
     }
 
     async fn finish(mut self, stated: Checksums, recorded: Checksums) -> Result<Received, CopyError> {
-        let (bytes, file_bytes) = (self.bytes, self.hashing.file_bytes);
+        let bytes = self.bytes;
+        let file_bytes = self.hashing.file_bytes;
         self.advance_to(super::tree_hash::unit_count(file_bytes)).await?;
         while self.take_result().await? {}
         (self.context.progress)(bytes, bytes);

@@ -81,7 +81,8 @@ pub async fn send_file(
     let mut pipeline = Pipeline::new(sending.threads);
     let digest_only = sending.verification.digest_only;
     let mut stream = PieceStream::open(outgoing, context.cancel, sending.ordinal, hashing, digest_only).await?;
-    (stream.hasher, stream.position) = (hasher, done.offset);
+    stream.hasher = hasher;
+    stream.position = done.offset;
     stream.put_mark(done.offset, sending.stamp).await?;
     let mut sent_units = 0;
     loop {
@@ -162,7 +163,8 @@ impl<'s> PieceStream<'s> {
     }
 
     fn put(&self, piece: Piece) -> impl Future<Output = Result<(), CopyError>> + use<'s> {
-        let (outgoing, cancel) = (self.outgoing, self.cancel);
+        let outgoing = self.outgoing;
+        let cancel = self.cancel;
         // Cancellation also closes the channel.
         let gone = move |_| if cancel.is_set() { CopyError::Cancelled } else { CopyError::ReceiverGone };
         async move { outgoing.send(piece).await.map_err(gone) }

@@ -79,7 +79,9 @@ impl TreeHash {
 
     /// Adds a unit's hash; each unit once.
     pub fn add(&mut self, index: u64, hash: UnitHash) {
-        let (mut level, mut index, mut value) = (0_u32, index, hash.0);
+        let mut level = 0_u32;
+        let mut index = index;
+        let mut value = hash.0;
         // The topmost merge is the root's and done last.
         while 1_u64.checked_shl(level + 1).is_some_and(|span| span < self.units) {
             let Some(sibling) = self.subtrees.remove(&(level, index ^ 1)) else { break };

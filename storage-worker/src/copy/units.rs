@@ -36,7 +36,8 @@ pub(super) struct Units {
 
 /// Counts the data bytes in a file's hole map. Calls `at_each` for every run, because there may be millions.
 pub(super) fn data_bytes(file: &dyn DomainFile, at_each: impl Fn()) -> Result<u64, StorageError> {
-    let (mut at, mut total) = (0, 0_u64);
+    let mut at = 0;
+    let mut total = 0_u64;
     while let Some(run) = file.next_data(at)? {
         total = total.saturating_add(run.end - run.start);
         at = run.end;
@@ -53,7 +54,8 @@ impl Units {
         range: Range<u64>,
         visits_holes: bool,
     ) -> Result<Self, CopyError> {
-        let (end, next) = (range.end.min(bytes), range.start / UNIT_BYTES as u64);
+        let end = range.end.min(bytes);
+        let next = range.start / UNIT_BYTES as u64;
         let mut units = Self { file, bytes, end, next, visits_holes, run: None };
         units.run = units.run_from(range.start).map_err(CopyError::Source)?;
         Ok(units)

@@ -123,7 +123,8 @@ fn read_identity(path: &Path) -> Result<Option<IdentityFile>, DataDirError> {
 }
 
 fn write_identity(directory: &Path, content: &IdentityFile) -> Result<(), DataDirError> {
-    let (new, path) = (directory.join(IDENTITY_NEW), directory.join(IDENTITY));
+    let new = directory.join(IDENTITY_NEW);
+    let path = directory.join(IDENTITY);
     let bytes = serde_json::to_vec_pretty(content).map_err(|error| failed("encode", &path)(io::Error::other(error)))?;
     failpoint::hit("worker.directory.write").map_err(failed("write", &new))?;
     let mut file = File::create(&new).map_err(failed("create", &new))?;

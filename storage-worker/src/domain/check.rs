@@ -42,7 +42,8 @@ pub(super) async fn check_placements(
     order: &CheckPlacements,
     context: &OrderContext,
 ) -> Result<CheckReport, DomainError> {
-    let (mut report, mut hashed) = (CheckReport::default(), 0);
+    let mut report = CheckReport::default();
+    let mut hashed = 0;
     for expected in &order.placements {
         if context.cancel.is_set() || report.findings.len() >= FINDINGS_MAX {
             break;
@@ -119,10 +120,12 @@ impl Check<'_> {
         if !self.order.hashes || !recorded.is_known() {
             return Ok(());
         }
-        let (context, before) = (self.context, *self.hashed);
+        let context = self.context;
+        let before = *self.hashed;
         let progress =
             |done: u64, _| (context.progress)(Progress { done_bytes: before.saturating_add(done), total_bytes: 0 });
-        let (verification, threads) = (Verification { recorded, digest_only: true }, self.domain.io_threads());
+        let verification = Verification { recorded, digest_only: true };
+        let threads = self.domain.io_threads();
         *self.hashed = before.saturating_add(bytes);
         match verify_file(&file, verification, threads, &context.cancel, progress).await {
             Ok(found) => self.report.digests.extend(found.digest.map(|digest| (spec.volume, digest))),

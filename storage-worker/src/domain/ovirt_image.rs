@@ -78,7 +78,8 @@ impl Layer {
         file: &dyn DomainFile,
         original: impl Fn(Uuid) -> Uuid,
     ) -> Result<Result<Self, String>, DomainError> {
-        let (stat, parent) = (file.stat()?, metadata.parent);
+        let stat = file.stat()?;
+        let parent = metadata.parent;
         let mut layer = Layer {
             id,
             metadata,
@@ -99,12 +100,14 @@ impl Layer {
             match read {
                 Ok((header, format)) => {
                     layer.parent_format = format;
-                    (layer.virtual_bytes, layer.dirty) = (header.virtual_bytes, header.dirty);
+                    layer.virtual_bytes = header.virtual_bytes;
+                    layer.dirty = header.dirty;
                     match header.backing.as_deref().map(|name| parse_backing(name).ok_or(name)) {
                         None => layer.parent = None,
                         Some(Ok((image, volume))) => {
-                            (layer.parent_image, layer.named_parent, layer.parent) =
-                                (image, Some(volume), Some(original(volume)));
+                            layer.parent_image = image;
+                            layer.named_parent = Some(volume);
+                            layer.parent = Some(original(volume));
                         }
                         Some(Err(name)) => layer.problem = Some(format!("has the backing file {name:?}")),
                     }
@@ -184,9 +187,11 @@ fn describe(
     mut notes: Vec<String>,
 ) -> ReadImage {
     let mut image = OvirtImage { name: id.to_string(), template, ..OvirtImage::default() };
-    let (mut old_backing_names, mut lower) = (Vec::new(), None::<&Layer>);
+    let mut old_backing_names = Vec::new();
+    let mut lower = None::<&Layer>;
     for (at, layer) in chain.iter().enumerate() {
-        let (volume, metadata) = (layer.id, &layer.metadata);
+        let volume = layer.id;
+        let metadata = &layer.metadata;
         let is_linked = metadata.role == VolumeRole::Shared || layer.stat.links > 1;
         let is_shared = is_linked && at + 1 < chain.len() && metadata.image != id;
         let problem = layer.problem.clone().or_else(|| format_problem(layer, lower?));
@@ -201,7 +206,8 @@ fn describe(
         }
         if metadata.virtual_bytes != layer.virtual_bytes {
             image.stale_metadata = true;
-            let (stated, found) = (metadata.virtual_bytes, layer.virtual_bytes);
+            let stated = metadata.virtual_bytes;
+            let found = layer.virtual_bytes;
             notes.push(format!("volume {volume} has {found} bytes, but its .meta file says {stated}"));
         }
         if layer.dirty {

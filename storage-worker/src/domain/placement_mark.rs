@@ -54,7 +54,8 @@ impl PlacementMark {
 
     /// Whether the token belongs to a directory with this name.
     pub(crate) fn matches(&self, name: Uuid) -> bool {
-        let (cluster, name) = (ClusterId::from_uuid(self.cluster), PlacementId::from_uuid(name));
+        let cluster = ClusterId::from_uuid(self.cluster);
+        let name = PlacementId::from_uuid(name);
         self.token.parse::<Token>().is_ok_and(|token| token.matches(cluster, name))
     }
 

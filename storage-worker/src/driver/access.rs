@@ -71,7 +71,8 @@ impl FileDriver {
         };
         let is_denied =
             |error: &StorageError| error.is(StorageErrorKind::AccessDenied) && error.access_hint().is_none();
-        let (first, own) = (self.user(), User::process());
+        let first = self.user();
+        let own = User::process();
         let mut answer = run(first);
         if first != own && answer.as_ref().is_err_and(is_denied) {
             answer = run(own);

@@ -208,7 +208,8 @@ impl DomainFile for FileHandle {
     }
 
     fn punch_hole(&self, range: Range<u64>) -> Result<(), StorageError> {
-        let (flags, length) = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, range.end - range.start);
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let length = range.end - range.start;
         match self.call("storage.fallocate", || rustix::fs::fallocate(&self.buffered, flags, range.start, length)) {
             Err(error) if cannot_allocate(&error) => Ok(()),
             answer => answer,

@@ -26,9 +26,13 @@ fn describe(line: io::Result<String>, path: &Path) -> io::Result<Mount> {
 
 fn parse(line: &str, path: &Path) -> Option<Mount> {
     let (mount, file_system) = line.split_once(" - ")?;
-    let (mut mount, mut file_system) = (mount.split(' ').skip(4), file_system.split(' '));
-    let (mount_point, mount_options) = (unescape(mount.next()?), mount.next()?);
-    let (kind, source, own_options) = (file_system.next()?, unescape(file_system.next()?), file_system.next()?);
+    let mut mount = mount.split(' ').skip(4);
+    let mut file_system = file_system.split(' ');
+    let mount_point = unescape(mount.next()?);
+    let mount_options = mount.next()?;
+    let kind = file_system.next()?;
+    let source = unescape(file_system.next()?);
+    let own_options = file_system.next()?;
     let kind = if kind == "nfs4" { "nfs" } else { kind };
     let mut options: Vec<String> = mount_options.split(',').chain(own_options.split(',')).map(unescape).collect();
     // Each list starts with `rw` or `ro`, and either one can make the mount read-only.

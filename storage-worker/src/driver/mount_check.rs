@@ -12,7 +12,8 @@ const SYSTEM_MOUNTS: &[&str] =
 pub(super) fn is_on_mounted_storage(path: &Path) -> io::Result<bool> {
     let path = path.canonicalize()?;
     // Only another device counts. systemd's sandbox bind-mounts plain directories over themselves.
-    let (device, mut mount) = (path.metadata()?.dev(), path.as_path());
+    let device = path.metadata()?.dev();
+    let mut mount = path.as_path();
     for above in path.ancestors().skip(1) {
         if above.metadata()?.dev() != device {
             break;

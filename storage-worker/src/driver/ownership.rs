@@ -163,8 +163,10 @@ pub(super) fn explain(
     requested: Option<Ownership>,
 ) -> StorageError {
     let is_directory = rustix::fs::FileType::from_raw_mode(found.st_mode).is_dir();
-    let (worker, found, path, as_root) =
-        (User::process(), ownership_of(found), site.shell_path(entry), site.instruction());
+    let worker = User::process();
+    let found = ownership_of(found);
+    let path = site.shell_path(entry);
+    let as_root = site.instruction();
     let squash = if worker.uid == 0 { ", which has no rights on an NFS export with root_squash" } else { "" };
     let subject = if site.name(entry) == error.entry { "it".to_owned() } else { format!("`{}`", site.name(entry)) };
     let message = format!("permission was denied to {}{squash}; {subject} has {found}", worker_text());

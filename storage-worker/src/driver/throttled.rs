@@ -79,7 +79,8 @@ impl Gate {
 
 impl<T> Throttled<T> {
     pub fn new(inner: T, context: &OrderContext, waiting: Waiting) -> Self {
-        let (throttle, cancel) = (context.throttle.clone(), context.cancel.clone());
+        let throttle = context.throttle.clone();
+        let cancel = context.cancel.clone();
         Self { inner, gate: Arc::new(Gate { throttle, cancel, waiting, turns: Default::default() }) }
     }
 

@@ -50,7 +50,9 @@ impl ProgressTracker {
 
     /// The progress callback for one volume. For a stream, the total grows with each volume.
     pub fn progress(&self) -> impl Fn(u64, u64) + Send + Sync + use<> {
-        let (sink, base, total) = (self.sink.clone(), self.done_bytes, self.total_bytes);
+        let sink = self.sink.clone();
+        let base = self.done_bytes;
+        let total = self.total_bytes;
         move |done, bytes| {
             let done_bytes = base.saturating_add(done);
             sink(Progress { done_bytes, total_bytes: total.max(base.saturating_add(bytes)) });

@@ -138,7 +138,8 @@ async fn finish_rebased(
     let rebased = async {
         let BuiltVolumes { mut reports, unsynced } = made?;
         for report in reports.iter_mut().filter(|report| report.volume == volume) {
-            (report.hash, report.digest) = (None, None);
+            report.hash = None;
+            report.digest = None;
         }
         attempt.complete(&reports, unsynced).await?;
         rebase_in_attempt(&*attempt, order, volume).await?;
@@ -346,7 +347,8 @@ impl ChainBuild<'_> {
             match listed.find(|listed| listed.file == spec.volume).and_then(|listed| listed.digest) {
                 Some(digest) => Checksums { digest: Some(digest), ..known.recorded },
                 None => {
-                    let (threads, progress) = (self.domain.io_threads(), tracker.progress());
+                    let threads = self.domain.io_threads();
+                    let progress = tracker.progress();
                     verify_file(&open.file, spec.verification, threads, &self.context.cancel, |_, _| progress(0, 0))
                         .await?
                 }
@@ -416,7 +418,8 @@ impl ChainBuild<'_> {
         for (position, known) in taken {
             let (_, open) = sources.get(known.volume)?;
             let format = layer_format(known.format, below.as_deref());
-            let (file, cancel) = (open.file.clone(), &self.context.cancel);
+            let file = open.file.clone();
+            let cancel = &self.context.cancel;
             if position < lower_layers || !sources.is_superseded || sources.chain.foreign.contains(&known.volume) {
                 builder.beneath(file, format, cancel)?;
             } else {
@@ -426,7 +429,8 @@ impl ChainBuild<'_> {
             below = Some(known.volume.to_string());
         }
         let mut chain = builder.finish(lower_layers);
-        (chain.blake3, chain.may_share_blocks) = (!spec.verification.digest_only, !spec.preallocated);
+        chain.blake3 = !spec.verification.digest_only;
+        chain.may_share_blocks = !spec.preallocated;
         let bitmaps = sources.merged_bitmaps(lower_layers..lower_layers + volumes.len())?;
         if spec.format == VolumeFormat::Raw {
             bitmaps.require_empty()?;
@@ -447,7 +451,8 @@ impl ChainBuild<'_> {
         }
         let is_reserved_qcow2 = spec.preallocated && spec.format == VolumeFormat::Qcow2;
         let reserved = if is_reserved_qcow2 { reserved_file_bytes(virtual_bytes)? } else { 0 };
-        let (progress, threads) = (tracker.progress(), self.domain.io_threads());
+        let progress = tracker.progress();
+        let threads = self.domain.io_threads();
         for volume in volumes {
             let (known, open) = sources.get(*volume)?;
             // The flatten verifies digests while it reads, but BLAKE3 needs a pass of its own.

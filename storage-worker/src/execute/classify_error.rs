@@ -313,6 +313,7 @@ pub(super) fn invalid(message: impl Into<String>) -> OrderError {
 }
 
 pub(super) fn no_space(message: String, hint: &str, missing_bytes: u64) -> OrderError {
-    let (hint, missing_bytes) = (hint.to_owned(), Some(missing_bytes));
+    let hint = hint.to_owned();
+    let missing_bytes = Some(missing_bytes);
     OrderError::Refused(Refusal { code: Reason::NoSpace, message, hint, missing_bytes })
 }

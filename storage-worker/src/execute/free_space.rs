@@ -31,7 +31,8 @@ pub(super) async fn require_room(domain: &dyn Domain, needed: u64) -> Result<(),
     if space.total_bytes == 0 || needed <= space.free_bytes {
         return Ok(());
     }
-    let (free, missing) = (space.free_bytes, needed - space.free_bytes);
+    let free = space.free_bytes;
+    let missing = needed - space.free_bytes;
     let message = format!("the target lacks {missing} bytes: {needed} bytes are needed and {free} bytes are free");
     Err(no_space(message, HINT, missing))
 }

@@ -153,8 +153,10 @@ impl<'j> Journal<'j> {
         progress: &'p (dyn Fn(u64, u64) + Send + Sync),
         checkpoint: &'p (dyn Fn(Prefix) + Send + Sync),
     ) -> CopyContext<'p> {
-        let (cancel, now_ms) = (&self.context.cancel, self.context.now_ms.as_ref());
-        let (allocated, volume) = (self.context.allocated.as_ref(), spec.volume);
+        let cancel = &self.context.cancel;
+        let now_ms = self.context.now_ms.as_ref();
+        let allocated = self.context.allocated.as_ref();
+        let volume = spec.volume;
         CopyContext { progress, checkpoint, allocated, volume, done: self.done(spec), cancel, now_ms }
     }
 

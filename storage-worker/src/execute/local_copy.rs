@@ -26,7 +26,8 @@ pub(crate) async fn copy_placement(
     from: &LocalPlacement,
     context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
-    let (placement, resumed) = (&order.placement, order.resume.as_ref());
+    let placement = &order.placement;
+    let resumed = order.resume.as_ref();
     let source_domain = domains.open_with(&from.domain, from.placement, &from.token).await?;
     // They stay locked until the copy is published.
     let mut sources = Vec::new();
@@ -48,7 +49,8 @@ pub(crate) async fn copy_placement(
             let made = match journal.finished(spec) {
                 Some(made) => made,
                 None => {
-                    let (progress, threads) = (tracker.progress(), domain.io_threads());
+                    let progress = tracker.progress();
+                    let threads = domain.io_threads();
                     let target = journal.open(spec, &progress).await?;
                     let options =
                         CopyOptions { verification: spec.verification, may_share_blocks: !spec.preallocated, threads };

@@ -149,7 +149,8 @@ async fn merge_into(
     context: &OrderContext,
 ) -> Result<(), OrderError> {
     let mut builder = ChainBuilder::default();
-    let (mut below, mut files) = (None::<String>, Vec::new());
+    let mut below = None::<String>;
+    let mut files = Vec::new();
     for known in lower.iter().chain([gone]) {
         let file = open_volume(domain, placement, known.volume).await?;
         files.push((known, file.clone()));

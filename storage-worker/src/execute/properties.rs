@@ -22,7 +22,10 @@ pub(crate) fn merged_bitmaps<'f>(
     layers: &[(&CatalogVolume, &'f dyn DomainFile)],
     replaced: Range<usize>,
 ) -> Result<BitmapSet<'f>, OrderError> {
-    let (mut lower, mut merged, mut above, mut below) = (Vec::new(), Vec::new(), Vec::new(), None::<String>);
+    let mut lower = Vec::new();
+    let mut merged = Vec::new();
+    let mut above = Vec::new();
+    let mut below = None::<String>;
     for (position, (known, file)) in layers.iter().enumerate() {
         if known.format == VolumeFormat::Qcow2 {
             let found = LayerBitmaps::read(*file, Backing::of(below.as_deref()))?;

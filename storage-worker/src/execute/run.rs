@@ -328,7 +328,8 @@ async fn send_chain(
     let [sent] = &order.volumes[..] else {
         return Err(invalid("a flattened chain must be sent as exactly one image"));
     };
-    let (requests, context) = (context.incoming.take(), &*context);
+    let requests = context.incoming.take();
+    let context = &*context;
     let form = order.form.as_deref();
     let (lower_layers, overlay) = match form {
         Some(ExportForm::Increment { beneath: lower_layers, backing, backing_format, increment }) => {
@@ -367,7 +368,8 @@ async fn send_chain(
         return Ok(PlacementReport { volumes: vec![report] });
     }
     chain.blake3 = !order.digest_only;
-    let (virtual_bytes, threads) = (chain.virtual_bytes(), domain.io_threads());
+    let virtual_bytes = chain.virtual_bytes();
+    let threads = domain.io_threads();
     let tracker = ProgressTracker::new(context, virtual_bytes);
     let progress = tracker.progress();
     let flatten_context = FlattenContext { progress: &progress, cancel: &context.cancel };
@@ -376,7 +378,8 @@ async fn send_chain(
     } else {
         send_flattened(chain, 0, outgoing, threads, flatten_context).await?
     };
-    let (hash, digest) = (answer.checksums.blake3, answer.checksums.digest);
+    let hash = answer.checksums.blake3;
+    let digest = answer.checksums.digest;
     let sizes = sizes_report(sent.volume, answer.file_bytes, 0, virtual_bytes);
     Ok(PlacementReport { volumes: vec![VolumeReport { hash, digest, ..sizes }] })
 }

@@ -74,7 +74,8 @@ pub(crate) async fn hash_volume(
         VolumeFormat::Raw => stat.bytes,
         VolumeFormat::Qcow2 => {
             let parent = known.parent.as_ref().map(Uuid::to_string);
-            let (image, backing) = (FileImage::new(file.as_ref())?, Backing::of(parent.as_deref()));
+            let image = FileImage::new(file.as_ref())?;
+            let backing = Backing::of(parent.as_deref());
             qcow2::check_layer_for_reading(&image, backing, &context.cancel)?.0.virtual_bytes
         }
     };

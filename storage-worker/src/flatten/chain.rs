@@ -122,7 +122,8 @@ impl ChainBuilder {
         // The hole map and the tables are only accurate for synced data.
         file.sync().map_err(CopyError::Source)?;
         let file_bytes = file.stat().map_err(CopyError::Source)?.bytes;
-        let (mut compression, mut cluster_bytes) = (Compression::Zlib, 0);
+        let mut compression = Compression::Zlib;
+        let mut cluster_bytes = 0;
         let (virtual_bytes, mapping) = match format {
             LayerFormat::Raw if !self.layers.is_empty() => {
                 return Err(FlattenError::Order(format!("raw volume `{}` cannot have a backing file", file.entry())));

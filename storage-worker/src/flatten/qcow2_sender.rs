@@ -75,7 +75,9 @@ pub async fn send_as_qcow2(
     if chain.has_backing() != overlay.is_some() {
         return Err(FlattenError::Order("only a complete chain can be sent as an image".to_owned()));
     }
-    let (virtual_bytes, layers, blake3) = (chain.virtual_bytes(), chain.bytes(), chain.blake3);
+    let virtual_bytes = chain.virtual_bytes();
+    let layers = chain.bytes();
+    let blake3 = chain.blake3;
     let mut planner = Planner::new(chain, virtual_bytes);
     let allocation = allocation_of(&mut planner, virtual_bytes, context)?;
 
@@ -105,7 +107,8 @@ pub async fn send_as_qcow2(
                     return Err(CopyError::Cancelled.into());
                 }
                 let Some((start, map)) = units.next() else { break };
-                let (plan, layers) = (planner.unit(start)?, layers.clone());
+                let plan = planner.unit(start)?;
+                let layers = layers.clone();
                 reading.push(move || read_unit(&layers, plan, Zeros::Unallocated).map(|read| (read, map)));
             }
             let Some(read) = reading.next().await? else { break };
@@ -208,7 +211,8 @@ impl<'s> Clusters<'s> {
 
     /// Like `append`, with the cluster's hash. Sends the unit if it is full or ends the file.
     async fn append_hashed(&mut self, bytes: &[u8], hash: Option<NodeHash>) -> Result<(), CopyError> {
-        let (index, at) = (self.position / UNIT_BYTES as u64, (self.position % UNIT_BYTES as u64) as usize);
+        let index = self.position / UNIT_BYTES as u64;
+        let at = (self.position % UNIT_BYTES as u64) as usize;
         let filled = at + TARGET_CLUSTER_BYTES;
         let (head, tail) = self.buffer.bytes_mut()[at..filled].split_at_mut(bytes.len());
         head.copy_from_slice(bytes);
@@ -218,7 +222,8 @@ impl<'s> Clusters<'s> {
         if filled < UNIT_BYTES && self.position < self.hashing.file_bytes {
             return Ok(());
         }
-        let (buffer, blocks) = (std::mem::replace(&mut self.buffer, Buffer::take()), std::mem::take(&mut self.blocks));
+        let buffer = std::mem::replace(&mut self.buffer, Buffer::take());
+        let blocks = std::mem::take(&mut self.blocks);
         let bytes = Bytes::from_owner(buffer).slice(..filled);
         let hashes = self.hashing.unit_of_blocks(index, &bytes, blocks);
         self.stream.send_unit(ReadUnit { bytes, data: runs_of(&blocks, filled), hashes }).await?;

@@ -76,8 +76,8 @@ pub async fn flatten_to_qcow2(
                 is_planned = true;
                 break;
             };
-            let (layers, old) =
-                (layers.clone(), comparison.as_ref().map(|comparison| comparison.layers.clone()).zip(old));
+            let layers = layers.clone();
+            let old = comparison.as_ref().map(|comparison| comparison.layers.clone()).zip(old);
             reading.push(move || {
                 Ok((
                     read_unit(&layers, plan, zeros)?,

@@ -41,13 +41,15 @@ pub async fn flatten_to_raw(
         return Err(FlattenError::Order("a raw volume cannot have a backing file".to_owned()));
     }
     target.extend_to(bytes).map_err(|error| FlattenError::target(error, bytes))?;
-    let (layers, sharing) = (chain.bytes(), Sharing::new(chain.may_share_blocks));
+    let layers = chain.bytes();
+    let sharing = Sharing::new(chain.may_share_blocks);
     let hashing = Hashing::of_file(bytes, chain.blake3);
     let done = context.done.cloned().unwrap_or_default();
     let mut sources = SourceCheck::resume(layers.clone(), bytes, threads, context)?;
     let mut hasher = FileHasher::resume(hashing, &done)?;
     let mut planner = Planner::new(chain, bytes).starting_at(done.offset);
-    let (mut checkpoints, mut data_bytes) = (Checkpoints::new(context, done.data_bytes), done.data_bytes);
+    let mut checkpoints = Checkpoints::new(context, done.data_bytes);
+    let mut data_bytes = done.data_bytes;
     let mut pipeline = read_pipeline(&layers, threads);
     loop {
         while !pipeline.is_full() {
@@ -55,7 +57,9 @@ pub async fn flatten_to_raw(
                 return Err(CopyError::Cancelled.into());
             }
             let Some(plan) = planner.next_of_raw()? else { break };
-            let (layers, target, sharing) = (layers.clone(), target.clone(), sharing.clone());
+            let layers = layers.clone();
+            let target = target.clone();
+            let sharing = sharing.clone();
             pipeline.push(move || {
                 let read = read_unit(&layers, plan, Zeros::Unallocated)?;
                 write_unit(target.as_ref(), &layers, &read, &sharing)

@@ -38,10 +38,12 @@ pub async fn send_flattened(
     if chain.has_backing() {
         return Err(FlattenError::Order("only a complete chain can be sent as an image".to_owned()));
     }
-    let (bytes, layers) = (chain.virtual_bytes(), chain.bytes());
+    let bytes = chain.virtual_bytes();
+    let layers = chain.bytes();
     let hashing = Hashing::of_file(bytes, chain.blake3);
     let mut sources = SourceCheck::new(layers.clone(), bytes, threads, context);
-    let (mut planner, mut pipeline) = (Planner::new(chain, bytes), read_pipeline(&layers, threads));
+    let mut planner = Planner::new(chain, bytes);
+    let mut pipeline = read_pipeline(&layers, threads);
     let mut stream = PieceStream::open(outgoing, context.cancel, ordinal, hashing, !hashing.blake3).await?;
     loop {
         while !pipeline.is_full() {
@@ -69,7 +71,8 @@ pub async fn send_flattened(
 pub(super) fn runs_of(blocks: &BlockHashes, length: usize) -> Vec<Range<usize>> {
     let mut data: Vec<Range<usize>> = Vec::new();
     for (number, hash) in blocks.iter().enumerate() {
-        let (start, end) = (number * TARGET_CLUSTER_BYTES, ((number + 1) * TARGET_CLUSTER_BYTES).min(length));
+        let start = number * TARGET_CLUSTER_BYTES;
+        let end = ((number + 1) * TARGET_CLUSTER_BYTES).min(length);
         if hash.is_none() || start >= end {
             continue;
         }

@@ -151,7 +151,8 @@ impl Stream {
 
     /// Reads the part of a unit that is before `end`. The header's cluster counts as zeros.
     fn read_back(&self, index: u64, end: u64) -> Result<UnitBuffer, CopyError> {
-        let (mut buffer, start) = (Buffer::take(), index * UNIT_BYTES as u64);
+        let mut buffer = Buffer::take();
+        let start = index * UNIT_BYTES as u64;
         let filled = usize::try_from(end - start).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
         let unit = buffer.bytes_mut().get_mut(..filled).unwrap_or_default();
         if self.target.read_at(unit, start).map_err(CopyError::Target)? < filled {
@@ -250,7 +251,9 @@ impl Stream {
     }
 
     fn push(&mut self, index: u64, filling: UnitBuffer, file_bytes: u64) {
-        let (target, layers, sharing) = (self.target.clone(), self.layers.clone(), self.sharing.clone());
+        let target = self.target.clone();
+        let layers = self.layers.clone();
+        let sharing = self.sharing.clone();
         let blake3 = self.tree.is_some();
         self.pipeline.push(move || {
             let UnitBuffer { buffer, filled, origins } = filling;

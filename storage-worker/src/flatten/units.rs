@@ -113,7 +113,8 @@ pub(super) fn read_unit(
     let bytes = buffer.bytes_mut();
     let mut filled = 0;
     // The last run of compressed clusters that was read, and the number of the first read after it.
-    let (mut run, mut run_end) = (CompressedRun::default(), 0);
+    let mut run = CompressedRun::default();
+    let mut run_end = 0;
     let mut compressed_blocks = Vec::new();
     for (number, (range, piece)) in plan.reads.iter().enumerate() {
         bytes.get_mut(filled..range.start).unwrap_or_default().fill(0);
@@ -124,7 +125,8 @@ pub(super) fn read_unit(
             Piece::Compressed { layer, host, stored, within } => {
                 if number >= run_end {
                     let (span, count) = compressed_span(layer, host, plan.reads.get(number..).unwrap_or_default());
-                    (run, run_end) = (layer_of(layers, layer)?.read_compressed(span)?, number + count);
+                    run = layer_of(layers, layer)?.read_compressed(span)?;
+                    run_end = number + count;
                     if layer_of(layers, layer)?.digest.is_some() {
                         compressed_blocks
                             .extend(run.blocks().map(|(offset, block)| (layer, offset, hash_block(block))));
@@ -147,7 +149,9 @@ pub(super) fn read_unit(
 
 /// The bytes that hold the first reads, which are nearby compressed clusters of `layer`, and the number of those reads.
 fn compressed_span(layer: usize, start: u64, reads: &[(Range<usize>, Piece)]) -> (Range<u64>, usize) {
-    let (mut span, mut total, mut count) = (start..start, 0, 0);
+    let mut span = start..start;
+    let mut total = 0;
+    let mut count = 0;
     for (_, piece) in reads {
         let Piece::Compressed { layer: same, host, stored, .. } = *piece else { break };
         let wider = span.start.min(host)..span.end.max(host + stored);
@@ -156,7 +160,8 @@ fn compressed_span(layer: usize, start: u64, reads: &[(Range<usize>, Piece)]) ->
         if same != layer || (count > 0 && wider.end - wider.start > most) {
             break;
         }
-        (span, count) = (wider, count + 1);
+        span = wider;
+        count += 1;
     }
     (span, count)
 }

@@ -18,7 +18,9 @@ impl Chain {
     /// Classifies a range that is written as one. If layers with smaller clusters hold only part of it, the entire
     /// range is written, filled from the lower layers.
     pub(crate) fn cluster(&mut self, range: Range<u64>) -> Result<ClusterKind, FlattenError> {
-        let (mut at, mut has_zero, mut has_nothing) = (range.start, false, false);
+        let mut at = range.start;
+        let mut has_zero = false;
+        let mut has_nothing = false;
         while at < range.end {
             let (piece, length) = self.content_at(at, range.end - at)?;
             match piece {
@@ -53,7 +55,8 @@ impl Chain {
                 Piece::Unallocated | Piece::Zero => part.fill(0),
                 Piece::Data { layer, offset } => read_layer(layer_of(layer)?, part, offset)?,
                 Piece::Compressed { layer, host, stored, within } => {
-                    let (layer, host) = (layer_of(layer)?, host..host + stored);
+                    let layer = layer_of(layer)?;
+                    let host = host..host + stored;
                     layer.decompress(part, &layer.read_compressed(host.clone())?, host, within)?;
                 }
             }

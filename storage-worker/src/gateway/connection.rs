@@ -148,7 +148,8 @@ impl Gateway {
 
     /// The task that renews this worker's certificate, if it has one.
     pub(crate) fn renewal(&self) -> Option<impl Future<Output = ()> + use<>> {
-        let (given, announced) = (self.settings.coordinators.clone(), self.members.subscribe());
+        let given = self.settings.coordinators.clone();
+        let announced = self.members.subscribe();
         let members = move || [given.clone(), announced.borrow().clone()].concat();
         Some(self.settings.transport.tls()?.clone().keep_renewed_at(self.settings.address.clone(), members))
     }
@@ -449,7 +450,8 @@ impl Gateway {
             return;
         }
         self.is_active = true;
-        let (identity, set) = (session.identity, self.set.clone());
+        let identity = session.identity;
+        let set = self.set.clone();
         self.desired.send_if_modified(|desired| {
             let same_set = match (&desired.assignments, &set) {
                 (Some(shown), Some(set)) => Arc::ptr_eq(shown, set),

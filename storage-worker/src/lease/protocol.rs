@@ -166,7 +166,8 @@ impl State {
             let mut take = |bytes: usize| body.split_off(..bytes).ok_or_else(|| invalid("the reply is incomplete"));
             let head = take(STATE_BYTES)?;
             let values = text(take(u32_at(head, 72) as usize)?);
-            let (kind, name) = (u32_at(head, 0), text(&field::<NAME_BYTES>(head, 24)));
+            let kind = u32_at(head, 0);
+            let name = text(&field::<NAME_BYTES>(head, 24));
             let mut id = u32_at(head, 8);
             if kind == LOCKSPACE_STATE {
                 take(LOCKSPACE_BYTES)?;

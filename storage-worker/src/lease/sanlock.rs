@@ -130,11 +130,13 @@ impl Sanlock {
         // This fails until the daemon has read the other hosts for the first time.
         let Some(flags) = self.query(Command::GetHosts, 0, &name).await? else { return Ok(Membership::Changing) };
         let Some(records) = self.query(Command::HostStatus, 0, &name).await? else { return Ok(Membership::Changing) };
-        let (unknown, records) = (protocol::unknown_hosts(&flags), State::decode_all(&records)?);
+        let unknown = protocol::unknown_hosts(&flags);
+        let records = State::decode_all(&records)?;
         let Some(own) = records.iter().find(|record| record.host_id == space.host_id) else {
             return Ok(Membership::Changing);
         };
-        let (now_s, io_timeout_s) = (daemon.number("monotime")?, space.io_timeout_s()?);
+        let now_s = daemon.number("monotime")?;
+        let io_timeout_s = space.io_timeout_s()?;
         // The daemon processes what it read a moment after it renews. The host's own record, which the previous renewal
         // wrote, dates the view even in between.
         let read_s =
@@ -265,7 +267,8 @@ impl LeaseDaemon for Sanlock {
 
     fn leave(&self, lockspace: Lockspace) -> BoxFuture<'_, Result<(), LeaseError>> {
         Box::pin(async move {
-            let (body, flags) = (encode(&lockspace)?, flag::REMOVE_IN_BACKGROUND | flag::REMOVE_IF_UNUSED);
+            let body = encode(&lockspace)?;
+            let flags = flag::REMOVE_IN_BACKGROUND | flag::REMOVE_IF_UNUSED;
             let removing = self.promptly(async {
                 match Connection::open(&self.socket).await {
                     Err(error) if is_not_running(&error) => Ok(libc::ENOENT),

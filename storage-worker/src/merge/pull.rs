@@ -141,7 +141,8 @@ impl<'m, 'f> Pull<'m, 'f> {
 
     /// Returns the next cluster that the child lacks, and its kind. `at` must be cluster-aligned.
     fn next_missing(&mut self, mut at: u64) -> Result<Option<(u64, ClusterKind)>, FlattenError> {
-        let (bytes, cluster) = (self.allocator.virtual_bytes(), self.allocator.cluster_bytes());
+        let bytes = self.allocator.virtual_bytes();
+        let cluster = self.allocator.cluster_bytes();
         while at < bytes {
             if self.context.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
@@ -166,7 +167,9 @@ impl<'m, 'f> Pull<'m, 'f> {
 
     /// An upper bound for the new clusters: data and missing L2 tables.
     fn count_missing(&mut self, zeros: Zeros) -> Result<u64, FlattenError> {
-        let (mut clusters, mut counted, mut at) = (0_u64, None, 0);
+        let mut clusters = 0_u64;
+        let mut counted = None;
+        let mut at = 0;
         let mut buffer = vec![0; usize::try_from(self.allocator.cluster_bytes()).unwrap_or(0)];
         while let Some((guest, kind)) = self.next_missing(at)? {
             let table = self.allocator.table_of(guest);
@@ -203,7 +206,8 @@ impl<'m, 'f> Pull<'m, 'f> {
     }
 
     fn all(&mut self) -> Result<(), FlattenError> {
-        let (bytes, cluster) = (self.allocator.virtual_bytes(), self.allocator.cluster_bytes());
+        let bytes = self.allocator.virtual_bytes();
+        let cluster = self.allocator.cluster_bytes();
         let mut buffer = vec![0; usize::try_from(cluster).unwrap_or(0)];
         let mut at = 0;
         while let Some((guest, kind)) = self.next_missing(at)? {
@@ -245,7 +249,8 @@ impl<'m, 'f> Pull<'m, 'f> {
                 return Err(CopyError::HashMismatch { expected: hash.into(), found: found.into() }.into());
             }
         }
-        (self.batch_bytes, self.batch_entries) = (0, 0);
+        self.batch_bytes = 0;
+        self.batch_entries = 0;
         self.allocator.enter().map_err(|error| self.failed(error))
     }
 }

@@ -87,7 +87,8 @@ impl Throttle {
         let mut buckets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         let elapsed = buckets.refilled.replace(now).map_or(Duration::ZERO, |then| now.saturating_duration_since(then));
-        let (earned, most) = (buckets.allowance(elapsed), buckets.allowance(BURST));
+        let earned = buckets.allowance(elapsed);
+        let most = buckets.allowance(BURST);
         buckets.debts = buckets.debts.map(|debt| debt.saturating_sub(earned).max(-most));
         buckets
     }

@@ -207,7 +207,8 @@ where
                 let (pieces, arrived) = mpsc::unbounded_channel();
                 let (to_order, incoming) = mpsc::channel(PIECES_IN_FLIGHT);
                 let (context, requests) = prepare(incoming, vms.clone(), holder.runner.may_block());
-                let (cancel, throttle) = (context.context.cancel.clone(), context.context.throttle.clone());
+                let cancel = context.context.cancel.clone();
+                let throttle = context.context.throttle.clone();
                 throttle.set(pace);
                 tokio::spawn(deliver(id, arrived, to_order, offer, frames.clone()));
                 let task = tasks.spawn(run(id, *order, claim, context, offer, holder.clone(), frames.clone()));
@@ -352,7 +353,8 @@ async fn run(
     let telling = tokio::spawn(send_state(id, state.subscribe(), throttle.clone(), frames.clone()));
     let pieces = send_pieces(id, outgoing, offer, frames.clone());
     let waiting = |awaits_lease: bool| state.send_modify(|state| state.awaits_lease = awaits_lease);
-    let (daemon, domain) = (Arc::clone(&holder.daemon), order.domain().domain);
+    let daemon = Arc::clone(&holder.daemon);
+    let domain = order.domain().domain;
     let running: BoxFuture<'_, Outcome> = match claim {
         Some(claim) => Box::pin(holder.run(*claim, order, context, waiting)),
         None => holder.runner.run(order, context),

@@ -300,7 +300,8 @@ where
         Err(error) => return Err(error),
     };
     let payload_word = reader.read_u32_le().await?;
-    let (slot, payload_bytes) = ((payload_word >> SLOT_SHIFT) as u8, payload_word as usize % (1 << SLOT_SHIFT));
+    let slot = (payload_word >> SLOT_SHIFT) as u8;
+    let payload_bytes = payload_word as usize % (1 << SLOT_SHIFT);
     checked(header_bytes, payload_bytes)?;
     let take = |slot| {
         let payload = buffers.and_then(|buffers| buffers.take(slot, payload_bytes));

@@ -190,7 +190,9 @@ impl IoProcess {
     ) -> RunningOrder {
         let running = self.submit_at(order, claim, offer, *pace.borrow_and_update());
         // A strong sender would keep the child's stream open.
-        let (id, frames, exit) = (running.id, self.frames.downgrade(), self.exit());
+        let id = running.id;
+        let frames = self.frames.downgrade();
+        let exit = self.exit();
         let following = async move {
             while pace.changed().await.is_ok() {
                 let Some(frames) = frames.upgrade() else { return };
@@ -291,7 +293,9 @@ impl RunningOrder {
         &self,
         mut supply: watch::Receiver<Supply>,
     ) -> impl Future<Output = Infallible> + use<> {
-        let (id, frames, mut state) = (self.id, self.frames.clone(), self.state());
+        let id = self.id;
+        let frames = self.frames.clone();
+        let mut state = self.state();
         async move {
             let has_requested = state.wait_for(|state| !state.wanted.is_empty()).await.is_ok();
             supply.mark_changed();

@@ -88,7 +88,9 @@ impl SpawnedProcesses {
             return Ok(requests.clone());
         }
         let (requests, incoming) = mpsc::channel::<Request>();
-        let (program, arguments, libvirt) = (self.program.clone(), self.arguments.clone(), self.libvirt.clone());
+        let program = self.program.clone();
+        let arguments = self.arguments.clone();
+        let libvirt = self.libvirt.clone();
         std::thread::Builder::new().name("spawner".into()).spawn(move || {
             for Request { lock, answer } in incoming {
                 let started = spawn(&program, &arguments, libvirt.as_ref(), &lock);

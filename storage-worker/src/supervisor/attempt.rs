@@ -156,7 +156,8 @@ impl Attempt {
         };
         self.context.metrics.running_attempts.inc();
         let row = self.context.progress.row(&self.token, *attempt, total_bytes(order), phase);
-        let (own_files, resume) = (self.own_files().await, self.resume_point().await);
+        let own_files = self.own_files().await;
+        let resume = self.resume_point().await;
         let order = order.clone();
         match stream {
             None if self.assignment.shares_process() => self.step(domain, order, &row).await,
@@ -253,7 +254,8 @@ impl Attempt {
         tracing::debug!(token = self.token, pid = process.pid(), "started an I/O process for the attempt");
         let claim = self.assignment.lease.clone().map(|lease| LeaseClaim { lease, attempt: self.token.clone() });
         // An earlier process of this attempt may have asked for more extents, and used them.
-        let (written, is_live) = (order.domain().domain, matches!(order, Order::Live(_)));
+        let written = order.domain().domain;
+        let is_live = matches!(order, Order::Live(_));
         for (root, _) in order.placements_mut().into_iter().filter(|(root, _)| root.domain == written && !is_live) {
             if let Some(extents) = &mut root.extents {
                 **extents = self.supply.borrow().granted.clone();
@@ -325,8 +327,10 @@ impl Attempt {
 
     /// Reports the whole state, because a checkpoint replaces the earlier ones, with their resume point and requests.
     async fn report_checkpoint(&self, state: &OrderState, reported: &mut Reported) {
-        let (durable_bytes, allocated_bytes) = (state.durable_bytes(), state.allocated_bytes());
-        let (wanted, last_ms) = (state.wanted.clone(), self.context.clock.now_ms());
+        let durable_bytes = state.durable_bytes();
+        let allocated_bytes = state.allocated_bytes();
+        let wanted = state.wanted.clone();
+        let last_ms = self.context.clock.now_ms();
         *reported = Reported { durable_bytes, allocated_bytes, wanted: wanted.clone(), last_ms, ..*reported };
         let point = if self.assignment.keeps_checkpoints { state.resume.as_ref() } else { None };
         let resume_point = point.and_then(ResumePoint::encode).unwrap_or_default();

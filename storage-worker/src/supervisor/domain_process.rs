@@ -285,7 +285,8 @@ impl WatchedDomain {
 
     /// A check of the keys takes the place of a probe, and the probe follows at once.
     fn next_probe(&mut self) -> Order {
-        let (domain, now_ms) = (self.root.clone(), self.from.clock.now_ms());
+        let domain = self.root.clone();
+        let now_ms = self.from.clock.now_ms();
         let is_due = now_ms >= self.next_keys_ms && self.seen.shown_reachable() == Some(true);
         match self.expected_keys.borrow().clone() {
             Some(expected) if is_due => {
@@ -316,7 +317,8 @@ impl WatchedDomain {
         if let Probe::Good(report) = &mut probe {
             report.lun_faults.extend(&self.key_faults);
         }
-        let (path, is_good) = (self.root.path().display().to_string(), matches!(probe, Probe::Good(_)));
+        let path = self.root.path().display().to_string();
+        let is_good = matches!(probe, Probe::Good(_));
         self.from.metrics.record_probe(&self.id, path, is_good, self.probe_begun.elapsed());
         let before = self.seen.shown_reachable();
         if let Some(report) = self.seen.observe(&self.id, probe, now_ms) {

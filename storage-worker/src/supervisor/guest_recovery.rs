@@ -52,7 +52,8 @@ pub(super) async fn recover_guests(context: AttemptContext) {
 
 async fn recover(context: AttemptContext, run_dir: Arc<dyn RunDir>, vm: Uuid) {
     let has_note = |kind| !matches!(run_dir.note(kind, vm), Ok(None));
-    let (mut delay_ms, mut last_error) = (RETRY_MIN_MS, None);
+    let mut delay_ms = RETRY_MIN_MS;
+    let mut last_error = None;
     while has_note(NoteKind::Pause) || has_note(NoteKind::Freeze) {
         // While the lock is held, the note belongs to an order that still runs.
         let is_abandoned = !matches!(run_dir.try_lock(vm), Ok(None));

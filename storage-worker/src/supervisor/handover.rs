@@ -27,7 +27,8 @@ impl Attempt {
         if !self.assignment.order.domains().iter().any(|root| root.location.is_block()) {
             return Ok(None);
         }
-        let (target, paths) = (WriteTarget::Attempt(self.assignment.token), self.assignment.paths());
+        let target = WriteTarget::Attempt(self.assignment.token);
+        let paths = self.assignment.paths();
         let permit = tokio::select! {
             permit = self.context.write_queue.take(target, &paths) => permit,
             () = self.stop.cancelled() => return Err(Report::Stopped),
@@ -55,7 +56,9 @@ impl Attempt {
     pub(super) async fn resume_point(&self) -> Option<ResumePoint> {
         let point = ResumePoint::decode(&self.assignment.resume_point)?;
         let target = WriteTarget::placement(self.assignment.order.domain().domain, point.placement);
-        let (clock, paths, token) = (&self.context.clock, self.assignment.paths(), &self.token);
+        let clock = &self.context.clock;
+        let paths = self.assignment.paths();
+        let token = &self.token;
         tokio::select! {
             _ = self.context.write_queue.take(target, &paths) => {
                 tracing::info!(token, directory = point.dot_name, "resuming the copy of an earlier attempt");

@@ -62,7 +62,8 @@ impl LockspaceTask {
     async fn stay(&self, wanted: &mut watch::Receiver<Option<Wanted>>) {
         let mut joining: Option<BoxFuture<'_, Result<(), LeaseError>>> = None;
         // The last join's error stays in the report during the next join.
-        let (mut failure, mut join_at_ms) = (None, 0);
+        let mut failure = None;
+        let mut join_at_ms = 0;
         loop {
             let Some(now) = wanted.borrow_and_update().clone() else { return };
             let membership = self.daemon.membership(self.lockspace.domain).await;

@@ -53,9 +53,12 @@ impl Lockspaces {
     /// Runs until `leave` is cancelled and every lockspace that no VM needs is left. Losing the session changes nothing, because a host
     /// that is only cut off from the members must stay visible as alive.
     pub(super) async fn run(mut self, leave: CancellationToken) {
-        let (mut tasks, mut started, mut running) = (Tasks::new(), BTreeSet::new(), JoinSet::new());
+        let mut tasks = Tasks::new();
+        let mut started = BTreeSet::new();
+        let mut running = JoinSet::new();
         let mut inherited = self.data_dir.lockspaces();
-        let (mut assigned, mut latest) = (None, None);
+        let mut assigned = None;
+        let mut latest = None;
         loop {
             tokio::select! {
                 biased;
@@ -84,8 +87,11 @@ impl Lockspaces {
                 let now = wanted.get(domain).filter(|(same, _)| same == lockspace).map(|(_, now)| now.clone());
                 sender.send_if_modified(|old| std::mem::replace(old, now.clone()) != now);
                 if started.insert(*domain) {
-                    let (daemon, clock, outbox) = (self.daemon.clone(), self.clock.clone(), self.outbox.clone());
-                    let (desired, lockspace) = (self.desired.clone(), lockspace.clone());
+                    let daemon = self.daemon.clone();
+                    let clock = self.clock.clone();
+                    let outbox = self.outbox.clone();
+                    let desired = self.desired.clone();
+                    let lockspace = lockspace.clone();
                     let task = LockspaceTask { daemon, clock, outbox, desired, lockspace };
                     running.spawn(task.run(sender.subscribe()));
                 }

@@ -242,7 +242,8 @@ impl Supervisor {
         let has_valid_set = self.wanted.assignments.is_some();
         self.entries.retain(|token, entry| {
             let item = items.get(token.as_str());
-            let (named, stopped) = (item.is_some(), item.is_some_and(|item| item.stop));
+            let named = item.is_some();
+            let stopped = item.is_some_and(|item| item.stop);
             if !named || (stopped || entry.tenure != tenure) && entry.phase == Phase::Running {
                 entry.stop.cancel();
                 if entry.phase == Phase::Running {
@@ -351,7 +352,8 @@ impl Supervisor {
         match rejection {
             Rejection::Invalid(error) => {
                 tracing::error!(token, %error, "cannot parse an assignment");
-                let (name, version) = (&self.context.name, env!("CARGO_PKG_VERSION"));
+                let name = &self.context.name;
+                let version = env!("CARGO_PKG_VERSION");
                 let message = format!("worker {name} ({version}): invalid assignment: {error}");
                 report::failed(
                     Reason::AssignmentUnreadable,
@@ -367,9 +369,12 @@ impl Supervisor {
     }
 
     fn spawn(&mut self, message: &wire::Assignment, assignment: Assignment) {
-        let (token, root, is_release) = (message.token.clone(), assignment.order.domain(), assignment.is_release());
+        let token = message.token.clone();
+        let root = assignment.order.domain();
+        let is_release = assignment.is_release();
         if !is_release {
-            let (txn, attempt) = (assignment.txn.to_string(), assignment.attempt);
+            let txn = assignment.txn.to_string();
+            let attempt = assignment.attempt;
             tracing::info!(token, txn, attempt, domain = %root.domain, "starting an attempt");
         }
         let domain = self.domain(root.clone());

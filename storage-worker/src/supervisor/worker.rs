@@ -213,7 +213,8 @@ async fn readmit(data_dir: &Arc<dyn DataDir>, cluster: ClusterId, pool: Blocking
         return Ok(());
     }
     tracing::warn!(from = known, to = wanted, "readmitting this worker to another cluster because of --readmit");
-    let (data_dir, membership) = (Arc::clone(data_dir), Membership { cluster_id: wanted, epoch: 0 });
+    let data_dir = Arc::clone(data_dir);
+    let membership = Membership { cluster_id: wanted, epoch: 0 };
     let written = pool.run(move || data_dir.join(&membership)).await;
     Ok(written
         .unwrap_or_else(|source| Err(DataDirError::Io { action: "write", path: "worker.json".into(), source }))?)
@@ -286,7 +287,9 @@ impl Parts {
             let name = format!("worker/{}", data_dir.identity().worker);
             identity.set(PeerIdentity { cluster_id: membership.cluster_id, epoch: membership.epoch, name });
         }
-        let (tickets, progress, outbox) = (Tickets::default(), ProgressBoard::default(), Outbox::default());
+        let tickets = Tickets::default();
+        let progress = ProgressBoard::default();
+        let outbox = Outbox::default();
         let lock = data_dir.children_lock();
         let name = Arc::from(config.name.as_str());
         let settings = GatewaySettings {

@@ -86,7 +86,8 @@ impl Inspector {
         lock: ChildrenLock,
         reach: AllowedPaths,
     ) -> Self {
-        let (slots, reading) = (Arc::new(Semaphore::new(AT_ONCE)), Arc::new(Semaphore::new(READ_AT_ONCE)));
+        let slots = Arc::new(Semaphore::new(AT_ONCE));
+        let reading = Arc::new(Semaphore::new(READ_AT_ONCE));
         Self { processes, counters, lock, reach, slots, reading }
     }
 
@@ -244,7 +245,8 @@ impl Inspector {
     ) -> Result<DomainRoot, Refusal> {
         let target = target.ok_or_else(|| Refusal::new(Class::Invalid, Reason::BadRequest, "the domain is missing"))?;
         self.require_reach(&target.path)?;
-        let (pool, cluster) = (PoolId::from_uuid(id(pool, "pool")?), ClusterId::from_uuid(cluster));
+        let pool = PoolId::from_uuid(id(pool, "pool")?);
+        let cluster = ClusterId::from_uuid(cluster);
         let root = read_domain(target, PoolIdentity { pool, cluster, epoch }).map_err(bad_request)?;
         flaw_of_extents(&root).map_or(Ok(root), |flaw| Err(Refusal::new(Class::Invalid, Reason::BadRequest, flaw)))
     }

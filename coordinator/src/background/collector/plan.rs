@@ -68,7 +68,8 @@ pub fn plan(state: &State, clock_ms: u64) -> Plan {
     if state.is_suspended() {
         return plan;
     }
-    let (waiting, mut slots) = (state.waiting_garbage(), None);
+    let waiting = state.waiting_garbage();
+    let mut slots = None;
     for place in waiting.places() {
         // All garbage of a domain has the same deleters. Each directory outside a domain has its own.
         let reached = place

@@ -175,7 +175,8 @@ async fn run(mut client: Client, queue: &mut mpsc::Receiver<Waiting>, open: [&At
         open.store(true, Ordering::Relaxed);
     }
     let mut waiting = InFlight::default();
-    let (mut received, mut unsent) = (Vec::new(), VecDeque::new());
+    let mut received = Vec::new();
+    let mut unsent = VecDeque::new();
     loop {
         tokio::select! {
             message = answers.message() => match message? {

@@ -104,7 +104,8 @@ pub(crate) async fn run(core: Core) {
 async fn hold(core: &Core, id: NodeId, node: &MemberNode, last_election: &mut Option<Instant>) {
     let silence = &core.inner.leader_silence;
     silence.reset();
-    let (mut alone, mut logged) = (false, false);
+    let mut alone = false;
+    let mut logged = false;
     loop {
         let exited = tokio::select! {
             biased;

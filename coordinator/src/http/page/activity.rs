@@ -92,7 +92,8 @@ pub(super) fn progress(job: &v1::Job) -> Markup {
 /// The overview has only the waiting lock sets. The list's own page has the held ones after them.
 pub(super) fn locks(context: &Context, window: Window) -> Markup {
     let state = context.state;
-    let (held, waiting) = (state.locks_held(), state.locks.len() - state.locks_held());
+    let held = state.locks_held();
+    let waiting = state.locks.len() - state.locks_held();
     let total = if window.is_overview() { waiting } else { waiting + held };
     // Each scan ends at its last match, so a table without waiters is not read for the overview.
     let those = |is_held: bool| state.locks.values().filter(move |lock| lock.granted.is_some() == is_held);

@@ -70,7 +70,8 @@ pub(super) fn checks(context: &Context, window: Window) -> Markup {
 
 pub(super) fn figures(context: &Context) -> Markup {
     let report = context.report;
-    let (members, counts) = (&report.status.members, report.status.counts.unwrap_or_default());
+    let members = &report.status.members;
+    let counts = report.status.counts.unwrap_or_default();
     let reachable = members.iter().filter(|member| member.reachable).count();
     let provisioned = report.totals.values().map(|sums| sums.provisioned_bytes).fold(0, u64::saturating_add);
     let running = report.jobs.iter().filter(|job| job.state == "running").count();

@@ -120,7 +120,8 @@ pub(super) fn overview(context: &Context) -> Page {
 }
 
 pub(super) fn document(context: &Context, page: &Page) -> String {
-    let (status, version) = (&context.report.status, *ASSETS_VERSION);
+    let status = &context.report.status;
+    let version = *ASSETS_VERSION;
     let time = context.report.made.strftime("%Y-%m-%d %H:%M:%S UTC").to_string();
     let refresh = page.source.as_ref().map(|url| match url.as_str() {
         "" => RELOAD_SECONDS.to_string(),

@@ -84,7 +84,8 @@ impl Reporter {
         let status = cluster::status(&self.core).await;
         let mut jobs = self.jobs(|_| true).await;
         jobs.sort_by_key(|job| job.state != "running");
-        let (view, now_ms) = (self.core.view(), self.core.clock().now_ms());
+        let view = self.core.view();
+        let now_ms = self.core.clock().now_ms();
         let mut throughput = self.samples.borrow().clone();
         throughput.push(now_ms, total_rate(&jobs));
         let totals = domain_totals::recent(&self.core, &view.state);

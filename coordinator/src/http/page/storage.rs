@@ -44,7 +44,8 @@ pub(super) fn domains(context: &Context, window: Window) -> Markup {
 /// A list item with the domain's space. The mark on the bar is where the warning for low space starts.
 pub(super) fn capacity(context: &Context, row: &Domain) -> Markup {
     let domain = present::domain(context.state, row, &context.report.totals, context.now_ms);
-    let (total, free) = (domain.total_bytes, domain.known_free_bytes());
+    let total = domain.total_bytes;
+    let free = domain.known_free_bytes();
     let used = free.map_or(0, |free| total.saturating_sub(free));
     let is_low = free.is_some_and(|free| is_low(free.saturating_sub(domain.reserved_bytes), total));
     let blocked = domain.block.as_ref().map_or(0, |block| block.blocked_bytes).min(used);

@@ -159,8 +159,11 @@ impl DomainInventory {
                 if self.is_block
                     && let Ok(id) = name.parse::<PlacementId>()
                 {
-                    let (token, cluster) = (Token::adopted(id), Some(ClusterId::default()));
-                    let (domain, disk, txn) = (self.domain, DiskId::default(), TxnId::default());
+                    let token = Token::adopted(id);
+                    let cluster = Some(ClusterId::default());
+                    let domain = self.domain;
+                    let disk = DiskId::default();
+                    let txn = TxnId::default();
                     self.unknown.push((Placement { id, domain, disk, token, txn, cluster }, 0));
                 }
                 self.add_item("other", name, image.words.clone());
@@ -200,7 +203,8 @@ impl DomainInventory {
             Format::Qcow2 => (found.image_size, known.virtual_size),
         };
         if virtual_size > expected {
-            let (file_size, allocated_bytes) = (found.file_size, found.allocated_bytes);
+            let file_size = found.file_size;
+            let allocated_bytes = found.allocated_bytes;
             self.grown.push(GrownVolume { volume: known.id, virtual_size, file_size, allocated_bytes });
             let words = format!("disk {}: grown to {virtual_size} bytes after the backup", disk_label(state, disk));
             self.add_item("grown", &image.name, words);

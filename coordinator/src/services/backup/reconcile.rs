@@ -89,8 +89,8 @@ impl Reconciliation {
             })?;
             from.push(id);
         }
-        let (adopt, mut discard) =
-            (parse_ids(&request.adopt_placement_ids)?, parse_ids(&request.discard_placement_ids)?);
+        let adopt = parse_ids(&request.adopt_placement_ids)?;
+        let mut discard = parse_ids(&request.discard_placement_ids)?;
         // The request may be a repetition.
         discard.retain(|id| view.state.garbage.values().all(|row| row.placement != Some(*id)));
         Ok(Self { core, view, dry_run: request.dry_run, from, choices: Choices { adopt, discard } })
@@ -129,8 +129,10 @@ impl Reconciliation {
         if !self.dry_run {
             self.raise_epoch(&read).await?;
         }
-        let (mut recovery, mut adopted) = (Recovery::default(), 0);
-        let (domains, mut failed) = (read.len() as u64, 0);
+        let mut recovery = Recovery::default();
+        let mut adopted = 0;
+        let domains = read.len() as u64;
+        let mut failed = 0;
         for mut result in read {
             let domain = &result.domain;
             let report = match &mut result.outcome {
@@ -228,7 +230,8 @@ impl Reconciliation {
                 }
                 after = next;
             }
-            let (mut reading, worker) = (reading.finish(&self.view.state), (worker, address));
+            let mut reading = reading.finish(&self.view.state);
+            let worker = (worker, address);
             if is_final {
                 let differences = differences(&self.core, &self.view, domain, &worker).await?;
                 reading.add_differences(&self.view.state, domain, differences);
@@ -255,7 +258,8 @@ impl Reconciliation {
                     .hint("two clusters were restored from one backup: keep only one of them"));
             }
             // The report names the owner that was found.
-            (second.cluster, second.epoch) = (reading.cluster, reading.epoch);
+            second.cluster = reading.cluster;
+            second.epoch = reading.epoch;
             *reading = second;
             self.record_maps(domain, &reading.differences).await?;
             self.record_volumes(reading).await?;
@@ -320,7 +324,8 @@ impl Reconciliation {
     /// Returns the epoch that was written.
     async fn take_over(&self, domain: &Domain, worker: &WorkerAddress) -> Result<u64, Refusal> {
         let view = self.core.view();
-        let (cluster, epoch) = (view.state.cluster_id(), view.state.meta.epoch);
+        let cluster = view.state.cluster_id();
+        let epoch = view.state.meta.epoch;
         // Try the worker that read the domain first. It is alive even if raising the epoch has ended its session.
         let others = worker_call::owners(&view.state, domain).into_iter().filter(|other| other != worker);
         let workers = match domain.sanlock {
@@ -399,8 +404,10 @@ fn unread(domain: &Domain) -> v1::DomainReading {
 
 /// Reports a domain that was entering or leaving the catalog when the backup was made.
 fn left_out(domain: &Domain) -> v1::DomainReading {
-    let (path, local) = (domain.location.to_string(), matches!(domain.location, Location::File { local: true, .. }));
-    let (directory, local) = (shell_word(&format!("{path}/{}", domain.id)), if local { " --local" } else { "" });
+    let path = domain.location.to_string();
+    let local = matches!(domain.location, Location::File { local: true, .. });
+    let directory = shell_word(&format!("{path}/{}", domain.id));
+    let local = if local { " --local" } else { "" };
     let message = "the domain was being attached, detached or forgotten when the backup was made: it is removed from \
          the catalog after the release, and its storage is not changed";
     let hint = format!(

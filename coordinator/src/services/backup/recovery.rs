@@ -165,7 +165,8 @@ impl Recovery {
             candidates.first().map(|first| (!is_template(first), !is_known(first), first.placement.token))
         });
         loop {
-            let (count, mut failed) = (pending.len(), Vec::new());
+            let count = pending.len();
+            let mut failed = Vec::new();
             for candidates in std::mem::take(&mut pending) {
                 let report = recover(core, &candidates, &domains, chosen, dry_run).await?;
                 if report.state == "failed" {
@@ -218,7 +219,8 @@ fn rule_out_switched_from(candidates: &mut [Candidate]) {
     let Some((at, winner)) = candidates.iter().enumerate().rfind(|(_, found)| is_winner(found)) else { return };
     let problem = format!("the VM has switched to placement {}, which has its later writes", winner.placement.id);
     for older in candidates.iter_mut().take(at) {
-        (older.is_ruled_out, older.shown.problem) = (true, problem.clone());
+        older.is_ruled_out = true;
+        older.shown.problem = problem.clone();
     }
 }
 

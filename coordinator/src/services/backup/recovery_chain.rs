@@ -80,7 +80,8 @@ pub(crate) fn disk_rows(
         let mut row = volume_row(state, placement.disk, found)?;
         let is_overwritten = was_overwritten(state, &row, &chain);
         if is_overwritten {
-            (row.snapshot, row.overwritten) = (None, true);
+            row.snapshot = None;
+            row.overwritten = true;
         }
         if found.volume_id == top.volume_id {
             row.overwritten |= row.snapshot.take().is_some();
@@ -90,7 +91,8 @@ pub(crate) fn disk_rows(
         {
             // The storage does not record snapshot names.
             let name = with_suffix("recovered", row.id.to_string())?;
-            let (description, created_ms) = ("made after the backup".to_owned(), state.meta.clock_ms);
+            let description = "made after the backup".to_owned();
+            let created_ms = state.meta.clock_ms;
             row.snapshot = Some(Snapshot {
                 id: None,
                 name,
@@ -108,7 +110,8 @@ pub(crate) fn disk_rows(
     let mark_illegal = |row: &mut Volume, reason: &str| {
         let illegal_mark =
             IllegalMark { since_ms: state.meta.clock_ms, by: String::new(), reason: reason.to_owned().into() };
-        (row.legal, row.illegal_mark) = (false, Some(Box::new(illegal_mark)));
+        row.legal = false;
+        row.illegal_mark = Some(Box::new(illegal_mark));
     };
     if top.illegal
         && let Some(leaf) = volumes.last_mut()

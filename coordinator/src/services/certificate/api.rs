@@ -46,7 +46,8 @@ pub(crate) async fn renew_certificate(
     let old = tls::caller().ok_or_else(|| needs_tls("renewal"))?;
     let authority = authority(core)?;
     let view = Call::begin(core).read().await?;
-    let (state, level) = (&view.state, view.state.meta.feature_level);
+    let state = &view.state;
+    let level = view.state.meta.feature_level;
     // The holder cannot choose hosts: it gets only the one at which the cluster calls it.
     let addresses = addresses_of(state, &old.principal);
     if !request.address.is_empty() && !addresses.contains(&request.address.as_str()) {

@@ -114,9 +114,12 @@ pub(crate) async fn enroll(core: &Core, request: Request<v1::EnrollRequest>) -> 
     usable_token(&view.state, &hash)?;
     let authority = authority(core)?;
     let roles = roles_of(request.requests.iter().map(|signing| &signing.role))?;
-    let (mut keys, mut certificates, mut identities) = (blake3::Hasher::new(), Vec::new(), Vec::new());
+    let mut keys = blake3::Hasher::new();
+    let mut certificates = Vec::new();
+    let mut identities = Vec::new();
     for (role, signing) in roles.into_iter().zip(&request.requests) {
-        let (principal, key) = (Principal::new(role, &request.name)?, tls::requested_key(&signing.request_pem)?);
+        let principal = Principal::new(role, &request.name)?;
+        let key = tls::requested_key(&signing.request_pem)?;
         keys.update(role.to_string().as_bytes()).update(&key);
         let (certificate, identity) = authority.sign(&key, &principal, &request.hosts, tls::LIFETIME_DEFAULT)?;
         certificates.push(facts_of(&certificate, view.state.meta.feature_level));

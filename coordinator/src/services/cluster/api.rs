@@ -165,7 +165,8 @@ pub(crate) async fn issue_request_id(
 async fn change(core: &Core, change: Change) -> Result<v1::ChangeMembershipResponse, Refusal> {
     let changed = membership::change(core, change).await?;
     let leadership = core.leadership().borrow().clone();
-    let (mut voters, mut leader) = (changed.voters, changed.leader);
+    let mut voters = changed.voters;
+    let mut leader = changed.leader;
     if voters.is_empty() {
         let known = leadership.raft_members.values().filter(|raft_member| raft_member.voter);
         voters = known.map(|raft_member| raft_member.node.name.clone()).collect();
@@ -302,7 +303,8 @@ fn checks(
     if !has_quorum {
         let message = format!("no leader confirmed this status: it comes from member {answered_by} and may be stale");
         let votes = |member: &&v1::Member| member.reachable && member.role != "learner" && !is_pending(member);
-        let (needed, there) = (voters / 2 + 1, members.iter().filter(votes).count());
+        let needed = voters / 2 + 1;
+        let there = members.iter().filter(votes).count();
         let hint = if there >= needed {
             format!(
                 "{there} of {voters} voters are reachable, which is enough to elect a leader; retry in a few \

@@ -13,7 +13,8 @@ pub(super) fn sanlock_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     if lockspaces.is_empty() {
         return;
     }
-    let (mut failed, mut unguarded) = (Vec::new(), Vec::new());
+    let mut failed = Vec::new();
+    let mut unguarded = Vec::new();
     for worker in state.workers.values().filter(|worker| worker.is_live()) {
         let name = &worker.identity.name;
         let own = || lockspaces.iter().filter(|lockspace| worker.owns_path(lockspace.path));

@@ -56,7 +56,9 @@ fn storages<'a>(state: &'a State, totals: &DomainTotals) -> Vec<Storage<'a>> {
         let sum = found.entry(key).or_default();
         let unallocated = totals.get(&domain.id).map_or(0, |totals| totals.unallocated_bytes);
         sum.domains.push(domain.name.as_str());
-        (sum.is_block, sum.total_bytes, sum.free_bytes) = (domain.block.is_some(), space.total_bytes, space.free_bytes);
+        sum.is_block = domain.block.is_some();
+        sum.total_bytes = space.total_bytes;
+        sum.free_bytes = space.free_bytes;
         sum.reserved_bytes = sum.reserved_bytes.saturating_add(space.reserved_bytes);
         sum.unallocated_bytes = sum.unallocated_bytes.saturating_add(unallocated);
     }
@@ -74,7 +76,8 @@ pub(super) fn space_checks(
     totals: &DomainTotals,
     checks: &mut Vec<v1::HealthCheck>,
 ) -> Vec<v1::HealthCheck> {
-    let (mut low, mut overcommitted) = (Vec::new(), Vec::new());
+    let mut low = Vec::new();
+    let mut overcommitted = Vec::new();
     for mut found in storages(state, totals) {
         found.domains.sort_unstable();
         let (subject, hint) = found.subject_and_hint();

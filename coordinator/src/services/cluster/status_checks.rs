@@ -66,7 +66,8 @@ pub(super) fn mount_notices(state: &State) -> Vec<v1::HealthCheck> {
 fn maintenance(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let all = state.domains.values().filter_map(|domain| {
         let DomainState::Maintenance(at) = &domain.state else { return None };
-        let (since, by) = (ago(state, at.since_ms), attribution(&at.by, &at.reason));
+        let since = ago(state, at.since_ms);
+        let by = attribution(&at.by, &at.reason);
         let message = format!("domain {} was put into maintenance {since} {by}", domain.name);
         Some((message, format!("sdm domain activate {}", domain.name)))
     });
@@ -77,7 +78,8 @@ fn drained(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let all = state.workers.values().filter_map(|worker| {
         let draining = worker.draining.as_ref()?;
         let left = plural(state.attempts_of(worker.identity.id).count(), "assignment");
-        let (since, by) = (ago(state, draining.since_ms), attribution(&draining.by, &draining.reason));
+        let since = ago(state, draining.since_ms);
+        let by = attribution(&draining.by, &draining.reason);
         let name = &worker.identity.name;
         let message = format!("worker {name} was drained {since} {by}; it has {left} left");
         Some((message, format!("sdm worker undrain {name}")))
@@ -110,7 +112,8 @@ fn unfenced(state: &State, checks: &mut Vec<v1::HealthCheck>) {
 fn fencing(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let all = state.fencing_txns().filter_map(|txn| {
         let fencing = txn.fencing.as_ref()?;
-        let (worker, since) = (state.worker_label(fencing.worker), ago(state, fencing.since_ms));
+        let worker = state.worker_label(fencing.worker);
+        let since = ago(state, fencing.since_ms);
         let message = format!(
             "transaction {} ({}) is waiting for worker {worker}, which was lost {since} and may still be \
                  writing in place",
@@ -128,7 +131,8 @@ fn fencing(state: &State, checks: &mut Vec<v1::HealthCheck>) {
 }
 
 fn audits(state: &State, checks: &mut Vec<v1::HealthCheck>) {
-    let (mut orphans, mut lost) = (Vec::new(), Vec::new());
+    let mut orphans = Vec::new();
+    let mut lost = Vec::new();
     for domain in state.domains.values().filter(|domain| !domain.state.is_hidden()) {
         let (name, Some(last)) = (&domain.name, &domain.last_audit) else { continue };
         if last.counts.orphans > 0 {

@@ -10,7 +10,8 @@ use sdm_state::runs;
 
 pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let unfenced = runs::lost_sides(state).map(|(run, side)| {
-        let (vm, host) = (runs::vm_label(&run.name), state.worker_label(side.worker));
+        let vm = runs::vm_label(&run.name);
+        let host = state.worker_label(side.worker);
         let message = format!("VM {vm} may still run on the lost host {host}, so it cannot start elsewhere yet");
         (message, runs::lost_hint(state, run).unwrap_or_default())
     });
@@ -18,7 +19,8 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     for (code, is_frozen) in [(Reason::GuestPaused, false), (Reason::GuestFrozen, true)] {
         let halted = state.runs.values().filter_map(|run| {
             let condition = runs::condition(state, run).filter(|condition| condition.is_frozen() == is_frozen)?;
-            let (vm, host) = (runs::vm_label(&run.name), state.worker_label(run.worker()));
+            let vm = runs::vm_label(&run.name);
+            let host = state.worker_label(run.worker());
             Some((format!("VM {vm} on host {host} {}", condition.text()), condition.hint(state, run)))
         });
         push_warnings(checks, code, halted.collect());

@@ -122,7 +122,10 @@ pub(crate) async fn clone_disk(core: &Core, request: v1::CloneDiskRequest) -> Re
             return Ok(Spec::CloneLinked { disk: disk.id, snapshot, name, description });
         }
         let to = resolve::domain_of(state, disk)?.id;
-        let (format, preallocated, collapse, template) = (None, false, true, false);
+        let format = None;
+        let preallocated = false;
+        let collapse = true;
+        let template = false;
         let disk = disk.id;
         Ok(Spec::CopyDisk { disk, snapshot, name, description, to, format, preallocated, collapse, template })
     };

@@ -31,7 +31,8 @@ pub(crate) async fn create_disk(core: &Core, request: v1::CreateDiskRequest) -> 
     let name = resolve::new_name(&request.name)?;
     let format = format_of(request.format)?;
     let size = rounded(request.size)?;
-    let (preallocated, description) = (request.preallocate, description(request.description)?);
+    let preallocated = request.preallocate;
+    let description = description(request.description)?;
     let mut hash = RequestHash::of("disk-create")
         .text("name", name.as_str())
         .text("domain", &request.domain)
@@ -111,8 +112,8 @@ async fn import_increment(core: &Core, request: v1::ImportDiskRequest) -> Result
 
 pub(crate) async fn export_disk(core: &Core, request: v1::ExportDiskRequest) -> Result<MutationResult, Refusal> {
     let mut hash = RequestHash::of("disk-export").text("disk", &request.disk);
-    let (is_partial, backing_format) =
-        (request.ranges || !request.since.is_empty(), format_if_any(request.backing_format)?);
+    let is_partial = request.ranges || !request.since.is_empty();
+    let backing_format = format_if_any(request.backing_format)?;
     let format = if is_partial {
         Some(if request.ranges { Format::Raw } else { Format::Qcow2 })
     } else {

@@ -32,7 +32,8 @@ use sdm_state::tables::txn::gc_spec::GarbageOrder;
 pub(crate) async fn create_domain(core: &Core, request: v1::CreateDomainRequest) -> Result<MutationResult, Refusal> {
     let name = resolve::new_name(&request.name)?;
     check_domain_path(&request.path)?;
-    let (path, local) = (request.path, request.local);
+    let path = request.path;
+    let local = request.local;
     if is_device_path(&path) {
         let message = format!("{path} is among the devices in /dev, but a file domain needs a directory");
         let hint = format!("for a block domain on a LUN: sdm domain create {name} --device {}", shell_word(&path));

@@ -128,7 +128,8 @@ impl DomainCheck {
         };
         // The empty batch checks the domain's own files.
         let own_files = (!self.lists_verified).then(Vec::new);
-        let (mut last_worker, mut reported) = (None, BTreeSet::new());
+        let mut last_worker = None;
+        let mut reported = BTreeSet::new();
         for batch in own_files.into_iter().chain(self.batches()) {
             // Use the current catalog for each batch, so that a long check does not compare stale rows with the
             // storage.
@@ -174,7 +175,8 @@ impl DomainCheck {
     }
 
     fn batches(&self) -> Vec<Vec<DiskId>> {
-        let (view, most) = (self.core.view(), if self.hash { BATCH_HASHED } else { BATCH });
+        let view = self.core.view();
+        let most = if self.hash { BATCH_HASHED } else { BATCH };
         let placement = |disk: &DiskId| Some(view.state.disks.get(disk)?.placement);
         worker_call::call_batches(&view.state, self.disks.iter().copied(), most, placement)
     }
@@ -190,8 +192,9 @@ impl DomainCheck {
             ..Default::default()
         };
         let of_volume = |((placement, volume), words): ((PlacementId, VolumeId), String)| {
-            let (placement_id, volume_id, reason) =
-                (placement.to_string(), volume.to_string(), Reason::RecordWrong.into());
+            let placement_id = placement.to_string();
+            let volume_id = volume.to_string();
+            let reason = Reason::RecordWrong.into();
             let finding = wire::PlacementFinding { placement_id, volume_id, reason, words, ..Default::default() };
             present_finding(&before.state, &after.state, finding)
         };

@@ -57,7 +57,8 @@ pub(super) fn volume_checks(
     let Some(disk) = before.disks.get(&disk) else { return Vec::new() };
     let is_written = before.attachments_of(disk.id).any(|at| at.access == Access::Write);
     let check = |row: &Volume| {
-        let (id, found) = (row.id.to_string(), found_digest(answer, row));
+        let id = row.id.to_string();
+        let found = found_digest(answer, row);
         // A finding without a volume ends the check of the placement, so it applies to those that were not read yet.
         let damages =
             |volume: &str, reason: &String| (volume == id || volume.is_empty() && found.is_none()) && is_damage(reason);

@@ -233,7 +233,9 @@ pub(super) fn attached(
 }
 
 pub(super) fn inspection(state: &State, request: &v1::AttachDomainRequest, id: DomainId) -> wire::InspectDomainRequest {
-    let (domain_id, path, local) = (id.to_string(), request.path.clone(), request.local);
+    let domain_id = id.to_string();
+    let path = request.path.clone();
+    let local = request.local;
     wire::InspectDomainRequest {
         domain: Some(wire::DomainTarget {
             domain_id,
@@ -299,7 +301,8 @@ pub(super) async fn read_catalog(
                     changed.iter().map(|(disk, why)| format!("disk {disk} would be {effect}: {why}")).collect();
                 // Below that level, a domain with a catalog is attached as before. Any other is refused by the state.
                 let may_adopt = state.meta.feature_level >= LEVEL_8 || blake3.is_none();
-                let (blake3, adopts) = (blake3.unwrap_or_default(), rereads || (page.needs_adoption && may_adopt));
+                let blake3 = blake3.unwrap_or_default();
+                let adopts = rereads || (page.needs_adoption && may_adopt);
                 return Ok(FoundCatalog { catalog, blake3, warnings, adopts, layout, worker: (worker, address) });
             }
             // Every worker that sees the domain would say the same, and one that does not see it would hide this.

@@ -65,7 +65,8 @@ pub(crate) async fn joined_workers(
     // A host whose id was not released joins when that id has expired, and after up to six more I/O timeouts.
     let seconds = sanlock.host_dead_s() + 6 * u64::from(sanlock.io_timeout_s);
     let deadline = Instant::now() + Duration::from_secs(seconds);
-    let (name, mut applied) = (&domain.name, core.watch());
+    let name = &domain.name;
+    let mut applied = core.watch();
     let hint = format!(
         "check sanlock on the workers (sdm domain show {name}), and repeat the command; to work without leases: \
          `sdm backup reconcile --release --without {name}`, `sdm domain sanlock disable {name}`, and repeat the command"

@@ -84,7 +84,9 @@ fn present(fate: ImageFate, mut image: OvirtImage) -> v1::SurveyedImage {
     let disk = match fate.disk {
         Ok(disk) => disk,
         Err(problem) => {
-            let (entry, state, alias) = (image.name, "skipped".to_owned(), image.alias);
+            let entry = image.name;
+            let state = "skipped".to_owned();
+            let alias = image.alias;
             return v1::SurveyedImage { entry, state, problem, alias, ..Default::default() };
         }
     };

@@ -88,7 +88,8 @@ fn add_block_storage(state: &State, domain: &Domain, explanation: &mut v1::Expla
     }
     explanation.add_fact("volume slots", storage.slots_text());
     for space in storage.blocked_space.iter().take(NAMED_MAX) {
-        let (amount, age) = (space.amount_text(), age_text(space.age_ms));
+        let amount = space.amount_text();
+        let age = age_text(space.age_ms);
         explanation.add_fact("blocked space", format!("{amount}, for {age}: {}", space.cause));
         explanation.ways_out.push(suggestion_from(&space.hint));
     }

@@ -47,7 +47,8 @@ pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
 /// Adds the deleted disk, and how to restore it or why that is not possible.
 fn add_restore_options(state: &State, garbage: &Garbage, explanation: &mut v1::Explanation) {
     let Some(kept) = &garbage.trash else { return };
-    let (id, disk) = (garbage.id, &kept.disk);
+    let id = garbage.id;
+    let disk = &kept.disk;
     explanation.add_fact("disk", format!("{}, id {}", disk.name, disk.id));
     match state.restorable(garbage) {
         Err(refusal) => explanation.add_fact("no way back", refusal.message),
@@ -61,7 +62,8 @@ fn add_restore_options(state: &State, garbage: &Garbage, explanation: &mut v1::E
 
 /// Adds why the garbage is not deleted yet: a hold, its retention time, or a blocker.
 fn add_deletion_blockers(state: &State, garbage: &Garbage, explanation: &mut v1::Explanation) {
-    let (id, left_ms) = (garbage.id, garbage.due_ms.saturating_sub(state.meta.clock_ms));
+    let id = garbage.id;
+    let left_ms = garbage.due_ms.saturating_sub(state.meta.clock_ms);
     if left_ms > 0 {
         explanation.add_fact("kept for", format!("{} s more", left_ms.div_ceil(1000)));
     }

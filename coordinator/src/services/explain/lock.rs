@@ -92,7 +92,8 @@ fn owner_txn(lock: &LockSet) -> Option<sdm_proto::ids::TxnId> {
 fn add_txn_owner(state: &State, lock: &LockSet, txn: Option<&Txn>, explanation: &mut v1::Explanation) {
     let Some(txn) = txn else { return };
     explanation.chain = chain_of_txn(state, txn, if lock.granted.is_some() { "held for" } else { "asked for by" });
-    let (id, abort) = (txn.id, format!("sdm txn abort {}", txn.id));
+    let id = txn.id;
+    let abort = format!("sdm txn abort {}", txn.id);
     if matches!(txn.phase, Phase::Waiting { .. }) {
         return explanation.suggest("abort the waiting transaction; it has changed nothing yet", abort);
     }

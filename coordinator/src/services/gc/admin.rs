@@ -188,7 +188,8 @@ pub(crate) async fn apply_collection_plan(
     core: &Core,
     request: v1::ApplyCollectionPlanRequest,
 ) -> Result<MutationResult, Refusal> {
-    let (plan, skip_changed) = (request.id, request.skip_changed);
+    let plan = request.id;
+    let skip_changed = request.skip_changed;
     let hash = RequestHash::of("gc-apply").number("id", plan).flag("skip-changed", skip_changed);
     let mutation = Mutation::parse(request.header, hash)?;
     mutation.begin(core, |_| Ok(Spec::Garbage(GarbageOrder::ApplyPlan { plan, skip_changed }))).await

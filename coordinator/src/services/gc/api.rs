@@ -32,7 +32,8 @@ pub(crate) async fn list_garbage(
 ) -> Result<v1::ListGarbageResponse, Refusal> {
     let page = Page::<Token>::parse("garbage", request.page.as_ref())?;
     let kind = admin::kind_of(&request.kind)?;
-    let (filter, no_labels) = (LabelFilter::parse(&request.label_filter)?, Labels::new());
+    let filter = LabelFilter::parse(&request.label_filter)?;
+    let no_labels = Labels::new();
     let view = Call::begin(core).read().await?;
     let state = &view.state;
     let domain = admin::domain_of(state, &request.domain)?;

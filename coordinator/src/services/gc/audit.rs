@@ -145,7 +145,9 @@ impl Scan {
         let differences = records::differences(&self.core, &self.before, &self.domain, &worker).await?;
         // This view is newer than the second listing, so it knows every transaction that started before the listing.
         let view = Call::begin(&self.core).read().await?;
-        let (before, after, domain) = (Arc::clone(&self.before), Arc::clone(&view), self.domain.clone());
+        let before = Arc::clone(&self.before);
+        let after = Arc::clone(&view);
+        let domain = self.domain.clone();
         let items = second.len().max(view.state.volumes.len());
         let compare =
             move || AuditFindings::compare(&before.state, &after.state, &domain, &first, &second, &differences);

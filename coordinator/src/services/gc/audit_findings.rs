@@ -300,7 +300,8 @@ impl AuditFindings {
             let volumes: Vec<&Volume> = trash.volumes.iter().collect();
             for (name, evidence) in lost_parts(trash.placement.id, &volumes) {
                 let evidence = format!("{evidence}; the disk is in the trash ({})", row.id);
-                let (disk_id, disk) = (trash.disk.id.to_string(), trash.disk.name.to_string());
+                let disk_id = trash.disk.id.to_string();
+                let disk = trash.disk.name.to_string();
                 let hint = format!("to delete what remains: sdm gc trash purge {}", row.id);
                 self.record(v1::AuditFinding {
                     kind: "lost".to_owned(),

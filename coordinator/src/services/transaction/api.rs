@@ -149,7 +149,8 @@ pub(crate) async fn abort_transaction(
         let would = abort_effects(state, row);
         return Ok(v1::AbortTransactionResponse { transaction: Some(shown(state, txn)?), would });
     }
-    let (call, abort) = (Call::begin(core), Command::Abort { txn, reason: attributed(request.reason) });
+    let call = Call::begin(core);
+    let abort = Command::Abort { txn, reason: attributed(request.reason) };
     let mut view = call.propose(abort.clone()).await?.view;
     if is_being_cancelled(&view.state, txn) {
         let ended = async {
@@ -179,7 +180,8 @@ async fn try_another_worker(
             .hint("pass the token of the transaction's transfer")
     })?;
     let call = Call::begin(core);
-    let (mut view, mut would) = (call.read().await?, Vec::new());
+    let mut view = call.read().await?;
+    let mut would = Vec::new();
     // The client repeats its request, so one that changes nothing must not reach the log.
     if view.state.can_try_another_worker(txn, token) {
         if request.dry_run {

@@ -88,7 +88,8 @@ enum Event {
 impl TransactionWatch {
     /// The transaction must exist in this member's state.
     pub(crate) fn new(core: Core, progress: ProgressReader, id: TxnId) -> Self {
-        let (changes, now) = (core.watch_row(Touched::Txn(id)), Instant::now());
+        let changes = core.watch_row(Touched::Txn(id));
+        let now = Instant::now();
         let heartbeat_at = now + HEARTBEAT_INTERVAL;
         let caller = tls::caller();
         Self { core, progress, caller, id, changes, shown: None, asking: None, ask_at: now, heartbeat_at, ended: false }
@@ -173,7 +174,8 @@ impl TransactionWatch {
                 return;
             }
         };
-        let (progress, whole) = (self.progress.clone(), present::whole_progress(state, txn));
+        let progress = self.progress.clone();
+        let whole = present::whole_progress(state, txn);
         self.asking = Some(Box::pin(async move { progress.ask(questions).await.remove(&token).map(whole) }));
     }
 

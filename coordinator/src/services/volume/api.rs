@@ -23,7 +23,8 @@ pub(crate) async fn get_volume(core: &Core, request: v1::GetVolumeRequest) -> Re
     let view = Call::begin(core).read().await?;
     let state = &view.state;
     let volume = resolve::volume(state, &request.volume)?;
-    let (shown, places) = (present::volume(state, volume), present::places(state, volume));
+    let shown = present::volume(state, volume);
+    let places = present::places(state, volume);
     Ok(v1::GetVolumeResponse { volume: Some(shown), places, revision: state.applied_index() })
 }
 

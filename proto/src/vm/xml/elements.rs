@@ -86,7 +86,9 @@ pub fn device_reference(device: &str) -> String {
 /// An external snapshot. It excludes all other devices by name, because libvirt would create files for them.
 pub fn snapshot(devices: &[String], leaves: &[(String, StableVolume)]) -> String {
     let included = leaves.iter().map(|(device, leaf)| {
-        let (name, format, source) = (escape(device), format_name(leaf), source(leaf).concat());
+        let name = escape(device);
+        let format = format_name(leaf);
+        let source = source(leaf).concat();
         let (kind, _) = kind(Some(leaf));
         format!("<disk name='{name}' snapshot='external' type='{kind}'><driver type='{format}'/>{source}</disk>")
     });

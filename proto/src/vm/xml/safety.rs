@@ -31,8 +31,8 @@ fn fault(disk: Node<'_, '_>) -> Option<(&'static str, &'static str)> {
     let has = |name| child(disk, name).is_some();
     let mut sources = layers.iter().filter_map(|layer| child(*layer, "source"));
     let writes = !definition::is_read_only(disk);
-    let (is_block, driver) =
-        (child_attribute(disk, "source", "dev").is_some(), |name| child_attribute(disk, "driver", name));
+    let is_block = child_attribute(disk, "source", "dev").is_some();
+    let driver = |name| child_attribute(disk, "driver", name);
     Some(if !layers.iter().any(is_stable) {
         return None;
     } else if !is_stable(&disk) {

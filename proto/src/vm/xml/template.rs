@@ -96,7 +96,8 @@ impl Template {
         edits.extend(old_leases(root));
         let mut used = device_names(root);
         let ours = devices(root, "disk").filter(|element| matches!(named_disk(*element), Ok(Some(_))));
-        let (mut leases, relabels) = (Vec::new(), definition::relabels(&self.text));
+        let mut leases = Vec::new();
+        let relabels = definition::relabels(&self.text);
         for (element, disk) in ours.zip(disks) {
             fill_disk(&mut edits, element, disk, &mut used, relabels);
             let needs_lease = disk.leased && !definition::is_read_only(element);
@@ -210,6 +211,7 @@ pub fn medium_element(xml: &str, device: &str, chain: &[StableVolume]) -> Option
         .collect();
     // This makes libvirt refuse a drive that would read a LUN through the page cache.
     let cache = if chain.iter().any(|layer| layer.block) { " cache='none'" } else { "" };
-    let (kind, layers) = (elements::kind(chain.last()).0, elements::layers(chain, cache).concat());
+    let kind = elements::kind(chain.last()).0;
+    let layers = elements::layers(chain, cache).concat();
     Some(format!("<disk type='{kind}' device='cdrom'>{layers}{kept}</disk>"))
 }

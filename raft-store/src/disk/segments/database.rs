@@ -83,7 +83,8 @@ struct Writer {
 impl Writer {
     fn at_end_of(number: u64, segment: segment::OpenSegment) -> Self {
         let segment::OpenSegment { file, end, room, next_record } = segment;
-        let (file, buffer) = (Arc::new(file), Vec::new());
+        let file = Arc::new(file);
+        let buffer = Vec::new();
         Writer { file, number, end, room, record: next_record, buffer, failed: false }
     }
 }
@@ -107,7 +108,8 @@ impl SegmentDatabase {
         if let Some((expected, _)) = (oldest..).zip(&needed).find(|(expected, found)| expected != *found) {
             return Err(segment::missing(expected));
         }
-        let (mut index, mut files) = (Index::new(oldest), BTreeMap::new());
+        let mut index = Index::new(oldest);
+        let mut files = BTreeMap::new();
         let mut last = None;
         let mut follows = None;
         for number in needed {
@@ -191,7 +193,8 @@ impl SegmentDatabase {
             carried.put(key.bytes(), window.read(*segment, &file, place)?);
         }
         let number = writer.number + 1;
-        let (oldest, first_record) = (oldest.unwrap_or(number), writer.record);
+        let oldest = oldest.unwrap_or(number);
+        let first_record = writer.record;
         let head = Head { number, oldest, first_record, made_bytes: 0, version: VERSION };
         failpoint::hit("log.segment.before")?;
         let begun = Writer::at_end_of(number, segment::create(&self.dir, head, &carried)?);
@@ -250,10 +253,12 @@ struct Window {
 impl Window {
     /// Reads a value and reads ahead, because the next value usually follows it.
     fn read(&mut self, segment: u64, file: &File, place: &Place) -> io::Result<&[u8]> {
-        let (offset, length) = (u64::from(place.offset), place.length as usize);
+        let offset = u64::from(place.offset);
+        let length = place.length as usize;
         let end = offset + u64::from(place.length);
         if segment != self.segment || offset < self.start || end > self.start + self.bytes.len() as u64 {
-            (self.segment, self.start) = (segment, offset);
+            self.segment = segment;
+            self.start = offset;
             self.bytes.resize(length.max(SCAN_BYTES), 0);
             let mut filled = 0;
             while filled < length {

@@ -126,7 +126,8 @@ impl Index {
 
     /// Returns the oldest segment that must be kept if at most `most` pairs are copied forward, and those pairs.
     pub(super) fn carried(&self, most: usize) -> (Option<u64>, Vec<(Key, u64, Place)>) {
-        let (mut pairs, mut oldest) = (0, None);
+        let mut pairs = 0;
+        let mut oldest = None;
         for (segment, live) in &self.live {
             if pairs + live > most {
                 oldest = Some(*segment);

@@ -136,7 +136,8 @@ pub(super) fn read(
     if (bytes.len() as u64) < head.made_bytes {
         return Err(damaged(number, bytes.len()));
     }
-    let (mut at, mut record) = (HEAD_BYTES, head.first_record);
+    let mut at = HEAD_BYTES;
+    let mut record = head.first_record;
     let mut room = bytes.len() as u64;
     while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
         let Some(changes) = read_record(rest, number, record) else {

@@ -131,7 +131,8 @@ impl State {
     }
 
     fn hang_message(&self, attempt: &Attempt) -> String {
-        let (token, worker) = (attempt.token, self.worker_label(attempt.worker));
+        let token = attempt.token;
+        let worker = self.worker_label(attempt.worker);
         let since = if attempt.unreachable_since_ms > 0 { attempt.unreachable_since_ms } else { attempt.assigned_ms };
         let seconds = self.meta.clock_ms.saturating_sub(since) / 1000;
         if attempt.unreachable_since_ms > 0 {
@@ -168,7 +169,8 @@ impl State {
     fn forget_finished(&mut self, most: usize) {
         self.forget_finished_noops(most);
         let settings = &self.meta.settings;
-        let (window, keep) = (settings.request_window_ms, settings.finished_txns_max);
+        let window = settings.request_window_ms;
+        let keep = settings.finished_txns_max;
         for _ in 0..most {
             let unfinished = self.index.open_txns.len() + self.index.finished_noops.len();
             let finished = self.txns.len().saturating_sub(unfinished) as u64;

@@ -339,7 +339,8 @@ impl State {
         self.drop_checkpoint(Owner::Job(id));
         let Some(job) = self.jobs.get(&id) else { return };
         self.index.contents.unpromise(job);
-        let (txn, old) = (job.txn, job.work.clone());
+        let txn = job.txn;
+        let old = job.work.clone();
         self.touch(Touched::Txn(txn));
         self.index_work(Owner::Job(id), Some(old), None);
         self.jobs.remove(&id);

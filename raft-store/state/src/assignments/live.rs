@@ -86,7 +86,8 @@ impl State {
                 order.recorded = recorded_checksums(self, txn, order.repeated);
             }
             LiveForm::SnapshotByCommit { .. } => {
-                (order.freeze, order.refuses_paused) = (true, true);
+                order.freeze = true;
+                order.refuses_paused = true;
                 order.recorded = recorded_checksums(self, txn, order.repeated);
             }
             LiveForm::Vm(VmChange::Stop { force, .. }) => order.force = *force,

@@ -62,10 +62,12 @@ impl State {
         // The names derive from the cluster that created what is deleted.
         let cluster = garbage.cluster.unwrap_or_else(|| self.cluster_id());
         if garbage.is_deleted_domain() {
-            let (dot_name, emptied) = (id.dot_name(cluster), garbage.emptied);
+            let dot_name = id.dot_name(cluster);
+            let emptied = garbage.emptied;
             return Some(Order::FormatDomain(FormatDomain { domain, dot_name, unknown_names_too: false, emptied }));
         }
-        let (dot_name, deletion_dot_name) = (garbage.made_by.dot_name(cluster), id.dot_name(cluster));
+        let dot_name = garbage.made_by.dot_name(cluster);
+        let deletion_dot_name = id.dot_name(cluster);
         let token = garbage.made_by.to_string();
         if place.whole_domain {
             return Some(Order::DeleteDomain(DeleteDomain { domain, dot_name, token, deletion_dot_name }));

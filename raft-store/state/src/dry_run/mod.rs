@@ -118,7 +118,9 @@ impl State {
             let extents = block_space::room_for(&needs).extents;
             placement.reserved_bytes = block::layout(self, domain).map_or(0, |layout| layout.bytes_of(extents));
         }
-        let (summary, objects, locks) = (plan.summary, plan.objects, plan.locks);
+        let summary = plan.summary;
+        let objects = plan.objects;
+        let locks = plan.locks;
         Ok(PlanShown { summary, objects, locks, steps, placements, log_entries, waits_for, warnings })
     }
 
@@ -154,8 +156,8 @@ impl State {
                 (step("read parts of the chain, and send them to the client"), Vec::new(), 2)
             }
             Spec::ExportChain { disk, snapshot, format, .. } => {
-                let (layers, bytes) =
-                    (self.seen_chain(*disk, *snapshot).len(), self.exported_bytes(*disk, *snapshot, *format));
+                let layers = self.seen_chain(*disk, *snapshot).len();
+                let bytes = self.exported_bytes(*disk, *snapshot, *format);
                 let source = if layers == 1 { "the volume".to_owned() } else { format!("{layers} layers") };
                 let step = match self.export_conversion(*disk, *snapshot, *format).map(|format| format.as_str()) {
                     Some(format) => format!(
@@ -289,7 +291,8 @@ fn placement_shown(blueprint: &Blueprint) -> PlacementShown {
 /// Describes a layer. New volumes have no id until the transaction begins.
 fn layer_words(layer: &Layer) -> String {
     let row = &layer.volume;
-    let (format, size) = (row.format.as_str(), row.virtual_size);
+    let format = row.format.as_str();
+    let size = row.virtual_size;
     let kind = if row.preallocated { "preallocated " } else { "" };
     match &layer.from {
         LayerSource::Link => format!("link of {format} volume {}", row.id),

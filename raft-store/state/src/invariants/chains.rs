@@ -107,7 +107,9 @@ fn stages_commit_together(state: &State, violations: &mut Vec<String>) {
             txn.built.is_empty()
         };
         if !fine {
-            let (id, word, stage) = (txn.id, txn.phase.as_str(), txn.stage());
+            let id = txn.id;
+            let word = txn.phase.as_str();
+            let stage = txn.stage();
             violations.push(format!("transaction {id} is {word} at stage {stage} with {} built", txn.built.len()));
         }
         for built in &txn.built {

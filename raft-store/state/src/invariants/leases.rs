@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 pub(super) fn check(state: &State, violations: &mut Vec<String>) {
     let mut host_ids = BTreeSet::new();
     for worker in state.workers.values() {
-        let (name, id) = (&worker.identity.name, worker.host_id);
+        let name = &worker.identity.name;
+        let id = worker.host_id;
         if id > HOST_ID_MAX || (id > 0 && !host_ids.insert(id)) {
             violations.push(format!("worker {name} has host id {id}, which is out of range or shared"));
         }

@@ -126,7 +126,8 @@ impl State {
         }
         let file_most = most.saturating_mul(FILE_SHARE);
         if volume.file_size > file_most || volume.allocated_bytes > file_most {
-            let (file, allocated) = (volume.file_size, volume.allocated_bytes);
+            let file = volume.file_size;
+            let allocated = volume.allocated_bytes;
             return Err(format!("has a file of {file} bytes, {allocated} allocated; the limit is {file_most}"));
         }
         if let Some(snapshot) = &volume.snapshot {
@@ -180,7 +181,8 @@ impl State {
             return Err(format!("has a chain of {} volumes; the allowed range is 1 to {most}", disk.volumes.len()));
         }
         let mut parent: Option<&Volume> = None;
-        let (mut snapshots, mut snapshot_ids) = (BTreeSet::new(), BTreeSet::new());
+        let mut snapshots = BTreeSet::new();
+        let mut snapshot_ids = BTreeSet::new();
         for id in &disk.volumes {
             let known = || if self.is_shared_in(*id, domain) { self.volumes.get(id) } else { None };
             let volume = arriving.volumes.get(id).copied().or_else(known);

@@ -466,7 +466,8 @@ pub(super) fn of_disk(disk: &Disk, source: Source, layers: Vec<Layer>) -> Bluepr
 /// valid. At the root, the result is again what the disk was before its first snapshot: raw, preallocated or both.
 fn merged(txn: &Txn, chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     let at = chain.iter().position(|row| row.id == gone)?;
-    let (base, child) = (chain.get(at)?, chain.get(at + 1)?);
+    let base = chain.get(at)?;
+    let child = chain.get(at + 1)?;
     let inheritance = if base.disk == child.disk { txn.inheritance } else { None };
     // Padding a raw file would change the size that the guest sees.
     let is_raw = inheritance == Some(Inheritance::Full)
@@ -498,7 +499,8 @@ fn merged(txn: &Txn, chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
 /// The chain without a volume that was already merged into its child. The child takes over its parent.
 fn left_out(chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
     let at = chain.iter().position(|row| row.id == gone)?;
-    let (base, child) = (chain.get(at)?, chain.get(at + 1)?);
+    let base = chain.get(at)?;
+    let child = chain.get(at + 1)?;
     let child = Volume { parent: base.parent, ..child.clone() };
     let below = chain.iter().take(at).map(linked);
     let above = chain.iter().skip(at + 2).map(linked);

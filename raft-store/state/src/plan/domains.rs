@@ -178,7 +178,8 @@ impl State {
         if domain.state.is_active()
             && let Some(worker) = self.index.contents.reaching(id).next()
         {
-            let (name, worker) = (&domain.name, self.worker_label(worker));
+            let name = &domain.name;
+            let worker = self.worker_label(worker);
             let message = format!("domain {name} is active, and worker {worker} reaches it: its storage is not lost");
             // Detach and delete are also refused while the domain is active.
             let hint = format!(

@@ -95,7 +95,8 @@ fn kept_layer(txn: &Txn, group: &[&Volume], top: &Volume, id: VolumeId, parent: 
         return linked(top);
     }
     let row = derived_volume(txn, id, top.disk, top.format, top);
-    let (snapshot, illegal_mark) = (top.snapshot.clone(), top.illegal_mark.clone());
+    let snapshot = top.snapshot.clone();
+    let illegal_mark = top.illegal_mark.clone();
     let volume = Volume { parent, legal: top.legal, snapshot, illegal_mark, ..row };
     let from = if as_it_is {
         LayerSource::Bytes(top.id)

@@ -59,7 +59,8 @@ pub(crate) fn export_form(
     form: Option<&PartialExport>,
 ) -> Result<Option<ExportForm>, Refusal> {
     let Some(form) = form else { return Ok(None) };
-    let (row, chain) = (state.known_disk(disk)?.0, state.seen_chain(disk, top));
+    let row = state.known_disk(disk)?.0;
+    let chain = state.seen_chain(disk, top);
     let not_earlier = || {
         let message = format!("--since must name a snapshot of disk {} that is older than the exported one", row.name);
         Refusal::new(Class::Precondition, Reason::WrongBase, message).hint(format!("sdm snapshot list {}", row.name))
@@ -261,7 +262,8 @@ pub(super) fn point_blueprint(
 ) -> Option<Blueprint> {
     let copy = current_copy(txn)?;
     let CopiedChain { volumes: chain, beneath, .. } = copied_chain(state, copy)?;
-    let (top, target) = (chain.last()?, copy.target.and_then(|id| state.disks.get(&id)));
+    let top = chain.last()?;
+    let target = copy.target.and_then(|id| state.disks.get(&id));
     let taken = chain.iter().find(|row| row.snapshot_id() == Some(copy.snapshot))?.snapshot.as_ref()?;
     let snapshot = Snapshot {
         origin: Some(copy.snapshot),

@@ -83,7 +83,8 @@ pub(super) fn check_changeable(state: &State, disk: &Disk) -> Result<(), Refusal
 
 pub(super) fn plan_snapshot_vm(state: &State, vm: Uuid, name: &Name, description: &str) -> Result<Plan, Refusal> {
     let run = runs::known_run(state, vm)?;
-    let (mut locks, mut objects) = (vec![(runs::disks_lock(vm), Mode::Shared)], vec![runs::vm_object(state, run)]);
+    let mut locks = vec![(runs::disks_lock(vm), Mode::Shared)];
+    let mut objects = vec![runs::vm_object(state, run)];
     for disk in run.writable_disks() {
         locks.extend(state.plan_create_snapshot(disk, name, description)?.locks);
         objects.extend(state.disks.get(&disk).map(disk_label));
@@ -107,7 +108,8 @@ pub(super) fn plan_snapshot_disks(
     name: &Name,
     description: &str,
 ) -> Result<Plan, Refusal> {
-    let (mut locks, mut objects) = (Vec::new(), Vec::new());
+    let mut locks = Vec::new();
+    let mut objects = Vec::new();
     for disk in disks {
         let own = state.plan_create_snapshot(*disk, name, description)?;
         locks.extend(own.locks);
@@ -137,7 +139,8 @@ pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
         }
         LiveForm::SnapshotByCommit { name, .. } => {
             let snapshot = Spec::CreateSnapshot { disk, name: name.clone(), description: String::new() };
-            let (mut marker, old_leaf) = (state.marker(txn.id, &snapshot, 0)?, state.chain(disk).last()?.id);
+            let mut marker = state.marker(txn.id, &snapshot, 0)?;
+            let old_leaf = state.chain(disk).last()?.id;
             marker.volumes.retain(|volume| *volume != old_leaf);
             Some(marker)
         }
@@ -156,7 +159,8 @@ pub(crate) fn blueprint(state: &State, txn: &Txn, marker: &Marker) -> Option<Blu
         LiveForm::SnapshotByCommit { name, description, .. } => {
             let mut layers = Merge::of_leaf(state, disk.id)?.layers(state);
             let anchor = &mut layers.last_mut()?.volume;
-            let (description, frozen) = (description.to_owned(), txn.live().map(|live| live.frozen));
+            let description = description.to_owned();
+            let frozen = txn.live().map(|live| live.frozen);
             anchor.snapshot = Some(Snapshot { description, frozen, ..new_snapshot(state, txn, name) });
             let leaf = leaf_over(txn, std::slice::from_ref(anchor), *marker.volumes.last()?, disk.id)?;
             layers.push(leaf);
@@ -188,7 +192,8 @@ pub(crate) fn work_kind(state: &State, txn: &Txn, live: &Live) -> WorkKind {
             let done = if live.stage == Stage::Build { 0 } else { state.chain(disk).count().saturating_sub(1) };
             let missing = state.chain(disk).skip(done).filter(is_missing);
             let reserved_bytes = missing.map(|row| row.allocated_bytes).fold(0, u64::saturating_add);
-            let (source, target) = (Some(domain), Some(to));
+            let source = Some(domain);
+            let target = Some(to);
             WorkKind::Job(JobPlan { source, target, total_bytes, reserved_bytes, ..JobPlan::default() })
         }
         (Stage::Build, _) => WorkKind::Step { domain, builds: true },
@@ -228,7 +233,8 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
     if matches!(live.operation, Operation::Stop | Operation::Unplug | Operation::Resume) {
         return Ok(());
     }
-    let (name, vm) = (&host.identity.name, live.label());
+    let name = &host.identity.name;
+    let vm = live.label();
     if runs::known_run(state, live.vm)?.sides.iter().any(|side| runs::is_from_backup(state, side.token)) {
         let message = format!("VM {vm} has not been registered again since the cluster was restored from a backup");
         return Err(Refusal::new(Class::Precondition, Reason::Restored, message).hint(format!(
@@ -274,7 +280,8 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
 
 fn check_host<'s>(state: &'s State, live: &Live) -> Result<&'s Worker, Refusal> {
     let worker = state.known_worker(live.worker)?;
-    let (name, vm) = (&worker.identity.name, live.label());
+    let name = &worker.identity.name;
+    let vm = live.label();
     if let Some(hint) = runs::lost_hint(state, runs::known_run(state, live.vm)?) {
         let message = format!("VM {vm} is on host {name}, whose worker is lost{}", state.since(worker.since_ms));
         return Err(Refusal::new(Class::Precondition, Reason::WorkerLost, message).hint(hint));

@@ -154,7 +154,8 @@ impl State {
             },
             Owner::Deletion(id) => {
                 let garbage = self.garbage.get(&id)?;
-                let (place, avoided) = (&garbage.place, runs::hosts_using(self, garbage));
+                let place = &garbage.place;
+                let avoided = runs::hosts_using(self, garbage);
                 if place.whole_domain {
                     return at_location(&place.location);
                 }

@@ -18,7 +18,8 @@ pub(super) fn plan_setting(state: &State, key: &str, value: u64) -> Result<Plan,
         return Err(Refusal::new(Class::Invalid, Reason::BadSetting, message).hint("sdm settings list"));
     };
     if !allowed.contains(&value) {
-        let (least, most) = (text(*allowed.start()), text(*allowed.end()));
+        let least = text(*allowed.start());
+        let most = text(*allowed.end());
         let message = format!("{key} must be between {least} and {most}, not {}", text(value));
         return Err(Refusal::new(Class::Invalid, Reason::BadSetting, message).hint(format!("sdm settings get {key}")));
     }
@@ -34,7 +35,9 @@ pub(super) fn plan_setting(state: &State, key: &str, value: u64) -> Result<Plan,
 
 /// Work has no worker during a retry delay, so a delay as long as `no_worker_timeout` would abort its transaction.
 fn check_retry_delays(settings: &Settings) -> Result<(), Refusal> {
-    let (first, most, timeout) = (settings.retry_first_ms, settings.retry_max_ms, settings.unassigned_max_ms);
+    let first = settings.retry_first_ms;
+    let most = settings.retry_max_ms;
+    let timeout = settings.unassigned_max_ms;
     let text = |value| Unit::Milliseconds.text(value);
     let message = if first > most {
         format!("retry_delay_first ({}) must not exceed retry_delay_max ({})", text(first), text(most))

@@ -25,7 +25,8 @@ pub(super) fn plan_vm_change(state: &State, change: &VmChange) -> Result<Plan, R
     let run = runs::known_run(state, change.vm())?;
     runs::refuse_migrating(state, run)?;
     let host = live_host(state, run)?;
-    let (vm, object) = (runs::vm_label(&run.name), runs::vm_object(state, run));
+    let vm = runs::vm_label(&run.name);
+    let object = runs::vm_object(state, run);
     let disk_plan = |disk: &Disk, summary| {
         let locks = vec![(Resource::Disk(disk.id), Mode::Exclusive), (runs::disks_lock(run.id), Mode::Exclusive)];
         plan(locks, summary, &[disk_label(disk), object.clone()])
@@ -89,7 +90,8 @@ pub(super) fn plan_vm_change(state: &State, change: &VmChange) -> Result<Plan, R
 fn live_host<'s>(state: &'s State, run: &Run) -> Result<&'s Worker, Refusal> {
     let host = state.known_worker(run.worker())?;
     let Some(hint) = runs::lost_hint(state, run) else { return Ok(host) };
-    let (name, vm) = (&host.identity.name, runs::vm_label(&run.name));
+    let name = &host.identity.name;
+    let vm = runs::vm_label(&run.name);
     let message = format!("VM {vm} is on host {name}, whose worker is lost{}", state.since(host.since_ms));
     Err(Refusal::new(Class::Precondition, Reason::WorkerLost, message).hint(hint))
 }

@@ -37,7 +37,8 @@ impl State {
     }
 
     fn check_removable(&self, worker: &Worker) -> Result<(), Refusal> {
-        let (id, name) = (worker.identity.id, &worker.identity.name);
+        let id = worker.identity.id;
+        let name = &worker.identity.name;
         if worker.takes_work() {
             let message = format!("worker {name} is live{} and accepts work", self.since(worker.since_ms));
             return Err(Refusal::new(Class::Precondition, Reason::WorkerLive, message)

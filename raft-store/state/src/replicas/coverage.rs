@@ -12,7 +12,8 @@ use sdm_proto::vm::xml;
 /// The disks that the VM writes now or after its next start. `None` if it neither runs nor is defined.
 #[must_use]
 pub fn vm_disks(state: &State, vm: Uuid) -> Option<Vec<DiskId>> {
-    let (run, defined) = (state.runs.get(&vm), state.definitions.get(&vm));
+    let run = state.runs.get(&vm);
+    let defined = state.definitions.get(&vm);
     if run.is_none() && defined.is_none() {
         return None;
     }

@@ -120,7 +120,8 @@ pub fn check_definition(begin: &BeginRun) -> Result<(), Refusal> {
         let message = format!("the VM's name must have 1 to {VM_NAME_BYTES_MAX} bytes: {}", quoted(&begin.name));
         return bad(message, "rename the VM");
     }
-    let (vm, count) = (vm_label(&begin.name), begin.disks.len());
+    let vm = vm_label(&begin.name);
+    let count = begin.disks.len();
     if count == 0 || count > RUN_DISKS_MAX {
         let message = format!("VM {vm} has {count} disks of this cluster, but it must have 1 to {RUN_DISKS_MAX}");
         return bad(message, "change the VM's definition");
@@ -286,7 +287,8 @@ fn check_saved(state: &State, begin: &BeginRun, disk: &Disk) -> Result<(), Refus
     if disk.template || saved.is_some_and(|saved| saved.placement == disk.placement) {
         return Ok(());
     }
-    let (vm, id) = (vm_label(&begin.name), begin.vm);
+    let vm = vm_label(&begin.name);
+    let id = begin.vm;
     let message = format!("VM {vm} cannot be restored: disk {} may have changed since the VM was saved", disk.name);
     Err(Refusal::new(Class::Precondition, Reason::SavedStateStale, message).hint(format!(
         "discard the saved memory (after a managed save: `virsh managedsave-remove {id}`), then boot the VM with \

@@ -70,7 +70,8 @@ pub fn lost_hint(state: &State, run: &Run) -> Option<String> {
         || "no automatic fencing, because sanlock leases do not cover the VM's disks".to_owned(),
         |forecast| forecast.describe(state.meta.clock_ms),
     );
-    let (host, session) = (state.host_to_name(side.worker), worker.last_session().unwrap_or_default());
+    let host = state.host_to_name(side.worker);
+    let session = worker.last_session().unwrap_or_default();
     Some(format!(
         "{forecast}; if host {host} is up, start its worker; when you have verified that the host is down: sdm worker \
          confirm-down {host} --session {session} --reason TEXT"

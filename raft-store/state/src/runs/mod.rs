@@ -129,7 +129,8 @@ fn not_running(vm: &str) -> Refusal {
 /// VM_MIGRATING, if the run has two sides.
 pub fn refuse_migrating(state: &State, run: &Run) -> Result<(), Refusal> {
     let [source, target] = &run.sides[..] else { return Ok(()) };
-    let (from, to) = (state.worker_label(source.worker), state.worker_label(target.worker));
+    let from = state.worker_label(source.worker);
+    let to = state.worker_label(target.worker);
     let message = format!("VM {} is migrating from host {from} to host {to}", vm_label(&run.name));
     let wait = || format!("wait until the migration has ended: sdm vm show {}", vm_word(state, run));
     Err(Refusal::new(Class::Precondition, Reason::VmMigrating, message)

@@ -451,7 +451,9 @@ pub struct Snapshot {
 impl Snapshot {
     /// Drops the fields that a member at level 8 does not store.
     pub(crate) fn clear_level_9_fields(&mut self) {
-        (self.frozen, self.origin, self.exports) = (None, None, Vec::new());
+        self.frozen = None;
+        self.origin = None;
+        self.exports = Vec::new();
     }
 }
 

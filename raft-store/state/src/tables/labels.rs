@@ -139,7 +139,8 @@ impl Condition {
             },
             None => text.strip_prefix('!').map_or((text, None, false), |key| (key, None, true)),
         };
-        let (key, value) = (key.trim(), value.map(str::trim));
+        let key = key.trim();
+        let value = value.map(str::trim);
         check_key(key)?;
         value.map_or(Ok(()), check_value)?;
         Ok(Self { key: key.to_owned(), value: value.map(str::to_owned), negated })

@@ -64,14 +64,16 @@ impl EventsCommand {
 
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let request = self.request()?;
-        let (filter, printer) = (&self.filter, context.printer);
+        let filter = &self.filter;
+        let printer = context.printer;
         let has_new_filters = request.since_unix_ms > 0
             || filter.limit.is_some_and(|limit| limit > 0)
             || [&filter.until, &filter.object, &filter.actor].iter().any(|option| option.is_some());
         let one_by_one = self.follow || printer.format != Format::Json;
         let mut watch = EventWatch::new(&context.cluster, request);
-        let (mut list, mut coverage, mut is_empty) =
-            (List { items: Vec::new(), revision: 0 }, Coverage::default(), true);
+        let mut list = List { items: Vec::new(), revision: 0 };
+        let mut coverage = Coverage::default();
+        let mut is_empty = true;
         while let Some(batch) = watch.next().await? {
             list.revision = batch.index;
             is_empty &= batch.events.is_empty();

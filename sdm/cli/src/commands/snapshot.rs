@@ -204,7 +204,8 @@ impl DeleteSnapshot {
                 .await
         };
         self.confirmed.review(&header, &send).await?;
-        let (label, ask) = (format!("delete snapshot {} of {}", self.snapshot, self.disk), send(header.clone()));
+        let label = format!("delete snapshot {} of {}", self.snapshot, self.disk);
+        let ask = send(header.clone());
         let txn = self.change.carry_out(context, &header, &label, ask).await?;
         DiskResult::print(context, Verb::Change, txn).await
     }
@@ -227,7 +228,8 @@ impl RevertSnapshot {
                 .await
         };
         self.confirmed.review(&header, &send).await?;
-        let (label, ask) = (format!("revert {} to {}", self.disk, self.snapshot), send(header.clone()));
+        let label = format!("revert {} to {}", self.disk, self.snapshot);
+        let ask = send(header.clone());
         let txn = self.change.carry_out(context, &header, &label, ask).await?;
         DiskResult::print(context, Verb::Change, txn).await
     }

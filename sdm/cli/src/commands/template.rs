@@ -125,7 +125,8 @@ impl DeleteTemplate {
                 .await
         };
         self.confirmed.review_deletion(context, &request.template, &header, &send).await?;
-        let (label, ask) = (format!("delete template {}", self.template), send(header.clone()));
+        let label = format!("delete template {}", self.template);
+        let ask = send(header.clone());
         let txn = self.change.carry_out(context, &header, &label, ask).await?;
         DiskResult::print(context, Verb::Delete, txn).await
     }

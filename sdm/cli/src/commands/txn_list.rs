@@ -73,10 +73,13 @@ pub(super) async fn list(
 ) -> Result<ExitCode, Failure> {
     let mut request = ListTransactionsRequest { open_only, with_history, ..filter.request()? };
     let has_new_filters = request.since_unix_ms > 0 || request.until_unix_ms > 0;
-    let (printer, limit) = (context.printer, request.limit as usize);
+    let printer = context.printer;
+    let limit = request.limit as usize;
     let one_by_one = printer.format == Format::Jsonl || (with_history && printer.format == Format::Table);
-    let (mut list, mut coverage) = (List { items: Vec::new(), revision: 0 }, Coverage::default());
-    let (mut page_token, mut is_empty) = (String::new(), true);
+    let mut list = List { items: Vec::new(), revision: 0 };
+    let mut coverage = Coverage::default();
+    let mut page_token = String::new();
+    let mut is_empty = true;
     loop {
         request.page = Some(PageRequest { page_size: PAGE_SIZE_MAX as u32, page_token });
         let answer =

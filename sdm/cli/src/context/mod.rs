@@ -53,7 +53,8 @@ impl Context {
         shutdown: Shutdown,
     ) -> Result<Self, Failure> {
         let cluster = Cluster::new(addresses, secret, transport)?;
-        let (attachment, parts) = (InFlight::default(), Arc::default());
+        let attachment = InFlight::default();
+        let parts = Arc::default();
         Ok(Self { cluster, printer, attachment, parts, shutdown, expires: None })
     }
 

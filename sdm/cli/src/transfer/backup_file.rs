@@ -51,7 +51,9 @@ impl BackupFile {
         let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let created = parts.create(path, directory, PART).map_err(|error| cannot_write(path, &error));
         let (file, part) = created?;
-        let (path, directory, parts) = (path.to_owned(), directory.to_owned(), Arc::clone(parts));
+        let path = path.to_owned();
+        let directory = directory.to_owned();
+        let parts = Arc::clone(parts);
         Ok(Self { file, part, path, directory, force, parts, named: false })
     }
 

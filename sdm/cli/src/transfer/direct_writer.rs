@@ -61,7 +61,8 @@ impl DirectWriter {
             self.filling.start = start;
             let (part, rest) = bytes.split_at(bytes.len().min(WINDOW_BYTES - at));
             self.filling.put(at, part);
-            (offset, bytes) = (offset + part.len() as u64, rest);
+            offset += part.len() as u64;
+            bytes = rest;
         }
         Ok(())
     }
@@ -103,7 +104,8 @@ impl Window {
     }
 
     fn put(&mut self, at: usize, bytes: &[u8]) {
-        let (memory, end) = (self.memory.bytes_mut(), at + bytes.len());
+        let memory = self.memory.bytes_mut();
+        let end = at + bytes.len();
         let blocks = at - at % BLOCK_BYTES..end.next_multiple_of(BLOCK_BYTES);
         let initialized = self.runs.last().map_or(0, |run| run.end);
         memory[initialized.clamp(blocks.start, at)..at].fill(0);

@@ -43,7 +43,8 @@ impl Rate {
         if seconds > 0.0 {
             let newest = now.saturating_sub(self.from) as f64 / seconds;
             self.per_second += WEIGHT * (newest - self.per_second);
-            (self.since, self.from) = (Instant::now(), now);
+            self.since = Instant::now();
+            self.from = now;
         }
         self.per_second as u64
     }

@@ -69,7 +69,8 @@ impl TargetDevice {
     /// Starts to write an image of `size` bytes, once the previous attempt has stopped writing. Blocks.
     pub(super) fn create(&self, size: u64) -> Result<DeviceSink, Error> {
         if size > self.bytes {
-            let (path, bytes) = (self.path.display(), self.bytes);
+            let path = self.path.display();
+            let bytes = self.bytes;
             let message = format!("{path} has {bytes} bytes, but the image needs {size} bytes");
             return Err(Refusal::new(Class::Exhausted, Reason::NoSpace, message).hint("use a larger device").into());
         }
@@ -96,7 +97,8 @@ impl ImageSink for DeviceSink {
     }
 
     fn zero_until(&mut self, end: u64) -> Result<(), Error> {
-        let (start, end) = (self.position.next_multiple_of(BLOCK), end - end % BLOCK);
+        let start = self.position.next_multiple_of(BLOCK);
+        let end = end - end % BLOCK;
         if start >= end {
             return Ok(());
         }

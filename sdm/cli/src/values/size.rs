@@ -41,7 +41,8 @@ pub fn parse_size(option: &str, text: &str) -> Result<u64, Refusal> {
     }
     if is_decimal {
         // Tools disagree about GB, and a disk that is 7 % too small cannot hold the image that it was made for.
-        let (power, binary) = (factor.ilog(1000), format!("{number}{}iB", unit.replace('b', "").to_uppercase()));
+        let power = factor.ilog(1000);
+        let binary = format!("{number}{}iB", unit.replace('b', "").to_uppercase());
         let what =
             format!("is ambiguous: it can mean {number} × 10^{} or {number} × 2^{} bytes", 3 * power, 10 * power);
         return Err(bad(&what).hint(format!("use {binary} for the binary unit, or {bytes} for the decimal one")));

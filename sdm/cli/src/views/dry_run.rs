@@ -24,7 +24,8 @@ impl From<v1::DryRun> for DryRunView {
 
 impl Report for DryRunView {
     fn text(&self) -> String {
-        let (plan, mut fields) = (&self.plan, Vec::new());
+        let plan = &self.plan;
+        let mut fields = Vec::new();
         let mut add_field = |name: &'static str, lines: Vec<String>, none: &str| {
             let lines = if lines.is_empty() && !none.is_empty() { vec![none.to_owned()] } else { lines };
             for (at, line) in lines.into_iter().enumerate() {

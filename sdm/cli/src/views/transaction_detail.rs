@@ -117,7 +117,8 @@ impl Report for TransactionDetail {
         let txn = &self.transaction;
         let mut text = fields_text(&self.header());
         if let Some(refusal) = &txn.refusal {
-            let (message, reason) = (one_line(&refusal.message), one_line(&refusal.reason));
+            let message = one_line(&refusal.message);
+            let reason = one_line(&refusal.reason);
             _ = writeln!(text, "{:<10}  {message}   [{reason}]", one_line(&txn.phase));
             for blocker in &refusal.blockers {
                 let line = format!("{} {}: {}", blocker.kind, blocker.id, blocker.description);

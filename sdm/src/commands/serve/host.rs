@@ -71,7 +71,9 @@ impl Host {
     /// Validates the values of these sections, without changing a file or opening a port or a data directory.
     pub async fn check(mut configuration: Configuration, sections: &[Section]) -> Result<Self, Failure> {
         add_defaults(&mut configuration);
-        let (mut member, mut worker, mut identities) = (None, None, Vec::new());
+        let mut member = None;
+        let mut worker = None;
+        let mut identities = Vec::new();
         let mut addresses = Vec::new();
         for &section in sections {
             configuration.require_keys(section)?;
@@ -109,7 +111,8 @@ impl Host {
     pub fn warnings(&self) -> Vec<(String, &'static str)> {
         let mut warnings = Vec::new();
         for Identity { tls, signer, address } in &self.identities {
-            let (certificate, dir) = (tls.certificate(), tls.dir().display());
+            let certificate = tls.certificate();
+            let dir = tls.dir().display();
             if tls.needs_signature_of(signer) {
                 let [from, until] = [certificate.not_before, certificate.not_after].map(date_text);
                 let hint = "check this host's clock; the next start replaces the certificate";
@@ -141,8 +144,10 @@ impl Host {
         let mut manager = ServiceManager::default();
         let member = member.map(|part| (part, manager.heartbeat()));
         let worker = worker.map(|part| (part, manager.heartbeat()));
-        let (stop_member, stop_worker) = (CancellationToken::new(), CancellationToken::new());
-        let (member_ready, worker_ready) = (CancellationToken::new(), CancellationToken::new());
+        let stop_member = CancellationToken::new();
+        let stop_worker = CancellationToken::new();
+        let member_ready = CancellationToken::new();
+        let worker_ready = CancellationToken::new();
         let member = async {
             let Some(((command, global), heartbeat)) = member else {
                 member_ready.cancel();

@@ -42,7 +42,8 @@ impl Report for Initialized {
                      Keep the tokens secret: each grants full control of the cluster.\n\n";
             text.extend(self.tokens.iter().map(|token| format!("  sdm join {token}\n\n")));
         }
-        let (status, create) = ("sdm status", "sdm cert token create");
+        let status = "sdm status";
+        let create = "sdm cert token create";
         text + &format!("Check the cluster:  {status}{options}\nCreate more tokens: {create}{options}\n")
     }
 }
@@ -70,7 +71,8 @@ async fn create(host: &NewHost, tokens: u8) -> Result<Initialized, Failure> {
     let layout = &host.layout;
     layout.create_directories(&host.roles)?;
     let authority = Authority::create(&layout.identity(Role::Member))?;
-    let (hosts, mut certificates) = (std::slice::from_ref(&host.host), Vec::new());
+    let hosts = std::slice::from_ref(&host.host);
+    let mut certificates = Vec::new();
     for role in IDENTITIES {
         let principal = Principal::new(role, if role == Role::Admin { "admin" } else { host.name.as_str() })?;
         certificates.push(authority.issue(&layout.identity(role), &principal, hosts, LIFETIME_DEFAULT)?);

@@ -70,7 +70,8 @@ async fn join(command: JoinCommand, global: &GlobalOptions) -> Result<ExitCode, 
     }
     let detect = || address::facing(&token.endpoints);
     let host = command.host.resolve(global, token.roles.clone(), token.name.clone(), detect)?;
-    let (layout, has_member) = (&host.layout, host.roles.contains(&Role::Member));
+    let layout = &host.layout;
+    let has_member = host.roles.contains(&Role::Member);
     // Do the local steps first, so that a failure does not use up the token. They can all be repeated.
     layout.create_directories(&host.roles)?;
     if has_member && let Some(via) = token.endpoints.first() {
@@ -88,7 +89,8 @@ async fn join(command: JoinCommand, global: &GlobalOptions) -> Result<ExitCode, 
         }
     };
     let view = completed.inspect_err(undo)?;
-    let (printer, admin_identity) = (Printer::new(global.output), layout.identity(Role::Admin));
+    let printer = Printer::new(global.output);
+    let admin_identity = layout.identity(Role::Admin);
     host.warn_of_standalone(printer);
     printer.print(&Joined { host: view, endpoints: token.endpoints, can_read: has_member, admin_identity })
 }

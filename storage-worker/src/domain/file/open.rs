@@ -267,7 +267,8 @@ impl Owner {
     pub fn require(&self, root: &DomainRoot) -> Result<(), DomainError> {
         let identity = self.require_pool(root)?;
         if identity.cluster != root.cluster || identity.epoch != root.epoch {
-            let (cluster, epoch) = (identity.cluster, identity.epoch);
+            let cluster = identity.cluster;
+            let epoch = identity.epoch;
             return Err(DomainError::OtherCluster { domain: root.domain, cluster, epoch });
         }
         Ok(())

@@ -23,12 +23,14 @@ use crate::volume::extend_reserved;
 
 impl Live<'_> {
     pub(super) async fn grow(&self) -> Result<LiveReport, OrderError> {
-        let (disk, asked) = (self.disk()?, self.order.size);
+        let disk = self.disk()?;
+        let asked = self.order.size;
         if self.order.run_ended {
             return Err(invalid("a disk without a guest is grown by a resize order"));
         }
         require_size(asked)?;
-        let (chain, leaf) = (&disk.old, disk.old.leaf());
+        let chain = &disk.old;
+        let leaf = disk.old.leaf();
         let wanted = asked.next_multiple_of(if leaf.qcow2 { 512 } else { RAW_ALIGNMENT });
         let view = self.view(disk).await?;
         if view.side == Side::Unknown {

@@ -115,7 +115,8 @@ impl Live<'_> {
             return Ok(LiveOutcome::Unchanged(self.vm_ended()));
         }
         let mut view = self.view(disk).await?;
-        let (mut may_be_ours, mut refusal) = (self.order.repeated, None);
+        let mut may_be_ours = self.order.repeated;
+        let mut refusal = None;
         if view.side == Side::Old && view.job.is_none() && !self.order.cancel {
             if self.order.refuses_paused && !self.is_running().await? {
                 let message = format!("VM {} is paused, so the merge would not end", self.order.vm_name);
@@ -134,7 +135,8 @@ impl Live<'_> {
         let is_ours = |view: &View| may_be_ours && view.side == Side::Old && merge.matches(view, disk);
         if is_ours(&view) {
             let (followed, full) = self.follow_while_room(disk, &view.device, is_ours).await?;
-            (view, refusal) = (followed, full.or(refusal));
+            view = followed;
+            refusal = full.or(refusal);
         }
         if may_be_ours && view.side == Side::Old && view.job.is_none() {
             self.release_zeros(disk, &merge).await?;

@@ -22,7 +22,8 @@ use crate::volume::qcow2::Qcow2Error;
 
 impl Live<'_> {
     pub(super) async fn check_merge(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
-        let (domain, placement) = (self.domains.open(&disk.old.domain).await?, disk.old.placement);
+        let domain = self.domains.open(&disk.old.domain).await?;
+        let placement = disk.old.placement;
         let (source, backing) = merge.source();
         if source.qcow2 && !self.order.foreign_volume {
             let file = open_unlocked(&*domain, placement, source.volume).await?;

@@ -36,7 +36,8 @@ impl Live<'_> {
         }
         if view.side == Side::Old && view.mirrors_to_new(disk) {
             let (followed, full) = self.follow_while_room(disk, &view.device, |view| view.mirrors_to_new(disk)).await?;
-            (view, refusal) = (followed, full.or(refusal));
+            view = followed;
+            refusal = full.or(refusal);
         }
         Ok(match view.side {
             Side::Unknown => LiveOutcome::Unknown(self.unknown_chain(disk)),

@@ -77,7 +77,8 @@ impl Live<'_> {
         }
         step("live.plug.leased")?;
         let chain = disk.old.layers.clone();
-        let (read_only, discards) = (disk.read_only, !disk.preallocated && !disk.read_only);
+        let read_only = disk.read_only;
+        let discards = !disk.preallocated && !disk.read_only;
         let element = VmDisk {
             device,
             bus,

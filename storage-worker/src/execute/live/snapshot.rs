@@ -42,7 +42,8 @@ impl Live<'_> {
         }
         let lock = self.lock_guest().await?;
         let mut views = self.views().await?;
-        let (mut report, mut refusal) = (LiveReport::from(LiveOutcome::Applied), None);
+        let mut report = LiveReport::from(LiveOutcome::Applied);
+        let mut refusal = None;
         if views.iter().all(|view| view.side == Side::Old) {
             if self.order.repeated
                 && let Some(cause) = self.unrecorded_snapshot().await?

@@ -55,15 +55,18 @@ impl Live<'_> {
 
     /// Fails with VM_NOT_RUNNING when the guest has shut down.
     async fn shut_down(&self) -> Result<LiveOutcome, OrderError> {
-        let (name, id) = (shell_word(&self.order.vm_name), self.order.vm);
+        let name = shell_word(&self.order.vm_name);
+        let id = self.order.vm;
         let force = format!("power it off, which loses what the guest has not written: sdm vm stop {id} --force");
-        let (mut running, mut paused) = (0, 0);
+        let mut running = 0;
+        let mut paused = 0;
         for _ in 0..polls_within(TIMEOUT) {
             if self.hypervisor()?.state(id).await? == VmState::Running {
                 if running % polls_within(PRESS_EVERY) == 0 {
                     self.press_power_button(running == 0).await?;
                 }
-                (running, paused) = (running + 1, 0);
+                running += 1;
+                paused = 0;
             } else if running == 0 && paused + 1 >= polls_within(PAUSE_MAX) {
                 let message = format!("VM {name} is paused, so its guest cannot shut down");
                 let hint = format!("resume it with `virsh resume {id}` and repeat the command; or {force}");

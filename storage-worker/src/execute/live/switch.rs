@@ -52,7 +52,8 @@ impl Live<'_> {
                 Winner::Old => LiveOutcome::Unchanged(self.vm_ended()),
             });
         }
-        let (begun, mut refusal) = (Instant::now(), None);
+        let begun = Instant::now();
+        let mut refusal = None;
         let view = loop {
             let lock = self.lock_guest().await?;
             let view = self.view(disk).await?;
@@ -202,7 +203,8 @@ impl Live<'_> {
         disk: &LiveDisk,
         mark: Result<Box<dyn SwitchMark>, OrderError>,
     ) -> Result<Option<Refusal>, OrderError> {
-        let (mut view, mut refusal) = (self.view(disk).await?, None);
+        let mut view = self.view(disk).await?;
+        let mut refusal = None;
         if view.side == Side::Old && view.mirrors_to_new(disk) && view.is_ready() && mark.is_ok() {
             if !self.leaves_failed_domain(disk).await? && !self.suspend().await? {
                 return Ok(None);

@@ -110,7 +110,8 @@ impl Live<'_> {
 
     /// Decides each disk by its mark, because QEMU is gone.
     async fn decide_leaves(&self) -> Result<LiveReport, OrderError> {
-        let (mut outcome, mut switched) = (LiveOutcome::Applied, SwitchedLeaves::default());
+        let mut outcome = LiveOutcome::Applied;
+        let mut switched = SwitchedLeaves::default();
         for disk in &self.order.disks {
             match self.decide(disk, Winner::Old).await? {
                 Winner::Old => outcome = LiveOutcome::Unchanged(self.vm_ended()),

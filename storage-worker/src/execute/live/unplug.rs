@@ -66,7 +66,8 @@ impl Live<'_> {
             self.wait(POLL).await?;
             view = self.view_if_present(disk).await?;
         }
-        let (name, seconds) = (shell_word(&self.order.vm_name), TIMEOUT.as_secs());
+        let name = shell_word(&self.order.vm_name);
+        let seconds = TIMEOUT.as_secs();
         Ok(LiveOutcome::Unchanged(cause(
             Reason::GuestUnresponsive,
             format!(

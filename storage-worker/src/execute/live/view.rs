@@ -109,7 +109,8 @@ impl Live<'_> {
     }
 
     pub(super) fn foreign_job(&self, view: &View) -> Refusal {
-        let (name, device) = (&self.order.vm_name, &view.device);
+        let name = &self.order.vm_name;
+        let device = &view.device;
         cause(
             Reason::BlockJobActive,
             format!("device {device} of VM {name} has a block job that sdm did not start"),

@@ -42,7 +42,8 @@ impl<'f> Layer<'f> {
         range: Range<u64>,
         mut each: impl FnMut(Mapped, Range<u64>) -> Result<(), OrderError>,
     ) -> Result<(), OrderError> {
-        let (mut at, end) = (range.start, range.end.min(self.map.header().virtual_bytes));
+        let mut at = range.start;
+        let end = range.end.min(self.map.header().virtual_bytes);
         while at < end {
             let (mapped, length) = self.map.run_at(&self.image, at, end - at)?;
             each(mapped, at..at + length)?;
@@ -93,7 +94,8 @@ impl Live<'_> {
         if self.zero_bytes(disk, merge).await? == 0 {
             return Ok(());
         }
-        let (domain, placement) = (self.domains.open(&disk.old.domain).await?, disk.old.placement);
+        let domain = self.domains.open(&disk.old.domain).await?;
+        let placement = disk.old.placement;
         let (source, backing) = merge.source();
         let cancel = &self.context.cancel;
         let source = open_volume(&*domain, placement, source.volume).await?;

@@ -160,7 +160,9 @@ impl Connection {
 
 fn decode_error(body: &[u8]) -> io::Result<HypervisorError> {
     let mut values = Values(body);
-    let (code, module, has_message) = (values.u32()?, values.u32()?, values.u32()? != 0);
+    let code = values.u32()?;
+    let module = values.u32()?;
+    let has_message = values.u32()? != 0;
     let mut message =
         if has_message { values.string()?.trim_end().to_owned() } else { format!("libvirt error {code}") };
     // The message is in the daemon's language, and callers look for the C library's English text.

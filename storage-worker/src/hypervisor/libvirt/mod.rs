@@ -238,7 +238,9 @@ fn decode_job(reply: &mut Values<'_>) -> io::Result<Option<BlockJob>> {
         4 => JobKind::ActiveCommit,
         _ => JobKind::Other,
     };
-    let (bytes_per_second, done_bytes, total_bytes) = (reply.u64()?, reply.u64()?, reply.u64()?);
+    let bytes_per_second = reply.u64()?;
+    let done_bytes = reply.u64()?;
+    let total_bytes = reply.u64()?;
     Ok(is_found.then_some(BlockJob { kind, done_bytes, total_bytes, bytes_per_second }))
 }
 
@@ -291,7 +293,8 @@ impl Hypervisor for Libvirt {
 
     fn set_thresholds(&self, vm: Uuid, thresholds: Vec<(Uuid, Uuid, u64)>) -> Answer<'_, bool> {
         Box::pin(async move {
-            let (layers, mut has_all) = (xml::layer_names(&self.xml_of(vm).await?), true);
+            let layers = xml::layer_names(&self.xml_of(vm).await?);
+            let mut has_all = true;
             for (domain, volume, offset) in thresholds {
                 let Some(name) = layers.get(&(domain, volume)) else {
                     has_all = false;
@@ -317,7 +320,8 @@ impl Hypervisor for Libvirt {
 
     fn call(&self, vm: Uuid, call: Call) -> Answer<'_, ()> {
         Box::pin(async move {
-            let (mut devices, mut text) = (Vec::new(), String::new());
+            let mut devices = Vec::new();
+            let mut text = String::new();
             if matches!(
                 call,
                 Call::Snapshot { .. } | Call::Copy { .. } | Call::AttachDisk(_) | Call::ChangeMedium { .. }

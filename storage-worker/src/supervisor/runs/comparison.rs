@@ -49,7 +49,8 @@ type Finding = (u64, Option<String>);
 pub(super) async fn run(host: Arc<VmHost>) {
     let mut differences = BTreeMap::<Difference, Progress>::new();
     let mut tasks = JoinSet::<(Difference, Finding)>::new();
-    let (mut round_ms, mut is_libvirt_up) = (0, true);
+    let mut round_ms = 0;
+    let mut is_libvirt_up = true;
     // Differences are handled only with the assignments that they were found in.
     let mut view = View::default();
     loop {
@@ -102,7 +103,9 @@ pub(super) async fn run(host: Arc<VmHost>) {
             due.sort_by_key(|(_, progress)| progress.due_ms);
             for (difference, progress) in due.into_iter().take(AT_ONCE.saturating_sub(running)) {
                 progress.is_running = true;
-                let (host, view, difference) = (Arc::clone(&host), view.clone(), difference.clone());
+                let host = Arc::clone(&host);
+                let view = view.clone();
+                let difference = difference.clone();
                 tasks.spawn(async move {
                     let finding = if is_over {
                         (INTERVAL_MS / 2, host.end(&view, difference.0).await.err().map(|e| e.to_string()))

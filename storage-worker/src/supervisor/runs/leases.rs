@@ -38,7 +38,8 @@ fn is_unconfirmed(run: &wire::HostRun) -> bool {
 
 /// Runs until it is dropped.
 pub(super) async fn confirm(host: Arc<VmHost>) {
-    let (mut views, mut warned) = (host.view.clone(), BTreeSet::new());
+    let mut views = host.view.clone();
+    let mut warned = BTreeSet::new();
     let has_work = |view: &View| view.offline_since_ms.is_none() && view.set.runs.iter().any(is_unconfirmed);
     while views.wait_for(has_work).await.is_ok() {
         host.clock.sleep_until(host.clock.now_ms() + CONFIRM_INTERVAL_MS).await;
@@ -93,7 +94,8 @@ impl VmHost {
                 self.await_lockspace(run, domain, deadline_ms).await?;
                 continue;
             };
-            let (files, attempt) = (LeaseFiles::Volume { placement, volume }, run.token.clone());
+            let files = LeaseFiles::Volume { placement, volume };
+            let attempt = run.token.clone();
             let _slot = process.slot().await;
             let order = Order::InitLeases(InitLeases { domain: root.clone(), files, attempt });
             // After any other failure libvirt finds out whether the file is usable.

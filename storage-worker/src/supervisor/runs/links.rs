@@ -205,7 +205,8 @@ fn device_links(assigned: &[HostVolumes]) -> BTreeMap<LinkName, BTreeMap<String,
     for (domain, volume) in
         assigned.iter().flat_map(|assigned| assigned.volumes.iter().map(|volume| (assigned.domain.domain, volume)))
     {
-        let (id, device) = (volume.allocation.volume, device_name(domain, volume.allocation.id));
+        let id = volume.allocation.volume;
+        let device = device_name(domain, volume.allocation.id);
         for &disk in &volume.disks {
             let entries =
                 volume.suffixes().map(|suffix| (format!("{id}{suffix}"), format!("{nodes}/{device}{suffix}").into()));

@@ -69,7 +69,8 @@ impl HostVms {
         let calls = futures_util::future::join(calls, chains::compare(Arc::clone(&host)));
         let calls = futures_util::future::join(calls, super::volumes::run(Arc::clone(&host), context.clone()));
         let calls = futures_util::future::join(calls, firmware::report_changes(Arc::clone(&host)));
-        let (leases, guests) = (leases::confirm(Arc::clone(&host)), guests::watch(Arc::clone(&host)));
+        let leases = leases::confirm(Arc::clone(&host));
+        let guests = guests::watch(Arc::clone(&host));
         let all = futures_util::future::join4(calls, leases, guests, comparison::run(host));
         Some(Self { paths, _task: AbortOnDropHandle::new(tokio::spawn(async { _ = all.await })) })
     }

@@ -151,7 +151,8 @@ impl<'f> ClusterAllocator<'f> {
     }
 
     fn change(&mut self, guest: u64, entry: u64) -> Result<(), Qcow2Error> {
-        let (table, index) = (self.table_of(guest), self.entry_index(guest));
+        let table = self.table_of(guest);
+        let index = self.entry_index(guest);
         if !self.changes.contains_key(&table) {
             let new = if self.has_table(table) { None } else { Some(self.take()?) };
             self.changes.insert(table, TableChange { new, entries: Vec::new() });

@@ -70,7 +70,8 @@ impl BitmapSet<'_> {
         let start = refcounts.make(file, first, clusters)?;
         let mut next = start;
         let extension = self.encode(cluster_bytes, virtual_bytes, cancel, &mut |mut bytes| {
-            let (offset, length) = (next * cluster_bytes, (bytes.len() as u64).next_multiple_of(cluster_bytes));
+            let offset = next * cluster_bytes;
+            let length = (bytes.len() as u64).next_multiple_of(cluster_bytes);
             next += length / cluster_bytes;
             if next > refcounts.end() {
                 return Err(Qcow2Error::ChangedMeanwhile);
@@ -121,7 +122,8 @@ impl BitmapSet<'_> {
             directory.extend(&bitmap.name);
             directory.resize(directory.len().next_multiple_of(8), 0);
         }
-        let (count, directory_bytes) = (u32::try_from(self.planned.len()).unwrap_or(u32::MAX), directory.len() as u64);
+        let count = u32::try_from(self.planned.len()).unwrap_or(u32::MAX);
+        let directory_bytes = directory.len() as u64;
         bitmaps::require_limits(count, directory_bytes)?;
         Ok(BitmapsExtension { count, directory_bytes, directory_offset: put(directory)? })
     }
@@ -129,7 +131,8 @@ impl BitmapSet<'_> {
 
 /// Frees the clusters of the bitmaps that `old` named. `new` is the header on the storage.
 pub(super) fn free_bitmaps(file: &dyn DomainFile, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
-    let (refcounts, cluster_bytes) = (RefcountGrowth::of(file, new.clone())?, new.cluster_bytes());
+    let refcounts = RefcountGrowth::of(file, new.clone())?;
+    let cluster_bytes = new.cluster_bytes();
     bitmaps::each_structure(&FileImage::new(file)?, old, &mut |_, offset, length| {
         refcounts.set(file, offset / cluster_bytes..(offset + length).div_ceil(cluster_bytes), 0)
     })
@@ -141,7 +144,8 @@ fn index(number: u64) -> usize {
 
 /// A bitmap's bits for a range of guest addresses, up to the last byte that is not zero.
 fn united_bits(bitmap: &PlannedBitmap<'_>, guest: Range<u64>) -> Result<Vec<u8>, Qcow2Error> {
-    let (mut bits, grain) = (Vec::new(), 1_u64 << bitmap.granularity_bits);
+    let mut bits = Vec::new();
+    let grain = 1_u64 << bitmap.granularity_bits;
     for source in &bitmap.sources {
         let end = guest.end.min(source.header.virtual_bytes);
         if end <= guest.start {
@@ -168,8 +172,10 @@ fn each_dirty_range(
     mut each: impl FnMut(Range<u64>),
 ) -> Result<(), Qcow2Error> {
     let image = FileImage::new(source.file)?;
-    let (grain, per_cluster) = (1_u64 << source.granularity_bits, source.header.cluster_bytes() * 8);
-    let (mut from, end) = (guest.start / grain, guest.end.div_ceil(grain));
+    let grain = 1_u64 << source.granularity_bits;
+    let per_cluster = source.header.cluster_bytes() * 8;
+    let mut from = guest.start / grain;
+    let end = guest.end.div_ceil(grain);
     while from < end {
         let to = end.min((from / per_cluster + 1) * per_cluster);
         let entry = u64_at(&read_bytes(&image, source.table_offset + from / per_cluster * 8, 8)?, 0).unwrap_or(0);

@@ -46,7 +46,8 @@ pub(super) fn require_limits(count: u32, directory_bytes: u64) -> Result<(), Qco
 
 pub(super) fn read_directory<I: Image + ?Sized>(image: &I, header: &Header) -> Result<Vec<Bitmap>, Qcow2Error> {
     let Some(bitmaps) = &header.bitmaps else { return Ok(Vec::new()) };
-    let (offset, length) = (bitmaps.directory_offset, bitmaps.directory_bytes);
+    let offset = bitmaps.directory_offset;
+    let length = bitmaps.directory_bytes;
     if bitmaps.count == 0 {
         return Err(Qcow2Error::Invalid("the bitmaps extension lists no bitmaps".to_owned()));
     }
@@ -59,8 +60,11 @@ pub(super) fn read_directory<I: Image + ?Sized>(image: &I, header: &Header) -> R
 }
 
 fn take_entry(rest: &mut &[u8], header: &Header) -> Option<Bitmap> {
-    let (table_offset, entries, flags) = (u64_at(rest, 0)?, u32_at(rest, 8)?, u32_at(rest, 12)?);
-    let (kind, stated_bits) = (*rest.get(16)?, *rest.get(17)?);
+    let table_offset = u64_at(rest, 0)?;
+    let entries = u32_at(rest, 8)?;
+    let flags = u32_at(rest, 12)?;
+    let kind = *rest.get(16)?;
+    let stated_bits = *rest.get(17)?;
     let name_at = ENTRY_BYTES.checked_add(usize::try_from(u32_at(rest, 20)?).ok()?)?;
     let end = name_at.checked_add(usize::from(u16_at(rest, 18)?))?;
     let name = rest.get(name_at..end)?.to_vec();

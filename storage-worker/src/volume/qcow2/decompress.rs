@@ -46,7 +46,8 @@ pub(super) fn stored_length(compression: Compression, stored: &[u8], cluster: &m
 fn zstd(decoder: &mut DCtx<'_>, stored: &[u8], cluster: &mut [u8]) -> Result<Option<usize>, zstd_safe::ErrorCode> {
     decoder.reset(ResetDirective::SessionOnly)?;
     decoder.set_parameter(DParameter::WindowLogMax(ZSTD_WINDOW_LOG_MAX))?;
-    let (mut input, mut output) = (InBuffer::around(stored), OutBuffer::around(cluster));
+    let mut input = InBuffer::around(stored);
+    let mut output = OutBuffer::around(cluster);
     loop {
         let before = (input.pos(), output.pos());
         let is_frame_complete = decoder.decompress_stream(&mut output, &mut input)? == 0;

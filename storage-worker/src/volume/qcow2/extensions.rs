@@ -68,7 +68,8 @@ fn read_bitmaps(content: &[u8]) -> Result<BitmapsExtension, Qcow2Error> {
 pub(super) fn extension_in(head: &[u8], kind: u32) -> Option<&[u8]> {
     // Version 2 has a header of fixed length.
     let start = if u32_at(head, 4)? > 2 { u32_at(head, 100)? } else { 72 };
-    let (mut rest, mut found) = (head.get(start as usize..)?, None);
+    let mut rest = head.get(start as usize..)?;
+    let mut found = None;
     while let (Some(own @ 1..), Some(length)) = (u32_at(rest, 0), u32_at(rest, 4)) {
         let after = rest.get(8..).unwrap_or_default();
         let Some(content) = after.get(..length as usize) else { break };

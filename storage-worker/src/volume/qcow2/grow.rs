@@ -259,7 +259,8 @@ pub(super) fn set_refcounts(
     }
     // The smallest range that holds complete refcounts of every width.
     let bits = 1_u64 << header.refcount_order;
-    let (start, end) = (range.start * bits / 64 * 8, (range.end * bits).div_ceil(64) * 8);
+    let start = range.start * bits / 64 * 8;
+    let end = (range.end * bits).div_ceil(64) * 8;
     let length = usize::try_from(end - start).unwrap_or(0);
     let mut bytes = read_bytes(&FileImage::new(file)?, block + start, length)?;
     let skipped = start * 8 / bits;

@@ -295,7 +295,8 @@ fn refuse_other_files<I: Image + ?Sized>(
     version: u32,
     allowed: Backing<'_>,
 ) -> Result<Option<String>, Qcow2Error> {
-    let (backing_offset, backing_bytes) = (fields.u64(8), fields.u32(16));
+    let backing_offset = fields.u64(8);
+    let backing_bytes = fields.u32(16);
     let mut backing = None;
     if backing_offset != 0 {
         let length = usize::try_from(backing_bytes.min(BACKING_NAME_BYTES_MAX)).unwrap_or(0);

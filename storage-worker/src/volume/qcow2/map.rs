@@ -135,7 +135,8 @@ impl Map {
     fn piece_at<I: Image + ?Sized>(&mut self, image: &I, table: u64, offset: u64) -> Result<(Mapped, u64), Qcow2Error> {
         let cluster_bytes = self.header.cluster_bytes();
         let entry_bytes = self.header.l2_entry_bytes();
-        let (index, within) = (offset / cluster_bytes, offset % cluster_bytes);
+        let index = offset / cluster_bytes;
+        let within = offset % cluster_bytes;
         let entry = self.l2.number(image, table, cluster_bytes, index * entry_bytes)?;
         let left = cluster_bytes - within;
         if entry & COMPRESSED != 0 {

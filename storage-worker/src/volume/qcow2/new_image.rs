@@ -107,15 +107,18 @@ impl NewImage {
     #[must_use]
     pub fn refcounts(end: u64) -> NewRefcounts {
         let used = end / CLUSTER_BYTES;
-        let (mut blocks, mut table_clusters) = (1, 1);
+        let mut blocks = 1;
+        let mut table_clusters = 1;
         loop {
             let clusters = used + blocks + table_clusters;
-            let (more, table) = (clusters.div_ceil(REFCOUNTS_PER_BLOCK), (blocks * 8).div_ceil(CLUSTER_BYTES));
+            let more = clusters.div_ceil(REFCOUNTS_PER_BLOCK);
+            let table = (blocks * 8).div_ceil(CLUSTER_BYTES);
             if more == blocks && table == table_clusters {
                 let table = (0..blocks).map(|block| end + block * CLUSTER_BYTES).collect();
                 return NewRefcounts { clusters, table, table_clusters };
             }
-            (blocks, table_clusters) = (more, table);
+            blocks = more;
+            table_clusters = table;
         }
     }
 

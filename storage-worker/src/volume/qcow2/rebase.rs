@@ -133,7 +133,8 @@ fn sector(image: &FileImage<'_>, header: &Header, format: Option<&str>) -> Resul
 
 /// Returns the backing format among the stored extensions. Refuses an unknown extension, which would be dropped.
 fn backing_format(header: &[u8], length: usize) -> Result<Option<&[u8]>, Qcow2Error> {
-    let (mut at, mut format) = (length, None);
+    let mut at = length;
+    let mut format = None;
     while let Some(kind) = u32_at(header, at).filter(|kind| *kind != 0) {
         if u64::from(kind) != BACKING_FORMAT && ![FEATURE_NAMES, BITMAPS, INCREMENT].contains(&kind) {
             return Err(Qcow2Error::Unsupported(format!(

@@ -70,7 +70,8 @@ impl RefcountGrowth {
     /// Plans the refcount blocks and table for `clusters` new clusters, which follow those additions at `first`.
     /// Missing blocks are added starting with the one for cluster `from`.
     fn plan(&self, from: u64, first: u64, clusters: u64) -> Result<Plan, Qcow2Error> {
-        let (cluster_bytes, per_block) = (self.header.cluster_bytes(), self.per_block());
+        let cluster_bytes = self.header.cluster_bytes();
+        let per_block = self.per_block();
         let mut plan = Plan::default();
         loop {
             let end = first + plan.table_clusters + plan.missing.len() as u64 + clusters;
@@ -126,7 +127,8 @@ impl RefcountGrowth {
     }
 
     fn add(&mut self, file: &dyn DomainFile, plan: &Plan, added: &Range<u64>) -> Result<(), Qcow2Error> {
-        let (cluster_bytes, per_block) = (self.header.cluster_bytes(), self.per_block());
+        let cluster_bytes = self.header.cluster_bytes();
+        let per_block = self.per_block();
         let old = self.header.clone();
         let table_entries = (plan.table_clusters * cluster_bytes / 8).max(self.blocks.len() as u64);
         // Update the existing blocks first, before the new blocks are added to the list.
@@ -167,7 +169,8 @@ impl RefcountGrowth {
         let per_block = self.per_block();
         let mut at = clusters.start;
         while at < clusters.end {
-            let (index, end) = (at / per_block, clusters.end.min((at / per_block + 1) * per_block));
+            let index = at / per_block;
+            let end = clusters.end.min((at / per_block + 1) * per_block);
             if let Some(block) = self.block(index) {
                 let base = index * per_block;
                 set_refcounts(file, &self.header, block, at - base..end - base, value)?;

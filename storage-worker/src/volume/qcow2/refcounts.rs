@@ -131,7 +131,8 @@ pub(super) fn set_refcount(block: &mut [u8], index: usize, order: u32, value: u6
     if order < 3 {
         let bits = 1_usize << order;
         let per_byte = 8 / bits;
-        let (shift, mask) = (index % per_byte * bits, (1_u16 << bits) - 1);
+        let shift = index % per_byte * bits;
+        let mask = (1_u16 << bits) - 1;
         if let Some(byte) = block.get_mut(index / per_byte) {
             let kept = u16::from(*byte) & !(mask << shift);
             *byte = u8::try_from(kept | (u16::try_from(value).unwrap_or(u16::MAX) & mask) << shift).unwrap_or(*byte);
@@ -147,7 +148,8 @@ pub(super) fn set_refcount(block: &mut [u8], index: usize, order: u32, value: u6
 
 /// The end of the last cluster that has a refcount, and the size of a cluster. `None` if the refcounts are not reliable.
 pub fn allocated_end(file: &dyn DomainFile) -> Result<Option<(u64, u64)>, Qcow2Error> {
-    let (header, image) = (super::read_foreign_header(file)?, super::FileImage::new(file)?);
+    let header = super::read_foreign_header(file)?;
+    let image = super::FileImage::new(file)?;
     let entries = (u64::from(header.refcount_table_clusters) << header.cluster_bits) / 8;
     let mut blocks = Vec::new();
     each_entry(&image, header.refcount_table_offset, entries, |index, offset| {

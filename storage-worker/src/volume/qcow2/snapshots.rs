@@ -28,7 +28,8 @@ pub(super) fn claim_snapshots<I: Image + ?Sized>(
     for _ in 0..header.snapshots {
         outside("a snapshot's entry", at, ENTRY_BYTES as u64, image.bytes())?;
         let entry = read_bytes(image, at, ENTRY_BYTES)?;
-        let (offset, entries) = (u64_at(&entry, 0).unwrap_or(0), u32_at(&entry, 8).unwrap_or(0));
+        let offset = u64_at(&entry, 0).unwrap_or(0);
+        let entries = u32_at(&entry, 8).unwrap_or(0);
         let id_bytes = u64::from(u16_at(&entry, 12).unwrap_or(0));
         let name_bytes = u64::from(u16_at(&entry, 14).unwrap_or(0));
         let extra_bytes = u32_at(&entry, 36).unwrap_or(0);

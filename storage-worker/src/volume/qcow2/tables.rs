@@ -102,7 +102,8 @@ pub(super) fn check_copied<I: Image + ?Sized>(
     cancel: &CancelFlag,
 ) -> Result<(), Qcow2Error> {
     let check = |entry: u64| {
-        let (offset, needed) = (entry & OFFSET_MASK, usage.references_at(entry & OFFSET_MASK));
+        let offset = entry & OFFSET_MASK;
+        let needed = usage.references_at(entry & OFFSET_MASK);
         if entry & COPIED != 0 && offset != 0 && needed > 1 {
             return Err(Qcow2Error::SharedButCopied { offset, needed: u64::from(needed) });
         }
@@ -134,7 +135,8 @@ fn each_l2_entry<I: Image + ?Sized>(
     }
     let table = super::image::read_bytes(image, offset, usize::try_from(header.cluster_bytes()).unwrap_or(0))?;
     for entry in table.chunks_exact(16) {
-        let (first, second) = (u64_at(entry, 0).unwrap_or(0), u64_at(entry, 8).unwrap_or(0));
+        let first = u64_at(entry, 0).unwrap_or(0);
+        let second = u64_at(entry, 8).unwrap_or(0);
         if first != 0 || second != 0 {
             each(first, Some(second))?;
         }
@@ -144,7 +146,8 @@ fn each_l2_entry<I: Image + ?Sized>(
 
 fn check_subclusters(subclusters: Option<u64>, host: u64) -> Result<(), Qcow2Error> {
     let Some(bits) = subclusters else { return Ok(()) };
-    let (allocated, zero) = (bits & 0xFFFF_FFFF, bits >> 32);
+    let allocated = bits & 0xFFFF_FFFF;
+    let zero = bits >> 32;
     if allocated & zero != 0 || (host == 0 && allocated != 0) {
         return Err(Qcow2Error::Invalid(format!("the subcluster bits {bits:#x} contradict each other")));
     }

@@ -86,8 +86,8 @@ fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<
     let Some(known) = state.volumes.get(&found.id) else { return Ok(found.clone()) };
     // An operator's `set-illegal` stays. A bar that an earlier reading of the storage set does not.
     let operator_bar = known.illegal_mark.clone().filter(|bar| !bar.by.is_empty());
-    let (legal, illegal_mark) =
-        (found.legal && operator_bar.is_none(), operator_bar.or_else(|| found.illegal_mark.clone()));
+    let legal = found.legal && operator_bar.is_none();
+    let illegal_mark = operator_bar.or_else(|| found.illegal_mark.clone());
     // All users of a volume are in one domain, and a leaf has one user, so the first other user decides.
     let user = state.volume_users(found.id).find(|user| *user != VolumeUser::Disk(adoption.disk.id));
     let Some((other, domain)) = user.and_then(|user| disk_of(state, user)) else {
@@ -96,7 +96,8 @@ fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<
     let is_written_by = |disk: &Disk| !disk.template && disk.volumes.last() == Some(&found.id);
     let fits = domain == adoption.placement.domain && (known.parent, known.format) == (found.parent, found.format);
     if !fits || is_written_by(other) || is_written_by(&adoption.disk) {
-        let (name, other) = (&adoption.disk.name, &other.name);
+        let name = &adoption.disk.name;
+        let other = &other.name;
         let message = format!("disk {name} uses volume {} in a way that conflicts with disk {other}", found.id);
         let hint = format!(
             "adopt disk {other} first, then run `sdm backup reconcile` again; if {other} was deleted after the backup and \

@@ -49,7 +49,8 @@ pub(in crate::apply) fn change_certificates(state: &mut State, change: &Certific
                 let roles: Vec<_> = grant.roles.iter().map(ToString::to_string).collect();
                 let text = format!("created for a {}, by {by}", roles.join(" and "));
                 state.emit_event(Kind::TokenMade, format!("token/{id}"), None, text);
-                let (grant, created_by) = (grant.clone(), by.clone());
+                let grant = grant.clone();
+                let created_by = by.clone();
                 let expires_ms = state.meta.clock_ms.saturating_add(*ttl_ms);
                 state.join_tokens.put(id, JoinToken { grant, expires_ms, created_by, used: None, revoked: false });
             }

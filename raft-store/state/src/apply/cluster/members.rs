@@ -70,7 +70,8 @@ impl State {
             return Err(Refusal::new(Class::Exhausted, Reason::TooManyMembers, message));
         }
         if add.feature_level_max < self.meta.feature_level {
-            let (own, theirs) = (self.meta.feature_level, add.feature_level_max);
+            let own = self.meta.feature_level;
+            let theirs = add.feature_level_max;
             let message = format!("{} supports feature level {theirs}, but the cluster is at {own}", add.name);
             return Err(
                 Refusal::new(Class::Unsupported, Reason::FeatureLevel, message).hint("upgrade sdm on that host")

@@ -41,7 +41,8 @@ impl State {
 
     /// Keeps the newest plans that fit. A plan changes nothing until it is applied, so it can be made again.
     fn remove_gc_plans_over_limits(&mut self) {
-        let (mut room, rows_max) = (self.meta.settings.gc_plans_max, self.meta.settings.gc_plan_items_max);
+        let mut room = self.meta.settings.gc_plans_max;
+        let rows_max = self.meta.settings.gc_plan_items_max;
         let plans: Vec<(u64, usize)> = self.gc_plans.values().map(|plan| (plan.id, plan.items.len())).collect();
         for (id, rows) in plans.into_iter().rev() {
             if room > 0 && rows as u64 <= rows_max {

@@ -23,7 +23,8 @@ pub(in crate::apply) fn check_not_shrunk(state: &State, results: &[VolumeResult]
     for result in results {
         let Some(row) = state.volumes.get(&result.volume) else { continue };
         if result.virtual_size < row.virtual_size {
-            let (found, recorded) = (result.virtual_size, row.virtual_size);
+            let found = result.virtual_size;
+            let recorded = row.virtual_size;
             let message = format!("volume {} has shrunk from {recorded} to {found} bytes", row.id);
             return Err(Refusal::new(Class::Precondition, Reason::SizeMismatch, message)
                 .hint("restore the file from a backup, or grow it to its recorded size and accept it again"));
@@ -43,13 +44,15 @@ impl State {
         let Some(disk) = self.disks.get(&id).cloned() else { return Outcome::default() };
         for result in results {
             let Some(row) = self.volumes.get(&result.volume).cloned() else { continue };
-            let (old, new) = (hash_text(row.digest.or(row.blake3)), hash_text(result.digest.or(result.blake3)));
+            let old = hash_text(row.digest.or(row.blake3));
+            let new = hash_text(result.digest.or(result.blake3));
             self.note(txn, format!("volume {}: replaced the recorded hash {old} with {new}", row.id));
             let VolumeResult { virtual_size: found, file_size, allocated_bytes, blake3, digest, .. } = *result;
             // Only a leaf may grow: a layer must not be larger than the layer above it.
             let is_leaf = !disk.template && disk.volumes.last() == Some(&row.id);
             let grown = if is_leaf { grown_size(&row, found) } else { None };
-            let (has_grown, virtual_size) = (grown.is_some(), grown.unwrap_or(row.virtual_size));
+            let has_grown = grown.is_some();
+            let virtual_size = grown.unwrap_or(row.virtual_size);
             self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, check: None, ..row });
             replicas::distrust_volume(self, result.volume);
             if has_grown {

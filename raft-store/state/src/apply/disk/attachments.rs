@@ -76,7 +76,8 @@ impl State {
 
     /// Stores a new attachment. Guest writes invalidate the leaf's recorded hash, and the saved memory of other VMs.
     pub(in crate::apply) fn grant_attachment(&mut self, attachment: Attachment) {
-        let (disk, access) = (attachment.disk, attachment.access);
+        let disk = attachment.disk;
+        let access = attachment.access;
         self.put_attachment(attachment);
         if access == Access::Read {
             return;
@@ -95,7 +96,8 @@ impl State {
         stopped: bool,
     ) -> Result<Outcome, Refusal> {
         let attachment = self.attachment_meant(disk, worker, stopped)?;
-        let (token, worker) = (attachment.token, attachment.worker);
+        let token = attachment.token;
+        let worker = attachment.worker;
         match attachment.vm() {
             Some(vm) => end_side(self, context, vm, worker, "an operator verified that it has stopped"),
             None => self.remove_attachment(token),

@@ -65,7 +65,8 @@ impl State {
         txn.step = None;
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
         // Each disk of a point has its own source domain and size.
-        let (id, checked) = (txn.id, current_copy(&txn).map(|_| self.check_start(&txn)));
+        let id = txn.id;
+        let checked = current_copy(&txn).map(|_| self.check_start(&txn));
         self.start_stage(context, txn);
         if let Some(Err(refusal)) = checked {
             self.abort(context, id, refusal, true);
@@ -93,7 +94,8 @@ impl State {
         self.close_attempt(context, Owner::Job(job), &refusal.message.to_string(), true);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
         self.remove_job(job);
-        (txn.job, txn.inheritance) = (None, Some(Inheritance::Qcow2Only));
+        txn.job = None;
+        txn.inheritance = Some(Inheritance::Qcow2Only);
         self.note(&mut txn, format!("the merged volume will be qcow2 instead of raw: {}", refusal.message));
         self.start_stage(context, txn);
         true
@@ -214,7 +216,8 @@ impl State {
         let volumes: Vec<VolumeId> = blueprint.layers.iter().map(|layer| layer.volume.id).collect();
         let before = known.as_ref().map(|disk| disk.volumes.clone()).unwrap_or_default();
         let old_files = self.garbage_volumes(known.as_ref());
-        let (domain, disk) = (blueprint.target, blueprint.disk);
+        let domain = blueprint.target;
+        let disk = blueprint.disk;
         self.put_placement(Placement { id: placement, domain, disk, token, txn: txn.id, cluster: None });
         let row = match known {
             Some(known) => Disk { placement, volumes: volumes.clone(), ..known },

@@ -19,7 +19,8 @@ pub(in crate::apply) fn record_measurements(
     let most = usize::try_from(state.meta.settings.work_per_entry).unwrap_or(usize::MAX);
     for measurement in measurements.iter().take(most) {
         let Some(volume) = measured_volume(state, measurement) else { continue };
-        let (leaf, size) = (measurement.leaf, volume.virtual_size);
+        let leaf = measurement.leaf;
+        let size = volume.virtual_size;
         state.put_volume(volume);
         if let Some(disk) = state.disks.get(&leaf.disk).filter(|disk| disk.unmeasured_since.is_some()).cloned() {
             state.put_disk(Disk { unmeasured_since: None, ..disk });

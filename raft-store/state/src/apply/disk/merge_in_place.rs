@@ -224,7 +224,8 @@ impl State {
         if refusal.reason != Reason::NoSpace {
             return refusal;
         }
-        let (snapshot, hint) = (self.snapshot_name_or_id(*volume), refusal.hint.clone());
+        let snapshot = self.snapshot_name_or_id(*volume);
+        let hint = refusal.hint.clone();
         refusal.hint(format!("{hint}; or merge it in place: sdm snapshot delete {} {snapshot} --in-place", row.name))
     }
 

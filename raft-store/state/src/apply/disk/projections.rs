@@ -100,7 +100,8 @@ impl State {
 
     /// Records a volume's legality and, if it is illegal, why and by whom (`by` is empty if read from storage).
     pub(in crate::apply) fn put_legality(&mut self, row: Volume, legal: bool, by: &str, reason: IllegalReason) {
-        let (since_ms, by) = (self.meta.clock_ms, by.to_owned());
+        let since_ms = self.meta.clock_ms;
+        let by = by.to_owned();
         replicas::distrust_volume(self, row.id);
         let illegal_mark = (!legal).then(|| Box::new(IllegalMark { since_ms, by, reason }));
         self.put_volume(Volume { legal, illegal_mark, ..row });
@@ -147,7 +148,8 @@ impl State {
     /// Handles a finished metadata write.
     pub(in crate::apply) fn projected(&mut self, context: &mut ApplyContext, id: PlacementId, attempt: &Attempt) {
         let Some(wanted_index) = self.projections.get(&id).map(|row| row.wanted_index) else { return };
-        let (owner, domain) = (Owner::Projection(id), self.domain_of_placement(id));
+        let owner = Owner::Projection(id);
+        let domain = self.domain_of_placement(id);
         if self.finish_metadata_write(owner, attempt, wanted_index) {
             self.remove_projection(id);
         } else if self.work_of(owner).is_some_and(|work| work.retry_at_ms <= self.meta.clock_ms) {

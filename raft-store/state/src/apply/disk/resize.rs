@@ -35,7 +35,8 @@ fn with_blocked_garbage(state: &State, txn: TxnId, refusal: Refusal) -> Refusal 
     else {
         return refusal;
     };
-    let (worker, release) = (state.worker_label(grant.worker), block::release_hint(state, grant.worker));
+    let worker = state.worker_label(grant.worker);
+    let release = block::release_hint(state, grant.worker);
     refusal.hint(format!(
         "worker {worker} may still use an old placement of the volume: {release}; then retry with a new request id"
     ))
@@ -71,7 +72,8 @@ impl State {
             &mut txn,
             format!("abort deferred: {refusal}; an attempt may have grown the file, so the disk's size is read first"),
         );
-        (txn.pending_abort, txn.progress) = (Some(refusal), Progress::Measuring);
+        txn.pending_abort = Some(refusal);
+        txn.progress = Progress::Measuring;
         self.put_txn(txn);
         if let Some(work) = self.work_of(owner).cloned() {
             self.put_work(owner, Work { retry_at_ms: 0, unassigned_since_ms: self.meta.clock_ms, ..work });
@@ -189,7 +191,8 @@ impl State {
             self.put_volume(row);
         }
         let Some(disk) = self.disks.get(&id) else { return Outcome::default() };
-        let (placement, chain) = (disk.placement, disk.volumes.clone());
+        let placement = disk.placement;
+        let chain = disk.volumes.clone();
         let domain = self.domain_of(disk).map(|domain| domain.id);
         self.project(context, placement);
         Outcome { domain, disk: Some(id), placement: Some(placement), volumes: chain, ..Outcome::default() }

@@ -165,7 +165,8 @@ impl State {
         if let Spec::Domain(DomainChange::CreateBlock(create)) = &txn.spec
             && txn.step.as_ref().is_some_and(|step| !step.failed_at.is_empty())
         {
-            let (message, id) = (&refusal.message, create.domain);
+            let message = &refusal.message;
+            let id = create.domain;
             refusal.message = format!("{message}; the LUNs may hold the unfinished volume group {id}").into();
         }
         let Spec::Domain(DomainChange::Attach(attach)) = &txn.spec else { return refusal };

@@ -78,7 +78,8 @@ impl State {
 
     fn maintain(&mut self, txn: &Txn, mut domain: Domain) {
         if domain.state.is_active() {
-            let (by, reason) = (txn.initiator.clone(), txn.reason.clone());
+            let by = txn.initiator.clone();
+            let reason = txn.reason.clone();
             domain.state =
                 DomainState::Maintenance(Maintenance { since_ms: self.meta.clock_ms, by, reason, txn: txn.id });
             self.put_domain(domain);

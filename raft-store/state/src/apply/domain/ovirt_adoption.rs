@@ -118,7 +118,8 @@ fn taken_ids(state: &State, domain: DomainId, image: &OvirtImage) -> Vec<Uuid> {
         state.disks.get(&id).is_some_and(|disk| state.domain_of(disk).is_none_or(|found| found.id != domain))
     };
     let is_image_taken = |id: &Uuid| {
-        let (disk, placement) = (DiskId::from_uuid(*id), PlacementId::from_uuid(*id));
+        let disk = DiskId::from_uuid(*id);
+        let placement = PlacementId::from_uuid(*id);
         is_elsewhere(disk)
             || state.index.trashed_disks.contains_key(&disk)
             || state.domain_of_placement(placement).is_some_and(|found| found != domain)
@@ -156,7 +157,8 @@ fn free_name(state: &State, prefix: &str, id: DiskId, image: &OvirtImage) -> Res
             transliterated.or_else(|| words(&image.alias)).or_else(|| words(&image.description))
         }
     };
-    let (plain, id) = (stem.as_ref().map(|stem| format!("{prefix}{stem}")), id.to_string());
+    let plain = stem.as_ref().map(|stem| format!("{prefix}{stem}"));
+    let id = id.to_string();
     let stem = plain.clone().unwrap_or_else(|| format!("{prefix}disk"));
     let suffixed = [format!("{stem:.STEM_BYTES_MAX$}-{id:.8}"), format!("{stem:.STEM_BYTES_MAX$}-{id}")];
     let mut names = plain.into_iter().chain(suffixed).filter_map(|name| name.parse::<Name>().ok());
@@ -169,7 +171,8 @@ fn one_line(text: &str) -> String {
 }
 
 pub(super) fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &OvirtImage) -> Vec<Volume> {
-    let (mut rows, mut snapshots) = (Vec::<Volume>::new(), 0_u32);
+    let mut rows = Vec::<Volume>::new();
+    let mut snapshots = 0_u32;
     for (at, found) in image.chain.iter().enumerate() {
         let child = image.chain.get(at + 1);
         let own_reason = found.illegal.then(|| format!("oVirt marked volume {} as illegal", found.id));
@@ -199,7 +202,8 @@ pub(super) fn volume_rows(state: &State, txn: TxnId, disk: DiskId, image: &Ovirt
             preallocated: found.preallocated,
             snapshot,
             illegal_mark: reason.map(|reason| {
-                let (since_ms, by) = (state.meta.clock_ms, MARKED_BY_ATTACH.to_owned());
+                let since_ms = state.meta.clock_ms;
+                let by = MARKED_BY_ATTACH.to_owned();
                 Box::new(IllegalMark { since_ms, by, reason: reason.into() })
             }),
             ..Volume::new(
@@ -278,7 +282,8 @@ impl State {
                 AdoptionProgress { after, replaced_ids: Vec::new(), ..progress },
             );
         }
-        let (name, disks) = (&attach.name, self.disks_in(attach.domain));
+        let name = &attach.name;
+        let disks = self.disks_in(attach.domain);
         let mut summary = format!("attach domain {name} at {} with {}", attach.path, plural(disks, "disk"));
         if progress.deleted > 0 {
             summary += &format!("; disks deleted while it was detached: {}", progress.deleted);
@@ -299,7 +304,8 @@ impl State {
     fn adopt_image(&mut self, attach: &AttachDomain, txn: TxnId, image: &OvirtImage) -> Result<Disk, String> {
         let id = if image.chain.is_empty() { None } else { image.name.parse::<DiskId>().ok() };
         let id = id.ok_or_else(|| image.problem.clone().unwrap_or_default())?;
-        let (placement, domain) = (PlacementId::from_uuid(id.uuid()), attach.domain);
+        let placement = PlacementId::from_uuid(id.uuid());
+        let domain = attach.domain;
         let prefix = attach.more.as_ref().map_or("", |more| more.prefix.as_str());
         let rows = volume_rows(self, txn, id, image);
         let first_own = image.chain.iter().find(|volume| volume.owner == id.uuid());

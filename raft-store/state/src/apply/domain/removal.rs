@@ -62,7 +62,8 @@ impl State {
 
     /// Hides the domain and starts removing its rows.
     pub(in crate::apply) fn begin_leaving(&mut self, context: &mut ApplyContext, mut txn: Txn, domain: Domain) {
-        let (id, since_ms) = (domain.id, self.meta.clock_ms);
+        let id = domain.id;
+        let since_ms = self.meta.clock_ms;
         let state = DomainState::Leaving(Leaving { since_ms, txn: txn.id, disks: 0, garbage: 0 });
         self.put_domain(Domain { state, describing: None, sanlock: None, ..domain });
         txn.step = None;
@@ -124,7 +125,8 @@ impl State {
     fn remove_domain_disks(&mut self, domain: DomainId, most: usize) -> u64 {
         // Each row counts: a disk with a long chain is as much work as many others.
         let rows = usize::try_from(self.meta.settings.domain_rows_max).unwrap_or(usize::MAX);
-        let (mut taken, mut disks) = (0_usize, 0_usize);
+        let mut taken = 0_usize;
+        let mut disks = 0_usize;
         while taken < rows && disks < most {
             let Some(disk) = self.disks_in_from(domain, DiskId::default()).next().cloned() else { break };
             taken = taken.saturating_add(disk.volumes.len()).saturating_add(2);

@@ -57,7 +57,8 @@ impl State {
         row.held = match (reason, row.held.take()) {
             (Some(reason), Some(known)) if known.reason == reason => Some(known),
             (Some(reason), _) => {
-                let (by, since_ms) = (txn.initiator.clone(), self.meta.clock_ms);
+                let by = txn.initiator.clone();
+                let since_ms = self.meta.clock_ms;
                 Some(Hold { reason, by, txn: txn.id, since_ms })
             }
             (None, _) => None,
@@ -77,7 +78,8 @@ impl State {
     fn make_gc_plan(&mut self, txn: &mut Txn, domain: Option<DomainId>, kind: Option<Kind>, trash: bool) -> Outcome {
         let now = self.meta.clock_ms;
         let settings = &self.meta.settings;
-        let (plans_max, items_max) = (settings.gc_plans_max, settings.gc_plan_items_max);
+        let plans_max = settings.gc_plans_max;
+        let items_max = settings.gc_plan_items_max;
         let expires_ms = now.saturating_add(settings.gc_plan_kept_ms);
         let most = usize::try_from(items_max).unwrap_or(usize::MAX);
         let PlannedRows { rows, left_out, cut } = self.rows_for_plan(domain, kind, trash, most);
@@ -98,7 +100,8 @@ impl State {
         let id = self.meta.applied_index;
         let least = if cut { "at least " } else { "" };
         self.note(txn, format!("plan {id}: items: {}, bytes: {bytes}, omitted: {least}{left_out}", items.len()));
-        let (made_ms, applied) = (now, None);
+        let made_ms = now;
+        let applied = None;
         let plan = GcPlan { id, txn: txn.id, made_ms, expires_ms, domain, kind, trash, items, left_out, cut, applied };
         self.put_gc_plan(plan);
         Outcome { domain, bytes, ..Outcome::default() }
@@ -154,7 +157,8 @@ impl State {
     /// left to the collectors.
     pub(in crate::apply) fn make_due(&mut self, context: &mut ApplyContext, ids: &[Token]) -> (usize, usize) {
         let most = usize::try_from(self.meta.settings.work_per_entry).unwrap_or(usize::MAX);
-        let (mut assigned, mut left) = (0, 0);
+        let mut assigned = 0;
+        let mut left = 0;
         for id in ids {
             let Some(mut row) = self.garbage.get(id).cloned().filter(|row| row.work.attempt.is_none()) else {
                 continue;

@@ -125,11 +125,14 @@ impl State {
         orphans: &[Orphan],
     ) -> Outcome {
         let Some(domain) = self.domains.get(&id).cloned() else { return Outcome::default() };
-        let (mut adopted, mut left, mut bytes) = (0, 0, 0u64);
+        let mut adopted = 0;
+        let mut left = 0;
+        let mut bytes = 0u64;
         // This transaction is open too, but it is newer than every token that it names.
         for orphan in orphans {
             let found = orphan.records.as_deref();
-            let (by, since_ms) = ("sdm gc audit".to_owned(), self.meta.clock_ms);
+            let by = "sdm gc audit".to_owned();
+            let since_ms = self.meta.clock_ms;
             let held = self.why_orphan_is_held(orphan).map(|reason| Hold { reason, by, txn: txn.id, since_ms });
             let checked = match found {
                 Some(found) => map_orphan(self, id, found),

@@ -46,7 +46,9 @@ impl State {
             ..Outcome::default()
         };
         // The trash keeps the volume rows alive, so add the disk before removing the trash.
-        let (domain, disk_id, volumes) = (placement.domain, disk.id, disk.volumes.clone());
+        let domain = placement.domain;
+        let disk_id = disk.id;
+        let volumes = disk.volumes.clone();
         self.put_placement(placement);
         self.put_disk(disk);
         self.remove_garbage(id);

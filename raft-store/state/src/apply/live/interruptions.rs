@@ -80,7 +80,9 @@ pub(in crate::apply) fn repeat(
     reason: Option<Reason>,
     error: &str,
 ) {
-    let (id, owner, now) = (txn.id, State::work_owner(&txn), state.meta.clock_ms);
+    let id = txn.id;
+    let owner = State::work_owner(&txn);
+    let now = state.meta.clock_ms;
     let (Some(live), Some(mut work)) = (txn.live().cloned(), state.work_of(owner).cloned()) else { return };
     if !live.stage.needs_result() {
         state.put_txn(txn);
@@ -153,7 +155,8 @@ pub(crate) fn run_ended(state: &mut State, context: &mut ApplyContext, vm: Uuid)
         let Some(mut txn) = state.txns.get(&id).cloned() else { continue };
         let Some(live) = txn.progress.live_mut() else { continue };
         live.run_ended = Some(state.meta.applied_index);
-        let (live, owner) = (live.clone(), State::work_owner(&txn));
+        let live = live.clone();
+        let owner = State::work_owner(&txn);
         state.note(&mut txn, format!("VM {} no longer runs", live.label()));
         state.put_txn(txn.clone());
         let mut work = state.work_of(owner).cloned().unwrap_or_default();

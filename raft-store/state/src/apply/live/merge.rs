@@ -14,7 +14,8 @@ use sdm_proto::refusal::Refusal;
 /// Drops what QEMU's first write invalidates: the checksums of the files that it changes, and the snapshot that a
 /// commit overwrites.
 pub(super) fn before_job(state: &mut State, txn: &mut Txn) {
-    let (mut rebased, mut overwritten) = (Vec::new(), Vec::new());
+    let mut rebased = Vec::new();
+    let mut overwritten = Vec::new();
     for merge in Merge::all(state, txn) {
         rebased.extend(merge.rebased().cloned());
         if merge.commits {

@@ -94,7 +94,9 @@ pub(in crate::apply) fn reported(
     result: &LiveResult,
 ) {
     let Some(live) = txn.progress.live_mut() else { return };
-    let (stage, operation, is_after_run) = (live.stage, live.operation, live.is_after_run(attempt));
+    let stage = live.stage;
+    let operation = live.operation;
+    let is_after_run = live.is_after_run(attempt);
     let outcome = match &result.outcome {
         LiveOutcome::Ready if is_after_run || !matches!(stage, Stage::Mirror | Stage::Commit) => unexpected(stage),
         LiveOutcome::Applied if matches!(stage, Stage::Build | Stage::Mirror) => unexpected(stage),

@@ -167,7 +167,8 @@ impl State {
         if self.fenced(worker, session) {
             return Ok(());
         }
-        let (name, live) = (self.worker_label(worker), self.workers.get(&worker).is_some_and(|row| row.is_live()));
+        let name = self.worker_label(worker);
+        let live = self.workers.get(&worker).is_some_and(|row| row.is_live());
         let (state, why) =
             if live { ("live", "is running the transaction") } else { ("lost, not fenced", "may still write") };
         let long = self.workers.get(&worker).map(|row| self.since(row.since_ms)).unwrap_or_default();
@@ -216,7 +217,8 @@ impl State {
         }
         self.check_break(order.lock)?;
         let lock = self.known_lock(order.lock)?.clone();
-        let (resources, owner) = (self.describe_lock_resources(&lock), self.describe_lock_owner(&lock));
+        let resources = self.describe_lock_resources(&lock);
+        let owner = self.describe_lock_owner(&lock);
         let by = if order.by.is_empty() { "an operator" } else { &order.by };
         let text = format!("{resources} taken from {owner}, by {by}: {}", order.reason);
         self.emit_event(Kind::LockBroken, format!("lock/{}", lock.id), None, text);

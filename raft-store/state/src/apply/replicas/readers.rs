@@ -18,7 +18,8 @@ pub(in crate::apply) fn yield_to_reader(state: &mut State, context: &mut ApplyCo
     let Some(step) = task.step.and_then(|id| state.txns.get(&id)) else { return };
     let (Spec::DeleteSnapshot { disk, .. } | Spec::FlattenDisk { disk }) = step.spec else { return };
     if replica.targets().any(|target| target == disk) {
-        let (step, message) = (step.id, format!("a point of replica {} is being read", replica.name));
+        let step = step.id;
+        let message = format!("a point of replica {} is being read", replica.name);
         state.abort(context, step, Refusal::new(Class::Aborted, Reason::ReplicaBusy, message), true);
     }
 }

@@ -93,7 +93,8 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: Task, txn: &Txn,
         }
         &ReplicaChange::Sync { compare, is_scheduled, local_s, lock_wait_ms } => {
             if is_scheduled && is_slot_due(replica, local_s) {
-                (replica.scheduled_until_s, replica.failures) = (local_s, 0);
+                replica.scheduled_until_s = local_s;
+                replica.failures = 0;
             }
             sources::resolve(state, replica, &[]);
             let mut task = Task { is_scheduled, lock_wait_ms, ..task };
@@ -115,7 +116,9 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: Task, txn: &Txn,
                 }
                 replica.points.clear();
             }
-            (replica.is_removed, replica.task, replica.sync_error) = (true, Some(task), None);
+            replica.is_removed = true;
+            replica.task = Some(task);
+            replica.sync_error = None;
         }
     }
 }

@@ -84,7 +84,8 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
     }
     for disk in &mut replica.disks {
         if let Some((row, base)) = state.disks.get(&disk.source).zip(own_base(state, disk.source)) {
-            let (description, labels) = (row.description.clone(), row.labels.clone());
+            let description = row.description.clone();
+            let labels = row.labels.clone();
             disk.properties = DiskProperties { description, labels, preallocated: base.preallocated };
         }
     }
@@ -99,7 +100,9 @@ fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
         old.former_sources.truncate(CHAIN_MAX as usize);
         old.snapshots.clear();
         old.committed_leaf = None;
-        (old.source, old.format, old.standing) = (id, new.format, Standing::Source);
+        old.source = id;
+        old.format = new.format;
+        old.standing = Standing::Source;
         return;
     }
     let is_free = |name: &Name| {

@@ -280,7 +280,8 @@ fn frees_space(state: &mut State, replica: &Replica, task: &mut Task, refusal: &
 fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: &Refusal) {
     // The same snapshots are copied again, without trust in the anchors.
     if refusal.reason == Reason::ReplicaDiverged && replica.doubt.is_none() {
-        (replica.diverged, replica.doubt) = (true, Some(Comparison::Diverged));
+        replica.diverged = true;
+        replica.doubt = Some(Comparison::Diverged);
         return;
     }
     // The damage may be the source's. The second copy then fails too.
@@ -332,10 +333,13 @@ fn add_point(state: &mut State, replica: &mut Replica, task: &mut Task, point: &
     }
     replica.increments += 1;
     if point.method != Method::Increment {
-        (replica.increments, replica.compared_ms) = (0, state.meta.clock_ms);
+        replica.increments = 0;
+        replica.compared_ms = state.meta.clock_ms;
         replica.diverged &= replica.doubt == Some(Comparison::Diverged);
     }
-    (replica.doubt, replica.epoch, replica.sync_error) = (None, state.meta.epoch, None);
+    replica.doubt = None;
+    replica.epoch = state.meta.epoch;
+    replica.sync_error = None;
     if is_level_10 {
         replica.points.push(Point { disks: targets, ..point.clone() });
         remove_merged_points(state, replica);

@@ -91,7 +91,8 @@ impl State {
     }
 
     fn check_request_age(&self, begin: &Begin) -> Result<(), Refusal> {
-        let (clock, window) = (self.meta.clock_ms, self.meta.settings.request_window_ms);
+        let clock = self.meta.clock_ms;
+        let window = self.meta.settings.request_window_ms;
         let too_old = |message: String| Refusal::new(Class::Precondition, Reason::RequestTooOld, message).hint(NEW_ID);
         if clock > begin.not_after_ms {
             let late = clock - begin.not_after_ms;
@@ -291,7 +292,8 @@ impl State {
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
         txn.progress = live::live_of(self, &txn.spec).map_or(Progress::START, |live| Progress::Live(Box::new(live)));
         if let Err(refusal) = self.check_start(&txn) {
-            (txn.marker, txn.progress) = (None, Progress::START);
+            txn.marker = None;
+            txn.progress = Progress::START;
             return self.refuse(context, txn, refusal);
         }
         self.note(&mut txn, "locks granted");
@@ -450,7 +452,8 @@ impl State {
     /// Grants a waiting lock set that is no longer blocked.
     pub(in crate::apply) fn grant_waiting(&mut self, context: &mut ApplyContext, requested: LockSet) {
         let granted = Some(Granted { token: context.next_token(self), at_ms: self.meta.clock_ms });
-        let (owner, lock) = (requested.owner, requested.id);
+        let owner = requested.owner;
+        let lock = requested.id;
         let locks = requested.resources.clone();
         self.put_lock(LockSet { granted, ..requested });
         let id = match owner {

@@ -447,7 +447,8 @@ impl State {
                 && let Some(mut row) = id.and_then(|id| self.garbage.get(&id)).cloned()
             {
                 row.trash = trash;
-                (outcome.trash, outcome.kept_ms) = (Some(row.id), Some(retention));
+                outcome.trash = Some(row.id);
+                outcome.kept_ms = Some(retention);
                 self.put_garbage(row.clone());
                 // Two attempts would write the same files, so the next starts only after this one reports or is
                 // abandoned.

@@ -21,7 +21,8 @@ use sdm_proto::refusal::Refusal;
 fn with_volume_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
     let disk = txn.spec.describe().disk;
     let Some((disk, domain)) = disk.and_then(|id| state.known_disk(id).ok()) else { return refusal };
-    let (disk, domain) = (&disk.name, &domain.name);
+    let disk = &disk.name;
+    let domain = &domain.name;
     let accept = "sdm volume accept VOLUME --reason TEXT";
     let find = format!("`sdm domain check {domain} --hash` names the volume");
     let hint = match refusal.reason.parse() {

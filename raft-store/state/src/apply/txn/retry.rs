@@ -105,7 +105,8 @@ impl State {
             && self.can_try_another_worker(txn, token)
             && let Some(worker) = self.workers.get(&attempt.worker)
         {
-            let (name, address) = (&worker.identity.name, &worker.identity.address);
+            let name = &worker.identity.name;
+            let address = &worker.identity.address;
             let error = format!("the client cannot connect to worker {name} at {address}; {WORKER_PORT_HINT}");
             self.attempt_failed(context, owner, &error, true);
         }

@@ -19,7 +19,8 @@ use sdm_proto::limits::VM_LEASES_MAX;
 pub(in crate::apply) fn begin(state: &mut State, context: &mut ApplyContext, txn: &Txn) {
     let Spec::Vm(VmChange::Plug { vm, disk, read_only, .. }) = txn.spec else { return };
     let Some(mut run) = state.runs.get(&vm).cloned() else { return };
-    let (worker, access) = (run.worker(), if read_only { Access::Read } else { Access::Write });
+    let worker = run.worker();
+    let access = if read_only { Access::Read } else { Access::Write };
     let has_lockspace = !read_only && has_lockspace(state, disk);
     run.disks.insert(disk, access);
     // Without a lock manager libvirt accepts a lease and ignores it. A lease that the VM started with shows that it has one.
@@ -35,9 +36,11 @@ fn has_lockspace(state: &State, disk: DiskId) -> bool {
 }
 
 pub(in crate::apply) fn commit(state: &mut State, txn: &Txn, change: &VmChange) -> Outcome {
-    let (vm, disk) = (change.vm(), change.disk());
+    let vm = change.vm();
+    let disk = change.disk();
     let own = disk.and_then(|disk| state.attachments_of(disk).find(|attachment| attachment.vm() == Some(vm)));
-    let (attachment, worker) = (own.map(|attachment| attachment.token), txn.live().map(|live| live.worker));
+    let attachment = own.map(|attachment| attachment.token);
+    let worker = txn.live().map(|live| live.worker);
     if let VmChange::Unplug { disk, .. } = change {
         remove_disk(state, vm, *disk);
     }

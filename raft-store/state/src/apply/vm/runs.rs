@@ -196,7 +196,8 @@ fn end(state: &mut State, context: &mut ApplyContext, worker: WorkerId, end: &En
     let Some(run) = own.map(|(run, _)| run.clone()) else { return Ok(Reply::Done) };
     // During a migration, the other host's QEMU may hold the locks.
     if !end.locks_free && !run.is_migrating() {
-        let (vm, host) = (runs::vm_label(&run.name), state.worker_label(worker));
+        let vm = runs::vm_label(&run.name);
+        let host = state.worker_label(worker);
         let message = format!("libvirt on host {host} no longer runs VM {vm}, but a process still locks its disks");
         return Err(Refusal::new(Class::Precondition, Reason::VolumeInUse, message)
             .hint("find the process with lslocks, and end it"));
@@ -231,7 +232,8 @@ fn record_save(state: &mut State, run: &Run) {
 /// Removes a host's side with its attachments. The run ends with its last side.
 pub(crate) fn end_side(state: &mut State, context: &mut ApplyContext, vm: Uuid, worker: WorkerId, why: &str) {
     let Some(mut run) = state.runs.get(&vm).filter(|run| run.side_at(worker).is_some()).cloned() else { return };
-    let (object, host) = (runs::vm_object(state, &run), state.worker_label(worker));
+    let object = runs::vm_object(state, &run);
+    let host = state.worker_label(worker);
     let own = state.attachments_at(worker).filter(|attachment| attachment.vm() == Some(vm));
     for token in own.map(|attachment| attachment.token).collect::<Vec<_>>() {
         state.remove_attachment(token);

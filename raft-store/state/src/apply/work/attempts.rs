@@ -169,7 +169,8 @@ impl State {
         let worker = self.worker_label(choice.worker);
         let source = choice.source_worker.map(|id| format!(", which pulls from worker {}", self.worker_label(id)));
         let resumes = work.checkpoint.as_ref().map(|from| format!(", with the checkpoint of attempt {}", from.token));
-        let (source, resumes) = (source.unwrap_or_default(), resumes.unwrap_or_default());
+        let source = source.unwrap_or_default();
+        let resumes = resumes.unwrap_or_default();
         let text = format!("attempt {number} ({token}) assigned to worker {worker}{source}{resumes}");
         let attempt = work.attempt.clone();
         self.put_work_and_note(owner, work, text);
@@ -206,7 +207,8 @@ impl State {
     }
 
     pub(crate) fn backoff_after(&self, failures: u32) -> u64 {
-        let (settings, doublings) = (&self.meta.settings, failures.saturating_sub(1).min(32));
+        let settings = &self.meta.settings;
+        let doublings = failures.saturating_sub(1).min(32);
         settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms)
     }
 

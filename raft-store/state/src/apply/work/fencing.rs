@@ -149,7 +149,8 @@ impl State {
 
     /// Refuses a worker whose data directory moved to another machine while the old machine may still write.
     pub(crate) fn refuse_moved(&self, old: &Worker, identity: &WorkerIdentity) -> Result<(), Refusal> {
-        let (id, session) = (old.identity.id, old.last_session().unwrap_or_default());
+        let id = old.identity.id;
+        let session = old.last_session().unwrap_or_default();
         if old.identity.machine_id == identity.machine_id || self.fenced(id, session) {
             return Ok(());
         }

@@ -247,7 +247,8 @@ impl State {
         attempt: Attempt,
         report: &Report,
     ) {
-        let (token, serves_source) = (attempt.token, attempt.source_worker == Some(worker) && attempt.worker != worker);
+        let token = attempt.token;
+        let serves_source = attempt.source_worker == Some(worker) && attempt.worker != worker;
         match report {
             Report::Failed { reason, message, hint } if self.is_denied_to_all(owner, worker, reason) => {
                 let refusal =

@@ -51,7 +51,8 @@ impl State {
 
     fn change_job(&mut self, context: &mut ApplyContext, request: &Txn, id: TxnId, what: &str, set: impl Fn(&mut Txn)) {
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
-        let (was_paused, old_limit) = (txn.paused, txn.limit);
+        let was_paused = txn.paused;
+        let old_limit = txn.limit;
         set(&mut txn);
         if (was_paused, old_limit) == (txn.paused, txn.limit) {
             return;

@@ -45,7 +45,8 @@ impl State {
     }
 
     fn drain(&mut self, txn: &Txn, mut worker: Worker) {
-        let (by, reason) = (txn.initiator.clone(), txn.reason.clone());
+        let by = txn.initiator.clone();
+        let reason = txn.reason.clone();
         match &mut worker.draining {
             None => worker.draining = Some(Draining { since_ms: self.meta.clock_ms, by, reason }),
             // A repeated drain updates the reason and keeps the start time.
@@ -76,8 +77,10 @@ impl State {
     }
 
     fn confirm_down(&mut self, context: &mut ApplyContext, txn: &Txn, mut worker: Worker, session: u64) {
-        let (id, name) = (worker.identity.id, worker.identity.name.clone());
-        let (by, reason) = (txn.initiator.clone(), txn.reason.clone());
+        let id = worker.identity.id;
+        let name = worker.identity.name.clone();
+        let by = txn.initiator.clone();
+        let reason = txn.reason.clone();
         let evidence = format!("worker {name} (session {session}) was confirmed down by {by}: {reason}");
         worker.confirmed_down = Some(ConfirmedDown { session, at_ms: self.meta.clock_ms, by, reason });
         self.put_worker(worker);

@@ -308,7 +308,8 @@ pub(super) fn plan_point(
     point: &Point,
     copies: &[PointCopy],
 ) -> Result<Plan, Refusal> {
-    let (replica, domain) = (present_replica(state, name)?, state.known_domain(domain)?);
+    let replica = present_replica(state, name)?;
+    let domain = state.known_domain(domain)?;
     let mut locks = vec![(Resource::Domain(domain.id), Mode::IntentExclusive)];
     let mut objects = vec![format!("replica/{name}")];
     for copy in copies {

@@ -124,7 +124,8 @@ struct RestoredCluster {
 impl Report for RestoredCluster {
     fn text(&self) -> String {
         let Self { data_dir, name, address, cluster_id, index, backup_cluster_id, epoch, .. } = self;
-        let (data_dir, address) = (shell_word(data_dir), shell_word(address));
+        let data_dir = shell_word(data_dir);
+        let address = shell_word(address);
         let (member, admin) =
             if self.has_tls { (" --tls-dir MEMBER_IDENTITY_DIR", " --tls-dir ADMIN_IDENTITY_DIR") } else { ("", "") };
         let secret = if self.has_tls { "" } else { "if the cluster has a secret, give each command --secret-file\n" };

@@ -82,7 +82,8 @@ struct Filled {
 impl Report for Filled {
     fn text(&self) -> String {
         let Self { name, listen, volumes, disks, domains, waiting, snapshot_bytes, seconds, .. } = self;
-        let (dir, listen) = (shell_word(&self.data_dir.to_string_lossy()), shell_word(listen));
+        let dir = shell_word(&self.data_dir.to_string_lossy());
+        let listen = shell_word(listen);
         format!(
             "{volumes} volumes in {disks} disks in {domains} domains, {waiting} waiting lock requests: a snapshot of \
              {snapshot_bytes} bytes, in {seconds:.1} s\nstart it: sdm coordinator --name {name} --listen {listen} \

@@ -55,7 +55,9 @@ impl DemoDirectory {
         if free >= needed {
             return Ok(());
         }
-        let (path, free, needed) = (self.path.display(), bytes_text(free), bytes_text(needed));
+        let path = self.path.display();
+        let free = bytes_text(free);
+        let needed = bytes_text(needed);
         let message = format!("{path} has {free} free, but a demo of this size needs {needed}");
         Err(Refusal::new(Class::Exhausted, Reason::NoSpace, message)
             .hint("pass a smaller --size or another --dir")

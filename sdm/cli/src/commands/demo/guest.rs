@@ -42,7 +42,8 @@ impl Stamp {
 impl Guest {
     /// Creates the boot disk and an empty serial log in an existing directory, whose path must be absolute.
     pub fn create(name: &str, directory: &Path) -> io::Result<Self> {
-        let (boot_disk, serial_log) = (directory.join("boot.raw"), directory.join("serial.log"));
+        let boot_disk = directory.join("boot.raw");
+        let serial_log = directory.join("serial.log");
         let file = File::create(&boot_disk)?;
         file.write_all_at(BOOT_SECTOR, 0)?;
         file.set_len(BOOT_DISK_BYTES)?;
@@ -54,7 +55,8 @@ impl Guest {
     /// The XML for `sdm vm start`. The guest writes to all of these sdm disks, which become vda, vdb and so on.
     pub fn xml(&self, disks: &[&str]) -> String {
         let element = |(index, disk): (usize, &&str)| {
-            let (disk, device) = (escape(*disk), device(index));
+            let disk = escape(*disk);
+            let device = device(index);
             data_disk(index, &format!("<disk><source sdm='{disk}'/><target dev='{device}' bus='virtio'/></disk>"))
         };
         self.xml_with(&disks.iter().enumerate().map(element).collect::<Vec<_>>().join("\n    "))
@@ -62,7 +64,8 @@ impl Guest {
 
     /// The XML with these device elements. The guest needs at least one disk that went through [`data_disk`].
     pub fn xml_with(&self, devices: &str) -> String {
-        let (name, id) = (escape(&self.name), self.id);
+        let name = escape(&self.name);
+        let id = self.id;
         let [boot_disk, serial_log] = [&self.boot_disk, &self.serial_log].map(|path| escape(path.to_string_lossy()));
         format!(
             "<domain type='qemu'>

@@ -294,8 +294,10 @@ fn files_are_equal(a: &Path, b: &Path) -> Result<bool, Failure> {
     use std::io::Read;
     let to_failure = |error: std::io::Error| Failure::new(Class::Internal, Reason::DemoFailed, error.to_string());
     let open = |path: &Path| std::fs::File::open(path).map(std::io::BufReader::new).map_err(to_failure);
-    let (mut a, mut b) = (open(a)?, open(b)?);
-    let (mut from_a, mut from_b) = (vec![0; 1 << 20], vec![0; 1 << 20]);
+    let mut a = open(a)?;
+    let mut b = open(b)?;
+    let mut from_a = vec![0; 1 << 20];
+    let mut from_b = vec![0; 1 << 20];
     loop {
         let length = a.read(&mut from_a).map_err(to_failure)?;
         if length == 0 {

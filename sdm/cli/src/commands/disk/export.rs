@@ -119,7 +119,8 @@ impl Report for ExportResult {
         let format = self.format.as_ref().map(|format| format!("{format}, ")).unwrap_or_default();
         let compressed = self.compression.zip(self.compressed_bytes);
         let compressed = compressed.map(|(method, bytes)| format!(", {} with {}", bytes_text(bytes), method.as_str()));
-        let (bytes, compressed) = (bytes_text(self.bytes), compressed.unwrap_or_default());
+        let bytes = bytes_text(self.bytes);
+        let compressed = compressed.unwrap_or_default();
         format!("exported to {file}: {format}{bytes} (digest {}){compressed}\n", self.digest)
     }
 }
@@ -128,7 +129,8 @@ impl ExportDisk {
     /// An export of `disk` to a new file, with default options.
     #[must_use]
     pub fn of(disk: &str, file: PathBuf) -> Self {
-        let (disk, mutation) = (disk.to_owned(), JobMutation::default());
+        let disk = disk.to_owned();
+        let mutation = JobMutation::default();
         Self {
             disk,
             file,
@@ -203,7 +205,8 @@ impl ExportDisk {
     /// The cluster suggests a raw image for a chain, because it does not know the name of FILE.
     fn suggest_format(&self, mut failure: Failure) -> Failure {
         if failure.refusal.reason == Reason::ChainTooLong && matches!(self.format_of_name(), Some(DiskFormat::Qcow2)) {
-            let (disk, file) = (&self.disk, shell_word(&self.file.to_string_lossy()));
+            let disk = &self.disk;
+            let file = shell_word(&self.file.to_string_lossy());
             let mut hint = format!("export the chain as a single image: sdm disk export {disk} {file} --format qcow2");
             hint.extend(self.snapshot.iter().map(|snapshot| format!(" --snapshot {snapshot}")));
             hint.extend(self.compress.map(|method| format!(" --compress {}", method.as_str())));
@@ -289,8 +292,8 @@ impl ExportDisk {
         let format = format_on_the_wire(self.requested_format(context).await?);
         let collapse = self.collapse || self.format.is_some();
         let since = parse_optional_reference("--since", self.since.as_deref())?;
-        let (backing, backing_format) =
-            (self.backing.clone().unwrap_or_default(), format_on_the_wire(self.backing_format));
+        let backing = self.backing.clone().unwrap_or_default();
+        let backing_format = format_on_the_wire(self.backing_format);
         let request = v1::ExportDiskRequest {
             header: Some(header.clone()),
             disk,
@@ -360,7 +363,8 @@ impl ExportDisk {
     /// Waits until any other command with this request id has published FILE or exited.
     async fn wait_for_other_writer(&self, id: &str) {
         loop {
-            let (path, id) = (self.file.clone(), id.to_owned());
+            let path = self.file.clone();
+            let id = id.to_owned();
             let written = tokio::task::spawn_blocking(move || is_being_written(&path, &id)).await;
             if !written.unwrap_or(false) {
                 return;

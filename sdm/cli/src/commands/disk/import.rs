@@ -147,7 +147,9 @@ impl ImportDisk {
     /// An import of a raw file, with default options.
     #[must_use]
     pub fn raw(file: PathBuf, name: &str, domain: &str) -> Self {
-        let (name, domain, mutation) = (Some(name.to_owned()), Some(domain.to_owned()), JobMutation::default());
+        let name = Some(name.to_owned());
+        let domain = Some(domain.to_owned());
+        let mutation = JobMutation::default();
         Self {
             file,
             name,
@@ -193,7 +195,8 @@ impl ImportDisk {
     /// An import of a file in an OVA. `format` is `None` if it is to be detected.
     #[must_use]
     pub fn entry(entry: Entry, format: Option<ImageFormat>, name: &str, domain: &str, mutation: JobMutation) -> Self {
-        let (file, checksum) = (entry.archive.clone(), entry.sha256.clone());
+        let file = entry.archive.clone();
+        let checksum = entry.sha256.clone();
         Self { entry: Some(entry), format, checksum, mutation, ..Self::raw(file, name, domain) }
     }
 
@@ -285,7 +288,8 @@ impl ImportDisk {
             Some(Conversion::open(input, progress).await?.run().await?)
         };
         if let Some(source) = &source {
-            (request.file_size, request.allocated_bytes) = (source.size(), source.allocated_bytes());
+            request.file_size = source.size();
+            request.allocated_bytes = source.allocated_bytes();
             request.size_unknown = request.file_size == 0;
         }
         if request.size_unknown {

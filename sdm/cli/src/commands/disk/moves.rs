@@ -60,7 +60,8 @@ impl DeleteDisk {
             context.cluster.call(async |link| DiskServiceClient::new(link).delete_disk(request.clone()).await).await
         };
         self.confirmed.review_deletion(context, &request.disk, &header, &send).await?;
-        let (label, ask) = (format!("delete {}", self.disk), send(header.clone()));
+        let label = format!("delete {}", self.disk);
+        let ask = send(header.clone());
         let txn = self.change.carry_out(context, &header, &label, ask).await?;
         DiskResult::print(context, Verb::Delete, txn).await
     }

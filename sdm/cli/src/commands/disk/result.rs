@@ -134,7 +134,10 @@ impl Report for DiskResult {
             let next = if self.verb == Verb::Delete { self.restore_hint() } else { String::new() };
             return txn.done() + &next;
         };
-        let (name, domain, format, id) = (&disk.name, &disk.domain, &disk.format, &disk.id);
+        let name = &disk.name;
+        let domain = &disk.domain;
+        let format = &disk.format;
+        let id = &disk.id;
         let size = bytes_text(disk.virtual_size);
         let show = format!("next: sdm disk show {name}\n");
         // A disk without a path is in a block domain, where no VM can use it.

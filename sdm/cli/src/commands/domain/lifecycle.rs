@@ -130,7 +130,8 @@ impl Report for MaintenanceResult {
         if let Some(unfinished) = self.transaction.unfinished() {
             return unfinished;
         }
-        let (domain, mark) = (&self.domain, self.transaction.mark());
+        let domain = &self.domain;
+        let mark = self.transaction.mark();
         let mut text = format!("domain {domain} is in maintenance and accepts no new operations{mark}\n");
 
         let next = format!(
@@ -415,7 +416,8 @@ impl AttachDomain {
             require_sanlock_level(context).await?;
         }
         let attach = async |link| DomainServiceClient::new(link).attach_domain(request.clone()).await;
-        let (label, ask) = (format!("attach {}", self.place()), context.cluster.call(attach));
+        let label = format!("attach {}", self.place());
+        let ask = context.cluster.call(attach);
         if header.dry_run && status_of(context).await?.feature_level >= LEVEL_8 {
             let plan = plan_of(ask.await?)?;
             // The plan for a request id that was already used has no steps.
@@ -435,7 +437,8 @@ impl AttachDomain {
 async fn survey(context: &Context, attach: &v1::AttachDomainRequest) -> Result<Vec<v1::SurveyedImage>, Failure> {
     let request = v1::SurveyDomainRequest { attach: Some(attach.clone()) };
     let ask = async |link| DomainServiceClient::new(link).survey_domain(request.clone()).await;
-    let (mut stream, mut images) = (context.cluster.call(ask).await?, Vec::new());
+    let mut stream = context.cluster.call(ask).await?;
+    let mut images = Vec::new();
     while let Some(page) = stream.message().await.map_err(|status| Failure::from(from_status(&status)))? {
         images.extend(page.images);
     }

@@ -109,7 +109,8 @@ pub(super) async fn enable_for_new_domain(
 impl SanlockCommand {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (Self::Enable { domain, change, .. } | Self::Disable { domain, change }) = &self;
-        let (header, domain) = (change.mutation.header()?, parse_reference("DOMAIN", domain)?);
+        let header = change.mutation.header()?;
+        let domain = parse_reference("DOMAIN", domain)?;
         let txn = match &self {
             Self::Enable { io_timeout, .. } => {
                 let io_timeout_s = parse_io_timeout(io_timeout.as_deref())?;

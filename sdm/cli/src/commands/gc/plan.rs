@@ -55,8 +55,8 @@ impl Report for v1::CollectionPlan {
     fn text(&self) -> String {
         let mut table = Table::new(&["GARBAGE", "KIND", "DOMAIN", ">BYTES", "NAMES", "EVIDENCE", "CHANGED"]);
         for item in &self.items {
-            let (row, changed) =
-                (item.garbage.clone().unwrap_or_default(), if item.gone { "no longer exists" } else { &item.changed });
+            let row = item.garbage.clone().unwrap_or_default();
+            let changed = if item.gone { "no longer exists" } else { &item.changed };
             table.row([
                 row.id,
                 row.kind,
@@ -139,7 +139,8 @@ pub(super) async fn show(context: &Context, id: u64) -> Result<ExitCode, Failure
 impl ApplyPlan {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
-        let (id, skip_changed) = (plan_id(&self.plan)?, self.skip_changed);
+        let id = plan_id(&self.plan)?;
+        let skip_changed = self.skip_changed;
         if self.confirmed.prompts() && !header.dry_run {
             let plan = collection(context, v1::GetCollectionPlanRequest { id, ..Default::default() }).await?;
             let disks = plan.items.iter().flat_map(|item| &item.garbage).filter(|item| item.restorable).count();

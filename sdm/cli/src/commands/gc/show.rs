@@ -32,7 +32,8 @@ pub struct ListGarbage {
 impl ListGarbage {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let domain = self.domain.map(|domain| parse_reference("--domain", &domain)).transpose()?;
-        let (domain, kind) = (domain.unwrap_or_default(), self.kind.unwrap_or_default());
+        let domain = domain.unwrap_or_default();
+        let kind = self.kind.unwrap_or_default();
         let wanted = v1::ListGarbageRequest { domain, kind, ..Default::default() };
         context.printer.print(&garbage_of(context, &wanted).await?)
     }
@@ -61,7 +62,8 @@ pub(super) fn blocked_text<'a>(items: impl IntoIterator<Item = &'a v1::Garbage>)
     let mut sums: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for item in items.into_iter().filter(|item| item.state == "blocked") {
         let (count, bytes) = sums.entry(&item.blocked_by).or_default();
-        (*count, *bytes) = (*count + 1, bytes.saturating_add(item.bytes));
+        *count += 1;
+        *bytes = bytes.saturating_add(item.bytes);
     }
     let line = |(cause, (count, bytes))| {
         format!("blocked: {}, {}: {}\n", plural(count, "item"), bytes_text(bytes), one_line(cause))

@@ -34,7 +34,9 @@ impl Report for LockResult {
             return lines.chain(["dry run: nothing was changed\n".to_owned()]).collect();
         }
         let Some(lock) = &self.lock else { return format!("{}\n", self.done) };
-        let (id, names, holder) = (&lock.id, lock.names.join(", "), one_line(&lock.holder));
+        let id = &lock.id;
+        let names = lock.names.join(", ");
+        let holder = one_line(&lock.holder);
         format!("lock {id} on {names} was {} ({holder})\nnext: {}\n", self.done, self.next)
     }
 }

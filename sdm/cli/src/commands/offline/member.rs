@@ -223,7 +223,8 @@ impl Dump {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let stopped_dir = self.source.open().await?;
         let done = if self.from.is_some() || self.to.is_some() {
-            let (from, to) = (self.from.unwrap_or(0), self.to.unwrap_or(u64::MAX));
+            let from = self.from.unwrap_or(0);
+            let to = self.to.unwrap_or(u64::MAX);
             let mut out = io::stdout().lock();
             // Stop quietly if the pipe is closed (`| head`).
             let mut shown = false;

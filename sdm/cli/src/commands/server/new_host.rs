@@ -159,7 +159,8 @@ impl NewHost {
             _ = writeln!(text, "# The identity of commands.{comment}\ntls_dir = {directory}");
         }
         for &role in &self.roles {
-            let (name, listen) = (&self.name, self.listen_address(role));
+            let name = &self.name;
+            let listen = self.listen_address(role);
             _ = writeln!(text, "\n[{role}]\nname = \"{name}\"\nlisten = \"{listen}\"");
             if self.listen.is_unspecified() {
                 _ = writeln!(text, "advertise = \"{}\"", self.address(role));
@@ -185,8 +186,10 @@ impl NewHost {
             Some(_) => "systemctl enable --now sdm".to_owned(),
             None => format!("sdm serve{options}"),
         };
-        let (member, worker) = (address(Role::Member), address(Role::Worker));
-        let (config, data) = (layout.file.clone(), layout.data.clone());
+        let member = address(Role::Member);
+        let worker = address(Role::Worker);
+        let config = layout.file.clone();
+        let data = layout.data.clone();
         Ok(HostView { name: self.name.to_string(), member, worker, config, data, start, options })
     }
 

@@ -52,10 +52,13 @@ impl DiskXml {
         let (device, bus) = target(self.device.as_deref(), self.bus.as_deref())?;
         let mut elements = Vec::new();
         for disk in lookup(context, vec![parse_reference("DISK", &self.disk)?]).await? {
-            let (chain, read_only) = (chain_of(&disk)?, self.read_only || disk.read_only);
+            let chain = chain_of(&disk)?;
+            let read_only = self.read_only || disk.read_only;
             let needs_lease = disk.sanlock && !read_only;
             let lease = if needs_lease { chain.last().map(xml::lease_element) } else { None };
-            let (device, bus, discards) = (device.clone(), bus.clone(), !disk.preallocated && !read_only);
+            let device = device.clone();
+            let bus = bus.clone();
+            let discards = !disk.preallocated && !read_only;
             let disk = VmDisk {
                 device,
                 bus,
@@ -105,7 +108,9 @@ pub(super) async fn lookup(context: &Context, disks: Vec<String>) -> Result<Vec<
 pub(super) fn chain_of(disk: &v1::VmDisk) -> Result<Vec<StableVolume>, Failure> {
     let volume = |layer: &v1::VmDiskLayer| {
         let block = disk.block;
-        let (domain, disk, volume) = (disk.domain_id.parse()?, disk.disk_id.parse()?, layer.volume_id.parse()?);
+        let domain = disk.domain_id.parse()?;
+        let disk = disk.disk_id.parse()?;
+        let volume = layer.volume_id.parse()?;
         Ok(StableVolume { domain, disk, volume, qcow2: layer.format == "qcow2", block })
     };
     disk.chain.iter().map(volume).collect::<Result<_, uuid::Error>>().map_err(|error| {

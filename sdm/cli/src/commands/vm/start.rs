@@ -86,7 +86,9 @@ impl StartVm {
                 && (self.file.is_dir() || !self.file.exists())
         });
         let text = if name.is_none() { Some(read_file(&self.file).await?) } else { None };
-        let (begun, mut last_reason, name) = (Instant::now(), String::new(), name.unwrap_or_default());
+        let begun = Instant::now();
+        let mut last_reason = String::new();
+        let name = name.unwrap_or_default();
         loop {
             let failure = match self.start(context, name, text.clone()).await {
                 Ok(result) => return context.printer.print(&result),
@@ -199,7 +201,8 @@ async fn fill(context: &Context, template: &Template, id: Uuid) -> Result<String
     let found = lookup(context, named.iter().map(|disk| disk.disk.clone()).collect()).await?;
     let mut filled = Vec::new();
     for (named, found) in named.iter().zip(&found) {
-        let (leased, discards) = (found.sanlock && !named.read_only, !found.preallocated && !named.read_only);
+        let leased = found.sanlock && !named.read_only;
+        let discards = !found.preallocated && !named.read_only;
         filled.push(FilledDisk { chain: chain_of(found)?, leased, discards });
     }
     Ok(template.fill(&filled, id))

@@ -98,7 +98,8 @@ impl Report for WorkerResult {
             return unfinished;
         }
         let Some(view) = &self.worker else { return self.transaction.done() + "next: sdm worker list\n" };
-        let (state, mark) = (one_line(&view.state_text()), self.transaction.mark());
+        let state = one_line(&view.state_text());
+        let mark = self.transaction.mark();
         let reference = if view.has_namesake { &view.worker.id } else { &view.worker.name };
         let line = |space: &v1::BlockedSpace| {
             format!(
@@ -148,18 +149,22 @@ async fn result_of(context: &Context, txn: v1::Transaction, worker: Option<&str>
 
 impl ChangeWorker {
     pub(crate) async fn drain(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, worker) = (self.change.mutation.header()?, parse_reference("WORKER", &self.worker)?);
+        let header = self.change.mutation.header()?;
+        let worker = parse_reference("WORKER", &self.worker)?;
         let request = v1::DrainWorkerRequest { header: Some(header.clone()), worker };
         let drain = async |link| WorkerServiceClient::new(link).drain_worker(request.clone()).await;
-        let (label, ask) = (format!("drain {}", self.worker), context.cluster.call(drain));
+        let label = format!("drain {}", self.worker);
+        let ask = context.cluster.call(drain);
         finish(context, &self.change, (&header, &label, Some(&request.worker)), ask).await
     }
 
     pub(crate) async fn undrain(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, worker) = (self.change.mutation.header()?, parse_reference("WORKER", &self.worker)?);
+        let header = self.change.mutation.header()?;
+        let worker = parse_reference("WORKER", &self.worker)?;
         let request = v1::UndrainWorkerRequest { header: Some(header.clone()), worker };
         let undrain = async |link| WorkerServiceClient::new(link).undrain_worker(request.clone()).await;
-        let (label, ask) = (format!("undrain {}", self.worker), context.cluster.call(undrain));
+        let label = format!("undrain {}", self.worker);
+        let ask = context.cluster.call(undrain);
         finish(context, &self.change, (&header, &label, Some(&request.worker)), ask).await
     }
 }
@@ -174,20 +179,23 @@ impl LimitWorker {
         };
         require_job_control(context).await?;
         let limit = async |link| WorkerServiceClient::new(link).limit_worker(request.clone()).await;
-        let (label, ask) = (format!("limit worker {}", self.worker), context.cluster.call(limit));
+        let label = format!("limit worker {}", self.worker);
+        let ask = context.cluster.call(limit);
         finish(context, &self.change, (&header, &label, Some(&request.worker)), ask).await
     }
 }
 
 impl RemoveWorker {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, worker) = (self.change.mutation.header()?, parse_reference("WORKER", &self.worker)?);
+        let header = self.change.mutation.header()?;
+        let worker = parse_reference("WORKER", &self.worker)?;
         if !header.dry_run && !self.change.mutation.is_repetition() {
             self.confirmed.require(&format!("remove worker {}", self.worker), &self.worker).await?;
         }
         let request = v1::RemoveWorkerRequest { header: Some(header.clone()), worker };
         let remove = async |link| WorkerServiceClient::new(link).remove_worker(request.clone()).await;
-        let (label, ask) = (format!("remove {}", self.worker), context.cluster.call(remove));
+        let label = format!("remove {}", self.worker);
+        let ask = context.cluster.call(remove);
         // Do not look the worker up afterwards: the name may already belong to a new one.
         finish(context, &self.change, (&header, &label, None), ask).await
     }
@@ -195,7 +203,8 @@ impl RemoveWorker {
 
 impl ConfirmDown {
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (header, worker) = (self.change.mutation.header()?, parse_reference("WORKER", &self.worker)?);
+        let header = self.change.mutation.header()?;
+        let worker = parse_reference("WORKER", &self.worker)?;
         require_reason(&header)?;
         let session_id = self.session.clone();
         let request = v1::ConfirmWorkerDownRequest { header: Some(header.clone()), worker, session_id };
@@ -213,7 +222,8 @@ impl ConfirmDown {
 impl FenceWorker {
     /// It confirms only the session that it sees first, because a later one belongs to a host that is running again.
     pub(crate) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let (begun, wait) = (Instant::now(), parse_duration("--wait", &self.wait)?);
+        let begun = Instant::now();
+        let wait = parse_duration("--wait", &self.wait)?;
         require_reason(&self.change.mutation.header()?)?;
         let first = worker_of(context, &parse_reference("WORKER", &self.worker)?).await?.worker;
         loop {

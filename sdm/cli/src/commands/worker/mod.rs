@@ -145,7 +145,8 @@ impl WorkerCommand {
         let (Some(name), Some(listen), Some(data_dir)) = (&self.name, &self.listen, &self.data_dir) else {
             return Err(Failure::new(Class::Invalid, Reason::Usage, "--name, --listen and --data-dir are required"));
         };
-        let (secret, transport) = (global.secret()?, global.transport()?);
+        let secret = global.secret()?;
+        let transport = global.transport()?;
         let authenticates = secret.is_set() || transport.tls().is_some();
         let Listening { listen, advertise } =
             Listening::resolve(listen, self.advertise.as_deref(), authenticates).await?;

@@ -87,7 +87,8 @@ impl Chain {
         _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         let mut paths = vec![file.path.canonicalize().unwrap_or_default()];
         let (mut top, mut parent) = self.layer(name, file, format).await?;
-        let (mut child, mut backing) = (name.to_owned(), &mut top.options);
+        let mut child = name.to_owned();
+        let mut backing = &mut top.options;
         while let Some((name, format)) = parent {
             let file = self.referenced(&child, "backing file", &name)?;
             if paths.contains(&file.path) {
@@ -101,7 +102,8 @@ impl Chain {
             child = file.path.display().to_string();
             let (node, next) = self.layer(&child, file, format).await?;
             backing = &mut backing["backing"];
-            (*backing, parent) = (node.options, next);
+            *backing = node.options;
+            parent = next;
         }
         Ok(top)
     }

@@ -34,8 +34,10 @@ impl Checksum {
 
     /// Returns a reader that fails at its end if the bytes had another checksum.
     pub fn verify(&self, name: &str, mut reader: Reader) -> Reader {
-        let (expected, name) = (self.0.clone(), name.to_owned());
-        let (mut hasher, mut bytes) = (Sha256::new(), 0_u64);
+        let expected = self.0.clone();
+        let name = name.to_owned();
+        let mut hasher = Sha256::new();
+        let mut bytes = 0_u64;
         reader_of(move |buffer| {
             let read = reader.read(buffer)?;
             hasher.update(&buffer[..read]);

@@ -93,7 +93,8 @@ impl Conversion {
 
 /// Writes a stream to a sparse file.
 fn save(name: &str, mut reader: Reader, target: &File) -> Result<(), Error> {
-    let (mut block, mut offset) = (Vec::new(), 0);
+    let mut block = Vec::new();
+    let mut offset = 0;
     loop {
         block.clear();
         reader.by_ref().take(ZEROS.len() as u64).read_to_end(&mut block).map_err(|error| read_error(name, error))?;

@@ -163,7 +163,10 @@ impl Origin {
         if is_text(&content.head) {
             (content.head, content.reader) = self.peek(content.reader, TEXT_BYTES_MAX)?;
         }
-        let (name, options, mut reader, mut bytes) = (self.name.clone(), self.options.clone(), content.reader, 0);
+        let name = self.name.clone();
+        let options = self.options.clone();
+        let mut reader = content.reader;
+        let mut bytes = 0;
         content.reader = reader_of(move |buffer| {
             let read = reader.read(buffer)?;
             bytes += read as u64;

@@ -48,7 +48,8 @@ impl LocalFile {
             }
             _ => Self::unlocked(path)?,
         };
-        let (file, name) = (opened.file.as_fd(), path.display());
+        let file = opened.file.as_fd();
+        let name = path.display();
         if force_share {
             if driver::has_writer(file).unwrap_or(false) {
                 let holders = driver::holders_text(file);
@@ -73,7 +74,8 @@ impl LocalFile {
     pub fn unlocked(path: &Path) -> Result<Self, Error> {
         let source = SourceFile::open(path)?;
         let file = source.as_fd().try_clone_to_owned().map_err(|error| cannot_read(path, &error))?;
-        let (size, regular) = (source.size(), Some(Arc::new(source)));
+        let size = source.size();
+        let regular = Some(Arc::new(source));
         Ok(Self { path: path.to_owned(), size, regular, file: Arc::new(file.into()) })
     }
 
@@ -95,7 +97,8 @@ impl LocalFile {
 
     /// Returns a reader that starts at the first byte.
     pub fn reader(&self) -> Reader {
-        let (own, mut position) = (self.clone(), 0);
+        let own = self.clone();
+        let mut position = 0;
         reader_of(move |buffer| match own.file.read_at(buffer, position)? {
             0 => own.check_unchanged().map(|()| 0).map_err(io_error),
             read => {

@@ -78,7 +78,8 @@ async fn first_wrong<D: DomainDriver>(
         if !wanted.is_met_by(stat.ownership, *access) {
             let root = domain.root().path().join(domain.root().domain.to_string());
             let site = RepairSite::new(&root.display().to_string(), domain.driver().mount().await.ok());
-            let (name, found) = (site.name(path), stat.ownership);
+            let name = site.name(path);
+            let found = stat.ownership;
             let words = format!("`{name}` has {found}, which can keep QEMU or workers out; the domain has {wanted}");
             return Ok(Some(DomainFinding {
                 reason: Reason::OwnershipWrong,

@@ -258,7 +258,8 @@ fn is_printable(text: &str) -> bool {
 
 /// The unknown keys that can be written again.
 fn other_keys(keys: &BTreeMap<&str, &str>) -> BTreeMap<String, String> {
-    let (mut others, mut room) = (BTreeMap::new(), OTHER_KEYS_BYTES_MAX);
+    let mut others = BTreeMap::new();
+    let mut room = OTHER_KEYS_BYTES_MAX;
     for (key, value) in keys {
         let is_other = !KNOWN_KEYS.contains(key) && !key.starts_with("EOF") && is_printable(key) && is_printable(value);
         if is_other && let Some(left) = room.checked_sub(key.len() + value.len() + 2) {

@@ -70,7 +70,8 @@ fn is_taken(identity: &DomainIdentity, order: &AdoptDomain) -> Result<bool, Doma
 }
 
 fn adopted(identity: &DomainIdentity, order: &AdoptDomain) -> Result<Vec<u8>, DomainError> {
-    let (cluster, epoch) = (order.domain.cluster, order.domain.epoch);
+    let cluster = order.domain.cluster;
+    let epoch = order.domain.epoch;
     let identity = DomainIdentity { cluster, epoch, ..identity.clone() };
     serde_json::to_vec(&identity).map_err(|error| DomainError::corrupt(NEXT_MARK, error))
 }

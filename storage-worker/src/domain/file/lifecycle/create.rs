@@ -64,8 +64,10 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Res
 }
 
 async fn create<S: Storage>(storage: &S, order: &CreateDomain, dot: &DotName) -> Result<DomainReport, DomainError> {
-    let (root, wanted) = (&order.domain, &order.ownership);
-    let (uid, gid) = (resolve("user", &wanted.user, user_id)?, resolve("group", &wanted.group, group_id)?);
+    let root = &order.domain;
+    let wanted = &order.ownership;
+    let uid = resolve("user", &wanted.user, user_id)?;
+    let gid = resolve("group", &wanted.group, group_id)?;
     let mut driver = open_path(storage, root.path()).await?;
     require_mounting(&driver, root.path(), order.domain.requires_mount()).await?;
     let is_made = refuse_other_domains(&driver, order).await?;
@@ -174,8 +176,10 @@ fn is_of_pool(owner: &Owner, root: &DomainRoot) -> bool {
 }
 
 fn in_use(owner: &Owner, order: &CreateDomain) -> DomainError {
-    let (root, is_local) = (&order.domain, !order.domain.requires_mount());
-    let (path, domain) = (root.path().to_owned(), owner.metadata.domain.to_string());
+    let root = &order.domain;
+    let is_local = !order.domain.requires_mount();
+    let path = root.path().to_owned();
+    let domain = owner.metadata.domain.to_string();
     match &owner.identity {
         None => DomainError::Foreign { path, domain },
         Some(identity) if identity.released => {

@@ -56,7 +56,8 @@ pub async fn detach_domain<S: Storage>(storage: &S, order: &DetachDomain) -> Res
 
 async fn detach<S: Storage>(storage: &S, order: &DetachDomain, may_be_released: &mut bool) -> Result<(), DomainError> {
     let (domain, owner) = FileDomain::find(storage, &order.domain).await?;
-    let (driver, attempt) = (domain.driver(), order.attempt.as_str());
+    let driver = domain.driver();
+    let attempt = order.attempt.as_str();
     let identity = ours(&owner, &order.domain)?;
     *may_be_released = identity.released;
     let released = |catalog_blake3| DomainIdentity { released: true, catalog_blake3, ..identity.clone() };

@@ -53,7 +53,8 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
         path.sync_directory(&EntryPath::root()).await?;
         empty_tree(&path, &staged, &mut report).await?;
     } else if !begun && !order.emptied {
-        let (path, domain) = (order.domain.path().to_owned(), order.domain.domain);
+        let path = order.domain.path().to_owned();
+        let domain = order.domain.domain;
         return Err(DomainError::DomainMissing { path, domain });
     }
     if order.emptied {

@@ -41,7 +41,8 @@ pub async fn probe_storage<S: Storage>(
 ) -> Result<(StorageProbe, Option<String>), DomainError> {
     let domain = FileDomain::open(storage, root).await?;
     let mut probe = StorageProbe { mount: domain.mount().await?, ..StorageProbe::default() };
-    let (driver, dom_md) = (domain.driver(), EntryPath::root().join("dom_md")?);
+    let driver = domain.driver();
+    let dom_md = EntryPath::root().join("dom_md")?;
     if let Err(error) = test_new_file(driver, &dom_md, &mut probe).await {
         probe.incomplete = chain(&error);
         if let Err(error) = test_existing_files(driver, &dom_md, &mut probe).await {
@@ -70,7 +71,8 @@ async fn test_new_file<D: DomainDriver>(
     probe: &mut StorageProbe,
 ) -> Result<(), DomainError> {
     let name = format!("{PREFIX}{:016x}", rand::random::<u64>());
-    let (path, link) = (dom_md.join(&name)?, dom_md.join(&format!("{name}.link"))?);
+    let path = dom_md.join(&name)?;
+    let link = dom_md.join(&format!("{name}.link"))?;
     let file = driver.open(&path, OpenHow::create(FILE_MODE)).await?;
     let linked = driver.link(&path, &link).await;
     // A retransmitted link can report an error although it succeeded.

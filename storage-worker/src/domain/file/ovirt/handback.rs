@@ -78,7 +78,8 @@ pub(crate) async fn set_orphans_aside<D: DomainDriver>(
         Err(DomainError::Corrupt { .. }) => return Ok(found),
         listed => listed?,
     };
-    let (driver, dom_md) = (domain.driver(), EntryPath::parse("dom_md")?);
+    let driver = domain.driver();
+    let dom_md = EntryPath::parse("dom_md")?;
     let mut kept = Vec::new();
     for image in found {
         let is_orphan = !listed.contains(&image.id.to_string())

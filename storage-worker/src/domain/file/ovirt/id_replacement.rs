@@ -63,7 +63,8 @@ impl<'d, D: DomainDriver> IdReplacement<'d, D> {
 
     /// Replaces the ids in one image directory, and returns its name afterwards. The caller syncs `images/`.
     pub async fn apply(&self, image: Uuid) -> Result<Uuid, DomainError> {
-        let (driver, directory) = (self.domain.driver(), self.domain.placement(image)?);
+        let driver = self.domain.driver();
+        let directory = self.domain.placement(image)?;
         // oVirt can copy a template into the domain again after its ids were replaced. The state skips that copy.
         if let Some(new) = self.ids.get(&image)
             && driver.stat(&self.domain.placement(*new)?).await?.is_some()

@@ -124,8 +124,11 @@ pub(crate) async fn survey<D: DomainDriver>(
     after: &str,
     include_changed: bool,
 ) -> Result<ImagePage, DomainError> {
-    let (mut reader, mut page, mut bytes) = (ImageReader::new(domain), ImagePage::default(), 0);
-    let (catalog, mut last) = (catalog_of(domain, owner).await?, None);
+    let mut reader = ImageReader::new(domain);
+    let mut page = ImagePage::default();
+    let mut bytes = 0;
+    let catalog = catalog_of(domain, owner).await?;
+    let mut last = None;
     for (name, candidate) in candidates(domain, &catalog, include_changed).await? {
         if name.as_str() <= after {
             continue;
@@ -186,8 +189,11 @@ pub async fn adopt_images<S: Storage>(storage: &S, order: &AdoptImages) -> Resul
     let entries = candidates(&domain, &catalog, order.include_changed).await?.into_iter();
     let entries: BTreeMap<_, _> =
         entries.map(|(name, candidate)| ((replacement.original(&name), name), candidate)).collect();
-    let (mut reader, mut page, mut bytes) = (ImageReader::new(&domain), ImagePage::default(), 0);
-    let (mut marks, mut last) = (Vec::new(), None);
+    let mut reader = ImageReader::new(&domain);
+    let mut page = ImagePage::default();
+    let mut bytes = 0;
+    let mut marks = Vec::new();
+    let mut last = None;
     for ((position, _), candidate) in entries.into_iter().filter(|((position, _), _)| *position > order.after) {
         if bytes >= PAGE_BYTES {
             page.next_after = last;

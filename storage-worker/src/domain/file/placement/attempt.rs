@@ -152,7 +152,8 @@ impl<'d, D: DomainDriver> FileAttempt<'d, D> {
         if !self.domain.has_leases().await? {
             return Ok(());
         }
-        let (driver, name) = (self.domain.driver(), lease_name(volume));
+        let driver = self.domain.driver();
+        let name = lease_name(volume);
         let source = self.domain.placement(from)?.join(&name)?;
         if driver.stat(&source).await?.is_none_or(|found| found.bytes == 0) {
             ensure_volume_lease(self.domain, from, volume, &self.order.token).await?;

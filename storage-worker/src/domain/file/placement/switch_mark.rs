@@ -54,7 +54,8 @@ impl<D: DomainDriver> FileSwitchMark<D> {
         attempt: &str,
     ) -> Result<Self, DomainError> {
         domain.require_placement(placement, "").await?;
-        let (driver, directory) = (domain.driver(), domain.placement(placement)?);
+        let driver = domain.driver();
+        let directory = domain.placement(placement)?;
         if driver.stat(&directory.join(SWITCH_MARK)?).await?.is_some() {
             return Ok(Self { domain, directory, wanted, staged: None });
         }
@@ -81,7 +82,8 @@ impl<D: DomainDriver> FileSwitchMark<D> {
 #[async_trait]
 impl<D: DomainDriver> SwitchMark for FileSwitchMark<D> {
     async fn claim(&self) -> Result<Winner, DomainError> {
-        let (driver, mark) = (self.domain.driver(), self.directory.join(SWITCH_MARK)?);
+        let driver = self.domain.driver();
+        let mark = self.directory.join(SWITCH_MARK)?;
         let linked = match &self.staged {
             Some(staged) => driver.link(staged, &mark).await.map_err(Some),
             None => Err(None),

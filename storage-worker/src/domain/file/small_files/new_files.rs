@@ -91,7 +91,8 @@ async fn publish<D: DomainDriver>(
             if size(driver, &target).await? == Some(0) {
                 // Only a rename replaces the empty file. Each attempt stages its file, removes those of the others,
                 // and then checks again. So of two attempts, one has lost its file or sees the result of the other.
-                let (stem, own) = (file.stem(), staged.split_last().map(|(_, name)| name));
+                let stem = file.stem();
+                let own = staged.split_last().map(|(_, name)| name);
                 clear(driver, dom_md, |name| Some(name) != own && is_staging_name(name, &stem)).await?;
                 if size(driver, &target).await? == Some(0) {
                     return Ok(driver.rename(staged, &target).await?);

@@ -120,7 +120,8 @@ impl<'a> Removal<'a> {
             let left = self.garbage().await?;
             self.removed.garbage_left = left.len() as u64;
             if left.len() < fewest {
-                (fewest, shrunk_at) = (left.len(), Instant::now());
+                fewest = left.len();
+                shrunk_at = Instant::now();
             }
             if left.is_empty() || shrunk_at.elapsed() >= STALL_TIMEOUT {
                 return Ok(());
