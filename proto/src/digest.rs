@@ -73,7 +73,7 @@ impl DigestTree {
     }
 }
 
-/// Computes the digest of data that arrives in ascending pieces of any length.
+/// Computes the digest of data that arrives in ascending chunks of any length.
 #[derive(Debug, Clone, Default)]
 pub struct Digester {
     tree: DigestTree,
@@ -83,7 +83,7 @@ pub struct Digester {
 }
 
 impl Digester {
-    /// Adds `bytes` at `offset`, which must not be before the end of the previous piece. Gaps are zeros.
+    /// Adds `bytes` at `offset`, which must not be before the end of the previous chunk. Gaps are zeros.
     pub fn update(&mut self, mut offset: u64, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let index = offset / BLOCK_BYTES as u64;
@@ -105,7 +105,7 @@ impl Digester {
         }
     }
 
-    /// Returns the digest of a file of `bytes` bytes that holds the added pieces.
+    /// Returns the digest of a file of `bytes` bytes that holds the added chunks.
     #[must_use]
     pub fn finish(&self, bytes: u64) -> blake3::Hash {
         let mut tree = self.tree.clone();
@@ -181,11 +181,11 @@ mod tests {
         }
 
         #[test]
-        fn digest_ignores_how_pieces_and_holes_are_cut(
-            pieces in prop::collection::vec((0..100_000_usize, 1..150_000_usize, 0..3_u8), 0..6),
+        fn digest_ignores_how_chunks_and_holes_are_cut(
+            chunks in prop::collection::vec((0..100_000_usize, 1..150_000_usize, 0..3_u8), 0..6),
         ) {
             let (mut file, mut digester) = (Vec::new(), Digester::default());
-            for (gap, length, byte) in pieces {
+            for (gap, length, byte) in chunks {
                 file.resize(file.len() + gap, 0);
                 digester.update(file.len() as u64, &vec![byte; length]);
                 file.resize(file.len() + length, byte);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Largest gRPC message. Fits a 1 MiB replication batch or file piece, and bounds the memory that a peer can claim.
+/// Largest gRPC message. Fits a 1 MiB replication batch or file chunk, and bounds the memory that a peer can claim.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
 /// Largest encoded command, in bytes. A whole assignment or report fits many times over.
@@ -12,8 +12,8 @@ pub const COMMAND_BYTES_MAX: usize = 256 << 10;
 /// far below `MESSAGE_BYTES_MAX`.
 pub const REPLICATION_BYTES_MAX: u64 = 1 << 20;
 
-/// Size of the file pieces that sdm sends. HTTP/2 throughput is best between 256 KiB and 1 MiB.
-pub const PIECE_BYTES: usize = 512 << 10;
+/// Size of the file chunks that sdm sends. HTTP/2 throughput is best between 256 KiB and 1 MiB.
+pub const CHUNK_BYTES: usize = 512 << 10;
 
 /// HTTP/2 frame size to allow: with the default of 16 KiB a stream costs half as much CPU again.
 pub const FRAME_BYTES_MAX: u32 = 1 << 20;

@@ -42,7 +42,7 @@ pub enum Report<Catalog = CatalogText> {
         /// Bytes moved or freed.
         bytes: u64,
     },
-    /// A piece of a domain's catalog was read.
+    /// A section of a domain's catalog was read.
     Catalog(Catalog),
     /// A page of oVirt's image directories was read and marked.
     Images(Box<ImagePage>),
@@ -138,7 +138,7 @@ pub enum LiveOutcome {
     Unknown(Refusal),
 }
 
-/// A piece of a domain's catalog, as the storage has it.
+/// A section of a domain's catalog, as the storage has it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CatalogText {
     pub json: String,

@@ -32,15 +32,15 @@ pub struct Judgement {
 /// At most one history in this many may be undecided.
 const UNDECIDED_ONE_OF: u64 = 50;
 
-/// Whether enough histories (seeds, or pieces of one run) were decided for a pass.
+/// Whether enough histories (seeds, or chunks of one run) were decided for a pass.
 pub fn is_decided(undecided: u64, histories: u64) -> bool {
     undecided == 0 || (undecided < histories && undecided <= histories.div_ceil(UNDECIDED_ONE_OF))
 }
 
 /// Checks the events since the last call, and records the findings. All clients must be paused.
-pub fn judge_piece(history: &History, steps_max: u64) {
-    history.record().counts.pieces += 1;
-    let Some(events) = history.take_piece() else {
+pub fn judge_chunk(history: &History, steps_max: u64) {
+    history.record().counts.chunks += 1;
+    let Some(events) = history.take_chunk() else {
         history.record().counts.undecided += 1;
         return;
     };
@@ -128,17 +128,17 @@ mod tests {
     }
 
     #[test]
-    fn lock_holder_carries_over_to_the_next_piece() {
+    fn lock_holder_carries_over_to_the_next_chunk() {
         let history = History::new(2);
         granted(&history, "1", 7, 4);
         let token = Token { epoch: 1, index: 4, ordinal: 0 };
         let grant = Grant { lock: "4".to_owned(), token, resource: "user/a".to_owned() };
         history.record().sessions[0].held.insert("4".to_owned(), grant);
-        judge_piece(&history, STEPS);
+        judge_chunk(&history, STEPS);
         assert_eq!((history.violations().len(), history.record().counts.ordered), (0, 1));
         // The first client never released it.
         granted(&history, "2", 8, 5);
-        judge_piece(&history, STEPS);
+        judge_chunk(&history, STEPS);
         let broken: Vec<Guarantee> = history.violations().iter().map(|violation| violation.guarantee).collect();
         assert_eq!(broken, [Guarantee::Linearizable]);
     }

@@ -30,6 +30,6 @@ mod random_histories;
 pub use command::check_file;
 pub use judge::is_decided;
 pub use judge::judge;
-pub use judge::judge_piece;
+pub use judge::judge_chunk;
 pub use sample::Sample;
 pub use verdict::STEPS_MAX;

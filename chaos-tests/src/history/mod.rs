@@ -2,10 +2,11 @@
 //!
 //! - `record`: the clients' expectations, the violations and the events
 //! - `event`, `operation`: events, and their pairing into operations
-//! - `piece`: splits a long history for checking
+//! - `chunk`: splits a long history for checking
 //! - `lines`: the JSON lines file format
 //! - `export`, `edn`, `elle`, `knossos`, `porcupine`: formats of other checkers
 
+mod chunk;
 mod edn;
 mod elle;
 mod event;
@@ -13,7 +14,6 @@ mod export;
 mod knossos;
 mod lines;
 mod operation;
-mod piece;
 mod porcupine;
 mod record;
 

@@ -3,11 +3,11 @@
 //! An operation is acknowledged if it got a response, refused if the state machine rejected it, and unknown otherwise.
 //! Either outcome of an unknown operation is valid until the cluster shows which occurred.
 
+use super::chunk::Chunk;
 use super::event::Event;
 use super::event::Kind;
 use super::event::Process;
 use super::lines::write_event;
-use super::piece::Piece;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1::SessionKey;
 use std::collections::BTreeMap;
@@ -149,9 +149,9 @@ pub struct Counts {
     pub compared: u64,
     /// Operations that were linearized.
     pub ordered: u64,
-    /// Pieces of the history that were checked.
-    pub pieces: u64,
-    /// Pieces in which some lock or disk was undecided.
+    /// Chunks of the history that were checked.
+    pub chunks: u64,
+    /// Chunks in which some lock or disk was undecided.
     pub undecided: u64,
 }
 
@@ -177,7 +177,7 @@ pub struct Record {
     violations: Vec<Violation>,
     events: VecDeque<Event>,
     numbered: u64,
-    piece: Piece,
+    chunk: Chunk,
 }
 
 impl Record {
@@ -327,10 +327,10 @@ impl History {
 
     /// Takes the events since the last call, with the earlier ones that still matter. All clients must be paused.
     /// Returns `None` if events were dropped.
-    pub fn take_piece(&self) -> Option<Vec<Event>> {
+    pub fn take_chunk(&self) -> Option<Vec<Event>> {
         let mut record = self.record();
-        let events = record.piece.events(record.events.iter());
-        record.piece = Piece::after(events.as_deref(), record.numbered, &record.sessions);
+        let events = record.chunk.events(record.events.iter());
+        record.chunk = Chunk::after(events.as_deref(), record.numbered, &record.sessions);
         events
     }
 

@@ -74,7 +74,7 @@ impl DiskFull {
             for violation in &violations {
                 eprintln!("BROKEN {violation}");
             }
-            let is_decided = checkers::is_decided(counts.undecided, counts.pieces);
+            let is_decided = checkers::is_decided(counts.undecided, counts.chunks);
             let verdict = match (violations.is_empty(), is_decided) {
                 (false, _) => "BROKEN",
                 (true, false) => "UNDECIDED",

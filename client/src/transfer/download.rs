@@ -28,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 
 /// Messages that are received ahead of the writer.
-const PIECES_AHEAD: usize = 4;
+const CHUNKS_AHEAD: usize = 4;
 
 /// A long hole is passed on in steps, so that a sink that writes zeros shows progress.
 const HOLE_STEP_BYTES: u64 = 256 << 20;
@@ -84,7 +84,7 @@ pub(super) async fn download<S: ImageSink>(
         None => return Err(StreamError::Broken("the worker closed the stream without sending data".to_owned())),
     };
     counters.total.store(size, Ordering::Relaxed);
-    let (messages, queue) = mpsc::channel(PIECES_AHEAD);
+    let (messages, queue) = mpsc::channel(CHUNKS_AHEAD);
     let (created, file) = oneshot::channel();
     let is_passed = Arc::new(AtomicBool::new(false));
     let passing = pass(offer, file, Arc::clone(&is_passed), Arc::clone(&counters));
@@ -148,19 +148,19 @@ fn write_from<S: ImageSink>(
         // The worker has then hashed and written the data itself.
         let is_passed = is_passed.load(Ordering::Acquire);
         match message {
-            Message::Piece(piece) if is_passed => {
-                end_of(piece.offset, piece.data.len() as u64)?;
-                sink.write_at(piece.offset, &piece.data)?;
+            Message::Piece(chunk) if is_passed => {
+                end_of(chunk.offset, chunk.data.len() as u64)?;
+                sink.write_at(chunk.offset, &chunk.data)?;
                 continue;
             }
-            Message::Piece(piece) if piece.hole_bytes > 0 => {
-                hole_until(end_of(piece.offset, piece.hole_bytes)?, &mut hash, &mut sink, counters)?;
+            Message::Piece(chunk) if chunk.hole_bytes > 0 => {
+                hole_until(end_of(chunk.offset, chunk.hole_bytes)?, &mut hash, &mut sink, counters)?;
             }
-            Message::Piece(piece) => {
-                end_of(piece.offset, piece.data.len() as u64)?;
-                hole_until(piece.offset, &mut hash, &mut sink, counters)?;
-                hash.data(piece.offset, &piece.data).map_err(invalid)?;
-                sink.write_at(piece.offset, &piece.data)?;
+            Message::Piece(chunk) => {
+                end_of(chunk.offset, chunk.data.len() as u64)?;
+                hole_until(chunk.offset, &mut hash, &mut sink, counters)?;
+                hash.data(chunk.offset, &chunk.data).map_err(invalid)?;
+                sink.write_at(chunk.offset, &chunk.data)?;
             }
             Message::End(end) => {
                 let hash = if is_passed {

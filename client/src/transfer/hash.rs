@@ -86,7 +86,7 @@ impl ContentHash {
     }
 }
 
-/// A piece starts before the end of the previous one.
+/// A chunk starts before the end of the previous one.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a piece starts at offset {offset}, before the current position {position}")]
 pub struct OutOfOrder {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn piece_before_current_position_is_refused() {
+    fn chunk_before_current_position_is_refused() {
         let mut hash = LogicalHash::new(Hashing::DigestOnly);
         hash.data(0, b"abc").unwrap();
         assert_eq!(hash.data(2, b"x"), Err(OutOfOrder { offset: 2, position: 3 }));

@@ -113,14 +113,14 @@ async fn serve(
     };
     let receiving = async {
         while let Some(response) = stream.message().await? {
-            let (Some(Message::Piece(piece)), Ok((request, answer))) = (response.message, waiting.try_recv()) else {
+            let (Some(Message::Piece(chunk)), Ok((request, answer))) = (response.message, waiting.try_recv()) else {
                 return Err(broken());
             };
-            let is_requested_range = piece.offset == request.offset && piece.data.len() == request.length as usize;
+            let is_requested_range = chunk.offset == request.offset && chunk.data.len() == request.length as usize;
             if !is_requested_range {
                 return Err(broken());
             }
-            _ = answer.send(piece.data);
+            _ = answer.send(chunk.data);
         }
         // The worker ends the stream only after the last request.
         if waiting.is_closed() { Ok(()) } else { Err(broken()) }

@@ -203,7 +203,7 @@ impl SourceFile {
                     }
                     let offset = next;
                     let length = (hole - next).min(BUFFER_BYTES as u64 - next % BUFFER_BYTES as u64);
-                    reads.push_back((offset, scope.spawn(move || self.read_piece(offset, length as usize))));
+                    reads.push_back((offset, scope.spawn(move || self.read_chunk(offset, length as usize))));
                     next += length;
                 }
                 let Some((offset, read)) = reads.pop_front() else { return Ok(true) };
@@ -214,7 +214,7 @@ impl SourceFile {
         })
     }
 
-    fn read_piece(&self, position: u64, length: usize) -> Result<Bytes, Error> {
+    fn read_chunk(&self, position: u64, length: usize) -> Result<Bytes, Error> {
         let mut buffer = Buffer::take();
         // The storage may refuse the alignment, so the page cache is the fallback for any failure.
         let blocks = &mut buffer.bytes_mut()[..length.next_multiple_of(DIRECT_ALIGNMENT)];

@@ -8,7 +8,7 @@ use super::source_file::cannot_read;
 use super::source_file::defect;
 use crate::Error;
 use bytes::Bytes;
-use sdm_proto::limits::PIECE_BYTES;
+use sdm_proto::limits::CHUNK_BYTES;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -23,7 +23,7 @@ use std::sync::PoisonError;
 /// the client has read about as much as the HTTP/2 window holds.
 const REPLAY_BYTES: u64 = 32 << 20;
 
-static ZEROS: [u8; PIECE_BYTES] = [0; PIECE_BYTES];
+static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 
 /// A blocking reader. If its `io::Error` wraps an [`Error`], the import fails with that error.
 pub type Reader = Box<dyn Read + Send>;
@@ -47,7 +47,7 @@ pub struct SourceStream {
 struct Cursor {
     reader: Reader,
     position: u64,
-    /// All pieces so far, or none after `REPLAY_BYTES`.
+    /// All chunks so far, or none after `REPLAY_BYTES`.
     kept: Vec<Bytes>,
 }
 
@@ -105,17 +105,17 @@ impl SourceStream {
         }
         let mut hash = LogicalHash::new(hashing);
         for index in 0.. {
-            let piece = cursor.kept.get(index).cloned().map_or_else(|| self.next_piece(cursor), Ok)?;
+            let chunk = cursor.kept.get(index).cloned().map_or_else(|| self.next_chunk(cursor), Ok)?;
             let offset = hash.position();
-            let length = piece.len() as u64;
-            let part = if piece.is_empty() {
+            let length = chunk.len() as u64;
+            let part = if chunk.is_empty() {
                 break;
-            } else if ZEROS.starts_with(&piece) {
+            } else if ZEROS.starts_with(&chunk) {
                 hash.hole_until(offset + length).map_err(defect)?;
                 Part::Hole(offset, length)
             } else {
-                hash.data(offset, &piece).map_err(defect)?;
-                Part::Data(offset, piece)
+                hash.data(offset, &chunk).map_err(defect)?;
+                Part::Data(offset, chunk)
             };
             if !take(part) {
                 return Ok(());
@@ -130,22 +130,22 @@ impl SourceStream {
         Ok(())
     }
 
-    /// Returns an empty piece at the end.
-    fn next_piece(&self, cursor: &mut Cursor) -> Result<Bytes, Error> {
-        let mut piece = Vec::with_capacity(PIECE_BYTES);
-        let read = cursor.reader.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece);
+    /// Returns an empty chunk at the end.
+    fn next_chunk(&self, cursor: &mut Cursor) -> Result<Bytes, Error> {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let read = cursor.reader.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
         cursor.position += read.map_err(|error| read_error(&self.name, error))? as u64;
-        if self.size > 0 && (cursor.position > self.size || (piece.is_empty() && cursor.position < self.size)) {
+        if self.size > 0 && (cursor.position > self.size || (chunk.is_empty() && cursor.position < self.size)) {
             let message = format!("{} changed while it was read: it no longer has {} bytes", self.name, self.size);
             return Err(Error::local(Class::Precondition, Reason::FileChanged, message));
         }
-        let piece = Bytes::from(piece);
+        let chunk = Bytes::from(chunk);
         if cursor.position <= REPLAY_BYTES {
-            cursor.kept.push(piece.clone());
+            cursor.kept.push(chunk.clone());
         } else if !std::mem::take(&mut cursor.kept).is_empty() && self.reopen.is_none() {
             *lock(&self.exhausted) = Some(Err(self.lost()));
         }
-        Ok(piece)
+        Ok(chunk)
     }
 
     fn lost(&self) -> Error {
@@ -172,9 +172,9 @@ mod tests {
 
     const LONG: u64 = REPLAY_BYTES + (2 << 20);
 
-    /// A piece of data, then zeros up to `LONG`.
+    /// A chunk of data, then zeros up to `LONG`.
     fn reader() -> Reader {
-        Box::new(io::repeat(7).take(PIECE_BYTES as u64).chain(io::repeat(0)).take(LONG))
+        Box::new(io::repeat(7).take(CHUNK_BYTES as u64).chain(io::repeat(0)).take(LONG))
     }
 
     /// Reads until a part starts at `stop`. Returns the bytes of data, and the length if the stream ended.
@@ -195,9 +195,9 @@ mod tests {
     #[test]
     fn stream_restarts_from_memory_or_by_reopening() {
         let once = SourceStream::new("a pipe", reader());
-        assert_eq!(read_until(&once, 8 << 20), Ok((PIECE_BYTES, None)));
+        assert_eq!(read_until(&once, 8 << 20), Ok((CHUNK_BYTES, None)));
         assert!(once.exhausted("1-5-0").is_none());
-        assert_eq!(read_until(&once, LONG), Ok((PIECE_BYTES, Some(LONG))));
+        assert_eq!(read_until(&once, LONG), Ok((CHUNK_BYTES, Some(LONG))));
         assert!(matches!(once.exhausted("1-5-0"), Some(Ok(hash)) if hash.bytes == LONG));
         assert!(matches!(once.exhausted("1-9-0"), Some(Err(_))));
 
@@ -207,7 +207,7 @@ mod tests {
 
         let again = SourceStream::new("a URL", reader()).with_reopen(|| Ok(reader()));
         read_until(&again, REPLAY_BYTES).unwrap();
-        assert_eq!(read_until(&again, LONG), Ok((PIECE_BYTES, Some(LONG))));
+        assert_eq!(read_until(&again, LONG), Ok((CHUNK_BYTES, Some(LONG))));
     }
 
     #[test]

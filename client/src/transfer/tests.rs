@@ -77,11 +77,11 @@ impl TransferService for Worker {
         while let Some(message) = stream.message().await? {
             match message.message {
                 Some(Up::Open(open)) => assert_eq!(open.ticket.as_ref(), b"ticket"),
-                Some(Up::Piece(piece)) => {
+                Some(Up::Piece(chunk)) => {
                     let mut received = self.received.lock().unwrap();
-                    assert_eq!(received.len() as u64, piece.offset);
-                    received.extend_from_slice(&piece.data);
-                    let length = received.len() + usize::try_from(piece.hole_bytes).unwrap();
+                    assert_eq!(received.len() as u64, chunk.offset);
+                    received.extend_from_slice(&chunk.data);
+                    let length = received.len() + usize::try_from(chunk.hole_bytes).unwrap();
                     received.resize(length, 0);
                 }
                 Some(Up::End(end)) => {
@@ -253,7 +253,7 @@ async fn complete_download_creates_file() {
 async fn truncated_or_corrupt_download_leaves_no_file() {
     let content = vec![9; 2_000_000];
     let whole = stream_of(&content, blake3::hash(b"something else"));
-    let piece = |offset| Down::Piece(v1::Piece { offset, data: vec![1, 2].into(), hole_bytes: 0 });
+    let chunk = |offset| Down::Piece(v1::Piece { offset, data: vec![1, 2].into(), hole_bytes: 0 });
     let wrong_size = Down::End(v1::TransferEnd { file_size: 1, ..Default::default() });
     let then = |last: Down| [&whole[..2], &[last]].concat();
     let cases: [(&[Down], &str); 7] = [
@@ -262,8 +262,8 @@ async fn truncated_or_corrupt_download_leaves_no_file() {
         (&whole[..3], "broken"),
         (&whole, "TRANSFER_DAMAGED"),
         (&then(wrong_size), "TRANSFER_DAMAGED"),
-        (&then(piece(1_999_999)), "TRANSFER_DAMAGED"),
-        (&then(piece(0)), "TRANSFER_DAMAGED"),
+        (&then(chunk(1_999_999)), "TRANSFER_DAMAGED"),
+        (&then(chunk(0)), "TRANSFER_DAMAGED"),
     ];
     for (messages, expected) in cases {
         let dir = tempfile::tempdir().unwrap();

@@ -23,8 +23,8 @@ use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Pieces that are read ahead of the stream, so that reading and sending overlap.
-const PIECES_AHEAD: usize = 4;
+/// Chunks that are read ahead of the stream, so that reading and sending overlap.
+const CHUNKS_AHEAD: usize = 4;
 
 /// Sends the file, and returns its hashes after the worker has verified it and made it durable.
 pub(super) async fn upload(
@@ -64,7 +64,7 @@ pub(super) async fn upload(
     if is_resumed || !features.reaches_file_offer {
         offer = None;
     }
-    let (pieces, stream) = mpsc::channel(PIECES_AHEAD);
+    let (chunks, stream) = mpsc::channel(CHUNKS_AHEAD);
     let open = v1::TransferOpen {
         ticket: transfer.ticket,
         token: transfer.token,
@@ -77,7 +77,7 @@ pub(super) async fn upload(
     };
     let hashing = if digest_only { Hashing::DigestOnly } else { Hashing::WithBlake3 };
     // An empty channel has room for one.
-    _ = pieces.try_send(v1::UploadRequest { message: Some(Message::Open(open)) });
+    _ = chunks.try_send(v1::UploadRequest { message: Some(Message::Open(open)) });
     let reader = async move {
         let mut report = FileReport { position: offset, ..FileReport::default() };
         if let Some((offer, file)) = offer {
@@ -87,10 +87,10 @@ pub(super) async fn upload(
             });
             tokio::select! {
                 () = passing => {}
-                () = pieces.closed() => return Ok(Ok(None)),
+                () = chunks.closed() => return Ok(Ok(None)),
             }
         }
-        tokio::task::spawn_blocking(move || read_into(&source, report, hashing, &pieces, &counters.done)).await
+        tokio::task::spawn_blocking(move || read_into(&source, report, hashing, &chunks, &counters.done)).await
     };
     let call = client.upload(ReceiverStream::new(stream));
     tokio::pin!(call, reader);
@@ -100,7 +100,7 @@ pub(super) async fn upload(
     let (response, sent) = tokio::select! {
         // An early refusal ends the call and closes the channel, which stops the reader.
         response = &mut call => match response {
-            // The reader of a stream may wait long for its next piece.
+            // The reader of a stream may wait long for its next chunk.
             Err(status) if may_block => return Err(status.into()),
             response => (response, reader.await.map_err(reader_failed)??),
         },
@@ -126,22 +126,22 @@ fn read_into(
     source: &Source,
     report: FileReport,
     hashing: Hashing,
-    pieces: &mpsc::Sender<v1::UploadRequest>,
+    chunks: &mpsc::Sender<v1::UploadRequest>,
     done: &AtomicU64,
 ) -> Result<Option<ContentHash>, Error> {
-    let send = |message| pieces.blocking_send(v1::UploadRequest { message: Some(message) }).is_ok();
+    let send = |message| chunks.blocking_send(v1::UploadRequest { message: Some(message) }).is_ok();
     let offset = report.position;
     let mut sent = None;
     let mut take = |part: Part| {
-        let Some(part) = part.after(offset) else { return !pieces.is_closed() };
+        let Some(part) = part.after(offset) else { return !chunks.is_closed() };
         let (message, position) = match part {
             Part::Data(offset, data) => {
                 let position = offset + data.len() as u64;
                 (Message::Piece(v1::Piece { offset, data, hole_bytes: 0 }), position)
             }
             Part::Hole(offset, hole_bytes) => {
-                let piece = v1::Piece { offset, data: bytes::Bytes::new(), hole_bytes };
-                (Message::Piece(piece), offset + hole_bytes)
+                let chunk = v1::Piece { offset, data: bytes::Bytes::new(), hole_bytes };
+                (Message::Piece(chunk), offset + hole_bytes)
             }
             Part::End(hash) => {
                 let [blake3, digest] = [hash.file.blake3, Some(hash.file.digest)]

@@ -10,8 +10,8 @@ use sdm_state::tables::txn::domain_spec::DomainContents;
 const REASON_CHARS_MAX: usize = 200;
 
 /// Makes the leaf of every disk with a finding illegal, and returns each such disk with the reason. A writable leaf
-/// is always in the same piece of the catalog as its disk. A template's volume may have come with a clone in an earlier
-/// piece, and was then compared through that clone's link.
+/// is always in the same section of the catalog as its disk. A template's volume may have come with a clone in an earlier
+/// section, and was then compared through that clone's link.
 pub(crate) fn mark_changed_disks_illegal(
     contents: &mut DomainContents,
     findings: &[Finding],

@@ -31,7 +31,7 @@ use sdm_state::block;
 use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
-use sdm_state::tables::work::CatalogPiece;
+use sdm_state::tables::work::CatalogSection;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
 use sdm_state::tables::workers::DomainProbe;
@@ -153,8 +153,8 @@ fn catalog_report(text: &CatalogText, clock_ms: u64) -> Report {
     match serde_json::from_str::<DomainCatalog>(&text.json) {
         Ok(mut catalog) if (1..=DOMAIN_CATALOG_VERSION).contains(&catalog.version) => {
             mark_changed_disks_illegal(&mut catalog.contents, &text.findings, clock_ms);
-            let DomainCatalog { detached_at, piece, contents, .. } = catalog;
-            Report::Catalog(CatalogPiece { detached_at, piece, contents: Box::new(contents) })
+            let DomainCatalog { detached_at, section, contents, .. } = catalog;
+            Report::Catalog(CatalogSection { detached_at, section, contents: Box::new(contents) })
         }
         Ok(catalog) => bad(format!("unsupported version {}", catalog.version)),
         Err(error) => bad(error.to_string()),

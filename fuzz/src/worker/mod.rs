@@ -2,11 +2,11 @@
 
 mod block_domain;
 pub mod block_records;
+mod chunks;
 pub mod domain_files;
 pub mod frames;
 pub mod libvirt_replies;
 pub mod lvm_text;
-mod pieces;
 pub mod qcow2;
 pub mod sanlock_replies;
 mod scripted_socket;

@@ -182,12 +182,12 @@ impl Reader<'_> {
             }),
             WireOrder::WriteCatalog(order) => Order::WriteCatalog(WriteCatalog {
                 domain: self.root(&order.domain)?,
-                piece: order.piece,
+                section: order.section,
                 catalog: order.catalog.clone(),
                 attempt,
             }),
             WireOrder::ReadCatalog(order) => {
-                Order::ReadCatalog(ReadCatalog { domain: self.root(&order.domain)?, piece: order.piece, attempt })
+                Order::ReadCatalog(ReadCatalog { domain: self.root(&order.domain)?, section: order.section, attempt })
             }
             WireOrder::AttachDomain(order) => Order::AttachDomain(AttachDomain {
                 domain: self.root(&order.domain)?,

@@ -176,8 +176,8 @@ fn domain_orders() -> Vec<Order> {
         Order::RenameDomain(RenameDomain { domain: root(1), description: name(), attempt: token(), ovirt_checksum }),
         Order::InitLeases(InitLeases { domain: root(1), files, attempt: token() }),
         Order::DetachDomain(DetachDomain { domain: root(1), catalog: catalog(), attempt: token() }),
-        Order::WriteCatalog(WriteCatalog { domain: root(1), piece: 2, catalog: catalog(), attempt: token() }),
-        Order::ReadCatalog(ReadCatalog { domain: root(1), piece: 2, attempt: token() }),
+        Order::WriteCatalog(WriteCatalog { domain: root(1), section: 2, catalog: catalog(), attempt: token() }),
+        Order::ReadCatalog(ReadCatalog { domain: root(1), section: 2, attempt: token() }),
         Order::AttachDomain(AttachDomain {
             domain: root(2),
             token: token(),

@@ -135,10 +135,10 @@ fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
         }
         Order::WriteCatalog(order) => WireOrder::WriteCatalog(v1::WriteCatalogOrder {
             domain,
-            piece: order.piece,
+            section: order.section,
             catalog: order.catalog.clone(),
         }),
-        Order::ReadCatalog(order) => WireOrder::ReadCatalog(v1::ReadCatalogOrder { domain, piece: order.piece }),
+        Order::ReadCatalog(order) => WireOrder::ReadCatalog(v1::ReadCatalogOrder { domain, section: order.section }),
         Order::AttachDomain(order) => WireOrder::AttachDomain(v1::AttachDomainOrder {
             domain,
             name: order.description.clone(),

@@ -191,23 +191,25 @@ pub struct DetachDomain {
     pub attempt: String,
 }
 
-/// Writes one additional piece of a domain's catalog before a detach.
+/// Writes one additional section of a domain's catalog before a detach.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteCatalog {
     pub domain: DomainRoot,
-    /// The piece number, from 1.
-    pub piece: u32,
+    /// The section number, from 1.
+    #[serde(rename = "piece")]
+    pub section: u32,
     pub catalog: String,
     /// The attempt's token, used in the names of staging files.
     pub attempt: String,
 }
 
-/// Reads one additional piece of the catalog of an attached domain.
+/// Reads one additional section of the catalog of an attached domain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadCatalog {
     pub domain: DomainRoot,
-    /// The piece number, from 1.
-    pub piece: u32,
+    /// The section number, from 1.
+    #[serde(rename = "piece")]
+    pub section: u32,
     /// The attempt's token, used in the names of staging files.
     pub attempt: String,
 }

@@ -177,11 +177,11 @@ fn hash_of(file: &Section, bytes: u64) -> Result<[u8; 32], BackupError> {
     let mut buffer = vec![0; HASH_BYTES];
     let mut offset = 0;
     while offset < bytes {
-        let piece = usize::try_from(bytes - offset).unwrap_or(usize::MAX).min(HASH_BYTES);
-        let Some(piece) = buffer.get_mut(..piece) else { break };
-        read(file, piece, offset)?;
-        hasher.update(piece);
-        offset += piece.len() as u64;
+        let chunk = usize::try_from(bytes - offset).unwrap_or(usize::MAX).min(HASH_BYTES);
+        let Some(chunk) = buffer.get_mut(..chunk) else { break };
+        read(file, chunk, offset)?;
+        hasher.update(chunk);
+        offset += chunk.len() as u64;
     }
     Ok(*hasher.finalize().as_bytes())
 }

@@ -182,23 +182,23 @@ impl RaftLogReader<TypeConfig> for LogReader {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // The end is fixed now; the entries up to it are read piece by piece.
+        // The end is fixed now; the entries up to it are read chunk by chunk.
         let range = indexes(&range);
         let bounds = self.tail().bounds();
         let range = range.start.max(bounds.start)..range.end.min(bounds.end);
-        let pieces = stream::try_unfold((self.clone(), range), |(reader, rest)| async move {
+        let chunks = stream::try_unfold((self.clone(), range), |(reader, rest)| async move {
             if rest.is_empty() {
                 return Ok(None);
             }
-            let piece = reader.read(rest.clone(), READ_BYTES).await?;
-            let first = piece.first().map(|entry| entry.log_id.index);
-            let last = match piece.last() {
+            let chunk = reader.read(rest.clone(), READ_BYTES).await?;
+            let first = chunk.first().map(|entry| entry.log_id.index);
+            let last = match chunk.last() {
                 Some(last) if first == Some(rest.start) => last,
                 _ => return Err(io::Error::from(RecordError::Missing(rest.start))),
             };
             let rest = last.log_id.index + 1..rest.end;
-            Ok(Some((stream::iter(piece.into_iter().map(Ok)), (reader, rest))))
+            Ok(Some((stream::iter(chunk.into_iter().map(Ok)), (reader, rest))))
         });
-        Box::pin(futures_util::TryStreamExt::try_flatten(pieces))
+        Box::pin(futures_util::TryStreamExt::try_flatten(chunks))
     }
 }

@@ -3,13 +3,13 @@
 //!
 //! ```text
 //! value := crc32c(key, body) u32 · body
-//! piece := pieces u16 · bytes           an entry's frame, cut into pieces of PIECE_BYTES
+//! chunk := chunks u16 · bytes           an entry's frame, cut into chunks of PIECE_BYTES
 //! frame := version u8 · kind u8 · crc32c(index, kind, rest) u32 · rest
 //! rest  := term u64 · node u64 · term u64 and node u64 of the entry before · payload
 //! ```
 //!
 //! Each entry names its predecessor's leader. An index and a leader identify one entry, so a stale record from before a
-//! truncation breaks the chain. The frame checksum likewise detects a stale piece within an entry.
+//! truncation breaks the chain. The frame checksum likewise detects a stale chunk within an entry.
 
 use super::keys;
 use crate::entry::EncodedEntry;
@@ -36,7 +36,7 @@ use std::io;
 pub const ENTRY_BYTES_MAX: usize = 512 << 10;
 
 /// Bytes of a frame in one piece. Most entries are one.
-const PIECE_BYTES: usize = 3 << 10;
+const CHUNK_BYTES: usize = 3 << 10;
 
 const VERSION: u8 = 2;
 /// Bytes of a frame before its payload.
@@ -98,7 +98,7 @@ impl From<RecordError> for io::Error {
 
 pub(super) fn named(key: &[u8]) -> String {
     match keys::parse(key) {
-        Some((index, piece)) => format!("{index}/{piece}"),
+        Some((index, chunk)) => format!("{index}/{chunk}"),
         None => String::from_utf8_lossy(key).into_owned(),
     }
 }
@@ -292,18 +292,18 @@ impl<'a> Frame<'a> {
 }
 
 /// Splits a frame into database records.
-pub(crate) fn pieces(index: u64, frame: &[u8]) -> Vec<([u8; 11], Vec<u8>)> {
-    let total = u16::try_from(frame.len().div_ceil(PIECE_BYTES)).unwrap_or(u16::MAX);
-    let numbered = (0u16..).zip(frame.chunks(PIECE_BYTES));
+pub(crate) fn chunks(index: u64, frame: &[u8]) -> Vec<([u8; 11], Vec<u8>)> {
+    let total = u16::try_from(frame.len().div_ceil(CHUNK_BYTES)).unwrap_or(u16::MAX);
+    let numbered = (0u16..).zip(frame.chunks(CHUNK_BYTES));
     numbered
         .map(|(number, bytes)| {
-            let key = keys::piece(index, number);
+            let key = keys::chunk(index, number);
             (key, seal_parts(&key, [&total.to_le_bytes(), bytes]))
         })
         .collect()
 }
 
-/// Reassembles frames from pieces in key order.
+/// Reassembles frames from chunks in key order.
 #[derive(Debug, Default)]
 pub(crate) struct Assembly {
     index: u64,
@@ -394,7 +394,7 @@ mod tests {
     fn every_flipped_bit_of_a_record_is_found() {
         let entry = LogEntry { log_id: id(2, 1, 7), payload: Payload::Blank };
         let frame = encode_entry(&entry, None).expect("small");
-        let (key, value) = pieces(7, &frame).pop().expect("one piece");
+        let (key, value) = chunks(7, &frame).pop().expect("one piece");
         for bit in 0..value.len() * 8 {
             let mut flipped = value.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -404,11 +404,11 @@ mod tests {
 
     #[test]
     fn large_frames_are_split_and_reassembled() {
-        for length in [0, 1, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 10 * PIECE_BYTES + 5] {
+        for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 10 * CHUNK_BYTES + 5] {
             let frame: Vec<u8> = (0..length).map(|byte| byte as u8).collect();
             let mut assembly = Assembly::default();
             let mut frames = Vec::new();
-            for (key, value) in pieces(5, &frame) {
+            for (key, value) in chunks(5, &frame) {
                 assert!(value.len() <= 4 << 10);
                 frames.extend(assembly.take(&key, &value).expect("a good piece"));
             }
@@ -418,11 +418,11 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_piece_is_named() {
-        let frame = vec![7; 3 * PIECE_BYTES];
+    fn a_missing_chunk_is_named() {
+        let frame = vec![7; 3 * CHUNK_BYTES];
         let mut assembly = Assembly::default();
         let mut found = Vec::new();
-        for (key, value) in pieces(5, &frame).into_iter().take(2).chain(pieces(6, &[1])) {
+        for (key, value) in chunks(5, &frame).into_iter().take(2).chain(chunks(6, &[1])) {
             found.push(assembly.take(&key, &value));
         }
         assert_eq!(found.last(), Some(&Err(RecordError::Missing(5))));

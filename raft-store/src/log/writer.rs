@@ -219,7 +219,7 @@ impl Writer {
                 Write::Append { frames, .. } => {
                     brought += frames.len() as u64;
                     for frame in std::mem::take(frames) {
-                        for (key, value) in record::pieces(frame.id.index, &frame.bytes) {
+                        for (key, value) in record::chunks(frame.id.index, &frame.bytes) {
                             batch.put(key, value);
                         }
                         self.metadata.last = Some(frame.id);

@@ -246,10 +246,10 @@ impl SnapshotDirectory {
         let mut offset = 0;
         while offset < from.length {
             let rest = usize::try_from(from.length - offset).unwrap_or(usize::MAX);
-            let mut piece = vec![0; COPY_BYTES.min(rest)];
-            read_exact_at(from.reader.as_ref(), &mut piece, offset)?;
-            file.append(&piece)?;
-            offset += piece.len() as u64;
+            let mut chunk = vec![0; COPY_BYTES.min(rest)];
+            read_exact_at(from.reader.as_ref(), &mut chunk, offset)?;
+            file.append(&chunk)?;
+            offset += chunk.len() as u64;
         }
         file.sync()?;
         SnapshotFile::open(&self.0.disk, &temporary.name, Some(temporary.clone()), &self.0.transfers)

@@ -91,9 +91,9 @@ impl SnapshotFile {
                 return Ok(None);
             }
             let read = file.chunk(offset, size, hasher).await;
-            let (piece, hasher) = read.inspect_err(|error| file.damaged(&transfer, error))?;
-            let next = offset + piece.len() as u64;
-            Ok(Some((piece, (file, next, hasher, transfer))))
+            let (chunk, hasher) = read.inspect_err(|error| file.damaged(&transfer, error))?;
+            let next = offset + chunk.len() as u64;
+            Ok(Some((chunk, (file, next, hasher, transfer))))
         })
     }
 
@@ -103,21 +103,21 @@ impl SnapshotFile {
         let hash = self.hash;
         let length = self.length;
         let rest = usize::try_from(length - offset).unwrap_or(usize::MAX);
-        let mut piece = vec![0; size.min(rest)];
+        let mut chunk = vec![0; size.min(rest)];
         let covered = length.saturating_sub(FOOTER_BYTES);
         self.disk
             .blocking(move || {
-                crate::disk::read_exact_at(reader.as_ref(), &mut piece, offset)?;
+                crate::disk::read_exact_at(reader.as_ref(), &mut chunk, offset)?;
                 let ours = usize::try_from(covered.saturating_sub(offset)).unwrap_or(usize::MAX);
-                hasher.update(piece.get(..ours).unwrap_or(&piece));
-                if piece.len() == rest {
+                hasher.update(chunk.get(..ours).unwrap_or(&chunk));
+                if chunk.len() == rest {
                     let mut footer = [0; FOOTER_BYTES as usize];
                     crate::disk::read_exact_at(reader.as_ref(), &mut footer, covered)?;
                     if *hasher.finalize().as_bytes() != hash || !is_footer(&footer, &hash) {
                         return Err(io::Error::new(io::ErrorKind::InvalidData, "the file's hash is wrong"));
                     }
                 }
-                Ok((Bytes::from(piece), hasher))
+                Ok((Bytes::from(chunk), hasher))
             })
             .await
     }

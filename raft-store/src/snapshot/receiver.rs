@@ -31,8 +31,8 @@ impl SnapshotReceiver {
     }
 
     /// Writes the next chunk. Fails if the announced length is exceeded. Any error ends the transfer.
-    pub async fn append(&mut self, piece: Bytes) -> Result<(), SnapshotError> {
-        self.received += piece.len() as u64;
+    pub async fn append(&mut self, chunk: Bytes) -> Result<(), SnapshotError> {
+        self.received += chunk.len() as u64;
         let Some(mut file) = self.file.take() else { return Err(SnapshotError::Other) };
         if self.received > self.announced {
             return Err(SnapshotError::Other);
@@ -41,7 +41,7 @@ impl SnapshotReceiver {
             .dir
             .disk()
             .blocking(move || {
-                file.append(&piece)?;
+                file.append(&chunk)?;
                 Ok(file)
             })
             .await?;

@@ -328,17 +328,17 @@ fn volume_weight(volume: &MappedVolume) -> usize {
     ROW_WEIGHT + volume.allocation.runs.len()
 }
 
-/// Splits a placement into pieces that each fit a log entry. Nearly every placement is one piece.
+/// Splits a placement into chunks that each fit a log entry. Nearly every placement is one chunk.
 #[must_use]
-pub fn pieces(found: &RecordedPlacement) -> Vec<RecordedPlacement> {
+pub fn chunks(found: &RecordedPlacement) -> Vec<RecordedPlacement> {
     let parts = recorded(found).flat_map(|whole| {
         let part = |runs: &[Run]| MappedVolume { allocation: Allocation { runs: runs.to_vec(), ..*whole }, users: 1 };
         whole.runs.chunks(RUNS_MAX).map(part)
     });
-    let mut pieces = batches(parts, ENTRY_WEIGHT_MAX - ROW_WEIGHT, volume_weight);
+    let mut chunks = batches(parts, ENTRY_WEIGHT_MAX - ROW_WEIGHT, volume_weight);
     // A mark without extents still occupies its slot.
-    if pieces.is_empty() {
-        pieces.push(Vec::new());
+    if chunks.is_empty() {
+        chunks.push(Vec::new());
     }
-    pieces.into_iter().map(|volumes| with_map(found, found.map.slot, volumes)).collect()
+    chunks.into_iter().map(|volumes| with_map(found, found.map.slot, volumes)).collect()
 }

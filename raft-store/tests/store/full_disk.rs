@@ -97,9 +97,9 @@ impl Mounted {
     /// Takes all space but about `left` bytes.
     fn fill_up(&self, left: usize) {
         let mut file = std::fs::File::create(self.ballast()).expect("made");
-        let piece = vec![1; 16 << 10];
+        let chunk = vec![1; 16 << 10];
         let full = loop {
-            if let Err(error) = file.write_all(&piece).and_then(|()| file.sync_data()) {
+            if let Err(error) = file.write_all(&chunk).and_then(|()| file.sync_data()) {
                 break error;
             }
         };

@@ -129,20 +129,20 @@ async fn entry_resurrected_after_truncation_is_detected() {
 }
 
 #[tokio::test]
-async fn piece_resurrected_after_truncation_is_detected() {
+async fn chunk_resurrected_after_truncation_is_detected() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     append(&mut opened.log_store, vec![blank(1, 0), large(1, 1, 10_000)]).await;
-    let piece = [key(1)[..9].to_vec(), vec![0, 1]].concat();
-    let old = machine.log_value(&piece).expect("there");
+    let chunk = [key(1)[..9].to_vec(), vec![0, 1]].concat();
+    let old = machine.log_value(&chunk).expect("there");
     opened.log_store.truncate_after(Some(id(1, 0))).await.expect("durable");
-    // The same number of pieces, other bytes.
+    // The same number of chunks, other bytes.
     let mut newer = large(2, 14, 10_000);
     newer.log_id = id(2, 1);
     append(&mut opened.log_store, vec![newer]).await;
-    assert_ne!(machine.log_value(&piece), Some(old.clone()));
+    assert_ne!(machine.log_value(&chunk), Some(old.clone()));
     close(opened).await;
-    machine.put_log_value(&piece, &old);
+    machine.put_log_value(&chunk, &old);
     let refused = open(&machine.start(), 1).await.expect_err("refused");
     assert!(matches!(refused, OpenError::Log(RecoveryError::Record(RecordError::Checksum(_)))), "{refused}");
 }

@@ -28,7 +28,7 @@ fn ticks(indexes: std::ops::Range<u64>) -> Vec<sdm_raft_store::LogEntry> {
 }
 
 async fn bytes_of(file: &SnapshotFile, size: usize) -> Vec<Bytes> {
-    file.chunks(size).map(|piece| piece.expect("readable")).collect().await
+    file.chunks(size).map(|chunk| chunk.expect("readable")).collect().await
 }
 
 #[tokio::test]
@@ -221,9 +221,9 @@ async fn snapshot_transfers_in_chunks_of_any_size() {
         let mut follower = open(&other.start(), 2).await.expect("opens");
         follower.log_store.save_vote(&vote(1)).await.expect("durable");
         let mut receiver = SnapshotReceiver::begin(&follower.snapshots, file.length()).await.expect("begun");
-        for piece in bytes_of(&file, size).await {
-            assert!(piece.len() <= size);
-            receiver.append(piece).await.expect("taken");
+        for chunk in bytes_of(&file, size).await {
+            assert!(chunk.len() <= size);
+            receiver.append(chunk).await.expect("taken");
         }
         let received = receiver.finish(file.hash()).await.expect("whole");
         assert_eq!(received.meta(), file.meta());
@@ -292,13 +292,13 @@ async fn log_is_not_purged_during_snapshot_transfer() {
     let machine = SimulatedDisk::new();
     let mut opened = open(&machine.start(), 1).await.expect("opens");
     let file = snapshot(&mut opened.state_machine, ticks(1..5)).await;
-    let mut pieces = Box::pin(file.chunks(16));
-    pieces.next().await.expect("a piece").expect("readable");
+    let mut chunks = Box::pin(file.chunks(16));
+    chunks.next().await.expect("a piece").expect("readable");
     for index in 0..20 {
         append(&mut opened.log_store, vec![common::large(1, index, 400_000)]).await;
     }
     assert!(!opened.snapshot_trigger.should_snapshot(), "it would pay, but a peer is on its way");
-    drop(pieces);
+    drop(chunks);
     assert!(!opened.snapshot_trigger.should_snapshot(), "the peer installs it");
 }
 
@@ -312,15 +312,15 @@ async fn sender_detects_damaged_snapshot_and_it_is_rebuilt() {
     for place in [100, file.length() as usize - 5, file.length() as usize - 47] {
         assert!(machine.damage_snapshot("snap-1-1-4", |bytes| bytes[place] ^= 4));
         for size in [16, 1 << 20] {
-            let pieces: Vec<io::Result<Bytes>> = file.chunks(size).collect().await;
-            assert!(pieces.last().is_some_and(Result::is_err), "byte {place}");
+            let chunks: Vec<io::Result<Bytes>> = file.chunks(size).collect().await;
+            assert!(chunks.last().is_some_and(Result::is_err), "byte {place}");
         }
         assert!(machine.damage_snapshot("snap-1-1-4", |bytes| bytes[place] ^= 4));
-        assert!(file.chunks(16).all(async |piece| piece.is_ok()).await);
+        assert!(file.chunks(16).all(async |chunk| chunk.is_ok()).await);
     }
     assert!(opened.snapshot_trigger.should_snapshot(), "however little the log grew");
     let rebuilt = snapshot(&mut opened.state_machine, ticks(5..6)).await;
-    assert!(rebuilt.chunks(64).all(async |piece| piece.is_ok()).await);
+    assert!(rebuilt.chunks(64).all(async |chunk| chunk.is_ok()).await);
     assert!(!opened.snapshot_trigger.should_snapshot());
 }
 

@@ -42,7 +42,7 @@ use std::sync::Arc;
 use std::sync::Mutex;
 
 /// Snapshot chunk size, small enough that every snapshot has many chunks.
-const PIECE: usize = 64;
+const CHUNK: usize = 64;
 
 #[derive(Clone)]
 struct Running {
@@ -62,7 +62,7 @@ struct Network(Arc<Mutex<BTreeMap<NodeId, Running>>>, Arc<Mutex<VecDeque<Cut>>>)
 #[derive(Clone, Copy)]
 struct Cut {
     /// Number of chunks sent before the connection breaks.
-    pieces: usize,
+    chunks: usize,
     /// Whether the receiving machine crashes too.
     crash: bool,
 }
@@ -136,18 +136,18 @@ impl RaftNetworkV2<TypeConfig> for Link {
         let mut receiver =
             SnapshotReceiver::begin(&target.snapshots, file.length()).await.map_err(|e| failed(e.to_string()))?;
         let cut = self.network.1.lock().expect("no panic").pop_front();
-        let mut pieces = Box::pin(file.chunks(PIECE));
+        let mut chunks = Box::pin(file.chunks(CHUNK));
         let mut sent = 0;
-        while let Some(piece) = pieces.next().await {
-            if let Some(cut) = cut.filter(|cut| cut.pieces == sent) {
+        while let Some(chunk) = chunks.next().await {
+            if let Some(cut) = cut.filter(|cut| cut.chunks == sent) {
                 if cut.crash {
                     target.machine.crash(Crash::KeepUnsynced);
                 }
                 return Err(failed("the connection broke".to_owned()));
             }
             sent += 1;
-            let piece = piece.map_err(|e| failed(e.to_string()))?;
-            receiver.append(piece).await.map_err(|e| failed(e.to_string()))?;
+            let chunk = chunk.map_err(|e| failed(e.to_string()))?;
+            receiver.append(chunk).await.map_err(|e| failed(e.to_string()))?;
         }
         let received = receiver.finish(file.hash()).await.map_err(|e| failed(e.to_string()))?;
         target.raft.install_full_snapshot(vote, received.into_snapshot()).await.map_err(|e| failed(e.to_string()))
@@ -314,7 +314,7 @@ async fn member_catches_up_under_load_over_flaky_connections() {
     for id in [1, 2] {
         compact(&cluster.member(id), index).await;
     }
-    cluster.network.cut([0, 1, 5].map(|pieces| Cut { pieces, crash: false }));
+    cluster.network.cut([0, 1, 5].map(|chunks| Cut { chunks, crash: false }));
     cluster.run(3).await;
     let mut index = 0;
     while cluster.network.cuts_left() > 0 {
@@ -342,8 +342,8 @@ async fn snapshot_transfer_restarts_after_receiver_crash() {
     for id in [1, 2] {
         compact(&cluster.member(id), index).await;
     }
-    for pieces in [1, 6] {
-        cluster.network.cut([Cut { pieces, crash: true }]);
+    for chunks in [1, 6] {
+        cluster.network.cut([Cut { chunks, crash: true }]);
         cluster.run(3).await;
         while cluster.network.cuts_left() > 0 {
             cluster.tick(1).await;

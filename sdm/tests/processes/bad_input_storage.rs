@@ -58,8 +58,8 @@ fn holds(sdm: &Sdm, disk: &str, file: &Path, work: &Scratch) {
 /// Fills the remaining space of a file system.
 fn fill_up(path: &Path) {
     let mut file = File::create(path).expect("the file is made");
-    for piece in [vec![1; 1 << 20], vec![1; 4096]] {
-        while file.write_all(&piece).and_then(|()| file.sync_data()).is_ok() {}
+    for chunk in [vec![1; 1 << 20], vec![1; 4096]] {
+        while file.write_all(&chunk).and_then(|()| file.sync_data()).is_ok() {}
     }
 }
 

@@ -70,7 +70,7 @@ fn io_process_reads_and_writes_the_files_of_a_local_command() {
     assert_eq!(differing_bytes(&file, &exported), None);
     assert!(exported.metadata().unwrap().blocks() * 512 < 64 << 20, "the holes were filled");
 
-    // The last piece is no whole block, so the command writes it.
+    // The last chunk is no whole block, so the command writes it.
     std::fs::write(&file, &content[..(32 << 20) + 5000]).unwrap();
     cluster.sdm().done(&["disk", "import", text(&file), "--name", "odd", "--format", "raw"]);
     run(format!("disk export odd {} --overwrite", text(&exported)));

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! - `local`: [`copy_file`], with both ends on this host.
-//! - `send`, `receive`: the two halves of a copy, with a bounded stream of pieces between them.
+//! - `send`, `receive`: the two halves of a copy, with a bounded stream of chunks between them.
 //! - `hash`: verifies a file without copying it.
 //! - `checksum`, `tree_hash`: the block digest and BLAKE3, computed in parallel.
 //! - `units`, `pipeline`, `checkpoint`, `error`: the parts that these share.
@@ -46,7 +46,7 @@ pub(crate) use checksum::UnitHashes;
 pub(crate) use checksum::hash_blocks;
 pub(crate) use hash::hash_range;
 pub(crate) use pipeline::Pipeline;
-pub(crate) use send::PieceStream;
+pub(crate) use send::ChunkStream;
 pub(crate) use send::ReadUnit;
 pub(crate) use tree_hash::UnitHash;
 pub(crate) use tree_hash::hash_unit;

@@ -1,4 +1,4 @@
-//! Writes a stream of pieces to a file, and accepts it only if its size and hash match at the end.
+//! Writes a stream of chunks to a file, and accepts it only if its size and hash match at the end.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use sdm_proto::runtime::Buffer;
 
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
+use crate::order::CHUNK_BYTES_MAX;
 use crate::order::Checksums;
+use crate::order::Chunk;
 use crate::order::Mark;
-use crate::order::PIECE_BYTES_MAX;
-use crate::order::Piece;
 use crate::order::Verification;
 
 use super::CopyContext;
@@ -111,7 +111,7 @@ pub struct Received {
 pub async fn receive_file(
     target: Arc<dyn DomainFile>,
     receiving: ReceiveOptions<'_>,
-    incoming: &mut mpsc::Receiver<Piece>,
+    incoming: &mut mpsc::Receiver<Chunk>,
     context: CopyContext<'_>,
 ) -> Result<Received, CopyError> {
     let (announced, digest_only) = open(receiving, incoming, context).await?;
@@ -144,31 +144,31 @@ pub async fn receive_file(
         if context.cancel.is_set() {
             return Err(CopyError::Cancelled);
         }
-        let piece = incoming.recv().await.ok_or_else(|| gone(context, writing.received, announced))?;
-        match piece {
-            Piece::Data { offset, bytes } => {
+        let chunk = incoming.recv().await.ok_or_else(|| gone(context, writing.received, announced))?;
+        match chunk {
+            Chunk::Data { offset, bytes } => {
                 writing.data(offset, &bytes).await?;
                 writing.look_at_head(offset, &bytes)?;
             }
-            Piece::Hole { offset, length } => {
+            Chunk::Hole { offset, length } => {
                 writing.hole(offset, length).await?;
                 writing.look_at_head(offset, &[])?;
             }
-            Piece::End { bytes, hash } if announced == 0 => {
+            Chunk::End { bytes, hash } if announced == 0 => {
                 writing.end_at(bytes, rounded).await?;
                 break hash;
             }
-            Piece::Mark(mark) => {
+            Chunk::Mark(mark) => {
                 receiving.stamp.get_or_init(|| mark.stamp);
                 writing.mark(mark).await?;
             }
-            Piece::End { bytes: stated, hash } if stated == bytes => break hash,
-            Piece::End { bytes: stated, .. } => {
+            Chunk::End { bytes: stated, hash } if stated == bytes => break hash,
+            Chunk::End { bytes: stated, .. } => {
                 return Err(CopyError::Stream(format!(
                     "the stream announced {bytes} bytes but ended with a size of {stated}"
                 )));
             }
-            Piece::Open { .. } => {
+            Chunk::Open { .. } => {
                 return Err(CopyError::Stream("a volume began before the previous one ended".to_owned()));
             }
         }
@@ -187,19 +187,19 @@ fn gone(context: CopyContext<'_>, at: u64, bytes: u64) -> CopyError {
 /// Returns the size that the stream announces, and whether it is `digest_only`.
 async fn open(
     receiving: ReceiveOptions<'_>,
-    incoming: &mut mpsc::Receiver<Piece>,
+    incoming: &mut mpsc::Receiver<Chunk>,
     context: CopyContext<'_>,
 ) -> Result<(u64, bool), CopyError> {
     match incoming.recv().await {
         None => Err(gone(context, 0, 0)),
-        Some(Piece::Open { ordinal, .. }) if ordinal != receiving.ordinal => {
+        Some(Chunk::Open { ordinal, .. }) if ordinal != receiving.ordinal => {
             Err(CopyError::Stream(format!("received volume {ordinal}, but expected volume {}", receiving.ordinal)))
         }
-        Some(Piece::Open { bytes: 0, .. }) if !receiving.open_ended => Err(CopyError::Empty),
-        Some(Piece::Open { bytes, .. }) if bytes > receiving.bytes_max => {
+        Some(Chunk::Open { bytes: 0, .. }) if !receiving.open_ended => Err(CopyError::Empty),
+        Some(Chunk::Open { bytes, .. }) if bytes > receiving.bytes_max => {
             Err(CopyError::TooLarge { bytes, limit: receiving.bytes_max })
         }
-        Some(Piece::Open { bytes, digest_only, .. }) => match receiving.bytes {
+        Some(Chunk::Open { bytes, digest_only, .. }) => match receiving.bytes {
             Some(expected) if expected != bytes => Err(CopyError::OtherSize { expected, found: bytes }),
             _ => Ok((bytes, digest_only)),
         },
@@ -208,7 +208,7 @@ async fn open(
 }
 
 enum UnitBuffer {
-    /// One piece that is the whole unit, in memory that is aligned for O_DIRECT.
+    /// One chunk that is the whole unit, in memory that is aligned for O_DIRECT.
     Whole(Bytes),
     /// `data` lists the ranges of the buffer that hold data. The rest is stale until `hash_and_write` zeroes it.
     Parts { buffer: Buffer, data: Vec<Range<usize>> },
@@ -252,7 +252,7 @@ impl UnitWriter<'_> {
         }
     }
 
-    /// Validates a piece's position and length, and returns its end offset.
+    /// Validates a chunk's position and length, and returns its end offset.
     fn end_of(&self, offset: u64, length: u64) -> Result<u64, CopyError> {
         let end = offset.checked_add(length).filter(|end| *end <= self.bytes && length > 0);
         match end {
@@ -309,20 +309,20 @@ impl UnitWriter<'_> {
         self.checkpoints.take(self.target.as_ref(), self.hasher.prefix(offset, self.data_bytes))
     }
 
-    async fn data(&mut self, offset: u64, piece: &Bytes) -> Result<(), CopyError> {
-        self.end_of(offset, piece.len() as u64)?;
-        if piece.len() > PIECE_BYTES_MAX {
-            return Err(CopyError::Stream(format!("a piece of {} bytes is too large", piece.len())));
+    async fn data(&mut self, offset: u64, chunk: &Bytes) -> Result<(), CopyError> {
+        self.end_of(offset, chunk.len() as u64)?;
+        if chunk.len() > CHUNK_BYTES_MAX {
+            return Err(CopyError::Stream(format!("a piece of {} bytes is too large", chunk.len())));
         }
         let mut at = offset;
-        let mut rest = piece.as_ref();
+        let mut rest = chunk.as_ref();
         while !rest.is_empty() {
             let index = at / UNIT_BYTES as u64;
             self.advance_to(index).await?;
             let start = usize::try_from(at % UNIT_BYTES as u64).unwrap_or(0);
             let (part, after) = rest.split_at(rest.len().min(UNIT_BYTES - start));
             if part.len() == UNIT_BYTES && part.as_ptr().addr().is_multiple_of(DIRECT_ALIGNMENT) {
-                self.filling = Some(UnitBuffer::Whole(piece.clone()));
+                self.filling = Some(UnitBuffer::Whole(chunk.clone()));
             } else if let UnitBuffer::Parts { buffer, data } =
                 self.filling.get_or_insert_with(|| UnitBuffer::Parts { buffer: Buffer::take(), data: Vec::new() })
             {
@@ -338,7 +338,7 @@ impl UnitWriter<'_> {
             rest = after;
         }
         self.received = at;
-        self.data_bytes += piece.len() as u64;
+        self.data_bytes += chunk.len() as u64;
         Ok(())
     }
 

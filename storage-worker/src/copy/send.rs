@@ -1,4 +1,4 @@
-//! Sends a file as a stream of pieces.
+//! Sends a file as a stream of chunks.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use sdm_proto::runtime::Buffer;
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 use crate::order::Checksums;
+use crate::order::Chunk;
 use crate::order::Mark;
-use crate::order::Piece;
 use crate::order::Verification;
 
 use super::CopyContext;
@@ -63,7 +63,7 @@ pub struct Sent {
 pub async fn send_file(
     source: Arc<dyn DomainFile>,
     sending: SendOptions,
-    outgoing: &mpsc::Sender<Piece>,
+    outgoing: &mpsc::Sender<Chunk>,
     context: CopyContext<'_>,
 ) -> Result<Sent, CopyError> {
     source.sync().map_err(CopyError::Source)?;
@@ -80,7 +80,7 @@ pub async fn send_file(
     let mut units = Units::new(source.clone(), file_bytes, done.offset..file_bytes, hashing.blake3)?;
     let mut pipeline = Pipeline::new(sending.threads);
     let digest_only = sending.verification.digest_only;
-    let mut stream = PieceStream::open(outgoing, context.cancel, sending.ordinal, hashing, digest_only).await?;
+    let mut stream = ChunkStream::open(outgoing, context.cancel, sending.ordinal, hashing, digest_only).await?;
     stream.hasher = hasher;
     stream.position = done.offset;
     stream.put_mark(done.offset, sending.stamp).await?;
@@ -92,7 +92,7 @@ pub async fn send_file(
             }
             let Some(unit) = units.next(|_| Ok(()))? else { break };
             let source = source.clone();
-            pipeline.push(move || read_piece(source.as_ref(), unit, hashing));
+            pipeline.push(move || read_chunk(source.as_ref(), unit, hashing));
         }
         let Some(read) = pipeline.next().await? else { break };
         let end = stream.send_unit(read?).await?;
@@ -127,7 +127,7 @@ impl ReadUnit {
     }
 }
 
-fn read_piece(source: &dyn DomainFile, unit: Unit, hashing: Hashing) -> Result<ReadUnit, CopyError> {
+fn read_chunk(source: &dyn DomainFile, unit: Unit, hashing: Hashing) -> Result<ReadUnit, CopyError> {
     if unit.data.is_empty() {
         return Ok(ReadUnit::hole(unit.index, hashing));
     }
@@ -139,9 +139,9 @@ fn read_piece(source: &dyn DomainFile, unit: Unit, hashing: Hashing) -> Result<R
     Ok(ReadUnit { bytes: Bytes::from_owner(buffer), data, hashes })
 }
 
-/// Sends a file's pieces in order.
-pub(crate) struct PieceStream<'s> {
-    outgoing: &'s mpsc::Sender<Piece>,
+/// Sends a file's chunks in order.
+pub(crate) struct ChunkStream<'s> {
+    outgoing: &'s mpsc::Sender<Chunk>,
     cancel: &'s CancelFlag,
     hashing: Hashing,
     hasher: FileHasher,
@@ -149,30 +149,30 @@ pub(crate) struct PieceStream<'s> {
     position: u64,
 }
 
-impl<'s> PieceStream<'s> {
+impl<'s> ChunkStream<'s> {
     pub async fn open(
-        outgoing: &'s mpsc::Sender<Piece>,
+        outgoing: &'s mpsc::Sender<Chunk>,
         cancel: &'s CancelFlag,
         ordinal: u32,
         hashing: Hashing,
         digest_only: bool,
     ) -> Result<Self, CopyError> {
         let stream = Self { outgoing, cancel, hashing, hasher: FileHasher::new(hashing), position: 0 };
-        stream.put(Piece::Open { ordinal, bytes: hashing.stream_bytes, digest_only }).await?;
+        stream.put(Chunk::Open { ordinal, bytes: hashing.stream_bytes, digest_only }).await?;
         Ok(stream)
     }
 
-    fn put(&self, piece: Piece) -> impl Future<Output = Result<(), CopyError>> + use<'s> {
+    fn put(&self, chunk: Chunk) -> impl Future<Output = Result<(), CopyError>> + use<'s> {
         let outgoing = self.outgoing;
         let cancel = self.cancel;
         // Cancellation also closes the channel.
         let gone = move |_| if cancel.is_set() { CopyError::Cancelled } else { CopyError::ReceiverGone };
-        async move { outgoing.send(piece).await.map_err(gone) }
+        async move { outgoing.send(chunk).await.map_err(gone) }
     }
 
     async fn put_hole_until(&mut self, end: u64) -> Result<(), CopyError> {
         let offset = std::mem::replace(&mut self.position, end);
-        if end > offset { self.put(Piece::Hole { offset, length: end - offset }).await } else { Ok(()) }
+        if end > offset { self.put(Chunk::Hole { offset, length: end - offset }).await } else { Ok(()) }
     }
 
     /// Sends a mark at the end of the last unit, if there is a stamp and the file continues.
@@ -182,7 +182,7 @@ impl<'s> PieceStream<'s> {
             return Ok(());
         }
         self.put_hole_until(offset).await?;
-        self.put(Piece::Mark(Mark { offset, digest: self.hasher.digest_until(offset), stamp })).await
+        self.put(Chunk::Mark(Mark { offset, digest: self.hasher.digest_until(offset), stamp })).await
     }
 
     /// Sends the next unit, and returns the offset of its end.
@@ -195,7 +195,7 @@ impl<'s> PieceStream<'s> {
             let offset = start + run.start as u64;
             self.put_hole_until(offset).await?;
             self.position += run.len() as u64;
-            self.put(Piece::Data { offset, bytes: read.bytes.slice(run) }).await?;
+            self.put(Chunk::Data { offset, bytes: read.bytes.slice(run) }).await?;
         }
         if end - self.position >= HOLE_BYTES_MAX {
             self.put_hole_until(end).await?;
@@ -209,7 +209,7 @@ impl<'s> PieceStream<'s> {
         self.put_hole_until(stream_bytes).await?;
         let (sent, file) = std::mem::replace(&mut self.hasher, FileHasher::new(self.hashing)).finish()?;
         let checksums = file.verify(recorded)?;
-        self.put(Piece::End { bytes: stream_bytes, hash: sent }).await?;
+        self.put(Chunk::End { bytes: stream_bytes, hash: sent }).await?;
         Ok(Sent { file_bytes, checksums })
     }
 }
@@ -225,15 +225,15 @@ mod tests {
         let (outgoing, mut incoming) = mpsc::channel(8);
         let cancel = CancelFlag::new();
         let hashing = Hashing::of_file(bytes, false);
-        let mut stream = PieceStream::open(&outgoing, &cancel, 0, hashing, true).await.expect("it is open");
+        let mut stream = ChunkStream::open(&outgoing, &cancel, 0, hashing, true).await.expect("it is open");
         for index in 0..bytes / UNIT_BYTES as u64 {
             stream.send_unit(ReadUnit::hole(index, hashing)).await.expect("it is sent");
         }
         stream.finish(Checksums::default()).await.expect("it ends");
         drop(outgoing);
         let mut holes = Vec::new();
-        while let Some(piece) = incoming.recv().await {
-            if let Piece::Hole { offset, length } = piece {
+        while let Some(chunk) = incoming.recv().await {
+            if let Chunk::Hole { offset, length } = chunk {
                 holes.push((offset, length));
             }
         }

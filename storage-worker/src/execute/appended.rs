@@ -30,7 +30,7 @@ use crate::copy::verify_file;
 use crate::driver::DomainFile;
 use crate::flatten::Baseline;
 use crate::flatten::flatten_to_qcow2;
-use crate::order::Piece;
+use crate::order::Chunk;
 use crate::order::SourceChain;
 use crate::order::VolumeReport;
 use crate::order::VolumeSpec;
@@ -162,7 +162,7 @@ impl ChainBuild<'_> {
         index: usize,
         spec: &VolumeSpec,
         increment: &Increment,
-        incoming: Option<mpsc::Receiver<Piece>>,
+        incoming: Option<mpsc::Receiver<Chunk>>,
         tracker: &ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let (Some(mut incoming), Some(backing)) = (incoming, self.backing(index)) else {

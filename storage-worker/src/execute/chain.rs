@@ -40,9 +40,9 @@ use crate::flatten::ChainBuilder;
 use crate::flatten::flatten_to_qcow2;
 use crate::flatten::flatten_to_raw;
 use crate::order::BuildChain;
+use crate::order::Chunk;
 use crate::order::LayerSource;
 use crate::order::OrderContext;
-use crate::order::Piece;
 use crate::order::Verification;
 use crate::order::VolumeFormat;
 use crate::order::VolumeReport;
@@ -87,7 +87,7 @@ pub(crate) async fn build_chain(
 async fn build(
     domains: Domains<'_>,
     order: &BuildChain,
-    incoming: Option<mpsc::Receiver<Piece>>,
+    incoming: Option<mpsc::Receiver<Chunk>>,
     context: &OrderContext,
 ) -> Result<Vec<VolumeReport>, OrderError> {
     validate_placement(&order.placement)?;
@@ -198,7 +198,7 @@ pub(super) struct ChainBuild<'b> {
 }
 
 impl ChainBuild<'_> {
-    async fn all(&self, mut incoming: Option<mpsc::Receiver<Piece>>) -> Result<BuiltVolumes, OrderError> {
+    async fn all(&self, mut incoming: Option<mpsc::Receiver<Chunk>>) -> Result<BuiltVolumes, OrderError> {
         let mut tracker = ProgressTracker::new(self.context, self.total_bytes());
         let mut made = BuiltVolumes::durable(Vec::new());
         let resumed = if incoming.is_none() { self.order.resume.as_ref() } else { None };

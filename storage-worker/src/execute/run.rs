@@ -34,9 +34,9 @@ use crate::domain::file::delete_domain;
 use crate::domain::file::detach_domain;
 use crate::domain::file::format_domain;
 use crate::domain::file::probe_storage;
-use crate::domain::file::read_catalog_piece;
+use crate::domain::file::read_catalog_section;
 use crate::domain::file::rename_domain;
-use crate::domain::file::write_catalog_piece;
+use crate::domain::file::write_catalog_section;
 use crate::driver::FileStorage;
 use crate::driver::Storage;
 use crate::driver::Throttled;
@@ -46,6 +46,7 @@ use crate::flatten::Overlay;
 use crate::flatten::send_as_qcow2;
 use crate::flatten::send_flattened;
 use crate::flatten::send_ranges;
+use crate::order::Chunk;
 use crate::order::CreateDisk;
 use crate::order::DeletionReport;
 use crate::order::Done;
@@ -53,7 +54,6 @@ use crate::order::NewPlacement;
 use crate::order::Order;
 use crate::order::OrderContext;
 use crate::order::Outcome;
-use crate::order::Piece;
 use crate::order::PlacementReport;
 use crate::order::SendPlacement;
 use crate::order::Verification;
@@ -146,10 +146,10 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         Order::AdoptImages(order) if is_block => Done::ImagesAdopted(blocks.adopt_images(order).await?),
         Order::DetachDomain(order) if is_block => blocks.detach(order).await.map(|()| Done::DomainChanged)?,
         Order::WriteCatalog(order) if is_block => {
-            blocks.write_catalog_piece(order).await.map(|()| Done::DomainChanged)?
+            blocks.write_catalog_section(order).await.map(|()| Done::DomainChanged)?
         }
         Order::ReadCatalog(order) if is_block => {
-            let (catalog, findings) = blocks.read_catalog_piece(order).await?;
+            let (catalog, findings) = blocks.read_catalog_section(order).await?;
             Done::CatalogRead(catalog, findings)
         }
 
@@ -167,9 +167,9 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         Order::InitLeases(order) => init_leases(storage, domains, order).await.map(|()| Done::DomainChanged)?,
         Order::AttachDomain(order) => attach_domain(storage, order).await.map(|()| Done::DomainChanged)?,
         Order::DetachDomain(order) => detach_domain(storage, order).await.map(|()| Done::DomainChanged)?,
-        Order::WriteCatalog(order) => write_catalog_piece(storage, order).await.map(|()| Done::DomainChanged)?,
+        Order::WriteCatalog(order) => write_catalog_section(storage, order).await.map(|()| Done::DomainChanged)?,
         Order::ReadCatalog(order) => {
-            let (catalog, findings) = read_catalog_piece(storage, order).await?;
+            let (catalog, findings) = read_catalog_section(storage, order).await?;
             Done::CatalogRead(catalog, findings)
         }
     })
@@ -322,7 +322,7 @@ async fn send_placement(
 async fn send_chain(
     domain: &dyn Domain,
     order: &SendPlacement,
-    outgoing: &tokio::sync::mpsc::Sender<Piece>,
+    outgoing: &tokio::sync::mpsc::Sender<Chunk>,
     context: &mut OrderContext,
 ) -> Result<PlacementReport, OrderError> {
     let [sent] = &order.volumes[..] else {

@@ -34,7 +34,7 @@ pub enum LayerFormat<'n> {
 
 /// The contents of a range of guest addresses, and the layer that holds them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Piece {
+pub(super) enum Content {
     /// None of the queried layers holds the range.
     Unallocated,
     /// The range reads as zeros.
@@ -222,37 +222,37 @@ impl Chain {
     }
 
     /// The contents of the flattened layers at `offset`, and the length of that run.
-    pub(super) fn content_at(&mut self, offset: u64, limit: u64) -> Result<(Piece, u64), FlattenError> {
+    pub(super) fn content_at(&mut self, offset: u64, limit: u64) -> Result<(Content, u64), FlattenError> {
         self.look(self.beneath, offset, limit)
     }
 
     /// The contents of the entire chain at `offset`, and the length of that run.
-    pub(super) fn view_at(&mut self, offset: u64, limit: u64) -> Result<(Piece, u64), FlattenError> {
+    pub(super) fn view_at(&mut self, offset: u64, limit: u64) -> Result<(Content, u64), FlattenError> {
         self.look(0, offset, limit)
     }
 
-    pub(super) fn look(&mut self, lowest: usize, offset: u64, mut limit: u64) -> Result<(Piece, u64), FlattenError> {
+    pub(super) fn look(&mut self, lowest: usize, offset: u64, mut limit: u64) -> Result<(Content, u64), FlattenError> {
         let lower_bytes = self.layers.get(..lowest).unwrap_or_default().iter().map(|layer| layer.virtual_bytes).max();
         for (number, layer) in self.layers.iter_mut().enumerate().skip(lowest).rev() {
             if offset >= layer.virtual_bytes {
                 // Past the end of a layer, the layers above read zeros, whatever the deeper layers hold.
                 return Ok(match lower_bytes {
-                    Some(bytes) if offset < bytes => (Piece::Zero, limit.min(bytes - offset)),
-                    _ => (Piece::Unallocated, limit),
+                    Some(bytes) if offset < bytes => (Content::Zero, limit.min(bytes - offset)),
+                    _ => (Content::Unallocated, limit),
                 });
             }
-            let (piece, length) = layer.run_at(number, offset, limit.min(layer.virtual_bytes - offset))?;
-            if piece != Piece::Unallocated {
-                return Ok((piece, length));
+            let (content, length) = layer.run_at(number, offset, limit.min(layer.virtual_bytes - offset))?;
+            if content != Content::Unallocated {
+                return Ok((content, length));
             }
             limit = length;
         }
-        Ok((Piece::Unallocated, limit))
+        Ok((Content::Unallocated, limit))
     }
 }
 
 impl Layer {
-    fn run_at(&mut self, number: usize, offset: u64, limit: u64) -> Result<(Piece, u64), FlattenError> {
+    fn run_at(&mut self, number: usize, offset: u64, limit: u64) -> Result<(Content, u64), FlattenError> {
         match &mut self.mapping {
             Mapping::Raw { known_from, run } => {
                 let is_known = offset >= *known_from && run.as_ref().is_none_or(|run| offset < run.end);
@@ -262,10 +262,10 @@ impl Layer {
                 }
                 Ok(match run {
                     Some(run) if run.contains(&offset) => {
-                        (Piece::Data { layer: number, offset }, limit.min(run.end - offset))
+                        (Content::Data { layer: number, offset }, limit.min(run.end - offset))
                     }
-                    Some(run) => (Piece::Unallocated, limit.min(run.start.saturating_sub(offset).max(1))),
-                    None => (Piece::Unallocated, limit),
+                    Some(run) => (Content::Unallocated, limit.min(run.start.saturating_sub(offset).max(1))),
+                    None => (Content::Unallocated, limit),
                 })
             }
             Mapping::Qcow2(map) => {
@@ -273,15 +273,15 @@ impl Layer {
                 let (mapped, length) = map
                     .run_at(&image, offset, limit)
                     .map_err(|error| FlattenError::of_layer(self.file.entry(), error))?;
-                let piece = match mapped {
-                    Mapped::Unallocated => Piece::Unallocated,
-                    Mapped::Zero => Piece::Zero,
-                    Mapped::Data { offset } => Piece::Data { layer: number, offset },
+                let content = match mapped {
+                    Mapped::Unallocated => Content::Unallocated,
+                    Mapped::Zero => Content::Zero,
+                    Mapped::Data { offset } => Content::Data { layer: number, offset },
                     Mapped::Compressed { host, stored, within } => {
-                        Piece::Compressed { layer: number, host, stored, within }
+                        Content::Compressed { layer: number, host, stored, within }
                     }
                 };
-                Ok((piece, length))
+                Ok((content, length))
             }
         }
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::FlattenContext;
 use super::FlattenError;
 use super::chain::Chain;
+use super::chain::Content;
 use super::chain::LayerBytes;
-use super::chain::Piece;
 use super::plan::ClusterKind;
 use super::plan::Planner;
 use super::plan::TARGET_CLUSTER_BYTES;
@@ -78,7 +78,7 @@ impl<'p> Comparison<'p> {
             if self.anchor_layers > 0 {
                 let length = (end - offset).min(TARGET_CLUSTER_BYTES as u64);
                 let above_anchor = chain.look(self.anchor_layers, offset, length)?;
-                if above_anchor == (Piece::Unallocated, length) {
+                if above_anchor == (Content::Unallocated, length) {
                     return Err(FlattenError::Diverged { offset });
                 }
             }

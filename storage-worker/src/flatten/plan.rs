@@ -6,7 +6,7 @@ use crate::copy::UNIT_BYTES;
 
 use super::Chain;
 use super::FlattenError;
-use super::chain::Piece;
+use super::chain::Content;
 
 /// The cluster size of a qcow2 target, and the least that becomes a hole in a raw one. It equals the block of the
 /// digest, so a cluster has one hash in the source and in the target.
@@ -35,7 +35,7 @@ pub(super) struct UnitPlan {
     pub length: usize,
     pub clusters: [ClusterKind; UNIT_CLUSTERS],
     /// The ranges to read, relative to `start`, ascending and disjoint. The rest of the data clusters is zeros.
-    pub reads: Vec<(Range<usize>, Piece)>,
+    pub reads: Vec<(Range<usize>, Content)>,
 }
 
 impl UnitPlan {
@@ -76,7 +76,7 @@ impl Planner {
             let start = self.next;
             let left = self.virtual_bytes - start;
             let unit = left.min(UNIT_BYTES as u64);
-            if self.chain.content_at(start, unit)? == (Piece::Unallocated, unit) {
+            if self.chain.content_at(start, unit)? == (Content::Unallocated, unit) {
                 let (_, length) = self.chain.content_at(start, left)?;
                 self.next = start + (length - length % UNIT_BYTES as u64).max(unit);
                 continue;
@@ -126,14 +126,14 @@ impl Planner {
     fn read(&mut self, plan: &mut UnitPlan, cluster: Range<usize>) -> Result<(), FlattenError> {
         let mut at = cluster.start;
         while at < cluster.end {
-            let (piece, length) = self.chain.view_at(plan.start + at as u64, (cluster.end - at) as u64)?;
+            let (content, length) = self.chain.view_at(plan.start + at as u64, (cluster.end - at) as u64)?;
             let length = usize::try_from(length).unwrap_or(UNIT_BYTES).clamp(1, cluster.end - at);
-            match (piece, plan.reads.last_mut()) {
-                (Piece::Unallocated | Piece::Zero, _) => {}
-                (piece, Some((range, last))) if range.end == at && is_contiguous(*last, piece, range.len()) => {
+            match (content, plan.reads.last_mut()) {
+                (Content::Unallocated | Content::Zero, _) => {}
+                (content, Some((range, last))) if range.end == at && is_contiguous(*last, content, range.len()) => {
                     range.end += length;
                 }
-                (piece, _) => plan.reads.push((at..at + length, piece)),
+                (content, _) => plan.reads.push((at..at + length, content)),
             }
             at += length;
         }
@@ -141,10 +141,10 @@ impl Planner {
     }
 }
 
-/// Whether a piece begins in the same file where the one before ends.
-fn is_contiguous(last: Piece, piece: Piece, length: usize) -> bool {
-    match (last, piece) {
-        (Piece::Data { layer, offset }, Piece::Data { layer: same, offset: next }) => {
+/// Whether a range begins in the same file where the one before ends.
+fn is_contiguous(last: Content, content: Content, length: usize) -> bool {
+    match (last, content) {
+        (Content::Data { layer, offset }, Content::Data { layer: same, offset: next }) => {
             layer == same && offset + length as u64 == next
         }
         _ => false,

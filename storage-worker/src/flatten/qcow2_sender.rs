@@ -15,14 +15,14 @@ use sdm_proto::runtime::Buffer;
 use tokio::sync::mpsc;
 
 use crate::copy::BlockHashes;
+use crate::copy::ChunkStream;
 use crate::copy::CopyError;
 use crate::copy::Hashing;
-use crate::copy::PieceStream;
 use crate::copy::ReadUnit;
 use crate::copy::Sent;
 use crate::copy::UNIT_BYTES;
 use crate::order::Checksums;
-use crate::order::Piece;
+use crate::order::Chunk;
 use crate::volume::qcow2::NewImage;
 
 use super::Chain;
@@ -68,7 +68,7 @@ pub struct Overlay {
 pub async fn send_as_qcow2(
     chain: Chain,
     overlay: Option<Overlay>,
-    outgoing: &mpsc::Sender<Piece>,
+    outgoing: &mpsc::Sender<Chunk>,
     threads: usize,
     context: FlattenContext<'_>,
 ) -> Result<Sent, FlattenError> {
@@ -93,7 +93,7 @@ pub async fn send_as_qcow2(
     let table_offset = end + refcounts.table().len() as u64 * CLUSTER_BYTES;
     let hashing = Hashing::of_file(table_offset + refcounts.table_clusters() * CLUSTER_BYTES, blake3);
 
-    let mut file = Clusters::new(PieceStream::open(outgoing, context.cancel, 0, hashing, !blake3).await?, hashing);
+    let mut file = Clusters::new(ChunkStream::open(outgoing, context.cancel, 0, hashing, !blake3).await?, hashing);
     file.append(&layout.header(CLUSTER_BYTES, table_offset, refcounts.table_clusters(), backing.as_ref())).await?;
     file.append_table(&layout.l1()).await?;
     let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, threads, context);
@@ -182,7 +182,7 @@ fn l2_table(layout: &mut NewImage, index: u64, maps: &[UnitMap], zeros: &[UnitMa
 
 /// Packs the image's clusters into the units of its stream.
 struct Clusters<'s> {
-    stream: PieceStream<'s>,
+    stream: ChunkStream<'s>,
     hashing: Hashing,
     buffer: Buffer,
     blocks: BlockHashes,
@@ -191,7 +191,7 @@ struct Clusters<'s> {
 }
 
 impl<'s> Clusters<'s> {
-    fn new(stream: PieceStream<'s>, hashing: Hashing) -> Self {
+    fn new(stream: ChunkStream<'s>, hashing: Hashing) -> Self {
         Self { stream, hashing, buffer: Buffer::take(), blocks: BlockHashes::default(), position: 0 }
     }
 

@@ -6,11 +6,11 @@ use tokio::sync::mpsc;
 
 use super::FlattenError;
 use super::chain::Chain;
-use super::chain::Piece as Content;
+use super::chain::Content;
 use crate::copy::CopyError;
+use crate::order::CHUNK_BYTES_MAX;
 use crate::order::Checksums;
-use crate::order::PIECE_BYTES_MAX;
-use crate::order::Piece;
+use crate::order::Chunk;
 
 /// Sends the ranges that read as zeros, and those that no layer above the first `lower_layers` holds, each as a
 /// volume of holes. Then it answers each hole from `requests` with its data, until they end.
@@ -20,13 +20,13 @@ use crate::order::Piece;
 pub async fn send_ranges(
     mut chain: Chain,
     lower_layers: usize,
-    mut requests: mpsc::Receiver<Piece>,
-    outgoing: &mpsc::Sender<Piece>,
+    mut requests: mpsc::Receiver<Chunk>,
+    outgoing: &mpsc::Sender<Chunk>,
 ) -> Result<(), FlattenError> {
-    let send = async |piece| outgoing.send(piece).await.map_err(|_| CopyError::Cancelled);
+    let send = async |chunk| outgoing.send(chunk).await.map_err(|_| CopyError::Cancelled);
     let bytes = chain.virtual_bytes();
     for (ordinal, lowest) in (0..).zip([0, lower_layers]) {
-        send(Piece::Open { ordinal, bytes, digest_only: true }).await?;
+        send(Chunk::Open { ordinal, bytes, digest_only: true }).await?;
         // Without lower layers, the second map has no ranges.
         let is_empty_map = ordinal == 1 && lower_layers == 0;
         let mut at = if is_empty_map { bytes } else { 0 };
@@ -37,17 +37,17 @@ pub async fn send_ranges(
             if is_hole {
                 hole_start.get_or_insert(at);
             } else if let Some(offset) = hole_start.take() {
-                send(Piece::Hole { offset, length: at - offset }).await?;
+                send(Chunk::Hole { offset, length: at - offset }).await?;
             }
             at += length.max(1);
         }
         if let Some(offset) = hole_start {
-            send(Piece::Hole { offset, length: bytes - offset }).await?;
+            send(Chunk::Hole { offset, length: bytes - offset }).await?;
         }
-        send(Piece::End { bytes, hash: Checksums::default() }).await?;
+        send(Chunk::End { bytes, hash: Checksums::default() }).await?;
     }
-    while let Some(Piece::Hole { offset, length }) = requests.recv().await {
-        let has_valid_length = (1..=PIECE_BYTES_MAX as u64).contains(&length);
+    while let Some(Chunk::Hole { offset, length }) = requests.recv().await {
+        let has_valid_length = (1..=CHUNK_BYTES_MAX as u64).contains(&length);
         let is_within_disk = offset.saturating_add(length) <= bytes;
         if !has_valid_length || !is_within_disk {
             return Err(FlattenError::Order(format!(
@@ -57,7 +57,7 @@ pub async fn send_ranges(
         let mut buffer = Buffer::take();
         let length = length as usize;
         chain.read(buffer.bytes_mut().get_mut(..length).unwrap_or_default(), offset)?;
-        send(Piece::Data { offset, bytes: Bytes::from_owner(buffer).slice(..length) }).await?;
+        send(Chunk::Data { offset, bytes: Bytes::from_owner(buffer).slice(..length) }).await?;
     }
     Ok(())
 }

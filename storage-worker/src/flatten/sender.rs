@@ -1,4 +1,4 @@
-//! Sends flattened layers as a raw image, in a stream of pieces that omits zeros.
+//! Sends flattened layers as a raw image, in a stream of chunks that omits zeros.
 
 use std::ops::Range;
 
@@ -6,13 +6,13 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::copy::BlockHashes;
+use crate::copy::ChunkStream;
 use crate::copy::CopyError;
 use crate::copy::Hashing;
-use crate::copy::PieceStream;
 use crate::copy::ReadUnit;
 use crate::copy::Sent;
 use crate::order::Checksums;
-use crate::order::Piece;
+use crate::order::Chunk;
 
 use super::Chain;
 use super::FlattenContext;
@@ -31,7 +31,7 @@ use super::units::read_unit;
 pub async fn send_flattened(
     chain: Chain,
     ordinal: u32,
-    outgoing: &mpsc::Sender<Piece>,
+    outgoing: &mpsc::Sender<Chunk>,
     threads: usize,
     context: FlattenContext<'_>,
 ) -> Result<Sent, FlattenError> {
@@ -44,7 +44,7 @@ pub async fn send_flattened(
     let mut sources = SourceCheck::new(layers.clone(), bytes, threads, context);
     let mut planner = Planner::new(chain, bytes);
     let mut pipeline = read_pipeline(&layers, threads);
-    let mut stream = PieceStream::open(outgoing, context.cancel, ordinal, hashing, !hashing.blake3).await?;
+    let mut stream = ChunkStream::open(outgoing, context.cancel, ordinal, hashing, !hashing.blake3).await?;
     loop {
         while !pipeline.is_full() {
             if context.cancel.is_set() {

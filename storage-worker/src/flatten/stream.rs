@@ -87,7 +87,7 @@ fn shareable(origin: &Origin, run: Range<usize>, base: u64) -> Option<Range<usiz
     let end = end - end % block;
     let offset = origin.offset.checked_add(start.checked_sub(origin.range.start)? as u64)?;
     let is_aligned = offset.is_multiple_of(block as u64) && base.is_multiple_of(block as u64);
-    // Smaller pieces cost more calls than they save writes.
+    // Smaller ranges cost more calls than they save writes.
     (is_aligned && end >= start + TARGET_CLUSTER_BYTES).then_some(start..end)
 }
 

@@ -17,8 +17,8 @@ use crate::driver::DIRECT_ALIGNMENT;
 
 use super::FlattenError;
 use super::chain::CompressedRun;
+use super::chain::Content;
 use super::chain::LayerBytes;
-use super::chain::Piece;
 use super::plan::ClusterKind;
 use super::plan::TARGET_CLUSTER_BYTES;
 use super::plan::UnitPlan;
@@ -80,8 +80,8 @@ impl UnitRead {
 
     /// The ranges that are stored verbatim in a layer's file.
     pub fn origins(&self) -> impl Iterator<Item = Origin> + '_ {
-        self.plan.reads.iter().filter_map(|(range, piece)| match piece {
-            Piece::Data { layer, offset } => Some(Origin { range: range.clone(), layer: *layer, offset: *offset }),
+        self.plan.reads.iter().filter_map(|(range, content)| match content {
+            Content::Data { layer, offset } => Some(Origin { range: range.clone(), layer: *layer, offset: *offset }),
             _ => None,
         })
     }
@@ -116,13 +116,13 @@ pub(super) fn read_unit(
     let mut run = CompressedRun::default();
     let mut run_end = 0;
     let mut compressed_blocks = Vec::new();
-    for (number, (range, piece)) in plan.reads.iter().enumerate() {
+    for (number, (range, content)) in plan.reads.iter().enumerate() {
         bytes.get_mut(filled..range.start).unwrap_or_default().fill(0);
         filled = range.end;
         let part = bytes.get_mut(range.clone()).unwrap_or_default();
-        match *piece {
-            Piece::Data { layer, offset } => read_data(layers, layer, part, offset)?,
-            Piece::Compressed { layer, host, stored, within } => {
+        match *content {
+            Content::Data { layer, offset } => read_data(layers, layer, part, offset)?,
+            Content::Compressed { layer, host, stored, within } => {
                 if number >= run_end {
                     let (span, count) = compressed_span(layer, host, plan.reads.get(number..).unwrap_or_default());
                     run = layer_of(layers, layer)?.read_compressed(span)?;
@@ -134,7 +134,7 @@ pub(super) fn read_unit(
                 }
                 layer_of(layers, layer)?.decompress(part, &run, host..host + stored, within)?;
             }
-            Piece::Unallocated | Piece::Zero => part.fill(0),
+            Content::Unallocated | Content::Zero => part.fill(0),
         }
     }
     bytes.get_mut(filled..).unwrap_or_default().fill(0);
@@ -148,12 +148,12 @@ pub(super) fn read_unit(
 }
 
 /// The bytes that hold the first reads, which are nearby compressed clusters of `layer`, and the number of those reads.
-fn compressed_span(layer: usize, start: u64, reads: &[(Range<usize>, Piece)]) -> (Range<u64>, usize) {
+fn compressed_span(layer: usize, start: u64, reads: &[(Range<usize>, Content)]) -> (Range<u64>, usize) {
     let mut span = start..start;
     let mut total = 0;
     let mut count = 0;
-    for (_, piece) in reads {
-        let Piece::Compressed { layer: same, host, stored, .. } = *piece else { break };
+    for (_, content) in reads {
+        let Content::Compressed { layer: same, host, stored, .. } = *content else { break };
         let wider = span.start.min(host)..span.end.max(host + stored);
         total += stored;
         let most = (total + REORDERED_CLUSTERS_MAX * stored).min(SPAN_BYTES_MAX);

@@ -5,14 +5,14 @@ use std::ops::Range;
 use super::Chain;
 use super::ClusterKind;
 use super::FlattenError;
-use super::chain::Piece;
+use super::chain::Content;
 use super::units::read_layer;
 
 impl Chain {
     /// The length of the range from `offset` that no flattened layer holds, up to `limit`.
     pub(crate) fn unheld(&mut self, offset: u64, limit: u64) -> Result<u64, FlattenError> {
-        let (piece, length) = self.content_at(offset, limit)?;
-        Ok(if piece == Piece::Unallocated { length } else { 0 })
+        let (content, length) = self.content_at(offset, limit)?;
+        Ok(if content == Content::Unallocated { length } else { 0 })
     }
 
     /// Classifies a range that is written as one. If layers with smaller clusters hold only part of it, the entire
@@ -22,11 +22,11 @@ impl Chain {
         let mut has_zero = false;
         let mut has_nothing = false;
         while at < range.end {
-            let (piece, length) = self.content_at(at, range.end - at)?;
-            match piece {
-                Piece::Unallocated => has_nothing = true,
-                Piece::Zero => has_zero = true,
-                Piece::Data { .. } | Piece::Compressed { .. } => return Ok(ClusterKind::Data),
+            let (content, length) = self.content_at(at, range.end - at)?;
+            match content {
+                Content::Unallocated => has_nothing = true,
+                Content::Zero => has_zero = true,
+                Content::Data { .. } | Content::Compressed { .. } => return Ok(ClusterKind::Data),
             }
             at += length.max(1);
         }
@@ -48,13 +48,13 @@ impl Chain {
         let mut done = 0;
         while done < buffer.len() {
             let left = buffer.len() - done;
-            let (piece, length) = self.view_at(offset + done as u64, left as u64)?;
+            let (content, length) = self.view_at(offset + done as u64, left as u64)?;
             let length = usize::try_from(length).unwrap_or(left).clamp(1, left);
             let part = buffer.get_mut(done..done + length).unwrap_or_default();
-            match piece {
-                Piece::Unallocated | Piece::Zero => part.fill(0),
-                Piece::Data { layer, offset } => read_layer(layer_of(layer)?, part, offset)?,
-                Piece::Compressed { layer, host, stored, within } => {
+            match content {
+                Content::Unallocated | Content::Zero => part.fill(0),
+                Content::Data { layer, offset } => read_layer(layer_of(layer)?, part, offset)?,
+                Content::Compressed { layer, host, stored, within } => {
                     let layer = layer_of(layer)?;
                     let host = host..host + stored;
                     layer.decompress(part, &layer.read_compressed(host.clone())?, host, within)?;

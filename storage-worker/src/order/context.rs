@@ -12,14 +12,14 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::Piece;
+use super::Chunk;
 use super::ResumePoint;
 use super::Throttle;
 use crate::hypervisor::Hypervisor;
 use crate::runs::RunDir;
 
-/// The capacity of a piece channel: a few MiB, enough to keep both sides busy.
-pub const PIECES_IN_FLIGHT: usize = 4;
+/// The capacity of a chunk channel: a few MiB, enough to keep both sides busy.
+pub const CHUNKS_IN_FLIGHT: usize = 4;
 
 /// An order's progress. It is sent about once per MiB, and the receiver throttles it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub struct Checkpoint {
     pub resume: Option<ResumePoint>,
 }
 
-/// Cancels an order. The flag is checked between pieces, so after about a MiB of I/O.
+/// Cancels an order. The flag is checked between chunks, so after about a MiB of I/O.
 #[derive(Debug, Clone, Default)]
 pub struct CancelFlag(Arc<AtomicBool>);
 
@@ -49,7 +49,7 @@ impl CancelFlag {
         Self::default()
     }
 
-    /// Asks the order to stop. The caller must also close the piece channels, to wake an order that waits on them.
+    /// Asks the order to stop. The caller must also close the chunk channels, to wake an order that waits on them.
     pub fn set(&self) {
         self.0.store(true, Ordering::Release);
     }
@@ -78,10 +78,10 @@ pub struct OrderContext {
     pub cancel: CancelFlag,
     /// The storage obeys it if it is wrapped in [`crate::driver::Throttled`].
     pub throttle: Throttle,
-    /// Pieces for `Source::Pull` and `Source::Import`. Closed before the last volume's `End`: the sender is gone.
-    pub incoming: Option<mpsc::Receiver<Piece>>,
-    /// Pieces of `Order::SendPlacement`. The receiver closes the channel to end the transfer.
-    pub outgoing: Option<mpsc::Sender<Piece>>,
+    /// Chunks for `Source::Pull` and `Source::Import`. Closed before the last volume's `End`: the sender is gone.
+    pub incoming: Option<mpsc::Receiver<Chunk>>,
+    /// Chunks of `Order::SendPlacement`. The receiver closes the channel to end the transfer.
+    pub outgoing: Option<mpsc::Sender<Chunk>>,
     /// The host's libvirt, if the worker runs VMs.
     pub hypervisor: Option<Arc<dyn Hypervisor>>,
     /// The host's `/run/sdm`, if the worker runs VMs.

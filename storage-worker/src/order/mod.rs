@@ -3,20 +3,20 @@
 //! - `outcome`, `live`: results, refusals and failures.
 //! - `context`: progress, checkpoints and cancellation of a running order.
 //! - `throttle`: its pause and rate limit.
-//! - `piece`: the elements of a volume stream.
+//! - `chunk`: the elements of a volume stream.
 
+mod chunk;
 mod context;
 mod live;
 mod outcome;
-mod piece;
 mod throttle;
 
+pub use chunk::CHUNK_BYTES_MAX;
+pub use chunk::Chunk;
+pub use chunk::Mark;
 pub use context::*;
 pub use live::*;
 pub use outcome::*;
-pub use piece::Mark;
-pub use piece::PIECE_BYTES_MAX;
-pub use piece::Piece;
 pub use sdm_proto::order::*;
 pub use sdm_proto::report::Finding;
 pub use sdm_proto::report::FindingReason;

@@ -64,7 +64,7 @@ pub enum Done {
     Projected,
     /// The domain's files match the order, durably.
     DomainChanged,
-    /// A piece of a domain's catalog, and its placements that differ from the storage.
+    /// A section of a domain's catalog, and its placements that differ from the storage.
     CatalogRead(String, Vec<Finding>),
     /// The disks of this page have their marks, durably.
     ImagesAdopted(ImagePage),

@@ -1,4 +1,4 @@
-//! The main loop of an I/O process: reads orders from its stream, runs them concurrently, carries their pieces and
+//! The main loop of an I/O process: reads orders from its stream, runs them concurrently, carries their chunks and
 //! reports their outcomes. When the stream ends, the process exits even if orders are still running.
 
 use super::SharedBuffers;
@@ -14,14 +14,14 @@ use super::lease_holder::LeaseHolder;
 use crate::execute;
 use crate::hypervisor::Hypervisor;
 use crate::lease::LeaseDaemon;
+use crate::order::CHUNKS_IN_FLIGHT;
 use crate::order::CancelFlag;
+use crate::order::Chunk;
 use crate::order::Done;
 use crate::order::Failure;
 use crate::order::Order;
 use crate::order::OrderContext;
 use crate::order::Outcome;
-use crate::order::PIECES_IN_FLIGHT;
-use crate::order::Piece;
 use crate::order::Throttle;
 use crate::runs::RunDir;
 use bytes::Bytes;
@@ -139,7 +139,7 @@ struct Running {
     throttle: Throttle,
     requests: Arc<ExtentRequests>,
     /// The supervisor bounds it. Waiting for room would keep a paused order from receiving the frame that resumes it.
-    pieces: Option<mpsc::UnboundedSender<Piece>>,
+    chunks: Option<mpsc::UnboundedSender<Chunk>>,
     task: AbortHandle,
 }
 
@@ -174,7 +174,7 @@ where
 {
     let holder = LeaseHolder { runner, daemon, lost: CancellationToken::new() };
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let (frames, mut outgoing) = mpsc::channel::<(FromChild, Bytes)>(PIECES_IN_FLIGHT);
+    let (frames, mut outgoing) = mpsc::channel::<(FromChild, Bytes)>(CHUNKS_IN_FLIGHT);
     let mut tasks = JoinSet::new();
     let outgoing_buffers = buffers.clone();
     tasks.spawn(async move {
@@ -204,15 +204,15 @@ where
                     let _ = frames.send((FromChild::Ended { id, outcome }, Bytes::new())).await;
                     continue;
                 }
-                let (pieces, arrived) = mpsc::unbounded_channel();
-                let (to_order, incoming) = mpsc::channel(PIECES_IN_FLIGHT);
+                let (chunks, arrived) = mpsc::unbounded_channel();
+                let (to_order, incoming) = mpsc::channel(CHUNKS_IN_FLIGHT);
                 let (context, requests) = prepare(incoming, vms.clone(), holder.runner.may_block());
                 let cancel = context.context.cancel.clone();
                 let throttle = context.context.throttle.clone();
                 throttle.set(pace);
                 tokio::spawn(deliver(id, arrived, to_order, offer, frames.clone()));
                 let task = tasks.spawn(run(id, *order, claim, context, offer, holder.clone(), frames.clone()));
-                orders.insert(id, Running { cancel, throttle, requests, pieces: Some(pieces), task });
+                orders.insert(id, Running { cancel, throttle, requests, chunks: Some(chunks), task });
             }
             ToChild::Pace { id, pace } => {
                 if let Some(order) = orders.get(&id) {
@@ -224,22 +224,22 @@ where
                     order.requests.answer(*supply);
                 }
             }
-            ToChild::Piece { id, piece } => {
-                let pieces = orders.get_mut(&id).and_then(|order| order.pieces.as_ref());
-                if let Some(pieces) = pieces {
+            ToChild::Chunk { id, chunk } => {
+                let chunks = orders.get_mut(&id).and_then(|order| order.chunks.as_ref());
+                if let Some(chunks) = chunks {
                     // Fails if the order ended early, in which case its outcome is already being sent.
-                    let _ = pieces.send(frame::join(piece, payload));
+                    let _ = chunks.send(frame::join(chunk, payload));
                 }
             }
-            ToChild::PiecesEnd { id } => {
+            ToChild::ChunksEnd { id } => {
                 if let Some(order) = orders.get_mut(&id) {
-                    order.pieces = None;
+                    order.chunks = None;
                 }
             }
             ToChild::Cancel { id } => {
                 if let Some(order) = orders.get_mut(&id) {
                     order.cancel.set();
-                    order.pieces = None;
+                    order.chunks = None;
                 }
             }
         }
@@ -255,16 +255,16 @@ where
 struct OrderChannels {
     context: OrderContext,
     state: watch::Sender<OrderState>,
-    outgoing: mpsc::Receiver<Piece>,
+    outgoing: mpsc::Receiver<Chunk>,
 }
 
 fn prepare(
-    incoming: mpsc::Receiver<Piece>,
+    incoming: mpsc::Receiver<Chunk>,
     vms: Option<VmAccess>,
     may_block: bool,
 ) -> (OrderChannels, Arc<ExtentRequests>) {
     let (hypervisor, run_dir) = vms.unzip();
-    let (outgoing, outgoing_seen) = mpsc::channel(PIECES_IN_FLIGHT);
+    let (outgoing, outgoing_seen) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let state = watch::Sender::new(OrderState::default());
     let cancel = CancelFlag::new();
     let requests = Arc::new(ExtentRequests::new(state.clone(), cancel.clone(), may_block));
@@ -296,17 +296,17 @@ fn prepare(
     (OrderChannels { context, state, outgoing: outgoing_seen }, requests)
 }
 
-/// Passes pieces to an order as it takes them, and acknowledges each. The offered file follows the `Open`.
+/// Passes chunks to an order as it takes them, and acknowledges each. The offered file follows the `Open`.
 async fn deliver(
     id: OrderId,
-    mut arrived: mpsc::UnboundedReceiver<Piece>,
-    order: mpsc::Sender<Piece>,
+    mut arrived: mpsc::UnboundedReceiver<Chunk>,
+    order: mpsc::Sender<Chunk>,
     mut offer: Option<FileOffer>,
     frames: Frames,
 ) {
-    while let Some(piece) = arrived.recv().await {
-        let opened = if let Piece::Open { bytes, digest_only, .. } = piece { Some((bytes, digest_only)) } else { None };
-        if order.send(piece).await.is_err() || frames.send((FromChild::Taken { id }, Bytes::new())).await.is_err() {
+    while let Some(chunk) = arrived.recv().await {
+        let opened = if let Chunk::Open { bytes, digest_only, .. } = chunk { Some((bytes, digest_only)) } else { None };
+        if order.send(chunk).await.is_err() || frames.send((FromChild::Taken { id }, Bytes::new())).await.is_err() {
             return;
         }
         if let Some((offer, (bytes, digest_only))) = offer.take().zip(opened) {
@@ -316,29 +316,29 @@ async fn deliver(
     }
 }
 
-/// Sends an order's pieces. Those after the `Open` go to the offered file, if the client passes one.
-async fn send_pieces(id: OrderId, mut pieces: mpsc::Receiver<Piece>, mut offer: Option<FileOffer>, frames: Frames) {
-    let frame_of = move |piece| {
-        let (piece, payload) = frame::part(piece);
-        (FromChild::Piece { id, piece }, payload)
+/// Sends an order's chunks. Those after the `Open` go to the offered file, if the client passes one.
+async fn send_chunks(id: OrderId, mut chunks: mpsc::Receiver<Chunk>, mut offer: Option<FileOffer>, frames: Frames) {
+    let frame_of = move |chunk| {
+        let (chunk, payload) = frame::part(chunk);
+        (FromChild::Chunk { id, chunk }, payload)
     };
-    while let Some(piece) = pieces.recv().await {
-        if frames.send(frame_of(piece)).await.is_err() {
+    while let Some(chunk) = chunks.recv().await {
+        if frames.send(frame_of(chunk)).await.is_err() {
             return;
         }
         if let Some(offer) = offer.take() {
             let frames = frames.clone();
             let writing = tokio::task::spawn_blocking(move || {
-                client_file::write(offer, &mut pieces, |piece| drop(frames.blocking_send(frame_of(piece))));
-                pieces
+                client_file::write(offer, &mut chunks, |chunk| drop(frames.blocking_send(frame_of(chunk))));
+                chunks
             });
             let Ok(rest) = writing.await else { return };
-            pieces = rest;
+            chunks = rest;
         }
     }
 }
 
-/// Runs one order and sends its frames. No state or piece follows the outcome.
+/// Runs one order and sends its frames. No state or chunk follows the outcome.
 async fn run(
     id: OrderId,
     order: Order,
@@ -351,7 +351,7 @@ async fn run(
     let OrderChannels { context, state, outgoing } = context;
     let throttle = context.throttle.clone();
     let telling = tokio::spawn(send_state(id, state.subscribe(), throttle.clone(), frames.clone()));
-    let pieces = send_pieces(id, outgoing, offer, frames.clone());
+    let chunks = send_chunks(id, outgoing, offer, frames.clone());
     let waiting = |awaits_lease: bool| state.send_modify(|state| state.awaits_lease = awaits_lease);
     let daemon = Arc::clone(&holder.daemon);
     let domain = order.domain().domain;
@@ -359,7 +359,7 @@ async fn run(
         Some(claim) => Box::pin(holder.run(*claim, order, context, waiting)),
         None => holder.runner.run(order, context),
     };
-    let (mut outcome, ()) = tokio::join!(running, pieces);
+    let (mut outcome, ()) = tokio::join!(running, chunks);
     let layout = match &mut outcome {
         Outcome::Done(Done::Layout(result)) => Some(result),
         Outcome::Done(Done::Inspected(page)) => page.layout.as_deref_mut(),

@@ -10,9 +10,9 @@ use crate::copy::send_file;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::driver::FileHandle;
+use crate::order::CHUNKS_IN_FLIGHT;
 use crate::order::CancelFlag;
-use crate::order::PIECES_IN_FLIGHT;
-use crate::order::Piece;
+use crate::order::Chunk;
 use crate::order::Verification;
 use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::net::file_offer::FileReport;
@@ -77,9 +77,9 @@ impl Client {
 
 /// Gives an import the data and holes of the offered file, which must have `bytes` bytes. The client continues its stream
 /// at the last reported position. Blocks.
-pub(super) fn read(offer: FileOffer, bytes: u64, digest_only: bool, order: &mpsc::Sender<Piece>) {
+pub(super) fn read(offer: FileOffer, bytes: u64, digest_only: bool, order: &mpsc::Sender<Chunk>) {
     let Some((mut client, file)) = Client::connect(offer) else { return };
-    let (outgoing, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
+    let (outgoing, chunks) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let reading = async move {
         let verification = Verification { digest_only, ..Verification::default() };
         let options = SendOptions { ordinal: 0, true_bytes: None, verification, stamp: None, threads: THREADS };
@@ -87,19 +87,19 @@ pub(super) fn read(offer: FileOffer, bytes: u64, digest_only: bool, order: &mpsc
     };
     let forwarding = async {
         // Dropping the receiver ends the reading.
-        let mut pieces: mpsc::Receiver<Piece> = pieces;
-        while let Some(piece) = pieces.recv().await {
-            let end = match &piece {
-                Piece::Open { bytes: found, .. } if *found == bytes => continue,
-                Piece::Open { .. } | Piece::Mark(_) => break,
-                Piece::Data { offset, bytes } => offset + bytes.len() as u64,
-                Piece::Hole { offset, length } => offset + length,
-                Piece::End { hash, .. } => {
+        let mut chunks: mpsc::Receiver<Chunk> = chunks;
+        while let Some(chunk) = chunks.recv().await {
+            let end = match &chunk {
+                Chunk::Open { bytes: found, .. } if *found == bytes => continue,
+                Chunk::Open { .. } | Chunk::Mark(_) => break,
+                Chunk::Data { offset, bytes } => offset + bytes.len() as u64,
+                Chunk::Hole { offset, length } => offset + length,
+                Chunk::End { hash, .. } => {
                     client.report.checksums = *hash;
                     break;
                 }
             };
-            if order.send(piece).await.is_err() || client.advance(end).is_err() {
+            if order.send(chunk).await.is_err() || client.advance(end).is_err() {
                 break;
             }
         }
@@ -110,34 +110,34 @@ pub(super) fn read(offer: FileOffer, bytes: u64, digest_only: bool, order: &mpsc
     let _ = client.send_report();
 }
 
-/// Writes an export's pieces, from after its `Open`, to the offered file. Passes the `End` and each piece that it cannot
-/// write to `forward`. Without a file, it leaves all pieces in the channel. Blocks.
-pub(super) fn write(offer: FileOffer, pieces: &mut mpsc::Receiver<Piece>, forward: impl Fn(Piece)) {
+/// Writes an export's chunks, from after its `Open`, to the offered file. Passes the `End` and each chunk that it cannot
+/// write to `forward`. Without a file, it leaves all chunks in the channel. Blocks.
+pub(super) fn write(offer: FileOffer, chunks: &mut mpsc::Receiver<Chunk>, forward: impl Fn(Chunk)) {
     let Some((mut client, file)) = Client::connect(offer) else { return };
     let runtime = Handle::current();
     let mut writes = Pipeline::new(THREADS);
     loop {
-        let piece = pieces.blocking_recv();
-        let is_last = piece.is_none();
-        if let Some(piece) = piece {
+        let chunk = chunks.blocking_recv();
+        let is_last = chunk.is_none();
+        if let Some(chunk) = chunk {
             let file = Arc::clone(&file);
-            writes.push(move || write_piece(file.as_ref(), piece));
+            writes.push(move || write_chunk(file.as_ref(), chunk));
         }
         while is_last || writes.is_full() {
             // The supervisor ends this process when the client has left, so a failed report is ignored.
             match runtime.block_on(writes.next()) {
                 Ok(Some(Ok(position))) => drop(client.advance(position)),
-                Ok(Some(Err(piece))) => {
-                    if matches!(piece, Piece::End { .. }) {
+                Ok(Some(Err(chunk))) => {
+                    if matches!(chunk, Chunk::End { .. }) {
                         let _ = client.send_report();
                     }
-                    forward(piece);
+                    forward(chunk);
                 }
                 Ok(None) => return,
                 // After a lost write, the stream must not get its `End`.
                 Err(_) => {
-                    pieces.close();
-                    while pieces.try_recv().is_ok() {}
+                    chunks.close();
+                    while chunks.try_recv().is_ok() {}
                     return;
                 }
             }
@@ -145,17 +145,17 @@ pub(super) fn write(offer: FileOffer, pieces: &mut mpsc::Receiver<Piece>, forwar
     }
 }
 
-/// Returns the end of the piece, or the piece itself if the client needs it.
-fn write_piece(file: &dyn DomainFile, piece: Piece) -> Result<u64, Piece> {
-    // The client writes whole blocks, so it must get all pieces that share one.
+/// Returns the end of the chunk, or the chunk itself if the client needs it.
+fn write_chunk(file: &dyn DomainFile, chunk: Chunk) -> Result<u64, Chunk> {
+    // The client writes whole blocks, so it must get all chunks that share one.
     let is_aligned = |number: u64| number.is_multiple_of(DIRECT_ALIGNMENT as u64);
-    match piece {
-        Piece::Data { offset, ref bytes }
+    match chunk {
+        Chunk::Data { offset, ref bytes }
             if is_aligned(offset) && is_aligned(bytes.len() as u64) && file.write_at(bytes, offset).is_ok() =>
         {
             Ok(offset + bytes.len() as u64)
         }
-        Piece::Hole { offset, length } => Ok(offset + length),
-        Piece::Open { .. } | Piece::Data { .. } | Piece::Mark(_) | Piece::End { .. } => Err(piece),
+        Chunk::Hole { offset, length } => Ok(offset + length),
+        Chunk::Open { .. } | Chunk::Data { .. } | Chunk::Mark(_) | Chunk::End { .. } => Err(chunk),
     }
 }

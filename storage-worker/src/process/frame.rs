@@ -1,16 +1,16 @@
-//! The frames between a supervisor and its I/O process: two lengths, a MessagePack header with named fields, and a piece's raw bytes.
+//! The frames between a supervisor and its I/O process: two lengths, a MessagePack header with named fields, and a chunk's raw bytes.
 //! Those may be in a shared buffer instead. Both ends are the same binary, so the format has no version.
 
 use super::SharedBuffers;
 use crate::lease::Lease;
+use crate::order::CHUNK_BYTES_MAX;
 use crate::order::Checkpoint;
 use crate::order::Checksums;
+use crate::order::Chunk;
 use crate::order::Mark;
 use crate::order::Order;
 use crate::order::Outcome;
-use crate::order::PIECE_BYTES_MAX;
 use crate::order::Pace;
-use crate::order::Piece;
 use crate::order::Progress;
 use crate::order::ResumePoint;
 use bytes::Buf;
@@ -113,9 +113,9 @@ impl OrderState {
     }
 }
 
-/// A piece without its bytes.
+/// A chunk without its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PieceHeader {
+pub enum ChunkHeader {
     Open { ordinal: u32, bytes: u64, digest_only: bool },
     Data { offset: u64 },
     Hole { offset: u64, length: u64 },
@@ -169,12 +169,15 @@ pub enum ToChild {
         id: OrderId,
         supply: Box<Supply>,
     },
-    Piece {
+    #[serde(rename = "Piece")]
+    Chunk {
         id: OrderId,
-        piece: PieceHeader,
+        #[serde(rename = "piece")]
+        chunk: ChunkHeader,
     },
-    /// No further pieces come.
-    PiecesEnd {
+    /// No further chunks come.
+    #[serde(rename = "PiecesEnd")]
+    ChunksEnd {
         id: OrderId,
     },
     Cancel {
@@ -189,11 +192,13 @@ pub enum FromChild {
         id: OrderId,
         state: Box<OrderState>,
     },
-    Piece {
+    #[serde(rename = "Piece")]
+    Chunk {
         id: OrderId,
-        piece: PieceHeader,
+        #[serde(rename = "piece")]
+        chunk: ChunkHeader,
     },
-    /// The order has taken a piece, so the supervisor may send another.
+    /// The order has taken a chunk, so the supervisor may send another.
     Taken {
         id: OrderId,
     },
@@ -204,27 +209,27 @@ pub enum FromChild {
     },
 }
 
-/// Splits a piece into its header and its payload.
-pub(super) fn part(piece: Piece) -> (PieceHeader, Bytes) {
-    match piece {
-        Piece::Open { ordinal, bytes, digest_only } => {
-            (PieceHeader::Open { ordinal, bytes, digest_only }, Bytes::new())
+/// Splits a chunk into its header and its payload.
+pub(super) fn part(chunk: Chunk) -> (ChunkHeader, Bytes) {
+    match chunk {
+        Chunk::Open { ordinal, bytes, digest_only } => {
+            (ChunkHeader::Open { ordinal, bytes, digest_only }, Bytes::new())
         }
-        Piece::Data { offset, bytes } => (PieceHeader::Data { offset }, bytes),
-        Piece::Hole { offset, length } => (PieceHeader::Hole { offset, length }, Bytes::new()),
-        Piece::Mark(mark) => (PieceHeader::Mark(mark), Bytes::new()),
-        Piece::End { bytes, hash } => (PieceHeader::End { bytes, hash }, Bytes::new()),
+        Chunk::Data { offset, bytes } => (ChunkHeader::Data { offset }, bytes),
+        Chunk::Hole { offset, length } => (ChunkHeader::Hole { offset, length }, Bytes::new()),
+        Chunk::Mark(mark) => (ChunkHeader::Mark(mark), Bytes::new()),
+        Chunk::End { bytes, hash } => (ChunkHeader::End { bytes, hash }, Bytes::new()),
     }
 }
 
 /// The inverse of `part`.
-pub(super) fn join(header: PieceHeader, payload: Bytes) -> Piece {
+pub(super) fn join(header: ChunkHeader, payload: Bytes) -> Chunk {
     match header {
-        PieceHeader::Open { ordinal, bytes, digest_only } => Piece::Open { ordinal, bytes, digest_only },
-        PieceHeader::Data { offset } => Piece::Data { offset, bytes: payload },
-        PieceHeader::Hole { offset, length } => Piece::Hole { offset, length },
-        PieceHeader::Mark(mark) => Piece::Mark(mark),
-        PieceHeader::End { bytes, hash } => Piece::End { bytes, hash },
+        ChunkHeader::Open { ordinal, bytes, digest_only } => Chunk::Open { ordinal, bytes, digest_only },
+        ChunkHeader::Data { offset } => Chunk::Data { offset, bytes: payload },
+        ChunkHeader::Hole { offset, length } => Chunk::Hole { offset, length },
+        ChunkHeader::Mark(mark) => Chunk::Mark(mark),
+        ChunkHeader::End { bytes, hash } => Chunk::End { bytes, hash },
     }
 }
 
@@ -233,7 +238,7 @@ fn broken(message: String) -> io::Error {
 }
 
 fn checked(header: usize, payload: usize) -> io::Result<()> {
-    if header > HEADER_BYTES_MAX || payload > PIECE_BYTES_MAX {
+    if header > HEADER_BYTES_MAX || payload > CHUNK_BYTES_MAX {
         return Err(broken(format!("a frame of {header} + {payload} bytes exceeds the limit")));
     }
     Ok(())
@@ -351,13 +356,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_round_trip_through_a_stream(
+        fn chunks_round_trip_through_a_stream(
             frames in prop::collection::vec((any::<u64>(), any::<u64>(), prop::collection::vec(any::<u8>(), 0..5000)), 0..8),
         ) {
             check(
                 frames
                     .into_iter()
-                    .map(|(id, offset, bytes)| (ToChild::Piece { id, piece: PieceHeader::Data { offset } }, bytes.into()))
+                    .map(|(id, offset, bytes)| (ToChild::Chunk { id, chunk: ChunkHeader::Data { offset } }, bytes.into()))
                     .collect(),
             );
         }
@@ -383,9 +388,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_piece_past_the_limit_is_refused_by_the_writer() {
-        let piece = ToChild::Piece { id: 1, piece: PieceHeader::Data { offset: 0 } };
-        let payload = Bytes::from(vec![0; PIECE_BYTES_MAX + 1]);
-        assert!(write(&mut Vec::new(), &piece, payload).await.is_err());
+    async fn a_chunk_past_the_limit_is_refused_by_the_writer() {
+        let chunk = ToChild::Chunk { id: 1, chunk: ChunkHeader::Data { offset: 0 } };
+        let payload = Bytes::from(vec![0; CHUNK_BYTES_MAX + 1]);
+        assert!(write(&mut Vec::new(), &chunk, payload).await.is_err());
     }
 }

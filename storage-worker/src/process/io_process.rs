@@ -1,4 +1,4 @@
-//! The supervisor's side of one I/O process: submits orders, carries their pieces and returns their outcomes. If the
+//! The supervisor's side of one I/O process: submits orders, carries their chunks and returns their outcomes. If the
 //! process dies, its orders end only after it has been reaped, so "ended" always means "writes no more".
 
 use super::Child;
@@ -11,11 +11,11 @@ use super::frame::OrderId;
 use super::frame::OrderState;
 use super::frame::Supply;
 use super::frame::ToChild;
+use crate::order::CHUNKS_IN_FLIGHT;
+use crate::order::Chunk;
 use crate::order::Order;
 use crate::order::Outcome;
-use crate::order::PIECES_IN_FLIGHT;
 use crate::order::Pace;
-use crate::order::Piece;
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use sdm_proto::net::file_offer::FileOffer;
@@ -36,8 +36,8 @@ use tokio::sync::watch;
 
 type Frame = (ToChild, Bytes);
 
-/// Pieces that are sent to an order and not yet taken by it. The child has room for them, so it always reads on.
-const WINDOW_PIECES: usize = 2 * PIECES_IN_FLIGHT;
+/// Chunks that are sent to an order and not yet taken by it. The child has room for them, so it always reads on.
+const WINDOW_CHUNKS: usize = 2 * CHUNKS_IN_FLIGHT;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OrderEnd {
@@ -50,7 +50,7 @@ pub enum OrderEnd {
 /// Routes the child's frames for one order to its caller.
 struct Route {
     state: watch::Sender<OrderState>,
-    pieces: mpsc::Sender<Piece>,
+    chunks: mpsc::Sender<Chunk>,
     end: oneshot::Sender<OrderEnd>,
     window: Window,
 }
@@ -127,19 +127,19 @@ pub struct RunningOrder {
     state: watch::Receiver<OrderState>,
     end: oneshot::Receiver<OrderEnd>,
     exit: watch::Receiver<Option<Exit>>,
-    pieces: Option<mpsc::Receiver<Piece>>,
+    chunks: Option<mpsc::Receiver<Chunk>>,
     window: Arc<Semaphore>,
 }
 
-/// Carries pieces into an order.
+/// Carries chunks into an order.
 #[derive(Debug, Clone)]
-pub struct PieceSender {
+pub struct ChunkSender {
     id: OrderId,
     frames: mpsc::Sender<Frame>,
     window: Arc<Semaphore>,
 }
 
-/// The process accepts no more pieces. The order's outcome gives the reason.
+/// The process accepts no more chunks. The order's outcome gives the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the I/O process accepts no more pieces")]
 pub struct NotTaken;
@@ -159,7 +159,7 @@ impl IoProcess {
     }
 
     pub(crate) fn counted(child: Child, counters: IoCounters) -> Self {
-        let (frames, outgoing) = mpsc::channel(PIECES_IN_FLIGHT);
+        let (frames, outgoing) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let shared = Arc::new(Shared {
             counters,
             is_killed: AtomicBool::new(false),
@@ -212,12 +212,12 @@ impl IoProcess {
     fn submit_at(&self, order: Order, claim: Option<LeaseClaim>, offer: Option<FileOffer>, pace: Pace) -> RunningOrder {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (state, state_seen) = watch::channel(OrderState::default());
-        let (pieces, pieces_seen) = mpsc::channel(PIECES_IN_FLIGHT);
+        let (chunks, chunks_seen) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let (end, end_seen) = oneshot::channel();
-        let window = Arc::new(Semaphore::new(WINDOW_PIECES));
+        let window = Arc::new(Semaphore::new(WINDOW_CHUNKS));
         match &mut *self.shared.routes() {
             Routes::Open(routes) => {
-                routes.insert(id, Route { state, pieces, end, window: Window(Arc::clone(&window)) });
+                routes.insert(id, Route { state, chunks, end, window: Window(Arc::clone(&window)) });
             }
             Routes::Gone(exit) => {
                 window.close();
@@ -237,7 +237,7 @@ impl IoProcess {
             state: state_seen,
             end: end_seen,
             exit: self.shared.exit.clone(),
-            pieces: Some(pieces_seen),
+            chunks: Some(chunks_seen),
             window,
         }
     }
@@ -271,16 +271,16 @@ impl IoProcess {
 }
 
 impl RunningOrder {
-    /// Returns a sender for the order's input pieces.
+    /// Returns a sender for the order's input chunks.
     #[must_use]
-    pub fn incoming(&self) -> PieceSender {
-        PieceSender { id: self.id, frames: self.frames.clone(), window: Arc::clone(&self.window) }
+    pub fn incoming(&self) -> ChunkSender {
+        ChunkSender { id: self.id, frames: self.frames.clone(), window: Arc::clone(&self.window) }
     }
 
-    /// The pieces that `Order::SendPlacement` reads. The channel closes when the order or its process ends, and the
+    /// The chunks that `Order::SendPlacement` reads. The channel closes when the order or its process ends, and the
     /// child blocks if it is not drained. A second call returns an empty channel.
-    pub fn take_pieces(&mut self) -> mpsc::Receiver<Piece> {
-        self.pieces.take().unwrap_or_else(|| mpsc::channel(1).1)
+    pub fn take_chunks(&mut self) -> mpsc::Receiver<Chunk> {
+        self.chunks.take().unwrap_or_else(|| mpsc::channel(1).1)
     }
 
     #[must_use]
@@ -322,17 +322,17 @@ impl RunningOrder {
     }
 }
 
-impl PieceSender {
-    /// Sends a piece, waiting while the child is busy with earlier ones.
-    pub async fn send(&self, piece: Piece) -> Result<(), NotTaken> {
+impl ChunkSender {
+    /// Sends a chunk, waiting while the child is busy with earlier ones.
+    pub async fn send(&self, chunk: Chunk) -> Result<(), NotTaken> {
         self.window.acquire().await.map_err(|_| NotTaken)?.forget();
-        let (piece, payload) = frame::part(piece);
-        self.frames.send((ToChild::Piece { id: self.id, piece }, payload)).await.map_err(|_| NotTaken)
+        let (chunk, payload) = frame::part(chunk);
+        self.frames.send((ToChild::Chunk { id: self.id, chunk }, payload)).await.map_err(|_| NotTaken)
     }
 
     /// Ends the input.
     pub async fn close(self) {
-        let _ = self.frames.send((ToChild::PiecesEnd { id: self.id }, Bytes::new())).await;
+        let _ = self.frames.send((ToChild::ChunksEnd { id: self.id }, Bytes::new())).await;
     }
 }
 
@@ -393,14 +393,14 @@ async fn take(shared: &Shared, header: FromChild, payload: Bytes) {
                 shared.counters.written.inc_by(written.saturating_sub(written_before));
             }
         }
-        FromChild::Piece { id, piece } => {
-            let pieces = match &*shared.routes() {
-                Routes::Open(routes) => routes.get(&id).map(|route| route.pieces.clone()),
+        FromChild::Chunk { id, chunk } => {
+            let chunks = match &*shared.routes() {
+                Routes::Open(routes) => routes.get(&id).map(|route| route.chunks.clone()),
                 Routes::Gone(_) => None,
             };
-            if let Some(pieces) = pieces {
+            if let Some(chunks) = chunks {
                 // Fails if the receiver is gone, in which case the order is about to be stopped.
-                let _ = pieces.send(frame::join(piece, payload)).await;
+                let _ = chunks.send(frame::join(chunk, payload)).await;
             }
         }
         FromChild::Taken { id } => {

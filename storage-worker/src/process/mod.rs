@@ -3,9 +3,9 @@
 //! ```text
 //!  supervisor                         I/O process
 //!  IoProcess::submit ── Order ──────► serve ──► one thread per order: execute::run
-//!  PieceSender       ── Piece, Pace ►   │
+//!  PieceSender       ── Chunk, Pace ►   │
 //!  RunningOrder      ── Supply ─────►   │
-//!  RunningOrder      ◄─ State, Piece, Taken, Ended
+//!  RunningOrder      ◄─ State, Chunk, Taken, Ended
 //!  kill + exit       ── SIGKILL, reaped by a waiter
 //! ```
 //!
@@ -13,7 +13,7 @@
 //! - `io_process`: the supervisor's side of a child.
 //! - `entry`, `child_loop`, `extent_requests`, `lease_holder`, `client_file`: the child's side.
 //! - `frame`: the protocol between the two. It is public for its fuzz target.
-//! - `shared_buffers`: the memory that carries the data of pieces.
+//! - `shared_buffers`: the memory that carries the data of chunks.
 
 mod child_loop;
 mod client_file;
@@ -34,12 +34,12 @@ pub use entry::io_process_main;
 pub use frame::LeaseClaim;
 pub use frame::OrderState;
 pub use frame::Supply;
+pub use io_process::ChunkSender;
 pub use io_process::ExitWatch;
 pub(crate) use io_process::IoCounters;
 pub use io_process::IoProcess;
 pub use io_process::NotTaken;
 pub use io_process::OrderEnd;
-pub use io_process::PieceSender;
 pub use io_process::RunningOrder;
 pub use shared_buffers::SharedBuffers;
 pub use spawned::SpawnedProcesses;
@@ -69,7 +69,7 @@ pub struct Child {
     pub pid: u32,
     /// Carries frames in both directions. The child exits when the stream closes.
     pub stream: Box<dyn ChildStream>,
-    /// Without them, the stream carries the data of pieces too.
+    /// Without them, the stream carries the data of chunks too.
     pub buffers: Option<Arc<SharedBuffers>>,
     /// Sends SIGKILL. Returns at once; the child may outlive it in an uninterruptible call.
     pub kill: Arc<dyn Fn() + Send + Sync>,

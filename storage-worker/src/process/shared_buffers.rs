@@ -1,4 +1,4 @@
-//! Memory that a supervisor shares with one I/O process, so that the data of pieces does not pass through their socket.
+//! Memory that a supervisor shares with one I/O process, so that the data of chunks does not pass through their socket.
 //!
 //! A sender claims a free slot, fills it and names it in a frame. The receiver uses the slot in place, and frees it when
 //! it drops the bytes. Nobody waits for a slot: without one, the data goes through the socket.
@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering;
 
-/// A few more than the pieces that an order can hold: its window, its channel and its pipeline. A slot takes memory only
+/// A few more than the chunks that an order can hold: its window, its channel and its pipeline. A slot takes memory only
 /// from its first use on.
 const SLOTS: u8 = 24;
-const SLOT_BYTES: usize = crate::order::PIECE_BYTES_MAX;
+const SLOT_BYTES: usize = crate::order::CHUNK_BYTES_MAX;
 
 /// One state for each slot follows the slots.
 const STATES_OFFSET: usize = SLOTS as usize * SLOT_BYTES;

@@ -15,7 +15,7 @@ use sdm_proto::report::Report;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The longest time without progress. Healthy work reports every piece, and is silent for a few minutes at worst: while
+/// The longest time without progress. Healthy work reports every chunk, and is silent for a few minutes at worst: while
 /// a slow disk syncs the last gigabyte, or while the tables of a very large image are checked.
 const SILENCE_MAX_MS: u64 = 10 * 60_000;
 

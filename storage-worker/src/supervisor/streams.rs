@@ -9,16 +9,16 @@ use crate::assignment::report;
 use crate::order;
 use crate::order::CatalogVolume;
 use crate::order::Checksums;
+use crate::order::Chunk;
 use crate::order::FileHash;
 use crate::order::Order;
 use crate::order::Outcome;
-use crate::order::Piece;
 use crate::order::PullSource;
 use crate::order::ResumePoint;
+use crate::process::ChunkSender;
 use crate::process::IoProcess;
 use crate::process::NotTaken;
 use crate::process::OrderEnd;
-use crate::process::PieceSender;
 use crate::process::RunningOrder;
 use crate::transfer::Peer;
 use crate::transfer::ProgressRow;
@@ -57,11 +57,11 @@ pub(super) async fn pull(
         Ok(own) => own,
         Err(answer) => return attempt.report(answer).await,
     };
-    let pieces = own.order.incoming();
+    let chunks = own.order.incoming();
     let volumes = ids(&source.volumes);
     let feeding = async {
-        let carried = client.carry(&source.address, stream, &volumes, complete, &pieces, &attempt.pace).await;
-        // While the last pieces are written and published, only the order's end counts.
+        let carried = client.carry(&source.address, stream, &volumes, complete, &chunks, &attempt.pace).await;
+        // While the last chunks are written and published, only the order's end counts.
         if let Err(refusal) = carried { refusal } else { std::future::pending().await }
     };
     let stalled = attempt.stalled(own.order.state());
@@ -122,7 +122,7 @@ pub(super) async fn receive(
             peer = registration.peers.recv() => peer,
             () = attempt.stop.cancelled() => return,
         };
-        let Some(Peer::Sender(Sender { pieces, answer, offset, stamp, offer })) = peer else { return };
+        let Some(Peer::Sender(Sender { chunks, answer, offset, stamp, offer })) = peer else { return };
         if let Some(over) = &over {
             // The sender lost the answer and asks again.
             let _ = answer.send(over.clone());
@@ -146,7 +146,7 @@ pub(super) async fn receive(
         attempt.sender(true).await;
         row.reset("receive");
         let mut sent = None;
-        match receive_from_sender(attempt, &order, pieces, offer, &mut sent, row).await {
+        match receive_from_sender(attempt, &order, chunks, offer, &mut sent, row).await {
             ConnectionEnd::Over(last) => {
                 let result = sender_result(&last, sent);
                 attempt.report(last).await;
@@ -191,7 +191,7 @@ fn sender_result(answer: &Report, sent: Option<Checksums>) -> Result<Checksums, 
 async fn receive_from_sender(
     attempt: &Attempt,
     order: &Order,
-    mut pieces: mpsc::Receiver<Piece>,
+    mut chunks: mpsc::Receiver<Chunk>,
     offer: Option<FileOffer>,
     sent: &mut Option<Checksums>,
     row: &ProgressRow,
@@ -202,9 +202,9 @@ async fn receive_from_sender(
     };
     let to = own.order.incoming();
     let feeding = async {
-        match feed(&mut pieces, &to, sent).await {
+        match feed(&mut chunks, &to, sent).await {
             UploadEnd::Broken => {}
-            // While the order works on the last pieces, only its end counts.
+            // While the order works on the last chunks, only its end counts.
             UploadEnd::Complete | UploadEnd::NotTaken => std::future::pending().await,
         }
     };
@@ -234,13 +234,13 @@ enum UploadEnd {
     Broken,
 }
 
-async fn feed(pieces: &mut mpsc::Receiver<Piece>, to: &PieceSender, sent: &mut Option<Checksums>) -> UploadEnd {
-    while let Some(piece) = pieces.recv().await {
-        if let Piece::End { hash, .. } = &piece {
+async fn feed(chunks: &mut mpsc::Receiver<Chunk>, to: &ChunkSender, sent: &mut Option<Checksums>) -> UploadEnd {
+    while let Some(chunk) = chunks.recv().await {
+        if let Chunk::End { hash, .. } = &chunk {
             *sent = Some(*hash);
         }
         let last = sent.is_some();
-        if let Err(NotTaken) = to.send(piece).await {
+        if let Err(NotTaken) = to.send(chunk).await {
             return UploadEnd::NotTaken;
         }
         if last {
@@ -323,7 +323,7 @@ pub(super) async fn serve(attempt: &Attempt, order: Order, ticket: &[u8], row: &
 }
 
 async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &ProgressRow) -> ConnectionEnd {
-    let Reader { pieces: to, finished, digest_only, resume, requests, offer } = reader;
+    let Reader { chunks: to, finished, digest_only, resume, requests, offer } = reader;
     let mut for_reader = order.clone().resumed(resume.map(|point| *point));
     if !digest_only {
         for_reader.set_digest_only(false);
@@ -343,7 +343,7 @@ async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &
         input.close().await;
         std::future::pending().await
     };
-    let given = tokio::select! { given = forward_pieces(attempt, &mut running, &to, row) => given, never = requesting => never };
+    let given = tokio::select! { given = forward_chunks(attempt, &mut running, &to, row) => given, never = requesting => never };
     let end = match given {
         DownloadEnd::Ended(end) => end,
         DownloadEnd::ReaderLeft => return ConnectionEnd::Left(process),
@@ -370,7 +370,7 @@ async fn send_to_reader(attempt: &Attempt, order: &Order, reader: Reader, row: &
         };
     }
     drop(to);
-    // The reader may still disconnect while the last pieces are in flight.
+    // The reader may still disconnect while the last chunks are in flight.
     tokio::select! {
         finished = finished => if finished.is_ok() { ConnectionEnd::Over(answer) } else { ConnectionEnd::Left(process) },
         () = attempt.stop.cancelled() => ConnectionEnd::Over(Report::Stopped),
@@ -383,22 +383,22 @@ enum DownloadEnd {
     Stopping,
 }
 
-/// Carries pieces from the order to the reader until the order has ended and all were carried.
-async fn forward_pieces(
+/// Carries chunks from the order to the reader until the order has ended and all were carried.
+async fn forward_chunks(
     attempt: &Attempt,
     running: &mut RunningOrder,
-    to: &mpsc::Sender<Result<Piece, Refusal>>,
+    to: &mpsc::Sender<Result<Chunk, Refusal>>,
     row: &ProgressRow,
 ) -> DownloadEnd {
     let mut state = running.state();
-    let mut pieces = running.take_pieces();
+    let mut chunks = running.take_chunks();
     let carrying = async {
-        while let Some(piece) = pieces.recv().await {
-            if to.send(Ok(piece)).await.is_err() {
+        while let Some(chunk) = chunks.recv().await {
+            if to.send(Ok(chunk)).await.is_err() {
                 return DownloadEnd::ReaderLeft;
             }
         }
-        // The order's end comes after its last piece.
+        // The order's end comes after its last chunk.
         DownloadEnd::Ended(running.ended().await)
     };
     tokio::pin!(carrying);

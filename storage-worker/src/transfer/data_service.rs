@@ -1,8 +1,8 @@
 //! The internal gRPC service: pulls by other workers, and progress queries, domain inspection and adoption by members.
 
+use super::chunks;
+use super::chunks::OnWire;
 use super::inspection::Inspector;
-use super::pieces;
-use super::pieces::OnWire;
 use super::progress::ProgressBoard;
 use super::pull::RESUMES_HEADER;
 use super::reader_stream::ReaderStream;
@@ -10,8 +10,8 @@ use super::tickets::Peer;
 use super::tickets::Purpose;
 use super::tickets::Reader;
 use super::tickets::Tickets;
-use crate::order::PIECES_IN_FLIGHT;
-use crate::order::Piece;
+use crate::order::CHUNKS_IN_FLIGHT;
+use crate::order::Chunk;
 use crate::order::ResumePoint;
 use sdm_proto::limits;
 use sdm_proto::status::to_status;
@@ -54,7 +54,7 @@ impl WorkerDataService for WorkerData {
         let PullRequest { token, ticket, digest_only, resume_point } = request.into_inner();
         let resume = ResumePoint::decode(&resume_point).map(Box::new);
         let resumes = resume.is_some();
-        let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
+        let (to, chunks) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let (finish, finished) = oneshot::channel();
         let volumes = self
             .tickets
@@ -62,10 +62,10 @@ impl WorkerDataService for WorkerData {
                 Purpose::Pull,
                 &ticket,
                 &token,
-                Peer::Reader(Reader { pieces: to, finished, digest_only, resume, requests: None, offer: None }),
+                Peer::Reader(Reader { chunks: to, finished, digest_only, resume, requests: None, offer: None }),
             )
             .map_err(|refusal| to_status(&refusal))?;
-        let mut response = Response::new(ReaderStream::new(pieces, finish, move |piece| message(piece, &volumes)));
+        let mut response = Response::new(ReaderStream::new(chunks, finish, move |chunk| message(chunk, &volumes)));
         if resumes {
             response.metadata_mut().insert(RESUMES_HEADER, 1.into());
         }
@@ -122,13 +122,13 @@ impl WorkerDataService for WorkerData {
     }
 }
 
-fn message(piece: Piece, volumes: &[String]) -> PullResponse {
-    let message = match pieces::on_wire(piece) {
+fn message(chunk: Chunk, volumes: &[String]) -> PullResponse {
+    let message = match chunks::on_wire(chunk) {
         OnWire::Open { ordinal, bytes, digest_only } => {
             let volume_id = usize::try_from(ordinal).ok().and_then(|n| volumes.get(n)).cloned().unwrap_or_default();
             pull_response::Message::Volume(PullVolume { volume_id, file_size: bytes, digest_only })
         }
-        OnWire::Piece(piece) => pull_response::Message::Piece(piece),
+        OnWire::Chunk(chunk) => pull_response::Message::Piece(chunk),
         OnWire::Mark(mark) => pull_response::Message::Mark(mark),
         OnWire::End(end) => pull_response::Message::End(end),
     };

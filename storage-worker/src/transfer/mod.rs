@@ -3,13 +3,13 @@
 //! - `server`: the port, with `transfer_service` for clients and `data_service` for workers and members.
 //! - `tickets`: matches a stream to its attempt.
 //! - `pull`: the client side of a copy between workers.
-//! - `pieces`, `reader_stream`: stream messages.
+//! - `chunks`, `reader_stream`: stream messages.
 //! - `progress`: live progress of attempts.
 //! - `inspection`: reads, checks and adopts domains on a member's request.
 
+mod chunks;
 mod data_service;
 mod inspection;
-mod pieces;
 mod progress;
 mod pull;
 mod reader_stream;

@@ -1,12 +1,12 @@
 //! The client side of a pull: reads a placement's volumes from the source worker. A broken stream ends the attempt, and
 //! the cluster decides whether to retry.
 
-use super::pieces;
+use super::chunks;
+use crate::order::Chunk;
 use crate::order::Pace;
-use crate::order::Piece;
 use crate::order::ResumePoint;
 use crate::order::silence;
-use crate::process::PieceSender;
+use crate::process::ChunkSender;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
@@ -36,7 +36,7 @@ const OPEN_TIMEOUT_MS: u64 = 15_000;
 /// Time between two tries.
 const OPEN_RETRY_MS: u64 = 250;
 
-/// How long the source may send nothing. It syncs the source file before the first piece, which can be slow.
+/// How long the source may send nothing. It syncs the source file before the first chunk, which can be slow.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// The response header of a source that continues at the requested point.
@@ -105,11 +105,11 @@ impl PullClient {
         }
     }
 
-    /// Forwards pieces from the stream to an order until all volumes are complete. The first `complete` are
+    /// Forwards chunks from the stream to an order until all volumes are complete. The first `complete` are
     /// not sent.
     ///
     /// # Errors
-    /// The stream broke or is invalid. It is not an error here if the order stops accepting pieces: the order's outcome
+    /// The stream broke or is invalid. It is not an error here if the order stops accepting chunks: the order's outcome
     /// gives the reason.
     pub(crate) async fn carry(
         &self,
@@ -117,7 +117,7 @@ impl PullClient {
         mut stream: Streaming<PullResponse>,
         volumes: &[String],
         mut complete: usize,
-        to: &PieceSender,
+        to: &ChunkSender,
         pace: &watch::Receiver<Pace>,
     ) -> Result<(), Refusal> {
         while complete < volumes.len() {
@@ -131,26 +131,26 @@ impl PullClient {
             };
             let message =
                 received.map_err(|status| lost(address, from_status(&status)))?.and_then(|message| message.message);
-            let piece = match message {
+            let chunk = match message {
                 Some(pull_response::Message::Volume(volume)) => {
                     if volumes.get(complete) != Some(&volume.volume_id) {
-                        return Err(pieces::invalid(format!("unexpected volume {}", volume.volume_id)));
+                        return Err(chunks::invalid(format!("unexpected volume {}", volume.volume_id)));
                     }
                     let ordinal = u32::try_from(complete).unwrap_or(u32::MAX);
-                    Piece::Open { ordinal, bytes: volume.file_size, digest_only: volume.digest_only }
+                    Chunk::Open { ordinal, bytes: volume.file_size, digest_only: volume.digest_only }
                 }
-                Some(pull_response::Message::Piece(piece)) => pieces::piece(piece)?,
-                Some(pull_response::Message::Mark(mark)) => pieces::mark(mark)?,
+                Some(pull_response::Message::Piece(chunk)) => chunks::chunk(chunk)?,
+                Some(pull_response::Message::Mark(mark)) => chunks::mark(mark)?,
                 Some(pull_response::Message::End(end)) => {
                     complete += 1;
-                    pieces::end(&end)?
+                    chunks::end(&end)?
                 }
                 None => {
                     let ended = Refusal::new(Class::Unavailable, Reason::SourceUnreachable, "the stream ended early");
                     return Err(lost(address, ended));
                 }
             };
-            if to.send(piece).await.is_err() {
+            if to.send(chunk).await.is_err() {
                 return Ok(());
             }
         }

@@ -1,7 +1,7 @@
 //! The response stream of a download or pull. It tells the attempt whether the reader consumed everything or
 //! disconnected early.
 
-use crate::order::Piece;
+use crate::order::Chunk;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use std::pin::Pin;
@@ -13,20 +13,20 @@ use tokio::sync::oneshot;
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// Pieces as messages of type `M`.
+/// Chunks as messages of type `M`.
 pub(crate) struct ReaderStream<M> {
-    pieces: mpsc::Receiver<Result<Piece, Refusal>>,
+    chunks: mpsc::Receiver<Result<Chunk, Refusal>>,
     finished: Option<oneshot::Sender<()>>,
-    message: Box<dyn Fn(Piece) -> M + Send + Sync>,
+    message: Box<dyn Fn(Chunk) -> M + Send + Sync>,
 }
 
 impl<M> ReaderStream<M> {
     pub(super) fn new(
-        pieces: mpsc::Receiver<Result<Piece, Refusal>>,
+        chunks: mpsc::Receiver<Result<Chunk, Refusal>>,
         finished: oneshot::Sender<()>,
-        message: impl Fn(Piece) -> M + Send + Sync + 'static,
+        message: impl Fn(Chunk) -> M + Send + Sync + 'static,
     ) -> Self {
-        Self { pieces, finished: Some(finished), message: Box::new(message) }
+        Self { chunks, finished: Some(finished), message: Box::new(message) }
     }
 }
 
@@ -34,8 +34,8 @@ impl<M> Stream for ReaderStream<M> {
     type Item = Result<M, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        match ready!(self.pieces.poll_recv(cx)) {
-            Some(Ok(piece)) => Poll::Ready(Some(Ok((self.message)(piece)))),
+        match ready!(self.chunks.poll_recv(cx)) {
+            Some(Ok(chunk)) => Poll::Ready(Some(Ok((self.message)(chunk)))),
             Some(Err(refusal)) => {
                 self.finished = None;
                 Poll::Ready(Some(Err(to_status(&refusal))))

@@ -2,7 +2,7 @@
 //! logged.
 
 use crate::order::Checksums;
-use crate::order::Piece;
+use crate::order::Chunk;
 use crate::order::ResumePoint;
 use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::reason::Reason;
@@ -38,7 +38,7 @@ pub(crate) enum Purpose {
 #[derive(Debug)]
 pub(crate) struct Sender {
     /// Closed before `End` if the sender disconnects.
-    pub pieces: mpsc::Receiver<Piece>,
+    pub chunks: mpsc::Receiver<Chunk>,
     pub answer: oneshot::Sender<Result<Checksums, Refusal>>,
     /// The offset at which the client continues; 0 if it sends everything.
     pub offset: u64,
@@ -51,7 +51,7 @@ pub(crate) struct Sender {
 #[derive(Debug)]
 pub(crate) struct Reader {
     /// Closed if the reader disconnects.
-    pub pieces: mpsc::Sender<Result<Piece, Refusal>>,
+    pub chunks: mpsc::Sender<Result<Chunk, Refusal>>,
     /// Completes when the reader has consumed everything, and fails if it disconnects earlier.
     pub finished: oneshot::Receiver<()>,
     /// The reader verifies the digest, and needs no BLAKE3.
@@ -59,7 +59,7 @@ pub(crate) struct Reader {
     /// See [`crate::order::SendPlacement::resume`].
     pub resume: Option<Box<ResumePoint>>,
     /// The ranges that the reader wants, as holes, if it does not read a whole file.
-    pub requests: Option<mpsc::Receiver<Piece>>,
+    pub requests: Option<mpsc::Receiver<Chunk>>,
     pub offer: Option<FileOffer>,
 }
 
@@ -219,7 +219,7 @@ mod tests {
 
     fn connect() -> Peer {
         let (answer, _) = oneshot::channel();
-        Peer::Sender(Sender { pieces: mpsc::channel(1).1, answer, offset: 0, stamp: 0, offer: None })
+        Peer::Sender(Sender { chunks: mpsc::channel(1).1, answer, offset: 0, stamp: 0, offer: None })
     }
 
     fn outcome(tickets: &Tickets, purpose: Purpose, ticket: &[u8], token: &str) -> Result<(), String> {

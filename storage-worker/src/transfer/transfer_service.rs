@@ -1,15 +1,15 @@
 //! The public transfer service: a client uploads an image to an attempt, or downloads a volume from one.
 
-use super::pieces;
-use super::pieces::OnWire;
+use super::chunks;
+use super::chunks::OnWire;
 use super::reader_stream::ReaderStream;
 use super::tickets::Peer;
 use super::tickets::Purpose;
 use super::tickets::Reader;
 use super::tickets::Sender;
 use super::tickets::Tickets;
-use crate::order::PIECES_IN_FLIGHT;
-use crate::order::Piece;
+use crate::order::CHUNKS_IN_FLIGHT;
+use crate::order::Chunk;
 use sdm_proto::limits;
 use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::reason::Reason;
@@ -49,23 +49,23 @@ async fn first_message<M>(stream: &mut Streaming<M>) -> Result<Option<M>, Status
 async fn opening(stream: &mut Streaming<UploadRequest>) -> Result<TransferOpen, Status> {
     match first_message(stream).await?.and_then(|first| first.message) {
         Some(upload_request::Message::Open(open)) => Ok(open),
-        _ => Err(to_status(&pieces::invalid("the first message is not `open`"))),
+        _ => Err(to_status(&chunks::invalid("the first message is not `open`"))),
     }
 }
 
-/// Forwards pieces from the wire to the attempt until the file ends or the sender disconnects.
-async fn carry(mut stream: Streaming<UploadRequest>, to: mpsc::Sender<Piece>) -> Result<(), Status> {
+/// Forwards chunks from the wire to the attempt until the file ends or the sender disconnects.
+async fn carry(mut stream: Streaming<UploadRequest>, to: mpsc::Sender<Chunk>) -> Result<(), Status> {
     while let Some(message) = stream.message().await? {
-        let piece = match message.message {
-            Some(upload_request::Message::Piece(piece)) => pieces::piece(piece),
-            Some(upload_request::Message::End(end)) => pieces::end(&end),
-            Some(upload_request::Message::Open(_)) => Err(pieces::invalid("a second `open`")),
-            None => Err(pieces::invalid("a message without content")),
+        let chunk = match message.message {
+            Some(upload_request::Message::Piece(chunk)) => chunks::chunk(chunk),
+            Some(upload_request::Message::End(end)) => chunks::end(&end),
+            Some(upload_request::Message::Open(_)) => Err(chunks::invalid("a second `open`")),
+            None => Err(chunks::invalid("a message without content")),
         }
         .map_err(|refusal| to_status(&refusal))?;
-        let last = matches!(piece, Piece::End { .. });
+        let last = matches!(chunk, Chunk::End { .. });
         // The send fails if the attempt has ended, and its answer then follows.
-        if to.send(piece).await.is_err() || last {
+        if to.send(chunk).await.is_err() || last {
             return Ok(());
         }
     }
@@ -82,17 +82,17 @@ impl TransferService for Transfers {
     async fn upload(&self, request: Request<Streaming<UploadRequest>>) -> Result<Response<UploadResponse>, Status> {
         let mut stream = request.into_inner();
         let open = opening(&mut stream).await?;
-        let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
+        let (to, chunks) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let (answer, mut answered) = oneshot::channel();
         let offer = if open.offset == 0 { FileOffer::from_wire(&open.file_offer) } else { None };
         // An empty channel has room for one.
-        let _ = to.try_send(Piece::Open { ordinal: 0, bytes: open.file_size, digest_only: open.digest_only });
+        let _ = to.try_send(Chunk::Open { ordinal: 0, bytes: open.file_size, digest_only: open.digest_only });
         self.tickets
             .connect(
                 Purpose::Upload,
                 &open.ticket,
                 &open.token,
-                Peer::Sender(Sender { pieces, answer, offset: open.offset, stamp: open.stamp, offer }),
+                Peer::Sender(Sender { chunks, answer, offset: open.offset, stamp: open.stamp, offer }),
             )
             .map_err(|refusal| to_status(&refusal))?;
         let answer = tokio::select! {
@@ -137,13 +137,13 @@ impl TransferService for Transfers {
     async fn read(&self, request: Request<Streaming<ReadRequest>>) -> Result<Response<Self::ReadStream>, Status> {
         let mut stream = request.into_inner();
         let ReadRequest { ticket, token, .. } = first_message(&mut stream).await?.unwrap_or_default();
-        let (to, requests) = mpsc::channel(PIECES_IN_FLIGHT);
+        let (to, requests) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let response = self.connect_reader(&ticket, &token, true, Some(requests), None)?;
         tokio::spawn(async move {
             while let Some(Ok(Some(ReadRequest { offset, length, .. }))) =
                 tokio::select! { next = stream.message() => Some(next), () = to.closed() => None }
             {
-                let _ = to.send(Piece::Hole { offset, length: length.into() }).await;
+                let _ = to.send(Chunk::Hole { offset, length: length.into() }).await;
             }
         });
         Ok(response)
@@ -156,25 +156,25 @@ impl Transfers {
         ticket: &[u8],
         token: &str,
         digest_only: bool,
-        requests: Option<mpsc::Receiver<Piece>>,
+        requests: Option<mpsc::Receiver<Chunk>>,
         offer: Option<FileOffer>,
     ) -> Result<Response<ReaderStream<DownloadResponse>>, Status> {
-        let (to, pieces) = mpsc::channel(PIECES_IN_FLIGHT);
+        let (to, chunks) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let (finish, finished) = oneshot::channel();
-        let reader = Reader { pieces: to, finished, digest_only, resume: None, requests, offer };
+        let reader = Reader { chunks: to, finished, digest_only, resume: None, requests, offer };
         self.tickets
             .connect(Purpose::Download, ticket, token, Peer::Reader(reader))
             .map_err(|refusal| to_status(&refusal))?;
-        Ok(Response::new(ReaderStream::new(pieces, finish, message)))
+        Ok(Response::new(ReaderStream::new(chunks, finish, message)))
     }
 }
 
-fn message(piece: Piece) -> DownloadResponse {
-    let message = match pieces::on_wire(piece) {
+fn message(chunk: Chunk) -> DownloadResponse {
+    let message = match chunks::on_wire(chunk) {
         OnWire::Open { bytes, digest_only, .. } => {
             download_response::Message::Open(TransferOpen { file_size: bytes, digest_only, ..TransferOpen::default() })
         }
-        OnWire::Piece(piece) => download_response::Message::Piece(piece),
+        OnWire::Chunk(chunk) => download_response::Message::Piece(chunk),
         OnWire::Mark(_) => return DownloadResponse::default(),
         OnWire::End(end) => download_response::Message::End(end),
     };

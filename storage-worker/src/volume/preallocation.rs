@@ -10,7 +10,7 @@ use crate::driver::StorageError;
 use crate::order::CancelFlag;
 
 /// Cancellation is checked between writes of this size.
-const PIECE_BYTES: u64 = 4 << 20;
+const CHUNK_BYTES: u64 = 4 << 20;
 
 /// The file size of a preallocated qcow2 volume. The cluster reserves the same allowance for tables.
 #[must_use]
@@ -18,8 +18,8 @@ pub fn preallocated_qcow2_bytes(virtual_bytes: u64) -> u64 {
     sdm_proto::guests::filled_bytes(virtual_bytes)
 }
 
-fn piece(from: u64, end: u64) -> Vec<u8> {
-    vec![0; usize::try_from((end - from).min(PIECE_BYTES)).unwrap_or(0)]
+fn chunk(from: u64, end: u64) -> Vec<u8> {
+    vec![0; usize::try_from((end - from).min(CHUNK_BYTES)).unwrap_or(0)]
 }
 
 /// Extends a file to at least `bytes`, and allocates only its last block. Never truncates, however late it takes effect.
@@ -48,7 +48,7 @@ pub fn extend_reserved(
         if cancel.is_set() {
             return Ok(false);
         }
-        let zeros = piece(end, bytes);
+        let zeros = chunk(end, bytes);
         file.write_at(&zeros, end)?;
         // Ask again, so that a process that was paused does not overwrite what another one has added.
         end = file.stat()?.bytes.max(end + zeros.len() as u64);
@@ -75,7 +75,7 @@ pub fn reserve_all(
         if cancel.is_set() {
             return Ok(false);
         }
-        let mut content = piece(at, present);
+        let mut content = chunk(at, present);
         let read = file.read_at(&mut content, at)?;
         if content.chunks(DIRECT_ALIGNMENT).any(is_zero) {
             file.write_at(content.get(..read).unwrap_or_default(), at)?;

@@ -7,7 +7,7 @@ use crate::order::CancelFlag;
 use super::RAW_ALIGNMENT;
 
 /// The write size for zeros if blocks cannot be reserved. Cancellation is checked between writes.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Makes a new file an empty raw volume. Returns its size: `virtual_bytes` rounded up to 4 KiB. It is durable when the
 /// caller has synced it.
@@ -29,13 +29,13 @@ pub fn create_raw_preallocated(
     if file.grow(0..bytes)? {
         return Ok(Some(bytes));
     }
-    let zeros = vec![0; PIECE_BYTES];
+    let zeros = vec![0; CHUNK_BYTES];
     let mut at = 0;
     while at < bytes {
         if cancel.is_set() {
             return Ok(None);
         }
-        let length = usize::try_from(bytes - at).unwrap_or(PIECE_BYTES).min(PIECE_BYTES);
+        let length = usize::try_from(bytes - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         file.write_at(zeros.get(..length).unwrap_or_default(), at)?;
         at += length as u64;
         progress(at);

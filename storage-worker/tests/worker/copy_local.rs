@@ -227,7 +227,7 @@ async fn simulated(data: usize) -> (SimulatedStorage, DomainRoot, DomainRoot) {
     let (sender, receiver) = tokio::sync::mpsc::channel(64);
     context.incoming = Some(receiver);
     let bytes = noise(data, 4);
-    send_pieces(&sender, &bytes).await;
+    send_chunks(&sender, &bytes).await;
     drop(sender);
     let mut order = copy_order(&source, 0, &source, 1);
     order.source = sdm_storage_worker::order::Source::Import;
@@ -235,15 +235,15 @@ async fn simulated(data: usize) -> (SimulatedStorage, DomainRoot, DomainRoot) {
     (storage, source, target)
 }
 
-async fn send_pieces(sender: &tokio::sync::mpsc::Sender<sdm_storage_worker::order::Piece>, bytes: &[u8]) {
-    use sdm_storage_worker::order::Piece;
+async fn send_chunks(sender: &tokio::sync::mpsc::Sender<sdm_storage_worker::order::Chunk>, bytes: &[u8]) {
+    use sdm_storage_worker::order::Chunk;
     let total = bytes.len() as u64;
-    sender.send(Piece::Open { ordinal: 0, bytes: total, digest_only: false }).await.expect("room");
+    sender.send(Chunk::Open { ordinal: 0, bytes: total, digest_only: false }).await.expect("room");
     for (index, part) in bytes.chunks(MIB as usize).enumerate() {
-        let piece = Piece::Data { offset: index as u64 * MIB, bytes: part.to_vec().into() };
-        sender.send(piece).await.expect("room");
+        let chunk = Chunk::Data { offset: index as u64 * MIB, bytes: part.to_vec().into() };
+        sender.send(chunk).await.expect("room");
     }
-    let end = Piece::End { bytes: total, hash: blake3::hash(bytes).into() };
+    let end = Chunk::End { bytes: total, hash: blake3::hash(bytes).into() };
     sender.send(end).await.expect("room");
 }
 

@@ -27,7 +27,9 @@ use sdm_proto::reason::Reason;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::BuildPlacement;
+use sdm_storage_worker::order::CHUNKS_IN_FLIGHT;
 use sdm_storage_worker::order::CatalogVolume;
+use sdm_storage_worker::order::Chunk;
 use sdm_storage_worker::order::CreateDisk;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::FileHash;
@@ -37,8 +39,6 @@ use sdm_storage_worker::order::Mark;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::PIECES_IN_FLIGHT;
-use sdm_storage_worker::order::Piece;
 use sdm_storage_worker::order::ResumePoint;
 use sdm_storage_worker::order::SendPlacement;
 use sdm_storage_worker::order::Source;
@@ -151,13 +151,13 @@ impl Stage {
         LocalPlacement { domain: self.domain.clone(), placement: Uuid::from_u128(0xF000_0001), token: "1-1-0".into() }
     }
 
-    /// Runs attempt `number`. The pieces of a pull pass through `network`.
+    /// Runs attempt `number`. The chunks of a pull pass through `network`.
     async fn run(
         &self,
         number: u128,
         resume: Option<ResumePoint>,
         mut context: OrderContext,
-        network: fn(Piece) -> Piece,
+        network: fn(Chunk) -> Chunk,
     ) -> Outcome {
         let order = self.order(number, resume.clone());
         if self.kind != Kind::Pull {
@@ -168,11 +168,11 @@ impl Stage {
         let mut send = Order::SendPlacement(SendPlacement { resume, ..SendPlacement::of(self.at(), volumes) });
         send.set_digest_only(self.digest_only);
         let ((outgoing, mut sent), (delivered, incoming)) =
-            (mpsc::channel(PIECES_IN_FLIGHT), mpsc::channel(PIECES_IN_FLIGHT));
+            (mpsc::channel(CHUNKS_IN_FLIGHT), mpsc::channel(CHUNKS_IN_FLIGHT));
         context.incoming = Some(incoming);
         let carry = async move {
-            while let Some(piece) = sent.recv().await
-                && delivered.send(network(piece)).await.is_ok()
+            while let Some(chunk) = sent.recv().await
+                && delivered.send(network(chunk)).await.is_ok()
             {}
         };
         match tokio::join!(
@@ -194,7 +194,7 @@ impl Stage {
             tool("cp", &["-r", text(&directory), text(&saved.join(format!("saved-{}", points.len())))]);
             points.push(checkpoint.resume.expect("it can be resumed"));
         });
-        let reports = placed(self.run(2, None, context, |piece| piece).await).volumes;
+        let reports = placed(self.run(2, None, context, |chunk| chunk).await).volumes;
         let points = points.lock().expect("a lock").clone();
         (reports, points)
     }
@@ -229,7 +229,7 @@ async fn resume_from_any_checkpoint_gives_same_result_without_rereading() {
             for volume in 0..=point.finished.len() {
                 stage.write(volume, b"this must not be read again", 0);
             }
-            let reports = placed(stage.run(number, Some(point), OrderContext::silent(), |piece| piece).await).volumes;
+            let reports = placed(stage.run(number, Some(point), OrderContext::silent(), |chunk| chunk).await).volumes;
             let files = stage.hashed(number, number + 1).await;
             assert_eq!(reports.len(), wanted.len());
             for ((report, file), wanted) in reports.iter().zip(&files).zip(&wanted) {
@@ -257,7 +257,7 @@ async fn copy_is_not_resumed_if_its_files_are_gone_or_its_source_changed() {
         let point = stage.checkpoints().await.1.remove(1);
         stage.rewind(1);
         change(&stage).expect("changed");
-        let refused = refusal(stage.run(3, Some(point), OrderContext::silent(), |piece| piece).await);
+        let refused = refusal(stage.run(3, Some(point), OrderContext::silent(), |chunk| chunk).await);
         assert!(refused.code == Reason::ResumeFailed && refused.message.contains(expected_text), "{refused:?}");
         assert!(!placement_path(&stage.domain, 3).exists());
     }
@@ -268,9 +268,9 @@ async fn only_one_attempt_gets_the_files_of_a_checkpoint() {
     let stage = Stage::new(Kind::Move, true).await;
     let point = stage.checkpoints().await.1.remove(1);
     stage.rewind(1);
-    placed(stage.run(3, Some(point.clone()), OrderContext::silent(), |piece| piece).await);
+    placed(stage.run(3, Some(point.clone()), OrderContext::silent(), |chunk| chunk).await);
     assert_eq!(
-        refusal(stage.run(4, Some(point), OrderContext::silent(), |piece| piece).await).code,
+        refusal(stage.run(4, Some(point), OrderContext::silent(), |chunk| chunk).await).code,
         Reason::ResumeFailed
     );
 }
@@ -280,9 +280,9 @@ async fn only_one_attempt_gets_the_files_of_a_checkpoint() {
 async fn pull_takes_no_checkpoint_that_differs_from_the_source() {
     let stage = Stage::new(Kind::Pull, true).await;
     let context = OrderContext { checkpoint: Arc::new(|checkpoint| panic!("{checkpoint:?}")), ..hurried() };
-    let damage = |piece| match piece {
-        Piece::Mark(mark) => Piece::Mark(Mark { digest: FileHash([0; 32]), ..mark }),
-        piece => piece,
+    let damage = |chunk| match chunk {
+        Chunk::Mark(mark) => Chunk::Mark(Mark { digest: FileHash([0; 32]), ..mark }),
+        chunk => chunk,
     };
     assert_eq!(refusal(stage.run(2, None, context, damage).await).code, Reason::HashMismatch);
 }

@@ -18,14 +18,14 @@ use bytes::Bytes;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::order::BuildPlacement;
+use sdm_storage_worker::order::CHUNKS_IN_FLIGHT;
 use sdm_storage_worker::order::Checksums;
+use sdm_storage_worker::order::Chunk;
 use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::FileHash;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::PIECES_IN_FLIGHT;
-use sdm_storage_worker::order::Piece;
 use sdm_storage_worker::order::PlacementReport;
 use sdm_storage_worker::order::SendPlacement;
 use sdm_storage_worker::order::Source;
@@ -47,16 +47,16 @@ fn build(domain: &DomainRoot, number: u128, format: VolumeFormat, source: Source
     Order::BuildPlacement(BuildPlacement { placement: placement(domain, number, format, None), source, resume: None })
 }
 
-/// Runs an import of the pieces.
-async fn import(domain: &DomainRoot, format: VolumeFormat, pieces: Vec<Piece>) -> Outcome {
-    import_order(build(domain, 1, format, Source::Import), pieces).await
+/// Runs an import of the chunks.
+async fn import(domain: &DomainRoot, format: VolumeFormat, chunks: Vec<Chunk>) -> Outcome {
+    import_order(build(domain, 1, format, Source::Import), chunks).await
 }
 
-async fn import_order(order: Order, pieces: Vec<Piece>) -> Outcome {
-    let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
+async fn import_order(order: Order, chunks: Vec<Chunk>) -> Outcome {
+    let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let feeder = tokio::spawn(async move {
-        for piece in pieces {
-            if sender.send(piece).await.is_err() {
+        for chunk in chunks {
+            if sender.send(chunk).await.is_err() {
                 return;
             }
         }
@@ -68,19 +68,19 @@ async fn import_order(order: Order, pieces: Vec<Piece>) -> Outcome {
     outcome
 }
 
-/// The pieces of a file, in an odd size that respects no boundary.
-fn pieces(bytes: &[u8]) -> Vec<Piece> {
-    let mut pieces = vec![Piece::Open { ordinal: 0, bytes: bytes.len() as u64, digest_only: false }];
+/// The chunks of a file, in an odd size that respects no boundary.
+fn chunks(bytes: &[u8]) -> Vec<Chunk> {
+    let mut chunks = vec![Chunk::Open { ordinal: 0, bytes: bytes.len() as u64, digest_only: false }];
     for (index, part) in bytes.chunks(300_001).enumerate() {
         let offset = index as u64 * 300_001;
-        pieces.push(if part.iter().all(|byte| *byte == 0) {
-            Piece::Hole { offset, length: part.len() as u64 }
+        chunks.push(if part.iter().all(|byte| *byte == 0) {
+            Chunk::Hole { offset, length: part.len() as u64 }
         } else {
-            Piece::Data { offset, bytes: Bytes::copy_from_slice(part) }
+            Chunk::Data { offset, bytes: Bytes::copy_from_slice(part) }
         });
     }
-    pieces.push(Piece::End { bytes: bytes.len() as u64, hash: blake3::hash(bytes).into() });
-    pieces
+    chunks.push(Chunk::End { bytes: bytes.len() as u64, hash: blake3::hash(bytes).into() });
+    chunks
 }
 
 fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3: Option<FileHash>) -> Order {
@@ -103,27 +103,27 @@ fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3
     })
 }
 
-/// Sends a placement and puts the pieces together again.
+/// Sends a placement and puts the chunks together again.
 async fn export(order: Order) -> (PlacementReport, Vec<u8>) {
-    let (sender, mut receiver) = mpsc::channel(PIECES_IN_FLIGHT);
+    let (sender, mut receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let mut context = OrderContext::silent();
     context.outgoing = Some(sender);
     let running = tokio::spawn(run(order, context));
     let mut bytes = Vec::new();
     let mut ends = Vec::new();
-    while let Some(piece) = receiver.recv().await {
-        match piece {
-            Piece::Open { bytes: total, .. } => bytes = vec![0xEE; usize::try_from(total).expect("a small file")],
-            Piece::Data { offset, bytes: part } => {
+    while let Some(chunk) = receiver.recv().await {
+        match chunk {
+            Chunk::Open { bytes: total, .. } => bytes = vec![0xEE; usize::try_from(total).expect("a small file")],
+            Chunk::Data { offset, bytes: part } => {
                 let start = usize::try_from(offset).expect("a small file");
                 bytes[start..start + part.len()].copy_from_slice(&part);
             }
-            Piece::Hole { offset, length } => {
+            Chunk::Hole { offset, length } => {
                 let (start, length) = (offset as usize, length as usize);
                 bytes[start..start + length].fill(0);
             }
-            Piece::Mark(_) => panic!("an export has no marks"),
-            Piece::End { hash, .. } => ends.push(hash),
+            Chunk::Mark(_) => panic!("an export has no marks"),
+            Chunk::End { hash, .. } => ends.push(hash),
         }
     }
     assert_eq!(ends, [fixture::checksums(&bytes)]);
@@ -144,7 +144,7 @@ fn odd_disk() -> Vec<u8> {
 async fn guest_data_in_rounded_tail_is_exported() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
-    placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
+    placed(import(&domain, VolumeFormat::Raw, chunks(&odd_disk())).await);
     let mut stored = std::fs::read(volume(&domain, 1)).expect("the volume");
     // A guest sees the whole file; partition tables have a copy at the very end.
     *stored.last_mut().expect("bytes") = 0x55;
@@ -158,7 +158,7 @@ async fn imported_raw_disk_is_rounded_and_exported_unchanged() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
     let disk = odd_disk();
-    let report = placed(import(&domain, VolumeFormat::Raw, pieces(&disk)).await);
+    let report = placed(import(&domain, VolumeFormat::Raw, chunks(&disk)).await);
     let stored = std::fs::read(volume(&domain, 1)).expect("the volume");
     assert_eq!(stored.len() as u64, 7_000_123_u64.next_multiple_of(4096));
     assert_eq!(&stored[..disk.len()], disk);
@@ -181,8 +181,8 @@ async fn a_pull_makes_the_same_file_in_another_domain() {
         std::fs::create_dir(&path).expect("a directory");
         domains.push(new_domain(&path, number).await);
     }
-    placed(import(&domains[0], VolumeFormat::Raw, pieces(&odd_disk())).await);
-    let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
+    placed(import(&domains[0], VolumeFormat::Raw, chunks(&odd_disk())).await);
+    let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let (mut source_context, mut target_context) = (OrderContext::silent(), OrderContext::silent());
     source_context.outgoing = Some(sender);
     target_context.incoming = Some(receiver);
@@ -199,13 +199,13 @@ async fn a_pull_makes_the_same_file_in_another_domain() {
 async fn changed_source_is_detected_before_the_stream_ends() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
-    placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
-    let (sender, mut receiver) = mpsc::channel(PIECES_IN_FLIGHT);
+    placed(import(&domain, VolumeFormat::Raw, chunks(&odd_disk())).await);
+    let (sender, mut receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let mut context = OrderContext::silent();
     context.outgoing = Some(sender);
     let running = tokio::spawn(run(send_order(&domain, 1, None, Some(FileHash([1; 32]))), context));
-    while let Some(piece) = receiver.recv().await {
-        assert!(!matches!(piece, Piece::End { .. }), "a bad stream ended well");
+    while let Some(chunk) = receiver.recv().await {
+        assert!(!matches!(chunk, Chunk::End { .. }), "a bad stream ended well");
     }
     assert_eq!(refusal(running.await.expect("it ends")).code, Reason::HashMismatch);
 }
@@ -214,7 +214,7 @@ async fn changed_source_is_detected_before_the_stream_ends() {
 async fn receiver_disconnect_stops_the_sender() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
-    placed(import(&domain, VolumeFormat::Raw, pieces(&odd_disk())).await);
+    placed(import(&domain, VolumeFormat::Raw, chunks(&odd_disk())).await);
     let (sender, receiver) = mpsc::channel(1);
     let mut context = OrderContext::silent();
     context.outgoing = Some(sender);
@@ -226,12 +226,12 @@ async fn receiver_disconnect_stops_the_sender() {
 async fn invalid_stream_is_refused_and_cleaned_up() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = new_domain(directory.path(), 1).await;
-    let data = |offset, length| Piece::Data { offset, bytes: Bytes::from(vec![1; length]) };
-    let open = |bytes| Piece::Open { ordinal: 0, bytes, digest_only: false };
-    let end = |bytes| Piece::End { bytes, hash: blake3::hash(b"other").into() };
+    let data = |offset, length| Chunk::Data { offset, bytes: Bytes::from(vec![1; length]) };
+    let open = |bytes| Chunk::Open { ordinal: 0, bytes, digest_only: false };
+    let end = |bytes| Chunk::End { bytes, hash: blake3::hash(b"other").into() };
     let cases = [
         ("data first", vec![data(0, 10)], Reason::StreamInvalid),
-        ("wrong ordinal", vec![Piece::Open { ordinal: 1, bytes: 5, digest_only: false }], Reason::StreamInvalid),
+        ("wrong ordinal", vec![Chunk::Open { ordinal: 1, bytes: 5, digest_only: false }], Reason::StreamInvalid),
         ("nothing", vec![open(0), end(0)], Reason::ImageEmpty),
         ("too much, unannounced", vec![open(0), data(16 << 40, 1)], Reason::SizeInvalid),
         ("a late size that is too large", vec![open(0), data(0, 100), end(u64::MAX)], Reason::SizeInvalid),
@@ -242,14 +242,14 @@ async fn invalid_stream_is_refused_and_cleaned_up() {
         ("past the end", vec![open(100), data(95, 10)], Reason::StreamInvalid),
         ("wrapping", vec![open(100), data(u64::MAX, 10)], Reason::StreamInvalid),
         ("empty data", vec![open(100), data(0, 0)], Reason::StreamInvalid),
-        ("a hole past the end", vec![open(100), Piece::Hole { offset: 1, length: u64::MAX }], Reason::StreamInvalid),
+        ("a hole past the end", vec![open(100), Chunk::Hole { offset: 1, length: u64::MAX }], Reason::StreamInvalid),
         ("too large a piece", vec![open(4 << 20), data(0, (1 << 20) + 1)], Reason::StreamInvalid),
         ("another size", vec![open(100), data(0, 100), end(99)], Reason::StreamInvalid),
         ("another hash", vec![open(100), data(0, 100), end(100)], Reason::HashMismatch),
         ("two beginnings", vec![open(100), open(100)], Reason::StreamInvalid),
     ];
-    for (what, pieces, code) in cases {
-        let refused = refusal(import(&domain, VolumeFormat::Raw, pieces).await);
+    for (what, chunks, code) in cases {
+        let refused = refusal(import(&domain, VolumeFormat::Raw, chunks).await);
         assert_eq!(refused.code, code, "{what}: {refused}");
         assert_eq!(std::fs::read_dir(images(&domain)).expect("a directory").count(), 0, "{what}");
     }
@@ -265,8 +265,8 @@ async fn stream_of_unknown_size_gives_the_same_volume() {
         let mut bytes = vec![0; size];
         bytes[..size.div_ceil(3)].fill(7);
         bytes[size - 1] |= u8::from(has_tail);
-        let mut sent = pieces(&bytes);
-        sent[0] = Piece::Open { ordinal: 0, bytes: 0, digest_only: false };
+        let mut sent = chunks(&bytes);
+        sent[0] = Chunk::Open { ordinal: 0, bytes: 0, digest_only: false };
         let placement = placement(&domain, number, VolumeFormat::Raw, None);
         let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
         let volume = placed(import_order(order, sent).await).volumes.remove(0);
@@ -285,7 +285,7 @@ async fn stream_size_mismatch_is_refused_before_writing() {
         let mut placement = placement(&domain, 1, VolumeFormat::Raw, None);
         placement.volumes[0].file_bytes = agreed;
         let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
-        let refused = refusal(import_order(order, pieces(&odd_disk())).await);
+        let refused = refusal(import_order(order, chunks(&odd_disk())).await);
         assert_eq!(refused.code, Reason::SizeMismatch, "{refused}");
         assert!(refused.message.contains(&agreed.to_string()) && refused.message.contains("7000123"), "{refused}");
         assert_eq!(std::fs::read_dir(images(&domain)).expect("a directory").count(), 0);
@@ -293,7 +293,7 @@ async fn stream_size_mismatch_is_refused_before_writing() {
     let mut placement = placement(&domain, 1, VolumeFormat::Raw, None);
     placement.volumes[0].file_bytes = 7_000_123;
     let order = Order::BuildPlacement(BuildPlacement { placement, source: Source::Import, resume: None });
-    placed(import_order(order, pieces(&odd_disk())).await);
+    placed(import_order(order, chunks(&odd_disk())).await);
 }
 
 /// Sends the first 2 MiB of a terabyte image and waits. The refusal must arrive without more data.
@@ -327,14 +327,14 @@ async fn qcow2_header_is_validated_as_soon_as_it_arrives() {
         (noise(2 << 20, 9), Reason::Qcow2Invalid, "qcow2"),
     ];
     for (head, code, expected_text) in cases {
-        let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
+        let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let mut context = OrderContext::silent();
         context.incoming = Some(receiver);
         let running = tokio::spawn(run(build(&domain, 1, VolumeFormat::Qcow2, Source::Import), context));
-        sender.send(Piece::Open { ordinal: 0, bytes: 1 << 40, digest_only: false }).await.expect("it is taken");
+        sender.send(Chunk::Open { ordinal: 0, bytes: 1 << 40, digest_only: false }).await.expect("it is taken");
         for (index, part) in head.chunks(1 << 19).enumerate() {
             let offset = (index as u64) << 19;
-            sender.send(Piece::Data { offset, bytes: Bytes::copy_from_slice(part) }).await.expect("it is taken");
+            sender.send(Chunk::Data { offset, bytes: Bytes::copy_from_slice(part) }).await.expect("it is taken");
         }
         let refused = refusal(running.await.expect("it ends"));
         assert_eq!(refused.code, code, "{refused}");
@@ -342,18 +342,18 @@ async fn qcow2_header_is_validated_as_soon_as_it_arrives() {
         drop(sender);
     }
     // A valid image continues past its header.
-    let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
+    let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let mut context = OrderContext::silent();
     context.incoming = Some(receiver);
     let running = tokio::spawn(run(build(&domain, 1, VolumeFormat::Qcow2, Source::Import), context));
-    sender.send(Piece::Open { ordinal: 0, bytes: 1 << 40, digest_only: false }).await.expect("it is taken");
+    sender.send(Chunk::Open { ordinal: 0, bytes: 1 << 40, digest_only: false }).await.expect("it is taken");
     for (index, part) in header(&[]).chunks(1 << 19).enumerate() {
         let offset = (index as u64) << 19;
-        sender.send(Piece::Data { offset, bytes: Bytes::copy_from_slice(part) }).await.expect("it is taken");
+        sender.send(Chunk::Data { offset, bytes: Bytes::copy_from_slice(part) }).await.expect("it is taken");
     }
-    for offset in 4..4 + 2 * PIECES_IN_FLIGHT as u64 {
-        let piece = Piece::Data { offset: offset << 19, bytes: Bytes::from_static(b"data") };
-        sender.send(piece).await.expect("it is taken");
+    for offset in 4..4 + 2 * CHUNKS_IN_FLIGHT as u64 {
+        let chunk = Chunk::Data { offset: offset << 19, bytes: Bytes::from_static(b"data") };
+        sender.send(chunk).await.expect("it is taken");
     }
     drop(sender);
     assert!(matches!(running.await.expect("it ends"), Outcome::Failed(_)));
@@ -365,13 +365,13 @@ async fn sender_disconnect_fails_the_attempt_and_a_retry_succeeds() {
     let domain = new_domain(directory.path(), 1).await;
     let disk = odd_disk();
     for kept in [0, 1, 5] {
-        let mut cut = pieces(&disk);
+        let mut cut = chunks(&disk);
         cut.truncate(kept);
         let outcome = import(&domain, VolumeFormat::Raw, cut).await;
         assert!(matches!(outcome, Outcome::Failed(_)), "{kept}: {outcome:?}");
         assert!(!placement_path(&domain, 1).exists());
     }
-    placed(import(&domain, VolumeFormat::Raw, pieces(&disk)).await);
+    placed(import(&domain, VolumeFormat::Raw, chunks(&disk)).await);
 }
 
 #[tokio::test]
@@ -394,12 +394,12 @@ async fn imported_qcow2_is_validated_before_publishing() {
         (backed, Reason::Qcow2BackingFile),
     ];
     for (bytes, code) in cases {
-        let refused = refusal(import(&domain, VolumeFormat::Qcow2, pieces(&bytes)).await);
+        let refused = refusal(import(&domain, VolumeFormat::Qcow2, chunks(&bytes)).await);
         assert_eq!(refused.code, code, "{refused}");
         assert!(!refused.hint.is_empty());
         assert_eq!(std::fs::read_dir(images(&domain)).expect("a directory").count(), 0);
     }
-    let report = placed(import(&domain, VolumeFormat::Qcow2, pieces(&good)).await);
+    let report = placed(import(&domain, VolumeFormat::Qcow2, chunks(&good)).await);
     assert!(std::fs::read(volume(&domain, 1)).expect("the volume") == good, "the file's bytes changed");
     let facts = report.volumes[0].qcow2.as_ref().expect("facts");
     assert_eq!((facts.compression.as_str(), facts.leaked_clusters), ("zstd", 0));

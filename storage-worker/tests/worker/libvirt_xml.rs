@@ -192,8 +192,8 @@ fn damaged_templates_are_refused_or_filled_correctly() {
         let mut input = seeds[random.random_range(0..seeds.len())].clone();
         let cuts: Vec<_> = (0..input.len()).filter(|at| b"< ".contains(&input[*at])).collect();
         let [from, to, at] = [(); 3].map(|()| random.random_range(0..cuts.len() - 4));
-        let piece = input[cuts[from]..cuts[from + to % 4]].to_vec();
-        input.splice(cuts[at]..cuts[at + random.random_range(0..2)], piece);
+        let chunk = input[cuts[from]..cuts[from + to % 4]].to_vec();
+        input.splice(cuts[at]..cuts[at + random.random_range(0..2)], chunk);
         accepted += usize::from(vm_xml::run(&input));
     }
     assert!(accepted > 200, "only {accepted} inputs reached the end");

@@ -108,9 +108,9 @@ fn large_upload(bytes: &[u8], token: Token) -> Vec<v1::UploadRequest> {
         blake3: blake3::hash(bytes).as_bytes().to_vec().into(),
         ..Default::default()
     };
-    let pieces = (0..bytes.len()).step_by(MIB).map(|offset| data(bytes, offset, MIB));
+    let chunks = (0..bytes.len()).step_by(MIB).map(|offset| data(bytes, offset, MIB));
     let end = message(upload_request::Message::End(end));
-    std::iter::once(open(bytes, token)).chain(pieces).chain(std::iter::once(end)).collect()
+    std::iter::once(open(bytes, token)).chain(chunks).chain(std::iter::once(end)).collect()
 }
 
 /// Uploads the content into a domain; returns the attempt's token and the volume as it is.
@@ -161,9 +161,9 @@ async fn download(setup: &Setup, worker: &Worker, token: Token) -> Result<Vec<u8
     while let Some(message) = stream.message().await? {
         match message.message.expect("every message says something") {
             download_response::Message::Open(open) => bytes.resize(open.file_size as usize, 0),
-            download_response::Message::Piece(piece) => {
-                let at = piece.offset as usize;
-                bytes[at..at + piece.data.len()].copy_from_slice(&piece.data);
+            download_response::Message::Piece(chunk) => {
+                let at = chunk.offset as usize;
+                bytes[at..at + chunk.data.len()].copy_from_slice(&chunk.data);
             }
             download_response::Message::End(last) => end = Some(last),
         }
@@ -460,7 +460,7 @@ fn endless_backed_image(token: Token) -> impl tokio_stream::Stream<Item = v1::Up
         file_size: 1 << 40,
         allocated_bytes: 0,
     });
-    let pieces = (0..1_usize << 20).map(|n| {
+    let chunks = (0..1_usize << 20).map(|n| {
         let mut data = vec![0; MIB];
         if n == 0 {
             data[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
@@ -470,7 +470,7 @@ fn endless_backed_image(token: Token) -> impl tokio_stream::Stream<Item = v1::Up
         }
         upload_request::Message::Piece(v1::Piece { offset: (n * MIB) as u64, data: data.into(), hole_bytes: 0 })
     });
-    tokio_stream::iter(std::iter::once(open).chain(pieces).map(message))
+    tokio_stream::iter(std::iter::once(open).chain(chunks).map(message))
 }
 
 #[tokio::test]

@@ -218,11 +218,11 @@ async fn unkillable_processes_are_limited() {
 
 /// An endless upload.
 fn endless(open: v1::TransferOpen) -> impl tokio_stream::Stream<Item = v1::UploadRequest> + Send + 'static {
-    let pieces = (0..1 << 20).map(|n: u64| {
-        let piece = v1::Piece { offset: n << 19, data: Bytes::from(vec![7; 1 << 19]), hole_bytes: 0 };
-        upload_request::Message::Piece(piece)
+    let chunks = (0..1 << 20).map(|n: u64| {
+        let chunk = v1::Piece { offset: n << 19, data: Bytes::from(vec![7; 1 << 19]), hole_bytes: 0 };
+        upload_request::Message::Piece(chunk)
     });
-    let messages = std::iter::once(upload_request::Message::Open(open)).chain(pieces);
+    let messages = std::iter::once(upload_request::Message::Open(open)).chain(chunks);
     tokio_stream::iter(messages.map(|message| v1::UploadRequest { message: Some(message) }))
 }
 

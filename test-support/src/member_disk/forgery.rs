@@ -16,7 +16,7 @@ impl SimulatedDisk {
         let key = [b"l".as_slice(), &index.to_be_bytes(), &[0, 0]].concat();
         let Some(mut value) = self.log_value(&key) else { return false };
         let Some((value_checksum, body)) = value.split_first_chunk_mut() else { return false };
-        // The number of pieces, the frame's version and its kind.
+        // The number of chunks, the frame's version and its kind.
         let [1, 0, _, NORMAL, frame @ ..] = &mut *body else { return false };
         let Some((frame_checksum, rest)) = frame.split_first_chunk_mut() else { return false };
         change(&mut rest[LOG_IDS_BYTES..]);

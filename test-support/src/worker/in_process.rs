@@ -166,7 +166,7 @@ impl OrderRunner for FaultyRunner {
             tokio::select! {
                 outcome = &mut running => outcome,
                 () = killed.cancelled() => {
-                    // A thread cannot be killed; it sees the flag between two pieces.
+                    // A thread cannot be killed; it sees the flag between two chunks.
                     cancel.set();
                     running.await
                 }

@@ -38,9 +38,9 @@ const MARK: u32 = 7;
 /// The one-way delay.
 const LATE_MS: Range<u64> = 50..250;
 
-const PIECE: usize = 64 << 10;
+const CHUNK: usize = 64 << 10;
 
-/// The maximum number of buffered pieces per connection, beyond which the sender blocks.
+/// The maximum number of buffered chunks per connection, beyond which the sender blocks.
 const ON_THEIR_WAY: usize = 1_024;
 
 const AGAIN_AFTER: Duration = Duration::from_millis(20);
@@ -167,7 +167,7 @@ async fn pass_on(caller: TcpStream, passed: Arc<AtomicU64>) -> std::io::Result<(
     Ok(())
 }
 
-/// Forwards each piece after a random delay, in order.
+/// Forwards each chunk after a random delay, in order.
 async fn later(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
@@ -176,19 +176,19 @@ async fn later(
     let (sender, mut on_their_way) = tokio::sync::mpsc::channel::<(Instant, Vec<u8>)>(ON_THEIR_WAY);
     let reading = async move {
         loop {
-            let mut piece = vec![0; PIECE];
-            let length = from.read(&mut piece).await?;
-            piece.truncate(length);
+            let mut chunk = vec![0; CHUNK];
+            let length = from.read(&mut chunk).await?;
+            chunk.truncate(length);
             let due = Instant::now() + Duration::from_millis(rand::random_range(LATE_MS));
-            if length == 0 || sender.send((due, piece)).await.is_err() {
+            if length == 0 || sender.send((due, chunk)).await.is_err() {
                 return Ok(());
             }
         }
     };
     let writing = async {
-        while let Some((due, piece)) = on_their_way.recv().await {
+        while let Some((due, chunk)) = on_their_way.recv().await {
             tokio::time::sleep_until(due).await;
-            to.write_all(&piece).await?;
+            to.write_all(&chunk).await?;
             passed.fetch_add(1, Ordering::Relaxed);
         }
         to.shutdown().await
@@ -203,8 +203,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delayed_data_arrives_complete_and_in_order() {
-        let (mut near, from) = tokio::io::duplex(PIECE);
-        let (to, mut far) = tokio::io::duplex(PIECE);
+        let (mut near, from) = tokio::io::duplex(CHUNK);
+        let (to, mut far) = tokio::io::duplex(CHUNK);
         let passed = Arc::new(AtomicU64::new(0));
         let counted = passed.clone();
         tokio::spawn(async move { later(from, to, &counted).await });

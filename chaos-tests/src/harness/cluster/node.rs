@@ -69,10 +69,10 @@ impl Node {
     pub fn fill_disk(&self) -> Result<()> {
         let filler = File::options().create(true).append(true).open(self.filler())?;
         let mut end = filler.metadata()?.len();
-        for piece in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {
+        for chunk in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {
             loop {
-                match rustix::fs::fallocate(&filler, FallocateFlags::empty(), end, piece) {
-                    Ok(()) => end += piece,
+                match rustix::fs::fallocate(&filler, FallocateFlags::empty(), end, chunk) {
+                    Ok(()) => end += chunk,
                     Err(rustix::io::Errno::NOSPC) => break,
                     Err(rustix::io::Errno::INTR) => {}
                     Err(error) => return Err(error.into()),

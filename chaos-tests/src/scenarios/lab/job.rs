@@ -9,13 +9,13 @@ use anyhow::Result;
 use anyhow::ensure;
 use serde_json::Value;
 
-/// Jobs work in pieces of up to 4 MiB, so this leaves work after the first piece.
+/// Jobs work in chunks of up to 4 MiB, so this leaves work after the first chunk.
 const DATA_MIB: u64 = 8;
 
-/// A job's first piece starts at once, and the last one 16 s later, which is enough time to lower the rate.
+/// A job's first chunk starts at once, and the last one 16 s later, which is enough time to lower the rate.
 const START_RATE: &str = "256K";
 
-/// At this rate, a piece takes longer than any deadline of the lab.
+/// At this rate, a chunk takes longer than any deadline of the lab.
 const HOLD_RATE: &str = "1K";
 
 #[derive(Clone, Debug)]

@@ -59,7 +59,7 @@ impl Summary {
         self.counts.repeated += counts.repeated;
         self.counts.compared += counts.compared;
         self.counts.ordered += counts.ordered;
-        self.counts.pieces += counts.pieces;
+        self.counts.chunks += counts.chunks;
         self.counts.undecided += counts.undecided;
         self.violations.extend(campaign.violations());
     }
@@ -70,7 +70,7 @@ impl Summary {
 
     /// Whether the checkers reached a verdict often enough for a pass.
     pub fn is_decided(&self) -> bool {
-        checkers::is_decided(self.counts.undecided, self.counts.pieces)
+        checkers::is_decided(self.counts.undecided, self.counts.chunks)
     }
 
     fn broken(&self, guarantees: &[Guarantee]) -> usize {

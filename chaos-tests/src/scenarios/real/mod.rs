@@ -86,7 +86,7 @@ impl Real {
         let counts = testbed.history.record().counts;
         let violations = testbed.history.violations();
         let unseen = self.faults.iter().find(|fault| !shown.contains_key(fault));
-        let is_decided = checkers::is_decided(counts.undecided, counts.pieces);
+        let is_decided = checkers::is_decided(counts.undecided, counts.chunks);
         let verdict = match (violations.is_empty(), unseen) {
             (false, _) => "BROKEN".to_owned(),
             (true, Some(fault)) => format!("INCONCLUSIVE (the fault \"{fault}\" never affected a move)"),

@@ -21,11 +21,11 @@ pub const NAME: &str = "moved";
 /// The history's process name for moves.
 const MOVER: &str = "mover";
 
-/// Content is generated and compared in pieces of this size. Every fourth piece is a hole.
-const PIECE: usize = 1 << 20;
-const PIECES: u64 = 384;
+/// Content is generated and compared in chunks of this size. Every fourth chunk is a hole.
+const CHUNK: usize = 1 << 20;
+const CHUNKS: u64 = 384;
 
-pub const BYTES: u64 = PIECES * PIECE as u64;
+pub const BYTES: u64 = CHUNKS * CHUNK as u64;
 
 const MADE_WITHIN: Duration = Duration::from_secs(60);
 
@@ -55,18 +55,18 @@ impl MovedDisk {
         Ok(disk)
     }
 
-    fn piece(&self, number: u64) -> Vec<u8> {
-        let mut piece = vec![0; PIECE];
+    fn chunk(&self, number: u64) -> Vec<u8> {
+        let mut chunk = vec![0; CHUNK];
         if number % 4 != 3 {
-            StdRng::seed_from_u64(self.seed ^ number).fill(piece.as_mut_slice());
+            StdRng::seed_from_u64(self.seed ^ number).fill(chunk.as_mut_slice());
         }
-        piece
+        chunk
     }
 
     fn write(&self, path: &PathBuf) -> std::io::Result<()> {
         let file = File::options().write(true).open(path)?;
-        for number in (0..PIECES).filter(|number| number % 4 != 3) {
-            file.write_all_at(&self.piece(number), number * PIECE as u64)?;
+        for number in (0..CHUNKS).filter(|number| number % 4 != 3) {
+            file.write_all_at(&self.chunk(number), number * CHUNK as u64)?;
         }
         file.sync_all()
     }
@@ -109,10 +109,10 @@ impl MovedDisk {
         if length != BYTES {
             return Err(format!("{} has {length} bytes instead of {BYTES}", path.display()));
         }
-        let mut found = vec![0; PIECE];
-        for number in 0..PIECES {
-            file.read_exact_at(&mut found, number * PIECE as u64).map_err(with_path)?;
-            if found != self.piece(number) {
+        let mut found = vec![0; CHUNK];
+        for number in 0..CHUNKS {
+            file.read_exact_at(&mut found, number * CHUNK as u64).map_err(with_path)?;
+            if found != self.chunk(number) {
                 return Err(format!("{} differs in MiB {number}", path.display()));
             }
         }

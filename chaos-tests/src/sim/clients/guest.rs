@@ -14,10 +14,10 @@ use sdm_test_support::worker::SimulatedStorage;
 use std::collections::BTreeSet;
 
 /// How many ranges each guest writes. The rest of the disk stays sparse.
-const PIECES: usize = 3;
+const CHUNKS: usize = 3;
 
 /// Deliberately not a multiple of the block size.
-const PIECE: usize = 5_000;
+const CHUNK: usize = 5_000;
 const CLUSTER: usize = 64 << 10;
 
 /// The last byte of a qcow2 header's incompatible features. Its lowest bit is the dirty bit.
@@ -35,21 +35,21 @@ struct Written {
 
 impl Written {
     /// The offset and data of each write.
-    fn pieces(self) -> Vec<(usize, Vec<u8>)> {
+    fn chunks(self) -> Vec<(usize, Vec<u8>)> {
         let mut random = StdRng::seed_from_u64(self.seed);
-        let last = usize::try_from(self.bytes).unwrap_or_default().saturating_sub(PIECE);
-        let piece = |_| {
-            let mut bytes = vec![0; PIECE];
+        let last = usize::try_from(self.bytes).unwrap_or_default().saturating_sub(CHUNK);
+        let chunk = |_| {
+            let mut bytes = vec![0; CHUNK];
             random.fill(bytes.as_mut_slice());
             let at = random.random_range(0..=last);
             if self.erases { (at - at % CLUSTER, vec![0; CLUSTER]) } else { (at, bytes) }
         };
         // A later write may overwrite an earlier one.
-        (0..PIECES).map(piece).collect()
+        (0..CHUNKS).map(chunk).collect()
     }
 
     fn apply_to(self, image: &mut [u8]) {
-        for (at, bytes) in self.pieces() {
+        for (at, bytes) in self.chunks() {
             if let Some(place) = image.get_mut(at..at + bytes.len()) {
                 place.copy_from_slice(&bytes);
             }
@@ -111,7 +111,7 @@ impl Content {
         let written = Written { seed, bytes: leaf.virtual_size, erases };
         let file = image::open(files, leaf, OpenHow::CHANGE_VOLUME).await?;
         if leaf.format == "raw" {
-            for (at, bytes) in written.pieces() {
+            for (at, bytes) in written.chunks() {
                 file.write_at(&bytes, at as u64)?;
             }
         } else {
@@ -120,7 +120,7 @@ impl Content {
             let mut layer = Layer::of(&file, beneath.last().map_or("", image::file_name))?;
             let cluster = layer.cluster;
             let touched = |(at, bytes): (usize, Vec<u8>)| at / cluster..=(at + bytes.len() - 1) / cluster;
-            for number in written.pieces().into_iter().flat_map(touched).collect::<BTreeSet<usize>>() {
+            for number in written.chunks().into_iter().flat_map(touched).collect::<BTreeSet<usize>>() {
                 let end = seen.len().min((number + 1) * cluster);
                 layer.put(number, &seen[number * cluster..end])?;
             }
@@ -197,7 +197,7 @@ mod tests {
         second.compare(&files, &chain).await.unwrap();
         first.compare(&files, &chain[..1]).await.unwrap();
         assert!(first.compare(&files, &chain).await.is_err(), "what was written later is not there");
-        let (at, bytes) = second.written[2].pieces().pop().unwrap();
+        let (at, bytes) = second.written[2].chunks().pop().unwrap();
         raw.write_at(&[!bytes[0]], at as u64).unwrap();
         second.compare(&files, &chain).await.unwrap();
         assert!(first.compare(&files, &chain[..1]).await.unwrap_err().contains("is not what a guest wrote"));

@@ -180,16 +180,16 @@ impl<'f> Layer<'f> {
         if self.tables.len() * in_table * self.cluster < seen.len() {
             return Err("its L1 table is too short".to_owned());
         }
-        for (pieces, table) in seen.chunks_mut(self.cluster * in_table).zip(&self.tables) {
+        for (chunks, table) in seen.chunks_mut(self.cluster * in_table).zip(&self.tables) {
             if table & OFFSET == 0 {
                 continue;
             }
             let clusters = entries(self.file, table & OFFSET, in_table)?;
-            for (piece, entry) in pieces.chunks_mut(self.cluster).zip(clusters) {
+            for (chunk, entry) in chunks.chunks_mut(self.cluster).zip(clusters) {
                 match entry {
                     entry if entry & COMPRESSED != 0 => return Err("a compressed cluster".to_owned()),
-                    entry if entry & ZEROS != 0 => piece.fill(0),
-                    entry if entry & OFFSET != 0 => self.file.read(piece, entry & OFFSET)?,
+                    entry if entry & ZEROS != 0 => chunk.fill(0),
+                    entry if entry & OFFSET != 0 => self.file.read(chunk, entry & OFFSET)?,
                     _ => {}
                 }
             }

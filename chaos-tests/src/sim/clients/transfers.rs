@@ -73,12 +73,12 @@ pub async fn upload(worker: Link, transfer: v1::Transfer, image: &[u8], size_unk
     let announced = if size_unknown { 0 } else { file_size };
     let open = Message::Open(v1::TransferOpen { ticket, token, file_size: announced, ..Default::default() });
     let blocks = (0..).step_by(BLOCK_BYTES).zip(image.chunks(BLOCK_BYTES));
-    let pieces = blocks
+    let chunks = blocks
         .filter(|(_, block)| block.iter().any(|byte| *byte != 0))
         .map(|(offset, block)| Message::Piece(v1::Piece { offset, data: block.to_vec().into(), hole_bytes: 0 }));
     let blake3 = blake3::hash(image).as_bytes().to_vec().into();
     let end = Message::End(v1::TransferEnd { file_size, blake3, ..Default::default() });
-    let messages = [open].into_iter().chain(pieces).chain([end]);
+    let messages = [open].into_iter().chain(chunks).chain([end]);
     let requests: Vec<_> = messages.map(|message| v1::UploadRequest { message: Some(message) }).collect();
     _ = transfers(worker).upload(futures_util::stream::iter(requests)).await;
 }
@@ -91,8 +91,8 @@ pub async fn download(worker: Link, transfer: v1::Transfer) -> Option<Vec<u8>> {
     loop {
         match stream.message().await.ok()??.message? {
             download_response::Message::Open(open) => image.resize(open.file_size as usize, 0),
-            download_response::Message::Piece(piece) => {
-                image[piece.offset as usize..][..piece.data.len()].copy_from_slice(&piece.data);
+            download_response::Message::Piece(chunk) => {
+                image[chunk.offset as usize..][..chunk.data.len()].copy_from_slice(&chunk.data);
             }
             download_response::Message::End(_) => return Some(image),
         }

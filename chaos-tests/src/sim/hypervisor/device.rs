@@ -44,7 +44,7 @@ pub struct Device {
 }
 
 /// The aligned range of a LUN that contains some of a call's bytes.
-struct Piece {
+struct Chunk {
     lun: Arc<dyn Lun>,
     offset: u64,
     blocks: Vec<u8>,
@@ -90,9 +90,9 @@ impl Device {
     }
 
     /// Reads the blocks of this range that lie before the device's end.
-    fn pieces(&self, at: u64, length: usize) -> Result<Vec<Piece>, GuestError> {
+    fn chunks(&self, at: u64, length: usize) -> Result<Vec<Chunk>, GuestError> {
         let (table, end) = (self.table.borrow(), at + length as u64);
-        let (mut pieces, mut start) = (Vec::new(), 0);
+        let (mut chunks, mut start) = (Vec::new(), 0);
         for segment in &table.segments {
             let (from, to) = (at.max(start), end.min(start + segment.bytes));
             if from < to {
@@ -102,14 +102,14 @@ impl Device {
                 let mut blocks = vec![0; (skipped + length).next_multiple_of(DIRECT_ALIGNMENT)];
                 lun.read_at(&mut blocks, offset)?;
                 let in_call = (from - at) as usize..(to - at) as usize;
-                pieces.push(Piece { lun, offset, blocks, in_blocks: skipped..skipped + length, in_call });
+                chunks.push(Chunk { lun, offset, blocks, in_blocks: skipped..skipped + length, in_call });
             }
             start += segment.bytes;
         }
         if at.max(start) < end.min(start + table.error_bytes) {
             return Err(self.fail(DeviceError::ErrorSegment));
         }
-        Ok(pieces)
+        Ok(chunks)
     }
 
     pub fn flush(&self) -> Result<(), GuestError> {
@@ -123,8 +123,8 @@ impl ImageFile for Device {
     /// Like QEMU, it reads zeros beyond the end.
     fn read(&self, to: &mut [u8], offset: u64) -> Result<(), GuestError> {
         to.fill(0);
-        for piece in self.pieces(offset, to.len())? {
-            to[piece.in_call].copy_from_slice(&piece.blocks[piece.in_blocks]);
+        for chunk in self.chunks(offset, to.len())? {
+            to[chunk.in_call].copy_from_slice(&chunk.blocks[chunk.in_blocks]);
         }
         Ok(())
     }
@@ -139,7 +139,7 @@ impl ImageFile for Device {
         if end > self.bytes() {
             return Err(self.fail(DeviceError::NoSpace));
         }
-        for Piece { lun, offset, mut blocks, in_blocks, in_call } in self.pieces(offset, bytes.len())? {
+        for Chunk { lun, offset, mut blocks, in_blocks, in_call } in self.chunks(offset, bytes.len())? {
             blocks[in_blocks].copy_from_slice(&bytes[in_call]);
             self.shared.storage.lun_writes.write_now(lun, blocks, offset, &self.label)?;
         }

@@ -24,8 +24,8 @@ use std::time::Duration;
 /// One copy in this many is killed, including resumed ones.
 const KILLED_ONE_OF: u32 = 2;
 
-/// The apparent duration of each piece of such a copy, so that a checkpoint follows every piece.
-const PIECE_MS: u64 = 60_000;
+/// The apparent duration of each chunk of such a copy, so that a checkpoint follows every chunk.
+const CHUNK_MS: u64 = 60_000;
 
 /// The longest delay between a checkpoint and the kill. After a short one the supervisor has not seen the checkpoint.
 const DEATH_AFTER_MS: u64 = 600;
@@ -106,7 +106,7 @@ impl KillingRunner {
         let dead = CancelFlag::new();
         let (killed, tell, dies) = (context.cancel.clone(), context.checkpoint.clone(), dead.clone());
         let clock = AtomicU64::new(0);
-        context.now_ms = Arc::new(move || clock.fetch_add(PIECE_MS, Ordering::Relaxed));
+        context.now_ms = Arc::new(move || clock.fetch_add(CHUNK_MS, Ordering::Relaxed));
         context.checkpoint = Arc::new(move |checkpoint| {
             if !dies.is_set() {
                 tell(checkpoint);

@@ -160,11 +160,11 @@ pub(super) fn hint(text: &str) -> Markup {
         None => html! { (clause) },
     };
     html! {
-        @for (at, piece) in text.split('`').enumerate() {
+        @for (at, chunk) in text.split('`').enumerate() {
             @if at % 2 == 1 {
-                (command(piece))
+                (command(chunk))
             } @else {
-                @for (at, text) in piece.split("; ").enumerate() { @if at > 0 { "; " } (clause(text)) }
+                @for (at, text) in chunk.split("; ").enumerate() { @if at > 0 { "; " } (clause(text)) }
             }
         }
     }

@@ -8,7 +8,7 @@ use crate::request::stale;
 use crate::services::Context;
 use crate::services::backup::reconcile::Reconciliation;
 use bytes::Bytes;
-use sdm_proto::limits::PIECE_BYTES;
+use sdm_proto::limits::CHUNK_BYTES;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -37,8 +37,8 @@ pub(in crate::services) const BACKUPS_MAX: usize = 2;
 /// How long a release waits for workers to reach the adopted domains. Workers probe their domains every two seconds.
 const REACHED_WITHIN: Duration = Duration::from_secs(6);
 
-/// Backup pieces buffered for a slow client.
-const PIECES_WAITING_MAX: usize = 4;
+/// Backup chunks buffered for a slow client.
+const CHUNKS_WAITING_MAX: usize = 4;
 
 /// Domain reports buffered for a slow client.
 const READINGS_WAITING_MAX: usize = 16;
@@ -61,10 +61,10 @@ pub(crate) async fn create_backup(
     };
     let survivor = survivor.transpose().map_err(|error| interrupted(&error))?;
     let member = core.member_name().to_string();
-    let (pieces, stream) = mpsc::channel(PIECES_WAITING_MAX);
+    let (chunks, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
     tokio::task::spawn_blocking(move || match survivor.map(Survivor::into_view) {
-        Some((view, unconfirmed)) => send(&view, BackupFacts::now(member, Some(unconfirmed)), &pieces, slot),
-        None => send(&view, BackupFacts::now(member, None), &pieces, slot),
+        Some((view, unconfirmed)) => send(&view, BackupFacts::now(member, Some(unconfirmed)), &chunks, slot),
+        None => send(&view, BackupFacts::now(member, None), &chunks, slot),
     });
     Ok(ReceiverStream::new(stream))
 }
@@ -108,9 +108,9 @@ fn interrupted(error: &io::Error) -> Refusal {
 
 type Outgoing = Result<v1::CreateBackupResponse, Status>;
 
-fn send(view: &StateView, facts: BackupFacts, pieces: &mpsc::Sender<Outgoing>, _slot: OwnedSemaphorePermit) {
+fn send(view: &StateView, facts: BackupFacts, chunks: &mpsc::Sender<Outgoing>, _slot: OwnedSemaphorePermit) {
     let member = facts.member.clone();
-    let out = Pieces { to: pieces.clone(), waiting: Vec::with_capacity(PIECE_BYTES) };
+    let out = Chunks { to: chunks.clone(), waiting: Vec::with_capacity(CHUNK_BYTES) };
     let last = match write_backup(view, facts, Box::new(out)) {
         Ok(written) => {
             tracing::info!(index = written.header.index, bytes = written.bytes, "sent a backup");
@@ -122,7 +122,7 @@ fn send(view: &StateView, facts: BackupFacts, pieces: &mpsc::Sender<Outgoing>, _
         }
     };
     // The client may have disconnected. Without the end message it treats the backup as incomplete.
-    let _ = pieces.blocking_send(last);
+    let _ = chunks.blocking_send(last);
 }
 
 fn end(written: WrittenBackup, member: String) -> v1::BackupEnd {
@@ -140,17 +140,17 @@ fn end(written: WrittenBackup, member: String) -> v1::BackupEnd {
     }
 }
 
-/// Sends the appended bytes in pieces, and blocks while the client is slow.
+/// Sends the appended bytes in chunks, and blocks while the client is slow.
 #[derive(Debug)]
-struct Pieces {
+struct Chunks {
     to: mpsc::Sender<Outgoing>,
     waiting: Vec<u8>,
 }
 
-impl FileWriter for Pieces {
+impl FileWriter for Chunks {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.waiting.extend_from_slice(bytes);
-        if self.waiting.len() >= PIECE_BYTES { self.flush() } else { Ok(()) }
+        if self.waiting.len() >= CHUNK_BYTES { self.flush() } else { Ok(()) }
     }
 
     fn sync(&mut self) -> io::Result<()> {
@@ -158,13 +158,13 @@ impl FileWriter for Pieces {
     }
 }
 
-impl Pieces {
+impl Chunks {
     fn flush(&mut self) -> io::Result<()> {
         if self.waiting.is_empty() {
             return Ok(());
         }
-        let piece = std::mem::replace(&mut self.waiting, Vec::with_capacity(PIECE_BYTES));
-        let message = v1::CreateBackupResponse { message: Some(Message::Piece(piece.into())) };
+        let chunk = std::mem::replace(&mut self.waiting, Vec::with_capacity(CHUNK_BYTES));
+        let message = v1::CreateBackupResponse { message: Some(Message::Piece(chunk.into())) };
         self.to
             .blocking_send(Ok(message))
             .map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the client disconnected"))

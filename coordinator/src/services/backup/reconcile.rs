@@ -304,8 +304,8 @@ impl Reconciliation {
         if let Some(layout) = differences.layout.clone() {
             self.propose(Reconcile::Layout { domain: domain.id, layout }).await?;
         }
-        let pieces = differences.unmapped.iter().flat_map(records::pieces);
-        for placements in batches(pieces, records::ENTRY_WEIGHT_MAX, records::weight) {
+        let chunks = differences.unmapped.iter().flat_map(records::chunks);
+        for placements in batches(chunks, records::ENTRY_WEIGHT_MAX, records::weight) {
             self.propose(Reconcile::Maps { domain: domain.id, placements }).await?;
         }
         Ok(())

@@ -34,7 +34,7 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::Adoption;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
-use sdm_state::tables::txn::domain_spec::MorePieces;
+use sdm_state::tables::txn::domain_spec::MoreSections;
 use sdm_state::tables::workers::Worker;
 
 /// The most locks, and the most attachments, that a maintenance response lists.
@@ -208,7 +208,7 @@ pub(super) fn attached(
     from_pool: Option<PoolId>,
     FoundCatalog { catalog, blake3, adopts, layout, .. }: FoundCatalog,
 ) -> Result<AttachDomain, Refusal> {
-    let DomainCatalog { domain, name: old_name, mut contents, pieces, detached_at, .. } = catalog;
+    let DomainCatalog { domain, name: old_name, mut contents, sections, detached_at, .. } = catalog;
     contents.sanlock = sanlock::for_attach(request, contents.sanlock);
     if !request.rename_prefix.is_empty() {
         if adopts {
@@ -228,7 +228,11 @@ pub(super) fn attached(
         renamed: !request.rename_prefix.is_empty(),
         catalog: blake3,
         adoption: adopts.then_some(Adoption { from_pool }),
-        more: (pieces > 0 || adopts).then(|| MorePieces { pieces, detached_at, prefix: request.rename_prefix.clone() }),
+        more: (sections > 0 || adopts).then(|| MoreSections {
+            sections,
+            detached_at,
+            prefix: request.rename_prefix.clone(),
+        }),
     })
 }
 
@@ -346,8 +350,8 @@ fn empty_catalog(state: &State, id: DomainId, description: &str) -> Result<Domai
         detached_at: 0,
         name,
         contents: Default::default(),
-        piece: 0,
-        pieces: 0,
+        section: 0,
+        sections: 0,
     })
 }
 
@@ -391,9 +395,9 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
         let why = format!("a newer release wrote it, in version {}", catalog.version);
         return Err(bad(why).hint("upgrade all members of this cluster (sdm status), then retry"));
     }
-    if catalog.version == 0 || catalog.domain != id || catalog.piece != 0 {
-        let DomainCatalog { version, domain, piece, .. } = catalog;
-        return Err(bad(format!("unexpected header: version {version}, domain {domain}, piece {piece}")));
+    if catalog.version == 0 || catalog.domain != id || catalog.section != 0 {
+        let DomainCatalog { version, domain, section, .. } = catalog;
+        return Err(bad(format!("unexpected header: version {version}, domain {domain}, piece {section}")));
     }
     Ok(catalog)
 }
@@ -438,8 +442,8 @@ mod tests {
             detached_at: 7,
             name: "nfs9".parse().unwrap(),
             contents: Default::default(),
-            piece: 0,
-            pieces: 0,
+            section: 0,
+            sections: 0,
         };
         let text = serde_json::to_string(&catalog).unwrap();
         assert_eq!(parse_catalog(&sample.state, id, &page(&sample, Found::Released, &text)), Ok(catalog.clone()));

@@ -173,7 +173,7 @@ impl AuditFindings {
         let bytes = block::layout(state, domain.id).map_or(0, |layout| layout.bytes_of(records::extent_count(found)));
         let evidence = format!("{}, on space that the cluster has free", records::describe(found));
         // The next audit finds what does not fit one log entry.
-        let records = records::pieces(found).into_iter().next().map(Box::new);
+        let records = records::chunks(found).into_iter().next().map(Box::new);
         let orphan = Orphan { token: found.token, txn, bytes, evidence, records };
         let held = state.why_orphan_is_held(&orphan).map(|why| format!("; as garbage it is held, because {why}"));
         self.record(v1::AuditFinding {

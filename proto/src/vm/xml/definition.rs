@@ -22,8 +22,8 @@ pub(super) const DISK_HINT: &str = "replace the <disk> element with the output o
 /// Whether XML that libvirt wrote may have a disk under the stable paths. It accepts input of any size and shape, so
 /// that a VM without such a disk is never refused for its XML.
 pub fn mentions_sdm_disk(xml: impl AsRef<[u8]>) -> bool {
-    let pieces = || xml.as_ref().split(|byte| b"'\"".contains(byte));
-    pieces().zip(pieces().skip(1)).any(|(before, value)| {
+    let chunks = || xml.as_ref().split(|byte| b"'\"".contains(byte));
+    chunks().zip(chunks().skip(1)).any(|(before, value)| {
         (before.ends_with(b"file=") || before.ends_with(b"dev="))
             && paths::is_under_root(&String::from_utf8_lossy(value))
     })

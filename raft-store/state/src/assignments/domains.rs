@@ -63,9 +63,9 @@ impl State {
         let domain = self.root(domain)?;
         let catalog = json(&rows);
         let attempt = attempt.token.to_string();
-        Some(match rows.piece {
+        Some(match rows.section {
             0 => Order::DetachDomain(DetachDomain { domain, catalog, attempt }),
-            piece => Order::WriteCatalog(WriteCatalog { domain, piece, catalog, attempt }),
+            section => Order::WriteCatalog(WriteCatalog { domain, section, catalog, attempt }),
         })
     }
 
@@ -92,7 +92,7 @@ impl State {
         }
         let domain = self.root_at(attach.domain, attach.location());
         if txn.reads_catalog() {
-            return Some(Order::ReadCatalog(ReadCatalog { domain, piece: txn.handover()?.piece, attempt: token }));
+            return Some(Order::ReadCatalog(ReadCatalog { domain, section: txn.handover()?.section, attempt: token }));
         }
         if let Some(layout) = attach.block.clone() {
             let sanlock = if txn.preparation().is_some() { txn.enables_sanlock() } else { None };

@@ -86,7 +86,7 @@ impl State {
     }
 
     /// Checks that the rows are complete, valid and free of conflicts with the catalog. Shared volumes may have arrived
-    /// in an earlier piece of the same domain.
+    /// in an earlier section of the same domain.
     pub(crate) fn check_contents(&self, domain: DomainId, contents: &DomainContents) -> Result<(), Refusal> {
         self.find_wrong(domain, contents).map_err(|why| {
             let message = format!("the disk catalog of domain {domain} is invalid: {why}");

@@ -41,13 +41,13 @@ use sdm_proto::refusal::Refusal;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// Most disks in a detached domain. The catalog is written and read in pieces, one log entry each.
+/// Most disks in a detached domain. The catalog is written and read in sections, one log entry each.
 const DETACHED_DISKS_MAX: u64 = 100_000;
 
-/// Maximum number of catalog pieces: enough for `DETACHED_DISKS_MAX` disks with the longest chains.
-const PIECES_MAX: u32 = 100_000;
+/// Maximum number of catalog sections: enough for `DETACHED_DISKS_MAX` disks with the longest chains.
+const SECTIONS_MAX: u32 = 100_000;
 
-/// Disks checked for users in other domains before a detach begins. The rest are checked piece by piece.
+/// Disks checked for users in other domains before a detach begins. The rest are checked section by section.
 const PRECHECKED_DISKS_MAX: usize = 200;
 
 fn name_of(domain: &Name) -> (Resource, Mode) {
@@ -264,9 +264,9 @@ impl State {
         self.refuse_too_many(contents, 1)?;
         self.check_contents(*domain, contents)?;
         self.refuse_clashes(contents)?;
-        if let Some(more) = attach.more.as_ref().filter(|more| more.pieces > PIECES_MAX) {
+        if let Some(more) = attach.more.as_ref().filter(|more| more.sections > SECTIONS_MAX) {
             let message =
-                format!("the catalog of domain {domain} has {} pieces; the limit is {PIECES_MAX}", more.pieces);
+                format!("the catalog of domain {domain} has {} sections; the limit is {SECTIONS_MAX}", more.sections);
             return Err(
                 Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message).hint("the domain was not changed")
             );

@@ -1,4 +1,4 @@
-//! Divides the catalog of a domain into the pieces that a detach writes.
+//! Divides the catalog of a domain into the sections that a detach writes.
 
 use crate::feature_level::LEVEL_9;
 use crate::state::State;
@@ -13,8 +13,8 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 
-/// Approximate size limit of a piece in bytes. A piece must fit into one command and one frame to an I/O process.
-const PIECE_WEIGHT_MAX: usize = 128 << 10;
+/// Approximate size limit of a section in bytes. A section must fit into one command and one frame to an I/O process.
+const SECTION_WEIGHT_MAX: usize = 128 << 10;
 
 /// Serialized size of a disk and its placement, without names and descriptions.
 const DISK_WEIGHT: usize = 720;
@@ -69,7 +69,7 @@ impl State {
         self.meta.feature_level >= LEVEL_9
     }
 
-    /// The rows of the domain's disks from `first` on, as many as fit in one entry, and the start of the next piece. A
+    /// The rows of the domain's disks from `first` on, as many as fit in one entry, and the start of the next section. A
     /// shared volume is included with the first disk that uses it.
     pub(crate) fn contents_from(&self, domain: DomainId, first: DiskId) -> (DomainContents, Option<DiskId>) {
         let rows_max = usize::try_from(self.meta.settings.domain_rows_max).unwrap_or(usize::MAX);
@@ -86,7 +86,7 @@ impl State {
             for volume in &volumes {
                 weight = weight.saturating_add(weight_of_volume(volume));
             }
-            if !contents.disks.is_empty() && (rows > rows_max || weight > PIECE_WEIGHT_MAX) {
+            if !contents.disks.is_empty() && (rows > rows_max || weight > SECTION_WEIGHT_MAX) {
                 return (contents, Some(disk.id));
             }
             let mut placement = placement.clone();
@@ -100,8 +100,8 @@ impl State {
         (contents, None)
     }
 
-    /// Builds one piece of the catalog for the detach that began at `detached_at`. The domain stays locked while the
-    /// pieces are written, so they are consistent.
+    /// Builds one section of the catalog for the detach that began at `detached_at`. The domain stays locked while the
+    /// sections are written, so they are consistent.
     pub(crate) fn domain_catalog(
         &self,
         id: DomainId,
@@ -109,13 +109,13 @@ impl State {
         handover: Option<&Handover>,
     ) -> Option<DomainCatalog> {
         let domain = self.domains.get(&id)?;
-        let (piece, pieces, first) = match handover {
+        let (section, sections, first) = match handover {
             None => (0, 0, DiskId::default()),
-            Some(Handover { piece, from: Some(first), .. }) => (*piece, 0, *first),
-            Some(Handover { piece, from: None, .. }) => (0, *piece, DiskId::default()),
+            Some(Handover { section, from: Some(first), .. }) => (*section, 0, *first),
+            Some(Handover { section, from: None, .. }) => (0, *section, DiskId::default()),
         };
         let mut contents = self.contents_from(id, first).0;
-        if piece == 0 {
+        if section == 0 {
             contents.retention_ms = domain.retention_ms;
             contents.sanlock = domain.sanlock;
         }
@@ -128,12 +128,12 @@ impl State {
             detached_at,
             name: domain.name.clone(),
             contents,
-            piece,
-            pieces,
+            section,
+            sections,
         })
     }
 
-    /// Rebuilds the head of the catalog when an attach is rolled back. The other pieces are still on the storage.
+    /// Rebuilds the head of the catalog when an attach is rolled back. The other sections are still on the storage.
     pub(crate) fn catalog_given_back(&self, attach: &AttachDomain) -> Option<DomainCatalog> {
         let more = attach.more.as_ref()?;
         let mut contents = attach.contents.clone();
@@ -151,8 +151,8 @@ impl State {
             detached_at: more.detached_at,
             name: attach.name.clone(),
             contents,
-            piece: 0,
-            pieces: more.pieces,
+            section: 0,
+            sections: more.sections,
         })
     }
 }

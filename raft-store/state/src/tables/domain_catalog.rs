@@ -1,5 +1,5 @@
 //! The catalog rows that a detach writes to a domain, so that another cluster can attach it. They are written before
-//! they leave the catalog, in pieces if they do not fit into one command.
+//! they leave the catalog, in sections if they do not fit into one command.
 
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -39,22 +39,25 @@ pub struct DomainCatalog {
     pub detached_at: u64,
     /// The domain's name at the detach.
     pub name: Name,
-    /// The rows of this piece.
+    /// The rows of this section.
     pub contents: DomainContents,
-    /// The piece number. Piece 0 is the head, which is written last and whose hash is in the domain's mark.
+    /// The section number. Section 0 is the head, which is written last and whose hash is in the domain's mark.
     #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
-    pub piece: u32,
-    /// In the head, the number of further pieces.
+    #[serde(rename = "piece")]
+    pub section: u32,
+    /// In the head, the number of further sections.
     #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
-    pub pieces: u32,
+    #[serde(rename = "pieces")]
+    pub sections: u32,
 }
 
 /// Progress of writing or reading a domain's catalog.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Handover {
-    /// The piece that the current step writes or reads. For the head, the number of pieces written before it.
-    pub piece: u32,
-    /// The first disk of the piece being written; `None` for the head and when reading.
+    /// The section that the current step writes or reads. For the head, the number of sections written before it.
+    #[serde(rename = "piece")]
+    pub section: u32,
+    /// The first disk of the section being written; `None` for the head and when reading.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<DiskId>,
     /// The attach is being rolled back.
@@ -82,7 +85,7 @@ pub struct AdoptionProgress {
 }
 
 impl Txn {
-    /// Whether the remaining steps only read catalog pieces.
+    /// Whether the remaining steps only read catalog sections.
     #[must_use]
     pub fn reads_catalog(&self) -> bool {
         self.hands_over_to_us(false) && self.adoption_progress().is_none()

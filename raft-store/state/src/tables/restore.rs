@@ -133,7 +133,7 @@ pub enum Reconcile {
     /// The layout that the LUNs of a block domain have after the takeover. This step and the next two change nothing
     /// once the domain is mapped.
     Layout { domain: DomainId, layout: BlockLayout },
-    /// Some of the placements that the LUNs have after the takeover, or pieces of them. Those that are neither published
+    /// Some of the placements that the LUNs have after the takeover, or chunks of them. Those that are neither published
     /// nor in the catalog become held garbage.
     Maps { domain: DomainId, placements: Vec<RecordedPlacement> },
     /// All placements have their maps, so the rest of the domain is free.

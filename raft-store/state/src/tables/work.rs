@@ -195,15 +195,16 @@ impl Attempt {
 }
 
 /// A report as the log stores it.
-pub type Report = sdm_proto::report::Report<CatalogPiece>;
+pub type Report = sdm_proto::report::Report<CatalogSection>;
 
-/// A piece of a domain's catalog, which the member has parsed.
+/// A section of a domain's catalog, which the member has parsed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct CatalogPiece {
-    /// The detach that the piece names.
+pub struct CatalogSection {
+    /// The detach that the section names.
     pub detached_at: u64,
-    /// The number recorded in the piece.
-    pub piece: u32,
-    /// The piece's rows.
+    /// The number recorded in the section.
+    #[serde(rename = "piece")]
+    pub section: u32,
+    /// The section's rows.
     pub contents: Box<DomainContents>,
 }

@@ -36,13 +36,13 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::domain_spec::DomainContents;
-use sdm_state::tables::txn::domain_spec::MorePieces;
+use sdm_state::tables::txn::domain_spec::MoreSections;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::work::Report;
 
 const EXTENTS: u32 = 16;
 
-/// The attach of a volume group whose catalog has one piece.
+/// The attach of a volume group whose catalog has one section.
 pub fn attach_luns(domain: DomainId, label: &str, layout: BlockLayout, contents: DomainContents) -> Spec {
     Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
         domain,
@@ -52,7 +52,7 @@ pub fn attach_luns(domain: DomainId, label: &str, layout: BlockLayout, contents:
         contents,
         renamed: false,
         catalog: String::new(),
-        more: Some(MorePieces { pieces: 0, detached_at: 0, prefix: String::new() }),
+        more: Some(MoreSections { sections: 0, detached_at: 0, prefix: String::new() }),
         adoption: Some(Default::default()),
         block: Some(layout),
     })))

@@ -32,10 +32,10 @@ use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
-use sdm_state::tables::txn::domain_spec::MorePieces;
+use sdm_state::tables::txn::domain_spec::MoreSections;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::Orphan;
-use sdm_state::tables::work::CatalogPiece;
+use sdm_state::tables::work::CatalogSection;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::DomainProbe;
 use sdm_state::tables::workers::DomainReport;
@@ -194,7 +194,7 @@ fn detach_and_attach(filled: &mut Filled) {
     });
     assert!(filled.state.disks.is_empty() && filled.state.domains.is_empty());
     let head = &written[0];
-    let more = MorePieces { pieces: head.pieces, detached_at: head.detached_at, prefix: String::new() };
+    let more = MoreSections { sections: head.sections, detached_at: head.detached_at, prefix: String::new() };
     let attach = AttachDomain {
         block: None,
         adoption: None,
@@ -205,14 +205,14 @@ fn detach_and_attach(filled: &mut Filled) {
         contents: head.contents.clone(),
         renamed: false,
         catalog: String::new(),
-        more: (head.pieces > 0).then_some(more),
+        more: (head.sections > 0).then_some(more),
     };
     let id = filled.change(DomainChange::Attach(Box::new(attach)));
     filled.finish(id, |order| match order {
-        Order::ReadCatalog(ReadCatalog { piece, .. }) => {
-            let catalog = &written[*piece as usize];
+        Order::ReadCatalog(ReadCatalog { section, .. }) => {
+            let catalog = &written[*section as usize];
             let contents = Box::new(catalog.contents.clone());
-            Report::Catalog(CatalogPiece { detached_at: catalog.detached_at, piece: *piece, contents })
+            Report::Catalog(CatalogSection { detached_at: catalog.detached_at, section: *section, contents })
         }
         other => done(other).expect("a report"),
     });

@@ -69,10 +69,10 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::domain_spec::DomainContents;
-use sdm_state::tables::txn::domain_spec::MorePieces;
+use sdm_state::tables::txn::domain_spec::MoreSections;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::Orphan;
-use sdm_state::tables::work::CatalogPiece;
+use sdm_state::tables::work::CatalogSection;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::WorkerChange;
 use std::collections::BTreeMap;
@@ -593,7 +593,7 @@ fn adoption(world: &mut World, worker: SessionRef) {
         contents: DomainContents::default(),
         renamed: false,
         catalog: String::new(),
-        more: Some(MorePieces { pieces: 0, detached_at: 0, prefix: String::new() }),
+        more: Some(MoreSections { sections: 0, detached_at: 0, prefix: String::new() }),
     }))));
     let (image, bytes) = (Uuid::from_u128(1), 6144);
     let volume = OvirtVolume {
@@ -623,7 +623,7 @@ fn adoption(world: &mut World, worker: SessionRef) {
     assert!(world.state.disk_named(&name("an-installer")).is_some());
 }
 
-/// Aborts an attach after its first piece was read, so the domain must be released.
+/// Aborts an attach after its first section was read, so the domain must be released.
 fn arriving(world: &mut World, worker: SessionRef) {
     let domain = DomainId::derive("large domain", &[]);
     let id = world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
@@ -636,14 +636,14 @@ fn arriving(world: &mut World, worker: SessionRef) {
         contents: DomainContents::default(),
         renamed: true,
         catalog: String::new(),
-        more: Some(MorePieces { pieces: 2, detached_at: 7, prefix: "old-".into() }),
+        more: Some(MoreSections { sections: 2, detached_at: 7, prefix: "old-".into() }),
     }))));
     let token_of = |world: &World| world.assignments("w1").into_iter().find(|at| at.txn == id).expect("a step").token;
     let token = token_of(world);
     world.report(worker, token, Report::Done { volumes: Vec::new(), bytes: 0 });
     let token = token_of(world);
     let contents = Box::default();
-    world.report(worker, token, Report::Catalog(CatalogPiece { detached_at: 7, piece: 1, contents }));
+    world.report(worker, token, Report::Catalog(CatalogSection { detached_at: 7, section: 1, contents }));
     world.apply(Command::Abort { txn: id, reason: "another time".into() });
     assert!(world.state.txns.get(&id).is_some_and(sdm_state::tables::txn::Txn::gives_back));
 }

@@ -22,7 +22,7 @@ mod crafted;
 mod definitions;
 mod domain_cost;
 mod domain_forget;
-mod domain_pieces;
+mod domain_sections;
 mod domains;
 mod envelope;
 mod exports;

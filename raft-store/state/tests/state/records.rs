@@ -183,8 +183,8 @@ impl Fixture {
         if let Some(layout) = differences.layout.clone() {
             self.step(Reconcile::Layout { domain, layout });
         }
-        let pieces = differences.unmapped.iter().flat_map(records::pieces);
-        for placements in batches(pieces, records::ENTRY_WEIGHT_MAX, records::weight) {
+        let chunks = differences.unmapped.iter().flat_map(records::chunks);
+        for placements in batches(chunks, records::ENTRY_WEIGHT_MAX, records::weight) {
             self.step(Reconcile::Maps { domain, placements });
         }
         differences
@@ -421,7 +421,7 @@ fn scattered_placement_is_mapped_in_entries_that_fit() {
     let runs: Vec<_> = (1..5_000).map(|index| (2 * index, 1)).collect();
     let mut page = RecordPage { layout: layout(10_000), ..fixture.scan() };
     page.placements.push(stray(other_cluster(), 1, 5, &runs));
-    assert!(records::pieces(&page.placements[1]).len() > 1);
+    assert!(records::chunks(&page.placements[1]).len() > 1);
     fixture.world.checks_each_entry = false;
     fixture.restore(&fixture.world.state.clone());
     fixture.record_maps(&page);

@@ -34,7 +34,7 @@ use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
-use sdm_state::tables::txn::domain_spec::MorePieces;
+use sdm_state::tables::txn::domain_spec::MoreSections;
 use world::World;
 use world::name;
 use world::request;
@@ -357,7 +357,7 @@ fn writes_and_growth_after_backup_are_accepted() {
     assert_eq!(world.refused(Command::Reconcile(many)).reason, "TOO_MANY_VOLUMES");
 }
 
-/// What a large domain is detached with: the head, and its pieces.
+/// What a large domain is detached with: the head, and its sections.
 fn written(world: &mut World, session: SessionRef, domain: DomainId) -> (TxnId, Vec<DomainCatalog>) {
     world.begin(Spec::Domain(DomainChange::Maintenance { domain }));
     let id = world.begin(Spec::Domain(DomainChange::Detach { domain }));
@@ -428,7 +428,7 @@ fn domain_attaching_at_backup_is_removed_after_release() {
         contents: head.contents.clone(),
         renamed: false,
         catalog: String::new(),
-        more: Some(MorePieces { pieces: head.pieces, detached_at: head.detached_at, prefix: String::new() }),
+        more: Some(MoreSections { sections: head.sections, detached_at: head.detached_at, prefix: String::new() }),
     }))));
     world.work("w1", session);
     released_without_it(&mut world, domain);

@@ -123,7 +123,7 @@ pub async fn saved_vote(log: &mut LogStore) -> Option<Vote> {
     log.get_log_reader().await.read_vote().await.expect("readable")
 }
 
-/// The key of an entry's first piece.
+/// The key of an entry's first chunk.
 pub fn key(index: u64) -> Vec<u8> {
     [b"l".as_slice(), &index.to_be_bytes(), &[0, 0]].concat()
 }

@@ -333,7 +333,7 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
     async fn read(&self, range: Range<u64>, to: &mut Vec<u8>) -> Option<()> {
         let start = range.start - range.start % BLOCK_BYTES;
         let end = range.end.next_multiple_of(BLOCK_BYTES).min(self.maps.size);
-        let piece = async |offset: u64| {
+        let chunk = async |offset: u64| {
             let length = (end - offset).min(RANGE_BYTES_MAX.into());
             let is_all_zeros = extents(&self.maps.zeros, offset..offset + length).next() == Some((length, true));
             if is_all_zeros {
@@ -343,7 +343,7 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
             }
         };
         let offsets = (start..end).step_by(RANGE_BYTES_MAX as usize);
-        for (offset, bytes) in offsets.clone().zip(join_all(offsets.map(piece)).await) {
+        for (offset, bytes) in offsets.clone().zip(join_all(offsets.map(chunk)).await) {
             let bytes = bytes?;
             // Whole blocks were read, so the first and the last one may have bytes outside the range.
             let wanted_start = range.start.saturating_sub(offset) as usize;

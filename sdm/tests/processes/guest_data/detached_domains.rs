@@ -112,9 +112,9 @@ fn hint_after_unfinished_foreign_merge_advises_import_not_delete_or_repair() {
 }
 
 #[test]
-fn attach_compares_every_piece_of_a_large_catalog() {
+fn attach_compares_every_section_of_a_large_catalog() {
     let Some(site) = Site::start() else { return };
-    // Long descriptions make the pieces small.
+    // Long descriptions make the sections small.
     let description = "x".repeat(200);
     for number in 0..90 {
         site.done(&format!(
@@ -126,8 +126,8 @@ fn attach_compares_every_piece_of_a_large_catalog() {
     let last = text_of(disks.last().expect("a disk"), "name");
     let leaf = site.leaf(last);
     detach(&site);
-    let piece = std::fs::read_to_string(site.fast.join("dom_md/.sdm-catalog.1")).expect("a second piece");
-    assert!(piece.contains(&format!("\"{last}\"")));
+    let section = std::fs::read_to_string(site.fast.join("dom_md/.sdm-catalog.1")).expect("a second piece");
+    assert!(section.contains(&format!("\"{last}\"")));
     ovirt_snapshot(&leaf);
     site.done(&attach_line(&site));
     assert_eq!((illegal_disks(&site).len(), site.volumes(last).len()), (0, 2));

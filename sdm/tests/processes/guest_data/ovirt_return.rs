@@ -147,14 +147,14 @@ fn a_rewrite_keeps_the_keys_that_sdm_does_not_know() {
 #[test]
 fn an_aborted_attach_removes_the_marks_again() {
     let Some(site) = Site::start() else { return };
-    // Long descriptions make the pieces of the catalog small.
+    // Long descriptions make the sections of the catalog small.
     let description = "x".repeat(200);
     for number in 0..90 {
         site.done(&format!("disk create d{number} --domain fast --size 1MiB --description {description}"));
     }
     let last = list(&site.sdm, "disk").into_iter().max_by_key(|disk| text_of(disk, "id").to_owned()).expect("a disk");
     detach(&site);
-    // The name conflicts only in the last piece, after the directories have their marks.
+    // The name conflicts only in the last section, after the directories have their marks.
     site.done(&format!("disk create {} --domain bulk --size 1MiB", text_of(&last, "name")));
     assert_eq!(site.refused(&attach_line(&site)).reason(), "DISK_EXISTS");
     ovirt::has_no_file_of_sdm(&site.fast);

@@ -90,8 +90,8 @@ fn the_probe_finds_the_features_also_when_full_and_removes_its_leftovers() {
     File::create(&killed).and_then(|file| file.set_modified(long_ago)).expect("a file");
     File::create(&running).expect("a file");
     let mut filler = File::create(path.join("filler")).expect("a file");
-    for piece in [vec![1; 1 << 20], vec![1; 1024]] {
-        while filler.write_all(&piece).and_then(|()| filler.sync_data()).is_ok() {}
+    for chunk in [vec![1; 1 << 20], vec![1; 1024]] {
+        while filler.write_all(&chunk).and_then(|()| filler.sync_data()).is_ok() {}
     }
     let storage = &site.done("domain check small")["storage"];
     assert_eq!(features(storage), json!([true, true, true, true, null]), "{storage}");

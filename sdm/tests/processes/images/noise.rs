@@ -23,10 +23,10 @@ fn write(dir: &Path, name: &str, mib: u64, step: usize) -> PathBuf {
     let file = File::create_new(&path).unwrap_or_else(|error| panic!("{}: {error}", text(&path)));
     file.set_len(mib * MIB).expect("it gets its size");
     let mut noise = blake3::Hasher::new().update(name.as_bytes()).finalize_xof();
-    let mut piece = vec![0; 1 << 20];
+    let mut chunk = vec![0; 1 << 20];
     for number in (0..mib).step_by(step) {
-        noise.fill(&mut piece);
-        file.write_all_at(&piece, number * MIB).expect("it is written");
+        noise.fill(&mut chunk);
+        file.write_all_at(&chunk, number * MIB).expect("it is written");
     }
     path
 }

@@ -39,8 +39,8 @@ const L1_OFFSET_AT: usize = 40;
 const REFCOUNT_TABLE_AT: usize = 48;
 const REFCOUNT_TABLE_CLUSTERS_AT: usize = 56;
 
-/// Tables are copied in pieces of this size.
-const PIECE_BYTES: u64 = 1 << 20;
+/// Tables are copied in chunks of this size.
+const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Grows the image to at least `virtual_bytes` and returns its virtual size. The caller must hold the write lock.
 pub fn grow(
@@ -200,9 +200,9 @@ impl Plan {
         let old_bytes = u64::from(header.l1_entries) * 8;
         let mut at = 0;
         while at < old_bytes {
-            let length = PIECE_BYTES.min(old_bytes - at);
-            let piece = read_bytes(&image, header.l1_offset + at, usize::try_from(length).unwrap_or(0))?;
-            file.write_at(&piece, self.l1_offset + at)?;
+            let length = CHUNK_BYTES.min(old_bytes - at);
+            let chunk = read_bytes(&image, header.l1_offset + at, usize::try_from(length).unwrap_or(0))?;
+            file.write_at(&chunk, self.l1_offset + at)?;
             at += length;
         }
         for index in self.block_indices() {

@@ -114,9 +114,9 @@ impl Map {
             return Ok((Mapped::Unallocated, ((index + 1).saturating_mul(covers) - offset).min(limit)));
         }
         let limit = limit.min(covers - offset % covers);
-        let (first, mut length) = self.piece_at(image, table, offset % covers)?;
+        let (first, mut length) = self.chunk_at(image, table, offset % covers)?;
         while length < limit {
-            let (next, more) = self.piece_at(image, table, offset % covers + length)?;
+            let (next, more) = self.chunk_at(image, table, offset % covers + length)?;
             if !first.is_continued_by(next, length) {
                 break;
             }
@@ -132,7 +132,7 @@ impl Map {
     }
 
     /// The mapping at an offset within one L2 table's range, up to the end of its cluster or subcluster.
-    fn piece_at<I: Image + ?Sized>(&mut self, image: &I, table: u64, offset: u64) -> Result<(Mapped, u64), Qcow2Error> {
+    fn chunk_at<I: Image + ?Sized>(&mut self, image: &I, table: u64, offset: u64) -> Result<(Mapped, u64), Qcow2Error> {
         let cluster_bytes = self.header.cluster_bytes();
         let entry_bytes = self.header.l2_entry_bytes();
         let index = offset / cluster_bytes;

@@ -115,14 +115,14 @@ async fn a_sync_never_zeroes_what_another_thread_writes() {
     let file = domain.begin(&order).await.unwrap().create_volume(VOLUME).await.unwrap();
     let image = noise(3 * MIB, 1);
     std::thread::scope(|scope| {
-        // Each thread fills the gaps that the syncs of the others zero. The pieces of 10,000 bytes share blocks.
+        // Each thread fills the gaps that the syncs of the others zero. The chunks of 10,000 bytes share blocks.
         for thread in 0..3 {
             let (file, image) = (&file, &image);
             scope.spawn(move || {
-                for (offset, piece_bytes) in [(0, 10_000), (MIB, 16_384)] {
-                    let pieces = image[offset..offset * 2 + MIB].chunks(piece_bytes).enumerate().rev();
-                    for (index, piece) in pieces.filter(|(index, _)| index % 3 == thread) {
-                        file.write_at(piece, (offset + index * piece_bytes) as u64).unwrap();
+                for (offset, chunk_bytes) in [(0, 10_000), (MIB, 16_384)] {
+                    let chunks = image[offset..offset * 2 + MIB].chunks(chunk_bytes).enumerate().rev();
+                    for (index, chunk) in chunks.filter(|(index, _)| index % 3 == thread) {
+                        file.write_at(chunk, (offset + index * chunk_bytes) as u64).unwrap();
                         if index % 16 == 0 {
                             file.sync().unwrap();
                         }

@@ -1,5 +1,5 @@
 //! Transfers a domain's catalog. A detach writes it to storage before releasing the domain; an attach reads it after
-//! claiming the domain. A large catalog moves in pieces, one per step and entry. Users see all disks or none.
+//! claiming the domain. A large catalog moves in sections, one per step and entry. Users see all disks or none.
 
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::commit_enable;
@@ -37,13 +37,13 @@ impl State {
     pub(in crate::apply) fn first_handover(&self, change: &DomainChange) -> Option<Handover> {
         let DomainChange::Detach { domain } = change else { return None };
         self.contents_from(*domain, DiskId::default()).1.map(|from| Handover {
-            piece: 1,
+            section: 1,
             from: Some(from),
             ..Handover::default()
         })
     }
 
-    /// Handles a finished step: starts the next piece, or completes the detach or attach.
+    /// Handles a finished step: starts the next section, or completes the detach or attach.
     pub(in crate::apply) fn handed_over(
         &mut self,
         context: &mut ApplyContext,
@@ -53,8 +53,8 @@ impl State {
     ) {
         match change {
             DomainChange::Detach { domain } => match txn.handover().cloned() {
-                Some(Handover { piece, from: Some(first), .. }) => {
-                    // Pieces are ignored without their header, so an abort is still safe.
+                Some(Handover { section, from: Some(first), .. }) => {
+                    // Sections are ignored without their header, so an abort is still safe.
                     if let Some(pending_abort) = txn.pending_abort.clone() {
                         return self.abort(context, txn.id, pending_abort, false);
                     }
@@ -62,9 +62,9 @@ impl State {
                     if let Err(refusal) = self.refuse_sharers(*domain, &contents) {
                         return self.abort(context, txn.id, refusal, false);
                     }
-                    let piece = if next.is_some() { piece.saturating_add(1) } else { piece };
-                    txn.progress = Progress::Handover(Handover { piece, from: next, ..Handover::default() });
-                    self.next_piece(context, txn, true);
+                    let section = if next.is_some() { section.saturating_add(1) } else { section };
+                    txn.progress = Progress::Handover(Handover { section, from: next, ..Handover::default() });
+                    self.next_section(context, txn, true);
                 }
                 _ => {
                     let Some(domain) = self.domains.get(domain).cloned() else { return };
@@ -80,16 +80,16 @@ impl State {
                 if attach.more.is_none() {
                     return self.arrived(context, txn, attach.domain);
                 }
-                txn.progress = Progress::Handover(Handover { piece: 1, ..Handover::default() });
+                txn.progress = Progress::Handover(Handover { section: 1, ..Handover::default() });
                 if let Some(pending_abort) = txn.pending_abort.clone() {
                     let id = txn.id;
                     self.put_txn(txn);
                     return self.abort(context, id, pending_abort, false);
                 }
-                if attach.adoption.is_some() && attach.more.as_ref().is_some_and(|more| more.pieces == 0) {
+                if attach.adoption.is_some() && attach.more.as_ref().is_some_and(|more| more.sections == 0) {
                     return self.adopt_next_page(context, txn, AdoptionProgress::default());
                 }
-                self.next_piece(context, txn, false);
+                self.next_section(context, txn, false);
             }
             DomainChange::EnableSanlock { domain, sanlock } => commit_enable(self, context, txn, *domain, *sanlock),
             DomainChange::CreateBlock(_) | DomainChange::Extend { .. } | DomainChange::Repair { .. } => {
@@ -105,7 +105,7 @@ impl State {
         }
     }
 
-    pub(super) fn next_piece(&mut self, context: &mut ApplyContext, mut txn: Txn, in_place: bool) {
+    pub(super) fn next_section(&mut self, context: &mut ApplyContext, mut txn: Txn, in_place: bool) {
         let owner = Owner::Step(txn.id);
         txn.step = Some(Work { unassigned_since_ms: self.meta.clock_ms, in_place, ..Work::default() });
         self.put_txn(txn);
@@ -157,7 +157,7 @@ impl State {
         self.note(&mut txn, format!("abort deferred until the domain is released: {refusal}"));
         txn.pending_abort = Some(refusal);
         txn.progress = Progress::Handover(Handover { gives_back: true, ..Handover::default() });
-        self.next_piece(context, txn, true);
+        self.next_section(context, txn, true);
     }
 
     /// Adds recovery advice if an aborted attach may already have written the ownership marker.
@@ -194,8 +194,8 @@ impl State {
         self.begin_leaving(context, txn, domain);
     }
 
-    /// Imports a catalog piece that a worker read. Its contents are untrusted and are validated first.
-    pub(in crate::apply) fn import_catalog_piece(
+    /// Imports a catalog section that a worker read. Its contents are untrusted and are validated first.
+    pub(in crate::apply) fn import_catalog_section(
         &mut self,
         context: &mut ApplyContext,
         owner: Owner,
@@ -208,7 +208,7 @@ impl State {
         if let Some(pending_abort) = txn.pending_abort.clone() {
             return self.abort(context, txn.id, pending_abort, false);
         }
-        let checked = if says == (more.detached_at, handover.piece) {
+        let checked = if says == (more.detached_at, handover.section) {
             with_prefix(contents, &more.prefix).and_then(|contents| {
                 self.refuse_too_many(&contents, 0)?;
                 self.check_contents(attach.domain, &contents)?;
@@ -216,8 +216,9 @@ impl State {
                 Ok(contents)
             })
         } else {
-            let (at, piece) = says;
-            let message = format!("unexpected piece of the domain's catalog: number {piece} from the detach at {at}");
+            let (at, section) = says;
+            let message =
+                format!("unexpected section of the domain's catalog: number {section} from the detach at {at}");
             Err(Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message)
                 .hint("the domain was not modified"))
         };
@@ -225,15 +226,15 @@ impl State {
             Err(refusal) => self.abort(context, txn.id, refusal, false),
             Ok(contents) => {
                 self.put_contents(&attach, contents);
-                if handover.piece >= more.pieces && attach.adoption.is_some() {
+                if handover.section >= more.sections && attach.adoption.is_some() {
                     return self.adopt_next_page(context, txn, AdoptionProgress::default());
                 }
-                if handover.piece >= more.pieces {
+                if handover.section >= more.sections {
                     return self.arrived(context, txn, attach.domain);
                 }
                 txn.progress =
-                    Progress::Handover(Handover { piece: handover.piece.saturating_add(1), ..Handover::default() });
-                self.next_piece(context, txn, false);
+                    Progress::Handover(Handover { section: handover.section.saturating_add(1), ..Handover::default() });
+                self.next_section(context, txn, false);
             }
         }
     }

@@ -147,7 +147,7 @@ impl State {
         }
     }
 
-    /// Adds the claimed domain and the first piece of its catalog.
+    /// Adds the claimed domain and the first section of its catalog.
     pub(in crate::apply) fn commit_domain_attach(&mut self, txn: &Txn, attempt: &Attempt, attach: &AttachDomain) {
         self.put_arriving_domain(txn.id, attach);
         self.see_new_domain(attempt.worker, attach.domain);

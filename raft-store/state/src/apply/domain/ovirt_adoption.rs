@@ -83,7 +83,7 @@ impl AdoptionPreview {
         Self { state, attach }
     }
 
-    /// Call it for each entry, in the order of the survey. `None` for a changed disk of a later piece of the catalog,
+    /// Call it for each entry, in the order of the survey. `None` for a changed disk of a later section of the catalog,
     /// which only the attach reads.
     pub fn add(&mut self, image: &OvirtImage) -> Option<ImageFate> {
         let domain = self.attach.domain;
@@ -221,7 +221,7 @@ impl State {
     /// Assigns the next step. It changes headers in place, so a lost worker must be fenced.
     pub(super) fn adopt_next_page(&mut self, context: &mut ApplyContext, mut txn: Txn, progress: AdoptionProgress) {
         txn.progress = Progress::Handover(Handover { adopting: Some(progress), ..Handover::default() });
-        self.next_piece(context, txn, true);
+        self.next_section(context, txn, true);
     }
 
     /// Adds the disks of a page that a worker reported. The page is untrusted.

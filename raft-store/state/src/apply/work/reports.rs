@@ -25,7 +25,7 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Attempt;
-use crate::tables::work::CatalogPiece;
+use crate::tables::work::CatalogSection;
 use crate::tables::work::Owner;
 use crate::tables::work::Report;
 use crate::tables::work::VolumeResult;
@@ -283,8 +283,8 @@ impl State {
             }
             Report::Peer { connected } => self.peer_changed(owner, attempt, *connected),
             Report::Done { volumes, bytes } => self.attempt_done(context, owner, &attempt, volumes, *bytes),
-            Report::Catalog(CatalogPiece { detached_at, piece, contents }) => {
-                self.import_catalog_piece(context, owner, (*detached_at, *piece), contents);
+            Report::Catalog(CatalogSection { detached_at, section, contents }) => {
+                self.import_catalog_section(context, owner, (*detached_at, *section), contents);
             }
             Report::Images(page) => self.adopt_page(context, owner, page),
             Report::Layout(result) => commit_layout(self, context, owner, &attempt, result),

@@ -85,10 +85,10 @@ pub struct AttachDomain {
     /// names this catalog; each detach writes a different one.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub catalog: String,
-    /// Set if `contents` is only the first piece of the catalog.
+    /// Set if `contents` is only the first section of the catalog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub more: Option<MorePieces>,
-    /// Set if image directories that the catalog does not list are adopted after its last piece. `more` is then set too.
+    pub more: Option<MoreSections>,
+    /// Set if image directories that the catalog does not list are adopted after its last section. `more` is then set too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Adoption>,
     /// Set for a block domain. `adoption` is then set too, because its pages carry the maps.
@@ -113,12 +113,13 @@ pub struct Adoption {
     pub from_pool: Option<PoolId>,
 }
 
-/// The remaining pieces of a large catalog, which are read one by one after the domain is claimed.
+/// The remaining sections of a large catalog, which are read one by one after the domain is claimed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct MorePieces {
-    /// The number of pieces, which are numbered from 1.
-    pub pieces: u32,
-    /// The entry that began the detach. Every piece records it.
+pub struct MoreSections {
+    /// The number of sections, which are numbered from 1.
+    #[serde(rename = "pieces")]
+    pub sections: u32,
+    /// The entry that began the detach. Every section records it.
     pub detached_at: u64,
     /// A prefix for the disk names.
     #[serde(default, skip_serializing_if = "String::is_empty")]

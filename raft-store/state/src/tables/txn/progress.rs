@@ -14,7 +14,7 @@ pub enum Progress {
     Preparing(Preparation),
     /// An aborted resize only has to read the disk's size.
     Measuring,
-    /// The catalog of a domain that is detached or attached is written or read in pieces.
+    /// The catalog of a domain that is detached or attached is written or read in sections.
     Handover(Handover),
     /// The transaction acts on a running VM, and has the stages of that form.
     Live(Box<Live>),

@@ -383,7 +383,7 @@ pub fn done_with(order: &Order, stream: &Option<Stream>) -> Option<Report> {
             let blake3 = Some(order.volume.recorded.blake3.map_or([9; 32], |hash| hash.0));
             vec![VolumeResult { blake3, ..result(&order.volume) }]
         }
-        // Tests that read a catalog piece build the report themselves.
+        // Tests that read a catalog section build the report themselves.
         Order::SendPlacement(_) | Order::ReadCatalog(_) | Order::AdoptImages(_) => return None,
         _ => Vec::new(),
     };

@@ -156,10 +156,10 @@ async fn receive(context: &Context, file: &mut BackupFile) -> Result<(u64, Vec<u
             return Err(interrupted(format!("no data received for {} s", SILENCE_MAX.as_secs())));
         };
         match message.map_err(|status| Failure::from(from_status(&status)))?.and_then(|message| message.message) {
-            Some(Message::Piece(piece)) => {
-                bytes += piece.len() as u64;
-                // Blocking is acceptable: pieces are small, and no other task is waiting.
-                tokio::task::block_in_place(|| file.append(&piece))?;
+            Some(Message::Piece(chunk)) => {
+                bytes += chunk.len() as u64;
+                // Blocking is acceptable: chunks are small, and no other task is waiting.
+                tokio::task::block_in_place(|| file.append(&chunk))?;
                 progress.state(&bytes_text(bytes));
             }
             Some(Message::End(end)) => break end,

@@ -449,14 +449,14 @@ impl ExtentFile {
                     return Err(VolumeError::Cancelled.into());
                 }
             }
-            let piece = gap.start..gap.end.min(gap.start + ZERO_BYTES);
-            self.count_io(state, piece.end - piece.start)?;
+            let chunk = gap.start..gap.end.min(gap.start + ZERO_BYTES);
+            self.count_io(state, chunk.end - chunk.start)?;
             state.needs_flush = true;
             if !failpoint::skips("plant.not-zeroed") {
-                self.locate(state, piece.clone())?.iter().try_for_each(|(_, area)| area.zero())?;
+                self.locate(state, chunk.clone())?.iter().try_for_each(|(_, area)| area.zero())?;
             }
-            unreported += piece.end - piece.start;
-            state.initialized.insert(piece);
+            unreported += chunk.end - chunk.start;
+            state.initialized.insert(chunk);
         }
         state.record.initialized_bytes = end;
         Ok(())

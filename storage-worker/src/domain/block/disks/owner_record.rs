@@ -21,7 +21,7 @@ use crate::domain::block::sealed::unseal;
 
 const KIND: &[u8; 8] = b"SDM_EXTN";
 
-/// Tables are read and written in pieces of this size.
+/// Tables are read and written in chunks of this size.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The attempt that wrote something, and the placement that it was to become.

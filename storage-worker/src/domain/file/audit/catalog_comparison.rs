@@ -26,7 +26,7 @@ use super::inspect::Details;
 use super::inspect::volumes_of;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::CATALOG;
-use crate::domain::file::formats::names::catalog_piece;
+use crate::domain::file::formats::names::catalog_section;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::ovirt::image::ImageReader;
 use crate::domain::file::small_files::whole_file::read_text_up_to;
@@ -38,9 +38,10 @@ const WORDS_MAX: usize = 200;
 #[derive(Deserialize)]
 pub(crate) struct Catalog {
     pub contents: Contents,
-    /// In the head, the number of further pieces.
+    /// In the head, the number of further sections.
     #[serde(default)]
-    pub pieces: u32,
+    #[serde(rename = "pieces")]
+    pub sections: u32,
 }
 
 #[derive(Default, Deserialize)]
@@ -99,7 +100,7 @@ enum CatalogFormat {
     Qcow2,
 }
 
-/// A disk of the catalog, with the volumes of its piece.
+/// A disk of the catalog, with the volumes of its section.
 pub(crate) struct ListedDisk<'c> {
     disk: &'c CatalogDisk,
     rows: &'c BTreeMap<Uuid, CatalogVolume>,
@@ -118,9 +119,9 @@ impl Contents {
         shared
     }
 
-    pub fn append(&mut self, piece: Self) {
-        self.disks.extend(piece.disks);
-        self.volumes.extend(piece.volumes);
+    pub fn append(&mut self, section: Self) {
+        self.disks.extend(section.disks);
+        self.volumes.extend(section.volumes);
     }
 
     /// The name of each disk's directory, and the disk.
@@ -203,25 +204,25 @@ impl ListedDisk<'_> {
 
 type Difference = (FindingReason, String);
 
-/// The number of pieces after a catalog's head; `None` if it does not parse.
-pub(crate) fn further_pieces(head: &str) -> Option<u32> {
-    serde_json::from_str::<Catalog>(head).ok().map(|catalog| catalog.pieces)
+/// The number of sections after a catalog's head; `None` if it does not parse.
+pub(crate) fn further_sections(head: &str) -> Option<u32> {
+    serde_json::from_str::<Catalog>(head).ok().map(|catalog| catalog.sections)
 }
 
-/// The directory names in all pieces of the catalog.
+/// The directory names in all sections of the catalog.
 pub(crate) async fn catalog_placements<D: DomainDriver>(
     domain: &FileDomain<D>,
 ) -> Result<BTreeSet<String>, DomainError> {
-    Ok(read_pieces(domain).await?.iter().flat_map(Contents::disks).map(|(name, _)| name).collect())
+    Ok(read_sections(domain).await?.iter().flat_map(Contents::disks).map(|(name, _)| name).collect())
 }
 
-/// Reads all pieces of the catalog.
-pub(crate) async fn read_pieces<D: DomainDriver>(domain: &FileDomain<D>) -> Result<Vec<Contents>, DomainError> {
-    let mut pieces = Vec::new();
-    let mut piece = 0;
+/// Reads all sections of the catalog.
+pub(crate) async fn read_sections<D: DomainDriver>(domain: &FileDomain<D>) -> Result<Vec<Contents>, DomainError> {
+    let mut sections = Vec::new();
+    let mut section = 0;
     let mut last = 0;
-    while piece <= last {
-        let name = if piece == 0 { CATALOG.to_owned() } else { catalog_piece(piece) };
+    while section <= last {
+        let name = if section == 0 { CATALOG.to_owned() } else { catalog_section(section) };
         let path = EntryPath::parse("dom_md")?.join(&name)?;
         let corrupt = |reason: String| DomainError::corrupt(&path, reason);
         let text = match read_text_up_to(domain.driver(), &path, CATALOG_BYTES_MAX).await {
@@ -231,13 +232,13 @@ pub(crate) async fn read_pieces<D: DomainDriver>(domain: &FileDomain<D>) -> Resu
             text => text,
         };
         let catalog: Catalog = serde_json::from_str(&text?).map_err(|error| corrupt(error.to_string()))?;
-        pieces.push(catalog.contents);
-        if piece == 0 {
-            last = catalog.pieces;
+        sections.push(catalog.contents);
+        if section == 0 {
+            last = catalog.sections;
         }
-        piece += 1;
+        section += 1;
     }
-    Ok(pieces)
+    Ok(sections)
 }
 
 /// Returns the first difference of each placement that has one.

@@ -22,7 +22,7 @@ use crate::order::InspectionPage;
 use crate::volume::qcow2;
 
 use super::catalog_comparison::compare_catalog;
-use super::catalog_comparison::further_pieces;
+use super::catalog_comparison::further_sections;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::CATALOG;
 use crate::domain::file::formats::names::DotName;
@@ -104,7 +104,7 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
     }
     if order.compare_catalog {
         page.catalog_findings = compare_catalog(&domain, &page.catalog).await?;
-        page.needs_adoption = match further_pieces(&page.catalog) {
+        page.needs_adoption = match further_sections(&page.catalog) {
             None => !owner.has_catalog(),
             Some(0) => in_pool || has_images(&domain, &owner).await?,
             // The caller waits only seconds, which is too short to read a large catalog.

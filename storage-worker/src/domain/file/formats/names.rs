@@ -35,13 +35,13 @@ pub(crate) const CATALOG: &str = ".sdm-catalog";
 /// The catalog while it is being written.
 pub(crate) const NEXT_CATALOG: &str = ".sdm-catalog.new";
 
-/// A further piece of a large catalog, from 1.
-pub(crate) fn catalog_piece(piece: u32) -> String {
-    format!("{CATALOG}.{piece}")
+/// A further section of a large catalog, from 1.
+pub(crate) fn catalog_section(section: u32) -> String {
+    format!("{CATALOG}.{section}")
 }
 
-/// Whether a name in `dom_md` is a catalog piece, complete or being written.
-pub(crate) fn is_catalog_piece(name: &str) -> bool {
+/// Whether a name in `dom_md` is a catalog section, complete or being written.
+pub(crate) fn is_catalog_section(name: &str) -> bool {
     let rest = name.strip_prefix(CATALOG).and_then(|rest| rest.strip_prefix('.')).unwrap_or_default();
     let number = rest.strip_suffix(".new").unwrap_or(rest);
     !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())

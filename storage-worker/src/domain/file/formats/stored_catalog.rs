@@ -1,4 +1,4 @@
-//! Reads the placements from a piece of the catalog that a detach stores in a domain.
+//! Reads the placements from a section of the catalog that a detach stores in a domain.
 
 use std::collections::BTreeMap;
 

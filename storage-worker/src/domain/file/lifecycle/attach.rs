@@ -82,7 +82,7 @@ pub async fn attach_domain<S: Storage>(storage: &S, order: &AttachDomain) -> Res
         ensure_domain_leases(&domain, DEFAULT_IO_TIMEOUT_S, &order.token).await?;
     }
     restore_directories(domain.driver()).await?;
-    // The further pieces of the catalog give their marks when they are read.
+    // The further sections of the catalog give their marks when they are read.
     let catalog = read_catalog(&domain).await?;
     if hash_of(&catalog) == order.catalog_blake3 {
         give_catalog_marks(&domain, &catalog, &order.token).await?;

@@ -19,7 +19,7 @@ use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::names::NEXT_CATALOG;
 use crate::domain::file::formats::names::NEXT_MARK;
-use crate::domain::file::formats::names::is_catalog_piece;
+use crate::domain::file::formats::names::is_catalog_section;
 use crate::domain::file::open::open_path;
 use crate::domain::file::open::read_owner;
 use crate::domain::file::open::require_mounting;
@@ -91,7 +91,7 @@ async fn refuse_unknown<D: DomainDriver>(driver: &D, directory: &EntryPath) -> R
                 name == DOMAIN_METADATA
                     || is_staging_name(name, DOMAIN_METADATA)
                     || is_staging_name(name, NEXT_MARK)
-                    || is_catalog_piece(name)
+                    || is_catalog_section(name)
                     || OWN_FILES.contains(&name)
                     || MAILBOXES.contains(&name)
                     || LEASE_FILES.contains(&name)

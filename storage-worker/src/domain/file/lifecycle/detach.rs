@@ -26,7 +26,7 @@ use crate::domain::file::formats::metadata::Checksum;
 use crate::domain::file::formats::names::CATALOG;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::names::NEXT_MARK;
-use crate::domain::file::formats::names::catalog_piece;
+use crate::domain::file::formats::names::catalog_section;
 use crate::domain::file::formats::stored_catalog::StoredCatalog;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
@@ -41,8 +41,8 @@ use crate::domain::file::small_files::whole_file::read_text_up_to;
 use crate::domain::file::small_files::whole_file::remove;
 use crate::domain::file::small_files::whole_file::replace;
 
-/// The size limit for a piece, which must fit in one frame.
-const PIECE_BYTES_MAX: u64 = 200 << 10;
+/// The size limit for a section, which must fit in one frame.
+const SECTION_BYTES_MAX: u64 = 200 << 10;
 
 /// Stands in the mark instead of the catalog's hash while sdm's files are being removed.
 pub(crate) const UNFINISHED: &str = "unfinished";
@@ -88,25 +88,25 @@ async fn detach<S: Storage>(storage: &S, order: &DetachDomain, may_be_released: 
     change_metadata(driver, &changes, Checksum::Ovirt, attempt).await
 }
 
-/// Writes one piece of a catalog, and the lease files that its volumes lack. The piece has no effect until the detach
+/// Writes one section of a catalog, and the lease files that its volumes lack. The section has no effect until the detach
 /// writes the head.
-pub async fn write_catalog_piece<S: Storage>(storage: &S, order: &WriteCatalog) -> Result<(), DomainError> {
+pub async fn write_catalog_section<S: Storage>(storage: &S, order: &WriteCatalog) -> Result<(), DomainError> {
     let (domain, owner) = FileDomain::find(storage, &order.domain).await?;
     ours(&owner, &order.domain)?;
     if let Some(catalog) = StoredCatalog::parse(&order.catalog).filter(StoredCatalog::hands_back) {
         complete_leases(&domain, &owner.metadata.location.corrected(&domain).await?, &catalog, &order.attempt).await?;
     }
-    write_catalog(domain.driver(), &catalog_piece(order.piece), &order.catalog).await
+    write_catalog(domain.driver(), &catalog_section(order.section), &order.catalog).await
 }
 
-/// Reads a piece of an attached domain's catalog, gives its directories their marks, and compares it with the storage.
-pub async fn read_catalog_piece<S: Storage>(
+/// Reads a section of an attached domain's catalog, gives its directories their marks, and compares it with the storage.
+pub async fn read_catalog_section<S: Storage>(
     storage: &S,
     order: &ReadCatalog,
 ) -> Result<(String, Vec<Finding>), DomainError> {
     let domain = FileDomain::open(storage, &order.domain).await?;
-    let path = EntryPath::root().join("dom_md")?.join(&catalog_piece(order.piece))?;
-    match read_text_up_to(domain.driver(), &path, PIECE_BYTES_MAX).await {
+    let path = EntryPath::root().join("dom_md")?.join(&catalog_section(order.section))?;
+    match read_text_up_to(domain.driver(), &path, SECTION_BYTES_MAX).await {
         Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
             Err(DomainError::corrupt(&path, "the catalog refers to this file, but it is missing"))
         }

@@ -54,7 +54,7 @@ pub(crate) async fn give_marks<D: DomainDriver>(
     create_missing(domain.driver(), &files, attempt).await
 }
 
-/// Gives marks to the placements of one piece of a catalog.
+/// Gives marks to the placements of one section of a catalog.
 pub(crate) async fn give_catalog_marks<D: DomainDriver>(
     domain: &FileDomain<D>,
     catalog: &str,
@@ -123,7 +123,7 @@ async fn move_dot_directories<D: DomainDriver>(
     Ok(driver.sync_directory(from).await?)
 }
 
-/// Creates the lease files that the domain and the volumes of one catalog piece lack.
+/// Creates the lease files that the domain and the volumes of one catalog section lack.
 pub(crate) async fn complete_leases<D: DomainDriver>(
     domain: &FileDomain<D>,
     location: &Location,

@@ -28,7 +28,7 @@ use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::file::audit::catalog_comparison::Contents;
 use crate::domain::file::audit::catalog_comparison::ListedDisk;
-use crate::domain::file::audit::catalog_comparison::read_pieces;
+use crate::domain::file::audit::catalog_comparison::read_sections;
 use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::is_plain_uuid;
 use crate::domain::file::open::FileDomain;
@@ -64,7 +64,7 @@ enum Candidate<'c> {
 }
 
 async fn catalog_of<D: DomainDriver>(domain: &FileDomain<D>, owner: &Owner) -> Result<Vec<Contents>, DomainError> {
-    if owner.has_catalog() { read_pieces(domain).await } else { Ok(Vec::new()) }
+    if owner.has_catalog() { read_sections(domain).await } else { Ok(Vec::new()) }
 }
 
 /// What a page may have to report, by name.

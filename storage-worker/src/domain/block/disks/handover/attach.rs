@@ -205,9 +205,9 @@ pub(super) fn original_group(luns: &Luns) -> Result<VolumeGroup, DomainError> {
     group.on(&luns.all)
 }
 
-/// How the disks of one piece of the catalog differ from the volume group.
-fn findings(survey: &Survey<'_>, piece: &str) -> Result<Vec<Finding>, DomainError> {
-    let Ok(Catalog { contents, .. }) = serde_json::from_str(piece) else { return Ok(Vec::new()) };
+/// How the disks of one section of the catalog differ from the volume group.
+fn findings(survey: &Survey<'_>, section: &str) -> Result<Vec<Finding>, DomainError> {
+    let Ok(Catalog { contents, .. }) = serde_json::from_str(section) else { return Ok(Vec::new()) };
     let mut findings = Vec::new();
     for (_, disk) in contents.disks() {
         let entry = survey.entry(Key::Image(disk.placement(), 0))?;
@@ -343,11 +343,13 @@ impl<S: Storage> BlockDomains<'_, S> {
         Luns::open(self.storage, root).await.map(drop)
     }
 
-    pub async fn read_catalog_piece(&self, order: &ReadCatalog) -> Result<(String, Vec<Finding>), DomainError> {
+    pub async fn read_catalog_section(&self, order: &ReadCatalog) -> Result<(String, Vec<Finding>), DomainError> {
         let luns = Luns::open(self.storage, &order.domain).await?;
         let catalog = Store::of(&luns).catalog()?;
-        let text =
-            catalog.texts.get(order.piece as usize).ok_or_else(|| LunError::damaged(luns.all[0].path(), "catalog"))?;
+        let text = catalog
+            .texts
+            .get(order.section as usize)
+            .ok_or_else(|| LunError::damaged(luns.all[0].path(), "catalog"))?;
         let survey = Survey::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?;
         Ok((text.clone(), findings(&survey, text)?))
     }

@@ -62,8 +62,8 @@ impl<S: Storage> BlockDomains<'_, S> {
         step(&luns, group).map_err(|error| if luns.owner().is_released { error.after_release() } else { error })
     }
 
-    pub async fn write_catalog_piece(&self, order: &WriteCatalog) -> Result<(), DomainError> {
-        self.detach_step(&order.domain, |luns, _| Store::of(luns).write_piece(order.piece, &order.catalog)).await
+    pub async fn write_catalog_section(&self, order: &WriteCatalog) -> Result<(), DomainError> {
+        self.detach_step(&order.domain, |luns, _| Store::of(luns).write_section(order.section, &order.catalog)).await
     }
 
     /// Idempotent. After a refusal the domain is still usable.
@@ -79,7 +79,7 @@ impl<S: Storage> BlockDomains<'_, S> {
     fn return_disks(&self, order: &DetachDomain, luns: &Luns, mut group: VolumeGroup) -> Result<(), DomainError> {
         let store = Store::of(luns);
         let writer = GroupWriter::new(luns)?;
-        store.write_piece(0, &order.catalog)?;
+        store.write_section(0, &order.catalog)?;
         store.expect_commit(&group)?;
         let catalog = store.catalog()?;
         if catalog.texts.is_empty() {

@@ -55,7 +55,7 @@ pub(super) struct EntryWriter<'s> {
 impl<'s> EntryWriter<'s> {
     pub fn new(survey: &'s Survey<'s>, catalog: &KeptCatalog, root: &'s DomainRoot, transaction: &'s str) -> Self {
         let marks =
-            catalog.texts.iter().filter_map(|text| StoredCatalog::parse(text)).flat_map(|piece| piece.marks(root));
+            catalog.texts.iter().filter_map(|text| StoredCatalog::parse(text)).flat_map(|section| section.marks(root));
         let marks = marks.map(|mark| (mark.placement, mark)).collect();
         Self {
             survey,

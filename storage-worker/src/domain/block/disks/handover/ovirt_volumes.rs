@@ -51,10 +51,10 @@ pub(super) fn add_ovirt_volumes(
             hooks.check_in()?;
             area.zero()?;
         }
-        // No extent is smaller than these pieces.
-        let write = |offset: u64, piece: &[u8]| {
+        // No extent is smaller than these chunks.
+        let write = |offset: u64, chunk: &[u8]| {
             let area = &areas[(offset / layout.extent_bytes) as usize];
-            Area::new(&area.lun, area.offset + offset % layout.extent_bytes, MIB).write(piece)
+            Area::new(&area.lun, area.offset + offset % layout.extent_bytes, MIB).write(chunk)
         };
         if name == "xleases" {
             let index = format::external_leases(luns.geometry(), luns.domain());
@@ -62,11 +62,11 @@ pub(super) fn add_ovirt_volumes(
         } else if name == "master" {
             let failed = |error| StorageError::new("format", name, error);
             let image = ext3_image(bytes).map_err(failed)?;
-            let mut piece = vec![0; MIB as usize];
-            for offset in (0..bytes).step_by(piece.len()) {
-                image.read_exact_at(&mut piece, offset).map_err(failed)?;
-                if !is_filled_with(&piece, 0) {
-                    write(offset, &piece)?;
+            let mut chunk = vec![0; MIB as usize];
+            for offset in (0..bytes).step_by(chunk.len()) {
+                image.read_exact_at(&mut chunk, offset).map_err(failed)?;
+                if !is_filled_with(&chunk, 0) {
+                    write(offset, &chunk)?;
                 }
             }
         }

@@ -3,7 +3,7 @@
 //! ```text
 //! 16 MiB   the header of an attached domain, and the change counter of a detached one
 //! 17 MiB   the volume group's text from before the attach
-//! 36 MiB   the pieces of the catalog
+//! 36 MiB   the sections of the catalog
 //! ```
 
 use crate::domain::DomainError;
@@ -29,12 +29,12 @@ use uuid::Uuid;
 const SEQNO_OFFSET: u64 = ATTACHED_HEADER_OFFSET + MIB / 2;
 const ORIGINAL_OFFSET: u64 = 17 * MIB;
 const CATALOG_OFFSET: u64 = 36 * MIB;
-const PIECE_BYTES: u64 = 256 << 10;
-const PIECES_MAX: u32 = 256;
+const SECTION_BYTES: u64 = 256 << 10;
+const SECTIONS_MAX: u32 = 256;
 
 const ORIGINAL_KIND: &[u8; 8] = b"SDM_ORIG";
 const SEQNO_KIND: &[u8; 8] = b"SDM_SEQN";
-const PIECE_KIND: &[u8; 8] = b"SDM_CTLG";
+const SECTION_KIND: &[u8; 8] = b"SDM_CTLG";
 
 pub(super) struct Store {
     pub lun: Arc<dyn Lun>,
@@ -44,13 +44,13 @@ pub(super) struct Store {
 
 /// LUNs store this type, so never rename a field.
 #[derive(Serialize, Deserialize)]
-struct Piece {
+struct Section {
     domain: Uuid,
 
     text: String,
 }
 
-/// The catalog of the last detach. It is empty if any piece is missing, so that the disks can still be adopted.
+/// The catalog of the last detach. It is empty if any section is missing, so that the disks can still be adopted.
 #[derive(Default)]
 pub(super) struct KeptCatalog {
     pub texts: Vec<String>,
@@ -99,13 +99,13 @@ impl Store {
         }
     }
 
-    fn piece_area(&self, piece: u32) -> Option<Area> {
-        let offset = self.leases_offset + CATALOG_OFFSET + u64::from(piece) * PIECE_BYTES;
-        (piece < PIECES_MAX).then(|| Area::new(&self.lun, offset, PIECE_BYTES))
+    fn section_area(&self, section: u32) -> Option<Area> {
+        let offset = self.leases_offset + CATALOG_OFFSET + u64::from(section) * SECTION_BYTES;
+        (section < SECTIONS_MAX).then(|| Area::new(&self.lun, offset, SECTION_BYTES))
     }
 
     fn seqno_area(&self) -> Area {
-        Area::new(&self.lun, self.leases_offset + SEQNO_OFFSET, PIECE_BYTES)
+        Area::new(&self.lun, self.leases_offset + SEQNO_OFFSET, SECTION_BYTES)
     }
 
     /// Records that the commit of this group is no change by another program.
@@ -113,28 +113,28 @@ impl Store {
         write_sealed(&self.seqno_area(), SEQNO_KIND, &(group.seqno + 1))
     }
 
-    pub fn write_piece(&self, piece: u32, text: &str) -> Result<(), DomainError> {
-        let area = self.piece_area(piece).ok_or_else(|| {
-            let message = format!("the catalog of the domain has more than {PIECES_MAX} pieces");
+    pub fn write_section(&self, section: u32, text: &str) -> Result<(), DomainError> {
+        let area = self.section_area(section).ok_or_else(|| {
+            let message = format!("the catalog of the domain has more than {SECTIONS_MAX} sections");
             LunError::refused(
                 Reason::DomainTooLarge,
                 message,
                 "move disks to other domains: sdm disk move DISK --to DOMAIN",
             )
         })?;
-        let piece = Piece { domain: self.domain, text: text.to_owned() };
-        Ok(write_sealed(&area, PIECE_KIND, &piece)?)
+        let section = Section { domain: self.domain, text: text.to_owned() };
+        Ok(write_sealed(&area, SECTION_KIND, &section)?)
     }
 
     pub fn catalog(&self) -> Result<KeptCatalog, StorageError> {
         let mut kept = KeptCatalog::default();
         let mut last = 0;
         while kept.texts.len() as u32 <= last {
-            let Some((catalog, text)) = self.read_piece(kept.texts.len() as u32)? else {
+            let Some((catalog, text)) = self.read_section(kept.texts.len() as u32)? else {
                 return Ok(KeptCatalog::default());
             };
             if kept.texts.is_empty() {
-                last = catalog.pieces;
+                last = catalog.sections;
                 kept.seqno = read_sealed(&self.seqno_area(), SEQNO_KIND)?.unwrap_or(0);
             }
             kept.contents.append(catalog.contents);
@@ -143,14 +143,14 @@ impl Store {
         Ok(kept)
     }
 
-    /// Returns a piece of the catalog and its text. `None` if it is missing, damaged or of another domain.
-    fn read_piece(&self, index: u32) -> Result<Option<(Catalog, String)>, StorageError> {
-        let Some(area) = self.piece_area(index) else { return Ok(None) };
-        let Some(piece) = read_sealed::<Piece>(&area, PIECE_KIND)? else { return Ok(None) };
-        if piece.domain != self.domain {
+    /// Returns a section of the catalog and its text. `None` if it is missing, damaged or of another domain.
+    fn read_section(&self, index: u32) -> Result<Option<(Catalog, String)>, StorageError> {
+        let Some(area) = self.section_area(index) else { return Ok(None) };
+        let Some(section) = read_sealed::<Section>(&area, SECTION_KIND)? else { return Ok(None) };
+        if section.domain != self.domain {
             return Ok(None);
         }
-        let Ok(catalog) = serde_json::from_str::<Catalog>(&piece.text) else { return Ok(None) };
-        Ok(Some((catalog, piece.text)))
+        let Ok(catalog) = serde_json::from_str::<Catalog>(&section.text) else { return Ok(None) };
+        Ok(Some((catalog, section.text)))
     }
 }

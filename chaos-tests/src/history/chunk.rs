@@ -1,4 +1,4 @@
-//! Splits a history that is too long to check at once, at the moments when all clients are paused. Each piece starts
+//! Splits a history that is too long to check at once, at the moments when all clients are paused. Each chunk starts
 //! with the earlier events that still matter: held locks, and requests that may still take effect.
 
 use super::event::Event;
@@ -10,18 +10,18 @@ use super::record::SessionRecord;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// The start of the current piece.
+/// The start of the current chunk.
 #[derive(Debug, Default)]
-pub struct Piece {
+pub struct Chunk {
     /// The index of its first event.
     first: u64,
     /// The earlier events that still matter.
     before: Vec<Event>,
-    /// An earlier piece overflowed the event buffer, so its effects are unknown.
+    /// An earlier chunk overflowed the event buffer, so its effects are unknown.
     is_lost: bool,
 }
 
-impl Piece {
+impl Chunk {
     /// The events to check, or `None` if some have been dropped from `newest`.
     pub fn events<'e>(&self, newest: impl Iterator<Item = &'e Event>) -> Option<Vec<Event>> {
         if self.is_lost {
@@ -38,7 +38,7 @@ impl Piece {
         Some(events)
     }
 
-    /// The piece that follows these events. All clients must be paused.
+    /// The chunk that follows these events. All clients must be paused.
     pub fn after(events: Option<&[Event]>, next: u64, sessions: &[SessionRecord]) -> Self {
         let Some(events) = events else { return Self { is_lost: true, ..Self::default() } };
         // The checker reports events that do not pair.
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn piece_starts_with_held_locks_and_unknown_outcomes() {
+    fn chunk_starts_with_held_locks_and_unknown_outcomes() {
         let asked = |sequence: u64| json!({ "session": 9, "sequence": sequence });
         let all = events(&[
             (Kind::Invoke, "1", "acquire", "user/kept", asked(1)),
@@ -135,11 +135,11 @@ mod tests {
         let token = Token { epoch: 1, index: 4, ordinal: 0 };
         let grant = Grant { lock: "4".into(), token, resource: "user/kept".into() };
         let session_record = SessionRecord { held: BTreeMap::from([("4".into(), grant)]), ..SessionRecord::default() };
-        let piece = Piece::after(Some(&all), 6, &[session_record]);
+        let chunk = Chunk::after(Some(&all), 6, &[session_record]);
         let later = Event { index: 6, ..all[0].clone() };
-        let given: Vec<u64> = piece.events([&later].into_iter()).unwrap().iter().map(|event| event.index).collect();
+        let given: Vec<u64> = chunk.events([&later].into_iter()).unwrap().iter().map(|event| event.index).collect();
         assert_eq!(given, [0, 1, 6]);
         let too_late = Event { index: 7, ..later };
-        assert_eq!(piece.events([&too_late].into_iter()), None, "the event before it was dropped");
+        assert_eq!(chunk.events([&too_late].into_iter()), None, "the event before it was dropped");
     }
 }

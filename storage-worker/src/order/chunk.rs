@@ -12,7 +12,7 @@ use super::FileHash;
 
 /// Most bytes that one `Data` carries: large enough for O_DIRECT to run at full speed, small enough to hold a few
 /// of them for each stream and to stay well below gRPC's 4 MiB messages.
-pub const PIECE_BYTES_MAX: usize = 1 << 20;
+pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// The sender's state between two units. The receiver verifies it, so that a resumed sender can continue from the
 /// receiver's hashes.
@@ -27,7 +27,7 @@ pub struct Mark {
 
 /// One element of a stream of volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Piece {
+pub enum Chunk {
     /// Starts a volume.
     Open {
         /// Index into the order's list of volumes.
@@ -38,7 +38,7 @@ pub enum Piece {
         /// Whether `End` has a digest. Otherwise it has a BLAKE3.
         digest_only: bool,
     },
-    /// Bytes at an offset. Never empty, at most [`PIECE_BYTES_MAX`].
+    /// Bytes at an offset. Never empty, at most [`CHUNK_BYTES_MAX`].
     Data {
         /// The offset in the volume.
         offset: u64,

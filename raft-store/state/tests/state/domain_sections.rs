@@ -1,4 +1,4 @@
-//! Tests for domains whose catalog does not fit in one entry. They are detached and attached in pieces, but become
+//! Tests for domains whose catalog does not fit in one entry. They are detached and attached in sections, but become
 //! visible atomically. Also covers hand-written catalogs.
 
 use crate::world;
@@ -28,9 +28,9 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::domain_spec::DomainContents;
-use sdm_state::tables::txn::domain_spec::MorePieces;
+use sdm_state::tables::txn::domain_spec::MoreSections;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
-use sdm_state::tables::work::CatalogPiece;
+use sdm_state::tables::work::CatalogSection;
 use sdm_state::tables::work::Report;
 use world::World;
 use world::name;
@@ -46,7 +46,7 @@ fn domain_with_disks(settings: Settings) -> (World, SessionRef, DomainId) {
     (world, session, domain)
 }
 
-fn two_disks_a_piece() -> Settings {
+fn two_disks_a_section() -> Settings {
     Settings { domain_rows_max: 6, ..Settings::default() }
 }
 
@@ -66,11 +66,11 @@ fn detach(world: &mut World, session: SessionRef, id: TxnId) -> Vec<DomainCatalo
         };
         match &assignment.order {
             Order::WriteCatalog(WriteCatalog { catalog, .. }) => {
-                assert_eq!(catalog_in(catalog).piece as usize, written.len() + 1);
+                assert_eq!(catalog_in(catalog).section as usize, written.len() + 1);
                 written.push(catalog_in(catalog));
             }
             Order::DetachDomain(DetachDomain { catalog, .. }) => {
-                assert_eq!(catalog_in(catalog).pieces as usize, written.len(), "the head comes last");
+                assert_eq!(catalog_in(catalog).sections as usize, written.len(), "the head comes last");
                 written.insert(0, catalog_in(catalog));
             }
             other => panic!("{other:?}"),
@@ -86,7 +86,7 @@ fn attach(head: &DomainCatalog, prefix: &str) -> Spec {
     for disk in &mut contents.disks {
         disk.name = name(&format!("{prefix}{}", disk.name));
     }
-    let more = MorePieces { pieces: head.pieces, detached_at: head.detached_at, prefix: prefix.to_owned() };
+    let more = MoreSections { sections: head.sections, detached_at: head.detached_at, prefix: prefix.to_owned() };
     Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
         block: None,
         adoption: None,
@@ -97,13 +97,13 @@ fn attach(head: &DomainCatalog, prefix: &str) -> Spec {
         contents,
         renamed: !prefix.is_empty(),
         catalog: String::new(),
-        more: (head.pieces > 0).then_some(more),
+        more: (head.sections > 0).then_some(more),
     })))
 }
 
-fn piece(catalog: &DomainCatalog) -> Report {
+fn section(catalog: &DomainCatalog) -> Report {
     let contents = Box::new(catalog.contents.clone());
-    Report::Catalog(CatalogPiece { detached_at: catalog.detached_at, piece: catalog.piece, contents })
+    Report::Catalog(CatalogSection { detached_at: catalog.detached_at, section: catalog.section, contents })
 }
 
 fn visible(world: &World) -> usize {
@@ -111,14 +111,16 @@ fn visible(world: &World) -> usize {
 }
 
 #[test]
-fn large_domain_is_detached_and_attached_atomically_in_pieces() {
-    let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
+fn large_domain_is_detached_and_attached_atomically_in_sections() {
+    let (mut world, session, domain) = domain_with_disks(two_disks_a_section());
     let before: Vec<_> = world.state.disks.values().cloned().collect();
     let id = begin_detach(&mut world, domain);
     assert_eq!(visible(&world), DISKS, "until the storage has all of it");
     let written = detach(&mut world, session, id);
     assert_eq!(written.len(), 4);
-    assert!(written.iter().all(|piece| piece.contents.rows() <= 6 && piece.detached_at == written[0].detached_at));
+    assert!(
+        written.iter().all(|section| section.contents.rows() <= 6 && section.detached_at == written[0].detached_at)
+    );
     assert!(world.state.domains.is_empty() && world.state.disks.is_empty() && world.state.volumes.is_empty());
 
     let id = world.begin(attach(&written[0], ""));
@@ -127,9 +129,11 @@ fn large_domain_is_detached_and_attached_atomically_in_pieces() {
     while world.phase(id) == &Phase::Running {
         assert_eq!(visible(&world), 0, "nothing half-made is seen");
         let assignment = world.assignments("w1").remove(0);
-        let Order::ReadCatalog(ReadCatalog { piece: number, .. }) = assignment.order else { panic!("{assignment:?}") };
+        let Order::ReadCatalog(ReadCatalog { section: number, .. }) = assignment.order else {
+            panic!("{assignment:?}")
+        };
         read.push(number);
-        world.report(session, assignment.token, piece(&written[number as usize]));
+        world.report(session, assignment.token, section(&written[number as usize]));
     }
     assert_eq!(read, [1, 2, 3]);
     assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
@@ -140,8 +144,8 @@ fn large_domain_is_detached_and_attached_atomically_in_pieces() {
 }
 
 #[test]
-fn worker_death_between_pieces_loses_nothing() {
-    let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
+fn worker_death_between_sections_loses_nothing() {
+    let (mut world, session, domain) = domain_with_disks(two_disks_a_section());
     let id = begin_detach(&mut world, domain);
     let first = world.assignments("w1").remove(0);
     world.report(session, first.token, done_with(&first.order, &first.stream).expect("a report"));
@@ -150,13 +154,13 @@ fn worker_death_between_pieces_loses_nothing() {
     let session = world.open_worker("w1", "p2");
     let second = world.assignments("w1").remove(0);
     let Order::WriteCatalog(WriteCatalog { catalog, .. }) = &second.order else { panic!("{second:?}") };
-    assert_eq!(catalog_in(catalog).piece, 2, "it goes on where it was");
+    assert_eq!(catalog_in(catalog).section, 2, "it goes on where it was");
     let mut numbers = Vec::new();
     while world.phase(id) == &Phase::Running {
         match world.assignments("w1").into_iter().next() {
             Some(assignment) => {
                 if let Order::WriteCatalog(WriteCatalog { catalog, .. }) = &assignment.order {
-                    numbers.push(catalog_in(catalog).piece);
+                    numbers.push(catalog_in(catalog).section);
                 }
                 world.report(
                     session,
@@ -172,8 +176,8 @@ fn worker_death_between_pieces_loses_nothing() {
 }
 
 #[test]
-fn detach_aborted_during_piece_keeps_domain() {
-    let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
+fn detach_aborted_during_section_keeps_domain() {
+    let (mut world, session, domain) = domain_with_disks(two_disks_a_section());
     let id = begin_detach(&mut world, domain);
     let first = world.assignments("w1").remove(0);
     abort(&mut world, id);
@@ -182,14 +186,14 @@ fn detach_aborted_during_piece_keeps_domain() {
     assert_eq!(world.refusal_of(id).reason, "ABORTED");
     assert!(world.assignments("w1").is_empty() && world.state.locks.is_empty());
     assert_eq!(visible(&world), DISKS);
-    // A later attach starts at the first piece.
+    // A later attach starts at the first section.
     let id = world.begin(Spec::Domain(DomainChange::Detach { domain }));
     assert_eq!(detach(&mut world, session, id).len(), 4);
 }
 
 #[test]
 fn detach_aborted_during_head_write_still_commits() {
-    let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
+    let (mut world, session, domain) = domain_with_disks(two_disks_a_section());
     let id = begin_detach(&mut world, domain);
     while !matches!(world.assignments("w1")[0].order, Order::DetachDomain(_)) {
         world.work("w1", session);
@@ -206,16 +210,16 @@ fn abort(world: &mut World, txn: TxnId) {
     world.apply(Command::Abort { txn, reason: "another time".into() });
 }
 
-/// A domain of which one piece has arrived, the attach, and the catalog.
+/// A domain of which one section has arrived, the attach, and the catalog.
 fn half_attached(prefix: &str) -> (World, SessionRef, TxnId, Vec<DomainCatalog>) {
-    let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
+    let (mut world, session, domain) = domain_with_disks(two_disks_a_section());
     let id = begin_detach(&mut world, domain);
     let written = detach(&mut world, session, id);
     let id = world.begin(attach(&written[0], prefix));
     world.work("w1", session);
     let orders = world.assignments("w1");
     let reading = orders.iter().find(|at| matches!(at.order, Order::ReadCatalog(_))).expect("a piece to read");
-    world.report(session, reading.token, piece(&written[1]));
+    world.report(session, reading.token, section(&written[1]));
     assert!(world.state.disks.len() > 2 && visible(&world) == 0);
     (world, session, id, written)
 }
@@ -230,13 +234,13 @@ fn giving_back(world: &World) -> (Token, DomainCatalog) {
 }
 
 #[test]
-fn attach_aborted_between_pieces_is_rolled_back() {
+fn attach_aborted_between_sections_is_rolled_back() {
     let (mut world, session, id, mut written) = half_attached("old-");
     let domain = written[0].domain;
     abort(&mut world, id);
     let (token, head) = giving_back(&world);
     assert_eq!((&head.contents, head.detached_at), (&written[0].contents, written[0].detached_at));
-    assert_eq!((head.piece, head.pieces), (0, written[0].pieces));
+    assert_eq!((head.section, head.sections), (0, written[0].sections));
     assert!(world.state.domains.contains(&domain) && visible(&world) == 0, "it is this cluster's until then");
     // One failed call does not cancel the release.
     let failed = Report::Failed { reason: "BUSY".into(), message: "not now".into(), hint: String::new() };
@@ -259,7 +263,7 @@ fn attach_aborted_between_pieces_is_rolled_back() {
     world.work("w1", session);
     for catalog in &written[1..] {
         let token = world.assignments("w1").remove(0).token;
-        world.report(session, token, piece(catalog));
+        world.report(session, token, section(catalog));
     }
     assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
     assert_eq!(visible(&world), DISKS);
@@ -294,16 +298,16 @@ fn attach_reports_when_domain_cannot_be_released() {
 }
 
 #[test]
-fn foreign_piece_or_taken_name_aborts_attach() {
+fn foreign_section_or_taken_name_aborts_attach() {
     type Spoil = fn(&mut DomainCatalog);
     let spoils: [(Spoil, &str); 4] = [
-        (|piece| piece.detached_at += 1, "BAD_DOMAIN_CATALOG"),
-        (|piece| piece.piece += 1, "BAD_DOMAIN_CATALOG"),
-        (|piece| piece.contents.disks[0].name = name("disk-taken"), "DISK_EXISTS"),
-        (|piece| piece.contents.volumes[0].virtual_size = 0, "BAD_DOMAIN_CATALOG"),
+        (|section| section.detached_at += 1, "BAD_DOMAIN_CATALOG"),
+        (|section| section.section += 1, "BAD_DOMAIN_CATALOG"),
+        (|section| section.contents.disks[0].name = name("disk-taken"), "DISK_EXISTS"),
+        (|section| section.contents.volumes[0].virtual_size = 0, "BAD_DOMAIN_CATALOG"),
     ];
     for (spoil, reason) in spoils {
-        let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
+        let (mut world, session, domain) = domain_with_disks(two_disks_a_section());
         let other = world.add_domain("w1", session, "d2");
         world.add_disk("w1", session, "disk-taken", other);
         let id = begin_detach(&mut world, domain);
@@ -312,7 +316,7 @@ fn foreign_piece_or_taken_name_aborts_attach() {
         world.work("w1", session);
         let reading = world.assignments("w1").remove(0);
         spoil(&mut written[1]);
-        world.report(session, reading.token, piece(&written[1]));
+        world.report(session, reading.token, section(&written[1]));
         let (token, _) = giving_back(&world);
         world.report(session, token, Report::Done { volumes: Vec::new(), bytes: 0 });
         while world.state.domains.contains(&domain) {
@@ -324,8 +328,8 @@ fn foreign_piece_or_taken_name_aborts_attach() {
 }
 
 #[test]
-fn disks_of_all_pieces_get_prefix_and_new_projections() {
-    let (mut world, session, domain) = domain_with_disks(two_disks_a_piece());
+fn disks_of_all_sections_get_prefix_and_new_projections() {
+    let (mut world, session, domain) = domain_with_disks(two_disks_a_section());
     let id = begin_detach(&mut world, domain);
     let written = detach(&mut world, session, id);
     let id = world.begin(attach(&written[0], "old-"));
@@ -334,7 +338,7 @@ fn disks_of_all_pieces_get_prefix_and_new_projections() {
         let orders = world.assignments("w1");
         let reading = orders.iter().find(|at| matches!(at.order, Order::ReadCatalog(_))).expect("a piece to read");
         let token = reading.token;
-        world.report(session, token, piece(catalog));
+        world.report(session, token, section(catalog));
     }
     assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
     assert!(world.state.disks.values().all(|disk| disk.name.as_str().starts_with("old-disk-")));
@@ -343,8 +347,8 @@ fn disks_of_all_pieces_get_prefix_and_new_projections() {
 
 /// A shared volume is stored with the first disk that uses it; later disks refer to it.
 #[test]
-fn linked_clone_and_base_may_be_in_different_pieces() {
-    let mut world = World::founded_with(two_disks_a_piece());
+fn linked_clone_and_base_may_be_in_different_sections() {
+    let mut world = World::founded_with(two_disks_a_section());
     let (session, domain) = world.with_domain("w1", "d1");
     let disk = world.add_disk("w1", session, "base", domain);
     let make = Spec::CreateSnapshot { disk, name: name("s1"), description: String::new() };
@@ -365,20 +369,20 @@ fn linked_clone_and_base_may_be_in_different_pieces() {
     let id = begin_detach(&mut world, domain);
     let written = detach(&mut world, session, id);
     assert!(written.len() > 1);
-    assert_eq!(written.iter().flat_map(|piece| &piece.contents.volumes).filter(|row| row.id == base).count(), 1);
+    assert_eq!(written.iter().flat_map(|section| &section.contents.volumes).filter(|row| row.id == base).count(), 1);
     let id = world.begin(attach(&written[0], ""));
     world.work("w1", session);
     for catalog in &written[1..] {
         let token = world.assignments("w1").remove(0).token;
-        world.report(session, token, piece(catalog));
+        world.report(session, token, section(catalog));
     }
     assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
     assert_eq!(world.state.users_of(base).count(), 5);
 }
 
-/// Each piece travels in one command, and in one frame to an I/O process.
+/// Each section travels in one command, and in one frame to an I/O process.
 #[test]
-fn largest_pieces_fit_one_command_and_one_frame() {
+fn largest_sections_fit_one_command_and_one_frame() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
     for number in 0..120 {
@@ -394,7 +398,7 @@ fn largest_pieces_fit_one_command_and_one_frame() {
         let text = serde_json::to_string(catalog).expect("it encodes").len();
         assert!(text < 200 << 10, "{text} bytes of text");
         let token = Token::default();
-        world.report(session, token, piece(catalog));
+        world.report(session, token, section(catalog));
         let entry = encode_entry(world.entries.last().expect("that one")).len();
         assert!(entry < COMMAND_BYTES_MAX, "{entry} bytes in an entry");
     }

@@ -1,6 +1,6 @@
-//! Feeds `receive_file` a sequence of pieces. It must accept exactly the valid sequences, and write exactly their bytes.
+//! Feeds `receive_file` a sequence of chunks. It must accept exactly the valid sequences, and write exactly their bytes.
 //!
-//! Each eight bytes of input describe a piece: its kind, flags, and two numbers. `End` gets the right checksums unless
+//! Each eight bytes of input describe a chunk: its kind, flags, and two numbers. `End` gets the right checksums unless
 //! its flags say otherwise.
 
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use sdm_storage_worker::copy::CopyContext;
 use sdm_storage_worker::copy::HeadGate;
 use sdm_storage_worker::copy::ReceiveOptions;
 use sdm_storage_worker::copy::receive_file;
+use sdm_storage_worker::order::CHUNK_BYTES_MAX;
 use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::Chunk;
 use sdm_storage_worker::order::FileHash;
 use sdm_storage_worker::order::Mark;
-use sdm_storage_worker::order::PIECE_BYTES_MAX;
-use sdm_storage_worker::order::Piece;
 use sdm_storage_worker::order::Verification;
 
 use crate::fixture::checksums;
@@ -42,7 +42,7 @@ const HEAD_BYTES: usize = 600;
 
 /// Noise, with a run of zeros that is long enough to become a hole.
 static PAYLOAD: LazyLock<Bytes> =
-    LazyLock::new(|| [noise(8192, 1), vec![0; 200_000], noise(PIECE_BYTES_MAX, 2)].concat().into());
+    LazyLock::new(|| [noise(8192, 1), vec![0; 200_000], noise(CHUNK_BYTES_MAX, 2)].concat().into());
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let record = |(kind, flags, first, second): (u8, u8, u32, u32)| {
@@ -50,7 +50,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let small = [(OPEN, 0, 5000, 0), (DATA, 0, 0, 100), (HOLE, 0, 100, 900), (DATA, 9, 4090, 910), (END, 0, 5000, 0)];
     let large = [(OPEN, DIGEST_ONLY, 3_000_000, 0), (DATA, 0, 1_000_000, 250_000), (END, NO_BLAKE3, 3_000_000, 0)];
-    [&small[..], &large[..]].map(|pieces| pieces.iter().copied().flat_map(record).collect()).into()
+    [&small[..], &large[..]].map(|chunks| chunks.iter().copied().flat_map(record).collect()).into()
 }
 
 /// The largest numbers stand for those near `u64::MAX`.
@@ -59,28 +59,28 @@ fn number(bytes: &[u8]) -> u64 {
     if number >= 0xFF_0000 { number | !0xFF_FFFF } else { number }
 }
 
-/// Returns the pieces up to the first that ends the volume or is invalid, their bytes, and whether they are a volume.
-fn decode(input: &[u8]) -> (Vec<Piece>, Vec<u8>, bool) {
-    let (mut pieces, mut volume, mut received, mut is_digest_only) = (Vec::new(), Vec::new(), 0, false);
+/// Returns the chunks up to the first that ends the volume or is invalid, their bytes, and whether they are a volume.
+fn decode(input: &[u8]) -> (Vec<Chunk>, Vec<u8>, bool) {
+    let (mut chunks, mut volume, mut received, mut is_digest_only) = (Vec::new(), Vec::new(), 0, false);
     for record in input.chunks_exact(8) {
         let (flags, first, second) = (record[1], number(&record[2..]), number(&record[5..]));
         let size = volume.len() as u64;
         let fits = |length: u64| length > 0 && first >= received && first.saturating_add(length) <= size;
-        let (piece, is_valid) = match record[0] % 4 {
+        let (chunk, is_valid) = match record[0] % 4 {
             OPEN => (
-                Piece::Open { ordinal: second as u32, bytes: first, digest_only: flags & DIGEST_ONLY != 0 },
-                pieces.is_empty() && second == 0 && (1..=BYTES_MAX).contains(&first),
+                Chunk::Open { ordinal: second as u32, bytes: first, digest_only: flags & DIGEST_ONLY != 0 },
+                chunks.is_empty() && second == 0 && (1..=BYTES_MAX).contains(&first),
             ),
             DATA => {
-                let length = second.min(PIECE_BYTES_MAX as u64 + 1);
+                let length = second.min(CHUNK_BYTES_MAX as u64 + 1);
                 let bytes = PAYLOAD.slice(usize::from(flags)..).slice(..length as usize);
-                (Piece::Data { offset: first, bytes }, fits(length) && length <= PIECE_BYTES_MAX as u64)
+                (Chunk::Data { offset: first, bytes }, fits(length) && length <= CHUNK_BYTES_MAX as u64)
             }
             HOLE if flags & MARK != 0 => {
                 let is_valid = first == received && first < size && first % (1 << 20) == 0;
-                (Piece::Mark(Mark { offset: first, digest: FileHash([7; 32]), stamp: second }), is_valid)
+                (Chunk::Mark(Mark { offset: first, digest: FileHash([7; 32]), stamp: second }), is_valid)
             }
-            HOLE => (Piece::Hole { offset: first, length: second }, fits(second)),
+            HOLE => (Chunk::Hole { offset: first, length: second }, fits(second)),
             _ => {
                 let mut hash = checksums(&volume);
                 let stated = |hash: Option<FileHash>, absent: u8| {
@@ -91,30 +91,30 @@ fn decode(input: &[u8]) -> (Vec<Piece>, Vec<u8>, bool) {
                 };
                 (hash.blake3, hash.digest) = (stated(hash.blake3, NO_BLAKE3), stated(hash.digest, NO_DIGEST));
                 let needed = if is_digest_only { NO_DIGEST } else { NO_BLAKE3 };
-                (Piece::End { bytes: first, hash }, size > 0 && first == size && flags & (needed | WRONG) == 0)
+                (Chunk::End { bytes: first, hash }, size > 0 && first == size && flags & (needed | WRONG) == 0)
             }
         };
-        pieces.push(piece.clone());
-        match piece {
+        chunks.push(chunk.clone());
+        match chunk {
             _ if !is_valid => break,
-            Piece::Open { digest_only, .. } => (volume, is_digest_only) = (vec![0; first as usize], digest_only),
-            Piece::Data { bytes, .. } => {
+            Chunk::Open { digest_only, .. } => (volume, is_digest_only) = (vec![0; first as usize], digest_only),
+            Chunk::Data { bytes, .. } => {
                 received = first + bytes.len() as u64;
                 volume[first as usize..received as usize].copy_from_slice(&bytes);
             }
-            Piece::Hole { .. } => received = first + second,
-            Piece::Mark(_) => {}
-            Piece::End { .. } => return (pieces, volume, true),
+            Chunk::Hole { .. } => received = first + second,
+            Chunk::Mark(_) => {}
+            Chunk::End { .. } => return (chunks, volume, true),
         }
     }
-    (pieces, volume, false)
+    (chunks, volume, false)
 }
 
 pub async fn run(input: &[u8]) -> bool {
-    let (pieces, mut volume, is_valid) = decode(input);
-    let (sender, mut incoming) = tokio::sync::mpsc::channel(pieces.len() + 1);
-    for piece in &pieces {
-        sender.try_send(piece.clone()).expect("the channel has room");
+    let (chunks, mut volume, is_valid) = decode(input);
+    let (sender, mut incoming) = tokio::sync::mpsc::channel(chunks.len() + 1);
+    for chunk in &chunks {
+        sender.try_send(chunk.clone()).expect("the channel has room");
     }
     drop(sender);
     let target = Arc::new(super::put(&super::storage(), "volume", &[]).await);
