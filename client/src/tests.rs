@@ -32,7 +32,7 @@ use tonic::Status;
 struct Member {
     name: &'static str,
     refuses: Option<Refusal>,
-    asked: Arc<AtomicUsize>,
+    requested: Arc<AtomicUsize>,
     phase: watch::Receiver<&'static str>,
 }
 
@@ -42,7 +42,7 @@ impl TransactionService for Member {
         &self,
         _: Request<v1::GetTransactionRequest>,
     ) -> Result<Response<v1::GetTransactionResponse>, Status> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.requested.fetch_add(1, Ordering::Relaxed);
         if let Some(refusal) = &self.refuses {
             return Err(to_status(refusal));
         }
@@ -81,7 +81,7 @@ impl TransactionService for Member {
         &self,
         _: Request<v1::WatchTransactionRequest>,
     ) -> Result<Response<Self::WatchTransactionStream>, Status> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.requested.fetch_add(1, Ordering::Relaxed);
         if let Some(refusal) = &self.refuses {
             return Err(to_status(refusal));
         }
@@ -108,7 +108,7 @@ impl Fixture {
     /// Starts a member on the host `name` and returns its request counter.
     async fn member(&self, name: &'static str, refuses: Option<Refusal>) -> Arc<AtomicUsize> {
         let requests = Arc::new(AtomicUsize::new(0));
-        let member = Member { name, refuses, asked: Arc::clone(&requests), phase: self.phase.subscribe() };
+        let member = Member { name, refuses, requested: Arc::clone(&requests), phase: self.phase.subscribe() };
         let (_, incoming) = self.network.host(name).listen(format!("{name}:1")).await.unwrap();
         tokio::spawn(server().add_service(TransactionServiceServer::new(member)).serve_with_incoming(incoming));
         requests

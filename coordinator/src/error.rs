@@ -29,12 +29,12 @@ pub enum MemberError {
     #[error("the data directory {} does not contain a member", .0.display())]
     NothingThere(PathBuf),
     /// The data directory belongs to a member with another name.
-    #[error("the data directory belongs to member {found}, not {asked}")]
+    #[error("the data directory belongs to member {found}, not {requested}")]
     AnotherName {
         /// The name in the data directory.
         found: String,
         /// The name that was given.
-        asked: String,
+        requested: String,
     },
     /// The identity exists, but the record of its votes and acknowledged entries does not.
     #[error("the data directory has a member identity, but its Raft log is missing")]

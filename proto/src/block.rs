@@ -22,7 +22,7 @@ pub const VOLUMES_MAX: u32 = 50_000;
 pub const LUNS_MAX: usize = 32;
 
 /// The most runs of one volume. Every order on the volume carries them.
-pub const RUNS_MAX: usize = 2048;
+pub const RANGES_MAX: usize = 2048;
 
 /// The slot of an allocation that a scan found without a slot that it could keep. It has no metadata and no lease, so it
 /// can only be deleted. The records of its extents may be damaged, or name other allocations.
@@ -33,12 +33,12 @@ pub const ATTACHED_HEADER_OFFSET: u64 = 16 << 20;
 
 /// Adjacent extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Run {
+pub struct ExtentRange {
     pub first: u32,
     pub count: u32,
 }
 
-impl Run {
+impl ExtentRange {
     pub fn one(first: u32) -> Self {
         Self { first, count: 1 }
     }
@@ -54,11 +54,11 @@ impl Run {
 
 /// A set of extents, as sorted runs that do not touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunSet(Vec<Run>);
+pub struct ExtentSet(Vec<ExtentRange>);
 
-impl RunSet {
+impl ExtentSet {
     #[must_use]
-    pub fn runs(&self) -> &[Run] {
+    pub fn runs(&self) -> &[ExtentRange] {
         &self.0
     }
 
@@ -69,11 +69,11 @@ impl RunSet {
 
     /// Whether the run is not empty, and all of it is in the set.
     #[must_use]
-    pub fn contains(&self, run: Run) -> bool {
+    pub fn contains(&self, run: ExtentRange) -> bool {
         run.count > 0 && self.0.iter().any(|own| own.first <= run.first && run.end() <= own.end())
     }
 
-    pub fn insert(&mut self, run: Run) {
+    pub fn insert(&mut self, run: ExtentRange) {
         self.remove(run);
         let position = self.0.partition_point(|own| own.first < run.first);
         self.0.insert(position, run);
@@ -87,9 +87,9 @@ impl RunSet {
         });
     }
 
-    pub fn remove(&mut self, run: Run) {
-        let between = |first: u32, end: u32| Run { first, count: end.saturating_sub(first) };
-        let remainders = |own: &Run| {
+    pub fn remove(&mut self, run: ExtentRange) {
+        let between = |first: u32, end: u32| ExtentRange { first, count: end.saturating_sub(first) };
+        let remainders = |own: &ExtentRange| {
             let before = between(own.first, own.end().min(run.first));
             let after = between(own.first.max(run.end()), own.end());
             [before, after]
@@ -98,13 +98,13 @@ impl RunSet {
     }
 
     /// Removes up to `count` adjacent extents. They start at `next` if possible.
-    pub fn take(&mut self, count: u32, next: Option<u32>) -> Option<Run> {
+    pub fn take(&mut self, count: u32, next: Option<u32>) -> Option<ExtentRange> {
         if count == 0 {
             return None;
         }
         let preferred = self.0.iter().find(|own| Some(own.first) == next);
         let own = preferred.or(self.0.first())?;
-        let run = Run { first: own.first, count: own.count.min(count) };
+        let run = ExtentRange { first: own.first, count: own.count.min(count) };
         self.remove(run);
         Some(run)
     }
@@ -119,7 +119,7 @@ pub struct Allocation {
     /// The position of its metadata and of its lease.
     pub slot: u32,
     /// In the order of the volume's bytes.
-    pub runs: Vec<Run>,
+    pub runs: Vec<ExtentRange>,
 }
 
 impl Allocation {
@@ -131,7 +131,7 @@ impl Allocation {
         self.runs.iter().map(|run| run.count).fold(0, u32::saturating_add)
     }
 
-    pub fn append(&mut self, run: Run) {
+    pub fn append(&mut self, run: ExtentRange) {
         match self.runs.last_mut() {
             Some(last) if last.end() == run.first => last.count += run.count,
             _ => self.runs.push(run),
@@ -293,7 +293,7 @@ pub struct RecordPage {
     /// By rising placement id. Allocations that no mark names are listed under the placement that their records name.
     pub placements: Vec<RecordedPlacement>,
     /// The extents whose owner record is neither empty nor valid. On the first page only.
-    pub damaged: Vec<Run>,
+    pub damaged: Vec<ExtentRange>,
     /// Where the next page starts; `None` on the last page.
     pub next_after: Option<Uuid>,
 }

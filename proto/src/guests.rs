@@ -3,8 +3,8 @@
 //! The log stores the reports, so never rename a field.
 
 use crate::block::Allocation;
-use crate::block::Run;
-use crate::block::RunSet;
+use crate::block::ExtentRange;
+use crate::block::ExtentSet;
 use crate::ids::DomainId;
 
 use crate::order::DomainRoot;
@@ -25,7 +25,7 @@ pub struct HostVolumes {
     /// The grants under which this host has extended volumes or may do so, until those are sealed.
     pub growths: Vec<Token>,
     /// The extents that this host may give to its thin volumes.
-    pub reserve: RunSet,
+    pub reserve: ExtentSet,
     /// Changes whenever the reserve does.
     pub revision: Token,
     /// The number of the reserve's extents that other hosts need.
@@ -70,7 +70,7 @@ pub struct Extension {
     pub allocation: Token,
     /// The number of extents that the volume had before.
     pub position: u32,
-    pub run: Run,
+    pub run: ExtentRange,
 }
 
 /// What a host has done with its reserve. It repeats this until its assignments show the result.
@@ -80,7 +80,7 @@ pub struct ReserveReport {
     /// Oldest first.
     pub extensions: Vec<Extension>,
     /// Extents that the host gives up. They count only if the reserve still has this revision.
-    pub returned: RunSet,
+    pub returned: ExtentSet,
     pub revision: Token,
 }
 
@@ -91,7 +91,7 @@ pub const REPORT_ITEMS_MAX: usize = 512;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedVolume {
     /// The extensions that its host had not reported, as far as the volume needs them.
-    pub added: Vec<Run>,
+    pub added: Vec<ExtentRange>,
     /// The volume's length. `None` if the order kept all of its extents for another host.
     pub bytes: Option<u64>,
 }

@@ -33,8 +33,8 @@ impl Token {
     /// The name of a directory while the attempt with this token builds it. The leading dot hides it from oVirt. Eight
     /// digits of the cluster id keep two clusters restored from one backup from using the same name.
     #[must_use]
-    pub fn dot_name(self, cluster: ClusterId) -> String {
-        dot_name(self, cluster.uuid())
+    pub fn temporary_name(self, cluster: ClusterId) -> String {
+        temporary_name(self, cluster.uuid())
     }
 
     /// The placement that an attempt with this token publishes.
@@ -74,8 +74,8 @@ impl Token {
     }
 }
 
-/// [`Token::dot_name`] of a token in any form.
-pub(crate) fn dot_name(token: impl fmt::Display, cluster: Uuid) -> String {
+/// [`Token::temporary_name`] of a token in any form.
+pub(crate) fn temporary_name(token: impl fmt::Display, cluster: Uuid) -> String {
     format!(".sdm-{token}-{}", &cluster.simple().to_string()[..8])
 }
 

@@ -6,11 +6,17 @@ use super::intervals::Model;
 
 /// Whether the model accepts some order of these operations, each within its interval.
 pub fn is_linearizable<M: Model>(model: &M, ops: &[Interval<M::Op>]) -> bool {
-    goes_on(model, ops, &mut vec![false; ops.len()], 0, &model.initial())
+    continues(model, ops, &mut vec![false; ops.len()], 0, &model.initial())
 }
 
 /// `latest` is the latest start among the operations taken so far, and so a lower bound on the current time.
-fn goes_on<M: Model>(model: &M, ops: &[Interval<M::Op>], taken: &mut Vec<bool>, latest: u64, state: &M::State) -> bool {
+fn continues<M: Model>(
+    model: &M,
+    ops: &[Interval<M::Op>],
+    taken: &mut Vec<bool>,
+    latest: u64,
+    state: &M::State,
+) -> bool {
     let must = |op: &Interval<M::Op>| matches!(op.ends, Ends::At(_));
     if ops.iter().zip(taken.iter()).all(|(op, taken)| *taken || !must(op)) {
         return true;
@@ -34,7 +40,7 @@ fn goes_on<M: Model>(model: &M, ops: &[Interval<M::Op>], taken: &mut Vec<bool>, 
         }
         if let Some(after) = model.apply(state, &ops[next].op) {
             taken[next] = true;
-            if goes_on(model, ops, taken, moment, &after) {
+            if continues(model, ops, taken, moment, &after) {
                 return true;
             }
             taken[next] = false;

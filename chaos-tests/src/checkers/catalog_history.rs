@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 pub fn disks_of(operations: &[Operation]) -> BTreeMap<String, Vec<Interval<CatalogOp>>> {
     let mut first_of = BTreeMap::new();
     for operation in operations.iter().filter(|operation| operation.f == "rename") {
-        if let Some(to) = operation.asked_str("to") {
+        if let Some(to) = operation.requested_str("to") {
             let (a, b) = (first(&first_of, &operation.key), first(&first_of, &to));
             if a != b {
                 let (a, b) = if a < b { (a, b) } else { (b, a) };
@@ -54,7 +54,7 @@ fn renamed_meanwhile<'a>(operations: &'a [Operation], named: &'a Operation) -> i
     });
     renames
         .filter(move |other| !is_before(other, named) && !is_before(named, other))
-        .filter_map(|other| other.asked_str("to"))
+        .filter_map(|other| other.requested_str("to"))
 }
 
 fn first(first_of: &BTreeMap<String, String>, name: &str) -> String {
@@ -67,7 +67,7 @@ fn first(first_of: &BTreeMap<String, String>, name: &str) -> String {
 
 fn meaning(operation: &Operation) -> Option<CatalogOp> {
     let name = operation.key.clone();
-    let text = |field: &str| operation.asked_str(field).unwrap_or_default();
+    let text = |field: &str| operation.requested_str(field).unwrap_or_default();
     match (operation.f.as_str(), &operation.outcome) {
         (_, Outcome::Failed(_)) | ("show", Outcome::Unknown(_)) => None,
         ("create" | "import" | "copy" | "clone", _) => Some(CatalogOp::Create { name, domain: text("domain") }),

@@ -31,14 +31,14 @@ pub fn check_file(path: &Path, steps_max: u64) -> ExitCode {
         }
     };
     let begun = Instant::now();
-    let judgement = judge(&events, steps_max);
-    for (guarantee, what) in judgement.broken.iter().take(SHOWN) {
+    let check_outcome = judge(&events, steps_max);
+    for (guarantee, what) in check_outcome.broken.iter().take(SHOWN) {
         println!("violation: {guarantee:?}: {what}");
     }
-    for what in judgement.unknown.iter().take(SHOWN) {
+    for what in check_outcome.unknown.iter().take(SHOWN) {
         println!("unknown: {what}");
     }
-    let (verdict, code) = match (judgement.broken.len(), judgement.unknown.len()) {
+    let (verdict, code) = match (check_outcome.broken.len(), check_outcome.unknown.len()) {
         (0, 0) => ("PASSED", ExitCode::SUCCESS),
         (0, _) => ("UNKNOWN", ExitCode::from(UNDECIDED)),
         _ => ("FAILED", ExitCode::FAILURE),
@@ -47,11 +47,11 @@ pub fn check_file(path: &Path, steps_max: u64) -> ExitCode {
         "{verdict}: {} events, {} operations, {} objects linearized ({} operations), {} violations, {} \
              undecided, {:.2} s",
         events.len(),
-        judgement.operations,
-        judgement.in_order,
-        judgement.ordered,
-        judgement.broken.len(),
-        judgement.unknown.len(),
+        check_outcome.operations,
+        check_outcome.in_order,
+        check_outcome.ordered,
+        check_outcome.broken.len(),
+        check_outcome.unknown.len(),
         begun.elapsed().as_secs_f64()
     );
     code

@@ -18,7 +18,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default)]
-pub struct Judgement {
+pub struct CheckOutcome {
     pub broken: Vec<Broken>,
     /// The checks that were undecided, and why.
     pub unknown: Vec<String>,
@@ -38,51 +38,51 @@ pub fn is_decided(undecided: u64, histories: u64) -> bool {
 }
 
 /// Checks the events since the last call, and records the findings. All clients must be paused.
-pub fn judge_chunk(history: &History, steps_max: u64) {
+pub fn check_chunk(history: &History, steps_max: u64) {
     history.record().counts.chunks += 1;
     let Some(events) = history.take_chunk() else {
         history.record().counts.undecided += 1;
         return;
     };
-    let judgement = check_events(&events, steps_max);
-    for (guarantee, what) in judgement.broken {
+    let check_outcome = check_events(&events, steps_max);
+    for (guarantee, what) in check_outcome.broken {
         history.violated(guarantee, what);
     }
-    for what in &judgement.unknown {
+    for what in &check_outcome.unknown {
         history.event("info", "checker", "undecided", "", json!(what));
     }
     let counts = &mut history.record().counts;
-    counts.ordered += u64::try_from(judgement.ordered).unwrap_or(u64::MAX);
-    counts.undecided += u64::from(!judgement.unknown.is_empty());
+    counts.ordered += u64::try_from(check_outcome.ordered).unwrap_or(u64::MAX);
+    counts.undecided += u64::from(!check_outcome.unknown.is_empty());
 }
 
 /// Checks a history, with at most `steps_max` search steps per lock or disk group.
-pub fn judge(events: &[Event], steps_max: u64) -> Judgement {
+pub fn judge(events: &[Event], steps_max: u64) -> CheckOutcome {
     if let Some(first) = events.first().filter(|first| first.index != 0) {
         let unknown = vec![format!("the history starts at event {}, so earlier events are missing", first.index)];
-        return Judgement { unknown, ..Judgement::default() };
+        return CheckOutcome { unknown, ..CheckOutcome::default() };
     }
     check_events(events, steps_max)
 }
 
-fn check_events(events: &[Event], steps_max: u64) -> Judgement {
-    let mut judgement = Judgement::default();
+fn check_events(events: &[Event], steps_max: u64) -> CheckOutcome {
+    let mut check_outcome = CheckOutcome::default();
     let operations = match pair(events) {
         Ok(operations) => operations,
         // The recorder has a bug, so no other check is meaningful.
         Err(error) => {
-            judgement.broken.push((Guarantee::Linearizable, format!("malformed history: {error}")));
-            return judgement;
+            check_outcome.broken.push((Guarantee::Linearizable, format!("malformed history: {error}")));
+            return check_outcome;
         }
     };
-    judgement.operations = operations.len();
-    judgement.broken = oracles::look(&operations);
-    judgement.order("lock", &LockModel, locks_of(events, &operations), steps_max);
-    judgement.order("disks", &CatalogModel, disks_of(&operations), steps_max);
-    judgement
+    check_outcome.operations = operations.len();
+    check_outcome.broken = oracles::look(&operations);
+    check_outcome.order("lock", &LockModel, locks_of(events, &operations), steps_max);
+    check_outcome.order("disks", &CatalogModel, disks_of(&operations), steps_max);
+    check_outcome
 }
 
-impl Judgement {
+impl CheckOutcome {
     fn order<M: Model>(
         &mut self,
         what: &str,
@@ -134,11 +134,11 @@ mod tests {
         let token = Token { epoch: 1, index: 4, ordinal: 0 };
         let grant = Grant { lock: "4".to_owned(), token, resource: "user/a".to_owned() };
         history.record().sessions[0].held.insert("4".to_owned(), grant);
-        judge_chunk(&history, STEPS);
+        check_chunk(&history, STEPS);
         assert_eq!((history.violations().len(), history.record().counts.ordered), (0, 1));
         // The first client never released it.
         granted(&history, "2", 8, 5);
-        judge_chunk(&history, STEPS);
+        check_chunk(&history, STEPS);
         let broken: Vec<Guarantee> = history.violations().iter().map(|violation| violation.guarantee).collect();
         assert_eq!(broken, [Guarantee::Linearizable]);
     }

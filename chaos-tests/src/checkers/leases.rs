@@ -25,11 +25,11 @@ pub struct Leases(BTreeMap<String, Session>);
 
 /// An operation's session. Without one, its process acts as a session that never expires.
 pub fn session_of(operation: &Operation) -> String {
-    operation.asked_str("session").unwrap_or_else(|| format!("of {}", operation.process))
+    operation.requested_str("session").unwrap_or_else(|| format!("of {}", operation.process))
 }
 
 fn sequence_of(operation: &Operation) -> Option<u64> {
-    operation.asked.get("sequence").and_then(serde_json::Value::as_u64)
+    operation.requested.get("sequence").and_then(serde_json::Value::as_u64)
 }
 
 impl Leases {

@@ -5,7 +5,7 @@ use super::brute_force::is_linearizable;
 use super::intervals::Ends;
 use super::intervals::Interval;
 use super::intervals::Model;
-use super::judge::Judgement;
+use super::judge::CheckOutcome;
 use super::judge::judge;
 use super::verdict::Verdict;
 use super::wgl::search;
@@ -178,7 +178,7 @@ fn search_at_its_limit_is_undecided() {
     assert_eq!(search(&Register, &ops, 500), Verdict::Unknown { steps: 500 });
 }
 
-fn judge_events(lines: &[(u64, &str, &str, &str, &str, Value)]) -> Judgement {
+fn check_events(lines: &[(u64, &str, &str, &str, &str, Value)]) -> CheckOutcome {
     let events: Vec<Event> = lines
         .iter()
         .enumerate()
@@ -195,9 +195,9 @@ fn judge_events(lines: &[(u64, &str, &str, &str, &str, Value)]) -> Judgement {
     judge(&events, 100_000)
 }
 
-fn guarantees(judgement: &Judgement) -> Vec<Guarantee> {
-    assert_eq!(judgement.unknown, Vec::<String>::new());
-    judgement.broken.iter().map(|(guarantee, _)| *guarantee).collect()
+fn guarantees(check_outcome: &CheckOutcome) -> Vec<Guarantee> {
+    assert_eq!(check_outcome.unknown, Vec::<String>::new());
+    check_outcome.broken.iter().map(|(guarantee, _)| *guarantee).collect()
 }
 
 /// Session 7 of client a takes r with token 11 at once; its lease of 3 s is renewed at 1 s.
@@ -214,12 +214,12 @@ fn held() -> Vec<(u64, &'static str, &'static str, &'static str, &'static str, V
 
 #[test]
 fn lock_is_regranted_only_after_the_lease_may_have_expired() {
-    for (asked, answered, right) in [(3_100, 3_900, false), (3_100, 4_100, true), (4_100, 4_200, true)] {
+    for (requested, answered, right) in [(3_100, 3_900, false), (3_100, 4_100, true), (4_100, 4_200, true)] {
         let mut lines = held();
-        lines.push((asked, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
+        lines.push((requested, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
         lines.push((answered, "ok", "b", "acquire", "r", json!({ "token": "1-12-0", "lock": "12" })));
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&judge_events(&lines)), expected, "asked at {asked}, granted by {answered}");
+        assert_eq!(guarantees(&check_events(&lines)), expected, "asked at {requested}, granted by {answered}");
     }
 }
 
@@ -236,7 +236,7 @@ fn unrenewed_session_may_hold_locks_until_a_majority_expires_it() {
         lines.push((4_300, "invoke", "c", "locks", "", json!(null)));
         lines.push((4_301, "ok", "c", "locks", "", list(last)));
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&judge_events(&lines)), expected);
+        assert_eq!(guarantees(&check_events(&lines)), expected);
     }
 }
 
@@ -247,10 +247,10 @@ fn token_regression_is_detected_by_oracle_and_search() {
     lines.push((2_001, "ok", "a", "release", "r", json!(null)));
     lines.push((2_002, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
     lines.push((2_003, "ok", "b", "acquire", "r", json!({ "token": "1-10-0", "lock": "10" })));
-    assert_eq!(guarantees(&judge_events(&lines)), [Guarantee::Tokens, Guarantee::Linearizable]);
+    assert_eq!(guarantees(&check_events(&lines)), [Guarantee::Tokens, Guarantee::Linearizable]);
     lines.pop();
     lines.push((2_003, "ok", "b", "acquire", "r", json!({ "token": "1-11-0", "lock": "11" })));
-    assert_eq!(guarantees(&judge_events(&lines)), [Guarantee::Tokens, Guarantee::Linearizable], "given twice");
+    assert_eq!(guarantees(&check_events(&lines)), [Guarantee::Tokens, Guarantee::Linearizable], "given twice");
 }
 
 #[test]
@@ -261,7 +261,7 @@ fn unanswered_release_may_or_may_not_free_the_lock() {
         lines.push((2_001, "info", "a", "release", "r", json!("no answer")));
         lines.push((2_002, "invoke", "b", "acquire", "r", json!({ "session": 8, "sequence": 1 })));
         lines.push((2_003, response.0, "b", "acquire", "r", response.1));
-        assert_eq!(guarantees(&judge_events(&lines)), []);
+        assert_eq!(guarantees(&check_events(&lines)), []);
     }
 }
 
@@ -282,10 +282,10 @@ fn request_overtaken_in_its_session_has_no_effect() {
         (1_109, "fail", "b", "acquire", "q", json!("LOCKED")),
     ];
     lines.extend(others.clone());
-    assert_eq!(guarantees(&judge_events(&lines)), [Guarantee::Linearizable], "no session can hold it");
+    assert_eq!(guarantees(&check_events(&lines)), [Guarantee::Linearizable], "no session can hold it");
     let mut lines = unsure;
     lines.extend(others);
-    assert_eq!(guarantees(&judge_events(&lines)), [], "session 7 may have it by now");
+    assert_eq!(guarantees(&check_events(&lines)), [], "session 7 may have it by now");
 }
 
 #[test]
@@ -301,22 +301,22 @@ fn lock_list_shows_current_holders() {
         lines.push((1_002, "invoke", "c", "locks", "", json!(null)));
         lines.push((1_003, "ok", "c", "locks", "", list(shown.clone())));
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&judge_events(&lines)), expected, "{shown}");
+        assert_eq!(guarantees(&check_events(&lines)), expected, "{shown}");
     }
 }
 
 #[test]
 fn stale_revision_is_detected_unless_concurrent() {
-    for (asked, right) in [(4, false), (2, true)] {
+    for (requested, right) in [(4, false), (2, true)] {
         let mut lines = vec![
             (0, "invoke", "a", "acquire", "r", json!({ "session": 7, "sequence": 1 })),
             (3, "ok", "a", "acquire", "r", json!({ "token": "1-11-0", "lock": "11" })),
-            (asked, "invoke", "c", "show", "d", json!(null)),
+            (requested, "invoke", "c", "show", "d", json!(null)),
             (5, "ok", "c", "show", "d", json!({ "disk": null, "revision": 10, "member": "m2" })),
         ];
         lines.sort_by_key(|(ms, ..)| *ms);
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&judge_events(&lines)), expected);
+        assert_eq!(guarantees(&check_events(&lines)), expected);
     }
 }
 
@@ -330,7 +330,7 @@ fn repeated_request_with_different_response_is_detected() {
             (3, "ok", "a", "repeat", "d", json!({ "id": "x", "told": again, "revision": 4 })),
         ];
         let expected = if right { vec![] } else { vec![Guarantee::Idempotent] };
-        assert_eq!(guarantees(&judge_events(&lines)), expected);
+        assert_eq!(guarantees(&check_events(&lines)), expected);
     }
 }
 
@@ -353,10 +353,10 @@ fn disk_state_follows_renames_moves_and_snapshots() {
             (11, "ok", "b", "show", "d", json!({ "disk": null, "revision": 9 })),
         ]
     };
-    assert_eq!(guarantees(&judge_events(&lines(disk("east", &["s"])))), []);
-    assert_eq!(guarantees(&judge_events(&lines(disk("west", &["s"])))), []);
+    assert_eq!(guarantees(&check_events(&lines(disk("east", &["s"])))), []);
+    assert_eq!(guarantees(&check_events(&lines(disk("west", &["s"])))), []);
     for wrong in [disk("north", &["s"]), disk("east", &[]), Value::Null] {
-        assert_eq!(guarantees(&judge_events(&lines(wrong.clone()))), [Guarantee::Linearizable], "{wrong}");
+        assert_eq!(guarantees(&check_events(&lines(wrong.clone()))), [Guarantee::Linearizable], "{wrong}");
     }
 }
 
@@ -371,8 +371,8 @@ fn history_without_its_start_is_not_checked() {
         key: "r".into(),
         value: Value::Null,
     };
-    let judgement = judge(&[first], 10);
-    assert_eq!((judgement.broken.len(), judgement.unknown.len()), (0, 1));
+    let check_outcome = judge(&[first], 10);
+    assert_eq!((check_outcome.broken.len(), check_outcome.unknown.len()), (0, 1));
 }
 
 #[test]
@@ -392,26 +392,26 @@ fn reverted_disk_has_no_newer_snapshots() {
         lines.push((9, "ok", "b", "show", "d", json!({ "disk": disk, "revision": 9 })));
         lines
     };
-    assert_eq!(guarantees(&judge_events(&lines(&["s"]))), []);
-    assert_eq!(guarantees(&judge_events(&lines(&["s", "t"]))), [Guarantee::Linearizable]);
+    assert_eq!(guarantees(&check_events(&lines(&["s"]))), []);
+    assert_eq!(guarantees(&check_events(&lines(&["s", "t"]))), [Guarantee::Linearizable]);
 }
 
 /// Seed 2444: a name means the disk that has it when the request comes, and the request may wait behind a rename.
 #[test]
 fn change_applies_to_the_disk_named_at_request_time() {
-    for (asked, right) in [(3, true), (5, false)] {
+    for (requested, right) in [(3, true), (5, false)] {
         let mut lines = vec![
             (0, "invoke", "a", "create", "d", json!({ "id": "x0", "domain": "east" })),
             (1, "ok", "a", "create", "d", json!({ "id": "x0", "told": "committed" })),
             (2, "invoke", "a", "rename", "d", json!({ "id": "x1", "to": "e" })),
             (4, "ok", "a", "rename", "d", json!({ "id": "x1", "told": "committed" })),
-            (asked, "invoke", "b", "delete", "d", json!({ "id": "x2" })),
+            (requested, "invoke", "b", "delete", "d", json!({ "id": "x2" })),
             (6, "ok", "b", "delete", "d", json!({ "id": "x2", "told": "committed" })),
             (7, "invoke", "b", "show", "e", json!(null)),
             (8, "ok", "b", "show", "e", json!({ "disk": null, "revision": 9 })),
         ];
         lines.sort_by_key(|(ms, ..)| *ms);
         let expected = if right { vec![] } else { vec![Guarantee::Linearizable] };
-        assert_eq!(guarantees(&judge_events(&lines)), expected);
+        assert_eq!(guarantees(&check_events(&lines)), expected);
     }
 }

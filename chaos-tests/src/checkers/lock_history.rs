@@ -92,7 +92,7 @@ fn acquired(operation: &Operation, session: String) -> Option<LockOp> {
         }
         Outcome::Unknown(_) => Some(LockOp::Acquire(Holder { session, lock: None, token: None })),
         Outcome::Failed(why) => {
-            let waited = operation.asked.get("wait_ms").and_then(Value::as_u64).unwrap_or(0) > 0;
+            let waited = operation.requested.get("wait_ms").and_then(Value::as_u64).unwrap_or(0) > 0;
             (why.as_str() == Some(Reason::Locked.as_ref()) && !waited).then_some(LockOp::Locked)
         }
     }
@@ -101,7 +101,7 @@ fn acquired(operation: &Operation, session: String) -> Option<LockOp> {
 fn released(operation: &Operation, session: String) -> Option<LockOp> {
     match operation.outcome {
         Outcome::Failed(_) => None,
-        _ => Some(LockOp::Release { session, lock: operation.asked_str("lock") }),
+        _ => Some(LockOp::Release { session, lock: operation.requested_str("lock") }),
     }
 }
 

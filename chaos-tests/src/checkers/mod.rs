@@ -28,8 +28,8 @@ mod literature;
 mod random_histories;
 
 pub use command::check_file;
+pub use judge::check_chunk;
 pub use judge::is_decided;
 pub use judge::judge;
-pub use judge::judge_chunk;
 pub use sample::Sample;
 pub use verdict::STEPS_MAX;

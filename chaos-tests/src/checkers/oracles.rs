@@ -20,9 +20,9 @@ pub fn look(operations: &[Operation]) -> Vec<Broken> {
 
 /// All invocations and completions in history order, as (position, is completion, operation).
 fn moments(operations: &[Operation]) -> Vec<(usize, bool, &Operation)> {
-    let asked = operations.iter().map(|operation| (operation.invoked, false, operation));
+    let requested = operations.iter().map(|operation| (operation.invoked, false, operation));
     let completions = operations.iter().filter_map(|operation| Some((operation.completed?, true, operation)));
-    let mut moments: Vec<_> = asked.chain(completions).collect();
+    let mut moments: Vec<_> = requested.chain(completions).collect();
     moments.sort_by_key(|(place, ..)| *place);
     moments
 }
@@ -64,13 +64,13 @@ fn tokens(operations: &[Operation]) -> Vec<Broken> {
 
 /// A request's idempotency key: its id, or its session and sequence number.
 fn identity(operation: &Operation) -> Option<String> {
-    if let Some(id) = operation.asked_str("id") {
+    if let Some(id) = operation.requested_str("id") {
         return Some(format!("request {id}"));
     }
     if operation.f == "begin" {
         return Some(format!("request {}", operation.key));
     }
-    let (session, sequence) = (operation.asked_str("session")?, operation.asked_str("sequence")?);
+    let (session, sequence) = (operation.requested_str("session")?, operation.requested_str("sequence")?);
     Some(format!("request {sequence} of session {session}"))
 }
 

@@ -169,9 +169,9 @@ fn correct_histories_are_accepted() {
     for seed in 0..150 {
         let events = sample(seed);
         unknown += events.iter().filter(|event| event.kind == Kind::Info).count();
-        let judgement = judge(&events, 1_000_000);
-        assert_eq!((judgement.broken, judgement.unknown), (vec![], vec![]), "seed {seed}");
-        ordered += judgement.ordered;
+        let check_outcome = judge(&events, 1_000_000);
+        assert_eq!((check_outcome.broken, check_outcome.unknown), (vec![], vec![]), "seed {seed}");
+        ordered += check_outcome.ordered;
     }
     assert!(unknown > 500 && ordered > 30_000, "{unknown} unknown, {ordered} in order: these histories show little");
 }

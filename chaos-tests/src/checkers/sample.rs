@@ -37,7 +37,7 @@ enum Op {
 #[derive(Clone, Debug)]
 enum Progress {
     Idle,
-    Asked(Op),
+    Requested(Op),
     Effective(Op, Kind, Value),
 }
 
@@ -67,7 +67,7 @@ struct Recorder {
     events: Vec<Event>,
     clients: Vec<Client>,
     cluster: Cluster,
-    asked: usize,
+    requested: usize,
     keys: usize,
 }
 
@@ -81,10 +81,10 @@ impl Sample {
             events: Vec::new(),
             clients: vec![client; self.processes],
             cluster: Cluster { index: 0, sessions: BTreeMap::new(), held, late: Vec::new() },
-            asked: 0,
+            requested: 0,
             keys: self.keys,
         };
-        while recorder.asked < self.operations {
+        while recorder.requested < self.operations {
             recorder.now += recorder.random.random_range(1_000..200_000);
             recorder.background();
             let number = recorder.random.random_range(0..self.processes);
@@ -103,11 +103,11 @@ impl Cluster {
         }
     }
 
-    fn apply(&mut self, op: &Op, session: u64, asked_at: u64) -> (Kind, Value) {
+    fn apply(&mut self, op: &Op, session: u64, requested_at: u64) -> (Kind, Value) {
         self.index += 1;
         match op {
             Op::Open => {
-                self.sessions.insert(self.index, asked_at);
+                self.sessions.insert(self.index, requested_at);
                 (Kind::Ok, json!({ "session": self.index, "ttl_ms": TTL_MS }))
             }
             Op::Close => {
@@ -125,7 +125,7 @@ impl Cluster {
             }
             _ if !self.sessions.contains_key(&session) => (Kind::Fail, json!("SESSION_OVER")),
             Op::KeepAlive => {
-                self.sessions.insert(session, asked_at);
+                self.sessions.insert(session, requested_at);
                 (Kind::Ok, Value::Null)
             }
             Op::Acquire(key) => match self.held.get_mut(*key) {
@@ -170,21 +170,21 @@ impl Recorder {
         client.progress = match client.progress {
             Progress::Idle => {
                 let op = self.choose(&client);
-                let asked = self.request_of(&op, &mut client);
-                self.event(Kind::Invoke, number, &op, asked);
-                self.asked += 1;
-                Progress::Asked(op)
+                let requested = self.request_of(&op, &mut client);
+                self.event(Kind::Invoke, number, &op, requested);
+                self.requested += 1;
+                Progress::Requested(op)
             }
-            Progress::Asked(op) if self.is_lost(&op) => {
+            Progress::Requested(op) if self.is_lost(&op) => {
                 let late = client.session.filter(|_| self.random.random_range(0..2) == 0);
                 self.cluster.late.extend(late.map(|session| (session, op.clone())));
                 client.unsure = true;
                 self.event(Kind::Info, number, &op, json!("no answer"));
                 Progress::Idle
             }
-            Progress::Asked(op) => {
-                let asked_at = self.asked_at(number);
-                let (kind, response) = self.cluster.apply(&op, client.session.unwrap_or_default(), asked_at);
+            Progress::Requested(op) => {
+                let requested_at = self.requested_at(number);
+                let (kind, response) = self.cluster.apply(&op, client.session.unwrap_or_default(), requested_at);
                 Progress::Effective(op, kind, response)
             }
             Progress::Effective(op, _, _) if self.is_lost(&op) => {
@@ -213,7 +213,7 @@ impl Recorder {
     }
 
     /// The time of the client's current invocation, which is its last event.
-    fn asked_at(&self, number: usize) -> u64 {
+    fn requested_at(&self, number: usize) -> u64 {
         let own = Process::Number(number as u64);
         self.events.iter().rev().find(|event| event.process == own).map_or(0, |event| event.time)
     }

@@ -37,7 +37,7 @@ impl FsKind {
         }
     }
 
-    pub const fn maker(self) -> &'static str {
+    pub const fn creator(self) -> &'static str {
         match self {
             FsKind::Ext4 => "mkfs.ext4",
             FsKind::Xfs => "mkfs.xfs",
@@ -71,7 +71,7 @@ impl LoopFs {
         file.set_len(bytes.max(kind.bytes_min()))?;
         drop(file);
         std::fs::create_dir(&mount_point)?;
-        tool(kind.maker(), &["-q".as_ref(), image.as_os_str()])?;
+        tool(kind.creator(), &["-q".as_ref(), image.as_os_str()])?;
         let mut fs = Self { image, mount_point, mounted: false };
         fs.mount()?;
         Ok(fs)

@@ -68,7 +68,7 @@ impl Relevance {
             operations.iter().filter(|one| one.f == "acquire").filter_map(|one| one.result_str("lock")).collect();
         let grants = || sessions.iter().flat_map(|session_record| session_record.held.values());
         let pending_resources =
-            sessions.iter().flat_map(|session_record| &session_record.open).map(|pending| match &pending.asked {
+            sessions.iter().flat_map(|session_record| &session_record.open).map(|pending| match &pending.requested {
                 RequestKind::Acquire { resource, .. } => resource.clone(),
                 RequestKind::Release(grant) => grant.resource.clone(),
             });
@@ -77,7 +77,7 @@ impl Relevance {
         Self {
             held: grants().map(|grant| grant.lock.clone()).collect(),
             unsure: pending_resources.chain(unreported).collect(),
-            renewed: renewals.filter_map(|one| Some((one.asked_str("session")?, one.invoked))).collect(),
+            renewed: renewals.filter_map(|one| Some((one.requested_str("session")?, one.invoked))).collect(),
         }
     }
 
@@ -86,7 +86,7 @@ impl Relevance {
             // These are few, and a close releases all locks of its session.
             "open" | "close" => true,
             "keepalive" => {
-                let newest = operation.asked_str("session").and_then(|session| self.renewed.get(&session).copied());
+                let newest = operation.requested_str("session").and_then(|session| self.renewed.get(&session).copied());
                 operation.completed.is_none() || newest == Some(operation.invoked)
             }
             "acquire" | "release" if self.unsure.contains(&operation.key) => true,
@@ -123,11 +123,11 @@ mod tests {
 
     #[test]
     fn chunk_starts_with_held_locks_and_unknown_outcomes() {
-        let asked = |sequence: u64| json!({ "session": 9, "sequence": sequence });
+        let requested = |sequence: u64| json!({ "session": 9, "sequence": sequence });
         let all = events(&[
-            (Kind::Invoke, "1", "acquire", "user/kept", asked(1)),
+            (Kind::Invoke, "1", "acquire", "user/kept", requested(1)),
             (Kind::Ok, "1", "acquire", "user/kept", json!({ "lock": "4", "token": "1-4-0" })),
-            (Kind::Invoke, "1", "acquire", "user/gone", asked(2)),
+            (Kind::Invoke, "1", "acquire", "user/gone", requested(2)),
             (Kind::Ok, "1", "acquire", "user/gone", json!({ "lock": "5", "token": "1-5-0" })),
             (Kind::Invoke, "1", "release", "user/gone", json!({ "session": 9, "sequence": 3, "lock": "5" })),
             (Kind::Ok, "1", "release", "user/gone", Value::Null),

@@ -14,17 +14,17 @@ pub fn transactions(operations: &[Operation]) -> BTreeMap<usize, String> {
     let mut found = BTreeMap::new();
     for operation in operations {
         let Some(completed) = operation.completed else { continue };
-        let (mut asked, mut completion) = (Vec::new(), Vec::new());
+        let (mut requested, mut completion) = (Vec::new(), Vec::new());
         if let Some((lock, token)) = grant(operation) {
-            asked.push(format!("[:w {lock} {token}]"));
-            completion.clone_from(&asked);
+            requested.push(format!("[:w {lock} {token}]"));
+            completion.clone_from(&requested);
         }
         for (lock, token) in held(operation).filter(|seen| grants.contains(seen)) {
-            asked.push(format!("[:r {lock} nil]"));
+            requested.push(format!("[:r {lock} nil]"));
             completion.push(format!("[:r {lock} {token}]"));
         }
-        if !asked.is_empty() {
-            found.insert(operation.invoked, format!("[{}]", asked.join(" ")));
+        if !requested.is_empty() {
+            found.insert(operation.invoked, format!("[{}]", requested.join(" ")));
             found.insert(completed, format!("[{}]", completion.join(" ")));
         }
     }

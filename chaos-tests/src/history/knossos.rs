@@ -23,8 +23,8 @@ pub fn lines(events: &[Event], operations: &[Operation]) -> Vec<String> {
     let line = |(place, event): (usize, &Event)| {
         let Some(operation) = by_place.get(&place) else { return edn::note(event) };
         let value = match event.kind {
-            Kind::Ok => json!({ "asked": operation.asked, "told": event.value }),
-            _ => json!({ "asked": operation.asked }),
+            Kind::Ok => json!({ "asked": operation.requested, "told": event.value }),
+            _ => json!({ "asked": operation.requested }),
         };
         let value = if operation.key.is_empty() { value } else { json!([operation.key, value]) };
         edn.line(event, &operation.f, &edn::edn(&value))

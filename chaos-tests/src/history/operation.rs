@@ -22,7 +22,7 @@ pub struct Operation {
     pub f: String,
     pub key: String,
     /// The arguments.
-    pub asked: Value,
+    pub requested: Value,
     pub outcome: Outcome,
     /// The position of the invocation in the history, counted from 0.
     pub invoked: usize,
@@ -35,8 +35,8 @@ pub struct Operation {
 }
 
 impl Operation {
-    pub fn asked_str(&self, field: &str) -> Option<String> {
-        self.asked.get(field).and_then(as_text)
+    pub fn requested_str(&self, field: &str) -> Option<String> {
+        self.requested.get(field).and_then(as_text)
     }
 
     pub fn result_str(&self, field: &str) -> Option<String> {
@@ -69,10 +69,10 @@ fn as_text(value: &Value) -> Option<String> {
 pub enum PairingError {
     #[error("event {index}: {process} completes {f:?} without having invoked it")]
     NotAsked { index: u64, process: Process, f: String },
-    #[error("event {index}: {process} completes {f:?}, but had invoked {asked:?}")]
-    OtherAsked { index: u64, process: Process, f: String, asked: String },
-    #[error("event {index}: {process} invokes {f:?} before {asked:?} has completed")]
-    TwoAtOnce { index: u64, process: Process, f: String, asked: String },
+    #[error("event {index}: {process} completes {f:?}, but had invoked {requested:?}")]
+    OtherAsked { index: u64, process: Process, f: String, requested: String },
+    #[error("event {index}: {process} invokes {f:?} before {requested:?} has completed")]
+    TwoAtOnce { index: u64, process: Process, f: String, requested: String },
 }
 
 /// The operations of a history in invocation order. One without a completion is unknown. Notes are omitted.
@@ -83,14 +83,14 @@ pub fn pair(events: &[Event]) -> Result<Vec<Operation>, PairingError> {
         let (index, process, f) = (event.index, event.process.clone(), event.f.clone());
         if event.kind == Kind::Invoke {
             if let Some(before) = open.insert(&event.process, operations.len()) {
-                let asked = operations.get(before).map(|before| before.f.clone()).unwrap_or_default();
-                return Err(PairingError::TwoAtOnce { index, process, f, asked });
+                let requested = operations.get(before).map(|before| before.f.clone()).unwrap_or_default();
+                return Err(PairingError::TwoAtOnce { index, process, f, requested });
             }
             operations.push(Operation {
                 process,
                 f,
                 key: event.key.clone(),
-                asked: event.value.clone(),
+                requested: event.value.clone(),
                 outcome: Outcome::Unknown(Value::Null),
                 invoked: place,
                 index,
@@ -106,7 +106,7 @@ pub fn pair(events: &[Event]) -> Result<Vec<Operation>, PairingError> {
             }
         };
         if operation.f != f {
-            return Err(PairingError::OtherAsked { index, process, f, asked: operation.f.clone() });
+            return Err(PairingError::OtherAsked { index, process, f, requested: operation.f.clone() });
         }
         let value = event.value.clone();
         operation.completed = Some(place);

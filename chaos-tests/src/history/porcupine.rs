@@ -20,7 +20,7 @@ pub fn lines(operations: &[Operation]) -> Vec<Value> {
         let next = clients.len();
         // An operation that never returns needs its own client, because each client has one open operation.
         let client = if unknown { operations.len() + id } else { *clients.entry(&operation.process).or_insert(next) };
-        let input = json!({ "f": operation.f, "value": operation.asked });
+        let input = json!({ "f": operation.f, "value": operation.requested });
         at.push((
             operation.invoked,
             json!({ "kind": "call", "id": id, "client": client, "key": operation.key, "value": input }),
@@ -42,8 +42,8 @@ mod tests {
     use crate::history::Process;
 
     fn operation(process: u64, outcome: Outcome, invoked: usize, completed: Option<usize>) -> Operation {
-        let (process, f, key, asked) = (Process::Number(process), "write".to_owned(), "r".to_owned(), json!(1));
-        Operation { process, f, key, asked, outcome, invoked, index: 0, time: 0, completed }
+        let (process, f, key, requested) = (Process::Number(process), "write".to_owned(), "r".to_owned(), json!(1));
+        Operation { process, f, key, requested, outcome, invoked, index: 0, time: 0, completed }
     }
 
     #[test]

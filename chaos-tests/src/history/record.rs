@@ -82,7 +82,7 @@ pub struct Grant {
 pub struct PendingRequest {
     /// The request cannot take effect once a later sequence number is acknowledged.
     pub sequence: u64,
-    pub asked: RequestKind,
+    pub requested: RequestKind,
 }
 
 #[derive(Clone, Debug)]

@@ -205,7 +205,7 @@ fn try_flip(
     let history = load.history();
     let ended = node.process().and_then(|process| ended_or_open(process, START_TIME));
     if let Some(status) = ended {
-        let outcome = judge_end(node, file, &format!("{what} ({status})"));
+        let outcome = check_end(node, file, &format!("{what} ({status})"));
         node.kill();
         return Ok(outcome);
     }
@@ -242,7 +242,7 @@ fn ended_or_open(
 }
 
 /// A member that exited must have named the file in an error, and must not have panicked.
-fn judge_end(node: &mut Node, file: &Path, what: &str) -> Outcome {
+fn check_end(node: &mut Node, file: &Path, what: &str) -> Outcome {
     let panicked = node.panicked();
     let Some(process) = node.process() else { return Outcome::Broken };
     let output = process.output();

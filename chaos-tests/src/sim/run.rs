@@ -217,16 +217,16 @@ fn register(sim: &mut Sim<'static>, shared: &Arc<Shared>, expectations: &Expecta
 
 /// Runs the history checkers.
 fn judge(shared: &Shared) {
-    let judgement = checkers::judge(&shared.history.recorded(), ORDER_STEPS);
-    for (guarantee, what) in judgement.broken {
+    let check_outcome = checkers::judge(&shared.history.recorded(), ORDER_STEPS);
+    for (guarantee, what) in check_outcome.broken {
         shared.violated(guarantee, what);
     }
-    for what in &judgement.unknown {
+    for what in &check_outcome.unknown {
         shared.history.event("info", "checker", "undecided", "", json!(what));
     }
     let mut coverage = shared.coverage();
-    coverage.add("operations-in-order", u64::try_from(judgement.ordered).unwrap_or(u64::MAX));
-    coverage.add("undecided", u64::try_from(judgement.unknown.len()).unwrap_or(u64::MAX));
+    coverage.add("operations-in-order", u64::try_from(check_outcome.ordered).unwrap_or(u64::MAX));
+    coverage.add("undecided", u64::try_from(check_outcome.unknown.len()).unwrap_or(u64::MAX));
 }
 
 fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {

@@ -76,10 +76,10 @@ fn look_at(record: &mut Record, client: usize, grant: &Grant) {
     let given_back = session_record
         .open
         .iter()
-        .position(|pending| matches!(&pending.asked, RequestKind::Release(held) if held == grant));
-    let asked_for = |pending: &PendingRequest| matches!(&pending.asked, RequestKind::Acquire { resource, .. } if *resource == grant.resource);
-    let asked = given_back.or_else(|| session_record.open.iter().position(asked_for));
-    let Some(at) = asked else {
+        .position(|pending| matches!(&pending.requested, RequestKind::Release(held) if held == grant));
+    let asked_for = |pending: &PendingRequest| matches!(&pending.requested, RequestKind::Acquire { resource, .. } if *resource == grant.resource);
+    let requested = given_back.or_else(|| session_record.open.iter().position(asked_for));
+    let Some(at) = requested else {
         let what = format!("client {client} holds {grant:?}, which it released or never requested");
         record.violated(Guarantee::NoPhantom, what);
         return;
@@ -89,7 +89,7 @@ fn look_at(record: &mut Record, client: usize, grant: &Grant) {
     }
     let pending = session_record.open.swap_remove(at);
     session_record.held.insert(grant.lock.clone(), grant.clone());
-    match pending.asked {
+    match pending.requested {
         RequestKind::Acquire { floor, .. } => record.granted(client, grant, floor),
         RequestKind::Release(_) if crate::history::is_shared(&grant.resource) => {
             record.shared.insert(grant.resource.clone(), client);
@@ -147,12 +147,12 @@ mod tests {
     }
 
     fn acquire(sequence: u64, index: u64) -> PendingRequest {
-        let asked = RequestKind::Acquire { resource: format!("user/{index}"), floor: Token::default() };
-        PendingRequest { sequence, asked }
+        let requested = RequestKind::Acquire { resource: format!("user/{index}"), floor: Token::default() };
+        PendingRequest { sequence, requested }
     }
 
     fn release(sequence: u64, index: u64) -> PendingRequest {
-        PendingRequest { sequence, asked: RequestKind::Release(grant(index)) }
+        PendingRequest { sequence, requested: RequestKind::Release(grant(index)) }
     }
 
     #[test]

@@ -43,7 +43,7 @@ const ORDER_STEPS: u64 = 300_000;
 /// paused, and the members at the same index.
 pub async fn compare(load: &Load) {
     compare_members(load.members(), load.history()).await;
-    checkers::judge_chunk(load.history(), ORDER_STEPS);
+    checkers::check_chunk(load.history(), ORDER_STEPS);
 }
 
 /// Compares each of these members with the history.

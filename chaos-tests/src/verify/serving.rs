@@ -113,9 +113,9 @@ async fn ask_all(members: &[Endpoints]) -> Vec<Answered> {
         let member = member.clone();
         tokio::spawn(async move { status(&member).await })
     };
-    let asked: Vec<_> = members.iter().map(ask).collect();
+    let requested: Vec<_> = members.iter().map(ask).collect();
     let mut answers = Vec::new();
-    for answer in asked {
+    for answer in requested {
         answers.push(answer.await.unwrap_or_else(|error| Err(error.to_string())));
     }
     answers

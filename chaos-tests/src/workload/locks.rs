@@ -196,7 +196,7 @@ impl LockClient {
             }
             Answer::Unknown(why) => {
                 self.event("info", "acquire", &resource, json!(why));
-                self.unsure(PendingRequest { sequence, asked: RequestKind::Acquire { resource, floor } });
+                self.unsure(PendingRequest { sequence, requested: RequestKind::Acquire { resource, floor } });
             }
         }
     }
@@ -249,8 +249,8 @@ impl LockClient {
         let Some(grant) = held.get(self.random.random_range(0..held.len())).cloned() else { return };
         self.sequence += 1;
         let sequence = self.sequence;
-        let asked = json!({ "session": session.id, "sequence": sequence, "lock": grant.lock });
-        self.event("invoke", "release", &grant.resource, asked);
+        let requested = json!({ "session": session.id, "sequence": sequence, "lock": grant.lock });
+        self.event("invoke", "release", &grant.resource, requested);
         self.history.record().begin_release(self.number, &grant.resource);
         let timeout = self.retry_time();
         let (answer, again) = self.send_release(session, sequence, &grant.lock, timeout).await;
@@ -270,7 +270,7 @@ impl LockClient {
             }
             Answer::Unknown(why) => {
                 self.event("info", "release", &grant.resource, json!(why));
-                self.unsure(PendingRequest { sequence, asked: RequestKind::Release(grant) });
+                self.unsure(PendingRequest { sequence, requested: RequestKind::Release(grant) });
             }
         }
     }

@@ -19,8 +19,8 @@ pub async fn keep_alive(endpoints: &mut Endpoints, history: &History) {
     }
     // Each renewal needs its own process in the history, because a process has one open operation at a time.
     let event = |kind: &str, number: usize, session: &v1::SessionKey| {
-        let asked = json!({ "session": session.id });
-        history.event(kind, &format!("renewer-{number}"), "keepalive", "", asked);
+        let requested = json!({ "session": session.id });
+        history.event(kind, &format!("renewer-{number}"), "keepalive", "", requested);
     };
     for (number, session) in sessions.iter().enumerate() {
         event("invoke", number, session);

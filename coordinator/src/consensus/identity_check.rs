@@ -390,8 +390,8 @@ async fn report(core: &Core) {
     let starts = local.starts.load(Ordering::Acquire);
     let view = core.view();
     let Some(row) = view.state.members.get(&core.node_id()) else { return };
-    let seated = view.membership.membership().get_node(&core.node_id()).is_some();
-    if !seated || row.starts > starts || (row.starts == starts && row.address == local.address) {
+    let member = view.membership.membership().get_node(&core.node_id()).is_some();
+    if !member || row.starts > starts || (row.starts == starts && row.address == local.address) {
         return;
     }
     let command = Command::ReportStart { id: core.node_id(), starts, address: local.address.clone() };

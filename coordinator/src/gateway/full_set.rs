@@ -206,7 +206,7 @@ mod tests {
         let target = copy.target.unwrap();
         let token: Token = assignment.token.parse().unwrap();
         let cluster = sample.state.cluster_id();
-        assert_eq!(target.dot_name, token.dot_name(cluster));
+        assert_eq!(target.temporary_name, token.temporary_name(cluster));
         assert_eq!(target.placement_id, token.placement(cluster).to_string());
         assert_eq!(target.domain.unwrap().domain_id, sample.domain("nfs2").id.to_string());
         assert_eq!(copy.source_domain.unwrap().path, "/srv/nfs1");
@@ -248,13 +248,13 @@ mod tests {
     fn delete_order_names_placement_and_expected_mark() {
         let mut sample = Sample::with_disk();
         let placement = sample.disk("web-01").placement;
-        let made_by = sample.state.placements.get(&placement).unwrap().token;
+        let creator = sample.state.placements.get(&placement).unwrap().token;
         sample.delete("web-01");
         sample.collect();
         let (_, WireOrder::Delete(delete)) = only(&sample, "a") else { panic!("a deletion") };
-        assert_eq!((delete.placement_id, delete.made_by_token), (placement.to_string(), made_by.to_string()));
-        assert_eq!(delete.dot_name, made_by.dot_name(sample.state.cluster_id()));
-        assert!(delete.deletion_dot_name.starts_with(".sdm-") && delete.deletion_dot_name != delete.dot_name);
+        assert_eq!((delete.placement_id, delete.creator_token), (placement.to_string(), creator.to_string()));
+        assert_eq!(delete.temporary_name, creator.temporary_name(sample.state.cluster_id()));
+        assert!(delete.deletion_name.starts_with(".sdm-") && delete.deletion_name != delete.temporary_name);
         assert!(!delete.whole_domain);
     }
 

@@ -6,7 +6,7 @@ use sdm_proto::block::BlockLayout;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
 use sdm_proto::block::LUNS_MAX;
 use sdm_proto::block::LunFault;
-use sdm_proto::block::RUNS_MAX;
+use sdm_proto::block::RANGES_MAX;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -106,7 +106,7 @@ fn checked(sent: SentReport, clock_ms: u64) -> Result<Report, BadReport> {
             Report::Checkpoint { durable_bytes, resume_point, allocated_bytes, wanted }
         }
         SentReport::Layout(result) if is_bounded(&result.layout) => Report::Layout(result),
-        SentReport::Sealed(result) if result.added.len() <= RUNS_MAX => Report::Sealed(result),
+        SentReport::Sealed(result) if result.added.len() <= RANGES_MAX => Report::Sealed(result),
         SentReport::Layout(_) | SentReport::Sealed(_) => Report::Failed {
             reason: Reason::BadReport.into(),
             message: "the worker reported a layout that exceeds the limits of a block domain".to_owned(),

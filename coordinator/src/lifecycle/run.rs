@@ -154,7 +154,7 @@ async fn next_step(
     if let Some(identity) = known {
         if identity.name != config.name.as_str() {
             let requested = config.name.to_string();
-            return Err(MemberError::AnotherName { found: identity.name.clone(), asked: requested });
+            return Err(MemberError::AnotherName { found: identity.name.clone(), requested: requested });
         }
         if let (Start::Join(via), Some(SetupStep::Joining { incarnation, .. })) = (&config.start, &pending) {
             // This member has an id but is not admitted yet. The member that it asked first may be gone.

@@ -38,8 +38,8 @@ fn plan(membership: &CurrentMembership, applied: &CurrentMembership, state: &Sta
     if membership.joint {
         return Some(Repair::Settle);
     }
-    let seated = |id: &NodeId| membership.nodes.contains_key(id) || applied.nodes.contains_key(id);
-    let gone = state.members.values().find(|row| row.starts > 0 && !seated(&row.id));
+    let is_member = |id: &NodeId| membership.nodes.contains_key(id) || applied.nodes.contains_key(id);
+    let gone = state.members.values().find(|row| row.starts > 0 && !is_member(&row.id));
     if let Some(row) = gone {
         return Some(Repair::DropRow(row.id));
     }

@@ -4,7 +4,7 @@ use crate::present;
 use sdm_proto::metrics::Scrape;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::job_control::Paces;
+use sdm_state::job_control::SpeedLimits;
 use sdm_state::job_control::has_open_job;
 use sdm_state::leases;
 use sdm_state::replicas::health;
@@ -106,7 +106,7 @@ fn locks(scrape: &mut Scrape, state: &State, now_ms: u64) {
     scrape.gauge("sdm_locks_waiting", "Lock sets that are waiting", waiting);
     // The table is in the order of the requests.
     let oldest = (waiting > 0).then(|| state.locks.values().find(|lock| lock.granted.is_none())).flatten();
-    let wait = age_seconds(oldest.map(|lock| lock.asked_ms), now_ms);
+    let wait = age_seconds(oldest.map(|lock| lock.requested_ms), now_ms);
     scrape.gauge("sdm_lock_oldest_wait_seconds", "How long the oldest waiting lock set has waited", wait);
 }
 
@@ -121,9 +121,9 @@ fn transactions(scrape: &mut Scrape, state: &State, now_ms: u64) {
     let help = "How long the oldest transaction without a job has been running";
     scrape.gauge("sdm_transaction_oldest_running_seconds", help, age_seconds(granted.min(), now_ms));
 
-    let paces = Paces::new(state);
+    let speed_limits = SpeedLimits::new(state);
     let jobs = state.open_txns_from(0).filter(|txn| has_open_job(state, txn));
-    let jobs: Vec<v1::Job> = jobs.map(|txn| present::job(state, txn, paces.of(txn), None)).collect();
+    let jobs: Vec<v1::Job> = jobs.map(|txn| present::job(state, txn, speed_limits.of(txn), None)).collect();
     let counted = jobs.iter().map(|job| ([&*job.state], 1));
     scrape.gauges(
         "sdm_jobs",

@@ -43,7 +43,7 @@ fn of_placement(state: &State, placement: PlacementShown) -> v1::PlannedPlacemen
 }
 
 fn holder(state: &State, lock: &LockSet) -> v1::Blocker {
-    let since = lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms);
+    let since = lock.granted.map_or(lock.requested_ms, |granted| granted.at_ms);
     let seconds = state.meta.clock_ms.saturating_sub(since) / 1000;
     let verb = if lock.granted.is_some() { "held" } else { "requested" };
     v1::Blocker {

@@ -40,7 +40,7 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
         retry_at_ms: if work.attempt.is_some() { 0 } else { work.retry_at_ms },
         last_error: last_error.into(),
         bytes: garbage.bytes,
-        made_by: garbage.made_by.to_string(),
+        made_by: garbage.creator.to_string(),
         since_ms: garbage.since_ms,
         disk_id: trash.map(|trash| trash.disk.id.to_string()).unwrap_or_default(),
         disk: trash.map(|trash| trash.disk.name.to_string()).unwrap_or_default(),
@@ -52,8 +52,11 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
             transaction_id: hold.txn.to_string(),
             since_ms: hold.since_ms,
         }),
-        doomed_ms: garbage.doomed.map_or(0, |doomed| doomed.at_ms),
-        doomed_worker: garbage.doomed.map(|doomed| state.worker_label(doomed.worker)).unwrap_or_default(),
+        doomed_ms: garbage.deletion_start.map_or(0, |deletion_start| deletion_start.at_ms),
+        doomed_worker: garbage
+            .deletion_start
+            .map(|deletion_start| state.worker_label(deletion_start.worker))
+            .unwrap_or_default(),
         blocked_by: blocked_by(state, garbage),
         domain_type: domain_type(&garbage.place.location).to_owned(),
     }
@@ -113,13 +116,13 @@ fn unreachable_message(state: &State, garbage: &Garbage) -> String {
 
 fn names(state: &State, garbage: &Garbage) -> Vec<String> {
     let cluster = garbage.cluster.unwrap_or_else(|| state.cluster_id());
-    let dot_name = (!garbage.place.location.is_block()).then(|| garbage.made_by.dot_name(cluster));
+    let temporary_name = (!garbage.place.location.is_block()).then(|| garbage.creator.temporary_name(cluster));
     let published = if garbage.place.whole_domain {
         Some(garbage.place.domain.to_string())
     } else {
         garbage.placement.map(|placement| placement.to_string())
     };
-    dot_name.into_iter().chain(published).collect()
+    temporary_name.into_iter().chain(published).collect()
 }
 
 fn place_label(state: &State, garbage: &Garbage) -> String {

@@ -4,9 +4,9 @@ use super::domain_label;
 use super::live;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::job_control::Pace;
 use sdm_state::job_control::Scope;
 use sdm_state::job_control::Share;
+use sdm_state::job_control::SpeedLimit;
 use sdm_state::job_control::job_work;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::txn::Phase;
@@ -14,12 +14,12 @@ use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::description::Transfer;
 
 /// The job of a transaction in any phase. `progress` is the live progress that the worker reported, if any.
-pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, progress: Option<v1::JobProgress>) -> v1::Job {
+pub(crate) fn job(state: &State, txn: &Txn, speed_limit: SpeedLimit, progress: Option<v1::JobProgress>) -> v1::Job {
     let mut progress = progress.map(live::whole_progress(state, txn));
     let row = txn.job.and_then(|id| state.jobs.get(&id));
     let work = job_work(state, txn);
     let attempt = work.and_then(|work| work.attempt.as_ref());
-    if let (Some(progress), Pace::Paused) = (&mut progress, pace) {
+    if let (Some(progress), SpeedLimit::Paused) = (&mut progress, speed_limit) {
         // The worker's average changes only with progress.
         progress.bytes_per_second = 0;
     }
@@ -38,7 +38,7 @@ pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, progress: Option<v1::Job
         id: txn.job_id().unwrap_or_default().to_string(),
         transaction_id: txn.id.to_string(),
         kind: txn.spec.kind().to_owned(),
-        state: state_name(state, txn, pace).to_owned(),
+        state: state_name(state, txn, speed_limit).to_owned(),
         worker: attempt.map(|attempt| state.worker_label(attempt.worker)).unwrap_or_default(),
         source_worker: attempt
             .and_then(|attempt| attempt.source_worker)
@@ -53,14 +53,14 @@ pub(crate) fn job(state: &State, txn: &Txn, pace: Pace, progress: Option<v1::Job
         last_error: work.map_or(&txn.last_error, |work| &work.last_error).clone().unwrap_or_default().into(),
         progress,
         summary: txn.summary.to_string(),
-        throttle: throttle(state, txn, pace),
+        throttle: throttle(state, txn, speed_limit),
     }
 }
 
-pub(crate) fn state_name(state: &State, txn: &Txn, pace: Pace) -> &'static str {
+pub(crate) fn state_name(state: &State, txn: &Txn, speed_limit: SpeedLimit) -> &'static str {
     let exports = txn.spec.describe().transfer == Some(Transfer::Export);
     match job_work(state, txn).map(|work| work.attempt.as_ref()) {
-        _ if pace == Pace::Paused => "paused",
+        _ if speed_limit == SpeedLimit::Paused => "paused",
         None if matches!(txn.phase, Phase::Waiting { .. }) => "waiting for locks",
         None => txn.phase.as_str(),
         Some(None) => "unassigned",
@@ -71,12 +71,12 @@ pub(crate) fn state_name(state: &State, txn: &Txn, pace: Pace) -> &'static str {
     }
 }
 
-pub(super) fn throttle(state: &State, txn: &Txn, pace: Pace) -> Option<v1::Throttle> {
+pub(super) fn throttle(state: &State, txn: &Txn, speed_limit: SpeedLimit) -> Option<v1::Throttle> {
     let own = v1::Throttle { limit_bytes_per_second: Rate::to_wire(txn.limit), ..Default::default() };
-    Some(match pace {
-        Pace::Full => return None,
-        Pace::Paused => v1::Throttle { paused: true, description: "paused".to_owned(), ..own },
-        Pace::Limited(Share { rate, scope }) => {
+    Some(match speed_limit {
+        SpeedLimit::Full => return None,
+        SpeedLimit::Paused => v1::Throttle { paused: true, description: "paused".to_owned(), ..own },
+        SpeedLimit::Limited(Share { rate, scope }) => {
             let shared = |noun: &str, name: String| (format!("{noun}/{name}"), format!(" by {noun} {name}"));
             let (limited_by, by) = match scope {
                 Scope::Job(_) => ("job".to_owned(), String::new()),
@@ -86,7 +86,7 @@ pub(super) fn throttle(state: &State, txn: &Txn, pace: Pace) -> Option<v1::Throt
             let description = format!("limited to {rate}{by}");
             v1::Throttle { allowed_bytes_per_second: rate.0, limited_by, description, ..own }
         }
-        Pace::IgnoredBy(worker) => {
+        SpeedLimit::IgnoredBy(worker) => {
             let ignored_by = state.worker_label(worker);
             let what = if txn.paused { "paused" } else { "limited" };
             let description = format!("not {what}, because worker {ignored_by} needs an upgrade");
@@ -101,13 +101,13 @@ mod tests {
     use crate::test_state::Sample;
     use sdm_state::Command;
     use sdm_state::command::SessionRef;
-    use sdm_state::job_control::Paces;
+    use sdm_state::job_control::SpeedLimits;
     use sdm_state::tables::throttle::ThrottleChange;
     use sdm_state::tables::txn::Spec;
 
     fn only(sample: &Sample) -> v1::Job {
         let txn = sample.state.txns.get(&sample.only_job().txn).unwrap();
-        job(&sample.state, txn, Paces::new(&sample.state).of(txn), None)
+        job(&sample.state, txn, SpeedLimits::new(&sample.state).of(txn), None)
     }
 
     #[test]

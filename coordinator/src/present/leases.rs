@@ -7,8 +7,8 @@ use sdm_proto::order::Resource;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::leases;
+use sdm_state::leases::Forecast;
 use sdm_state::leases::Lockspace;
-use sdm_state::leases::Outlook;
 use sdm_state::tables::leases::Lease;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Owner;
@@ -137,9 +137,9 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
     };
     let txn = if let Owner::Step(id) = owner { state.txns.get(&id) } else { None };
     let is_lost = state.workers.get(&worker).is_some_and(|row| !row.is_live());
-    let forecast = is_lost.then(|| leases::outlook(state, lease));
+    let forecast = is_lost.then(|| leases::forecast(state, lease));
     let now_ms = state.meta.clock_ms;
-    let fence_at_ms = if let Some(Outlook::Due(at_ms)) = forecast { at_ms.max(now_ms + 1) } else { 0 };
+    let fence_at_ms = if let Some(Forecast::Due(at_ms)) = forecast { at_ms.max(now_ms + 1) } else { 0 };
     let worker = state.worker_label(worker);
     let host = lease.host;
     let fencing = forecast.map(|forecast| format!("; the worker is lost: {}", forecast.describe(now_ms)));
@@ -154,7 +154,7 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
         watchdog: host.watchdog,
         transaction_id: txn.map(|txn| txn.id.to_string()).unwrap_or_default(),
         lock_id: txn.and_then(|txn| txn.lock).map(|id| id.to_string()).unwrap_or_default(),
-        fencing: forecast.map_or("not_needed", Outlook::as_str).to_owned(),
+        fencing: forecast.map_or("not_needed", Forecast::as_str).to_owned(),
         fence_at_ms,
         fence_in_ms: fence_at_ms.saturating_sub(now_ms),
         description: format!(
@@ -183,8 +183,8 @@ pub(crate) fn lease_of(state: &State, txn: &Txn) -> Option<v1::StorageLease> {
 }
 
 /// A last clause on whether sanlock fences the transaction's lost worker. It is empty if no lease applies.
-pub(super) fn outlook_suffix(state: &State, txn: &Txn) -> String {
-    let forecast = leases::outlook_of(state, txn);
+pub(super) fn forecast_suffix(state: &State, txn: &Txn) -> String {
+    let forecast = leases::forecast_of(state, txn);
     forecast.map(|forecast| format!("; {}", forecast.describe(state.meta.clock_ms))).unwrap_or_default()
 }
 

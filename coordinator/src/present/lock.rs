@@ -12,7 +12,7 @@ use sdm_state::tables::sessions::Session;
 const BLOCKERS_MAX: usize = 32;
 
 pub(crate) fn lock(state: &State, lock: &LockSet, now_ms: u64) -> v1::Lock {
-    let since_ms = lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms);
+    let since_ms = lock.granted.map_or(lock.requested_ms, |granted| granted.at_ms);
     let (owner_kind, owner_id) = match lock.owner {
         Owner::Txn(id) => ("transaction", id.to_string()),
         Owner::Session(id) => ("session", id.to_string()),

@@ -1,15 +1,15 @@
 //! Describes what must happen next for an open transaction: who must act, by when, what happens at that deadline, and
 //! which commands an operator can run instead of waiting.
 
-use super::leases::outlook_suffix;
+use super::leases::forecast_suffix;
 use super::live;
 use super::transaction::current_work;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::job_control::Pace;
-use sdm_state::job_control::Paces;
+use sdm_state::job_control::SpeedLimit;
+use sdm_state::job_control::SpeedLimits;
 use sdm_state::leases;
-use sdm_state::leases::Outlook;
+use sdm_state::leases::Forecast;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::live::Stage;
@@ -72,7 +72,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
     };
     live::adjust(state, txn, &mut action);
     let (mut status, mut commands) = action;
-    if txn.paused && Paces::new(state).of(txn) == Pace::Paused {
+    if txn.paused && SpeedLimits::new(state).of(txn) == SpeedLimit::Paused {
         commands.insert(0, suggest("continue the job", format!("sdm job resume {}", txn.job_id().unwrap_or_default())));
         // The other states need someone else to act as well.
         if matches!(status.state.as_str(), "running" | "queued" | "unassigned") {
@@ -84,13 +84,13 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
             };
         }
     }
-    if let Some(forecast) = leases::outlook_of(state, txn) {
-        status.awaits += &outlook_suffix(state, txn);
-        if let Outlook::Due(at_ms) = forecast {
+    if let Some(forecast) = leases::forecast_of(state, txn) {
+        status.awaits += &forecast_suffix(state, txn);
+        if let Forecast::Due(at_ms) = forecast {
             status.deadline_ms = at_ms;
             "the host is fenced, and the work continues on another worker".clone_into(&mut status.at_deadline);
         }
-        if matches!(forecast, Outlook::Due(_) | Outlook::Unknown) {
+        if matches!(forecast, Forecast::Due(_) | Forecast::Unknown) {
             status.owner_kind = "nobody".to_owned();
             status.owner = String::new();
             commands.insert(0, suggest("wait for sanlock to fence the host", format!("sdm txn watch {}", txn.id)));
@@ -157,7 +157,7 @@ pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
         "worker {name} is changing the disk or domain in place; the abort would be recorded, and take effect \
              when the attempt ends or the worker is fenced (sdm worker confirm-down {name} --session {session} \
              --reason WHY);{done} the transaction keeps its locks until then{}",
-        outlook_suffix(state, txn)
+        forecast_suffix(state, txn)
     ))
 }
 

@@ -58,7 +58,7 @@ fn fencing(state: &State, txn: &Txn) -> String {
     } else {
         ""
     };
-    let forecast = super::leases::outlook_suffix(state, txn);
+    let forecast = super::leases::forecast_suffix(state, txn);
     format!(
         "worker {worker} was lost {seconds} s ago and may still be writing in place: waiting until it \
              returns, its host reboots, or it is confirmed down (sdm worker confirm-down {worker} --session {} \
@@ -169,7 +169,7 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
         } else if let Some(error) = join_error(state, txn, pin.worker) {
             format!("that worker cannot join the sanlock lockspace: {}", error.message)
         } else {
-            format!("waiting for that worker{}", super::leases::outlook_suffix(state, txn))
+            format!("waiting for that worker{}", super::leases::forecast_suffix(state, txn))
         };
         return format!(
             "attempt {} was interrupted during an in-place write: pinned to worker {worker}; {next}",

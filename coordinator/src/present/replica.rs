@@ -27,7 +27,7 @@ use sdm_state::tables::replicas::Point;
 use sdm_state::tables::replicas::Policy;
 use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::replicas::ReplicaDisk;
-use sdm_state::tables::replicas::Standing;
+use sdm_state::tables::replicas::SourceStatus;
 use sdm_state::tables::replicas::Task;
 use sdm_state::tables::throttle::Rate;
 
@@ -80,10 +80,10 @@ fn state_word(state: &State, row: &Replica) -> &'static str {
 fn disk(state: &State, disk: &ReplicaDisk) -> v1::ReplicaDisk {
     let target = disk.target.and_then(|id| state.disks.get(&id));
     let (name, id) = target.map(|target| (target.name.to_string(), target.id.to_string())).unwrap_or_default();
-    let status = match disk.standing {
-        Standing::Source => "source",
-        Standing::Missing => "missing",
-        Standing::Dropped => "dropped",
+    let status = match disk.source_status {
+        SourceStatus::Source => "source",
+        SourceStatus::Missing => "missing",
+        SourceStatus::Dropped => "dropped",
     };
     v1::ReplicaDisk {
         source: disk.name.to_string(),

@@ -5,7 +5,7 @@ use super::hex;
 use super::phase_text;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::job_control::Paces;
+use sdm_state::job_control::SpeedLimits;
 use sdm_state::job_control::job_work;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::txn::Event;
@@ -35,7 +35,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         Phase::Committed(outcome) => Some(present_outcome(txn, outcome)),
         _ => None,
     };
-    let throttle = super::job::throttle(state, txn, Paces::new(state).of(txn));
+    let throttle = super::job::throttle(state, txn, SpeedLimits::new(state).of(txn));
     let phase_reason = match &throttle {
         Some(throttle) => format!("{}; {}", throttle.description, phase_text::of(state, txn)),
         None => phase_text::of(state, txn),

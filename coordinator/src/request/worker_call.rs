@@ -34,7 +34,7 @@ use tonic::transport::Channel;
 const WORKERS_ASKED_MAX: usize = 4;
 
 /// The runs in the maps of one call. They take a tenth of a message, which leaves room for maps that grow meanwhile.
-const MAP_RUNS_MAX: usize = 32_768;
+const MAP_RANGES_MAX: usize = 32_768;
 
 /// How long a worker may take for one answer: longer than it waits for its storage.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(130);
@@ -84,10 +84,10 @@ pub(crate) fn call_batches<T>(
     most: usize,
     placement: impl Fn(&T) -> Option<PlacementId>,
 ) -> Vec<Vec<T>> {
-    batches(items, MAP_RUNS_MAX, |item| {
+    batches(items, MAP_RANGES_MAX, |item| {
         let map = placement(item).and_then(|id| state.extent_maps.get(&id));
         let allocations = map.into_iter().flat_map(|map| block::allocations(state, map));
-        allocations.map(|own| ROW_WEIGHT + own.runs.len()).sum::<usize>().max(MAP_RUNS_MAX / most)
+        allocations.map(|own| ROW_WEIGHT + own.runs.len()).sum::<usize>().max(MAP_RANGES_MAX / most)
     })
 }
 

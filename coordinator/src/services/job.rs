@@ -15,7 +15,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::job_control::Paces;
+use sdm_state::job_control::SpeedLimits;
 use sdm_state::job_control::job_work;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::throttle::ThrottleChange;
@@ -27,11 +27,11 @@ pub(crate) async fn with_progress(reader: &ProgressReader, state: &State, txns: 
     let attempt = |txn| job_work(state, txn).and_then(Work::sent_attempt);
     let queries = ProgressQuery::about(state, txns.iter().copied().filter_map(attempt));
     let mut progress = reader.ask(queries).await;
-    let paces = Paces::new(state);
+    let speed_limits = SpeedLimits::new(state);
     let mut jobs = Vec::new();
     for txn in txns {
         let live = attempt(txn).and_then(|attempt| progress.remove(&attempt.token.to_string()));
-        jobs.push(present::job(state, txn, paces.of(txn), live));
+        jobs.push(present::job(state, txn, speed_limits.of(txn), live));
     }
     jobs
 }

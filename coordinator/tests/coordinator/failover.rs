@@ -106,9 +106,9 @@ async fn leader_that_is_silent_to_one_member_stays() {
 
 /// Whether a member says that it has lost a leader.
 async fn has_lost(cluster: &Cluster, name: &str, leader: &str) -> bool {
-    let (leader, asked) = (cluster.core(leader).await, cluster.core(name).await);
+    let (leader, requested) = (cluster.core(leader).await, cluster.core(name).await);
     let transport: Arc<dyn Transport> = Arc::new(cluster.network.host("test"));
-    let credentials = leader.credentials_internal(format!("member/{}", asked.node_id()));
+    let credentials = leader.credentials_internal(format!("member/{}", requested.node_id()));
     let channel = channel(&transport, &format!("{name}:7400")).unwrap();
     let mut client = MemberServiceClient::with_interceptor(channel, credentials);
     client.ping(wire::PingRequest { leader: leader.node_id() }).await.unwrap().into_inner().leader_lost

@@ -45,8 +45,8 @@ async fn ask_for_domain(cluster: &Cluster, member: &str, name: &str) -> String {
         local: true,
         ..Default::default()
     };
-    let asked = DomainServiceClient::new(link(cluster, member)).create_domain(request).await;
-    asked.unwrap().into_inner().transaction.unwrap().id
+    let requested = DomainServiceClient::new(link(cluster, member)).create_domain(request).await;
+    requested.unwrap().into_inner().transaction.unwrap().id
 }
 
 /// Waits until a member's own view shows this outcome.

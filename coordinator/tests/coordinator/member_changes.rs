@@ -106,8 +106,8 @@ async fn removed_follower_stops_and_its_name_rejoins_with_new_id() {
     assert!(transfer(&mut cluster, "b", "a").await.is_ok());
     let id = cluster.core("c").await.node_id();
     // Ask the leaving member itself, which may learn of its removal before the reply, and then a follower.
-    let asked = cluster.client("c").remove_member(v1::RemoveMemberRequest { member: "c".to_owned() }).await;
-    match asked {
+    let requested = cluster.client("c").remove_member(v1::RemoveMemberRequest { member: "c".to_owned() }).await;
+    match requested {
         Ok(done) => assert!(done.get_ref().changed, "{done:?}"),
         Err(status) => assert_eq!(from_status(&status).class, Class::Unavailable, "{status}"),
     }
@@ -301,12 +301,12 @@ async fn removed_member_redirects_clients() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     transfer(&mut cluster, "a", "a").await.unwrap();
     let core = cluster.core("c").await;
-    let asked = core.clone();
+    let requested = core.clone();
     let asking = tokio::spawn(async move {
         let mut refusals = Vec::new();
         let deadline = soon();
         while Instant::now() < deadline {
-            if let Err(refusal) = asked.read(Instant::now() + Duration::from_secs(5)).await {
+            if let Err(refusal) = requested.read(Instant::now() + Duration::from_secs(5)).await {
                 let stopping = refusal.reason == "MEMBER_STOPPING";
                 refusals.push(refusal);
                 if stopping {
@@ -397,11 +397,11 @@ async fn change_interrupted_by_leader_death_is_finished_by_retry() {
         transfer(&mut cluster, "a", "a").await.unwrap();
         let mut client = cluster.client("a");
         let request = v1::ReplaceMemberRequest { old: "c".to_owned(), new: "d".to_owned(), only_voter: false };
-        let asked = tokio::spawn(async move { client.replace_member(request).await });
+        let requested = tokio::spawn(async move { client.replace_member(request).await });
         // Kill the leader at an arbitrary point of the change.
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         cluster.kill("a");
-        _ = asked.await.unwrap();
+        _ = requested.await.unwrap();
         assert!(replace(&mut cluster, "b", "c", "d").await.is_ok());
         ended_as(&mut cluster, "c", "REMOVED_MEMBER").await;
         let view = cluster.core("b").await.read(soon()).await.unwrap();

@@ -203,8 +203,8 @@ async fn wait_resumes_at_another_member_without_log_entry() {
     let mut second = Session::open(locks(&cluster, others[1]), "2").await;
     let held = first.acquire("r", "X", 0).await.unwrap();
     let request = second.request("r", "X", 60_000);
-    let (mut client, asked) = (second.client.clone(), request.clone());
-    let given_up = tokio::spawn(async move { client.acquire(asked).await });
+    let (mut client, requested) = (second.client.clone(), request.clone());
+    let given_up = tokio::spawn(async move { client.acquire(requested).await });
     first.until_counted((1, 1)).await;
     // The caller disconnects and retries on the holder's member.
     given_up.abort();

@@ -23,12 +23,12 @@ async fn noop(fixture: &Fixture, id: &str, name: &str, wait_ms: u64) -> Result<v
 async fn noop_returns_after_worker_report_commits_it() {
     let fixture = Fixture::open().await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
-    let (asked, ()) = tokio::join!(noop(&fixture, ID, "user/bench/7", 20_000), async {
+    let (requested, ()) = tokio::join!(noop(&fixture, ID, "user/bench/7", 20_000), async {
         let assignment = worker.only_assignment().await;
         assert!(matches!(assignment.order, Some(Order::Noop(_))), "{assignment:?}");
         worker.report(&assignment.token, Outcome::Done(Done::default())).await;
     });
-    let txn = asked.unwrap();
+    let txn = requested.unwrap();
     assert_eq!((txn.id.as_str(), txn.kind.as_str(), txn.phase.as_str()), (ID, "noop", "committed"));
     assert_eq!(txn.objects, ["user/bench/7"]);
     // The same request again: the same answer, and nothing for the worker to do.

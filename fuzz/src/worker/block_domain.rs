@@ -4,10 +4,10 @@ use std::path::Path;
 
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockOptions;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
-use sdm_proto::block::Run;
 use sdm_proto::location::Location;
 use sdm_proto::token::Token;
 use sdm_storage_worker::domain::block::Luns;
@@ -49,7 +49,8 @@ impl BlockDomain {
         let mut disk = fixture::placement(&root, 1, VolumeFormat::Raw, Some(DISK_BYTES));
         let id = Token { epoch: 1, index: 1, ordinal: 1 };
         let placement = disk.placement;
-        let allocation = Allocation { id, volume: fixture::VOLUME, slot: 0, runs: vec![Run::one(0), Run::one(2)] };
+        let allocation =
+            Allocation { id, volume: fixture::VOLUME, slot: 0, runs: vec![ExtentRange::one(0), ExtentRange::one(2)] };
         let map = PlacementMap { placement, slot: Some(0), volumes: vec![MappedVolume { allocation, users: 1 }] };
         disk.domain.extents = Some(Box::new(GrantedExtents { maps: vec![map], shortage: None }));
         for order in [Order::CreateBlockDomain(create), Order::CreateDisk(CreateDisk { placement: disk })] {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use sdm_storage_worker::domain::block::Area;
 use sdm_storage_worker::domain::block::OfflineDomain;
 use sdm_storage_worker::order::Done;
@@ -25,7 +25,7 @@ thread_local! {
 
 /// The area and offset of an owner record, the volume record, its runs, the disk's properties and its mark.
 fn records(BlockDomain { luns, .. }: &BlockDomain) -> [(Area, usize); 5] {
-    let owner = luns.records(Run::one(0)).pop().map(|(_, area)| area);
+    let owner = luns.records(ExtentRange::one(0)).pop().map(|(_, area)| area);
     [(owner, 0), (luns.metadata(0), 4096), (luns.metadata(0), 4608), (luns.mark(0), 0), (luns.mark(0), 512)]
         .map(|(area, offset)| (area.expect("the record's area"), offset))
 }

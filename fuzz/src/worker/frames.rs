@@ -41,7 +41,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let to_child = to_child.into_iter().chain(orders.map(|order| ToChild::Order {
         id,
         offer: None,
-        pace: Default::default(),
+        speed_limit: Default::default(),
         order: Box::new(order),
         claim: None,
     }));

@@ -142,7 +142,7 @@ fn guest_data(image: &[u8], header: &Header) -> Option<Vec<u8>> {
 /// The guest data as a conversion to raw writes it.
 fn converted(file: &Arc<SimulatedFile>, backing: Option<&str>, raw: &Arc<SimulatedFile>) -> Option<Vec<u8>> {
     let (mut builder, cancel) = (ChainBuilder::default(), CancelFlag::new());
-    builder.beneath(file.clone(), LayerFormat::Qcow2 { backing }, &cancel).expect("a checked image opens");
+    builder.read_only_layer(file.clone(), LayerFormat::Qcow2 { backing }, &cancel).expect("a checked image opens");
     let chain = builder.finish(0);
     let (bytes, context) = (chain.virtual_bytes(), CopyContext::plain(&|_, _| {}, &cancel));
     block_on(flatten_to_raw(chain, raw.clone(), bytes.next_multiple_of(4096), 1, context)).ok()?;

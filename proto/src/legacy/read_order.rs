@@ -63,7 +63,7 @@ pub fn read_assignment(message: &v1::Assignment, identity: PoolIdentity) -> Resu
     Ok(Assignment {
         token: message.token.parse().map_err(|error| Malformed(format!("{error}")))?,
         stop: message.stop,
-        pace: wire::read_pace(message),
+        speed_limit: wire::read_speed_limit(message),
         txn: TxnId::from_uuid(read_id(&message.transaction_id, "transaction")?),
         attempt: message.attempt,
         order,
@@ -119,16 +119,16 @@ impl Reader<'_> {
             }
             WireOrder::Delete(order) if order.whole_domain => Order::DeleteDomain(DeleteDomain {
                 domain: self.root(&order.domain)?,
-                dot_name: order.dot_name.clone(),
-                token: order.made_by_token.clone(),
-                deletion_dot_name: order.deletion_dot_name.clone(),
+                temporary_name: order.temporary_name.clone(),
+                token: order.creator_token.clone(),
+                deletion_name: order.deletion_name.clone(),
             }),
             WireOrder::Delete(order) => Order::DeletePlacement(DeletePlacement {
                 domain: self.root(&order.domain)?,
-                dot_name: order.dot_name.clone(),
+                temporary_name: order.temporary_name.clone(),
                 placement: read_optional_id(&order.placement_id, "placement")?,
-                token: order.made_by_token.clone(),
-                deletion_dot_name: order.deletion_dot_name.clone(),
+                token: order.creator_token.clone(),
+                deletion_name: order.deletion_name.clone(),
                 volumes: ids(&order.volume_ids)?,
                 live_volumes: ids(&order.live_volume_ids)?,
                 erases_foreign_records: false,
@@ -136,7 +136,7 @@ impl Reader<'_> {
             WireOrder::Resize(order) => Order::ResizeVolume(ResizeVolume {
                 domain: self.root(&order.domain)?,
                 placement: read_id(&order.placement_id, "placement")?,
-                token: order.made_by_token.clone(),
+                token: order.creator_token.clone(),
                 disk: order.disk_id.parse().unwrap_or_default(),
                 leaf: read_volume(order.volume.as_ref())?,
                 virtual_bytes: order.new_size,
@@ -145,7 +145,7 @@ impl Reader<'_> {
             WireOrder::MergeInPlace(order) => Order::MergeInPlace(MergeInPlace {
                 domain: self.root(&order.domain)?,
                 placement: read_id(&order.placement_id, "placement")?,
-                token: order.made_by_token.clone(),
+                token: order.creator_token.clone(),
                 disk: order.disk_id.parse().unwrap_or_default(),
                 volumes: volumes(&order.volumes)?,
                 settle_only: order.settle_only,
@@ -153,7 +153,7 @@ impl Reader<'_> {
             }),
             WireOrder::HashVolume(order) => Order::HashVolume(HashVolume {
                 at: LocalPlacement {
-                    token: order.made_by_token.clone(),
+                    token: order.creator_token.clone(),
                     ..self.at(&order.domain, &order.placement_id)?
                 },
                 volume: read_volume(order.volume.as_ref())?,
@@ -162,7 +162,7 @@ impl Reader<'_> {
             WireOrder::Project(order) => Order::ProjectPlacement(ProjectPlacement {
                 domain: self.root(&order.domain)?,
                 placement: read_id(&order.placement_id, "placement")?,
-                token: order.made_by_token.clone(),
+                token: order.creator_token.clone(),
                 disk: order.disk_id.parse().unwrap_or_default(),
                 disk_name: order.description.clone(),
                 disk_description: order.disk_description.clone(),
@@ -210,7 +210,7 @@ impl Reader<'_> {
             }),
             WireOrder::FormatDomain(order) => Order::FormatDomain(FormatDomain {
                 domain: self.root(&order.domain)?,
-                dot_name: order.dot_name.clone(),
+                temporary_name: order.temporary_name.clone(),
                 unknown_names_too: order.unknown_names_too,
                 emptied: order.emptied,
             }),

@@ -143,10 +143,10 @@ fn placement_orders() -> Vec<Order> {
         }),
         Order::DeletePlacement(DeletePlacement {
             domain,
-            dot_name: ".sdm-made".into(),
+            temporary_name: ".sdm-made".into(),
             placement: Some(at),
             token,
-            deletion_dot_name: ".sdm-deleted".into(),
+            deletion_name: ".sdm-deleted".into(),
             volumes: vec![id(10), id(11)],
             live_volumes: vec![id(10)],
             erases_foreign_records: false,
@@ -169,9 +169,9 @@ fn domain_orders() -> Vec<Order> {
         }),
         Order::DeleteDomain(DeleteDomain {
             domain: root(2),
-            dot_name: ".sdm-made".into(),
+            temporary_name: ".sdm-made".into(),
             token: "3-2-0".into(),
-            deletion_dot_name: ".sdm-deleted".into(),
+            deletion_name: ".sdm-deleted".into(),
         }),
         Order::RenameDomain(RenameDomain { domain: root(1), description: name(), attempt: token(), ovirt_checksum }),
         Order::InitLeases(InitLeases { domain: root(1), files, attempt: token() }),
@@ -199,7 +199,7 @@ fn domain_orders() -> Vec<Order> {
         }),
         Order::FormatDomain(FormatDomain {
             domain: root(2),
-            dot_name: ".sdm-deleted".into(),
+            temporary_name: ".sdm-deleted".into(),
             unknown_names_too: false,
             emptied: true,
         }),
@@ -239,7 +239,7 @@ fn assigned(mut order: Order, stream: Option<Stream>) -> Assignment {
     Assignment {
         token: TOKEN.parse().unwrap(),
         stop: true,
-        pace: Pace { paused: true, bytes_per_second: 9 },
+        speed_limit: SpeedLimit { paused: true, bytes_per_second: 9 },
         txn: TxnId::from_uuid(id(30)),
         attempt: 2,
         order,
@@ -281,8 +281,11 @@ fn an_order_without_an_old_form_is_left_out() {
 #[test]
 fn only_a_changed_order_is_encoded_again() {
     let first = assigned(Order::ResizeVolume(resize()), None);
-    let paced = wire::assignment(&Assignment { pace: Pace::default(), stop: false, ..first.clone() }, Some(&first));
-    assert!(paced.same_order && paced.encoded.is_empty() && !paced.paused);
+    let limited = wire::assignment(
+        &Assignment { speed_limit: SpeedLimit::default(), stop: false, ..first.clone() },
+        Some(&first),
+    );
+    assert!(limited.same_order && limited.encoded.is_empty() && !limited.paused);
     let changed = wire::assignment(&assigned(Order::Noop, None), Some(&first));
     assert!(!changed.same_order && !changed.encoded.is_empty());
 }
@@ -290,7 +293,7 @@ fn only_a_changed_order_is_encoded_again() {
 #[test]
 fn the_last_volume_is_the_leaf_and_raw_sizes_are_rounded() {
     let volumes = placement(&chain(), false, &[]).volumes;
-    let facts: Vec<_> = volumes.iter().map(|v| (v.role, v.sequence, v.virtual_bytes, v.true_bytes)).collect();
+    let facts: Vec<_> = volumes.iter().map(|v| (v.role, v.sequence, v.virtual_bytes, v.unrounded_bytes)).collect();
     assert_eq!(facts, [(VolumeRole::Internal, 1, Some(8192), Some(5000)), (VolumeRole::Leaf, 2, Some(5000), None)]);
 }
 

@@ -60,7 +60,7 @@ fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
             owner: order.ownership.user.clone(),
             group: order.ownership.group.clone(),
             mode: order.ownership.mode,
-            dot_name: order.dot_name(),
+            temporary_name: order.temporary_name(),
         }),
         Order::CreateDisk(order) => WireOrder::CreateDisk(v1::CreateDiskOrder {
             target: placement(&order.placement),
@@ -71,32 +71,32 @@ fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
         Order::SendPlacement(order) if order.form.is_none() => send(order, stream?)?,
         Order::DeletePlacement(order) => WireOrder::Delete(v1::DeleteOrder {
             domain,
-            dot_name: order.dot_name.clone(),
+            temporary_name: order.temporary_name.clone(),
             placement_id: optional_id(order.placement),
-            made_by_token: order.token.clone(),
-            deletion_dot_name: order.deletion_dot_name.clone(),
+            creator_token: order.token.clone(),
+            deletion_name: order.deletion_name.clone(),
             whole_domain: false,
             volume_ids: ids(&order.volumes),
             live_volume_ids: ids(&order.live_volumes),
         }),
         Order::DeleteDomain(order) => WireOrder::Delete(v1::DeleteOrder {
             domain,
-            dot_name: order.dot_name.clone(),
-            made_by_token: order.token.clone(),
-            deletion_dot_name: order.deletion_dot_name.clone(),
+            temporary_name: order.temporary_name.clone(),
+            creator_token: order.token.clone(),
+            deletion_name: order.deletion_name.clone(),
             whole_domain: true,
             ..Default::default()
         }),
         Order::HashVolume(order) => WireOrder::HashVolume(v1::HashVolumeOrder {
             domain,
             placement_id: order.at.placement.to_string(),
-            made_by_token: order.at.token.clone(),
+            creator_token: order.at.token.clone(),
             volume: Some(wire::volume(&order.volume)),
         }),
         Order::ResizeVolume(order) => WireOrder::Resize(v1::ResizeOrder {
             domain,
             placement_id: order.placement.to_string(),
-            made_by_token: order.token.clone(),
+            creator_token: order.token.clone(),
             disk_id: order.disk.to_string(),
             volume: Some(wire::volume(&order.leaf)),
             new_size: order.virtual_bytes,
@@ -104,7 +104,7 @@ fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
         Order::MergeInPlace(order) => WireOrder::MergeInPlace(v1::MergeInPlaceOrder {
             domain,
             placement_id: order.placement.to_string(),
-            made_by_token: order.token.clone(),
+            creator_token: order.token.clone(),
             disk_id: order.disk.to_string(),
             volumes: volumes(&order.volumes),
             settle_only: order.settle_only,
@@ -112,7 +112,7 @@ fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
         Order::ProjectPlacement(order) => WireOrder::Project(v1::ProjectOrder {
             domain,
             placement_id: order.placement.to_string(),
-            made_by_token: order.token.clone(),
+            creator_token: order.token.clone(),
             disk_id: order.disk.to_string(),
             description: order.disk_name.clone(),
             disk_description: order.disk_description.clone(),
@@ -154,7 +154,7 @@ fn order(order: &Order, stream: Option<&Stream>) -> Option<WireOrder> {
         }),
         Order::FormatDomain(order) => WireOrder::FormatDomain(v1::FormatDomainOrder {
             domain,
-            dot_name: order.dot_name.clone(),
+            temporary_name: order.temporary_name.clone(),
             unknown_names_too: order.unknown_names_too,
             emptied: order.emptied,
         }),
@@ -313,7 +313,7 @@ fn live_chain(chain: &LiveChain) -> v1::LiveChain {
 fn placement(new: &NewPlacement) -> Option<v1::PlacementTarget> {
     Some(v1::PlacementTarget {
         domain: target(&new.domain),
-        dot_name: new.dot_name(),
+        temporary_name: new.temporary_name(),
         placement_id: new.placement.to_string(),
         disk_id: optional_id(new.disk),
         description: new.disk_name.clone(),

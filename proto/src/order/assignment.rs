@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use uuid::Uuid;
 
 /// The skipped fields travel beside the encoded ones, so that a worker can answer and stop an attempt that it cannot
-/// decode, and so that a new pace needs no new order.
+/// decode, and so that a new speed limit needs no new order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
     #[serde(skip)]
@@ -23,7 +23,8 @@ pub struct Assignment {
     pub stop: bool,
     /// It can change while the attempt runs.
     #[serde(skip)]
-    pub pace: Pace,
+    #[serde(rename = "pace")]
+    pub speed_limit: SpeedLimit,
     pub txn: TxnId,
     /// The attempt number, starting at 1.
     pub attempt: u32,
@@ -45,7 +46,7 @@ pub struct Assignment {
 
 /// How fast an order may run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pace {
+pub struct SpeedLimit {
     pub paused: bool,
     /// The limit for reads and, separately, for writes. 0 means none.
     pub bytes_per_second: u64,
@@ -82,7 +83,7 @@ impl Assignment {
         let Self {
             token: _,
             stop: _,
-            pace: _,
+            speed_limit: _,
             txn,
             attempt,
             order,

@@ -28,18 +28,28 @@ pub struct Changes {
     /// The other disk's chain, up to the snapshot.
     pub source: SourceChain,
     /// How many of its volumes hold what the layers below the new one hold. 0 if none is known to.
-    pub beneath: usize,
-    /// Whether both sides are read. With `beneath`, a difference that no volume above those holds is refused.
+    #[serde(rename = "beneath")]
+    pub base_layers: usize,
+    /// Whether both sides are read. With `base_layers`, a difference that no volume above those holds is refused.
     pub compares: bool,
 }
 
-/// How an export differs from a whole image. `beneath` counts the volumes up to the earlier snapshot.
+/// How an export differs from a whole image. `base_layers` counts the volumes up to the earlier snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExportForm {
     /// A qcow2 overlay for the file `backing`.
-    Increment { beneath: usize, backing: String, backing_format: VolumeFormat, increment: Increment },
+    Increment {
+        #[serde(rename = "beneath")]
+        base_layers: usize,
+        backing: String,
+        backing_format: VolumeFormat,
+        increment: Increment,
+    },
     /// The maps of the zeros and of the unchanged ranges, and then each range that the reader requests.
-    Ranges { beneath: usize },
+    Ranges {
+        #[serde(rename = "beneath")]
+        base_layers: usize,
+    },
 }
 
 /// The header extension of an increment, as JSON. Never rename a field.

@@ -8,7 +8,7 @@ use crate::ids::PoolId;
 use crate::location::Location;
 use crate::ownership::OwnershipRequest;
 use crate::token::Token;
-use crate::token::dot_name;
+use crate::token::temporary_name;
 use serde::Deserialize;
 use serde::Serialize;
 use std::path::Path;
@@ -94,22 +94,24 @@ pub struct CreateDomain {
 
 impl CreateDomain {
     /// The directory under the path in which the domain is built.
-    pub fn dot_name(&self) -> String {
-        dot_name(&self.token, self.domain.cluster)
+    pub fn temporary_name(&self) -> String {
+        temporary_name(&self.token, self.domain.cluster)
     }
 }
 
-/// Deletes what a failed domain creation left: first the dot name, then the domain's directory. Refused if the domain
+/// Deletes what a failed domain creation left: first the temporary name, then the domain's directory. Refused if the domain
 /// holds a placement. Idempotent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteDomain {
     pub domain: DomainRoot,
     /// The directory under `path` in which it was built. The cluster that named it may be an earlier one.
-    pub dot_name: String,
+    #[serde(rename = "dot_name")]
+    pub temporary_name: String,
     /// The token that `dom_md/.sdm` must carry. A domain with another token is refused and not changed.
     pub token: String,
-    /// The dot name of this deletion's own token.
-    pub deletion_dot_name: String,
+    /// The temporary name of this deletion's own token.
+    #[serde(rename = "deletion_dot_name")]
+    pub deletion_name: String,
 }
 
 /// Lists a domain's contents, whichever cluster of the pool owns it. Read-only.
@@ -257,8 +259,9 @@ pub struct AdoptImages {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormatDomain {
     pub domain: DomainRoot,
-    /// The dot name of this deletion's own token, under `path`.
-    pub dot_name: String,
+    /// The temporary name of this deletion's own token, under `path`.
+    #[serde(rename = "dot_name")]
+    pub temporary_name: String,
     /// Also deletes entries that the catalog does not know.
     pub unknown_names_too: bool,
     /// The cluster has recorded that the domain is empty, so the empty dot directory can be removed too.

@@ -2,7 +2,7 @@
 
 use super::DomainRoot;
 use crate::block::Allocation;
-use crate::block::RunSet;
+use crate::block::ExtentSet;
 use crate::guests::HostVolume;
 use serde::Deserialize;
 use serde::Serialize;
@@ -25,7 +25,7 @@ pub struct SealVolume {
     pub domain: DomainRoot,
     pub allocation: Allocation,
     /// The reserve of the host that extended the volume.
-    pub reserve: RunSet,
+    pub reserve: ExtentSet,
     /// The guest has migrated and still writes it, so it keeps its length.
     pub is_in_use: bool,
     /// The length that a preallocated volume keeps, as far as it has the extents.

@@ -79,7 +79,7 @@ pub enum LiveAction {
 }
 
 impl LiveAction {
-    /// Whether QEMU copies data, at the pace of the order.
+    /// Whether QEMU copies data, at the speed limit of the order.
     pub fn is_block_job(self) -> bool {
         matches!(self, Self::Mirror | Self::Pull | Self::Commit | Self::CommitLeaves)
     }

@@ -3,7 +3,7 @@
 //!
 //! Builds are mixed during an upgrade, so never rename a field or a variant, and give a new field `#[serde(default)]`.
 //!
-//! - `assignment`: one attempt, with its order, its stream and its pace.
+//! - `assignment`: one attempt, with its order, its stream and its speed limit.
 //! - `domain`, `placement`, `live`: the parameters of orders on a whole domain, on one placement and on a running VM.
 //! - `backup`: increments, the changes that a sync copies, and the manifest of a replica.
 //! - `guests`: the parameters of orders on the volumes of guests in a block domain.

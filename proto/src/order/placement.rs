@@ -14,7 +14,7 @@ use super::Manifest;
 use super::ResumePoint;
 use super::VolumeFormat;
 use super::VolumeSpec;
-use crate::token::dot_name;
+use crate::token::temporary_name;
 
 /// The names and volumes of a placement to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,8 +43,8 @@ pub struct NewPlacement {
 
 impl NewPlacement {
     /// The directory under `images/` in which it is built.
-    pub fn dot_name(&self) -> String {
-        dot_name(&self.token, self.domain.cluster)
+    pub fn temporary_name(&self) -> String {
+        temporary_name(&self.token, self.domain.cluster)
     }
 }
 
@@ -266,7 +266,7 @@ impl SendPlacement {
     }
 }
 
-/// Deletes what one token created: first the dot name, then the published name. Idempotent.
+/// Deletes what one token created: first the temporary name, then the published name. Idempotent.
 ///
 /// This sequence closes a race: a late writer either finds its dot directory gone, or has already published, and then
 /// the second step finds the placement.
@@ -274,14 +274,16 @@ impl SendPlacement {
 pub struct DeletePlacement {
     pub domain: DomainRoot,
     /// The directory in which the placement was built. The cluster that named it may be an earlier one.
-    pub dot_name: String,
+    #[serde(rename = "dot_name")]
+    pub temporary_name: String,
     /// The published directory's name. `None` leaves any published directory alone.
     pub placement: Option<Uuid>,
     /// The token that a published directory's `.sdm` must carry. A directory with another token is refused and not
     /// changed.
     pub token: String,
-    /// The dot name of this deletion's own token: what is deleted is renamed to it first.
-    pub deletion_dot_name: String,
+    /// The temporary name of this deletion's own token: what is deleted is renamed to it first.
+    #[serde(rename = "deletion_dot_name")]
+    pub deletion_name: String,
     /// The volumes that the published directory may hold. If empty, its mark lists them.
     pub volumes: Vec<Uuid>,
     /// Those of `volumes` that a disk still uses through another hard link.

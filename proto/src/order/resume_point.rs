@@ -15,7 +15,8 @@ const VERSION: u8 = 1;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResumePoint {
     /// The attempt's directory, and the placement that it was to become.
-    pub dot_name: String,
+    #[serde(rename = "dot_name")]
+    pub temporary_name: String,
     pub placement: Uuid,
     /// The copied volumes that are complete.
     pub finished: Vec<VolumeReport>,

@@ -50,7 +50,7 @@ pub struct CatalogVolume {
 
 impl CatalogVolume {
     /// The size before rounding of a raw volume that is rounded up.
-    pub fn true_bytes(&self) -> Option<u64> {
+    pub fn unrounded_bytes(&self) -> Option<u64> {
         let is_rounded = self.format == VolumeFormat::Raw && !self.virtual_size.is_multiple_of(RAW_ROUNDING_BYTES);
         is_rounded.then_some(self.virtual_size)
     }
@@ -58,7 +58,7 @@ impl CatalogVolume {
     pub fn placed(self, role: VolumeRole, sequence: u32) -> VolumeSpec {
         let Self { volume, format, parent, virtual_size, file_bytes, allocated_bytes, preallocated, illegal, recorded } =
             self;
-        let unrounded = self.true_bytes();
+        let unrounded = self.unrounded_bytes();
         let rounded = unrounded.and_then(|bytes| bytes.checked_next_multiple_of(RAW_ROUNDING_BYTES));
         VolumeSpec {
             volume,
@@ -67,7 +67,7 @@ impl CatalogVolume {
             role,
             sequence,
             virtual_bytes: rounded.or(Some(virtual_size)).filter(|bytes| *bytes > 0),
-            true_bytes: unrounded,
+            unrounded_bytes: unrounded,
             preallocated,
             illegal,
             verification: recorded.into(),
@@ -101,7 +101,8 @@ pub struct VolumeSpec {
     /// The virtual size in bytes. Required for a new volume; an import detects it.
     pub virtual_bytes: Option<u64>,
     /// For a raw volume whose size is not a multiple of 4 KiB: its size before rounding.
-    pub true_bytes: Option<u64>,
+    #[serde(rename = "true_bytes")]
+    pub unrounded_bytes: Option<u64>,
     /// TYPE=PREALLOCATED.
     pub preallocated: bool,
     /// LEGALITY=ILLEGAL.
@@ -139,7 +140,7 @@ impl VolumeSpec {
             volume: self.volume,
             format: self.format,
             parent: self.parent,
-            virtual_size: self.true_bytes.or(self.virtual_bytes).unwrap_or(0),
+            virtual_size: self.unrounded_bytes.or(self.virtual_bytes).unwrap_or(0),
             file_bytes: self.file_bytes,
             allocated_bytes: self.allocated_bytes,
             preallocated: self.preallocated,
@@ -159,7 +160,8 @@ pub struct VolumeReport {
     pub allocated_bytes: u64,
     pub virtual_bytes: u64,
     /// For a raw volume that was rounded up: its size before.
-    pub true_bytes: Option<u64>,
+    #[serde(rename = "true_bytes")]
+    pub unrounded_bytes: Option<u64>,
     /// BLAKE3 of its file, if known.
     pub hash: Option<FileHash>,
     /// The block digest of its file, if known. Marks of the first release lack it.

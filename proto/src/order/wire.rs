@@ -7,9 +7,9 @@ use super::Checksums;
 use super::DomainRoot;
 use super::Lease;
 use super::Lockspace;
-use super::Pace;
 use super::PoolIdentity;
 use super::Resource;
+use super::SpeedLimit;
 use super::VolumeFormat;
 use super::VolumeRole;
 use super::VolumeSpec;
@@ -56,7 +56,7 @@ pub fn decoded<T: DeserializeOwned>(encoded: &[u8]) -> Result<T, Malformed> {
 
 /// The fields of an assignment that every set repeats.
 pub(crate) fn envelope(assignment: &Assignment) -> v1::Assignment {
-    let Pace { paused, bytes_per_second } = assignment.pace;
+    let SpeedLimit { paused, bytes_per_second } = assignment.speed_limit;
     v1::Assignment {
         token: assignment.token.to_string(),
         stop: assignment.stop,
@@ -66,8 +66,8 @@ pub(crate) fn envelope(assignment: &Assignment) -> v1::Assignment {
     }
 }
 
-pub fn read_pace(message: &v1::Assignment) -> Pace {
-    Pace { paused: message.paused, bytes_per_second: message.bytes_per_second }
+pub fn read_speed_limit(message: &v1::Assignment) -> SpeedLimit {
+    SpeedLimit { paused: message.paused, bytes_per_second: message.bytes_per_second }
 }
 
 /// `previous` is what the last set on the same stream had for the token.
@@ -82,7 +82,7 @@ pub fn read_assignment(message: &v1::Assignment) -> Result<Assignment, Malformed
     let token = message.token.parse().map_err(|error| Malformed(format!("{error}")))?;
     let decoded: Assignment = crate::msgpack::decode(&message.encoded)
         .map_err(|error| Malformed(format!("this version cannot decode its order: {error}")))?;
-    Ok(Assignment { token, stop: message.stop, pace: read_pace(message), ..decoded })
+    Ok(Assignment { token, stop: message.stop, speed_limit: read_speed_limit(message), ..decoded })
 }
 
 pub fn report(report: &Report) -> Bytes {

@@ -38,7 +38,7 @@ pub struct LogRange {
 }
 
 #[derive(Clone, Debug, Serialize)]
-pub struct SnapshotSurvey {
+pub struct SnapshotInventory {
     /// Index of the last entry in it.
     pub index: u64,
     /// Term of that entry.
@@ -51,7 +51,7 @@ pub struct SnapshotSurvey {
 
 /// A summary of a data directory.
 #[derive(Clone, Debug, Serialize)]
-pub struct Survey {
+pub struct Inventory {
     pub identity: Identity,
     /// Term of its last vote.
     pub vote_term: Option<u64>,
@@ -59,7 +59,7 @@ pub struct Survey {
     pub vote_node: Option<u64>,
     pub log: LogRange,
     /// Its newest snapshot.
-    pub snapshot: Option<SnapshotSurvey>,
+    pub snapshot: Option<SnapshotInventory>,
     /// Voters as of that snapshot.
     pub voters: Vec<u64>,
     /// Members as of that snapshot: id and address.
@@ -74,19 +74,19 @@ pub struct Survey {
 
 impl StoppedDataDir {
     /// Summarizes the directory. Fails if a member could not start from it.
-    pub async fn survey(&self) -> Result<Survey, StoppedError> {
+    pub async fn survey(&self) -> Result<Inventory, StoppedError> {
         let mut opened = self.opened().await?;
         let log = log_range(&mut opened.log_store).await.map_err(|source| self.log_read_error(source))?;
         let vote =
             opened.log_store.get_log_reader().await.read_vote().await.map_err(|source| self.log_read_error(source))?;
         let view = opened.view.load();
         let membership = view.membership.membership();
-        Ok(Survey {
+        Ok(Inventory {
             identity: opened.identity.clone(),
             vote_term: vote.map(|vote| vote.leader_id.term),
             vote_node: vote.map(|vote| vote.leader_id.node_id),
             log,
-            snapshot: opened.snapshots.current().map(|file| SnapshotSurvey {
+            snapshot: opened.snapshots.current().map(|file| SnapshotInventory {
                 index: file.meta().last_log_id.map_or(0, |id| id.index),
                 term: file.meta().last_log_id.map_or(0, |id| id.leader_id.term),
                 bytes: file.length(),

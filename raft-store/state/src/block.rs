@@ -12,7 +12,7 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
-use sdm_proto::block::RUNS_MAX;
+use sdm_proto::block::RANGES_MAX;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -238,7 +238,7 @@ pub(crate) fn check_room(state: &State, domain: DomainId, needed: Room) -> Resul
 /// Whether new volumes would have too many runs, whichever free extents they got.
 fn is_too_fragmented(state: &State, domain: DomainId, needed: Room) -> bool {
     let Some(pools) = state.index.extents.pools.get(&domain) else { return false };
-    let runs_max = RUNS_MAX.saturating_mul(needed.volumes as usize);
+    let runs_max = RANGES_MAX.saturating_mul(needed.volumes as usize);
     // Retired extents would change the runs.
     let is_exact = pools.extents.free() >= needed.extents;
     state.meta.feature_level >= LEVEL_10
@@ -253,7 +253,7 @@ pub(crate) fn cannot_grow(state: &State, domain: &Domain, bytes: u64) -> Refusal
         return no_space(state, domain, bytes);
     }
     let message = format!(
-        "the volume would have more than {RUNS_MAX} runs of extents, because the free space of domain {} is in many pieces",
+        "the volume would have more than {RANGES_MAX} runs of extents, because the free space of domain {} is in many pieces",
         domain.name
     );
     Refusal::new(Class::Exhausted, Reason::NoSpace, message)

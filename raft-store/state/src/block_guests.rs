@@ -142,9 +142,9 @@ pub(crate) fn used_volumes(state: &State, id: DiskId) -> Vec<UsedVolume<'_>> {
     let mut incoming = txn_of_disk(state, id).and_then(|txn| of_resize(state, disk, txn));
     if let Some(txn) = txn_of_disk(state, id)
         && let Some(built) = txn.built.iter().find(|built| built.marker.disk == Some(id))
-        && let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker)
+        && let Some(chain_plan) = plan::live::chain_plan(state, txn, &built.marker)
     {
-        chains.push((built.placement, blueprint.layers.into_iter().map(|layer| layer.volume).collect()));
+        chains.push((built.placement, chain_plan.layers.into_iter().map(|layer| layer.volume).collect()));
         if let Some(merge) = Merge::on_disk(state, txn, id) {
             let target = merge.source_and_target().1;
             committed.extend([target].into_iter().chain(merge.rebased()).map(|row| row.id));

@@ -42,8 +42,8 @@ pub struct Fill {
 pub enum FillError {
     #[error("{volumes} volumes in {disks} disks in {domains} domains: every disk needs a volume and a domain")]
     Shape { volumes: u64, disks: u64, domains: u64 },
-    #[error("too many {what}: {asked} requested, but the settings allow {most}")]
-    TooMany { what: &'static str, asked: u64, most: u64 },
+    #[error("too many {what}: {requested} requested, but the settings allow {most}")]
+    TooMany { what: &'static str, requested: u64, most: u64 },
     /// The first entry was refused.
     #[error("cannot bootstrap the cluster: {0}")]
     Refused(String),
@@ -104,13 +104,13 @@ impl Fill {
             ("waiting lock requests", waiting, settings.sessions_max.min(settings.locks_max).saturating_sub(1)),
         ];
         match bounds.into_iter().find(|(_, requested, most)| requested > most) {
-            Some((what, requested, most)) => Err(FillError::TooMany { what, asked: requested, most }),
+            Some((what, requested, most)) => Err(FillError::TooMany { what, requested: requested, most }),
             None => Ok(()),
         }
     }
 }
 
-fn made_by(state: &State, what: &str, number: u64) -> TxnId {
+fn creator(state: &State, what: &str, number: u64) -> TxnId {
     TxnId::derive("fill", &[state.cluster_id().bytes(), what.as_bytes(), &number.to_be_bytes()])
 }
 
@@ -120,7 +120,7 @@ fn put_domain(state: &mut State, number: u64) -> Result<DomainId, FillError> {
     let id = token.domain(state.cluster_id());
     let name: Name = format!("fill-{number}").parse()?;
     let location = Location::File { path: format!("/srv/sdm-fill/{number}"), local: false };
-    let created_by = made_by(state, "domain", number);
+    let created_by = creator(state, "domain", number);
     let created_ms = state.meta.clock_ms;
     state.put_domain(Domain::new(id, name, location, created_by, created_ms));
     Ok(id)
@@ -128,7 +128,7 @@ fn put_domain(state: &mut State, number: u64) -> Result<DomainId, FillError> {
 
 fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> Result<(), FillError> {
     let cluster = state.cluster_id();
-    let created_by = made_by(state, "disk", number);
+    let created_by = creator(state, "disk", number);
     let index = state.meta.applied_index.to_be_bytes();
     let id = DiskId::derive("disk", &[cluster.bytes(), created_by.bytes(), &index]);
     let token = Token { epoch: state.meta.epoch, index: state.meta.applied_index, ordinal: 0 };
@@ -175,7 +175,7 @@ fn put_session(state: &mut State, holds: bool) {
         owner: Owner::Session(id),
         resources: [(Resource::User(BUSY.to_owned()), Mode::Exclusive)].into(),
         why: "measuring".into(),
-        asked_ms: now,
+        requested_ms: now,
         deadline_ms: now.saturating_add(state.meta.settings.session_ttl_max_ms),
         granted: holds.then_some(Granted { token, at_ms: now }),
         txn: None,

@@ -32,7 +32,7 @@ pub struct Share {
 
 /// How fast a job may run now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Pace {
+pub enum SpeedLimit {
     #[default]
     Full,
     Paused,
@@ -41,10 +41,10 @@ pub enum Pace {
     IgnoredBy(WorkerId),
 }
 
-impl From<Pace> for order::Pace {
-    fn from(pace: Pace) -> Self {
-        let bytes_per_second = if let Pace::Limited(share) = pace { share.rate.0 } else { 0 };
-        Self { paused: pace == Pace::Paused, bytes_per_second }
+impl From<SpeedLimit> for order::SpeedLimit {
+    fn from(speed_limit: SpeedLimit) -> Self {
+        let bytes_per_second = if let SpeedLimit::Limited(share) = speed_limit { share.rate.0 } else { 0 };
+        Self { paused: speed_limit == SpeedLimit::Paused, bytes_per_second }
     }
 }
 
@@ -106,35 +106,35 @@ pub(crate) fn limits_on(state: &State, txn: &Txn) -> BTreeMap<Scope, Rate> {
     limits
 }
 
-/// The paces of the jobs in one state. Limits are divided once, and only if a job shares one.
+/// The speed limits of the jobs in one state. Limits are divided once, and only if a job shares one.
 #[derive(Debug)]
-pub struct Paces<'s> {
+pub struct SpeedLimits<'s> {
     state: &'s State,
     shares: OnceCell<BTreeMap<TxnId, Share>>,
 }
 
-impl<'s> Paces<'s> {
+impl<'s> SpeedLimits<'s> {
     #[must_use]
     pub fn new(state: &'s State) -> Self {
         Self { state, shares: OnceCell::new() }
     }
 
     #[must_use]
-    pub fn of(&self, txn: &Txn) -> Pace {
+    pub fn of(&self, txn: &Txn) -> SpeedLimit {
         // A pause must not delay a cancellation, or the recovery that a VM's next start waits for.
         let is_settling = txn.is_cancelling() || txn.live().is_some_and(|live| live.run_ended.is_some());
         if !has_open_job(self.state, txn) || is_settling {
-            return Pace::Full;
+            return SpeedLimit::Full;
         }
         let limits = limits_on(self.state, txn);
         let own = Scope::Job(txn.id);
         match self.old_worker_of(txn) {
-            _ if limits.is_empty() && !txn.paused => Pace::Full,
-            Some(worker) => Pace::IgnoredBy(worker),
-            None if txn.paused => Pace::Paused,
+            _ if limits.is_empty() && !txn.paused => SpeedLimit::Full,
+            Some(worker) => SpeedLimit::IgnoredBy(worker),
+            None if txn.paused => SpeedLimit::Paused,
             None => match txn.limit {
-                Some(rate) if limits.len() == 1 => Pace::Limited(Share { rate, scope: own }),
-                _ => self.shares().get(&txn.id).copied().map_or(Pace::Full, Pace::Limited),
+                Some(rate) if limits.len() == 1 => SpeedLimit::Limited(Share { rate, scope: own }),
+                _ => self.shares().get(&txn.id).copied().map_or(SpeedLimit::Full, SpeedLimit::Limited),
             },
         }
     }

@@ -71,7 +71,7 @@ impl Lockspace<'_> {
 
 /// Whether sanlock will fence the lost holder of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outlook {
+pub enum Forecast {
     /// Nothing would stop the host's writes when its lease expires.
     NoWatchdog,
     /// No live worker is in the lockspace.
@@ -84,7 +84,7 @@ pub enum Outlook {
     Due(u64),
 }
 
-impl Outlook {
+impl Forecast {
     /// The value in the API.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -317,37 +317,37 @@ pub fn has_joined_worker(state: &State, domain: DomainId) -> bool {
 }
 
 #[must_use]
-pub fn outlook(state: &State, lease: Lease) -> Outlook {
+pub fn forecast(state: &State, lease: Lease) -> Forecast {
     let current = || views(state, lease).map(|(_, view)| view).filter(|view| view.generation == lease.host.generation);
     let has_key = reservations::watched_leases(state).any(|watched| watched == lease);
     if !lease.host.watchdog && !has_key {
-        Outlook::NoWatchdog
+        Forecast::NoWatchdog
     } else if !state.workers.values().any(|worker| worker.joined(lease.domain).is_some()) {
-        Outlook::NoObserver
+        Forecast::NoObserver
     } else if current().any(|view| view.state == HostState::Live) {
-        Outlook::Renews
+        Forecast::Renews
     } else if has_key {
-        Outlook::Unknown
+        Forecast::Unknown
     } else {
-        current().map(|view| view.dead_at_ms).filter(|at_ms| *at_ms > 0).min().map_or(Outlook::Unknown, Outlook::Due)
+        current().map(|view| view.dead_at_ms).filter(|at_ms| *at_ms > 0).min().map_or(Forecast::Unknown, Forecast::Due)
     }
 }
 
 /// The outlook for a transaction that waits for a lost worker which holds a lease.
 #[must_use]
-pub fn outlook_of(state: &State, txn: &Txn) -> Option<Outlook> {
+pub fn forecast_of(state: &State, txn: &Txn) -> Option<Forecast> {
     if txn.phase.is_final() {
         return None;
     }
     let (worker, lease) = txn.step.as_ref()?.in_place_writer()?;
     let is_lost = state.workers.get(&worker).is_some_and(|row| !row.is_live());
-    if is_lost { lease.map(|lease| outlook(state, lease)) } else { None }
+    if is_lost { lease.map(|lease| forecast(state, lease)) } else { None }
 }
 
 /// The start of a hint that offers confirm-down for this transaction. It is empty if no lease applies.
 #[must_use]
 pub fn fencing_prefix(state: &State, txn: &Txn) -> String {
-    outlook_of(state, txn).map(|forecast| format!("{}; ", forecast.describe(state.meta.clock_ms))).unwrap_or_default()
+    forecast_of(state, txn).map(|forecast| format!("{}; ", forecast.describe(state.meta.clock_ms))).unwrap_or_default()
 }
 
 /// Refuses if each worker that could work in the lockspace has failed to join it. The first failure gives the reason

@@ -9,7 +9,7 @@
 //! - `command`: the input.
 //! - `state`, `index`: the tables together, their queries, and the indexes derived from them.
 //! - `encoding`: the stored format.
-//! - `job_control`, `space`, `block`, `remedies`: the pace of jobs, the sums of sizes per domain, the extents of block
+//! - `job_control`, `space`, `block`, `remedies`: the speed limit of jobs, the sums of sizes per domain, the extents of block
 //!   domains, and suggested fixes for illegal volumes.
 //! - `plan`, `leases`, `runs`, `live`, `measurement`, `block_guests`, `reservations`: read-only decisions about requests,
 //!   storage leases, running VMs, their transactions, the leaves whose sizes guests may have changed, what hosts map and

@@ -13,13 +13,13 @@ use crate::tables::txn::domain_spec::DomainChange;
 use sdm_proto::batches::batches;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
-use sdm_proto::block::RUNS_MAX;
+use sdm_proto::block::RANGES_MAX;
 use sdm_proto::block::RecordPage;
 use sdm_proto::block::RecordedPlacement;
-use sdm_proto::block::Run;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -145,7 +145,7 @@ impl<'p> Scan<'p> {
     }
 }
 
-fn covered<T>(by_extent: &mut [T], run: Run) -> &mut [T] {
+fn covered<T>(by_extent: &mut [T], run: ExtentRange) -> &mut [T] {
     let end = by_extent.len().min(run.end() as usize);
     by_extent.get_mut(run.first as usize..end).unwrap_or_default()
 }
@@ -176,7 +176,7 @@ pub fn compare(before: &State, after: &State, domain: DomainId, pages: &[RecordP
     unmapped.sort_by_key(|found| {
         (!found.is_published, after.domain_of_placement(id_of(found)).is_none(), garbage.contains(&id_of(found)))
     });
-    unmapped.extend(runs_of(unexplained).chunks(RUNS_MAX).map(|runs| without_owner(after, domain, runs)));
+    unmapped.extend(runs_of(unexplained).chunks(RANGES_MAX).map(|runs| without_owner(after, domain, runs)));
     Differences { layout, damaged: damaged_volumes(before, after, domain, &scan), unmapped }
 }
 
@@ -268,10 +268,10 @@ fn on_free_space(
     (unknown, unexplained)
 }
 
-fn runs_of(extents: impl IntoIterator<Item = u32>) -> Vec<Run> {
+fn runs_of(extents: impl IntoIterator<Item = u32>) -> Vec<ExtentRange> {
     let mut joined = Allocation { id: Token::default(), volume: Uuid::nil(), slot: NO_SLOT, runs: Vec::new() };
     for extent in extents {
-        joined.append(Run::one(extent));
+        joined.append(ExtentRange::one(extent));
     }
     joined.runs
 }
@@ -282,7 +282,7 @@ fn with_map(found: &RecordedPlacement, slot: Option<u32>, volumes: Vec<MappedVol
 }
 
 /// A placement for extents whose records are damaged or contradict a map, so that a garbage row can name them.
-fn without_owner(state: &State, domain: DomainId, runs: &[Run]) -> RecordedPlacement {
+fn without_owner(state: &State, domain: DomainId, runs: &[ExtentRange]) -> RecordedPlacement {
     let first = runs.first().map_or(0, |run| run.first).to_be_bytes();
     let placement = PlacementId::derive("extents without an owner", &[domain.bytes(), &first]);
     let token = Token::adopted(placement);
@@ -332,8 +332,9 @@ fn volume_weight(volume: &MappedVolume) -> usize {
 #[must_use]
 pub fn chunks(found: &RecordedPlacement) -> Vec<RecordedPlacement> {
     let parts = recorded(found).flat_map(|whole| {
-        let part = |runs: &[Run]| MappedVolume { allocation: Allocation { runs: runs.to_vec(), ..*whole }, users: 1 };
-        whole.runs.chunks(RUNS_MAX).map(part)
+        let part =
+            |runs: &[ExtentRange]| MappedVolume { allocation: Allocation { runs: runs.to_vec(), ..*whole }, users: 1 };
+        whole.runs.chunks(RANGES_MAX).map(part)
     });
     let mut chunks = batches(parts, ENTRY_WEIGHT_MAX - ROW_WEIGHT, volume_weight);
     // A mark without extents still occupies its slot.

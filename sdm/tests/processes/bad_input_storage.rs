@@ -161,7 +161,7 @@ fn hung_storage_does_not_block_other_domains() {
         if shown["state"] == "unreachable" { Ok(shown) } else { Err(shown.to_string()) }
     });
     assert!(text_of(&shown, "state_reason").contains("hang"), "{shown}");
-    everybody_else_goes_on(&cluster, &sdm);
+    everybody_else_continues(&cluster, &sdm);
     let refused = sdm.refused(&["disk", "create", "x", "--domain", "served", "--size", "1M"]);
     refused.says(5, "DOMAIN_UNREACHABLE", &["served"]);
     assert!(refused.blockers().iter().any(|line| line.contains("host-1") && line.contains("hang")), "{refused:?}");
@@ -204,7 +204,7 @@ fn hang_in_the_middle(sdm: &Sdm, mount: &Mount, behind: &Path) -> (Started, Stop
     panic!("the disk was moved {TRIES} times before the storage could hang");
 }
 
-fn everybody_else_goes_on(cluster: &Cluster, sdm: &Sdm) {
+fn everybody_else_continues(cluster: &Cluster, sdm: &Sdm) {
     for number in 0..3 {
         let name = format!("beside-{number}");
         let begun = Instant::now();

@@ -22,7 +22,7 @@ use std::process::Stdio;
 /// What a command did at a terminal.
 #[derive(Debug)]
 struct Session {
-    asked: bool,
+    requested: bool,
     code: i32,
     screen: String,
 }
@@ -42,17 +42,17 @@ fn at_terminal_after(sdm: &Sdm, line: &str, answer: &str, meanwhile: impl Fn()) 
     let mut terminal = Command::new("script");
     terminal.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
     terminal.stdin(Stdio::piped()).stdout(std::fs::File::create(&log).unwrap());
-    let (mut child, mut asked) = (spawn(terminal), false);
+    let (mut child, mut requested) = (spawn(terminal), false);
     let screen = || std::fs::read_to_string(&log).unwrap();
     let status = until(&line, || {
-        if !asked && ["[y/N] ", "to confirm: "].iter().any(|prompt| screen().ends_with(prompt)) {
-            asked = true;
+        if !requested && ["[y/N] ", "to confirm: "].iter().any(|prompt| screen().ends_with(prompt)) {
+            requested = true;
             meanwhile();
             child.stdin.as_mut().unwrap().write_all(answer.as_bytes()).unwrap();
         }
         child.try_wait().unwrap().ok_or_else(screen)
     });
-    Session { asked, code: status.code().unwrap(), screen: screen() }
+    Session { requested, code: status.code().unwrap(), screen: screen() }
 }
 
 #[track_caller]
@@ -66,16 +66,16 @@ fn asks(sdm: &Sdm, line: &str, mention: &str) {
     let transactions = list(sdm, "txn").len();
     let declined = at_terminal(sdm, line, "n\n");
     let question = declined.screen.split("[y/N]").next().unwrap();
-    assert!(declined.asked && declined.code == 2 && question.contains(mention), "{line}: {declined:?}");
+    assert!(declined.requested && declined.code == 2 && question.contains(mention), "{line}: {declined:?}");
     assert_eq!(list(sdm, "txn").len(), transactions, "{line}");
     let accepted = at_terminal(sdm, line, "Y\n");
-    assert!(accepted.asked && accepted.code == 0, "{line}: {accepted:?}");
+    assert!(accepted.requested && accepted.code == 0, "{line}: {accepted:?}");
 }
 
 #[track_caller]
 fn does_not_ask(sdm: &Sdm, line: &str, code: i32) {
     let session = at_terminal(sdm, line, "n\n");
-    assert!(!session.asked && session.code == code, "{line}: {session:?}");
+    assert!(!session.requested && session.code == code, "{line}: {session:?}");
 }
 
 fn start(disks: &[&str]) -> Option<Cluster> {
@@ -133,7 +133,7 @@ fn only_an_explicit_yes_confirms_and_scripts_are_not_asked() {
     // Enter, another word, Ctrl-D and Ctrl-C.
     for (answer, code) in [("\n", 2), ("yep\n", 2), ("\x04", 2), ("\x03", 130)] {
         let session = at_terminal(&sdm, "disk delete kept", answer);
-        assert!(session.asked && session.code == code, "{answer:?}: {session:?}");
+        assert!(session.requested && session.code == code, "{answer:?}: {session:?}");
     }
     assert_eq!(at_terminal(&sdm, "domain delete d", "\x03").code, 130);
     does_not_ask(&sdm, "disk delete kept --dry-run", 0);

@@ -113,7 +113,7 @@ fn a_move_that_is_aborted_leaves_the_disk_where_it_was() {
     let cluster = Shared::cluster();
     let fixture = fixture(&cluster, "aborted");
     let (id, held) = fixture.hold_move(&cluster, "aborted");
-    let Held { command, stopped, dot_name } = held;
+    let Held { command, stopped, temporary_name } = held;
     let aborted = fixture.sdm.done(&["txn", "abort", &id, "--reason", "second thoughts"]);
     assert_eq!(aborted["phase"], "aborted", "{aborted}");
     command.finish().refusal().says(8, "ABORTED", &["second thoughts"]);
@@ -124,7 +124,7 @@ fn a_move_that_is_aborted_leaves_the_disk_where_it_was() {
     assert_eq!(fixture.sdm.done(&["txn", "abort", &id])["phase"], "aborted");
     fixture.disk_is("aborted", "aborted-1");
     fixture.sdm.done(&["gc", "run"]);
-    assert!(!dot_names(&fixture.target).contains(&dot_name), "half a copy is there");
+    assert!(!dot_names(&fixture.target).contains(&temporary_name), "half a copy is there");
     let done = request_id(&fixture.sdm);
     fixture.sdm.done(&["disk", "move", "aborted", "--to", "aborted-2", "--request-id", &done]);
     let refused = fixture.sdm.refused(&["txn", "abort", &done]);

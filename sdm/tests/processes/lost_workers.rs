@@ -98,7 +98,7 @@ fn late_worker_finds_its_work_done_and_changes_nothing() {
     let file = noise(files.path(), "late", MIB);
     import(&sdm, &file, "late", "share-1");
     let (id, held) = hold_move(&cluster, &sdm, "host-1", "late", "share-1", Place { domain: "share-2", dir: &to });
-    let (dot_name, command) = (held.dot_name.clone(), held.command);
+    let (temporary_name, command) = (held.temporary_name.clone(), held.command);
     // Stop the worker as well as its copy, so that its heartbeats stop too.
     let host = cluster.pid("host-1");
     let worker = Stopped::new([vec![host], children_of(host)].concat());
@@ -109,7 +109,7 @@ fn late_worker_finds_its_work_done_and_changes_nothing() {
     assert!(history_lines.iter().any(|line| line.contains("worker host-1 is lost")), "{history_lines:#?}");
     let moved = sdm.done(&["disk", "show", "late"]);
     sdm.done(&["gc", "run"]);
-    assert!(!dot_names(&to).contains(&dot_name), "the lost attempt's directory is there");
+    assert!(!dot_names(&to).contains(&temporary_name), "the lost attempt's directory is there");
 
     drop(held.stopped);
     worker.resume();
@@ -119,7 +119,7 @@ fn late_worker_finds_its_work_done_and_changes_nothing() {
         if live == 2 { Ok(()) } else { Err(format!("{workers:?}")) }
     });
     until("its copy has ended", || {
-        let writing: Vec<_> = children_of(host).into_iter().filter(|pid| writes_to(*pid, &dot_name)).collect();
+        let writing: Vec<_> = children_of(host).into_iter().filter(|pid| writes_to(*pid, &temporary_name)).collect();
         if writing.is_empty() { Ok(()) } else { Err(format!("{writing:?}")) }
     });
     assert_eq!(sdm.done(&["disk", "show", "late"]), moved, "the late worker changed the disk");

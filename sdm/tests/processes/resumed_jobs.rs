@@ -55,7 +55,7 @@ struct SlowJob {
 enum Target {
     /// The file is open, so its inode is not reused.
     File {
-        dot_name: String,
+        temporary_name: String,
         file: File,
     },
     Block {
@@ -72,9 +72,9 @@ impl Target {
             let (_, volume) = found.volumes.iter().find(|(slot, _)| !is_published(slot)).expect("a new volume");
             return Self::Block { first: volume.extents[&0].clone() };
         }
-        let dot_name = dot_names(domain).pop_last().expect("the attempt's directory");
-        let volume = std::fs::read_dir(domain.join("images").join(&dot_name)).expect("listed").flatten().next();
-        Self::File { dot_name, file: File::open(volume.expect("a volume").path()).expect("opened") }
+        let temporary_name = dot_names(domain).pop_last().expect("the attempt's directory");
+        let volume = std::fs::read_dir(domain.join("images").join(&temporary_name)).expect("listed").flatten().next();
+        Self::File { temporary_name, file: File::open(volume.expect("a volume").path()).expect("opened") }
     }
 
     /// Asserts that the disk's volume is this one. Returns the disk, with the path of a file that holds the volume.
@@ -113,7 +113,7 @@ impl SlowJob {
 
     fn kill_io_process(self, cluster: &Cluster, worker: &str) -> Self {
         let name = match &self.target {
-            Target::File { dot_name, .. } => dot_name,
+            Target::File { temporary_name, .. } => temporary_name,
             Target::Block { .. } => luns::FILE_NAME,
         };
         let writers: Vec<_> =

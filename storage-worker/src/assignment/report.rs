@@ -126,7 +126,7 @@ fn is_raw(order: &Order, volume: uuid::Uuid) -> bool {
 
 fn volume(order: &Order, report: &order::VolumeReport) -> VolumeResult {
     // The cluster keeps a raw volume's size before rounding; `file_size` is the rounded one.
-    let actual_bytes = if is_raw(order, report.volume) { report.true_bytes } else { None };
+    let actual_bytes = if is_raw(order, report.volume) { report.unrounded_bytes } else { None };
     VolumeResult {
         volume: VolumeId::from_uuid(report.volume),
         virtual_size: actual_bytes.unwrap_or(report.virtual_bytes),

@@ -19,9 +19,9 @@ use crate::order::Source;
 use crate::order::Stream;
 use sdm_proto::block::BlockOptions;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::LUNS_MAX;
-use sdm_proto::block::RUNS_MAX;
-use sdm_proto::block::Run;
+use sdm_proto::block::RANGES_MAX;
 use sdm_proto::legacy;
 use sdm_proto::order::wire;
 use sdm_proto::order::wire::Malformed;
@@ -157,9 +157,9 @@ pub(crate) fn flaw_of_extents(root: &DomainRoot) -> Option<&'static str> {
     if !root.location.is_block() {
         return Some("a file domain has no extents");
     }
-    let is_valid = |run: &Run| run.count > 0 && run.first.checked_add(run.count).is_some();
+    let is_valid = |run: &ExtentRange| run.count > 0 && run.first.checked_add(run.count).is_some();
     let is_flawed =
-        volumes.any(|volume| volume.allocation.runs.len() > RUNS_MAX || !volume.allocation.runs.iter().all(is_valid));
+        volumes.any(|volume| volume.allocation.runs.len() > RANGES_MAX || !volume.allocation.runs.iter().all(is_valid));
     is_flawed.then_some("a volume has too many runs of extents, or an invalid one")
 }
 
@@ -289,8 +289,8 @@ mod tests {
             let extents = Some(Box::new(GrantedExtents { maps, shortage: None }));
             extend(DomainRoot { extents, ..root.clone() }, "/dev/b").is_ok()
         };
-        assert!(accepts(vec![Run::one(7); RUNS_MAX]));
-        assert!(!accepts(vec![Run::one(7); RUNS_MAX + 1]) && !accepts(vec![Run::one(u32::MAX)]));
+        assert!(accepts(vec![ExtentRange::one(7); RANGES_MAX]));
+        assert!(!accepts(vec![ExtentRange::one(7); RANGES_MAX + 1]) && !accepts(vec![ExtentRange::one(u32::MAX)]));
     }
 
     #[test]

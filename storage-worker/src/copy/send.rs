@@ -41,7 +41,7 @@ pub struct SendOptions {
     /// Index into the order's list of volumes.
     pub ordinal: u32,
     /// A raw volume's size before rounding. Only this many bytes are sent if the rest is zeros.
-    pub true_bytes: Option<u64>,
+    pub unrounded_bytes: Option<u64>,
     /// Applies to the whole file.
     pub verification: Verification,
     /// Set if the receiver accepts marks. They carry this stamp.
@@ -68,7 +68,7 @@ pub async fn send_file(
 ) -> Result<Sent, CopyError> {
     source.sync().map_err(CopyError::Source)?;
     let file_bytes = source.stat().map_err(CopyError::Source)?.bytes;
-    let bytes = sending.true_bytes.unwrap_or(file_bytes);
+    let bytes = sending.unrounded_bytes.unwrap_or(file_bytes);
     if bytes > file_bytes || file_bytes - bytes >= ROUNDING_BYTES {
         return Err(CopyError::Stream(format!("cannot send {bytes} bytes of a file of {file_bytes} bytes")));
     }

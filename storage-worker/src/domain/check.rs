@@ -112,7 +112,7 @@ impl Check<'_> {
         };
         let granularity = if spec.format == VolumeFormat::Raw { RAW_ALIGNMENT } else { 512 };
         // oVirt does not pad raw files.
-        if seen < wanted.next_multiple_of(granularity) && Some(seen) != spec.true_bytes {
+        if seen < wanted.next_multiple_of(granularity) && Some(seen) != spec.unrounded_bytes {
             let words = format!("its virtual size is {seen} bytes instead of {wanted} bytes");
             self.find(Some(spec.volume), FindingReason::SizeWrong, words);
         }

@@ -12,7 +12,7 @@ use crate::driver::StorageErrorKind;
 
 use super::block::LunError;
 use super::block::VolumeError;
-use super::file::InvalidDotName;
+use super::file::InvalidTemporaryName;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DomainError {
@@ -24,7 +24,7 @@ pub enum DomainError {
     #[error(transparent)]
     Volume(#[from] VolumeError),
     #[error(transparent)]
-    DotName(#[from] InvalidDotName),
+    TemporaryName(#[from] InvalidTemporaryName),
     #[error(transparent)]
     Path(#[from] InvalidEntryPath),
     #[error("the path `{}` does not exist", .0.display())]

@@ -210,7 +210,7 @@ pub enum Winner {
 pub struct MetaTarget<'o> {
     pub placement: Uuid,
     /// The token that its mark must carry.
-    pub made_by: &'o str,
+    pub creator: &'o str,
     /// The token of the attempt that writes.
     pub attempt: &'o str,
 }

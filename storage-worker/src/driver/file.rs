@@ -309,7 +309,7 @@ impl DomainDriver for FileDriver {
         if matches!(how.access, Access::Create { .. }) { self.access(path, open) } else { self.look_up(path, open) }
     }
 
-    async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {
+    async fn subdirectory(&self, path: &EntryPath) -> Result<Self, StorageError> {
         self.look_up(path, |_| {
             let root = self.open_directory(path)?;
             let stat = call("storage.stat", &self.name(path), || rustix::fs::fstat(&root))?;

@@ -19,7 +19,7 @@
 //! - After a failed `sync`, nothing written through that file since the last good one can be trusted.
 //! - Only regular files are opened and only directories are traversed. Anything else is `UnexpectedEntry` and is not
 //!   opened: a FIFO could block, and opening a device can have side effects.
-//! - If `open`, `beneath`, `list` or `stat` reports a name as missing, it is missing on the storage now. An NFS client
+//! - If `open`, `subdirectory`, `list` or `stat` reports a name as missing, it is missing on the storage now. An NFS client
 //!   caches missing names, which a deletion would mistake for success. Calls that change names still use that cache, so
 //!   look the name up first.
 //! - A driver that has an [ownership](DomainDriver::ownership) gives it to each entry that it creates, in place of the
@@ -120,7 +120,7 @@ pub trait DomainDriver: Send + Sync + 'static {
     fn open(&self, path: &EntryPath, how: OpenHow) -> impl Future<Output = Result<Self::File, StorageError>> + Send;
 
     /// Opens a directory beneath as a root of its own.
-    fn beneath(&self, path: &EntryPath) -> impl Future<Output = Result<Self, StorageError>> + Send
+    fn subdirectory(&self, path: &EntryPath) -> impl Future<Output = Result<Self, StorageError>> + Send
     where
         Self: Sized;
 

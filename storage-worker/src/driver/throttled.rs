@@ -1,4 +1,4 @@
-//! Storage that holds an order to its pace. Every kind of job reads and writes through it, and holes are never read or
+//! Storage that holds an order to its speed limit. Every kind of job reads and writes through it, and holes are never read or
 //! written, so only real I/O counts.
 
 use super::DomainDriver;
@@ -29,7 +29,7 @@ use std::sync::PoisonError;
 /// How much of a LUN is zeroed between two waits.
 const ZERO_BYTES: u64 = 8 << 20;
 
-/// Where an order waits for its pace.
+/// Where an order waits for its speed limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Waiting {
     /// Before each read and write, which blocks the thread, and before it opens or renames anything.
@@ -103,7 +103,7 @@ impl<S: Storage> Storage for Throttled<S> {
 }
 
 impl Throttled<Arc<dyn Lun>> {
-    fn paced(
+    fn limited(
         &self,
         direction: Direction,
         bytes: usize,
@@ -116,17 +116,17 @@ impl Throttled<Arc<dyn Lun>> {
 
 impl Lun for Throttled<Arc<dyn Lun>> {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
-        self.paced(Direction::Read, buffer.len(), || self.inner.read_at(buffer, offset))
+        self.limited(Direction::Read, buffer.len(), || self.inner.read_at(buffer, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError> {
-        self.paced(Direction::Write, bytes.len(), || self.inner.write_at(bytes, offset))
+        self.limited(Direction::Write, bytes.len(), || self.inner.write_at(bytes, offset))
     }
 
     fn zero(&self, range: Range<u64>) -> Result<(), StorageError> {
         range.clone().step_by(ZERO_BYTES as usize).try_for_each(|start| {
             let bytes = ZERO_BYTES.min(range.end - start);
-            self.paced(Direction::Write, bytes as usize, || self.inner.zero(start..start + bytes))
+            self.limited(Direction::Write, bytes as usize, || self.inner.zero(start..start + bytes))
         })
     }
 
@@ -175,8 +175,8 @@ impl<D: DomainDriver> DomainDriver for Throttled<D> {
         Ok(self.wrap(self.inner.open(path, how).await?))
     }
 
-    async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {
-        Ok(self.wrap(self.inner.beneath(path).await?))
+    async fn subdirectory(&self, path: &EntryPath) -> Result<Self, StorageError> {
+        Ok(self.wrap(self.inner.subdirectory(path).await?))
     }
 
     async fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
@@ -261,7 +261,7 @@ impl<F: DomainFile> DomainFile for Throttled<F> {
 
     fn copy_on_server(&self, source: &dyn DomainFile, range: Range<u64>) -> Result<bool, StorageError> {
         let Some(source) = source.downcast::<Self>() else { return Ok(false) };
-        // The reads of the same range have set the pace already.
+        // The reads of the same range have set the speed limit already.
         self.gate.start(Direction::Write, 0);
         self.inner.copy_on_server(&source.inner, range)
     }

@@ -77,7 +77,7 @@ impl ChainBuild<'_> {
                 checked => checked?,
             }
         }
-        let lower_layers = if changes.compares { 0 } else { changes.beneath };
+        let lower_layers = if changes.compares { 0 } else { changes.base_layers };
         let volumes = changes.source.volumes.iter().zip(self.changed.iter().cloned());
         let mut chain = read_chain(volumes.clone(), lower_layers, cancel)?;
         chain.blake3 = !spec.verification.digest_only;
@@ -122,7 +122,7 @@ impl ChainBuild<'_> {
             kept.push((known, open.file.clone()));
         }
         let chain = read_chain(kept, 0, &self.context.cancel)?;
-        Ok(Baseline { chain, anchor_layers: changes.beneath })
+        Ok(Baseline { chain, anchor_layers: changes.base_layers })
     }
 
     /// Refuses a disk that no longer has the data of the increment's base. Its leaf must be empty, or be that base.

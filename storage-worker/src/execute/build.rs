@@ -108,7 +108,7 @@ async fn receive_volumes(
         let progress = tracker.progress();
         let target = journal.open(spec, &progress).await?;
         let is_rounded = is_import && spec.format == VolumeFormat::Raw;
-        let is_judged = is_import && spec.format == VolumeFormat::Qcow2;
+        let is_checked = is_import && spec.format == VolumeFormat::Qcow2;
         // Check an imported header as soon as it arrives: the rest may be a terabyte.
         let refused_head = OnceLock::new();
         let is_wanted = |head: &[u8], file_bytes: u64| match qcow2::Header::read(&HeadImage::new(head, file_bytes)) {
@@ -122,7 +122,7 @@ async fn receive_volumes(
             bytes_max: VOLUME_BYTES_MAX,
             bytes: announced_bytes,
             open_ended: is_import && announced_bytes.is_none(),
-            head: is_judged.then_some(HeadGate { bytes: qcow2::HEAD_BYTES, is_wanted: &is_wanted }),
+            head: is_checked.then_some(HeadGate { bytes: qcow2::HEAD_BYTES, is_wanted: &is_wanted }),
             verification: spec.verification,
             stamp: &journal.stamp,
             threads: domain.io_threads(),
@@ -152,13 +152,15 @@ async fn receive_volumes(
         reserve_qcow2(target.as_ref(), spec, 0, context, |_| progress(received.bytes, received.bytes))?;
         // An imported image is fully checked before it is published.
         let facts = match spec.format {
-            VolumeFormat::Qcow2 if is_judged => Some(qcow2::check(&FileImage::new(target.as_ref())?, &context.cancel)?),
+            VolumeFormat::Qcow2 if is_checked => {
+                Some(qcow2::check(&FileImage::new(target.as_ref())?, &context.cancel)?)
+            }
             _ => None,
         };
         let actual_bytes = if is_rounded {
             Some(received.bytes).filter(|bytes| *bytes != received.file_bytes)
         } else {
-            spec.true_bytes
+            spec.unrounded_bytes
         };
         let mut made = report(spec, target.as_ref(), actual_bytes, received.checksums, facts)?;
         if order.source == Source::PullCopy {
@@ -192,7 +194,7 @@ pub(crate) fn report(
         file_bytes: stat.bytes,
         allocated_bytes: stat.allocated_bytes,
         virtual_bytes,
-        true_bytes: actual_bytes,
+        unrounded_bytes: actual_bytes,
         hash: checksums.blake3,
         digest: checksums.digest,
         qcow2,

@@ -361,7 +361,7 @@ impl ChainBuild<'_> {
             file_bytes: open.stat.bytes,
             allocated_bytes: open.stat.allocated_bytes,
             virtual_bytes: spec.virtual_bytes.unwrap_or(open.stat.bytes),
-            true_bytes: spec.true_bytes,
+            unrounded_bytes: spec.unrounded_bytes,
             // A link is the same file, so the recorded hash still holds.
             hash: recorded.blake3,
             digest: recorded.digest,
@@ -393,7 +393,7 @@ impl ChainBuild<'_> {
                 .await?;
         tracker.add(copied.bytes);
         reserve_qcow2(target.as_ref(), spec, 0, self.context, |_| progress(copied.bytes, copied.bytes))?;
-        let report = report(spec, target.as_ref(), spec.true_bytes, copied.checksums, None)?;
+        let report = report(spec, target.as_ref(), spec.unrounded_bytes, copied.checksums, None)?;
         // A copy under the same id stands in for a hard link and must keep its bytes.
         if spec.volume == volume {
             return Ok(report);
@@ -421,7 +421,7 @@ impl ChainBuild<'_> {
             let file = open.file.clone();
             let cancel = &self.context.cancel;
             if position < lower_layers || !sources.is_superseded || sources.chain.foreign.contains(&known.volume) {
-                builder.beneath(file, format, cancel)?;
+                builder.read_only_layer(file, format, cancel)?;
             } else {
                 builder.flattened(file, format, cancel)?;
             }
@@ -481,7 +481,7 @@ impl ChainBuild<'_> {
             let verification = Verification { recorded: Default::default(), ..spec.verification };
             checksums = verify_file(&file, verification, threads, &self.context.cancel, |_, _| heartbeat()).await?;
         }
-        let actual_bytes = spec.true_bytes.or(Some(requested).filter(|requested| *requested != virtual_bytes));
+        let actual_bytes = spec.unrounded_bytes.or(Some(requested).filter(|requested| *requested != virtual_bytes));
         let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };
         report(&spec, target.as_ref(), actual_bytes, checksums, None)
     }

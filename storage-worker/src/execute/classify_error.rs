@@ -118,7 +118,7 @@ impl From<DomainError> for OrderError {
             DomainError::DetachUnfinished(ref source) => {
                 return failed(&error, storage_refusal(source).map_or(storage_hint(source.kind), |(_, hint)| hint));
             }
-            DomainError::DotName(_) | DomainError::Path(_) => (Reason::InvalidOrder, ""),
+            DomainError::TemporaryName(_) | DomainError::Path(_) => (Reason::InvalidOrder, ""),
             DomainError::PathMissing(_) => {
                 (Reason::PathMissing, "create or mount the path on every host that needs the domain")
             }

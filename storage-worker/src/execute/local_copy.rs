@@ -60,7 +60,7 @@ pub(crate) async fn copy_placement(
                         copy_file(source.clone(), target.clone(), options, copy_context).await?
                     };
                     reserve_qcow2(target.as_ref(), spec, 0, context, |_| progress(copied.bytes, copied.bytes))?;
-                    journal.finish(report(spec, target.as_ref(), spec.true_bytes, copied.checksums, None)?)
+                    journal.finish(report(spec, target.as_ref(), spec.unrounded_bytes, copied.checksums, None)?)
                 }
             };
             tracker.add(made.file_bytes);

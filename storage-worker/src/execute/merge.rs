@@ -156,7 +156,7 @@ async fn merge_into(
         files.push((known, file.clone()));
         let format = layer_format(known.format, below.as_deref());
         if builder.len() < lower.len() {
-            builder.beneath(file, format, &context.cancel)?;
+            builder.read_only_layer(file, format, &context.cancel)?;
         } else {
             builder.flattened(file.clone(), format, &context.cancel)?;
             let progress = ProgressTracker::new(context, 0).progress();

@@ -55,7 +55,7 @@ pub(crate) fn format_empty_volume(
     // The size before rounding.
     let actual_bytes = (requested_bytes != virtual_bytes).then_some(requested_bytes);
     Ok(VolumeReport {
-        true_bytes: actual_bytes,
+        unrounded_bytes: actual_bytes,
         ..sizes_report(spec.volume, stat.bytes, stat.allocated_bytes, virtual_bytes)
     })
 }
@@ -84,6 +84,6 @@ pub(crate) fn mirror_target(
         file.write_at(&[0; RAW_ALIGNMENT as usize], 0)?;
     }
     let has_planned_size = spec.virtual_bytes == Some(virtual_bytes);
-    let actual_bytes = if has_planned_size { spec.true_bytes } else { None };
-    Ok(VolumeReport { virtual_bytes, true_bytes: actual_bytes, ..report })
+    let actual_bytes = if has_planned_size { spec.unrounded_bytes } else { None };
+    Ok(VolumeReport { virtual_bytes, unrounded_bytes: actual_bytes, ..report })
 }

@@ -63,7 +63,7 @@ pub(crate) async fn resize_volume(
     }
     let virtual_bytes = grown?;
     let stat = file.stat()?;
-    let placed = MetaTarget { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
+    let placed = MetaTarget { placement: order.placement, creator: &order.token, attempt: &order.attempt };
     match domain.record_growth(placed, order.leaf.volume, virtual_bytes).await {
         // The volume has grown, so a refusal would leave the old size in the catalog. The projection that follows every
         // resize writes the `.meta` file later.
@@ -77,7 +77,7 @@ pub(crate) async fn resize_volume(
     let is_rounded = order.leaf.format == VolumeFormat::Raw && is_as_requested && virtual_bytes != order.virtual_bytes;
     let sizes = sizes_report(order.leaf.volume, stat.bytes, stat.allocated_bytes, virtual_bytes);
     Ok(PlacementReport {
-        volumes: vec![VolumeReport { true_bytes: is_rounded.then_some(order.virtual_bytes), ..sizes }],
+        volumes: vec![VolumeReport { unrounded_bytes: is_rounded.then_some(order.virtual_bytes), ..sizes }],
     })
 }
 

@@ -291,10 +291,10 @@ async fn send_placement(
         tracker.add(stat.bytes);
     }
     for (ordinal, (sent, file, stat)) in (0_u32..).zip(files).skip(finished) {
-        let actual_bytes = if order.is_export { sent.true_bytes() } else { None };
+        let actual_bytes = if order.is_export { sent.unrounded_bytes() } else { None };
         let sending = SendOptions {
             ordinal,
-            true_bytes: actual_bytes,
+            unrounded_bytes: actual_bytes,
             verification: Verification { recorded: sent.recorded, digest_only: order.digest_only },
             stamp: resumed.map(|_| stamp),
             threads: domain.io_threads(),
@@ -309,7 +309,7 @@ async fn send_placement(
             file_bytes: answer.file_bytes,
             allocated_bytes: stat.allocated_bytes,
             virtual_bytes: known.map_or(answer.file_bytes, |known| known.virtual_bytes),
-            true_bytes: actual_bytes,
+            unrounded_bytes: actual_bytes,
             hash: answer.checksums.blake3,
             digest: answer.checksums.digest,
             qcow2: known.and_then(|known| known.qcow2.clone()),
@@ -332,7 +332,7 @@ async fn send_chain(
     let context = &*context;
     let form = order.form.as_deref();
     let (lower_layers, overlay) = match form {
-        Some(ExportForm::Increment { beneath: lower_layers, backing, backing_format, increment }) => {
+        Some(ExportForm::Increment { base_layers: lower_layers, backing, backing_format, increment }) => {
             let extension = serde_json::to_vec(increment).map_err(|error| invalid(error.to_string()))?;
             (
                 *lower_layers,
@@ -356,7 +356,7 @@ async fn send_chain(
         files.push((known, file));
     }
     let mut chain = read_chain(files, lower_layers, &context.cancel)?;
-    if let Some(ExportForm::Ranges { beneath: lower_layers }) = form {
+    if let Some(ExportForm::Ranges { base_layers: lower_layers }) = form {
         let report = sizes_report(sent.volume, 0, 0, chain.virtual_bytes());
         send_ranges(
             chain,

@@ -86,7 +86,7 @@ pub(super) fn sizes_report(volume: Uuid, file_bytes: u64, allocated_bytes: u64, 
         file_bytes,
         allocated_bytes,
         virtual_bytes,
-        true_bytes: None,
+        unrounded_bytes: None,
         hash: None,
         digest: None,
         qcow2: None,
@@ -111,7 +111,7 @@ pub(super) fn read_chain<'v>(
     let mut builder = ChainBuilder::default();
     let mut below = None::<String>;
     for (position, (known, file)) in volumes.into_iter().enumerate() {
-        builder.beneath(file, layer_format(known.format, below.as_deref()), cancel)?;
+        builder.read_only_layer(file, layer_format(known.format, below.as_deref()), cancel)?;
         builder.expect_digest(if position >= lower_layers { known.recorded.digest } else { None });
         below = Some(known.volume.to_string());
     }

@@ -92,7 +92,7 @@ enum Part {
 
 impl ChainBuilder {
     /// Adds a layer whose file is kept: it stays beneath the target, or another disk goes on using it.
-    pub fn beneath(
+    pub fn read_only_layer(
         &mut self,
         file: Arc<dyn DomainFile>,
         format: LayerFormat<'_>,

@@ -30,7 +30,7 @@ pub enum Outcome {
     Refused(Refusal),
     /// Not done; may be tried again.
     Failed(Failure),
-    /// The order was cancelled. Its partial output stays under the attempt's dot name.
+    /// The order was cancelled. Its partial output stays under the attempt's temporary name.
     Stopped,
 }
 
@@ -48,7 +48,7 @@ pub enum Done {
     Placed(PlacementReport),
     /// Everything was sent and hashed.
     Sent(PlacementReport),
-    /// Neither the dot name nor the published name exists any more.
+    /// Neither the temporary name nor the published name exists any more.
     Deleted(DeletionReport),
     /// One page of the domain's contents.
     Inspected(InspectionPage),
@@ -211,7 +211,8 @@ pub enum FoundKind {
         details: Vec<FoundVolume>,
     },
     /// A placement that is being built or deleted, or a leftover of either.
-    DotName,
+    #[serde(rename = "DotName")]
+    TemporaryName,
     /// Anything else, with a description.
     Other(String),
 }

@@ -1,6 +1,6 @@
-//! The pace that the cluster sets for an order, and the token buckets that hold the order to it.
+//! The speed limit that the cluster sets for an order, and the token buckets that hold the order to it.
 
-use super::Pace;
+use super::SpeedLimit;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// Unused allowance is kept for this long, so that waking late costs no throughput.
 const BURST: Duration = Duration::from_millis(100);
 
-/// A waiting order checks its pace and its cancel flag this often.
+/// A waiting order checks its speed limit and its cancel flag this often.
 const RECHECK: Duration = Duration::from_millis(100);
 
 /// The most that an order reads without a sign of life: zeros that a pull's source sends as one hole.
@@ -20,19 +20,19 @@ const SILENT_BYTES_MAX: u64 = 8 << 30;
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
-/// Completes when an order has been silent for `timeout`, plus the time that its pace explains. It never completes
-/// during a pause, and a new pace restarts it.
+/// Completes when an order has been silent for `timeout`, plus the time that its speed limit explains. It never completes
+/// during a pause, and a new speed limit restarts it.
 pub(crate) async fn silence<F: Future<Output = ()>>(
-    mut pace: watch::Receiver<Pace>,
+    mut speed_limit: watch::Receiver<SpeedLimit>,
     timeout: Duration,
     sleep: impl Fn(Duration) -> F,
 ) {
     loop {
-        let Pace { paused, bytes_per_second } = *pace.borrow_and_update();
+        let SpeedLimit { paused, bytes_per_second } = *speed_limit.borrow_and_update();
         let explained = Duration::from_secs(SILENT_BYTES_MAX.checked_div(bytes_per_second).unwrap_or(0));
         tokio::select! {
             biased;
-            Ok(()) = pace.changed() => {}
+            Ok(()) = speed_limit.changed() => {}
             () = sleep(timeout + explained), if !paused => return,
             else => return std::future::pending().await,
         }
@@ -52,30 +52,30 @@ pub struct Throttle(Arc<Mutex<Buckets>>);
 
 #[derive(Debug, Default)]
 struct Buckets {
-    pace: Pace,
+    speed_limit: SpeedLimit,
     /// In billionths of a byte, by direction. A negative debt is unused allowance.
     debts: [i128; 2],
     refilled: Option<Instant>,
     /// The bytes of completed I/O, by direction.
     io_bytes: [u64; 2],
-    /// The order applies the pace itself, so its own I/O never waits.
+    /// The order applies the speed limit itself, so its own I/O never waits.
     is_exempt: bool,
 }
 
 impl Buckets {
     fn allowance(&self, time: Duration) -> i128 {
-        i128::try_from(time.as_nanos()).unwrap_or(i128::MAX).saturating_mul(self.pace.bytes_per_second.into())
+        i128::try_from(time.as_nanos()).unwrap_or(i128::MAX).saturating_mul(self.speed_limit.bytes_per_second.into())
     }
 
     fn wait(&self, debt: i128) -> Option<Duration> {
-        let nanos = debt.checked_div(self.pace.bytes_per_second.into()).filter(|nanos| *nanos > 0);
+        let nanos = debt.checked_div(self.speed_limit.bytes_per_second.into()).filter(|nanos| *nanos > 0);
         let wait = nanos.map(|nanos| Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)).min(RECHECK));
-        let wait = if self.pace.paused { Some(RECHECK) } else { wait };
+        let wait = if self.speed_limit.paused { Some(RECHECK) } else { wait };
         if self.is_exempt { None } else { wait }
     }
 
     fn charge(&mut self, direction: Direction, bytes: i128) {
-        if self.pace.bytes_per_second > 0 {
+        if self.speed_limit.bytes_per_second > 0 {
             self.debts[direction as usize] += bytes * NANOS_PER_SECOND;
         }
     }
@@ -93,20 +93,20 @@ impl Throttle {
         buckets
     }
 
-    pub fn set(&self, pace: Pace) {
+    pub fn set(&self, speed_limit: SpeedLimit) {
         let mut buckets = self.buckets();
         // A pause keeps the debts. A job without a limit has none.
-        if pace == Pace::default() {
+        if speed_limit == SpeedLimit::default() {
             buckets.debts = [0; 2];
         }
-        buckets.pace = pace;
+        buckets.speed_limit = speed_limit;
     }
 
-    pub fn pace(&self) -> Pace {
-        self.buckets().pace
+    pub fn speed_limit(&self) -> SpeedLimit {
+        self.buckets().speed_limit
     }
 
-    /// Lets the order's own I/O pass from now on. For an order that passes the pace on to another program.
+    /// Lets the order's own I/O pass from now on. For an order that passes the speed limit on to another program.
     pub fn exempt_storage(&self) {
         self.buckets().is_exempt = true;
     }
@@ -149,8 +149,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn limited(bytes_per_second: usize) -> Pace {
-        Pace { paused: false, bytes_per_second: bytes_per_second as u64 }
+    fn limited(bytes_per_second: usize) -> SpeedLimit {
+        SpeedLimit { paused: false, bytes_per_second: bytes_per_second as u64 }
     }
 
     /// The simulated seconds that it takes to copy this many MiB.
@@ -182,7 +182,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_new_limit_applies_to_the_debt_of_the_old_one() {
         let throttle = Throttle::default();
-        for (next, seconds) in [(limited(MIB), 4), (Pace::default(), 0), (limited(usize::MAX), 0)] {
+        for (next, seconds) in [(limited(MIB), 4), (SpeedLimit::default(), 0), (limited(usize::MAX), 0)] {
             throttle.set(limited(1024));
             assert_eq!(throttle.try_start(Direction::Write, 4 * MIB), None);
             throttle.set(next);
@@ -191,14 +191,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_is_a_hang_only_if_the_pace_does_not_explain_it() {
+    async fn silence_is_a_hang_only_if_the_speed_limit_does_not_explain_it() {
         let (minute, hour) = (Duration::from_secs(60), Duration::from_secs(3600));
-        let (pace, seen) = watch::channel(Pace { paused: true, bytes_per_second: 0 });
+        let (speed_limit, seen) = watch::channel(SpeedLimit { paused: true, bytes_per_second: 0 });
         let mut silent = std::pin::pin!(silence(seen, minute, tokio::time::sleep));
         assert!(tokio::time::timeout(100 * hour, &mut silent).await.is_err());
-        pace.send_replace(limited(MIB));
+        speed_limit.send_replace(limited(MIB));
         assert!(tokio::time::timeout(2 * hour, &mut silent).await.is_err());
-        pace.send_replace(Pace::default());
+        speed_limit.send_replace(SpeedLimit::default());
         assert!(tokio::time::timeout(2 * minute, &mut silent).await.is_ok());
     }
 }

@@ -197,7 +197,7 @@ where
     while let Some(read) = holder.lost.run_until_cancelled(frame::read_sharing(&mut reader, buffers.as_ref())).await {
         let Some((header, payload)) = read? else { break };
         match header {
-            ToChild::Order { id, order, claim, pace, offer } => {
+            ToChild::Order { id, order, claim, speed_limit, offer } => {
                 orders.retain(|_, order| !order.task.is_finished());
                 if orders.len() >= ORDERS_MAX {
                     let outcome = Box::new(failure(format!("the I/O process already runs {ORDERS_MAX} orders")));
@@ -209,14 +209,14 @@ where
                 let (context, requests) = prepare(incoming, vms.clone(), holder.runner.may_block());
                 let cancel = context.context.cancel.clone();
                 let throttle = context.context.throttle.clone();
-                throttle.set(pace);
+                throttle.set(speed_limit);
                 tokio::spawn(deliver(id, arrived, to_order, offer, frames.clone()));
                 let task = tasks.spawn(run(id, *order, claim, context, offer, holder.clone(), frames.clone()));
                 orders.insert(id, Running { cancel, throttle, requests, chunks: Some(chunks), task });
             }
-            ToChild::Pace { id, pace } => {
+            ToChild::SpeedLimit { id, speed_limit } => {
                 if let Some(order) = orders.get(&id) {
-                    order.throttle.set(pace);
+                    order.throttle.set(speed_limit);
                 }
             }
             ToChild::Supply { id, supply } => {

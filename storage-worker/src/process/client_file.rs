@@ -82,7 +82,7 @@ pub(super) fn read(offer: FileOffer, bytes: u64, digest_only: bool, order: &mpsc
     let (outgoing, chunks) = mpsc::channel(CHUNKS_IN_FLIGHT);
     let reading = async move {
         let verification = Verification { digest_only, ..Verification::default() };
-        let options = SendOptions { ordinal: 0, true_bytes: None, verification, stamp: None, threads: THREADS };
+        let options = SendOptions { ordinal: 0, unrounded_bytes: None, verification, stamp: None, threads: THREADS };
         send_file(file, options, &outgoing, CopyContext::plain(&|_, _| {}, &CancelFlag::new())).await
     };
     let forwarding = async {

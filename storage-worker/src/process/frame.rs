@@ -10,9 +10,9 @@ use crate::order::Chunk;
 use crate::order::Mark;
 use crate::order::Order;
 use crate::order::Outcome;
-use crate::order::Pace;
 use crate::order::Progress;
 use crate::order::ResumePoint;
+use crate::order::SpeedLimit;
 use bytes::Buf;
 use bytes::Bytes;
 use bytes::BytesMut;
@@ -156,13 +156,16 @@ pub enum ToChild {
         id: OrderId,
         order: Box<Order>,
         claim: Option<Box<LeaseClaim>>,
-        pace: Pace,
+        #[serde(rename = "pace")]
+        speed_limit: SpeedLimit,
         /// The file that the client of an import or export offers.
         offer: Option<FileOffer>,
     },
-    Pace {
+    #[serde(rename = "Pace")]
+    SpeedLimit {
         id: OrderId,
-        pace: Pace,
+        #[serde(rename = "pace")]
+        speed_limit: SpeedLimit,
     },
     /// Sent only to an order that has asked for extents.
     Supply {

@@ -15,7 +15,7 @@ use crate::order::CHUNKS_IN_FLIGHT;
 use crate::order::Chunk;
 use crate::order::Order;
 use crate::order::Outcome;
-use crate::order::Pace;
+use crate::order::SpeedLimit;
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use sdm_proto::net::file_offer::FileOffer;
@@ -177,26 +177,26 @@ impl IoProcess {
 
     /// Submits an order. It does not block on a hung child, so that the caller can still detect the hang.
     pub async fn submit(&self, order: Order) -> RunningOrder {
-        self.submit_at(order, None, None, Pace::default())
+        self.submit_at(order, None, None, SpeedLimit::default())
     }
 
-    /// Like `submit`, for an order that follows `pace` from its first I/O on. With a claim, it must be the process's only order.
-    pub fn submit_paced(
+    /// Like `submit`, for an order that follows `speed_limit` from its first I/O on. With a claim, it must be the process's only order.
+    pub fn submit_limited(
         &self,
         order: Order,
         claim: Option<LeaseClaim>,
         offer: Option<FileOffer>,
-        mut pace: watch::Receiver<Pace>,
+        mut speed_limit: watch::Receiver<SpeedLimit>,
     ) -> RunningOrder {
-        let running = self.submit_at(order, claim, offer, *pace.borrow_and_update());
+        let running = self.submit_at(order, claim, offer, *speed_limit.borrow_and_update());
         // A strong sender would keep the child's stream open.
         let id = running.id;
         let frames = self.frames.downgrade();
         let exit = self.exit();
         let following = async move {
-            while pace.changed().await.is_ok() {
+            while speed_limit.changed().await.is_ok() {
                 let Some(frames) = frames.upgrade() else { return };
-                let frame = ToChild::Pace { id, pace: *pace.borrow_and_update() };
+                let frame = ToChild::SpeedLimit { id, speed_limit: *speed_limit.borrow_and_update() };
                 let _ = frames.send((frame, Bytes::new())).await;
             }
         };
@@ -209,7 +209,13 @@ impl IoProcess {
         running
     }
 
-    fn submit_at(&self, order: Order, claim: Option<LeaseClaim>, offer: Option<FileOffer>, pace: Pace) -> RunningOrder {
+    fn submit_at(
+        &self,
+        order: Order,
+        claim: Option<LeaseClaim>,
+        offer: Option<FileOffer>,
+        speed_limit: SpeedLimit,
+    ) -> RunningOrder {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (state, state_seen) = watch::channel(OrderState::default());
         let (chunks, chunks_seen) = mpsc::channel(CHUNKS_IN_FLIGHT);
@@ -225,8 +231,10 @@ impl IoProcess {
             }
         }
         // If the send fails, the process is dying, and the reader task resolves the route.
-        let frame =
-            (ToChild::Order { id, order: Box::new(order), claim: claim.map(Box::new), pace, offer }, Bytes::new());
+        let frame = (
+            ToChild::Order { id, order: Box::new(order), claim: claim.map(Box::new), speed_limit, offer },
+            Bytes::new(),
+        );
         if let Err(mpsc::error::TrySendError::Full(frame)) = self.frames.try_send(frame) {
             let frames = self.frames.clone();
             tokio::spawn(async move { frames.send(frame).await });

@@ -3,7 +3,7 @@
 //! ```text
 //!  supervisor                         I/O process
 //!  IoProcess::submit ── Order ──────► serve ──► one thread per order: execute::run
-//!  PieceSender       ── Chunk, Pace ►   │
+//!  PieceSender       ── Chunk, Speed limit ►   │
 //!  RunningOrder      ── Supply ─────►   │
 //!  RunningOrder      ◄─ State, Chunk, Taken, Ended
 //!  kill + exit       ── SIGKILL, reaped by a waiter

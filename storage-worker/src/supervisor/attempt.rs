@@ -15,9 +15,9 @@ use crate::metrics::WorkerMetrics;
 use crate::order::Assignment;
 use crate::order::BuildPlacement;
 use crate::order::Order;
-use crate::order::Pace;
 use crate::order::ResumePoint;
 use crate::order::Source;
+use crate::order::SpeedLimit;
 use crate::order::Stream;
 use crate::process::IoProcess;
 use crate::process::IoProcesses;
@@ -88,7 +88,7 @@ pub(super) struct Attempt {
     pub(super) incarnation: u64,
     pub(super) stop: CancellationToken,
     /// From the latest assignment, as is `supply`. Every process of the attempt follows both.
-    pub(super) pace: watch::Receiver<Pace>,
+    pub(super) speed_limit: watch::Receiver<SpeedLimit>,
     pub(super) supply: watch::Receiver<Supply>,
     pub(super) messages: mpsc::Sender<AttemptMessage>,
     /// Set if the worker runs VMs.
@@ -261,7 +261,7 @@ impl Attempt {
                 **extents = self.supply.borrow().granted.clone();
             }
         }
-        let order = process.submit_paced(order, claim, offer, self.pace.clone());
+        let order = process.submit_limited(order, claim, offer, self.speed_limit.clone());
         Ok(DedicatedProcess { process, order })
     }
 

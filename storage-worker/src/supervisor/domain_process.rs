@@ -341,7 +341,7 @@ impl WatchedDomain {
             }
             self.from.outbox.domain(report);
         }
-        self.next_probe_ms = now_ms + if self.seen.is_in_doubt() { CONFIRM_MS } else { PROBE_INTERVAL_MS };
+        self.next_probe_ms = now_ms + if self.seen.needs_confirmation() { CONFIRM_MS } else { PROBE_INTERVAL_MS };
     }
 }
 

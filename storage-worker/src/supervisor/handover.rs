@@ -61,7 +61,7 @@ impl Attempt {
         let token = &self.token;
         tokio::select! {
             _ = self.context.write_queue.take(target, &paths) => {
-                tracing::info!(token, directory = point.dot_name, "resuming the copy of an earlier attempt");
+                tracing::info!(token, directory = point.temporary_name, "resuming the copy of an earlier attempt");
                 Some(point)
             }
             () = clock.sleep_until(clock.now_ms().saturating_add(EXIT_TIMEOUT_MS)) => {

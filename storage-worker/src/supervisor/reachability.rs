@@ -80,7 +80,7 @@ impl Reachability {
     }
 
     /// Whether a bad probe waits for its confirmation.
-    pub(super) fn is_in_doubt(&self) -> bool {
+    pub(super) fn needs_confirmation(&self) -> bool {
         self.is_shown_reachable() && self.bad > 0
     }
 
@@ -145,7 +145,7 @@ mod tests {
         let mut seen = Reachability::default();
         assert_eq!(result(&mut seen, good(GIB), 0), Some(true));
         assert_eq!(result(&mut seen, bad(), 1), None);
-        assert!(seen.is_in_doubt());
+        assert!(seen.needs_confirmation());
         assert_eq!(result(&mut seen, good(GIB), 2), None);
         assert_eq!(result(&mut seen, bad(), 3), None);
         assert_eq!(result(&mut seen, bad(), 4), Some(false));

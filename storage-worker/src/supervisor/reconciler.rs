@@ -29,14 +29,14 @@ use crate::gateway::Outbox;
 use crate::order::Assignment;
 use crate::order::DomainRoot;
 use crate::order::Order;
-use crate::order::Pace;
 use crate::order::PoolIdentity;
+use crate::order::SpeedLimit;
 use crate::process::Supply;
 use crate::runs::Claim;
 use bytes::Bytes;
 use sdm_proto::limits;
 use sdm_proto::order::wire::read_domain;
-use sdm_proto::order::wire::read_pace;
+use sdm_proto::order::wire::read_speed_limit;
 use sdm_proto::reason::Reason;
 use sdm_proto::report::Report;
 use sdm_proto::wire::internal::v1 as wire;
@@ -79,7 +79,7 @@ struct Entry {
     /// The domain whose process the attempt may use.
     domain: Option<Uuid>,
     stop: CancellationToken,
-    pace: watch::Sender<Pace>,
+    speed_limit: watch::Sender<SpeedLimit>,
     supply: watch::Sender<Supply>,
     /// The assignment that `supply` was read from. `None` if the attempt cannot get extents.
     encoded: Option<Bytes>,
@@ -389,7 +389,7 @@ impl Supervisor {
             is_release,
             domain: Some(root.domain),
             stop: CancellationToken::new(),
-            pace: watch::Sender::new(assignment.pace),
+            speed_limit: watch::Sender::new(assignment.speed_limit),
             supply: watch::Sender::new(supply_of(&assignment)),
             encoded: root.extents.is_some().then(|| message.encoded.clone()),
         };
@@ -397,7 +397,7 @@ impl Supervisor {
             context: self.context.clone(),
             incarnation: entry.incarnation,
             stop: entry.stop.clone(),
-            pace: entry.pace.subscribe(),
+            speed_limit: entry.speed_limit.subscribe(),
             supply: entry.supply.subscribe(),
             messages: self.message_sender.clone(),
             volumes: self.vms.as_ref().map(|vms| Arc::clone(&vms.paths.volumes)),
@@ -420,7 +420,7 @@ impl Supervisor {
             is_release: false,
             domain: None,
             stop: CancellationToken::new(),
-            pace: watch::Sender::default(),
+            speed_limit: watch::Sender::default(),
             supply: watch::Sender::default(),
             encoded: None,
         };
@@ -496,10 +496,10 @@ impl Drop for Entry {
 }
 
 impl Entry {
-    /// Passes on what can change while the attempt runs: its pace and its extents.
+    /// Passes on what can change while the attempt runs: its speed limit and its extents.
     fn follow(&mut self, message: &wire::Assignment) {
-        let pace = read_pace(message);
-        self.pace.send_if_modified(|old| std::mem::replace(old, pace) != pace);
+        let speed_limit = read_speed_limit(message);
+        self.speed_limit.send_if_modified(|old| std::mem::replace(old, speed_limit) != speed_limit);
         let Some(encoded) = self.encoded.as_mut().filter(|known| **known != message.encoded) else { return };
         *encoded = message.encoded.clone();
         match validation::decode_update(message) {

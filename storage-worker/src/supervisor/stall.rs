@@ -47,7 +47,7 @@ impl Attempt {
         clock.sleep_until(clock.now_ms().saturating_add(SILENCE_MAX_MS)).await;
     }
 
-    /// Completes when the order has made no progress for too long, and its pace does not explain that.
+    /// Completes when the order has made no progress for too long, and its speed limit does not explain that.
     pub(super) async fn stalled(&self, mut state: watch::Receiver<OrderState>) {
         if !self.may_be_abandoned() {
             return std::future::pending().await;
@@ -57,7 +57,7 @@ impl Attempt {
         loop {
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return std::future::pending().await },
-                () = silence(self.pace.clone(), Duration::from_millis(SILENCE_MAX_MS), sleep) => return,
+                () = silence(self.speed_limit.clone(), Duration::from_millis(SILENCE_MAX_MS), sleep) => return,
             }
         }
     }

@@ -60,7 +60,7 @@ pub(super) async fn pull(
     let chunks = own.order.incoming();
     let volumes = ids(&source.volumes);
     let feeding = async {
-        let carried = client.carry(&source.address, stream, &volumes, complete, &chunks, &attempt.pace).await;
+        let carried = client.carry(&source.address, stream, &volumes, complete, &chunks, &attempt.speed_limit).await;
         // While the last chunks are written and published, only the order's end counts.
         if let Err(refusal) = carried { refusal } else { std::future::pending().await }
     };

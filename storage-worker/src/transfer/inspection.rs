@@ -277,7 +277,7 @@ impl Inspector {
             Refusal::new(Class::Unavailable, Reason::NoProcess, format!("cannot start an I/O process: {error}"))
         })?;
         let process = IoProcess::counted(child, self.counters.clone());
-        let mut running = process.submit_paced(order, claim, None, tokio::sync::watch::channel(Default::default()).1);
+        let mut running = process.submit_limited(order, claim, None, tokio::sync::watch::channel(Default::default()).1);
         let mut progress = running.state();
         let end = loop {
             tokio::select! {
@@ -342,7 +342,7 @@ fn bad_request(error: Malformed) -> Refusal {
 fn expected_placement(expected: &wire::ExpectedPlacement) -> Result<ExpectedPlacement, Refusal> {
     Ok(ExpectedPlacement {
         placement: id(&expected.placement_id, "placement")?,
-        token: expected.made_by_token.clone(),
+        token: expected.creator_token.clone(),
         disk_name: expected.description.clone(),
         volumes: read_layers(&expected.layers).map_err(bad_request)?,
     })
@@ -388,7 +388,7 @@ fn image(found: FoundImage) -> wire::FoundImage {
             volumes: details.into_iter().map(volume).collect(),
             ..Default::default()
         },
-        FoundKind::DotName => wire::FoundImage { name, kind: Kind::DotName.into(), ..Default::default() },
+        FoundKind::TemporaryName => wire::FoundImage { name, kind: Kind::DotName.into(), ..Default::default() },
         FoundKind::Other(words) => wire::FoundImage { name, kind: Kind::Other.into(), words, ..Default::default() },
     }
 }

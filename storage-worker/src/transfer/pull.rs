@@ -3,8 +3,8 @@
 
 use super::chunks;
 use crate::order::Chunk;
-use crate::order::Pace;
 use crate::order::ResumePoint;
+use crate::order::SpeedLimit;
 use crate::order::silence;
 use crate::process::ChunkSender;
 use sdm_proto::auth::CallCredentials;
@@ -118,14 +118,14 @@ impl PullClient {
         volumes: &[String],
         mut complete: usize,
         to: &ChunkSender,
-        pace: &watch::Receiver<Pace>,
+        speed_limit: &watch::Receiver<SpeedLimit>,
     ) -> Result<(), Refusal> {
         while complete < volumes.len() {
-            // The source has the same pace.
+            // The source has the same speed limit.
             let received = tokio::select! {
                 biased;
                 received = stream.message() => received,
-                () = silence(pace.clone(), SILENCE_MAX, tokio::time::sleep) => {
+                () = silence(speed_limit.clone(), SILENCE_MAX, tokio::time::sleep) => {
                     Err(Status::unavailable("timed out waiting for data"))
                 }
             };

@@ -83,12 +83,15 @@ async fn late_smaller_resize_never_shrinks_a_raw_volume() {
     let domain = disk(directory.path(), VolumeFormat::Raw, MIB).await;
     std::fs::write(file(&domain), vec![7; 1 << 20]).expect("written");
     let report = resized(execute(Order::ResizeVolume(resize(&domain, VolumeFormat::Raw, 40 * MIB + 1))).await);
-    assert_eq!((report.volumes[0].file_bytes, report.volumes[0].true_bytes), (40 * MIB + 4096, Some(40 * MIB + 1)));
+    assert_eq!(
+        (report.volumes[0].file_bytes, report.volumes[0].unrounded_bytes),
+        (40 * MIB + 4096, Some(40 * MIB + 1))
+    );
     assert_eq!(metadata(&domain).virtual_bytes, 40 * MIB + 4096);
     assert_eq!(metadata(&domain).generation, 1);
     // A smaller resize that hung since before the larger one.
     let late = resized(execute(Order::ResizeVolume(resize(&domain, VolumeFormat::Raw, 20 * MIB))).await);
-    assert_eq!((late.volumes[0].virtual_bytes, late.volumes[0].true_bytes), (40 * MIB + 4096, None));
+    assert_eq!((late.volumes[0].virtual_bytes, late.volumes[0].unrounded_bytes), (40 * MIB + 4096, None));
     let bytes = std::fs::read(file(&domain)).expect("read");
     assert_eq!(bytes.len() as u64, 40 * MIB + 4096);
     assert!(bytes[..1 << 20].iter().all(|byte| *byte == 7) && bytes[1 << 20..].iter().all(|byte| *byte == 0));

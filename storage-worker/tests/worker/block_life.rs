@@ -13,7 +13,7 @@ use crate::fixture::text;
 use crate::fixture::tool;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::location::Location;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::block::Area;
@@ -68,7 +68,12 @@ pub fn extend(first: &str, devices: &[&str]) -> Order {
 
 pub fn delete(first: &str) -> Order {
     let domain = domain(first, 1);
-    Order::FormatDomain(FormatDomain { domain, dot_name: String::new(), unknown_names_too: false, emptied: false })
+    Order::FormatDomain(FormatDomain {
+        domain,
+        temporary_name: String::new(),
+        unknown_names_too: false,
+        emptied: false,
+    })
 }
 
 pub async fn execute(storage: &impl Storage, order: Order) -> Outcome {
@@ -109,7 +114,7 @@ async fn domain_on(devices: &[&str]) -> SimulatedStorage {
 }
 
 fn records(luns: &Luns, first: u32) -> Vec<Area> {
-    luns.records(Run { first, count: u32::MAX }).into_iter().map(|(_, area)| area).collect()
+    luns.records(ExtentRange { first, count: u32::MAX }).into_iter().map(|(_, area)| area).collect()
 }
 
 fn is_zero(area: &Area) -> bool {

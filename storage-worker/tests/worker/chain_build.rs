@@ -54,7 +54,7 @@ fn specs(layers: &[Layer]) -> Vec<VolumeSpec> {
             role: if n + 1 == count { VolumeRole::Leaf } else { VolumeRole::Internal },
             sequence: u32::try_from(n + 1).expect("a short chain"),
             virtual_bytes: Some(*bytes),
-            true_bytes: None,
+            unrounded_bytes: None,
             preallocated: false,
             illegal: false,
             verification: Default::default(),

@@ -83,7 +83,7 @@ fn chunks(bytes: &[u8]) -> Vec<Chunk> {
     chunks
 }
 
-fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3: Option<FileHash>) -> Order {
+fn send_order(domain: &DomainRoot, number: u128, unrounded_bytes: Option<u64>, blake3: Option<FileHash>) -> Order {
     Order::SendPlacement(SendPlacement {
         domain: domain.clone(),
         form: None,
@@ -91,7 +91,7 @@ fn send_order(domain: &DomainRoot, number: u128, true_bytes: Option<u64>, blake3
         token: format!("1-{number}-0"),
         volumes: vec![CatalogVolume {
             volume: fixture::VOLUME,
-            virtual_size: true_bytes.unwrap_or(0),
+            virtual_size: unrounded_bytes.unwrap_or(0),
             recorded: Checksums { blake3, digest: None },
             ..Default::default()
         }],
@@ -165,9 +165,9 @@ async fn imported_raw_disk_is_rounded_and_exported_unchanged() {
     assert!(stored[disk.len()..].iter().all(|byte| *byte == 0));
     let found = &report.volumes[0];
     assert_eq!(found.hash, Some(blake3::hash(&stored).into()));
-    assert_eq!((found.true_bytes, found.virtual_bytes), (Some(7_000_123), stored.len() as u64));
+    assert_eq!((found.unrounded_bytes, found.virtual_bytes), (Some(7_000_123), stored.len() as u64));
     assert!(found.allocated_bytes < 3_000_000, "holes were filled: {}", found.allocated_bytes);
-    let (sent, bytes) = export(send_order(&domain, 1, found.true_bytes, found.hash)).await;
+    let (sent, bytes) = export(send_order(&domain, 1, found.unrounded_bytes, found.hash)).await;
     assert!(bytes == disk, "the export differs from what was imported");
     assert_eq!(sent.volumes[0].hash, found.hash);
 }
@@ -272,7 +272,7 @@ async fn stream_of_unknown_size_gives_the_same_volume() {
         let volume = placed(import_order(order, sent).await).volumes.remove(0);
         bytes.resize(size.next_multiple_of(4096), 0);
         assert_eq!(volume.hash, Some(blake3::hash(&bytes).into()), "{size}");
-        assert_eq!(volume.true_bytes.unwrap_or(volume.file_bytes), size as u64);
+        assert_eq!(volume.unrounded_bytes.unwrap_or(volume.file_bytes), size as u64);
         assert_eq!(volume.file_bytes, bytes.len() as u64);
     }
 }

@@ -191,9 +191,9 @@ async fn losing_creation_is_removed_only_by_its_token() {
     let delete = |token: &str| {
         let order = DeleteDomain {
             domain: domain.clone(),
-            dot_name: ".sdm-1-7-0".to_owned(),
+            temporary_name: ".sdm-1-7-0".to_owned(),
             token: token.to_owned(),
-            deletion_dot_name: ".sdm-1-9-0".to_owned(),
+            deletion_name: ".sdm-1-9-0".to_owned(),
         };
         run(Order::DeleteDomain(order), OrderContext::silent())
     };
@@ -217,9 +217,9 @@ async fn losing_creation_is_not_reported_deleted_while_unmounted() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let order = DeleteDomain {
         domain: crate::fixture::mounted(root(directory.path(), 1)),
-        dot_name: ".sdm-1-7-0".to_owned(),
+        temporary_name: ".sdm-1-7-0".to_owned(),
         token: "1-7-0".to_owned(),
-        deletion_dot_name: ".sdm-1-9-0".to_owned(),
+        deletion_name: ".sdm-1-9-0".to_owned(),
     };
     let refused = refusal(run(Order::DeleteDomain(order), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NotAMountPoint, "{refused}");

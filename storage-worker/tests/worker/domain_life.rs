@@ -278,8 +278,8 @@ async fn format_deletes_the_domain_but_nothing_published() {
 }
 
 fn format(domain: &DomainRoot, unknown_names_too: bool, emptied: bool) -> Order {
-    let (domain, dot_name) = (domain.clone(), ".sdm-1-70-0".to_owned());
-    Order::FormatDomain(FormatDomain { domain, dot_name, unknown_names_too, emptied })
+    let (domain, temporary_name) = (domain.clone(), ".sdm-1-70-0".to_owned());
+    Order::FormatDomain(FormatDomain { domain, temporary_name, unknown_names_too, emptied })
 }
 
 /// The storage may be unmounted or replaced, so an empty directory proves nothing.
@@ -296,10 +296,10 @@ async fn missing_domain_is_not_reported_deleted() {
         live_volumes: Vec::new(),
         erases_foreign_records: false,
         domain: domain.clone(),
-        dot_name: disk.dot_name(),
+        temporary_name: disk.temporary_name(),
         placement: Some(disk.placement),
         token: disk.token.clone(),
-        deletion_dot_name: ".sdm-1-71-0".to_owned(),
+        deletion_name: ".sdm-1-71-0".to_owned(),
     });
     for order in [delete.clone(), format(&domain, false, false)] {
         let refused = refusal(execute(order).await);

@@ -72,7 +72,7 @@ async fn new_disk_is_published_complete() {
     let order = create_disk(&domain, 1, VolumeFormat::Raw, SIZE + 1);
     let report = placed(execute(order.clone()).await);
     assert_eq!(report.volumes[0].file_bytes, SIZE + 4096);
-    assert_eq!(report.volumes[0].true_bytes, Some(SIZE + 1));
+    assert_eq!(report.volumes[0].unrounded_bytes, Some(SIZE + 1));
     let path = placement_path(&domain, 1);
     let volume = fixture::VOLUME.to_string();
     assert_eq!(names(&path), [".sdm".to_owned(), volume.clone(), format!("{volume}.meta")]);

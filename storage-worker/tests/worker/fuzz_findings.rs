@@ -75,7 +75,7 @@ async fn the_largest_catalog_fits_a_frame_and_its_process_continues() {
     let mut outcome_of = async |id, order| {
         frame::write(
             &mut ours,
-            &ToChild::Order { id, claim: None, offer: None, pace: Default::default(), order: Box::new(order) },
+            &ToChild::Order { id, claim: None, offer: None, speed_limit: Default::default(), order: Box::new(order) },
             Bytes::new(),
         )
         .await

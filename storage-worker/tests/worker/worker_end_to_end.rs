@@ -201,11 +201,11 @@ async fn an_uploaded_file_comes_back_byte_for_byte() {
     let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
     let domain = domain(&setup, &worker, directory.path()).await;
-    let (made_by, volume) = import(&setup, &worker, &domain).await;
+    let (creator, volume) = import(&setup, &worker, &domain).await;
     assert_eq!(volume.virtual_size, content().len() as u64, "the size before rounding");
 
     let token = setup.cluster.token();
-    setup.cluster.assign("w1", vec![send(&setup, &domain, made_by, &volume, token)], vec![domain.target()]);
+    setup.cluster.assign("w1", vec![send(&setup, &domain, creator, &volume, token)], vec![domain.target()]);
     let bytes = loop {
         match download(&setup, &worker, token).await {
             Err(status) if status.code() == tonic::Code::Unavailable => tokio::task::yield_now().await,
@@ -223,13 +223,13 @@ async fn a_placement_is_copied_between_two_domains_of_one_worker() {
     let worker = setup.worker("w1", &[]);
     let source = domain(&setup, &worker, directories.0.path()).await;
     let target = domain(&setup, &worker, directories.1.path()).await;
-    let (made_by, volume) = import(&setup, &worker, &source).await;
+    let (creator, volume) = import(&setup, &worker, &source).await;
 
     let token = setup.cluster.token();
     let order = wire::CopyOrder {
         target: Some(target.placement(token)),
         volumes: vec![spec(&volume)],
-        source_placement_id: made_by.placement(setup.cluster.id).to_string(),
+        source_placement_id: creator.placement(setup.cluster.id).to_string(),
         source_domain: Some(source.target()),
         pull: None,
     };
@@ -239,7 +239,7 @@ async fn a_placement_is_copied_between_two_domains_of_one_worker() {
     assert_eq!(done.volumes[0].virtual_size, volume.virtual_size);
     assert_eq!(
         std::fs::read(target.file(token, &volume.volume_id)).unwrap(),
-        std::fs::read(source.file(made_by, &volume.volume_id)).unwrap()
+        std::fs::read(source.file(creator, &volume.volume_id)).unwrap()
     );
 }
 
@@ -250,19 +250,19 @@ async fn a_placement_is_pulled_from_another_worker() {
     let (w1, w2) = (setup.worker("w1", &[directories.0.path()]), setup.worker("w2", &[directories.1.path()]));
     let source = domain(&setup, &w1, directories.0.path()).await;
     let target = domain(&setup, &w2, directories.1.path()).await;
-    let (made_by, volume) = import(&setup, &w1, &source).await;
+    let (creator, volume) = import(&setup, &w1, &source).await;
 
     let token = setup.cluster.token();
     let copy = wire::CopyOrder {
         target: Some(target.placement(token)),
         volumes: vec![spec(&volume)],
-        source_placement_id: made_by.placement(setup.cluster.id).to_string(),
+        source_placement_id: creator.placement(setup.cluster.id).to_string(),
         source_domain: None,
         pull: Some(wire::PullSource { address: w1.address.clone(), ticket: Bytes::from_static(TICKET) }),
     };
     let serve = wire::ServeSourceOrder {
         domain: Some(source.target()),
-        placement_id: made_by.placement(setup.cluster.id).to_string(),
+        placement_id: creator.placement(setup.cluster.id).to_string(),
         volumes: vec![spec(&volume)],
         ticket: Bytes::from_static(TICKET),
     };
@@ -273,7 +273,7 @@ async fn a_placement_is_pulled_from_another_worker() {
     assert_eq!(done.volumes[0].blake3, volume.blake3);
     assert_eq!(
         std::fs::read(target.file(token, &volume.volume_id)).unwrap(),
-        std::fs::read(source.file(made_by, &volume.volume_id)).unwrap()
+        std::fs::read(source.file(creator, &volume.volume_id)).unwrap()
     );
 }
 
@@ -355,10 +355,10 @@ async fn wrong_ticket_is_refused() {
     assert_eq!(sdm_proto::status::from_status(&status).reason, "TICKET_UNKNOWN");
 }
 
-fn send(setup: &Setup, domain: &Domain, made_by: Token, volume: &wire::VolumeResult, token: Token) -> wire::Assignment {
+fn send(setup: &Setup, domain: &Domain, creator: Token, volume: &wire::VolumeResult, token: Token) -> wire::Assignment {
     let order = wire::SendOrder {
         domain: Some(domain.target()),
-        placement_id: made_by.placement(setup.cluster.id).to_string(),
+        placement_id: creator.placement(setup.cluster.id).to_string(),
         volume: Some(spec(volume)),
         ticket: Bytes::from_static(TICKET),
     };
@@ -371,9 +371,9 @@ async fn reader_disconnect_does_not_end_an_export() {
     let directory = tempfile::tempdir().unwrap();
     let worker = setup.worker("w1", &[]);
     let domain = domain(&setup, &worker, directory.path()).await;
-    let (made_by, volume) = import_as(&setup, &worker, &domain, &large_content(), large_upload).await;
+    let (creator, volume) = import_as(&setup, &worker, &domain, &large_content(), large_upload).await;
     let token = setup.cluster.token();
-    setup.cluster.assign("w1", vec![send(&setup, &domain, made_by, &volume, token)], vec![domain.target()]);
+    setup.cluster.assign("w1", vec![send(&setup, &domain, creator, &volume, token)], vec![domain.target()]);
     let request =
         || v1::DownloadRequest { ticket: Bytes::from_static(TICKET), token: token.to_string(), ..Default::default() };
     let mut client = setup.cluster.transfers(&worker.address);
@@ -419,11 +419,11 @@ async fn unreachable_source_is_a_transient_pull_failure() {
     let (w1, w2) = (setup.worker("w1", &[directories.0.path()]), setup.worker("w2", &[directories.1.path()]));
     let source = domain(&setup, &w1, directories.0.path()).await;
     let target = domain(&setup, &w2, directories.1.path()).await;
-    let (made_by, volume) = import(&setup, &w1, &source).await;
+    let (creator, volume) = import(&setup, &w1, &source).await;
     // The source's storage hangs, so the pull is open and waits when the link breaks.
     processes.hang(source.id().parse().unwrap());
     let token = setup.cluster.token();
-    let placement_id = made_by.placement(setup.cluster.id).to_string();
+    let placement_id = creator.placement(setup.cluster.id).to_string();
     let copy = wire::CopyOrder {
         target: Some(target.placement(token)),
         volumes: vec![spec(&volume)],

@@ -8,10 +8,10 @@ use crate::worker_cluster::raw;
 use crate::worker_cluster::seen;
 use futures_util::future::BoxFuture;
 use sdm_proto::block::Allocation;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
-use sdm_proto::block::Run;
 use sdm_proto::block::Shortage;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::ids::PoolId;
@@ -121,7 +121,8 @@ fn point() -> ResumePoint {
 /// The assignment with a map of this many extents.
 fn granted(mut assignment: Assignment, count: u32, shortage: Option<&str>) -> Assignment {
     let (root, placement) = assignment.order.placements_mut().remove(0);
-    let allocation = Allocation { id: ALLOCATION, volume: Uuid::nil(), slot: 0, runs: vec![Run { first: 0, count }] };
+    let allocation =
+        Allocation { id: ALLOCATION, volume: Uuid::nil(), slot: 0, runs: vec![ExtentRange { first: 0, count }] };
     let maps = vec![PlacementMap { placement, slot: Some(0), volumes: vec![MappedVolume { allocation, users: 1 }] }];
     let shortage = shortage.map(|message| Shortage { message: message.to_owned(), hint: String::new() });
     root.location = Location::Block { device: LUN.to_owned() };
@@ -182,7 +183,7 @@ impl Bench {
         seen(reports, "a report", |reports| reports.get(&token).is_some_and(&is)).await[&token].clone()
     }
 
-    async fn asked(&self, assignment: &Assignment, extents: u64) -> Report {
+    async fn requested(&self, assignment: &Assignment, extents: u64) -> Report {
         let request = [wanted(extents)];
         self.reported(assignment, |report| matches!(report, Report::Checkpoint { wanted, .. } if *wanted == request))
             .await
@@ -212,13 +213,13 @@ async fn a_writer_gets_more_extents_without_a_restart() {
         let disk = bench.create_disk(format);
         assert_eq!(disk.shares_process(), format == "qcow2");
         bench.assign(&[&disk]);
-        bench.asked(&disk, 3).await;
+        bench.requested(&disk, 3).await;
         bench.assign(&[&granted(disk.clone(), 4, None)]);
         // Nothing became durable between the two requests.
-        let Report::Checkpoint { resume_point, .. } = bench.asked(&disk, 9).await else { unreachable!() };
+        let Report::Checkpoint { resume_point, .. } = bench.requested(&disk, 9).await else { unreachable!() };
         assert_eq!((ResumePoint::decode(&resume_point), bench.storage.borrow().extents), (Some(point()), 4));
-        let pace = order::Pace { paused: true, bytes_per_second: 0 };
-        bench.assign(&[&granted(Assignment { pace, ..disk.clone() }, 9, None)]);
+        let speed_limit = order::SpeedLimit { paused: true, bytes_per_second: 0 };
+        bench.assign(&[&granted(Assignment { speed_limit, ..disk.clone() }, 9, None)]);
         bench.setup.cluster.done("w1", disk.token).await;
         assert_eq!(bench.storage.borrow().extents, 9);
     }
@@ -231,7 +232,7 @@ async fn a_shortage_or_a_stop_ends_the_wait_for_extents() {
     let _worker = bench.setup.worker("w1", &[]);
     let (short, stopped) = (bench.create_disk("qcow2"), bench.create_disk("qcow2"));
     bench.assign(&[&short, &stopped]);
-    tokio::join!(bench.asked(&short, 3), bench.asked(&stopped, 3));
+    tokio::join!(bench.requested(&short, 3), bench.requested(&stopped, 3));
     bench.assign(&[&granted(short.clone(), 2, Some("san1 is full")), &Assignment { stop: true, ..stopped.clone() }]);
     let refusal = bench.reported(&short, Report::is_final).await;
     assert!(matches!(refusal, Report::Refused(refusal) if refusal.message.as_str() == "san1 is full"));
@@ -255,7 +256,7 @@ async fn a_release_waits_for_a_killed_process_and_then_for_a_good_probe() {
     let disk = bench.create_disk("raw");
     let release = bench.release(&disk);
     bench.assign(&[&disk]);
-    bench.asked(&disk, 3).await;
+    bench.requested(&disk, 3).await;
     bench.processes.freeze();
     bench.assign(&[&release]);
     bench.processes.dying().wait_for(|dying| *dying == 1).await.unwrap();
@@ -284,7 +285,7 @@ async fn attempts_and_releases_wait_for_the_processes_of_an_earlier_worker() {
     assert_eq!((bench.report_on(&release), bench.storage.borrow().orders), (None, 0));
     directory.set_leftovers(LeftoverProcesses::default());
     bench.passing_time(bench.setup.cluster.done("w1", release.token)).await;
-    bench.asked(&disk, 3).await;
+    bench.requested(&disk, 3).await;
     bench.assign(&[&granted(disk.clone(), 9, None)]);
     bench.setup.cluster.done("w1", disk.token).await;
 }
@@ -296,7 +297,7 @@ async fn an_order_that_a_full_set_defers_starts_when_it_arrives() {
     let (first, second) = (bench.create_disk("raw"), bench.create_disk("raw"));
     let items = vec![order::wire::assignment(&first, None), order::wire::assignment(&second, Some(&second))];
     bench.setup.cluster.assign("w1", items, vec![]);
-    bench.asked(&first, 3).await;
+    bench.requested(&first, 3).await;
     assert_eq!(bench.report_on(&second), None);
     bench.assign(&[&granted(first, 9, None), &granted(second.clone(), 9, None)]);
     bench.setup.cluster.done("w1", second.token).await;

@@ -133,16 +133,16 @@ async fn stalled_copy_is_abandoned_even_if_its_process_hangs() {
     let worker = bench.setup.worker("w1", &[]);
     let source = bench.domain(&worker, directories.0.path()).await;
     let target = bench.domain(&worker, directories.1.path()).await;
-    let made_by = cluster.token();
-    let order = wire::CreateDiskOrder { target: Some(source.placement(made_by)), volumes: vec![raw(1, 1 << 20)] };
-    cluster.assign("w1", vec![assignment(made_by, Order::CreateDisk(order))], vec![]);
-    cluster.done("w1", made_by).await;
+    let creator = cluster.token();
+    let order = wire::CreateDiskOrder { target: Some(source.placement(creator)), volumes: vec![raw(1, 1 << 20)] };
+    cluster.assign("w1", vec![assignment(creator, Order::CreateDisk(order))], vec![]);
+    cluster.done("w1", creator).await;
 
     let copy = |token| {
         let order = wire::CopyOrder {
             target: Some(target.placement(token)),
             volumes: vec![raw(1, 1 << 20)],
-            source_placement_id: made_by.placement(cluster.id).to_string(),
+            source_placement_id: creator.placement(cluster.id).to_string(),
             source_domain: Some(source.target()),
             pull: None,
         };
@@ -177,16 +177,16 @@ async fn a_paused_copy_is_not_stalled_and_continues_when_it_is_resumed() {
     let worker = bench.setup.worker("w1", &[]);
     let domain = bench.domain(&worker, directory.path()).await;
     let volumes = vec![raw(1, 1 << 20)];
-    let made_by = cluster.token();
-    let order = wire::CreateDiskOrder { target: Some(domain.placement(made_by)), volumes: volumes.clone() };
-    cluster.assign("w1", vec![assignment(made_by, Order::CreateDisk(order))], vec![]);
-    cluster.done("w1", made_by).await;
+    let creator = cluster.token();
+    let order = wire::CreateDiskOrder { target: Some(domain.placement(creator)), volumes: volumes.clone() };
+    cluster.assign("w1", vec![assignment(creator, Order::CreateDisk(order))], vec![]);
+    cluster.done("w1", creator).await;
 
     let token = cluster.token();
     let copy = wire::CopyOrder {
         target: Some(domain.placement(token)),
         volumes: volumes.clone(),
-        source_placement_id: made_by.placement(cluster.id).to_string(),
+        source_placement_id: creator.placement(cluster.id).to_string(),
         source_domain: Some(domain.target()),
         pull: None,
     };

@@ -375,7 +375,7 @@ impl DomainDriver for SimulatedDriver {
         Ok(SimulatedFile { storage: self.storage.clone(), node, boot: self.boot, name, caching })
     }
 
-    async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {
+    async fn subdirectory(&self, path: &EntryPath) -> Result<Self, StorageError> {
         let root = self.call("open", path, |state| {
             let id = self.find(state, path)?;
             state.tree.directory(id)?;

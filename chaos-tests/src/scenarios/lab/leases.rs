@@ -46,11 +46,11 @@ pub fn host_loses_power(lab: &mut Lab) -> Result<()> {
     lab.wait_until("sanlock declares a dead", || {
         // The transaction is read first, so a takeover that it shows came before sanlock's answer.
         let txn = merge.txn(lab)?;
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         let is_dead = merge.lockspace.state_seen_by(lab, B, host_id)? == "DEAD";
         if !is_dead {
             ensure!(txn["phase"] == "fencing", "the merge continued before sanlock declared a dead: {txn}");
-            not_dead_at = asked_at;
+            not_dead_at = requested_at;
         }
         Ok(is_dead)
     })?;

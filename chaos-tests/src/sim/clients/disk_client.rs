@@ -145,8 +145,8 @@ impl DiskClient {
     async fn perform(&mut self, op: Op) {
         let id = uuid::Builder::from_random_bytes(self.random.random()).into_uuid().to_string();
         self.history.record().request_ids.insert(id.clone());
-        self.history.event("invoke", &self.name, op.as_str(), op.disk(), op.asked(&id));
-        let asked = Instant::now();
+        self.history.event("invoke", &self.name, op.as_str(), op.disk(), op.requested(&id));
+        let requested = Instant::now();
         let end = self.execute(&id, &op).await;
         self.look_for_emptied_trash(&op, &end);
         let (kind, response) = match &end {
@@ -162,7 +162,7 @@ impl DiskClient {
         if end == OpOutcome::Committed {
             self.shared.coverage().count(op.done());
         }
-        self.learn(&op, &end, asked);
+        self.learn(&op, &end, requested);
         if let (OpOutcome::Committed, Op::Create { name, .. }) = (&end, &op) {
             self.run_machine(name).await;
         }
@@ -405,12 +405,12 @@ impl DiskClient {
     }
 
     /// Updates the expected catalog.
-    fn learn(&mut self, op: &Op, end: &OpOutcome, asked: Instant) {
+    fn learn(&mut self, op: &Op, end: &OpOutcome, requested: Instant) {
         let before = self.expected_disks.known(op.disk());
         self.expected_disks.learn(op, end);
         match (end, op) {
             (OpOutcome::Committed, Op::Delete { disk }) if !is_common(disk) => {
-                self.deleted.push((disk.clone(), before, asked));
+                self.deleted.push((disk.clone(), before, requested));
             }
             (OpOutcome::Committed, Op::Restore { disk }) => {
                 let known = self.restoring.take().map_or(ExpectedState::Anything, |(known, _)| known);

@@ -192,7 +192,7 @@ impl Op {
     }
 
     /// The operation's arguments in the history.
-    pub fn asked(&self, id: &str) -> Value {
+    pub fn requested(&self, id: &str) -> Value {
         match self {
             Op::Create { domain, .. } | Op::Import { domain, .. } => json!({ "id": id, "domain": domain }),
             Op::Copy { disk, domain, .. } | Op::Clone { disk, domain, .. } => {

@@ -192,8 +192,8 @@ impl LeaseClient {
         resource: &str,
         until: Duration,
     ) -> Option<(String, Token, Duration)> {
-        let asked = json!({ "session": session.id, "sequence": 1, "wait_ms": WAIT_MS });
-        self.event("invoke", "acquire", resource, asked);
+        let requested = json!({ "session": session.id, "sequence": 1, "wait_ms": WAIT_MS });
+        self.event("invoke", "acquire", resource, requested);
         let call = |channel| {
             let locked = v1::LockedResource { resource: resource.to_owned(), mode: "X".to_owned() };
             let (session, resources) = (Some(session), vec![locked]);
@@ -239,8 +239,8 @@ impl LeaseClient {
                 let request = v1::KeepAliveRequest { sessions: vec![session] };
                 async move { locks(channel).keep_alive(request).await }
             };
-            let asked = tokio::time::timeout(RENEW_EVERY, self.endpoints.try_call(call)).await;
-            match asked {
+            let requested = tokio::time::timeout(RENEW_EVERY, self.endpoints.try_call(call)).await;
+            match requested {
                 Ok(Answer::Done(answer)) if answer.acknowledged.contains(&session) => {
                     self.event("ok", "keepalive", resource, json!(null));
                     until = until.max(sent + self.believed(TTL));
@@ -278,8 +278,8 @@ impl LeaseClient {
     }
 
     async fn release(&mut self, session: v1::SessionKey, resource: &str, lock: &str) {
-        let asked = json!({ "session": session.id, "lock": lock });
-        self.event("invoke", "close", resource, asked);
+        let requested = json!({ "session": session.id, "lock": lock });
+        self.event("invoke", "close", resource, requested);
         self.resources.release_hold(resource, self.number);
         let call = |channel| async move {
             locks(channel).close_session(v1::CloseSessionRequest { session: Some(session) }).await

@@ -165,7 +165,7 @@ async fn no_removed_voters(shared: &Shared, members: &Endpoints) {
     let meant = shared.roster().members.clone();
     for member in shared.current_members(members) {
         let Ok(status) = status(&member).await else { continue };
-        for voter in status.members.iter().filter(|seated| votes(seated) && !meant.contains(&seated.name)) {
+        for voter in status.members.iter().filter(|member| votes(member) && !meant.contains(&member.name)) {
             let what = format!("{} was removed, but {} still counts its vote", voter.name, status.answered_by);
             shared.violated(Guarantee::Kept, what);
         }

@@ -27,8 +27,8 @@ pub enum Work {
     Pull { from: usize },
     /// Copies the layers above `base`, up to `top`, into `base`.
     Commit { base: usize, top: usize },
-    /// Copies the leaf into `target`. `beneath` is opened only at the pivot.
-    Copy { target: Node, beneath: Vec<StableVolume> },
+    /// Copies the leaf into `target`. `backing` is opened only at the pivot.
+    Copy { target: Node, backing: Vec<StableVolume> },
 }
 
 pub struct Job {
@@ -307,10 +307,10 @@ impl Drive {
                 host.shared.coverage().count("merged-by-active-commit");
                 self.chain.truncate(base + 1);
             }
-            Some(Work::Copy { target, beneath }) => {
+            Some(Work::Copy { target, backing }) => {
                 host.shared.coverage().count("pivoted-to-a-copy");
-                let beneath = beneath.into_iter().map(|volume| Node::open(host, volume, false));
-                self.chain = beneath.chain([Ok(target)]).collect::<Result<_, _>>()?;
+                let backing = backing.into_iter().map(|volume| Node::open(host, volume, false));
+                self.chain = backing.chain([Ok(target)]).collect::<Result<_, _>>()?;
             }
             _ => {}
         }

@@ -351,8 +351,8 @@ fn work_of(host: &Libvirtd, drive: &Drive, call: &Call) -> Result<Work, CallErro
             Ok(Work::Commit { base, top })
         }
         Call::Copy { target, .. } => {
-            let (target, beneath) = target.split_last().ok_or(CallError::Refused("the copy has no target"))?;
-            Ok(Work::Copy { target: Node::open(host, *target, true)?, beneath: beneath.to_vec() })
+            let (target, backing) = target.split_last().ok_or(CallError::Refused("the copy has no target"))?;
+            Ok(Work::Copy { target: Node::open(host, *target, true)?, backing: backing.to_vec() })
         }
         _ => Err(CallError::Refused("the call starts no block job")),
     }

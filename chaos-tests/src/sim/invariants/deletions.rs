@@ -39,6 +39,6 @@ fn why_needed(view: &StateView, dir: &str) -> Option<String> {
     let steps = state.txns.values().filter_map(|txn| txn.step.as_ref());
     let work = steps.chain(state.jobs.values().map(|job| &job.work));
     work.filter_map(|work| Some(work.attempt.as_ref()?.token))
-        .find(|token| token.dot_name(cluster) == dir || token.placement(cluster).to_string() == dir)
+        .find(|token| token.temporary_name(cluster) == dir || token.placement(cluster).to_string() == dir)
         .map(|token| format!("attempt {token} is still building it"))
 }

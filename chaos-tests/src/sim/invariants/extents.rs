@@ -55,7 +55,7 @@ pub fn find_marker(bytes: &[u8]) -> Result<(), String> {
 }
 
 /// Checks a state that is newer than all before. An optimized member does not.
-pub fn judge_state(shared: &Shared, state: &State) {
+pub fn check_state(shared: &Shared, state: &State) {
     // That bug must be found by what it does to the LUN.
     if shared.plan.planted != Some(Planted::EarlyReuse)
         && let Err(broken) = invariants::check_rules(state)
@@ -89,7 +89,7 @@ fn unregistered_workers(state: &State) -> impl Iterator<Item = &Worker> {
 }
 
 /// In an idle cluster no grant may be left, and so no blocked space. The owner records must equal the maps.
-pub async fn judge_end(shared: &Shared) {
+pub async fn check_end(shared: &Shared) {
     let begun = tokio::time::Instant::now();
     let is_busy = |state: &State| !state.grants.is_empty() || unregistered_workers(state).next().is_some();
     while shared.applied.newest().is_some_and(|view| is_busy(&view.state)) && begun.elapsed() < SETTLE_TIME {

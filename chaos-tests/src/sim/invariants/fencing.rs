@@ -1,14 +1,14 @@
 //! Checks fencing at the storage. Each change is checked against the order that made it, when it takes effect:
 //!
-//! - An attempt writes only under its own dot name, and publishes once, under its own placement id.
+//! - An attempt writes only under its own temporary name, and publishes once, under its own placement id.
 //! - It takes files only from the attempt that it resumes.
 //! - Only orders meant for it write or unlink anything in a published placement.
 //! - A missing `.lease` may be added to a published placement, but none is changed, replaced or removed there.
 //! - Nothing is written through a hard link to another placement.
 //! - No attempt writes a volume in place after a later attempt has opened it for that.
 
+use sdm_proto::block::ExtentSet;
 use sdm_proto::block::PlacementMap;
-use sdm_proto::block::RunSet;
 use sdm_proto::token::Token;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::NewPlacement;
@@ -40,9 +40,9 @@ const CHANGES_MAX: usize = 4_000;
 pub struct OrderLabel {
     pub worker: String,
     pub kind: &'static str,
-    /// The dot names under which it may change anything.
+    /// The temporary names under which it may change anything.
     dots: Vec<String>,
-    /// The dot name from which it may move files.
+    /// The temporary name from which it may move files.
     resumes: Option<String>,
     /// The placement that it may publish.
     publishes: Option<String>,
@@ -59,7 +59,7 @@ pub struct OrderLabel {
     /// Further allocations that it may write, and extend from its host's reserve.
     pub allocations: Vec<Token>,
     /// The reserve in which a seal may write, whichever host has it.
-    pub sealed_reserve: RunSet,
+    pub sealed_reserve: ExtentSet,
     /// Whether this module knows the rules for this kind of order.
     judged: bool,
 }
@@ -72,8 +72,8 @@ impl OrderLabel {
         let base = Self { worker: worker.to_owned(), maps, judged: true, ..Self::default() };
         let building = |kind, placement: &NewPlacement| Self {
             kind,
-            dots: vec![placement.dot_name()],
-            resumes: order.resume_point().map(|point| point.dot_name.clone()),
+            dots: vec![placement.temporary_name()],
+            resumes: order.resume_point().map(|point| point.temporary_name.clone()),
             publishes: Some(placement.placement.to_string()),
             attempt: placement.token.parse().ok(),
             ..base.clone()
@@ -96,7 +96,7 @@ impl OrderLabel {
             }
             Order::DeletePlacement(order) => Self {
                 kind: DELETE,
-                dots: vec![order.dot_name.clone(), order.deletion_dot_name.clone()],
+                dots: vec![order.temporary_name.clone(), order.deletion_name.clone()],
                 deletes: order.placement.map(|placement| placement.to_string()),
                 ..base
             },
@@ -216,7 +216,7 @@ struct Entries {
     taken: BTreeSet<String>,
     linked: BTreeSet<String>,
     /// Directories whose deletion has begun, and those that an attempt changed afterwards.
-    doomed: BTreeSet<String>,
+    deletion_start: BTreeSet<String>,
     made_late: BTreeSet<String>,
     /// Directories that were deleted since the last `take_deleted`.
     deleted: Vec<String>,
@@ -245,7 +245,7 @@ impl Journal {
     pub fn begins(&self, order: &OrderLabel) {
         if order.kind == DELETE {
             let names = order.dots.iter().chain(&order.deletes).cloned();
-            self.entries.lock().unwrap_or_else(PoisonError::into_inner).doomed.extend(names);
+            self.entries.lock().unwrap_or_else(PoisonError::into_inner).deletion_start.extend(names);
         }
     }
 
@@ -344,14 +344,14 @@ fn note_dir(entries: &mut Entries, by: &OrderLabel, change: &Change) {
         Change::Rename(from, to) if by.kind == DELETE => {
             let Some(((from, _), (to, _))) = place(from).zip(place(to)) else { return };
             entries.deleted.push(from.to_owned());
-            // A late deletion may leave the directory under the deletion's own dot name.
+            // A late deletion may leave the directory under the deletion's own temporary name.
             if entries.made_late.contains(from) {
                 entries.made_late.insert(to.to_owned());
             }
         }
         Change::Create(path) | Change::Link(path) | Change::Rename(_, path) if by.publishes.is_some() => {
-            let doomed = place(path).and_then(|(dir, _)| entries.doomed.get(dir));
-            entries.made_late.extend(doomed.cloned());
+            let deletion_start = place(path).and_then(|(dir, _)| entries.deletion_start.get(dir));
+            entries.made_late.extend(deletion_start.cloned());
         }
         _ => {}
     }
@@ -377,12 +377,12 @@ fn judge(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Option<&'st
         Change::Rename(from, to) => {
             let ((from_dir, from_name), (to_dir, to_name)) = (place(from)?, place(to)?);
             if from_name.is_empty() && to_name.is_empty() {
-                return judge_dir(entries, by, from_dir, to_dir);
+                return check_dir(entries, by, from_dir, to_dir);
             }
             let is_inherited = by.resumes.as_deref() == Some(from_dir);
-            judge_inside(by, from_dir, from_name)
+            check_inside(by, from_dir, from_name)
                 .filter(|_| !is_inherited)
-                .or_else(|| judge_inside(by, to_dir, to_name))
+                .or_else(|| check_inside(by, to_dir, to_name))
         }
         Change::Write(path) if entries.linked.contains(path) && !by.rebases(path) => {
             Some("bytes of another placement were written")
@@ -390,16 +390,16 @@ fn judge(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Option<&'st
         Change::Link(path) => {
             entries.linked.insert(path.clone());
             let (dir, name) = place(path)?;
-            judge_inside(by, dir, name)
+            check_inside(by, dir, name)
         }
         Change::Create(path) | Change::Write(path) | Change::Remove(path) => {
             let (dir, name) = place(path)?;
-            judge_inside(by, dir, name)
+            check_inside(by, dir, name)
         }
     }
 }
 
-fn judge_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> {
+fn check_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> {
     if !by.judged || by.dots.iter().any(|dot| dot == dir) {
         return None;
     }
@@ -417,7 +417,7 @@ fn judge_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> 
     }
 }
 
-fn judge_dir(entries: &mut Entries, by: &OrderLabel, from: &str, to: &str) -> Option<&'static str> {
+fn check_dir(entries: &mut Entries, by: &OrderLabel, from: &str, to: &str) -> Option<&'static str> {
     let own = |name: &str| by.dots.iter().any(|dot| dot == name);
     if from.starts_with(DOT) && !to.starts_with(DOT) {
         if entries.taken.contains(to) {

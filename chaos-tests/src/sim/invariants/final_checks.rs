@@ -55,7 +55,7 @@ pub async fn judge(shared: &Shared, members: &mut Endpoints, expected_disks: &Ex
         }
     }
     if shared.plan.has_luns() {
-        extents::judge_end(shared).await;
+        extents::check_end(shared).await;
     }
     if let Err(why) = leases_end(members).await {
         shared.violated(Guarantee::Serves, why);

@@ -13,7 +13,7 @@ use crate::sim::storage::lun::ArrivedWrite;
 use futures_util::FutureExt;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::token::Token;
@@ -46,8 +46,8 @@ impl Place {
         let (Place::Extent(extent) | Place::Record(extent)) = self else { return false };
         let is_writer = |worker| state.workers.get(&worker).is_some_and(|row| row.identity.name.as_str() == by.worker);
         let mut reserves =
-            block_guests::reserves_in(state, domain).filter(|row| row.extents.contains(Run::one(extent)));
-        reserves.any(|reserve| is_writer(reserve.worker) || by.sealed_reserve.contains(Run::one(extent)))
+            block_guests::reserves_in(state, domain).filter(|row| row.extents.contains(ExtentRange::one(extent)));
+        reserves.any(|reserve| is_writer(reserve.worker) || by.sealed_reserve.contains(ExtentRange::one(extent)))
     }
 
     fn belongs_to(self, allocation: &Allocation) -> bool {
@@ -83,7 +83,7 @@ pub fn open_luns(files: &SimulatedStorage, layout: &BlockLayout) -> Result<Luns,
 }
 
 fn places_of(luns: &Luns, layout: &BlockLayout) -> Vec<(Place, Area)> {
-    let record = |extent| luns.records(Run::one(extent)).pop().map(|(_, area)| area);
+    let record = |extent| luns.records(ExtentRange::one(extent)).pop().map(|(_, area)| area);
     let extents = (0..layout.extents).flat_map(|n| [(Place::Extent(n), luns.extent(n)), (Place::Record(n), record(n))]);
     let slots = (0..layout.volume_slots)
         .flat_map(|n| [(Place::Metadata(n), luns.metadata(n)), (Place::Lease(n), luns.lease(n))]);
@@ -140,10 +140,10 @@ impl LunWriters {
         let touched: Vec<_> = places.iter().filter_map(overlap).collect();
         touched
             .into_iter()
-            .try_for_each(|(place, range)| self.judge_place(shared, state, (domain, place), range, write))
+            .try_for_each(|(place, range)| self.check_place(shared, state, (domain, place), range, write))
     }
 
-    fn judge_place(
+    fn check_place(
         &mut self,
         shared: &Shared,
         state: &State,

@@ -18,7 +18,7 @@ pub fn look(shared: &Shared) {
     for (member, view) in shared.applied.take_new() {
         let Some(applied) = view.applied else { continue };
         if shared.plan.has_luns() && !shared.seen().hashes.contains_key(&applied.index) {
-            extents::judge_state(shared, &view.state);
+            extents::check_state(shared, &view.state);
         }
         note_leader(shared, applied.leader_id, &view);
         note_hash(shared, &member, applied.index, &blake3::Hash::from_bytes(view.state.hash()).to_hex());

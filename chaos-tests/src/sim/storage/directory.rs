@@ -237,9 +237,9 @@ impl DomainDriver for WatchedDriver {
         Ok(WatchedFile::new(inner, self.storage.clone(), name))
     }
 
-    async fn beneath(&self, path: &EntryPath) -> Result<Self, StorageError> {
+    async fn subdirectory(&self, path: &EntryPath) -> Result<Self, StorageError> {
         self.storage.pass("open", &self.name(path)).await?;
-        let inner = self.look(path, self.inner.beneath(&self.resolve(path))).await?;
+        let inner = self.look(path, self.inner.subdirectory(&self.resolve(path))).await?;
         Ok(Self { inner, storage: self.storage.clone(), root: self.name(path) })
     }
 

@@ -157,8 +157,8 @@ impl Nfs {
 
     /// Drops this worker's negative cache entries at and under a path that it changed or listed.
     pub fn invalidate_missing(&self, worker: &str, path: &str) {
-        let beneath = format!("{path}/");
-        let stays = |of: &(String, String)| of.0 != worker || (of.1 != path && !of.1.starts_with(&beneath));
+        let subdirectory = format!("{path}/");
+        let stays = |of: &(String, String)| of.0 != worker || (of.1 != path && !of.1.starts_with(&subdirectory));
         self.state().missing.retain(|of, _| stays(of));
     }
 

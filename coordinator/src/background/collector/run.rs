@@ -114,12 +114,12 @@ impl Collector {
         let answer = self.core.propose(Command::Collect { garbage: plan.collect.clone() }, deadline).await;
         match answer.map(|proposed| proposed.reply) {
             Ok(Reply::Collected(assigned)) if !assigned.is_empty() => {
-                tracing::info!(asked = requested, assigned = assigned.len(), %plan, "deleting garbage");
+                tracing::info!(requested = requested, assigned = assigned.len(), %plan, "deleting garbage");
                 self.backoff_ms = BACKOFF_FIRST_MS;
                 return;
             }
-            Ok(reply) => tracing::debug!(asked = requested, %reply, "nothing was left to collect"),
-            Err(refusal) => tracing::debug!(asked = requested, %refusal, "could not propose a collection"),
+            Ok(reply) => tracing::debug!(requested = requested, %reply, "nothing was left to collect"),
+            Err(refusal) => tracing::debug!(requested = requested, %refusal, "could not propose a collection"),
         }
         self.pause(self.backoff_ms).await;
         self.backoff_ms = (self.backoff_ms * 2).min(BACKOFF_MAX_MS);

@@ -87,7 +87,7 @@ impl DomainInventory {
         let garbage = state.garbage.values().filter(|garbage| garbage.place.domain == domain);
         let names = garbage.flat_map(|garbage| {
             let cluster = garbage.cluster.unwrap_or_else(|| state.cluster_id());
-            let dots = [garbage.made_by.dot_name(cluster), garbage.id.dot_name(cluster)];
+            let dots = [garbage.creator.temporary_name(cluster), garbage.id.temporary_name(cluster)];
             dots.into_iter().chain(garbage.placement.map(|placement| placement.to_string()))
         });
         let expected: BTreeMap<_, _> = placements.map(|placement| (placement.id, placement.disk)).collect();

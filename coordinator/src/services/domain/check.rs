@@ -312,7 +312,7 @@ pub(crate) fn expected(state: &State, domain: &Domain, disk: DiskId) -> Option<w
     let shared = state.shared_in(domain.id, disk.id, disk.volumes.iter().copied());
     Some(wire::ExpectedPlacement {
         placement_id: placement.id.to_string(),
-        made_by_token: placement.token.to_string(),
+        creator_token: placement.token.to_string(),
         layers: placed_chain(volumes.iter(), disk.template, &shared).iter().map(layer).collect(),
         description: disk.stored_name().to_owned(),
     })

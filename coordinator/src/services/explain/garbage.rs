@@ -23,7 +23,7 @@ pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
     let mut explanation = v1::Explanation {
         title: format!("{}: {}", garbage.kind.as_str(), garbage.evidence),
         state: present::garbage_state(state, garbage).to_owned(),
-        facts: vec![fact("bytes", garbage.bytes.to_string()), fact("made by token", garbage.made_by.to_string())],
+        facts: vec![fact("bytes", garbage.bytes.to_string()), fact("made by token", garbage.creator.to_string())],
         ..outline(state, "garbage", id, format!("garbage/{id}"))
     };
     let noun = if garbage.place.location.is_block() { "placement" } else { "folder" };

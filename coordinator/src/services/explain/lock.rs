@@ -16,10 +16,10 @@ use crate::present;
 use sdm_proto::limits::lease_kept_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::job_control::Pace;
-use sdm_state::job_control::Paces;
+use sdm_state::job_control::SpeedLimit;
+use sdm_state::job_control::SpeedLimits;
 use sdm_state::leases;
-use sdm_state::leases::Outlook;
+use sdm_state::leases::Forecast;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
 use sdm_state::tables::locks::Resource;
@@ -34,7 +34,7 @@ pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
         lock.resources.iter().map(|(resource, mode)| format!("{mode} on {}", state.resource_name(resource))).collect();
     let token = lock.granted.map(|granted| format!(", token {}", granted.token)).unwrap_or_default();
     let word = present::lock_state(state, lock);
-    let since_ms = lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms);
+    let since_ms = lock.granted.map_or(lock.requested_ms, |granted| granted.at_ms);
     let mut explanation = v1::Explanation {
         kind: "lock".to_owned(),
         id: id.to_string(),
@@ -67,15 +67,15 @@ pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
     }
     if let Some(txn) = owner_txn(lock).and_then(|id| state.txns.get(&id)) {
         explanation.facts.extend(present::leases::lease_of(state, txn).iter().flat_map(lease_facts));
-        match leases::outlook_of(state, txn) {
-            Some(forecast @ (Outlook::Due(_) | Outlook::Unknown)) => {
+        match leases::forecast_of(state, txn) {
+            Some(forecast @ (Forecast::Due(_) | Forecast::Unknown)) => {
                 let wait = format!("wait: {}", forecast.describe(now_ms));
                 explanation.ways_out.insert(0, suggestion(wait, format!("sdm txn watch {}", txn.id)));
             }
-            Some(Outlook::Renews) => {
+            Some(Forecast::Renews) => {
                 explanation.not_safe.push("confirm-down now: the host still renews its lease, so it is up".to_owned());
             }
-            Some(Outlook::NoWatchdog | Outlook::NoObserver) | None => {}
+            Some(Forecast::NoWatchdog | Forecast::NoObserver) | None => {}
         }
     }
     explanation
@@ -162,7 +162,7 @@ pub(super) fn chain_of_txn(state: &State, txn: &Txn, role: &str) -> Vec<v1::Expl
         None => link("through", "step", txn.id, format!("txn/{}", txn.id)),
     };
     (through.state, through.since_ms) = match &work.attempt {
-        _ if Paces::new(state).of(txn) == Pace::Paused => ("paused".to_owned(), 0),
+        _ if SpeedLimits::new(state).of(txn) == SpeedLimit::Paused => ("paused".to_owned(), 0),
         Some(attempt) => (if attempt.queued { "queued" } else { "running" }.to_owned(), attempt.assigned_ms),
         None => ("unassigned".to_owned(), work.unassigned_since_ms),
     };

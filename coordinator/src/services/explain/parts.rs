@@ -69,7 +69,7 @@ pub(super) fn seconds(now_ms: u64, since_ms: u64) -> u64 {
 pub(super) fn lock_link(state: &State, role: &str, lock: &LockSet) -> v1::ExplainedLink {
     v1::ExplainedLink {
         state: present::lock_state(state, lock).to_owned(),
-        since_ms: lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms),
+        since_ms: lock.granted.map_or(lock.requested_ms, |granted| granted.at_ms),
         position: u32::try_from(state.wait_position(lock)).unwrap_or(u32::MAX),
         text: format!("{}, {}: {}", state.describe_lock_resources(lock), present::holder(state, lock), lock.why),
         ..link(role, "lock", lock.id, format!("lock/{}", lock.id))

@@ -16,7 +16,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::job_control::Paces;
+use sdm_state::job_control::SpeedLimits;
 use sdm_state::job_control::txn_of_job;
 use sdm_state::tables::work::Owner;
 
@@ -84,7 +84,7 @@ pub(super) fn of_job(state: &State, id: u64) -> v1::Explanation {
         id: id.to_string(),
         name: format!("job/{id}"),
         title: format!("a job that moves data for: {}", explanation.title),
-        state: present::job_state(state, txn, Paces::new(state).of(txn)).to_owned(),
+        state: present::job_state(state, txn, SpeedLimits::new(state).of(txn)).to_owned(),
         chain: std::iter::once(txn_link(state, "of", txn.id)).chain(explanation.chain).collect(),
         ..explanation
     }

@@ -65,7 +65,7 @@ pub(crate) struct Scan {
     before: Arc<StateView>,
     domain: Domain,
     /// The domain as the user named it.
-    asked: String,
+    requested: String,
     grace: Duration,
     apply: bool,
     header: v1::MutationHeader,
@@ -97,7 +97,7 @@ impl Audit {
         let domain = resolve::domain(&before.state, &request.domain)?.clone();
         block::refuse_unmapped(&before.state, domain.id)?;
         let grace = Duration::from_millis(grace_ms);
-        Ok(Self::Scan(Box::new(Scan { core, before, domain, asked: request.domain, grace, apply, header })))
+        Ok(Self::Scan(Box::new(Scan { core, before, domain, requested: request.domain, grace, apply, header })))
     }
 
     /// Runs the audit and streams the findings.
@@ -121,7 +121,7 @@ pub(super) async fn count_findings(core: &Core, domain: DomainId, grace: Duratio
     let before = Call::begin(core).read().await?;
     let domain = resolve::domain(&before.state, &requested)?.clone();
     let header = v1::MutationHeader::default();
-    let scan = Scan { core: core.clone(), before, domain, asked: requested, grace, apply: false, header };
+    let scan = Scan { core: core.clone(), before, domain, requested: requested, grace, apply: false, header };
     let (first, _) = scan.list().await?;
     Ok(counts_of(&scan.compare(first).await?.0.summary))
 }
@@ -235,7 +235,7 @@ impl Scan {
 
     /// Records orphans as garbage, in batches that fit into one log entry. `state` is newer than both listings.
     async fn adopt(&self, state: &State, orphans: &[Orphan], summary: &mut v1::AuditSummary) -> Result<(), Refusal> {
-        let mut first = mutation(self.header.clone(), &self.asked)?.id();
+        let mut first = mutation(self.header.clone(), &self.requested)?.id();
         // The same request may have been made through another member meanwhile.
         let is_known = first.is_some_and(|id| state.txns.contains(&id));
         let batches = batches(orphans.iter().cloned(), ENTRY_WEIGHT_MAX, |orphan| {
@@ -247,7 +247,7 @@ impl Scan {
                 header.request_id = batch_txn_id(id, at).to_string();
             }
             let order = GarbageOrder::AdoptOrphans { domain: self.domain.id, orphans };
-            let begun = mutation(header, &self.asked)?.begin(&self.core, |_| Ok(Spec::Garbage(order))).await?;
+            let begun = mutation(header, &self.requested)?.begin(&self.core, |_| Ok(Spec::Garbage(order))).await?;
             first = first.or_else(|| begun.transaction?.id.parse().ok());
         }
         if let Some(first) = first {

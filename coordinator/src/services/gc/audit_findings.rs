@@ -38,7 +38,7 @@ pub(crate) enum ListedEntry {
     /// A published directory whose name matches its mark.
     Placement { cluster: ClusterId, token: Token, txn: Option<TxnId>, volumes: BTreeSet<String> },
     /// A temporary directory that this cluster is building or deleting.
-    DotName(Token),
+    TemporaryName(Token),
     /// Anything else, with a description.
     Other(String),
 }
@@ -67,7 +67,7 @@ fn parse(own: ClusterId, image: &wire::FoundImage) -> ListedEntry {
             _ => strange("its mark cannot be parsed"),
         },
         Kind::DotName => match dot_token(own, &image.name) {
-            Some(token) => ListedEntry::DotName(token),
+            Some(token) => ListedEntry::TemporaryName(token),
             None => strange("a temporary directory of another cluster"),
         },
         Kind::Other => strange(&image.words),
@@ -78,7 +78,7 @@ fn parse(own: ClusterId, image: &wire::FoundImage) -> ListedEntry {
 fn dot_token(own: ClusterId, name: &str) -> Option<Token> {
     let (token, _cluster) = name.strip_prefix(".sdm-")?.rsplit_once('-')?;
     let token: Token = token.parse().ok()?;
-    (token.dot_name(own) == name).then_some(token)
+    (token.temporary_name(own) == name).then_some(token)
 }
 
 #[derive(Debug, Default)]
@@ -134,7 +134,7 @@ impl AuditFindings {
         };
         let (cluster, token) = match seen {
             ListedEntry::Placement { cluster, token, .. } => (*cluster, *token),
-            ListedEntry::DotName(token) => (state.cluster_id(), *token),
+            ListedEntry::TemporaryName(token) => (state.cluster_id(), *token),
             ListedEntry::Other(words) if has_map(name.parse().ok()) => {
                 let hint = format!(
                     "see whether a disk needs it (sdm domain check {}); if none does: sdm backup reconcile --discard {name}",
@@ -168,7 +168,7 @@ impl AuditFindings {
         let name = found.map.placement.to_string();
         let txn = match listing.get(&name) {
             Some(ListedEntry::Placement { txn, .. }) => *txn,
-            Some(ListedEntry::DotName(_) | ListedEntry::Other(_)) | None => None,
+            Some(ListedEntry::TemporaryName(_) | ListedEntry::Other(_)) | None => None,
         };
         let bytes = block::layout(state, domain.id).map_or(0, |layout| layout.bytes_of(records::extent_count(found)));
         let evidence = format!("{}, on space that the cluster has free", records::describe(found));
@@ -204,7 +204,7 @@ impl AuditFindings {
             ListedEntry::Placement { token, txn, .. } => {
                 (*token, *txn, format!("a published {noun} whose name matches its mark"))
             }
-            ListedEntry::DotName(token) => (*token, None, format!("a temporary {noun} of this cluster")),
+            ListedEntry::TemporaryName(token) => (*token, None, format!("a temporary {noun} of this cluster")),
             ListedEntry::Other(_) if name.starts_with(".nfs") => {
                 let evidence =
                     "an NFS client keeps this deleted file while it is open; it disappears automatically".to_owned();
@@ -394,7 +394,7 @@ impl KnownNames {
         let garbage = state.garbage.values().filter(|row| row.place.domain == domain);
         let names = garbage.flat_map(|row| {
             let cluster = row.cluster.unwrap_or_else(|| state.cluster_id());
-            let dots = [row.made_by.dot_name(cluster), row.id.dot_name(cluster)];
+            let dots = [row.creator.temporary_name(cluster), row.id.temporary_name(cluster)];
             dots.into_iter().chain(row.placement.map(|placement| placement.to_string()))
         });
         Self { live: disks.map(|disk| disk.placement.to_string()).collect(), garbage: names.collect() }
@@ -444,7 +444,7 @@ mod tests {
         let (name, seen) = placement(&sample.state, token, Some(id), &[]);
         let listing = Listing::from([
             (name.clone(), seen),
-            (token.dot_name(sample.state.cluster_id()), ListedEntry::DotName(token)),
+            (token.temporary_name(sample.state.cluster_id()), ListedEntry::TemporaryName(token)),
         ]);
         // Listed while its attempt is running.
         let found = compare(&before, &sample, &listing, &listing);
@@ -507,8 +507,8 @@ mod tests {
         let differences = Differences { layout: None, damaged, unmapped: vec![stray.clone()] };
         let listing = Listing::from([
             web(&sample),
-            (token.dot_name(state.cluster_id()), ListedEntry::DotName(token)),
-            (token.dot_name(other), ListedEntry::Other("a temporary directory of another cluster".to_owned())),
+            (token.temporary_name(state.cluster_id()), ListedEntry::TemporaryName(token)),
+            (token.temporary_name(other), ListedEntry::Other("a temporary directory of another cluster".to_owned())),
         ]);
         let found = AuditFindings::compare(state, state, &domain, &listing, &listing, &differences);
         let (orphan, lost) = (stray.map.placement.to_string(), format!("{}/{}", disk.placement, disk.volumes[0]));
@@ -525,11 +525,11 @@ mod tests {
         let token = Token { epoch: 1, index: 1, ordinal: 9 };
         let foreign = ListedEntry::Placement { cluster: other, token, txn: None, volumes: BTreeSet::new() };
         let image = |name: String| wire::FoundImage { name, kind: Kind::DotName.into(), ..Default::default() };
-        let foreign_dot = parse(sample.state.cluster_id(), &image(token.dot_name(other)));
+        let foreign_dot = parse(sample.state.cluster_id(), &image(token.temporary_name(other)));
         let listing = Listing::from([
             web(&sample),
             (token.placement(other).to_string(), foreign),
-            (token.dot_name(other), foreign_dot),
+            (token.temporary_name(other), foreign_dot),
             ("notes.txt".to_owned(), ListedEntry::Other("a file".to_owned())),
             (".nfs00017".to_owned(), ListedEntry::Other("a file".to_owned())),
         ]);

@@ -32,7 +32,7 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 struct Waiting {
     id: u64,
     session: SessionRef,
-    asked: AcquireLocks,
+    requested: AcquireLocks,
 }
 
 /// The status of a waiting request in the applied state.
@@ -61,7 +61,7 @@ pub(super) async fn acquire(
         // A retry of a waiting request needs no log entry. The read proves that this member's view is current.
         let follow = async {
             Call::begin(core).read().await?;
-            follow(core, &Waiting { id, session, asked: command }).await
+            follow(core, &Waiting { id, session, requested: command }).await
         };
         return Ok(granted(id, Box::pin(follow).await?));
     }
@@ -75,7 +75,7 @@ pub(super) async fn acquire(
             // Boxed, so that the common case of an immediate grant has a small future.
             let follow = async {
                 call.applied_here(answered.index).await?;
-                follow(core, &Waiting { id, session, asked: command }).await
+                follow(core, &Waiting { id, session, requested: command }).await
             };
             Ok(granted(id, Box::pin(follow).await?))
         }
@@ -129,14 +129,14 @@ impl Waiting {
                 format!("session {} ended while it waited for {}", self.session.id, self.words()),
             )
             .hint("open a new session, keep it alive, and retry"),
-            Some(row) if row.last_sequence > self.asked.sequence => Refusal::new(
+            Some(row) if row.last_sequence > self.requested.sequence => Refusal::new(
                 Class::Aborted,
                 Reason::LockGivenUp,
                 format!("session {} cancelled its wait for {} with a later request", self.session.id, self.words()),
             )
             .hint("retry with a new sequence number"),
             Some(row) => match &row.last_reply {
-                Some(Reply::Refused(refusal)) if row.last_sequence == self.asked.sequence => refusal.clone(),
+                Some(Reply::Refused(refusal)) if row.last_sequence == self.requested.sequence => refusal.clone(),
                 _ => match row.broken.iter().find(|broken| broken.lock == self.id) {
                     Some(broken) => Refusal::new(
                         Class::Aborted,
@@ -155,9 +155,9 @@ impl Waiting {
         let requested = LockSet {
             id: self.id,
             owner: Owner::Session(self.session.id),
-            resources: joined(self.asked.resources.iter().cloned()),
-            why: self.asked.why.clone().into(),
-            asked_ms: 0,
+            resources: joined(self.requested.resources.iter().cloned()),
+            why: self.requested.why.clone().into(),
+            requested_ms: 0,
             deadline_ms: 0,
             granted: None,
             txn: None,
@@ -166,7 +166,7 @@ impl Waiting {
         let mut refusal = state.locked_refusal(&format!("lock {}", self.words()), &blockers);
         refusal.class = Class::Timeout;
         refusal.reason = Reason::LockWaitTimeout.into();
-        let waited = format!("waited {} s", self.asked.wait_ms.div_ceil(1000));
+        let waited = format!("waited {} s", self.requested.wait_ms.div_ceil(1000));
         refusal.message = if blockers.is_empty() {
             format!("{waited} for {}, which is no longer held", self.words()).into()
         } else {
@@ -178,7 +178,7 @@ impl Waiting {
 
     /// Names the first few resources.
     fn words(&self) -> String {
-        let resources = &self.asked.resources;
+        let resources = &self.requested.resources;
         let mut words: Vec<String> = resources.iter().take(3).map(|(resource, _)| resource.to_string()).collect();
         if resources.len() > words.len() {
             words.push(format!("{} more", resources.len() - words.len()));

@@ -395,7 +395,7 @@ impl State {
         self.index.waiting_garbage.insert(&garbage);
         // A garbage row's target, location and owner never change.
         self.index.garbage_in.insert((garbage.place.domain, garbage.id));
-        self.index.garbage_by_maker.insert((garbage.made_by, garbage.id));
+        self.index.garbage_by_creator.insert((garbage.creator, garbage.id));
         if garbage.kind == GarbageKind::ClosedAttempt {
             self.index.attempt_garbage.insert((garbage.txn, garbage.id));
         }
@@ -414,7 +414,7 @@ impl State {
         let Some(garbage) = self.garbage.get(&id) else { return };
         self.index.waiting_garbage.remove(garbage);
         self.index.garbage_in.remove(&(garbage.place.domain, id));
-        self.index.garbage_by_maker.remove(&(garbage.made_by, id));
+        self.index.garbage_by_creator.remove(&(garbage.creator, id));
         self.index.attempt_garbage.remove(&(garbage.txn, id));
         let old = garbage.work.clone();
         self.index_work(Owner::Deletion(id), Some(old), None);

@@ -4,8 +4,8 @@ use super::OrderWithStream;
 use super::volumes::catalog_volumes;
 use super::volumes::placed_chain;
 use super::volumes::uuids;
-use crate::plan::blueprint;
-use crate::plan::blueprint::Layer;
+use crate::plan::chain_plan;
+use crate::plan::chain_plan::Layer;
 use crate::plan::increments::CopiedChain;
 use crate::plan::increments::copied_chain;
 use crate::plan::increments::current_copy;
@@ -79,11 +79,11 @@ impl State {
         domain: DomainId,
         description: &str,
     ) -> Option<Order> {
-        let blueprint = self.blueprint(txn)?;
+        let chain_plan = self.chain_plan(txn)?;
         let placement = NewPlacement {
             disk_description: description.to_owned(),
-            volumes: placed_chain(blueprint.layers.iter().map(|layer| &layer.volume), false, &[]),
-            ..self.new_placement(txn, attempt, domain, blueprint.disk, &blueprint.name)?
+            volumes: placed_chain(chain_plan.layers.iter().map(|layer| &layer.volume), false, &[]),
+            ..self.new_placement(txn, attempt, domain, chain_plan.disk, &chain_plan.name)?
         };
         Some(Order::CreateDisk(CreateDisk { placement }))
     }
@@ -154,12 +154,13 @@ impl State {
 
     /// The build order of the current stage, or the order to serve its source if `worker` is the source of a pull.
     pub(super) fn build_order(&self, worker: WorkerId, txn: &Txn, attempt: &Attempt) -> Option<OrderWithStream> {
-        let blueprint = self.blueprint(txn)?;
-        let layers = blueprint.layers.iter().map(|layer| layer_source(self, txn, layer)).collect::<Option<Vec<_>>>()?;
+        let chain_plan = self.chain_plan(txn)?;
+        let layers =
+            chain_plan.layers.iter().map(|layer| layer_source(self, txn, layer)).collect::<Option<Vec<_>>>()?;
         let receives = matches!(txn.spec, Spec::ImportIncrement { .. });
         let mut source = None;
         let mut stream = receives.then(|| Stream::Upload { ticket: attempt.ticket.clone() });
-        if let Some(from) = &blueprint.source {
+        if let Some(from) = &chain_plan.source {
             let is_copied = |row: &Volume| layers.contains(&LayerSource::Bytes { volume: row.id.uuid() });
             let from = SourceChain {
                 at: self.source_placement(from.domain, from.placement)?,
@@ -169,7 +170,7 @@ impl State {
                 foreign: from
                     .volumes
                     .iter()
-                    .filter(|row| row.disk != blueprint.disk)
+                    .filter(|row| row.disk != chain_plan.disk)
                     .map(|row| row.id.uuid())
                     .collect(),
             };
@@ -181,13 +182,13 @@ impl State {
                 Some(server) => stream = Some(self.pull(attempt, server, from)?),
             }
         }
-        let linked = blueprint.layers.iter().filter(|layer| layer.from == blueprint::LayerSource::Link);
-        let shared = self.shared_in(blueprint.target, blueprint.disk, linked.map(|layer| layer.volume.id));
+        let linked = chain_plan.layers.iter().filter(|layer| layer.from == chain_plan::LayerSource::Link);
+        let shared = self.shared_in(chain_plan.target, chain_plan.disk, linked.map(|layer| layer.volume.id));
         let placement = NewPlacement {
-            volumes: placed_chain(blueprint.layers.iter().map(|layer| &layer.volume), blueprint.template, &shared),
-            manifest: replicas::manifest(self, txn, &blueprint).map(Box::new),
-            disk_description: blueprint.description,
-            ..self.new_placement(txn, attempt, blueprint.target, blueprint.disk, &blueprint.name)?
+            volumes: placed_chain(chain_plan.layers.iter().map(|layer| &layer.volume), chain_plan.template, &shared),
+            manifest: replicas::manifest(self, txn, &chain_plan).map(Box::new),
+            disk_description: chain_plan.description,
+            ..self.new_placement(txn, attempt, chain_plan.target, chain_plan.disk, &chain_plan.name)?
         };
         let order = BuildChain {
             placement,
@@ -219,23 +220,25 @@ fn serve_order(attempt: &Attempt, from: SourceChain) -> OrderWithStream {
 
 fn changes(state: &State, txn: &Txn, domain: DomainId) -> Option<Changes> {
     let copy = current_copy(txn)?;
-    let CopiedChain { placement, volumes, beneath } = copied_chain(state, copy)?;
+    let CopiedChain { placement, volumes, base_layers } = copied_chain(state, copy)?;
     let at = state.source_placement(domain, placement)?;
     let is_increment = matches!(&txn.spec, Spec::AddPoint { point, .. } if point.method == Method::Increment);
     let source = SourceChain { at, volumes: catalog_volumes(volumes), foreign: Vec::new() };
-    Some(Changes { source, beneath, compares: !copy.is_full() && !is_increment })
+    Some(Changes { source, base_layers, compares: !copy.is_full() && !is_increment })
 }
 
 fn layer_source(state: &State, txn: &Txn, layer: &Layer) -> Option<LayerSource> {
     Some(match &layer.from {
-        blueprint::LayerSource::Changes { domain, .. } => LayerSource::Changes(Box::new(changes(state, txn, *domain)?)),
-        blueprint::LayerSource::Received { .. } => {
+        chain_plan::LayerSource::Changes { domain, .. } => {
+            LayerSource::Changes(Box::new(changes(state, txn, *domain)?))
+        }
+        chain_plan::LayerSource::Received { .. } => {
             let Spec::ImportIncrement { increment, .. } = &txn.spec else { return None };
             LayerSource::Received(increment.clone())
         }
-        blueprint::LayerSource::Link => LayerSource::Link,
-        blueprint::LayerSource::Fresh => LayerSource::Fresh,
-        blueprint::LayerSource::Bytes(volume) => LayerSource::Bytes { volume: volume.uuid() },
-        blueprint::LayerSource::Flatten(volumes) => LayerSource::Flatten { volumes: uuids(volumes) },
+        chain_plan::LayerSource::Link => LayerSource::Link,
+        chain_plan::LayerSource::Fresh => LayerSource::Fresh,
+        chain_plan::LayerSource::Bytes(volume) => LayerSource::Bytes { volume: volume.uuid() },
+        chain_plan::LayerSource::Flatten(volumes) => LayerSource::Flatten { volumes: uuids(volumes) },
     })
 }

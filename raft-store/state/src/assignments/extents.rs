@@ -18,9 +18,9 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::order;
 use sdm_proto::order::Assignment;
 use sdm_proto::order::Order;
-use sdm_proto::order::Pace;
 use sdm_proto::order::ReleaseExtents;
 use sdm_proto::order::SealVolume;
+use sdm_proto::order::SpeedLimit;
 use sdm_proto::token::Token;
 
 /// The maps come from the grants, so a host learns of no extent that could be freed without its consent.
@@ -69,7 +69,7 @@ pub(super) fn without_txn(token: Token, order: Order, lease: Option<order::Lease
     Assignment {
         token,
         stop: false,
-        pace: Pace::default(),
+        speed_limit: SpeedLimit::default(),
         txn: TxnId::default(),
         attempt: 1,
         order,

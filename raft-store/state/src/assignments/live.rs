@@ -108,7 +108,7 @@ impl State {
         let rows = self.whole_chain(disk)?;
         let old = self.live_chain(self.domain_of(disk)?.id, id, disk.placement, rows.iter())?;
         let new = txn.built.iter().find(|built| built.marker.disk == Some(id)).and_then(|built| {
-            let layers = plan::live::blueprint(self, txn, &built.marker)?.layers;
+            let layers = plan::live::chain_plan(self, txn, &built.marker)?.layers;
             self.live_chain(built.domain, id, built.placement, layers.iter().map(|layer| &layer.volume))
         });
         // QEMU writes into the leaf, except in a commit.

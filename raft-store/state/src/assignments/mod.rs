@@ -21,7 +21,7 @@ pub use volumes::placed_chain;
 
 use crate::block;
 use crate::feature_level::LEVEL_8;
-use crate::job_control::Paces;
+use crate::job_control::SpeedLimits;
 use crate::job_control::job_of;
 use crate::leases;
 use crate::state::State;
@@ -45,8 +45,8 @@ impl State {
     /// Up to `most` assignments of the worker, in token order. Releases of extents follow, if there is room.
     #[must_use]
     pub fn assignments(&self, worker: WorkerId, most: usize) -> Vec<Assignment> {
-        let paces = Paces::new(self);
-        let sent = self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner, &paces));
+        let speed_limits = SpeedLimits::new(self);
+        let sent = self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner, &speed_limits));
         let releases = block::closed_grants(self, worker).filter(|grant| grant.retry_at_ms == 0);
         let releases = releases.filter_map(|grant| extents::release(self, grant));
         sent.take(self.sent_to(worker)).chain(keys::orders(self, worker)).chain(releases).take(most).collect()
@@ -98,7 +98,7 @@ impl State {
         })
     }
 
-    fn assignment(&self, worker: WorkerId, owner: Owner, paces: &Paces<'_>) -> Option<Assignment> {
+    fn assignment(&self, worker: WorkerId, owner: Owner, speed_limits: &SpeedLimits<'_>) -> Option<Assignment> {
         let work = self.work_of(owner)?;
         let attempt = work.sent_attempt()?;
         let (txn, (mut order, stream)) = self.order_of(worker, owner, attempt)?;
@@ -109,7 +109,7 @@ impl State {
         Some(Assignment {
             token: attempt.token,
             stop: self.is_to_stop(owner),
-            pace: job_of(self, owner).map(|txn| paces.of(txn).into()).unwrap_or_default(),
+            speed_limit: job_of(self, owner).map(|txn| speed_limits.of(txn).into()).unwrap_or_default(),
             txn,
             attempt: attempt.number,
             extent_bytes: block::layout(self, DomainId::from_uuid(order.domain().domain)).map(|it| it.extent_bytes),

@@ -2,7 +2,7 @@
 
 use super::OrderWithStream;
 use super::volumes::catalog_volumes;
-use crate::blueprint_operations;
+use crate::chain_plan_operations;
 use crate::immediate_operations;
 use crate::plan::increments::export_form;
 use crate::plan::volumes::hashed_volume;
@@ -81,7 +81,7 @@ impl State {
             Spec::AcceptVolume { .. } | Spec::VerifyVolume { .. } | Spec::Vm(_) | immediate_operations!() => {
                 return None;
             }
-            blueprint_operations!() => return self.build_order(worker, txn, attempt),
+            chain_plan_operations!() => return self.build_order(worker, txn, attempt),
         };
         Some((order, None))
     }

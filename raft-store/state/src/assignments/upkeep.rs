@@ -62,25 +62,30 @@ impl State {
         // The names derive from the cluster that created what is deleted.
         let cluster = garbage.cluster.unwrap_or_else(|| self.cluster_id());
         if garbage.is_deleted_domain() {
-            let dot_name = id.dot_name(cluster);
+            let temporary_name = id.temporary_name(cluster);
             let emptied = garbage.emptied;
-            return Some(Order::FormatDomain(FormatDomain { domain, dot_name, unknown_names_too: false, emptied }));
+            return Some(Order::FormatDomain(FormatDomain {
+                domain,
+                temporary_name,
+                unknown_names_too: false,
+                emptied,
+            }));
         }
-        let dot_name = garbage.made_by.dot_name(cluster);
-        let deletion_dot_name = id.dot_name(cluster);
-        let token = garbage.made_by.to_string();
+        let temporary_name = garbage.creator.temporary_name(cluster);
+        let deletion_name = id.temporary_name(cluster);
+        let token = garbage.creator.to_string();
         if place.whole_domain {
-            return Some(Order::DeleteDomain(DeleteDomain { domain, dot_name, token, deletion_dot_name }));
+            return Some(Order::DeleteDomain(DeleteDomain { domain, temporary_name, token, deletion_name }));
         }
         // All disks that use a volume are in one domain, so the first one decides.
         let domain_of = |volume| self.domain_of_disk(self.users_of(volume).next()?);
         let live = garbage.volumes.iter().filter(|volume| domain_of(**volume) == Some(place.domain));
         Some(Order::DeletePlacement(DeletePlacement {
             domain,
-            dot_name,
+            temporary_name,
             placement: garbage.placement.map(PlacementId::uuid),
             token,
-            deletion_dot_name,
+            deletion_name,
             volumes: uuids(&garbage.volumes),
             live_volumes: live.map(|volume| volume.uuid()).collect(),
             erases_foreign_records: garbage.has_foreign_records,

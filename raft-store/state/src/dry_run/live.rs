@@ -22,10 +22,10 @@ pub(super) fn shown_work(state: &State, draft: &Txn, live: &Live) -> (Vec<String
     let disks = if live.operation.builds() { &live.disks[..] } else { &[] };
     let built = disks.iter().filter_map(|disk| {
         let marker = plan::live::marker(state, draft, &Live { disks: vec![*disk], ..live.clone() })?;
-        plan::live::blueprint(state, draft, &marker)
+        plan::live::chain_plan(state, draft, &marker)
     });
     let (mut steps, mut placements): (Vec<_>, Vec<_>) =
-        built.map(|blueprint| (build_words(&blueprint), placement_shown(&blueprint))).unzip();
+        built.map(|chain_plan| (build_words(&chain_plan), placement_shown(&chain_plan))).unzip();
     if let (WorkKind::Job(job), [placement]) = (state.work_kind(draft), &mut placements[..]) {
         placement.reserved_bytes = job.reserved_bytes;
     }

@@ -5,14 +5,14 @@
 mod live;
 
 use crate::block;
-use crate::blueprint_operations;
+use crate::chain_plan_operations;
 use crate::command::Begin;
 use crate::command::Under;
 use crate::immediate_operations;
 use crate::plan::block_space;
-use crate::plan::blueprint::Blueprint;
-use crate::plan::blueprint::Layer;
-use crate::plan::blueprint::LayerSource;
+use crate::plan::chain_plan::ChainPlan;
+use crate::plan::chain_plan::Layer;
+use crate::plan::chain_plan::LayerSource;
 use crate::plan::definitions;
 use crate::plan::handback::ovirt_warnings;
 use crate::plan::live::live_of;
@@ -98,7 +98,7 @@ impl State {
             owner: Owner::Txn(TxnId::default()),
             resources: plan.locks.clone(),
             why: plan.summary.clone().into(),
-            asked_ms: self.meta.clock_ms,
+            requested_ms: self.meta.clock_ms,
             deadline_ms: self.meta.clock_ms,
             granted: None,
             txn: None,
@@ -203,7 +203,7 @@ impl State {
                 (vec![grows], Vec::new(), 2)
             }
             Spec::DeleteSnapshot { disk, volume, in_place: true } => {
-                let built: Vec<Blueprint> = drafts.iter().filter_map(|draft| self.blueprint(draft)).collect();
+                let built: Vec<ChainPlan> = drafts.iter().filter_map(|draft| self.chain_plan(draft)).collect();
                 (self.merge_steps(*disk, *volume), built.iter().map(placement_shown).collect(), 3)
             }
             Spec::Garbage(_) | Spec::Attachment(_) | Spec::Worker(_) | Spec::Throttle(_) => (Vec::new(), Vec::new(), 1),
@@ -211,8 +211,8 @@ impl State {
             Spec::Domain(DomainChange::Forget { domain }) => (self.describe_forget(*domain), Vec::new(), 1),
             Spec::Domain(change) if spec.describe().adoption.is_some() => (domain_steps(change), Vec::new(), 3),
             Spec::Domain(change) => (domain_steps(change), Vec::new(), if change.has_step() { 2 } else { 1 }),
-            Spec::Vm(_) | blueprint_operations!() => {
-                let built: Vec<Blueprint> = drafts.iter().filter_map(|draft| self.blueprint(draft)).collect();
+            Spec::Vm(_) | chain_plan_operations!() => {
+                let built: Vec<ChainPlan> = drafts.iter().filter_map(|draft| self.chain_plan(draft)).collect();
                 let entries = u32::try_from(built.len()).unwrap_or(u32::MAX).saturating_add(1);
                 (built.iter().map(build_words).collect(), built.iter().map(placement_shown).collect(), entries)
             }
@@ -266,7 +266,7 @@ impl State {
             Spec::CloneLinked { disk, snapshot, .. } => self.clone_warnings(*disk, *snapshot, self.stages(spec)),
             Spec::CreateSnapshot { disk, .. } => self.leaf_warnings(*disk),
             #[expect(unreachable_patterns, reason = "the groups include the operations above")]
-            blueprint_operations!() | special_operations!() | immediate_operations!() => Vec::new(),
+            chain_plan_operations!() | special_operations!() | immediate_operations!() => Vec::new(),
         };
         if placements.iter().any(|placement| placement.reserved_bytes > 0) {
             warnings.push("the space is reserved during the copy; the final usage may be lower".to_owned());
@@ -275,17 +275,17 @@ impl State {
     }
 }
 
-fn build_words(blueprint: &Blueprint) -> String {
-    if blueprint.is_job() {
-        format!("build a placement of disk {}: copy up to {} bytes", blueprint.name, blueprint.total_bytes())
+fn build_words(chain_plan: &ChainPlan) -> String {
+    if chain_plan.is_job() {
+        format!("build a placement of disk {}: copy up to {} bytes", chain_plan.name, chain_plan.total_bytes())
     } else {
-        format!("build a placement of disk {} from links and empty files; no data is copied", blueprint.name)
+        format!("build a placement of disk {} from links and empty files; no data is copied", chain_plan.name)
     }
 }
 
-fn placement_shown(blueprint: &Blueprint) -> PlacementShown {
-    let layers = blueprint.layers.iter().map(layer_words).collect();
-    PlacementShown { domain: blueprint.target, layers, reserved_bytes: blueprint.reserved_bytes() }
+fn placement_shown(chain_plan: &ChainPlan) -> PlacementShown {
+    let layers = chain_plan.layers.iter().map(layer_words).collect();
+    PlacementShown { domain: chain_plan.target, layers, reserved_bytes: chain_plan.reserved_bytes() }
 }
 
 /// Describes a layer. New volumes have no id until the transaction begins.

@@ -1,6 +1,6 @@
 //! Indexes the rows of block domains: what is free, and which rows point to a row.
 
-use crate::index::free_runs::FreeRuns;
+use crate::index::free_ranges::FreeRanges;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -27,9 +27,9 @@ pub(crate) struct ExtentIndex {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Pools {
-    pub extents: FreeRuns,
-    pub volume_slots: FreeRuns,
-    pub mark_slots: FreeRuns,
+    pub extents: FreeRanges,
+    pub volume_slots: FreeRanges,
+    pub mark_slots: FreeRanges,
     /// What the retired maps hold.
     pub retired: Room,
 }

@@ -4,7 +4,7 @@
 //! - `changed_rows`: rows that the last entry changed.
 //! - `deadlines`: due times and waiting garbage.
 //! - `domain_usage`: placements, reservations and workers per domain.
-//! - `extents`, `free_runs`: the users and the free space of block domains.
+//! - `extents`, `free_ranges`: the users and the free space of block domains.
 //! - `lock_queues`: holders and waiters per resource.
 //! - `volume_users`: the disks that use each volume.
 
@@ -13,7 +13,7 @@ pub(crate) mod changed_rows;
 pub(crate) mod deadlines;
 pub(crate) mod domain_usage;
 pub(crate) mod extents;
-pub mod free_runs;
+pub mod free_ranges;
 pub mod lock_queues;
 pub(crate) mod volume_users;
 
@@ -71,7 +71,7 @@ pub(crate) struct Index {
     /// Garbage by domain.
     pub garbage_in: imbl::OrdSet<(DomainId, Token)>,
     /// Garbage by the attempt that created its files.
-    pub garbage_by_maker: imbl::OrdSet<(Token, Token)>,
+    pub garbage_by_creator: imbl::OrdSet<(Token, Token)>,
     pub extents: ExtentIndex,
     /// Placements with a projection, assigned or not, by domain.
     pub projecting: imbl::OrdSet<(DomainId, PlacementId)>,

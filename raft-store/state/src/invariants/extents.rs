@@ -4,8 +4,8 @@ use crate::block;
 use crate::block_guests;
 use crate::state::State;
 use crate::tables::extents::Reuse;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::NO_SLOT;
-use sdm_proto::block::Run;
 use sdm_proto::ids::DomainId;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -109,17 +109,17 @@ fn volumes_have_extents(state: &State, violations: &mut Vec<String>) {
 }
 
 fn owners_are_unique(state: &State, violations: &mut Vec<String>) {
-    let mut owned = BTreeMap::<_, Vec<Run>>::new();
+    let mut owned = BTreeMap::<_, Vec<ExtentRange>>::new();
     for row in state.allocations.values() {
         owned.entry((row.domain, "extent")).or_default().extend(&row.allocation.runs);
         let slot = Some(row.allocation.slot).filter(|slot| *slot != NO_SLOT);
-        owned.entry((row.domain, "volume slot")).or_default().extend(slot.map(Run::one));
+        owned.entry((row.domain, "volume slot")).or_default().extend(slot.map(ExtentRange::one));
     }
     for reserve in state.reserves.values() {
         owned.entry((reserve.domain, "extent")).or_default().extend(reserve.extents.runs());
     }
     for map in state.extent_maps.values() {
-        owned.entry((map.domain, "mark slot")).or_default().extend(map.slot.map(Run::one));
+        owned.entry((map.domain, "mark slot")).or_default().extend(map.slot.map(ExtentRange::one));
     }
     for ((domain, pool), mut runs) in owned {
         runs.sort_unstable();

@@ -1,7 +1,7 @@
 //! Invariants of pauses, rate limits and queued attempts.
 
-use crate::job_control::Pace;
-use crate::job_control::Paces;
+use crate::job_control::SpeedLimit;
+use crate::job_control::SpeedLimits;
 use crate::job_control::limits_on;
 use crate::state::State;
 use std::collections::BTreeMap;
@@ -22,10 +22,10 @@ pub(super) fn check(state: &State, violations: &mut Vec<String>) {
 }
 
 fn limits_hold(state: &State, violations: &mut Vec<String>) {
-    let paces = Paces::new(state);
+    let speed_limits = SpeedLimits::new(state);
     let mut sums = BTreeMap::new();
     for txn in state.open_txns_from(0) {
-        let Pace::Limited(share) = paces.of(txn) else { continue };
+        let SpeedLimit::Limited(share) = speed_limits.of(txn) else { continue };
         for limit in limits_on(state, txn) {
             // A job gets at least 1, however many share the limit.
             *sums.entry(limit).or_insert(0_u128) += u128::from(share.rate.0.saturating_sub(1));

@@ -173,10 +173,10 @@ fn garbage_names_nothing_live(state: &State, violations: &mut Vec<String>) {
         }
         let is_kept = garbage.kind == GarbageKind::ClosedAttempt && garbage.due_ms > state.meta.clock_ms;
         let mut checkpoints = state.jobs.values().filter_map(|job| job.work.checkpoint.as_ref());
-        if is_kept && !checkpoints.any(|checkpoint| checkpoint.token == garbage.made_by) {
+        if is_kept && !checkpoints.any(|checkpoint| checkpoint.token == garbage.creator) {
             violations.push(format!("garbage {} is kept, but no job can resume from it", garbage.id));
         }
-        if state.index.attempts.contains_key(&garbage.made_by) {
+        if state.index.attempts.contains_key(&garbage.creator) {
             violations.push(format!("garbage {} names the output of a live attempt", garbage.id));
         }
     }
@@ -187,7 +187,7 @@ fn trash_is_restorable(state: &State, violations: &mut Vec<String>) {
         let Some(trash) = &row.trash else { continue };
         let chain: Vec<_> = trash.volumes.iter().map(|volume| volume.id).collect();
         let whole = row.placement == Some(trash.placement.id)
-            && row.made_by == trash.placement.token
+            && row.creator == trash.placement.token
             && row.place.domain == trash.placement.domain
             && trash.disk.placement == trash.placement.id
             && trash.disk.volumes == chain;
@@ -297,7 +297,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.trashed_disks == state.index.trashed_disks
         && fresh.index.garbage_in == state.index.garbage_in
         && fresh.index.extents == state.index.extents
-        && fresh.index.garbage_by_maker == state.index.garbage_by_maker
+        && fresh.index.garbage_by_creator == state.index.garbage_by_creator
         && fresh.index.projecting == state.index.projecting
         && fresh.index.open_by_age == state.index.open_by_age
         && fresh.index.attachments_in == state.index.attachments_in

@@ -1,11 +1,11 @@
 //! Estimates what the current stage of a transaction needs of a block domain. The early refusal, the dry run and the
 //! allocation all use these numbers. A LUN has no holes, so a volume needs extents for its whole length.
 
-use super::blueprint::Blueprint;
-use super::blueprint::Layer;
-use super::blueprint::LayerSource;
-use super::blueprint::QCOW2_FIXED_BYTES;
-use super::blueprint::QCOW2_SHARE;
+use super::chain_plan::ChainPlan;
+use super::chain_plan::Layer;
+use super::chain_plan::LayerSource;
+use super::chain_plan::QCOW2_FIXED_BYTES;
+use super::chain_plan::QCOW2_SHARE;
 use super::volumes::in_place_volume;
 use crate::block;
 use crate::index::extents::Room;
@@ -78,18 +78,18 @@ fn new_volumes(state: &State, txn: &Txn) -> Option<(DomainId, Vec<NewVolume>)> {
         let volumes = state.chain(disk).map(|row| NewVolume { volume: row.id, linked: None, bytes: row.file_size });
         return Some((to, volumes.collect()));
     }
-    let blueprint = state.blueprint(txn)?;
+    let chain_plan = state.chain_plan(txn)?;
     let new_volume = |layer: &Layer| {
         let is_linked = layer.from == LayerSource::Link;
-        let linked = if is_linked { blueprint.source.as_ref().map(|source| source.placement) } else { None };
-        NewVolume { volume: layer.volume.id, linked, bytes: length(&blueprint, layer) }
+        let linked = if is_linked { chain_plan.source.as_ref().map(|source| source.placement) } else { None };
+        NewVolume { volume: layer.volume.id, linked, bytes: length(&chain_plan, layer) }
     };
-    Some((blueprint.target, blueprint.layers.iter().map(new_volume).collect()))
+    Some((chain_plan.target, chain_plan.layers.iter().map(new_volume).collect()))
 }
 
-fn length(blueprint: &Blueprint, layer: &Layer) -> u64 {
+fn length(chain_plan: &ChainPlan, layer: &Layer) -> u64 {
     let row = &layer.volume;
-    let source = |id: &VolumeId| blueprint.source.as_ref()?.volume(*id);
+    let source = |id: &VolumeId| chain_plan.source.as_ref()?.volume(*id);
     match &layer.from {
         LayerSource::Link => 0,
         LayerSource::Changes { bytes, .. } | LayerSource::Received { bytes } => with_tables(*bytes),

@@ -7,7 +7,7 @@ use super::plan;
 use super::snapshots::check_description;
 use super::snapshots::own_locks;
 use crate::index::volume_users::VolumeUser;
-use crate::plan::blueprint::SECTOR_BYTES;
+use crate::plan::chain_plan::SECTOR_BYTES;
 use crate::remedies::remedies;
 use crate::runs::foreign_chain;
 use crate::state::State;

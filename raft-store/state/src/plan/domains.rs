@@ -491,7 +491,7 @@ fn exclusive_lock_on(id: DomainId) -> LockSet {
         owner: LockOwner::Txn(TxnId::default()),
         resources: BTreeMap::from([(Resource::Domain(id), Mode::Exclusive)]),
         why: String::new().into(),
-        asked_ms: 0,
+        requested_ms: 0,
         deadline_ms: 0,
         granted: None,
         txn: None,

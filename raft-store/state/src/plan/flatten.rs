@@ -9,10 +9,10 @@
 //! sharing but cannot start. Everything else follows from the marker and the locked chain.
 
 use crate::index::volume_users::VolumeUser;
-use crate::plan::blueprint::Layer;
-use crate::plan::blueprint::LayerSource;
-use crate::plan::blueprint::derived_volume;
-use crate::plan::blueprint::linked;
+use crate::plan::chain_plan::Layer;
+use crate::plan::chain_plan::LayerSource;
+use crate::plan::chain_plan::derived_volume;
+use crate::plan::chain_plan::linked;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;

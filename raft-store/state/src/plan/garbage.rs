@@ -135,7 +135,7 @@ impl State {
     }
 
     fn deletion_assigned_refusal(&self, row: &Garbage, trashed: &Trashed) -> Refusal {
-        let given = row.doomed.map_or_else(String::new, |start| {
+        let given = row.deletion_start.map_or_else(String::new, |start| {
             let seconds = self.meta.clock_ms.saturating_sub(start.at_ms) / 1000;
             format!(" to worker {} {seconds} s ago", self.worker_label(start.worker))
         });

@@ -67,7 +67,7 @@ fn problem_of(state: &State, disk: &Disk) -> Option<String> {
     }
     // oVirt's engine learns a chain only from a VM definition, and none can name a directory that sdm named.
     let placement = state.placements.get(&disk.placement)?;
-    let creator = state.maker_of(placement).unwrap_or_else(|| state.cluster_id());
+    let creator = state.creator_of(placement).unwrap_or_else(|| state.cluster_id());
     if disk.volumes.len() == 1 || placement.token.placement(creator) != placement.id {
         return None;
     }

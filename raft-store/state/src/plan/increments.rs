@@ -16,18 +16,18 @@ use sdm_proto::token::Token;
 
 use super::Plan;
 use super::block_space::data_bytes;
-use super::blueprint::Blueprint;
-use super::blueprint::Layer;
-use super::blueprint::LayerSource;
-use super::blueprint::SECTOR_BYTES;
-use super::blueprint::leaf_over;
-use super::blueprint::linked;
-use super::blueprint::new_snapshot;
-use super::blueprint::of_disk;
-use super::blueprint::size_for;
+use super::chain_plan::ChainPlan;
+use super::chain_plan::Layer;
+use super::chain_plan::LayerSource;
+use super::chain_plan::SECTOR_BYTES;
+use super::chain_plan::leaf_over;
+use super::chain_plan::linked;
+use super::chain_plan::new_snapshot;
+use super::chain_plan::of_disk;
+use super::chain_plan::size_for;
 use super::disk_label;
 use super::plan;
-use super::replicas::anchors::layers_beneath;
+use super::replicas::anchors::base_layers;
 use super::snapshots::own_locks;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -68,7 +68,7 @@ pub(crate) fn export_form(
     let count = |since| layers_up_to(state, disk, since).filter(|count| *count < chain.len()).ok_or_else(not_earlier);
     let (since, backing, backing_format) = match form {
         PartialExport::Ranges { since } => {
-            return Ok(Some(ExportForm::Ranges { beneath: since.map_or(Ok(0), count)? }));
+            return Ok(Some(ExportForm::Ranges { base_layers: since.map_or(Ok(0), count)? }));
         }
         PartialExport::Increment { since, backing, backing_format } => (*since, backing, *backing_format),
     };
@@ -76,8 +76,8 @@ pub(crate) fn export_form(
         let message = format!("the backing file's name must be one line of at most {BACKING_BYTES_MAX} bytes");
         return Err(Refusal::new(Class::Invalid, Reason::BadPath, message).hint("give another --backing"));
     }
-    let beneath = count(since)?;
-    let base = chain.get(beneath - 1).and_then(|row| row.snapshot.as_ref()).ok_or_else(not_earlier)?;
+    let base_layers = count(since)?;
+    let base = chain.get(base_layers - 1).and_then(|row| row.snapshot.as_ref()).ok_or_else(not_earlier)?;
     let Some((top, snapshot)) = chain.last().and_then(|top| Some((top, top.snapshot.as_ref()?))) else {
         let hint = format!("take a snapshot with `sdm snapshot create {} NAME`, then add --snapshot NAME", row.name);
         return Err(
@@ -94,7 +94,7 @@ pub(crate) fn export_form(
     };
     let backing =
         if backing.is_empty() { format!("{}.{}", base.name, backing_format.as_str()) } else { backing.clone() };
-    Ok(Some(ExportForm::Increment { beneath, backing, backing_format, increment }))
+    Ok(Some(ExportForm::Increment { base_layers, backing, backing_format, increment }))
 }
 
 /// The volumes that a new layer is put on: the frozen ones, or the only one.
@@ -194,13 +194,13 @@ fn appended(
     Some(layers)
 }
 
-pub(super) fn import_blueprint(
+pub(super) fn import_chain_plan(
     state: &State,
     txn: &Txn,
     marker: &Marker,
     increment: &Increment,
     bytes: u64,
-) -> Option<Blueprint> {
+) -> Option<ChainPlan> {
     let disk = state.disks.get(&marker.disk?)?;
     let snapshot = |name, origin| Snapshot { origin: Some(origin), ..new_snapshot(state, txn, name) };
     let new = snapshot(&increment.snapshot_name, increment.snapshot_id);
@@ -225,24 +225,28 @@ pub(crate) struct CopiedChain<'s> {
     /// They show the data of the source's snapshot.
     pub volumes: Vec<&'s Volume>,
     /// How many of them hold nothing that the target lacks. 0 if that is unknown.
-    pub beneath: usize,
+    pub base_layers: usize,
 }
 
 /// `None` if a snapshot or the committed leaf is gone.
 pub(crate) fn copied_chain<'s>(state: &'s State, copy: &'s PointCopy) -> Option<CopiedChain<'s>> {
     let length = layers_up_to(state, copy.source, copy.snapshot)?;
     let mut volumes: Vec<&Volume> = state.chain(copy.source).take(length).collect();
-    let beneath = match (copy.committed_leaf.as_deref(), copy.since) {
+    let base_layers = match (copy.committed_leaf.as_deref(), copy.since) {
         (Some(CommittedLeaf { row, place: LeafPlace::Garbage(garbage), .. }), _) => {
             volumes.push(row);
             let placement = replaced_placement(state, copy.source, *garbage, &volumes)?;
-            return Some(CopiedChain { placement, volumes, beneath: length });
+            return Some(CopiedChain { placement, volumes, base_layers: length });
         }
-        (Some(leaf), _) => layers_beneath(state, copy.source, leaf)?,
+        (Some(leaf), _) => base_layers(state, copy.source, leaf)?,
         (None, Some(since)) => layers_up_to(state, copy.source, since)?,
         (None, None) => 0,
     };
-    (beneath < length).then_some(CopiedChain { placement: state.disks.get(&copy.source)?.placement, volumes, beneath })
+    (base_layers < length).then_some(CopiedChain {
+        placement: state.disks.get(&copy.source)?.placement,
+        volumes,
+        base_layers,
+    })
 }
 
 /// The placement of the garbage, if it has exactly these volumes. A merge since then may have rewritten their headers.
@@ -253,15 +257,15 @@ fn replaced_placement(state: &State, disk: DiskId, garbage: Token, volumes: &[&V
     if is_same_chain && is_in_domain && !row.is_deletion_assigned() { row.placement } else { None }
 }
 
-pub(super) fn point_blueprint(
+pub(super) fn point_chain_plan(
     state: &State,
     txn: &Txn,
     marker: &Marker,
     domain: DomainId,
     point: &Point,
-) -> Option<Blueprint> {
+) -> Option<ChainPlan> {
     let copy = current_copy(txn)?;
-    let CopiedChain { volumes: chain, beneath, .. } = copied_chain(state, copy)?;
+    let CopiedChain { volumes: chain, base_layers, .. } = copied_chain(state, copy)?;
     let top = chain.last()?;
     let target = copy.target.and_then(|id| state.disks.get(&id));
     let taken = chain.iter().find(|row| row.snapshot_id() == Some(copy.snapshot))?.snapshot.as_ref()?;
@@ -272,8 +276,8 @@ pub(super) fn point_blueprint(
         ..new_snapshot(state, txn, &point.name)
     };
     // Without an anchor, the size of the differences is unknown. The worker stops before the domain is full.
-    let is_size_known = copy.is_full() || beneath > 0;
-    let held = chain.iter().skip(beneath).map(|row| data_bytes(row));
+    let is_size_known = copy.is_full() || base_layers > 0;
+    let held = chain.iter().skip(base_layers).map(|row| data_bytes(row));
     let bytes = if is_size_known { held.fold(0, u64::saturating_add).min(top.virtual_size) } else { 0 };
     let size = if top.format == Format::Raw { size_for(Format::Qcow2, top.virtual_size) } else { top.virtual_size };
     let from = LayerSource::Changes { domain: state.domain_of_disk(copy.source)?, bytes };
@@ -283,10 +287,10 @@ pub(super) fn point_blueprint(
             // A repair must not open the damaged file, which may be missing.
             let mut source = state.source_of(disk)?;
             source.volumes.truncate(copy.sound_layers.unwrap_or(usize::MAX));
-            let blueprint = of_disk(disk, source, layers);
-            if copy.is_full() { Blueprint { source: None, ..blueprint } } else { blueprint }
+            let chain_plan = of_disk(disk, source, layers);
+            if copy.is_full() { ChainPlan { source: None, ..chain_plan } } else { chain_plan }
         }
-        None => Blueprint {
+        None => ChainPlan {
             disk: marker.disk?,
             name: copy.name.clone(),
             description: String::new(),

@@ -7,12 +7,12 @@ use super::disk_label;
 use super::plan;
 use crate::block;
 use crate::index::extents::Room;
-use crate::plan::blueprint::Blueprint;
-use crate::plan::blueprint::Layer;
-use crate::plan::blueprint::LayerSource;
-use crate::plan::blueprint::leaf_over;
-use crate::plan::blueprint::new_snapshot;
-use crate::plan::blueprint::of_disk;
+use crate::plan::chain_plan::ChainPlan;
+use crate::plan::chain_plan::Layer;
+use crate::plan::chain_plan::LayerSource;
+use crate::plan::chain_plan::leaf_over;
+use crate::plan::chain_plan::new_snapshot;
+use crate::plan::chain_plan::of_disk;
 use crate::plan::live_merge;
 use crate::plan::live_merge::Merge;
 use crate::plan::work_kind::JobPlan;
@@ -149,11 +149,11 @@ pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
 }
 
 /// The placement that the transaction builds for the marker's disk.
-pub(crate) fn blueprint(state: &State, txn: &Txn, marker: &Marker) -> Option<Blueprint> {
+pub(crate) fn chain_plan(state: &State, txn: &Txn, marker: &Marker) -> Option<ChainPlan> {
     let disk = state.disks.get(&marker.disk?)?;
     match txn.spec.describe().live? {
         LiveForm::Snapshot { name, description, .. } => {
-            state.blueprint_of_snapshot(txn, disk, name, description, *marker.volumes.last()?)
+            state.chain_plan_of_snapshot(txn, disk, name, description, *marker.volumes.last()?)
         }
         LiveForm::Merge { .. } => Some(of_disk(disk, state.source_of(disk)?, Merge::of(state, txn)?.layers(state))),
         LiveForm::SnapshotByCommit { name, description, .. } => {
@@ -172,7 +172,7 @@ pub(crate) fn blueprint(state: &State, txn: &Txn, marker: &Marker) -> Option<Blu
             let copied = frozen.iter().map(|row| Layer { volume: row.clone(), from: LayerSource::Bytes(row.id) });
             let empty = Volume { file_size: 0, allocated_bytes: 0, ..leaf.clone().without_checksums() };
             let layers = copied.chain([Layer { volume: empty, from: LayerSource::Fresh }]).collect();
-            Some(Blueprint { target: to, ..of_disk(disk, source, layers) })
+            Some(ChainPlan { target: to, ..of_disk(disk, source, layers) })
         }
         LiveForm::Growth { .. } | LiveForm::Vm(_) => None,
     }

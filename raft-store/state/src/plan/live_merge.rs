@@ -7,10 +7,10 @@
 //! ```
 
 use crate::measurement::CHANGE_BYTES_MIN;
-use crate::plan::blueprint::Layer;
-use crate::plan::blueprint::QCOW2_FIXED_BYTES;
-use crate::plan::blueprint::QCOW2_SHARE;
-use crate::plan::blueprint::linked;
+use crate::plan::chain_plan::Layer;
+use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
+use crate::plan::chain_plan::QCOW2_SHARE;
+use crate::plan::chain_plan::linked;
 use crate::plan::work_kind::JobPlan;
 use crate::state::State;
 use crate::tables::catalog::Disk;

@@ -13,7 +13,7 @@
 //! - `definitions`: the definitions of VMs, and the snapshots of stopped ones.
 //! - `live`: transactions on running VMs.
 //! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
-//! - `blueprint`, `flatten`: the layers that a stage builds.
+//! - `chain_plan`, `flatten`: the layers that a stage builds.
 //! - `volumes`: the existing volume that a stage hashes, repairs or writes in place.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
@@ -22,8 +22,8 @@ pub(crate) mod attached_catalog;
 mod attachments;
 pub(crate) mod block_domains;
 pub(crate) mod block_space;
-pub(crate) mod blueprint;
 pub mod certificates;
+pub(crate) mod chain_plan;
 mod clones;
 pub(crate) mod definitions;
 mod disks;

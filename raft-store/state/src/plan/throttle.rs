@@ -4,7 +4,7 @@ use super::Plan;
 use super::domain_word;
 use super::plan;
 use super::work_kind::WorkKind;
-use crate::job_control::Paces;
+use crate::job_control::SpeedLimits;
 use crate::job_control::has_open_job;
 use crate::state::State;
 use crate::tables::throttle::Rate;
@@ -19,7 +19,7 @@ use sdm_proto::refusal::Refusal;
 pub(super) fn plan_throttle(state: &State, change: &ThrottleChange) -> Result<Plan, Refusal> {
     let of_job = |id: TxnId, slows: bool, words: &dyn Fn(&str) -> String| {
         let txn = open_job(state, id)?;
-        if slows && let Some(worker) = Paces::new(state).old_worker_of(txn) {
+        if slows && let Some(worker) = SpeedLimits::new(state).old_worker_of(txn) {
             return Err(too_old(state, worker));
         }
         let job = txn.job_id().unwrap_or_default();

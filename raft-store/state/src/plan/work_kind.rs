@@ -2,10 +2,10 @@
 //! completion all use this classification.
 
 use crate::block;
-use crate::blueprint_operations;
+use crate::chain_plan_operations;
 use crate::immediate_operations;
-use crate::plan::blueprint::Blueprint;
-use crate::plan::blueprint::LayerSource;
+use crate::plan::chain_plan::ChainPlan;
+use crate::plan::chain_plan::LayerSource;
 use crate::plan::volumes::hashed_volume;
 use crate::plan::volumes::repaired_volume;
 use crate::state::State;
@@ -69,7 +69,7 @@ fn total(bytes: impl Iterator<Item = u64>) -> u64 {
     bytes.fold(0, u64::saturating_add)
 }
 
-impl Blueprint {
+impl ChainPlan {
     /// Whether the build copies or preallocates data. Links and empty files are fast enough for a step.
     pub(crate) fn is_job(&self) -> bool {
         self.layers.iter().any(|layer| match layer.from {
@@ -112,8 +112,8 @@ impl State {
             let source = self.domain_of_disk(disk);
             return WorkKind::Job(JobPlan { source, total_bytes: volume.file_size, ..JobPlan::default() });
         }
-        if let Some(blueprint) = repaired_volume(self, txn).and_then(|_| self.blueprint(txn)) {
-            return WorkKind::InPlace { domain: blueprint.target, more_bytes: 0, builds: true };
+        if let Some(chain_plan) = repaired_volume(self, txn).and_then(|_| self.chain_plan(txn)) {
+            return WorkKind::InPlace { domain: chain_plan.target, more_bytes: 0, builds: true };
         }
         match &txn.spec {
             Spec::CreateDomain { path, local, .. } => WorkKind::AtPath { location: Location::File { path: path.clone(), local: *local }, makes: true },
@@ -184,7 +184,7 @@ impl State {
             | Spec::VerifyVolume { .. }
             // Always live once it has started.
             | Spec::Vm(_) => WorkKind::Instant,
-            blueprint_operations!() => self.blueprint(txn).map_or(WorkKind::Instant, |blueprint| blueprint.work_kind()),
+            chain_plan_operations!() => self.chain_plan(txn).map_or(WorkKind::Instant, |chain_plan| chain_plan.work_kind()),
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::state::State;
 use crate::tables::replicas::Exclusion;
 use crate::tables::replicas::Replica;
-use crate::tables::replicas::Standing;
+use crate::tables::replicas::SourceStatus;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::text::shell_word;
@@ -47,7 +47,12 @@ pub fn omissions(state: &State, replica: &Replica) -> Vec<Omission> {
     let name = &replica.name;
     let exclude = |word: &str| format!("if that is intended: sdm replica set {name} --exclude {}", shell_word(word));
     let wanted = replica.vm.and_then(|vm| vm_disks(state, vm)).unwrap_or_else(|| {
-        replica.disks.iter().filter(|disk| disk.standing != Standing::Dropped).map(|disk| disk.source).collect()
+        replica
+            .disks
+            .iter()
+            .filter(|disk| disk.source_status != SourceStatus::Dropped)
+            .map(|disk| disk.source)
+            .collect()
     });
     let newest = replica.points.last().map(|point| replica.targets_of(point));
     let mut found = Vec::new();

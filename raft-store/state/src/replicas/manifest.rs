@@ -1,7 +1,7 @@
 //! Derives the manifest of a replica's disk, and the VM of a point.
 
 use crate::feature_level::LEVEL_10;
-use crate::plan::blueprint::Blueprint;
+use crate::plan::chain_plan::ChainPlan;
 use crate::plan::increments::current_copy;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
@@ -28,17 +28,17 @@ fn source_names(replica: &Replica, point: &Name) -> Vec<Name> {
 }
 
 /// The manifest of the placement that the transaction builds, if that is for a replica.
-pub(crate) fn manifest(state: &State, txn: &Txn, blueprint: &Blueprint) -> Option<Manifest> {
+pub(crate) fn manifest(state: &State, txn: &Txn, chain_plan: &ChainPlan) -> Option<Manifest> {
     let replica = if let Spec::AddPoint { replica, .. } = &txn.spec {
         state.replicas.get(replica)
     } else {
-        holding_replica(state, blueprint.disk)
+        holding_replica(state, chain_plan.disk)
     }?;
     let source = current_copy(txn).map(|copy| copy.source);
-    let disk = replica.disks.iter().find(|disk| disk.target == Some(blueprint.disk) || Some(disk.source) == source)?;
+    let disk = replica.disks.iter().find(|disk| disk.target == Some(chain_plan.disk) || Some(disk.source) == source)?;
     let pending = replica.pending_point();
     let point_named = |name: &Name| replica.point(name).or(pending.filter(|point| point.name == *name));
-    let volumes = || blueprint.layers.iter().map(|layer| &layer.volume);
+    let volumes = || chain_plan.layers.iter().map(|layer| &layer.volume);
     let last = &volumes().rev().find_map(|row| row.snapshot.as_ref())?.name;
     let disks = source_names(replica, last);
     let mut points = Vec::new();

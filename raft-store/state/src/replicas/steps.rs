@@ -24,7 +24,7 @@ use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
-use crate::tables::replicas::Standing;
+use crate::tables::replicas::SourceStatus;
 use crate::tables::replicas::Task;
 use crate::tables::replicas::TaskPhase;
 use crate::tables::retention::DAY_S;
@@ -98,7 +98,8 @@ fn with_known_changes(state: &State, disk: &ReplicaDisk, copy: PointCopy) -> Poi
 
 fn copy_step(state: &State, replica: &Replica, point: &Point) -> Option<Spec> {
     let is_level_10 = state.meta.feature_level >= LEVEL_10;
-    let doubt = replica.doubt.or((replica.epoch != state.meta.epoch).then_some(Comparison::ClusterRestored));
+    let must_compare =
+        replica.must_compare.or((replica.epoch != state.meta.epoch).then_some(Comparison::ClusterRestored));
     let mut copies = Vec::new();
     for disk in replica.sources() {
         let sound_layers = if is_level_10 { disk.target.and_then(|id| health::first_damaged(state, id)) } else { None };
@@ -111,10 +112,10 @@ fn copy_step(state: &State, replica: &Replica, point: &Point) -> Option<Spec> {
             sound_layers,
             committed_leaf: None,
         };
-        let is_trusted = doubt.is_none() && sound_layers.is_none();
+        let is_trusted = must_compare.is_none() && sound_layers.is_none();
         copies.push(if is_trusted { with_known_changes(state, disk, copy) } else { copy });
     }
-    let point = Point { method: method_of(state, replica, point, &copies, doubt), ..point.clone() };
+    let point = Point { method: method_of(state, replica, point, &copies, must_compare), ..point.clone() };
     Some(Spec::AddPoint { replica: replica.name.clone(), domain: replica.domain, point, copies })
 }
 
@@ -123,7 +124,7 @@ fn method_of(
     replica: &Replica,
     point: &Point,
     copies: &[PointCopy],
-    doubt: Option<Comparison>,
+    must_compare: Option<Comparison>,
 ) -> Method {
     let is_level_10 = state.meta.feature_level >= LEVEL_10;
     // The first copy of a new disk needs no anchor.
@@ -134,7 +135,7 @@ fn method_of(
         Method::Full
     } else if copies.iter().any(|copy| copy.sound_layers.is_some()) {
         Method::Comparison(Comparison::Repair)
-    } else if let Some(reason) = doubt {
+    } else if let Some(reason) = must_compare {
         Method::Comparison(reason)
     } else if copies.iter().any(lacks_anchor) {
         Method::Comparison(if replica.policy.anchor { Comparison::AnchorGone } else { Comparison::NoAnchor })
@@ -155,7 +156,7 @@ fn anchor_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
         if !replica.is_removed && has_reader(state, disk.source) {
             continue;
         }
-        let is_synced = !replica.is_removed && disk.standing != Standing::Dropped;
+        let is_synced = !replica.is_removed && disk.source_status != SourceStatus::Dropped;
         let keeps_anchor = is_synced && replica.policy.anchor && !task.progress.unanchored.contains(&disk.source);
         let anchor = if keeps_anchor { anchors::anchor(state, disk) } else { None };
         // Without a VM, deleting the lowest snapshot would rewrite the whole disk. That waits until the VM runs.

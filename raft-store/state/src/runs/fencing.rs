@@ -3,7 +3,7 @@
 
 use super::runs_at;
 use crate::leases;
-use crate::leases::Outlook;
+use crate::leases::Forecast;
 use crate::state::State;
 use crate::tables::leases::Lease;
 use crate::tables::locks::Owner;
@@ -57,14 +57,14 @@ pub fn lost_sides(state: &State) -> impl Iterator<Item = (&Run, &RunSide)> {
 pub fn lost_hint(state: &State, run: &Run) -> Option<String> {
     let lost = |side: &RunSide| state.workers.get(&side.worker).filter(|worker| !worker.is_live());
     let (side, worker) = run.sides.iter().find_map(|side| Some((side, lost(side)?)))?;
-    let forecasts = covering_leases(state, run, side).into_iter().flatten().map(|lease| leases::outlook(state, lease));
+    let forecasts = covering_leases(state, run, side).into_iter().flatten().map(|lease| leases::forecast(state, lease));
     // Every lease must end, so the least hopeful one decides.
     let slowest = forecasts.max_by_key(|forecast| match forecast {
-        Outlook::Due(at_ms) => (0, *at_ms),
-        Outlook::Unknown => (1, 0),
-        Outlook::Renews => (2, 0),
-        Outlook::NoObserver => (3, 0),
-        Outlook::NoWatchdog => (4, 0),
+        Forecast::Due(at_ms) => (0, *at_ms),
+        Forecast::Unknown => (1, 0),
+        Forecast::Renews => (2, 0),
+        Forecast::NoObserver => (3, 0),
+        Forecast::NoWatchdog => (4, 0),
     });
     let forecast = slowest.map_or_else(
         || "no automatic fencing, because sanlock leases do not cover the VM's disks".to_owned(),

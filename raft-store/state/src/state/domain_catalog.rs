@@ -90,7 +90,7 @@ impl State {
                 return (contents, Some(disk.id));
             }
             let mut placement = placement.clone();
-            placement.cluster = self.maker_of(&placement).or(Some(self.cluster_id()));
+            placement.cluster = self.creator_of(&placement).or(Some(self.cluster_id()));
             contents.placements.push(placement);
             // The details of an illegal volume use this cluster's clock, so they are not exported.
             contents.volumes.extend(volumes.into_iter().map(|volume| Volume { illegal_mark: None, ..volume.clone() }));

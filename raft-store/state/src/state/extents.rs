@@ -8,8 +8,8 @@ use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Grant;
 use crate::tables::extents::Reserve;
 use crate::tables::extents::Reuse;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::NO_SLOT;
-use sdm_proto::block::Run;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -22,7 +22,7 @@ pub(crate) fn put_allocation(state: &mut State, row: DomainAllocation) {
         for run in &row.allocation.runs {
             pools.extents.take(*run);
         }
-        pools.volume_slots.take(Run::one(row.allocation.slot));
+        pools.volume_slots.take(ExtentRange::one(row.allocation.slot));
     }
     state.allocations.put(row.allocation.id, row);
 }
@@ -34,7 +34,7 @@ pub(crate) fn remove_allocation(state: &mut State, id: Token) {
             pools.extents.give(*run);
         }
         if row.allocation.slot != NO_SLOT {
-            pools.volume_slots.give(Run::one(row.allocation.slot));
+            pools.volume_slots.give(ExtentRange::one(row.allocation.slot));
         }
     }
     state.allocations.remove(&id);
@@ -69,7 +69,7 @@ fn index_map(state: &mut State, map: &ExtentMap, is_present: bool) {
     let maps = if map.reuse == Reuse::Retired { &mut index.retired } else { &mut index.maps };
     maps.set(map.domain, map.placement, is_present);
     let Some(pools) = index.pools.get_mut(&map.domain) else { return };
-    match map.slot.map(Run::one) {
+    match map.slot.map(ExtentRange::one) {
         Some(slot) if is_present => pools.mark_slots.take(slot),
         Some(slot) => pools.mark_slots.give(slot),
         None => {}

@@ -22,7 +22,7 @@ impl State {
 
     /// Whether a garbage row exists for this attempt's files.
     pub(crate) fn has_garbage_of(&self, creator: Token) -> bool {
-        let mut own = self.index.garbage_by_maker.range((creator, Token::default())..);
+        let mut own = self.index.garbage_by_creator.range((creator, Token::default())..);
         own.next().is_some_and(|(of, _)| *of == creator)
     }
 }

@@ -42,16 +42,16 @@ impl State {
     }
 
     /// The earlier cluster that created a placement; `None` if this cluster did.
-    pub(crate) fn maker_of(&self, placement: &Placement) -> Option<ClusterId> {
+    pub(crate) fn creator_of(&self, placement: &Placement) -> Option<ClusterId> {
         if let Some(cluster) = placement.cluster {
             return (cluster != self.cluster_id()).then_some(cluster);
         }
-        let made_by = |cluster: &ClusterId| placement.token.placement(*cluster) == placement.id;
+        let creator = |cluster: &ClusterId| placement.token.placement(*cluster) == placement.id;
         let restored = self.meta.restored.as_ref()?;
-        if made_by(&self.cluster_id()) {
+        if creator(&self.cluster_id()) {
             return None;
         }
-        restored.ancestors.iter().copied().find(made_by)
+        restored.ancestors.iter().copied().find(creator)
     }
 
     /// Whether all volumes of the disk may be used.

@@ -10,7 +10,7 @@ use super::reservations::Reservation;
 use crate::tables::leases::Lease;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
-use sdm_proto::block::RunSet;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -128,7 +128,7 @@ pub enum Fence {
 pub struct Reserve {
     pub domain: DomainId,
     pub worker: WorkerId,
-    pub extents: RunSet,
+    pub extents: ExtentSet,
     /// The entry that last changed `extents`.
     pub revision: Token,
     /// The extents that it should have while the domain has enough. 0 if no volume grows.

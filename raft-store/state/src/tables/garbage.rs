@@ -65,7 +65,8 @@ pub struct Garbage {
     pub placement: Option<PlacementId>,
     /// The attempt that created the files. The temporary name derives from this token, and the published directory must
     /// carry it.
-    pub made_by: Token,
+    #[serde(rename = "made_by")]
+    pub creator: Token,
     /// The cluster that created the files; `None` for this cluster. Set by a restore from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
@@ -87,7 +88,8 @@ pub struct Garbage {
     pub held: Option<Hold>,
     /// The first assigned deletion, after which a restore is impossible.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub doomed: Option<DeletionStart>,
+    #[serde(rename = "doomed")]
+    pub deletion_start: Option<DeletionStart>,
     /// Set once a deleted domain's directory has been verified and emptied. An empty directory named after the deletion
     /// remains, so that a retry recognizes it; the next attempt removes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -148,7 +150,7 @@ impl Garbage {
         id: Token,
         kind: Kind,
         place: Place,
-        made_by: Token,
+        creator: Token,
         txn: TxnId,
         evidence: Text,
         now_ms: u64,
@@ -158,7 +160,7 @@ impl Garbage {
             kind,
             place,
             placement: None,
-            made_by,
+            creator,
             cluster: None,
             txn,
             evidence,
@@ -168,7 +170,7 @@ impl Garbage {
             work: Work::default(),
             trash: None,
             held: None,
-            doomed: None,
+            deletion_start: None,
             emptied: false,
             volumes: Vec::new(),
             has_foreign_records: false,
@@ -191,6 +193,6 @@ impl Garbage {
     /// Whether a deletion was assigned, now or before.
     #[must_use]
     pub fn is_deletion_assigned(&self) -> bool {
-        self.doomed.is_some() || self.work.attempts > 0
+        self.deletion_start.is_some() || self.work.attempts > 0
     }
 }

@@ -53,7 +53,7 @@ impl Garbage {
     /// Hashes the row without the progress of its deletion. Plans at level 7 include the row's text.
     #[must_use]
     pub fn content_hash(&self, with_text: bool) -> [u8; 32] {
-        let content = Self { work: Work::default(), doomed: None, emptied: false, ..self.clone() };
+        let content = Self { work: Work::default(), deletion_start: None, emptied: false, ..self.clone() };
         let mut hasher = blake3::Hasher::new_derive_key("sdm 2026 garbage row");
         // Encoding into memory cannot fail for these types; see `Table`.
         let encode = || rmp_serde::to_vec_named(&content).unwrap_or_default();

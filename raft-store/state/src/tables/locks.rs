@@ -101,7 +101,8 @@ pub struct LockSet {
     /// The purpose, for display.
     pub why: Text,
     /// When it was asked for, on the cluster's clock.
-    pub asked_ms: u64,
+    #[serde(rename = "asked_ms")]
+    pub requested_ms: u64,
     /// When the wait times out.
     pub deadline_ms: u64,
     /// Set once it is held.

@@ -53,7 +53,8 @@ pub struct Replica {
     /// When the last task ended, on the cluster's clock.
     pub ended_ms: u64,
     /// Why the next sync must not trust the anchors.
-    pub doubt: Option<Comparison>,
+    #[serde(rename = "doubt")]
+    pub must_compare: Option<Comparison>,
     /// The cluster's epoch at the newest point.
     pub epoch: u64,
     /// The points since both sides were last read whole, and when that was.
@@ -91,7 +92,7 @@ impl Replica {
 
     /// The disks that a sync copies.
     pub fn sources(&self) -> impl Iterator<Item = &ReplicaDisk> {
-        self.disks.iter().filter(|disk| disk.standing == Standing::Source)
+        self.disks.iter().filter(|disk| disk.source_status == SourceStatus::Source)
     }
 
     /// `None` without a task.
@@ -135,7 +136,8 @@ pub struct ReplicaDisk {
     /// The one among them that the running sync copies.
     pub pending: Option<VolumeId>,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub standing: Standing,
+    #[serde(rename = "standing")]
+    pub source_status: SourceStatus,
     /// The earlier sources of this name, which the VM's definitions at older points have.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_sources: Vec<DiskId>,
@@ -169,7 +171,7 @@ pub enum LeafPlace {
 
 /// Whether syncs copy a disk. Each sync decides that when it starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum SourceStatus {
     #[default]
     Source,
     /// The source is not in the catalog. Its last point does not expire.

@@ -10,7 +10,7 @@ use crate::world::block::wanted;
 use crate::world::name;
 use crate::world::worker_id;
 use proptest::prelude::*;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::guests::MapMode;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::order::Order;
@@ -51,7 +51,7 @@ fn extension_counts_once_and_only_in_order_from_its_host() {
     gap.extensions.remove(0);
     scene.send("w1", gap);
     let mut foreign = report.clone();
-    foreign.extensions[0].run = Run::one(1);
+    foreign.extensions[0].run = ExtentRange::one(1);
     scene.send("w1", foreign);
     assert_eq!(scene.lengths(0), [1]);
 
@@ -73,7 +73,7 @@ fn late_report_counts_neither_under_a_closed_grant_nor_in_the_next_run() {
     assert_eq!(scene.lengths(0), [1]);
     scene.settle();
     assert_eq!((scene.lengths(0), scene.free()), (vec![3], 59));
-    assert!(scene.site.world.state.reserves.is_empty() && scene.told("w1").is_none());
+    assert!(scene.site.world.state.reserves.is_empty() && scene.assigned("w1").is_none());
     scene.site.start("w1", 0, &[0], BeginKind::Start);
     scene.send("w1", late);
     assert_eq!(scene.lengths(0), [3]);
@@ -83,7 +83,7 @@ fn late_report_counts_neither_under_a_closed_grant_nor_in_the_next_run() {
 fn disk_is_unusable_until_a_seal_succeeds() {
     let mut scene = extended();
     scene.site.end("w1", 0, false);
-    let outside = Report::Sealed(SealedVolume { added: vec![Run::one(1)], bytes: Some(EXTENT) });
+    let outside = Report::Sealed(SealedVolume { added: vec![ExtentRange::one(1)], bytes: Some(EXTENT) });
     for report in [failure(Reason::IoFailed), Report::Done { volumes: Vec::new(), bytes: 0 }, outside] {
         let (seal, _) = scene.seal_of("w1").expect("a seal");
         scene.site.world.report(scene.site.world.session_of("w1"), seal.token, report);
@@ -182,7 +182,7 @@ fn migration_target_extends_only_after_the_seal_of_the_source() {
     assert_locked(&mut scene, "w3", BeginKind::Incoming);
     scene.settle();
     assert_eq!((scene.lengths(0), scene.extend("w2", 0, 1)), (vec![5], 1));
-    assert!(scene.told("w1").is_none());
+    assert!(scene.assigned("w1").is_none());
 }
 
 #[test]

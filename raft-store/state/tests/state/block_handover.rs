@@ -10,10 +10,10 @@ use crate::world::name;
 use crate::world::request;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RecordedPlacement;
-use sdm_proto::block::Run;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -71,12 +71,12 @@ fn recorded_maps(state: &State, domain: DomainId) -> Vec<RecordedPlacement> {
 }
 
 /// A page with a raw disk of oVirt. Its number is also its slot.
-pub fn ovirt_disk(number: u32, run: Run) -> ImagePage {
+pub fn ovirt_disk(number: u32, run: ExtentRange) -> ImagePage {
     let ids = [0x100, 0x200].map(|base| Uuid::from_u128(base + u128::from(number)));
     ovirt_disk_with(ids, number, run)
 }
 
-fn ovirt_disk_with([owner, id]: [Uuid; 2], slot: u32, run: Run) -> ImagePage {
+fn ovirt_disk_with([owner, id]: [Uuid; 2], slot: u32, run: ExtentRange) -> ImagePage {
     let bytes = u64::from(run.count) * EXTENT;
     let volume = OvirtVolume {
         id,
@@ -100,7 +100,7 @@ fn ovirt_disk_with([owner, id]: [Uuid; 2], slot: u32, run: Run) -> ImagePage {
 }
 
 /// A page with a logical volume that is no disk.
-fn unfinished_volume(number: u32, run: Run) -> ImagePage {
+fn unfinished_volume(number: u32, run: ExtentRange) -> ImagePage {
     let mut page = ovirt_disk(number, run);
     (page.images[0].chain, page.images[0].problem) = (Vec::new(), Some("unfinished".to_owned()));
     (page.maps[0].map.slot, page.maps[0].is_published) = (None, false);
@@ -237,9 +237,10 @@ fn disks_return_with_their_extents_and_are_hidden_until_the_last_page() {
 fn volumes_that_are_no_disk_become_held_garbage_once() {
     let mut group = Group::new();
     let txn = group.begin_attach();
-    let mut invalid = ovirt_disk(6, Run::one(12));
+    let mut invalid = ovirt_disk(6, ExtentRange::one(12));
     invalid.images[0].chain[0].virtual_size = 0;
-    let (disk, unfinished) = (ovirt_disk(4, Run { first: 8, count: 2 }), unfinished_volume(5, Run::one(10)));
+    let (disk, unfinished) =
+        (ovirt_disk(4, ExtentRange { first: 8, count: 2 }), unfinished_volume(5, ExtentRange::one(10)));
     for page in [disk.clone(), unfinished.clone(), invalid, disk, unfinished] {
         group.report(txn, page);
     }
@@ -266,7 +267,7 @@ fn volumes_that_are_no_disk_become_held_garbage_once() {
 fn page_that_names_taken_extents_gives_none_a_second_owner() {
     let mut group = Group::new();
     let txn = group.begin_attach();
-    group.report(txn, unfinished_volume(0, Run { first: 0, count: 2 * EXTENTS }));
+    group.report(txn, unfinished_volume(0, ExtentRange { first: 0, count: 2 * EXTENTS }));
     group.finish(txn);
     assert_eq!((recorded_maps(&group.world.state, group.domain), group.used()), (group.maps.clone(), EXTENTS.into()));
 }
@@ -279,11 +280,11 @@ fn maps_of_a_page_with_taken_ids_arrive_only_with_the_new_ids() {
     let known = group.world.state.disk_named(&name("c")).unwrap().clone();
     let (ids, maps) = ([known.placement.uuid(), known.volumes[0].uuid()], recorded_maps(&group.world.state, other));
     let txn = group.begin_attach();
-    group.report(txn, ovirt_disk_with(ids, 4, Run::one(8)));
+    group.report(txn, ovirt_disk_with(ids, 4, ExtentRange::one(8)));
     let Order::AdoptImages(order) = order_of(&group.world, txn) else { panic!("no page") };
     assert!(ids.iter().all(|id| order.replaced_ids.contains(id)) && group.used() == 4);
 
-    group.report(txn, ovirt_disk_with(ids.map(|id| replacement_id(group.domain, id)), 4, Run::one(8)));
+    group.report(txn, ovirt_disk_with(ids.map(|id| replacement_id(group.domain, id)), 4, ExtentRange::one(8)));
     group.finish(txn);
     let state = &group.world.state;
     assert!(state.garbage.is_empty() && state.disk_named(&name("ovirt4")).is_some());
@@ -294,10 +295,10 @@ fn maps_of_a_page_with_taken_ids_arrive_only_with_the_new_ids() {
 fn aborted_attach_restores_the_group_and_leaves_no_row() {
     let mut group = Group::new();
     let txn = group.begin_attach();
-    group.report(txn, unfinished_volume(5, Run::one(10)));
+    group.report(txn, unfinished_volume(5, ExtentRange::one(10)));
     group.world.apply(Command::Abort { txn, reason: String::new() });
     assert!(matches!(order_of(&group.world, txn), Order::AdoptImages(_)), "that attempt may still write");
-    group.report(txn, ovirt_disk(4, Run::one(8)));
+    group.report(txn, ovirt_disk(4, ExtentRange::one(8)));
     assert!(matches!(order_of(&group.world, txn), Order::RestoreGroup(_)));
     group.world.end_attempt(txn, Some(failure(Reason::IoFailed)));
     group.world.pass(5_000);

@@ -10,8 +10,8 @@ use crate::world::World;
 use crate::world::block::EXTENT;
 use crate::world::name;
 use crate::world::worker_id;
-use sdm_proto::block::Run;
-use sdm_proto::block::RunSet;
+use sdm_proto::block::ExtentRange;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::guests::Extension;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
@@ -55,7 +55,7 @@ pub struct BlockScene {
     pub site: Site,
     pub array: Array,
     /// All extensions that each host has made since it booted.
-    ledgers: BTreeMap<String, Vec<Extension>>,
+    reserve_usages: BTreeMap<String, Vec<Extension>>,
     /// The owner records of the volumes that were extended and are not sealed yet.
     records: BTreeMap<Token, Vec<u32>>,
 }
@@ -69,7 +69,8 @@ impl BlockScene {
         world.reach(session, san, 0);
         let disks = ["disk0", "disk1", "disk2"].map(|disk| add_thin_disk(&mut world, disk, san));
         let site = Site { world, domains: [san, file], disks };
-        let mut scene = Self { site, array: Array::default(), ledgers: BTreeMap::new(), records: BTreeMap::new() };
+        let mut scene =
+            Self { site, array: Array::default(), reserve_usages: BTreeMap::new(), records: BTreeMap::new() };
         for host in HOSTS {
             scene.site.connect(host, "boot");
         }
@@ -78,21 +79,21 @@ impl BlockScene {
     }
 
     pub fn reboot(&mut self, host: &str) {
-        self.ledgers.remove(host);
+        self.reserve_usages.remove(host);
         self.site.connect(host, &format!("boot {}", self.site.world.index));
     }
 
-    pub fn told(&self, host: &str) -> Option<HostVolumes> {
+    pub fn assigned(&self, host: &str) -> Option<HostVolumes> {
         block_guests::host_volumes(&self.site.world.state, worker_id(host)).pop()
     }
 
     pub fn volumes(&self, host: &str, disk: usize) -> Vec<HostVolume> {
-        let volumes = self.told(host).into_iter().flat_map(|told| told.volumes);
+        let volumes = self.assigned(host).into_iter().flat_map(|assigned| assigned.volumes);
         volumes.filter(|volume| volume.disks.contains(&self.site.disks[disk].uuid())).collect()
     }
 
     pub fn reserve(&self, host: &str) -> u32 {
-        self.told(host).map_or(0, |told| told.reserve.count())
+        self.assigned(host).map_or(0, |assigned| assigned.reserve.count())
     }
 
     pub fn free(&self) -> u64 {
@@ -106,10 +107,10 @@ impl BlockScene {
         disk.volumes.iter().map(|id| block::allocation_of(state, disk.placement, *id).unwrap().extent_count()).collect()
     }
 
-    fn unused(&self, told: &HostVolumes) -> RunSet {
-        let mut unused = told.reserve.clone();
+    fn unused(&self, assigned: &HostVolumes) -> ExtentSet {
+        let mut unused = assigned.reserve.clone();
         for extent in self.records.values().flatten() {
-            unused.remove(Run::one(*extent));
+            unused.remove(ExtentRange::one(*extent));
         }
         unused
     }
@@ -119,12 +120,12 @@ impl BlockScene {
         let mut added = 0;
         for volume in (0..count).flat_map(|_| self.volumes(host, disk)).collect::<Vec<_>>() {
             let MapMode::Thin { grant, .. } = volume.mode else { continue };
-            let Some(run) = self.unused(&self.told(host).unwrap()).take(1, None) else { break };
+            let Some(run) = self.unused(&self.assigned(host).unwrap()).take(1, None) else { break };
             let allocation = volume.allocation.id;
             let records = self.records.entry(allocation).or_insert_with(|| volume.allocation.extents().collect());
             let position = records.len().try_into().unwrap();
             records.push(run.first);
-            self.ledgers.entry(host.into()).or_default().push(Extension { grant, allocation, position, run });
+            self.reserve_usages.entry(host.into()).or_default().push(Extension { grant, allocation, position, run });
             added += 1;
         }
         added
@@ -132,17 +133,17 @@ impl BlockScene {
 
     /// It repeats all of the host's extensions, and returns the surplus.
     pub fn next_report(&self, host: &str) -> ReserveReport {
-        let (mut returned, mut revision) = (RunSet::default(), Token::default());
-        if let Some(told) = self.told(host) {
-            let mut unused = self.unused(&told);
-            for _ in 0..told.surplus {
+        let (mut returned, mut revision) = (ExtentSet::default(), Token::default());
+        if let Some(assigned) = self.assigned(host) {
+            let mut unused = self.unused(&assigned);
+            for _ in 0..assigned.surplus {
                 if let Some(run) = unused.take(1, None) {
                     returned.insert(run);
                 }
             }
-            revision = told.revision;
+            revision = assigned.revision;
         }
-        let extensions = self.ledgers.get(host).cloned().unwrap_or_default();
+        let extensions = self.reserve_usages.get(host).cloned().unwrap_or_default();
         ReserveReport { domain: self.site.domains[0], extensions, returned, revision }
     }
 
@@ -168,7 +169,8 @@ impl BlockScene {
         let spare = usize::from(extended.is_some() && !order.is_in_use);
         let mut kept = extended.unwrap_or_else(|| order.allocation.extents().collect());
         kept.truncate(kept.len() - spare);
-        let added: Vec<Run> = kept.iter().copied().skip(order.allocation.extents().count()).map(Run::one).collect();
+        let added: Vec<ExtentRange> =
+            kept.iter().copied().skip(order.allocation.extents().count()).map(ExtentRange::one).collect();
         assert!(added.iter().all(|run| order.reserve.contains(*run)), "{order:?} lacks {added:?}");
         let bytes = (!order.is_in_use).then_some(kept.len() as u64 * EXTENT);
         let world = &mut self.site.world;
@@ -258,7 +260,7 @@ impl BlockScene {
                 state.grants.values().find_map(|grant| grant.growth().filter(|growth| growth.allocation == *id));
             let reserve = state.reserves.get(&(self.site.domains[0], grant.expect("a growth").host)).unwrap();
             assert!(
-                unreported.iter().all(|extent| reserve.extents.contains(Run::one(*extent))),
+                unreported.iter().all(|extent| reserve.extents.contains(ExtentRange::one(*extent))),
                 "{id}: {unreported:?}"
             );
         }

@@ -144,8 +144,8 @@ fn built_stage_becomes_garbage_when_next_stage_is_refused() {
     world.report(s1, second.token, Report::Refused(full));
     assert!(matches!(world.phase(id), Phase::Aborted(_)));
     assert_eq!(row(&world, "a"), before);
-    let made_by: Vec<Token> = world.state.garbage.values().map(|garbage| garbage.made_by).collect();
-    assert!(made_by.contains(&built.token) && made_by.contains(&second.token), "{made_by:?}");
+    let creator: Vec<Token> = world.state.garbage.values().map(|garbage| garbage.creator).collect();
+    assert!(creator.contains(&built.token) && creator.contains(&second.token), "{creator:?}");
     assert!(world.state.locks.is_empty());
 }
 

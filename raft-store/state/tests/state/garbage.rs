@@ -372,7 +372,7 @@ fn only_unowned_directories_become_garbage() {
     let audit = kept.done(GarbageOrder::AdoptOrphans { domain: kept.domain, orphans: twice });
     assert_eq!(kept.world.state.txns.get(&audit).map(|txn| txn.orphans_adopted()), Some(1));
     let row = kept.only();
-    assert_eq!((row.kind, row.made_by), (Kind::Orphan, lost));
+    assert_eq!((row.kind, row.creator), (Kind::Orphan, lost));
     assert_eq!(row.placement, None, "a dot name is no evidence against a published directory");
     assert_eq!(kept.collect(), [row.id]);
 }

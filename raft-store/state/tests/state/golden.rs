@@ -12,7 +12,7 @@ use crate::world::block::lun;
 use crate::world::block::maps;
 use crate::world::block::wanted;
 use crate::world::catalog_in;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::human::hex;
 use sdm_proto::ids::DomainId;
 use sdm_proto::order::DetachDomain;
@@ -228,7 +228,7 @@ fn adopted_and_fenced(world: &mut World, session: SessionRef) {
     let domain = DomainId::derive("oVirt volume group", &[]);
     let attach = world.begin(attach_luns(domain, "adopted", layout, DomainContents::default()));
     world.step_of(attach);
-    world.end_attempt(attach, Some(Report::Images(Box::new(ovirt_disk(1, Run::one(2))))));
+    world.end_attempt(attach, Some(Report::Images(Box::new(ovirt_disk(1, ExtentRange::one(2))))));
     world.reach(session, domain, 0);
     let [revoked, failing] = ["revoked", "failing"].map(|worker| world.open_worker(worker, "p1"));
     world.reach(revoked, domain, 0);
@@ -300,8 +300,8 @@ fn sanlock(world: &mut World, session: SessionRef, domain: DomainId) {
     let disk = world.add_disk("w1", session, "leased", domain);
     world.with_sanlock(domain, &["w1"]);
     world.fail_to_join("w1", domain);
-    let doomed = world.open_worker("doomed", "p1");
-    world.reach(doomed, domain, 1 << 40);
+    let deletion_start = world.open_worker("doomed", "p1");
+    world.reach(deletion_start, domain, 1 << 40);
     world.join("doomed", domain, 3, true);
     let resize = world.begin(Spec::ResizeDisk { disk, size: 2 << 20 });
     world.join("w1", domain, 2, true);

@@ -16,7 +16,7 @@ use crate::run_scene::vm;
 use crate::world::World;
 use crate::world::name;
 use crate::world::worker_id;
-use sdm_proto::block::RunSet;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::guests::Extension;
 use sdm_proto::guests::ReserveReport;
 use sdm_proto::guests::SealedVolume;
@@ -113,12 +113,13 @@ pub fn thin_guest(world: &mut World, session: SessionRef) {
         disks,
     });
     let Reply::Run(token) = request(world, begin.clone()) else { panic!("no run") };
-    let mut told = host_volumes(&world.state, worker_id("w1")).remove(0);
-    let [run, unreported, spare] = [(); 3].map(|()| told.reserve.take(1, None).expect("a reserve"));
-    let extension = Extension { grant: told.growths[0], allocation: told.volumes[0].allocation.id, position: 1, run };
-    let mut returned = RunSet::default();
+    let mut assigned = host_volumes(&world.state, worker_id("w1")).remove(0);
+    let [run, unreported, spare] = [(); 3].map(|()| assigned.reserve.take(1, None).expect("a reserve"));
+    let extension =
+        Extension { grant: assigned.growths[0], allocation: assigned.volumes[0].allocation.id, position: 1, run };
+    let mut returned = ExtentSet::default();
     returned.insert(spare);
-    let report = ReserveReport { domain, extensions: vec![extension], returned, revision: told.revision };
+    let report = ReserveReport { domain, extensions: vec![extension], returned, revision: assigned.revision };
     request(world, RunRequest::ReportReserve(report));
     request(world, RunRequest::End(EndRun { token, locks_free: true, saved: false }));
     let seal = world.assignments("w1").into_iter().find(|at| matches!(at.order, Order::SealVolume(_))).expect("a seal");

@@ -21,7 +21,7 @@ use sdm_state::command::BreakLock;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::leases;
-use sdm_state::leases::Outlook;
+use sdm_state::leases::Forecast;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::events::Kind;
@@ -96,8 +96,8 @@ impl Site {
         self.world.state.txns.get(&txn).unwrap().phase_name()
     }
 
-    fn outlook(&self, txn: TxnId) -> Option<Outlook> {
-        leases::outlook_of(&self.world.state, self.world.state.txns.get(&txn).unwrap())
+    fn forecast(&self, txn: TxnId) -> Option<Forecast> {
+        leases::forecast_of(&self.world.state, self.world.state.txns.get(&txn).unwrap())
     }
 
     fn attempt(&self, worker: &str, txn: TxnId) -> Option<Assignment> {
@@ -283,7 +283,7 @@ fn a_late_report_is_ignored() {
     site.see(1, HostState::Live);
     site.world.lose("w1");
     site.world.apply(Command::ReportLockspaces { session: site.world.session_of("w2"), reports: late });
-    assert_eq!((site.phase(resize), site.outlook(resize)), ("fencing", Some(Outlook::Renews)));
+    assert_eq!((site.phase(resize), site.forecast(resize)), ("fencing", Some(Forecast::Renews)));
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn a_dead_host_keeps_its_attachments_and_its_work_in_other_domains() {
     let attachments: Vec<_> = site.world.state.attachments.values().cloned().collect();
     site.see(1, HostState::Dead);
     assert_eq!((site.phase(resize), site.phase(elsewhere)), ("running", "fencing"));
-    assert_eq!(site.outlook(elsewhere), Some(Outlook::NoObserver));
+    assert_eq!(site.forecast(elsewhere), Some(Forecast::NoObserver));
     assert!(site.world.state.attachments.values().eq(&attachments) && attachments.len() == 1);
 }
 
@@ -315,7 +315,7 @@ fn a_host_without_a_watchdog_is_not_fenced() {
     site.add("w2");
     site.world.lose("w1");
     site.see(2, HostState::Dead);
-    assert_eq!((site.phase(resize), site.outlook(resize)), ("fencing", Some(Outlook::NoWatchdog)));
+    assert_eq!((site.phase(resize), site.forecast(resize)), ("fencing", Some(Forecast::NoWatchdog)));
 }
 
 #[test]
@@ -333,7 +333,7 @@ fn work_that_began_without_a_lease_is_never_fenced_through_one() {
         site.add("w2");
         site.world.lose("w1");
         site.see(1, HostState::Dead);
-        assert_eq!((site.phase(resize), site.outlook(resize)), ("fencing", None));
+        assert_eq!((site.phase(resize), site.forecast(resize)), ("fencing", None));
     }
 }
 

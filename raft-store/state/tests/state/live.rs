@@ -24,7 +24,7 @@ use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::RestoreAs;
 use sdm_state::command::BreakLock;
-use sdm_state::job_control::Pace;
+use sdm_state::job_control::SpeedLimit;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::catalog::Format;
@@ -210,9 +210,9 @@ fn a_move_is_one_job_that_reserves_space_and_obeys_limits() {
     let mirror = scene.world.state.jobs.get(&copy.id).unwrap();
     assert_eq!((mirror.total_bytes, mirror.reserved_bytes), (copy.total_bytes, 4096));
     assert_eq!((scene.order(txn).action, scene.links().len()), (LiveAction::Mirror, 2));
-    assert_eq!(scene.assignment(txn).pace.bytes_per_second, 5 << 20);
+    assert_eq!(scene.assignment(txn).speed_limit.bytes_per_second, 5 << 20);
     scene.world.begin(Spec::Throttle(ThrottleChange::PauseJob { txn }));
-    assert_eq!(scene.assignment(txn).pace, Pace::Paused.into());
+    assert_eq!(scene.assignment(txn).speed_limit, SpeedLimit::Paused.into());
     scene.world.begin(Spec::Throttle(ThrottleChange::ResumeJob { txn }));
     for _ in 0..10 {
         scene.report(txn, failure(Reason::LibvirtUnavailable));
@@ -249,8 +249,8 @@ fn an_abort_cancels_a_paused_mirror_even_if_it_has_just_become_ready() {
         }
         let (assignment, order) = (scene.assignment(txn), scene.order(txn));
         assert_eq!(
-            (order.action, order.cancel, assignment.stop, assignment.pace),
-            (LiveAction::Mirror, true, false, Pace::Full.into())
+            (order.action, order.cancel, assignment.stop, assignment.speed_limit),
+            (LiveAction::Mirror, true, false, SpeedLimit::Full.into())
         );
         assert_eq!(scene.is_held(target), None);
         scene.answer(txn, Unchanged(refusal(Reason::Aborted)));

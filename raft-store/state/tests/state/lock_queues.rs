@@ -20,7 +20,7 @@ fn lock(id: u64, resources: &[(&str, Mode)], held: bool) -> LockSet {
         owner: Owner::Session(id),
         resources: resources.iter().map(|(name, mode)| (Resource::User((*name).to_owned()), *mode)).collect(),
         why: Default::default(),
-        asked_ms: 0,
+        requested_ms: 0,
         deadline_ms: 0,
         granted: held.then(|| Granted { token: Token::default(), at_ms: 0 }),
         txn: None,
@@ -53,11 +53,11 @@ fn unblocked_waiters(queues: &LockQueues, released: &[LockSet]) -> BTreeSet<u64>
 struct Scan(BTreeMap<u64, LockSet>);
 
 impl Scan {
-    fn blockers(&self, asked: &LockSet, most: usize) -> Vec<u64> {
+    fn blockers(&self, requested: &LockSet, most: usize) -> Vec<u64> {
         let mut found = Vec::new();
-        for (resource, mode) in &asked.resources {
-            for other in self.0.values().filter(|other| other.id != asked.id) {
-                let before = other.granted.is_some() || other.id < asked.id;
+        for (resource, mode) in &requested.resources {
+            for other in self.0.values().filter(|other| other.id != requested.id) {
+                let before = other.granted.is_some() || other.id < requested.id;
                 let conflicts = other.resources.get(resource).is_some_and(|have| !have.agrees_with(*mode));
                 if before && conflicts && !found.contains(&other.id) {
                     found.push(other.id);
@@ -86,11 +86,11 @@ proptest! {
 
     #[test]
     fn queues_match_full_table_scan(
-        asked in prop::collection::vec(resources(), 1..24),
+        requested in prop::collection::vec(resources(), 1..24),
         released in prop::collection::vec(prop::collection::vec(any::<prop::sample::Index>(), 1..4), 0..40),
     ) {
         let (mut queues, mut scan) = (LockQueues::default(), Scan::default());
-        for (at, resources) in asked.iter().enumerate() {
+        for (at, resources) in requested.iter().enumerate() {
             let mut new = lock(at as u64 + 1, resources, false);
             prop_assert_eq!(queues.blockers(&new, 8), scan.blockers(&new, 8));
             prop_assert_eq!(queues.blockers(&new, 2), scan.blockers(&new, 2));

@@ -91,14 +91,15 @@ impl World {
         self.state.locks.get(&lock).is_some_and(|lock| lock.granted.is_some())
     }
 
-    /// Counts the granted requests, which must be a prefix of `asked`.
+    /// Counts the granted requests, which must be a prefix of `requested`.
     #[track_caller]
-    fn granted(&self, asked: &[(SessionRef, u64)]) -> usize {
-        let granted = asked.iter().filter(|asked| self.holds(**asked)).count();
-        assert!(asked[..granted].iter().all(|asked| self.holds(*asked)), "they go on in their order");
-        let token =
-            |asked: &(SessionRef, u64)| self.state.locks.get(&asked.1).and_then(|lock| Some(lock.granted?.token));
-        let tokens: Vec<_> = asked[..granted].iter().map(token).collect();
+    fn granted(&self, requested: &[(SessionRef, u64)]) -> usize {
+        let granted = requested.iter().filter(|requested| self.holds(**requested)).count();
+        assert!(requested[..granted].iter().all(|requested| self.holds(*requested)), "they go on in their order");
+        let token = |requested: &(SessionRef, u64)| {
+            self.state.locks.get(&requested.1).and_then(|lock| Some(lock.granted?.token))
+        };
+        let tokens: Vec<_> = requested[..granted].iter().map(token).collect();
         assert!(tokens.is_sorted());
         granted
     }

@@ -363,8 +363,8 @@ fn transaction_lock_is_broken_only_without_possible_writer() {
     let running = scene.world.begin(Spec::MoveDisk { disk: scene.disk, to: scene.to });
     let waiting = scene.world.begin(Spec::DeleteDisk { disk: scene.disk });
     let lock_of = |scene: &Scene, id: TxnId| scene.world.state.txns.get(&id).unwrap().lock.unwrap();
-    let (held, asked) = (lock_of(&scene, running), lock_of(&scene, waiting));
-    let order = scene.broken(asked);
+    let (held, requested) = (lock_of(&scene, running), lock_of(&scene, waiting));
+    let order = scene.broken(requested);
     assert_eq!(scene.world.refused(order).reason, "LOCK_NOT_HELD");
     let order = scene.broken(held);
     let refusal = scene.world.refused(order.clone());

@@ -29,7 +29,7 @@ mod exports;
 mod fencing;
 mod fill;
 mod foreign_chains;
-mod free_runs;
+mod free_ranges;
 mod garbage;
 mod golden;
 mod golden_vms;

@@ -7,6 +7,7 @@ use sdm_proto::batches::batches;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::LayoutResult;
 use sdm_proto::block::Lun;
 use sdm_proto::block::MappedVolume;
@@ -14,7 +15,6 @@ use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RecordPage;
 use sdm_proto::block::RecordedPlacement;
-use sdm_proto::block::Run;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -146,7 +146,7 @@ impl Fixture {
         let state = &self.world.state;
         let cluster = state.cluster_id();
         let published = state.placements.values().map(|row| (row.token, true));
-        let garbage = state.garbage.values().map(|row| (row.made_by, true));
+        let garbage = state.garbage.values().map(|row| (row.creator, true));
         let running = state.attempts_of(world::worker_id("w1")).map(|(token, _)| (token, false));
         let found = |(token, is_published): (Token, bool)| {
             let map = block::placement_map(state, token.placement(cluster))?;
@@ -234,7 +234,7 @@ impl Fixture {
 fn stray(cluster: ClusterId, ordinal: u32, slot: u32, runs: &[(u32, u32)]) -> RecordedPlacement {
     let token = Token { epoch: 1, index: 1, ordinal };
     let volume = VolumeId::derive("stray", &[&ordinal.to_be_bytes()]).uuid();
-    let runs = runs.iter().map(|&(first, count)| Run { first, count }).collect();
+    let runs = runs.iter().map(|&(first, count)| ExtentRange { first, count }).collect();
     let volumes = vec![MappedVolume { allocation: Allocation { id: token, volume, slot, runs }, users: 1 }];
     let map = PlacementMap { placement: token.placement(cluster).uuid(), slot: None, volumes };
     RecordedPlacement { map, token, cluster: cluster.uuid(), is_published: false, broken: Vec::new() }
@@ -382,7 +382,7 @@ fn mark_of_a_half_deleted_placement_claims_no_slot() {
 #[test]
 fn extent_with_a_damaged_record_is_held_and_its_disk_is_damaged() {
     let mut fixture = Fixture::new();
-    let mut page = RecordPage { damaged: vec![Run::one(1)], ..fixture.scan() };
+    let mut page = RecordPage { damaged: vec![ExtentRange::one(1)], ..fixture.scan() };
     first_allocation(&mut page).truncate(1);
     let differences = fixture.restore_with(&page);
     assert_eq!(differences.damaged.values().collect::<Vec<_>>(), ["it uses 2 extents, but has owner records for 1"]);
@@ -438,9 +438,12 @@ fn comparison_names_what_is_wrong_with_a_volume() {
     };
     assert_eq!(damage(&|_| {}), "");
     assert_eq!(damage(&|page| page.placements.clear()), "its owner records are missing");
-    assert_eq!(damage(&|page| page.damaged.push(Run::one(1))), "the owner record of extent 1 is damaged");
+    assert_eq!(damage(&|page| page.damaged.push(ExtentRange::one(1))), "the owner record of extent 1 is damaged");
     assert!(damage(&|page| first_allocation(page).truncate(1)).starts_with("it uses 2 extents"));
-    assert!(damage(&|page| first_allocation(page).runs = vec![Run::one(1), Run::one(0)]).contains("other extents"));
+    assert!(
+        damage(&|page| first_allocation(page).runs = vec![ExtentRange::one(1), ExtentRange::one(0)])
+            .contains("other extents")
+    );
     assert!(damage(&|page| first_allocation(page).slot = 4).contains("metadata slot 4"));
     let broken = |page: &mut RecordPage| page.placements[0].broken = vec![first_allocation(page).id];
     assert!(damage(&broken).contains("lack a position"));
@@ -476,7 +479,7 @@ fn work_during_a_scan_is_no_difference() {
 #[test]
 fn records_on_free_extents_become_garbage_that_is_held_without_proof() {
     let mut fixture = Fixture::new();
-    let mut page = RecordPage { damaged: vec![Run::one(20)], ..fixture.scan() };
+    let mut page = RecordPage { damaged: vec![ExtentRange::one(20)], ..fixture.scan() };
     let own = fixture.world.state.cluster_id();
     let published = RecordedPlacement { is_published: true, ..stray(own, 3, 7, &[(14, 1)]) };
     page.placements.extend([stray(own, 1, 0, &[(10, 1)]), stray(other_cluster(), 2, 6, &[(12, 1)]), published]);

@@ -115,7 +115,7 @@ fn method(scene: &LiveScene) -> Method {
 /// The volumes from which each copy takes its changes.
 fn changed_volumes(copied: &[Changes]) -> Vec<Vec<VolumeId>> {
     let above = |changes: &Changes| {
-        changes.source.volumes[changes.beneath..].iter().map(|known| VolumeId::from_uuid(known.volume)).collect()
+        changes.source.volumes[changes.base_layers..].iter().map(|known| VolumeId::from_uuid(known.volume)).collect()
     };
     copied.iter().map(above).collect()
 }
@@ -163,7 +163,7 @@ fn a_gap_between_the_pivots_and_the_snapshot_makes_the_sync_compare() {
     let (txn, disks) = (begin_sync(&mut scene), scene.disks);
     scene.answer(txn, Ready);
     switch(&mut scene, txn, &disks, false);
-    assert!(finish(&mut scene).iter().all(|changes| changes.compares && changes.beneath == 0));
+    assert!(finish(&mut scene).iter().all(|changes| changes.compares && changes.base_layers == 0));
     assert_eq!(method(&scene), COMPARED);
     assert_clean(&scene);
 }
@@ -227,7 +227,7 @@ fn a_disk_that_was_switched_alone_keeps_its_new_chain_and_is_compared() {
     assert_eq!(scene.world.phase(txn).as_str(), "aborted");
     assert_eq!((links, disk(&scene, data.id).placement), (vec![scene.root().placement], data.placement));
     assert_ne!(scene.root().volumes.last(), root.volumes.last());
-    assert_eq!(finish(&mut scene)[0].beneath, 0);
+    assert_eq!(finish(&mut scene)[0].base_layers, 0);
     assert_eq!(method(&scene), COMPARED);
     assert_clean(&scene);
 }

@@ -129,7 +129,7 @@ fn a_sync_repairs_on_the_sound_files_and_holds_the_others() {
     assert_eq!(scene.world.refusal_of(promotion).reason, Reason::ReplicaDamaged);
 
     let copied = scene.sync_with(with_damage(file));
-    assert_eq!((copied[0].beneath, copied[0].compares), (0, true));
+    assert_eq!((copied[0].base_layers, copied[0].compares), (0, true));
     assert_eq!((scene.method(), scene.newest_sound()), (Method::Comparison(Comparison::Repair), Some(4)));
     assert_eq!((scene.file(0, 0), scene.snapshots(scene.target(0)).len()), (base, 2));
     let lacks: Vec<usize> = replica(&scene.world).points.iter().map(|point| point.missing.len()).collect();
@@ -143,7 +143,7 @@ fn a_damaged_base_is_replaced_by_a_full_copy() {
     let mut scene = Scene::with_points(2);
     let file = scene.record_damage(1, 0);
     let copied = scene.sync_with(with_damage(file));
-    assert_eq!((copied[1].beneath, copied[1].compares, scene.snapshots(scene.target(1)).len()), (0, false, 1));
+    assert_eq!((copied[1].base_layers, copied[1].compares, scene.snapshots(scene.target(1)).len()), (0, false, 1));
 }
 
 #[test]

@@ -167,7 +167,7 @@ impl Scene {
 
     /// Returns how many layers the copy of each disk has trusted, and whether it has compared.
     pub fn sync(&mut self) -> Vec<(usize, bool)> {
-        self.sync_with(|_, _| None).iter().map(|changes| (changes.beneath, changes.compares)).collect()
+        self.sync_with(|_, _| None).iter().map(|changes| (changes.base_layers, changes.compares)).collect()
     }
 
     pub fn method(&self) -> Method {

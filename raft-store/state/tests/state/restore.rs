@@ -215,7 +215,7 @@ fn old_clusters_placements_are_deleted_under_its_names() {
     let old = world.state.cluster_id();
     let disk = world.state.disk_named(&name("a")).expect("a").id;
     let domain = world.state.domain_named(&name("d1")).expect("d1").id;
-    let made_by = world.state.garbage.values().next().expect("garbage").made_by;
+    let creator = world.state.garbage.values().next().expect("garbage").creator;
     restore(&mut world, 1);
     adopt_all(&mut world);
     release(&mut world);
@@ -229,9 +229,9 @@ fn old_clusters_placements_are_deleted_under_its_names() {
     let dots: Vec<String> = world
         .assignments("w1")
         .into_iter()
-        .filter_map(|one| if let Order::DeletePlacement(order) = one.order { Some(order.dot_name) } else { None })
+        .filter_map(|one| if let Order::DeletePlacement(order) = one.order { Some(order.temporary_name) } else { None })
         .collect();
-    assert!(dots.len() == 2 && dots.contains(&made_by.dot_name(old)), "{dots:?}");
+    assert!(dots.len() == 2 && dots.contains(&creator.temporary_name(old)), "{dots:?}");
     assert!(dots.iter().all(|dot| dot.ends_with(&old.to_string()[..8])), "{dots:?}");
 }
 

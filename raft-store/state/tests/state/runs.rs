@@ -468,20 +468,20 @@ fn a_run_from_a_backup_gets_links_and_live_operations_only_after_it_is_registere
     let restore = RestoreAs { cluster_id, member: world::member("r"), member_id: index, index };
     site.world.state = site.world.state.clone().restored(restore);
     // The number of links, whether the host keeps other links, and whether it is to register the VM.
-    let told = |site: &Site| {
+    let assigned = |site: &Site| {
         let (state, host) = (&site.world.state, worker_id("w1"));
         (site.links("w1"), runs::keeps_links(state, host), runs::host_runs(state, host)[0].needs_registration)
     };
     site.world.apply(Command::Reconcile(Reconcile::Release { without: site.domains.to_vec() }));
-    assert_eq!(told(&site), (0, true, false), "the domain has not been read");
+    assert_eq!(assigned(&site), (0, true, false), "the domain has not been read");
     site.connect("w1", "boot");
-    assert_eq!(told(&site), (0, true, true));
+    assert_eq!(assigned(&site), (0, true, true));
     site.fails(snapshot(&site, 0, "one"), "RESTORED");
     let mut newer = site.definition(1, &[0], Found);
     newer.disks[0].chain[0].0 = Default::default();
     site.refused("w1", newer, "RESTORED");
     site.start("w1", 1, &[0, 1], Found);
-    assert_eq!(told(&site), (2, false, false));
+    assert_eq!(assigned(&site), (2, false, false));
     site.commit(snapshot(&site, 0, "one"));
 }
 

@@ -107,7 +107,7 @@ fn an_aborted_flatten_leaves_the_disk_as_it_was() {
     scene.world.apply(Command::Abort { txn: id, reason: "enough".into() });
     assert_eq!(scene.row("b"), clone);
     assert!(scene.world.state.locks.is_empty());
-    assert!(scene.world.state.garbage.values().any(|row| row.made_by == token));
+    assert!(scene.world.state.garbage.values().any(|row| row.creator == token));
     let full = Refusal::new(Class::Exhausted, Reason::NoSpace, "the file system is full").hint("free some");
     let id = scene.world.begin(Spec::FlattenDisk { disk: clone.id });
     let token = scene.world.assignments("w1")[0].token;

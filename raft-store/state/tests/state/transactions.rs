@@ -121,7 +121,7 @@ fn a_lost_worker_loses_its_attempt_and_its_late_report_is_refused() {
     world.reach(s2, domain, 1 << 30);
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     let [garbage] = &world.state.garbage.values().cloned().collect::<Vec<_>>()[..] else { panic!("one garbage") };
-    assert_eq!((garbage.kind, garbage.made_by), (Kind::ClosedAttempt, old.token));
+    assert_eq!((garbage.kind, garbage.creator), (Kind::ClosedAttempt, old.token));
     world.pass(2_000);
     let new = world.assignments("w2").remove(0);
     assert!(new.token > old.token);

@@ -16,7 +16,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begun {
     /// A transaction that no member has confirmed yet.
-    Asked(String),
+    Requested(String),
     /// A transaction that completes without this command.
     Transaction(String),
     /// A transaction that aborts unless a client sends or receives its data.
@@ -103,7 +103,7 @@ impl InFlight {
                 ("; the cluster continues".to_owned(), format!("check: sdm replica show {name}"), None)
             }
             Some(Begun::Collection) => ("; the deletion continues".to_owned(), "check: sdm gc list".to_owned(), None),
-            Some(Begun::Asked(id)) => {
+            Some(Begun::Requested(id)) => {
                 let hint = format!("check: sdm txn show {id}, or {}", repeat_hint(&id));
                 (format!("; it is unknown whether transaction {id} has started"), hint, Some(id))
             }
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn unconfirmed_request_is_not_reported_as_continuing() {
         let attachment = InFlight::default();
-        attachment.set(Begun::Asked("6b1e".into()));
+        attachment.set(Begun::Requested("6b1e".into()));
         let failure = attachment.interrupted();
         assert_eq!(failure.refusal.message.as_str(), "interrupted; it is unknown whether transaction 6b1e has started");
         assert!(failure.refusal.hint.as_str().contains("--request-id 6b1e"));

@@ -32,7 +32,7 @@ pub struct Held {
     /// The stopped I/O processes of the writing worker.
     pub stopped: Stopped,
     /// Name of the copy's temporary directory.
-    pub dot_name: String,
+    pub temporary_name: String,
 }
 
 impl Held {
@@ -130,11 +130,11 @@ pub fn hold_in_the_middle(
     let begun = Instant::now();
     loop {
         let written = dot_names(domain).into_iter().find(|name| !known.contains(name) && holds_bytes(domain, name));
-        if let Some(dot_name) = written {
-            let pids = children_of(worker).into_iter().filter(|pid| writes_to(*pid, &dot_name)).collect();
+        if let Some(temporary_name) = written {
+            let pids = children_of(worker).into_iter().filter(|pid| writes_to(*pid, &temporary_name)).collect();
             let stopped = Stopped::new(pids);
-            if !stopped.pids().is_empty() && dot_names(domain).contains(&dot_name) {
-                return Some(Held { command, stopped, dot_name });
+            if !stopped.pids().is_empty() && dot_names(domain).contains(&temporary_name) {
+                return Some(Held { command, stopped, temporary_name });
             }
         }
         if !command.is_running() {
@@ -147,10 +147,10 @@ pub fn hold_in_the_middle(
 }
 
 /// Whether the process has a file in that directory open. This excludes the worker's probe processes.
-pub fn writes_to(pid: u32, dot_name: &str) -> bool {
+pub fn writes_to(pid: u32, temporary_name: &str) -> bool {
     let Ok(descriptors) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
     let targets = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-    targets.into_iter().any(|target| target.components().any(|part| part.as_os_str() == dot_name))
+    targets.into_iter().any(|target| target.components().any(|part| part.as_os_str() == temporary_name))
 }
 
 /// Whether any volume file of the placement has allocated data.

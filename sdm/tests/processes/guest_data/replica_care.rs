@@ -150,8 +150,11 @@ fn a_replica_follows_its_vm_and_restores_it_over_itself() {
 
     let restore = format!("replica restore r --replace --point {}", text_of(&first, "name"));
     site.refused(&restore).says(2, "CONFIRMATION_NEEDED", &["web"]);
-    let asked = site.sdm.run(&restore.split(' ').collect::<Vec<_>>());
-    assert!(asked.stderr.contains("loses disk data") && !asked.stderr.contains("loses disk scratch"), "{asked:?}");
+    let requested = site.sdm.run(&restore.split(' ').collect::<Vec<_>>());
+    assert!(
+        requested.stderr.contains("loses disk data") && !requested.stderr.contains("loses disk scratch"),
+        "{requested:?}"
+    );
     let (id, restored) = (site.done("vm show web")["id"].clone(), site.done(&format!("{restore} --yes")));
     site.assert_holds("root", "1 0 64k");
     site.assert_holds(restored["replaced_disks"][0].as_str().unwrap(), "2 0 64k");

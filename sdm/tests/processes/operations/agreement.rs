@@ -181,16 +181,16 @@ impl World {
     fn same_content(&self, volumes: &[Value], layer: &Value, content: &Path, what: &str) {
         let (path, format) = (text_of(layer, "path"), text_of(layer, "format"));
         let files = volumes.iter().map(|volume| Path::new(text_of(volume, "path"))).chain([content]);
-        let asked = (path.to_owned(), files.map(unchanged_since).collect());
+        let requested = (path.to_owned(), files.map(unchanged_since).collect());
         // Most disks are as they were at the last check, and comparing all of them each time takes minutes.
-        if self.compared.borrow().contains(&asked) {
+        if self.compared.borrow().contains(&requested) {
             return;
         }
         let compared = crate::host::try_run("qemu-img", &["compare", "-f", format, "-F", "raw", path, text(content)]);
         let output =
             String::from_utf8_lossy(&compared.stdout).into_owned() + &String::from_utf8_lossy(&compared.stderr);
         assert!(compared.status.success(), "{what} is not what was written: {output}");
-        self.compared.borrow_mut().insert(asked);
+        self.compared.borrow_mut().insert(requested);
     }
 }
 

@@ -27,7 +27,7 @@ pub use kills::Kills;
 pub use kills::VICTIMS;
 pub use kills::Victim;
 pub use kills::count_entries;
-pub use spare::Stands;
+pub use spare::SpareState;
 pub use table::OPERATIONS;
 pub use table::Operation;
 pub use table::operation;

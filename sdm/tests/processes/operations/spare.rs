@@ -16,7 +16,7 @@ pub const SPARE: usize = 2;
 
 /// The state of the spare domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stands {
+pub enum SpareState {
     Active,
     /// In maintenance: no new operation starts.
     Maintained,
@@ -26,7 +26,7 @@ pub enum Stands {
     Lost,
 }
 
-impl Stands {
+impl SpareState {
     /// Whether the domain's disks can be checked.
     fn has_disks(self) -> bool {
         matches!(self, Self::Active | Self::Maintained)
@@ -38,7 +38,7 @@ impl Stands {
 pub struct Spare {
     pub name: String,
     pub dir: PathBuf,
-    pub stands: Stands,
+    pub stands: SpareState,
     /// Whether trash retention is disabled for the domain.
     keeps_nothing: bool,
     /// The disks that it had when it was detached or lost.
@@ -79,44 +79,44 @@ impl World {
 
     /// Brings the spare domain into the wanted state.
     #[track_caller]
-    pub fn spare_stands(&mut self, disk: &str, wanted: Stands) {
+    pub fn spare_state(&mut self, disk: &str, wanted: SpareState) {
         let stands = match &self.spare {
             Some(spare) => spare.stands,
             None => self.make_spare(disk),
         };
         match (stands, wanted) {
-            (Stands::Active, Stands::Maintained) => self.spare_verb("maintenance"),
-            (Stands::Maintained, Stands::Active) => self.spare_verb("activate"),
-            (Stands::Detached, Stands::Active | Stands::Maintained) => {
+            (SpareState::Active, SpareState::Maintained) => self.spare_verb("maintenance"),
+            (SpareState::Maintained, SpareState::Active) => self.spare_verb("activate"),
+            (SpareState::Detached, SpareState::Active | SpareState::Maintained) => {
                 self.sdm.done(&["domain", "attach", text(&self.spare().dir), "--local"]);
                 self.spare_is_attached();
                 self.await_spare();
-                self.spare_stands(disk, wanted);
+                self.spare_state(disk, wanted);
             }
-            (Stands::Lost, Stands::Active | Stands::Maintained | Stands::Detached) => {
+            (SpareState::Lost, SpareState::Active | SpareState::Maintained | SpareState::Detached) => {
                 let dir = &self.spare().dir;
                 std::fs::rename(away(dir), dir).expect("it is there again");
                 self.spare_is_attached();
                 self.await_spare();
-                self.spare_stands(disk, wanted);
+                self.spare_state(disk, wanted);
             }
-            (Stands::Active, Stands::Lost) => self.lose_spare(),
-            (Stands::Maintained | Stands::Detached, Stands::Lost) => {
-                self.spare_stands(disk, Stands::Active);
-                self.spare_stands(disk, wanted);
+            (SpareState::Active, SpareState::Lost) => self.lose_spare(),
+            (SpareState::Maintained | SpareState::Detached, SpareState::Lost) => {
+                self.spare_state(disk, SpareState::Active);
+                self.spare_state(disk, wanted);
             }
-            (Stands::Active, Stands::Detached) => {
-                self.spare_stands(disk, Stands::Maintained);
-                self.spare_stands(disk, wanted);
+            (SpareState::Active, SpareState::Detached) => {
+                self.spare_state(disk, SpareState::Maintained);
+                self.spare_state(disk, wanted);
             }
-            (Stands::Maintained, Stands::Detached) => {
+            (SpareState::Maintained, SpareState::Detached) => {
                 self.sdm.done(&["domain", "detach", &self.spare().name, "--yes"]);
                 self.spare_is_detached();
             }
-            (Stands::Active, Stands::Active)
-            | (Stands::Maintained, Stands::Maintained)
-            | (Stands::Detached, Stands::Detached)
-            | (Stands::Lost, Stands::Lost) => {}
+            (SpareState::Active, SpareState::Active)
+            | (SpareState::Maintained, SpareState::Maintained)
+            | (SpareState::Detached, SpareState::Detached)
+            | (SpareState::Lost, SpareState::Lost) => {}
         }
         if wanted.has_disks() {
             self.spare_is(wanted);
@@ -133,7 +133,7 @@ impl World {
             let shown = self.sdm.done(&["domain", "show", name]);
             if shown["state"] == "unreachable" { Ok(()) } else { Err(shown.to_string()) }
         });
-        self.spare_takes_its_disks(Stands::Lost);
+        self.spare_takes_its_disks(SpareState::Lost);
     }
 
     /// The name of the spare domain for the operation on this disk.
@@ -141,12 +141,12 @@ impl World {
         format!("{disk}-spare")
     }
 
-    fn make_spare(&mut self, disk: &str) -> Stands {
+    fn make_spare(&mut self, disk: &str) -> SpareState {
         let name = Self::spare_name(disk);
         let path = self.dir(&name);
         self.sdm.done(&["domain", "create", &name, "--path", text(&path), "--local"]);
         self.spare_is_made(disk);
-        Stands::Active
+        SpareState::Active
     }
 
     /// Adds a new spare domain to the model, and waits until the worker reaches it.
@@ -155,7 +155,7 @@ impl World {
         let name = Self::spare_name(disk);
         let made = self.sdm.done(&["domain", "show", &name]);
         let dir = self.dir_of(&name).join(text_of(&made, "id"));
-        let (stands, stash) = (Stands::Active, BTreeMap::new());
+        let (stands, stash) = (SpareState::Active, BTreeMap::new());
         self.spare = Some(Spare { name, dir, stands, keeps_nothing: false, stash });
         self.await_spare();
     }
@@ -183,7 +183,7 @@ impl World {
     /// Ensures that the spare domain is empty and in maintenance.
     #[track_caller]
     pub fn empty_spare(&mut self, disk: &str) {
-        self.spare_stands(disk, Stands::Active);
+        self.spare_state(disk, SpareState::Active);
         let inside: Vec<String> =
             self.model.iter().filter(|(_, disk)| disk.domain == SPARE).map(|(name, _)| name.clone()).collect();
         for name in inside {
@@ -191,11 +191,11 @@ impl World {
             self.model.remove(&name);
         }
         self.settle();
-        self.spare_stands(disk, Stands::Maintained);
+        self.spare_state(disk, SpareState::Maintained);
     }
 
     /// Updates only the model: sets the state of the spare domain.
-    pub fn spare_is(&mut self, stands: Stands) {
+    pub fn spare_is(&mut self, stands: SpareState) {
         self.spare.as_mut().expect("there is a spare domain").stands = stands;
     }
 
@@ -206,10 +206,10 @@ impl World {
 
     /// Updates only the model: detaches the spare domain with its disks.
     pub fn spare_is_detached(&mut self) {
-        self.spare_takes_its_disks(Stands::Detached);
+        self.spare_takes_its_disks(SpareState::Detached);
     }
 
-    fn spare_takes_its_disks(&mut self, stands: Stands) {
+    fn spare_takes_its_disks(&mut self, stands: SpareState) {
         let (inside, others) = std::mem::take(&mut self.model).into_iter().partition(|(_, disk)| disk.domain == SPARE);
         self.model = others;
         let spare = self.spare.as_mut().expect("there is a spare domain");
@@ -219,7 +219,7 @@ impl World {
     /// Updates only the model: attaches the spare domain with its disks.
     pub fn spare_is_attached(&mut self) {
         let spare = self.spare.as_mut().expect("there is a spare domain");
-        spare.stands = Stands::Active;
+        spare.stands = SpareState::Active;
         self.model.append(&mut spare.stash);
     }
 
@@ -238,17 +238,17 @@ impl World {
     pub fn check_spare(&self, domains: &[Value]) {
         let Some(spare) = &self.spare else { return };
         let shown = domains.iter().find(|domain| domain["name"] == spare.name.as_str());
-        if spare.stands == Stands::Detached {
+        if spare.stands == SpareState::Detached {
             assert_eq!(shown, None, "a detached domain is unknown");
             assert!(spare.dir.join("images").is_dir(), "its disks stay where they are");
             return;
         }
         let shown = shown.expect("the spare domain is in the catalog");
-        if spare.stands == Stands::Lost {
+        if spare.stands == SpareState::Lost {
             assert_eq!(shown["state"], "unreachable", "{shown}");
             return;
         }
-        assert_eq!(shown["maintenance"].is_object(), spare.stands == Stands::Maintained, "{shown}");
+        assert_eq!(shown["maintenance"].is_object(), spare.stands == SpareState::Maintained, "{shown}");
         assert_eq!(shown["retention_is_own"], spare.keeps_nothing, "{shown}");
         let metadata = std::fs::read_to_string(spare.dir.join("dom_md/metadata")).expect("it has metadata");
         let described = format!("DESCRIPTION={}", spare.name);

@@ -158,7 +158,7 @@ fn check_sharing(images: &[FoundImage]) {
     }
 }
 
-/// Asserts that a fully collected domain has no images without volumes, and no dot names except sdm's marks.
+/// Asserts that a fully collected domain has no images without volumes, and no temporary names except sdm's marks.
 #[track_caller]
 pub fn nothing_is_left_over(dir: &Path) {
     let hidden: Vec<_> = all_names(&dir.join("images")).into_iter().filter(|name| name.starts_with('.')).collect();

@@ -3,7 +3,7 @@
 use sdm_proto::block;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -157,7 +157,7 @@ impl Layout {
     }
 
     /// Where the extents of a run are.
-    pub fn parts_of(&self, run: Run) -> Vec<Part> {
+    pub fn parts_of(&self, run: ExtentRange) -> Vec<Part> {
         let parts = self.numbered_segments().filter_map(|(first, segment)| {
             let start = run.first.max(first);
             let count = run.end().min(first + segment.extents).checked_sub(start).filter(|count| *count > 0)?;
@@ -168,14 +168,14 @@ impl Layout {
     }
 
     /// The extents of a part that is within one segment.
-    pub fn run_of(&self, part: &Part) -> Option<Run> {
+    pub fn run_of(&self, part: &Part) -> Option<ExtentRange> {
         self.numbered_segments().find_map(|(first, segment)| {
             if segment.lun != part.lun {
                 return None;
             }
             let before = self.summary.extents_for(part.offset.checked_sub(segment.data_offset)?);
             let count = self.summary.extents_for(part.bytes);
-            (before.saturating_add(count) <= segment.extents).then(|| Run { first: first + before, count })
+            (before.saturating_add(count) <= segment.extents).then(|| ExtentRange { first: first + before, count })
         })
     }
 

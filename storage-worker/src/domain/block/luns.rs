@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use sdm_proto::block::BlockLayout;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use uuid::Uuid;
 
 use super::Area;
@@ -199,13 +199,13 @@ impl Luns {
     }
 
     /// The owner records of a run, split where the table changes. Extents that the domain lacks are left out.
-    pub fn records(&self, run: Run) -> Vec<(Run, Area)> {
+    pub fn records(&self, run: ExtentRange) -> Vec<(ExtentRange, Area)> {
         let parts = self.layout.numbered_segments().filter_map(|(first, segment)| {
             let start = run.first.max(first);
             let count = run.end().min(first + segment.extents).checked_sub(start).filter(|count| *count > 0)?;
             let offset = segment.records_offset + u64::from(start - first) * RECORD_BYTES;
             let area = Area::new(&self.all[segment.records_lun()], offset, u64::from(count) * RECORD_BYTES);
-            Some((Run { first: start, count }, area))
+            Some((ExtentRange { first: start, count }, area))
         });
         parts.collect()
     }

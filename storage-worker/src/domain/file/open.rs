@@ -80,7 +80,7 @@ impl<D: DomainDriver> FileDomain<D> {
         let path = open_path(storage, root.path()).await?;
         let missing = || DomainError::DomainMissing { path: root.path().to_owned(), domain: root.domain };
         let directory = EntryPath::root().join(&root.domain.to_string())?;
-        let Some(mut driver) = path.beneath(&directory).await.optional()? else { return Err(missing()) };
+        let Some(mut driver) = path.subdirectory(&directory).await.optional()? else { return Err(missing()) };
         driver.read_ownership(&EntryPath::parse(OWNERSHIP_MODEL)?, FILE_MODE)?;
         let owner = read_owner(&driver, &EntryPath::root()).await?.ok_or_else(missing)?;
         let former_pools = owner.identity.as_ref().map(|identity| identity.former_pools.clone()).unwrap_or_default();

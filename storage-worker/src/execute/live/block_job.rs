@@ -1,4 +1,4 @@
-//! Follows a block job: reports its progress, holds it to the order's pace, and cancels it on an abort.
+//! Follows a block job: reports its progress, holds it to the order's speed limit, and cancels it on an abort.
 //!
 //! The job belongs to QEMU. It goes on when the attempt is stopped, and the next attempt finds it.
 
@@ -37,10 +37,10 @@ pub(super) const ENDING_MAX: Duration = Duration::from_secs(10);
 impl Live<'_> {
     /// Waits until the order is not paused, and returns the speed for a new job.
     pub(super) async fn starting_speed(&self) -> Result<u64, OrderError> {
-        while self.context.throttle.pace().paused {
+        while self.context.throttle.speed_limit().paused {
             self.wait(POLL_MAX).await?;
         }
-        Ok(self.context.throttle.pace().bytes_per_second)
+        Ok(self.context.throttle.speed_limit().bytes_per_second)
     }
 
     /// Follows the disk's block job, which must be ours, and returns the first view in which it is ready or gone.
@@ -61,11 +61,15 @@ impl Live<'_> {
             }
             self.copied_bytes.store(job.done_bytes, Ordering::Relaxed);
             (self.context.progress)(Progress { done_bytes: job.done_bytes, total_bytes: job.total_bytes });
-            let pace = self.context.throttle.pace();
-            if view.is_ready() && !pace.paused {
+            let speed_limit = self.context.throttle.speed_limit();
+            if view.is_ready() && !speed_limit.paused {
                 return Ok(view);
             }
-            self.set_speed(&view, if pace.paused { PAUSED_BYTES_PER_SECOND } else { pace.bytes_per_second }).await?;
+            self.set_speed(
+                &view,
+                if speed_limit.paused { PAUSED_BYTES_PER_SECOND } else { speed_limit.bytes_per_second },
+            )
+            .await?;
             self.wait((begun.elapsed() / POLLS_PER_AGE).clamp(POLL_MIN, POLL_MAX)).await?;
         }
     }

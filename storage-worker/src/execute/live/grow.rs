@@ -24,14 +24,14 @@ use crate::volume::extend_reserved;
 impl Live<'_> {
     pub(super) async fn grow(&self) -> Result<LiveReport, OrderError> {
         let disk = self.disk()?;
-        let asked = self.order.size;
+        let requested = self.order.size;
         if self.order.run_ended {
             return Err(invalid("a disk without a guest is grown by a resize order"));
         }
-        require_size(asked)?;
+        require_size(requested)?;
         let chain = &disk.old;
         let leaf = disk.old.leaf();
-        let wanted = asked.next_multiple_of(if leaf.qcow2 { 512 } else { RAW_ALIGNMENT });
+        let wanted = requested.next_multiple_of(if leaf.qcow2 { 512 } else { RAW_ALIGNMENT });
         let view = self.view(disk).await?;
         if view.side == Side::Unknown {
             // A growth builds nothing, so nothing needs to be kept.
@@ -49,7 +49,7 @@ impl Live<'_> {
         // QEMU does not sync the new size of a raw file.
         self.sync_leaf(chain).await?;
         let domain = self.domains.open(&chain.domain).await?;
-        let placed = MetaTarget { placement: chain.placement, made_by: "", attempt: &self.order.attempt };
+        let placed = MetaTarget { placement: chain.placement, creator: "", attempt: &self.order.attempt };
         if let Err(error) = domain.record_growth(placed, leaf.volume, capacity).await {
             // The projection that follows every resize writes the file again.
             tracing::warn!(volume = %leaf.volume, %error, "cannot update the .meta file of a resized volume");
@@ -59,8 +59,8 @@ impl Live<'_> {
         let grown = grown.ok_or_else(|| invalid("cannot read the size of the grown volume"))?;
         // An NFS client may have cached the old size.
         grown.virtual_bytes = grown.virtual_bytes.max(capacity);
-        let is_padded = !leaf.qcow2 && grown.virtual_bytes == wanted && asked != wanted;
-        grown.true_bytes = is_padded.then_some(asked);
+        let is_padded = !leaf.qcow2 && grown.virtual_bytes == wanted && requested != wanted;
+        grown.unrounded_bytes = is_padded.then_some(requested);
         Ok(LiveReport { volumes, ..LiveOutcome::Applied.into() })
     }
 

@@ -36,7 +36,7 @@ use crate::volume::qcow2::BackingFile;
 /// The layers that a merge concerns, from the root's side.
 pub(super) struct Merge {
     pub kind: JobKind,
-    beneath: Option<StableVolume>,
+    backing: Option<StableVolume>,
     /// The volume of the snapshot that is deleted.
     pub lower: StableVolume,
     pub upper: StableVolume,
@@ -61,8 +61,8 @@ impl Merge {
             (LiveAction::Commit, Some(_)) => JobKind::Commit,
             _ => return None,
         };
-        let beneath = layers.get(..at)?.last().copied();
-        Some(Self { kind, beneath, lower: *layers.get(at)?, upper: *layers.get(at + 1)?, above })
+        let backing = layers.get(..at)?.last().copied();
+        Some(Self { kind, backing, lower: *layers.get(at)?, upper: *layers.get(at + 1)?, above })
     }
 
     /// The volume that leaves the chain, and the name of its backing file.
@@ -74,19 +74,19 @@ impl Merge {
     }
 
     pub fn lower_backing(&self) -> Option<String> {
-        self.beneath.map(|layer| layer.volume.to_string())
+        self.backing.map(|layer| layer.volume.to_string())
     }
 
     fn rebase(&self) -> Option<Rebase> {
         match self.kind {
-            JobKind::Pull => Some(Rebase { layer: self.upper, old: self.lower, new: self.beneath }),
+            JobKind::Pull => Some(Rebase { layer: self.upper, old: self.lower, new: self.backing }),
             _ => Some(Rebase { layer: self.above?, old: self.upper, new: Some(self.lower) }),
         }
     }
 
     fn call(&self, device: String, bytes_per_second: u64) -> Call {
         match self.kind {
-            JobKind::Pull => Call::Pull { device, base: self.beneath, bytes_per_second },
+            JobKind::Pull => Call::Pull { device, base: self.backing, bytes_per_second },
             _ => {
                 let active = self.kind == JobKind::ActiveCommit;
                 Call::Commit { device, top: self.upper, base: self.lower, active, bytes_per_second }

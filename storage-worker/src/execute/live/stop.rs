@@ -37,8 +37,8 @@ pub(super) fn polls_within(time: Duration) -> u32 {
 
 impl Live<'_> {
     pub(super) async fn stop(&self) -> Result<LiveOutcome, OrderError> {
-        let asked = if self.order.force { self.destroy().await } else { self.shut_down().await };
-        match asked {
+        let requested = if self.order.force { self.destroy().await } else { self.shut_down().await };
+        match requested {
             Err(OrderError::Refused(cause)) if cause.code == Reason::VmNotRunning => {}
             Ok(LiveOutcome::Applied) => {}
             other => return other,

@@ -80,18 +80,18 @@ impl Live<'_> {
         }
         let lock = self.lock_guest().await?;
         let mut leaves = self.leaves(&self.order.disks).await?;
-        if let Some(doubt) = self.doubt(&leaves).await? {
-            return Ok(LiveOutcome::Unknown(doubt).into());
+        if let Some(uncertainty) = self.uncertainty(&leaves).await? {
+            return Ok(LiveOutcome::Unknown(uncertainty).into());
         }
         let mut report = LiveReport { switched: Some(SwitchedLeaves::default()), ..LiveOutcome::Applied.into() };
         let mut refusal = None;
         if can_pivot(&leaves) && self.is_running().await? {
             refusal = self.switch_running_leaves(&mut leaves, &mut report).await?;
         }
-        let doubt = self.finish_leaves(&mut leaves).await?;
+        let uncertainty = self.finish_leaves(&mut leaves).await?;
         drop(lock);
-        if let Some(doubt) = doubt {
-            return Ok(LiveOutcome::Unknown(doubt).into());
+        if let Some(uncertainty) = uncertainty {
+            return Ok(LiveOutcome::Unknown(uncertainty).into());
         }
         self.settle_leases().await?;
         for leaf in &leaves {
@@ -149,7 +149,7 @@ impl Live<'_> {
     }
 
     /// Why the chains that libvirt shows cannot be trusted. Its daemon may have died during an earlier attempt.
-    async fn doubt(&self, leaves: &[Leaf<'_>]) -> Result<Option<Refusal>, OrderError> {
+    async fn uncertainty(&self, leaves: &[Leaf<'_>]) -> Result<Option<Refusal>, OrderError> {
         for leaf in leaves {
             match leaf.position() {
                 Position::Unknown => return Ok(Some(self.unknown_chain(leaf.disk))),
@@ -260,7 +260,7 @@ impl Live<'_> {
     /// Ends the suspension that an interrupted attempt has noted. It starts no further pivot.
     pub(super) async fn resume_switch_of_leaves(&self, disks: &[LiveDisk], attempt: &str) -> Result<(), OrderError> {
         let mut leaves = self.leaves(disks).await?;
-        if self.doubt(&leaves).await?.is_some() {
+        if self.uncertainty(&leaves).await?.is_some() {
             return self.leave_paused();
         }
         self.end_suspension(&mut leaves, attempt).await.map(drop)
@@ -323,8 +323,8 @@ impl Live<'_> {
 
     /// Brings each disk to its old or its new chain, wherever the switch has ended. Returns why a chain is unknown.
     async fn finish_leaves(&self, leaves: &mut [Leaf<'_>]) -> Result<Option<Refusal>, OrderError> {
-        if let Some(doubt) = self.mark_or_cancel(leaves, &self.order.attempt).await? {
-            return Ok(Some(doubt));
+        if let Some(uncertainty) = self.mark_or_cancel(leaves, &self.order.attempt).await? {
+            return Ok(Some(uncertainty));
         }
         if leaves.iter().any(|leaf| leaf.position() == Position::Pivoted) {
             // The catalog has no chain that ends with a pivoted volume, so the stage repeats until the snapshot succeeds.

@@ -52,10 +52,10 @@ struct Memory {
 fn watched(host: &VmHost) -> BTreeMap<Uuid, Vec<Watched>> {
     let mut vms = BTreeMap::<_, Vec<_>>::new();
     for (id, domain) in host.volumes.domains().iter() {
-        for loaded in domain.ledger.loaded.values() {
+        for loaded in domain.reserve_usage.loaded.values() {
             let (Some(vm), MapMode::Thin { .. } | MapMode::Incoming) = (loaded.vm, loaded.mode) else { continue };
             let count = loaded.allocation.extent_count();
-            let headroom = domain.ledger.told.headroom_of(loaded);
+            let headroom = domain.reserve_usage.assigned.headroom_of(loaded);
             let last = if let MapMode::Thin { grant, .. } = loaded.mode { domain.steps.get(&grant) } else { None };
             // libvirt takes a threshold of 0 for none.
             let threshold = Step::threshold(last, headroom, count).max(1);

@@ -5,13 +5,13 @@
 //!                     └──────► rounds ──► I/O process ──► LUN and mapper
 //! ```
 //!
-//! - `ledger`: the extensions that the cluster does not know yet.
+//! - `reserve_usage`: the extensions that the cluster does not know yet.
 //! - `rounds`: loads and removes the devices of one domain, and reports its extensions.
 //! - `step`: the size of an extension.
 //! - `growth`: sets libvirt's thresholds, and resumes the guests that have waited for space.
 
 mod growth;
-mod ledger;
+mod reserve_usage;
 mod rounds;
 mod step;
 
@@ -21,8 +21,8 @@ use crate::hypervisor::StableVolume;
 use crate::mapper::Device;
 use crate::runs::NoteKind;
 use crate::runs::RunDir;
-use ledger::Ledger;
-use sdm_proto::block::RunSet;
+use reserve_usage::ReserveUsage;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
 use sdm_proto::guests::MapMode;
@@ -52,8 +52,8 @@ pub(super) struct Volumes {
 }
 
 struct DomainVolumes {
-    ledger: Ledger,
-    /// Whether `ledger.told` is current, and whether devices that it omits may be removed.
+    reserve_usage: ReserveUsage,
+    /// Whether `reserve_usage.assigned` is current, and whether devices that it omits may be removed.
     is_online: bool,
     may_remove: bool,
     /// By grant: the extents that a guest needs, and its last extension.
@@ -71,9 +71,9 @@ struct DomainVolumes {
 }
 
 impl DomainVolumes {
-    fn new(usage: Ledger) -> Self {
+    fn new(usage: ReserveUsage) -> Self {
         Self {
-            ledger: usage,
+            reserve_usage: usage,
             is_online: false,
             may_remove: false,
             wanted: BTreeMap::new(),
@@ -95,10 +95,10 @@ impl DomainVolumes {
 
     /// Whether a device of the allocation or of its lease is left, although the assignments no longer have it.
     fn has_leftover(&self, allocation: Token) -> bool {
-        let name = device_name(self.ledger.told.domain.domain, allocation);
+        let name = device_name(self.reserve_usage.assigned.domain.domain, allocation);
         let is_own =
             |device: &Device| device.name.strip_suffix(sdm_proto::guests::LEASE_SUFFIX).unwrap_or(&device.name) == name;
-        let is_assigned = self.ledger.told.volumes.iter().any(|volume| volume.allocation.id == allocation);
+        let is_assigned = self.reserve_usage.assigned.volumes.iter().any(|volume| volume.allocation.id == allocation);
         if is_assigned {
             return false;
         }
@@ -110,7 +110,7 @@ impl DomainVolumes {
     }
 
     fn thin(&self, volume: Uuid) -> Option<(&HostVolume, Token)> {
-        for known in &self.ledger.told.volumes {
+        for known in &self.reserve_usage.assigned.volumes {
             if known.allocation.volume == volume
                 && let MapMode::Thin { grant, .. } = known.mode
             {
@@ -150,8 +150,8 @@ impl Volumes {
         self.domains.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn store(&self, usage: &Ledger) -> Result<(), String> {
-        let written = self.run_dir.write_note(NoteKind::Volumes, usage.told.domain.domain, &wire::encoded(usage));
+    fn store(&self, usage: &ReserveUsage) -> Result<(), String> {
+        let written = self.run_dir.write_note(NoteKind::Volumes, usage.assigned.domain.domain, &wire::encoded(usage));
         written.map_err(|error| format!("cannot write to /run/sdm/notes: {error}"))
     }
 
@@ -159,14 +159,16 @@ impl Volumes {
     pub fn follow(&self, assignments: &[HostVolumes], may_remove: bool) {
         let mut domains = self.domains();
         for assigned in assignments {
-            domains.entry(assigned.domain.domain).or_insert_with(|| DomainVolumes::new(Ledger::new(assigned.clone())));
+            domains
+                .entry(assigned.domain.domain)
+                .or_insert_with(|| DomainVolumes::new(ReserveUsage::new(assigned.clone())));
         }
         for (id, domain) in domains.iter_mut() {
-            let old = &domain.ledger.told;
+            let old = &domain.reserve_usage.assigned;
             let empty = || HostVolumes {
                 volumes: Vec::new(),
                 growths: Vec::new(),
-                reserve: RunSet::default(),
+                reserve: ExtentSet::default(),
                 surplus: 0,
                 ..old.clone()
             };
@@ -178,11 +180,11 @@ impl Volumes {
             }
             domain.wanted.retain(|grant, _| assigned.growths.contains(grant));
             domain.steps.retain(|grant, _| assigned.growths.contains(grant));
-            domain.ledger.follow(assigned);
+            domain.reserve_usage.follow(assigned);
             domain.is_online = true;
             domain.may_remove = may_remove;
             // The round fails with the same error.
-            _ = self.store(&domain.ledger);
+            _ = self.store(&domain.reserve_usage);
             domain.request_round();
         }
         self.progress.send_replace(());
@@ -201,7 +203,7 @@ impl Volumes {
     /// Whether the source of the VM's migration may still have extents that this host has not mapped.
     pub fn has_incoming(&self, vm: Uuid) -> bool {
         let is_incoming = |volume: &HostVolume| volume.vm == Some(vm) && volume.mode == MapMode::Incoming;
-        self.domains().values().any(|domain| domain.ledger.loaded.values().any(is_incoming))
+        self.domains().values().any(|domain| domain.reserve_usage.loaded.values().any(is_incoming))
     }
 
     /// Extends a thin volume if QEMU has written it up to an offset within its headroom.
@@ -209,8 +211,8 @@ impl Volumes {
         let mut domains = self.domains();
         let Some(domain) = domains.get_mut(&volume.domain) else { return };
         let Some((known, grant)) = domain.thin(volume.volume) else { return };
-        let allocation = domain.ledger.extended(known).allocation;
-        let headroom = domain.ledger.told.headroom_of(known);
+        let allocation = domain.reserve_usage.extended(known).allocation;
+        let headroom = domain.reserve_usage.assigned.headroom_of(known);
         let last = domain.steps.get(&grant).copied();
         let is_near = |count: u32| offset >= Step::threshold(last.as_ref(), headroom, count);
         let count = allocation.extent_count();
@@ -220,7 +222,7 @@ impl Volumes {
             domain.wanted.insert(grant, step.extended_count(headroom, count));
             domain.steps.insert(grant, step);
         }
-        let loaded = domain.ledger.loaded.get(&allocation.id);
+        let loaded = domain.reserve_usage.loaded.get(&allocation.id);
         let is_urgent = loaded.is_none_or(|loaded| is_near(loaded.allocation.extent_count()));
         if is_urgent {
             let (_, last_seen_ms) = domain.urgent.entry(allocation.id).or_insert((now_ms, now_ms));
@@ -248,12 +250,13 @@ impl Volumes {
     /// Waits until the disks have their devices. With `unused`, no device that they write may be open.
     pub async fn require_devices(&self, disks: &[Uuid], unused: bool) -> Result<(), Refusal> {
         let is_named = |volume: &&HostVolume| volume.disks.iter().any(|disk| disks.contains(disk));
-        let has_disk = |domain: &DomainVolumes| domain.ledger.told.volumes.iter().any(|volume| is_named(&volume));
+        let has_disk =
+            |domain: &DomainVolumes| domain.reserve_usage.assigned.volumes.iter().any(|volume| is_named(&volume));
         let ids: Vec<Uuid> = self.domains().iter().filter(|(_, domain)| has_disk(domain)).map(|(id, _)| *id).collect();
         for id in ids {
             let check = |domain: &DomainVolumes| {
                 let devices = domain.devices.as_ref().map_err(|cause| unmapped(cause))?;
-                for volume in domain.ledger.told.volumes.iter().filter(is_named) {
+                for volume in domain.reserve_usage.assigned.volumes.iter().filter(is_named) {
                     let name = device_name(id, volume.allocation.id);
                     if !unused && let Some(cause) = domain.failures.get(&volume.allocation.id) {
                         return Err(unmapped(cause));

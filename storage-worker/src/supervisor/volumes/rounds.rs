@@ -45,7 +45,7 @@ async fn report(host: &VmHost, id: Uuid, news: &Notify) -> Option<()> {
         let report = {
             let domains = host.volumes.domains();
             let domain = domains.get(&id)?;
-            if domain.is_online { domain.ledger.report() } else { None }
+            if domain.is_online { domain.reserve_usage.report() } else { None }
         };
         match report {
             Some(report) => {
@@ -71,10 +71,10 @@ struct Round {
 fn begin_round(host: &VmHost, id: Uuid) -> Option<Round> {
     let mut domains = host.volumes.domains();
     let domain = domains.get_mut(&id)?;
-    domain.ledger.spend(&domain.wanted);
+    domain.reserve_usage.spend(&domain.wanted);
     let order = plan(domain, host.clock.now_ms());
-    let changed = order.volumes.iter().map(|volume| domain.ledger.changed_part(volume)).collect();
-    let stored = host.volumes.store(&domain.ledger);
+    let changed = order.volumes.iter().map(|volume| domain.reserve_usage.changed_part(volume)).collect();
+    let stored = host.volumes.store(&domain.reserve_usage);
     Some(Round { order, changed, number: domain.requested, stored })
 }
 
@@ -99,9 +99,9 @@ async fn rounds(host: &VmHost, context: &AttemptContext, id: Uuid, news: &Notify
             if is_listed {
                 domain.answered = number;
             }
-            _ = volumes.store(&domain.ledger);
+            _ = volumes.store(&domain.reserve_usage);
             volumes.progress.send_replace(());
-            let assigned = &domain.ledger.told;
+            let assigned = &domain.reserve_usage.assigned;
             let is_clean = domain.devices.as_ref().is_ok_and(|devices| {
                 let names: BTreeSet<_> = device_names(assigned).collect();
                 devices.iter().all(|device| names.contains(&device.name))
@@ -135,8 +135,8 @@ fn device_names(assigned: &HostVolumes) -> impl Iterator<Item = String> {
 
 /// Without current assignments the host may be fenced, so it then writes only for a guest that it has seen writing.
 fn plan(domain: &DomainVolumes, now_ms: u64) -> MapVolumes {
-    let usage = &domain.ledger;
-    let assigned = &domain.ledger.told;
+    let usage = &domain.reserve_usage;
+    let assigned = &domain.reserve_usage.assigned;
     let volumes = assigned.volumes.iter().map(|volume| usage.extended(volume)).filter(|volume| {
         let id = volume.allocation.id;
         let is_seen = domain.urgent.get(&id).is_some_and(|(_, last_ms)| now_ms < last_ms + SEEN_MS);
@@ -177,7 +177,7 @@ async fn execute(
 }
 
 fn record(domain: &mut DomainVolumes, order: MapVolumes, result: Result<MappedDevices, String>, now_ms: u64) {
-    let DomainVolumes { ledger: usage, failures, urgent, devices, .. } = domain;
+    let DomainVolumes { reserve_usage: usage, failures, urgent, devices, .. } = domain;
     for volume in order.volumes {
         let id = volume.allocation.id;
         let waiting = urgent.remove(&id);
@@ -202,7 +202,7 @@ fn record(domain: &mut DomainVolumes, order: MapVolumes, result: Result<MappedDe
         failures.remove(&id);
         usage.loaded.insert(id, volume);
     }
-    let assigned: BTreeSet<Token> = usage.told.volumes.iter().map(|volume| volume.allocation.id).collect();
+    let assigned: BTreeSet<Token> = usage.assigned.volumes.iter().map(|volume| volume.allocation.id).collect();
     failures.retain(|id, _| assigned.contains(id));
     urgent.retain(|id, _| assigned.contains(id));
     usage.loaded.retain(|id, _| assigned.contains(id));

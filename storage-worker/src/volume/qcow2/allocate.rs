@@ -43,7 +43,7 @@ pub struct ClusterAllocator<'f> {
     refcounts: RefcountGrowth,
     l1: Vec<u64>,
     /// The index and contents of the L2 table that was read last.
-    asked: Option<(u64, Vec<u8>)>,
+    cached_table: Option<(u64, Vec<u8>)>,
     /// The next cluster to allocate.
     next: u64,
     /// Clusters from here on are allocated but have no refcount yet.
@@ -63,7 +63,7 @@ impl<'f> ClusterAllocator<'f> {
         require_own_tables(&l1, &usage)?;
         let next = usage.end_of_used();
         let refcounts = RefcountGrowth::of(file, header)?;
-        Ok(Self { file, refcounts, l1, asked: None, next, uncounted: next, changes: BTreeMap::new() })
+        Ok(Self { file, refcounts, l1, cached_table: None, next, uncounted: next, changes: BTreeMap::new() })
     }
 
     pub fn virtual_bytes(&self) -> u64 {
@@ -96,7 +96,7 @@ impl<'f> ClusterAllocator<'f> {
     /// Whether the cluster at a guest address hid the backing file before this batch.
     pub fn holds(&mut self, guest: u64) -> Result<bool, Qcow2Error> {
         let table = self.table_of(guest);
-        if self.asked.as_ref().is_none_or(|(cached, _)| *cached != table) {
+        if self.cached_table.as_ref().is_none_or(|(cached, _)| *cached != table) {
             let bytes = match self.table_at(table) {
                 0 => Vec::new(),
                 offset => {
@@ -104,10 +104,10 @@ impl<'f> ClusterAllocator<'f> {
                     read_bytes(&FileImage::new(self.file)?, offset, length)?
                 }
             };
-            self.asked = Some((table, bytes));
+            self.cached_table = Some((table, bytes));
         }
         let at = self.entry_index(guest).saturating_mul(8);
-        let entry = self.asked.as_ref().and_then(|(_, bytes)| u64_at(bytes, at)).unwrap_or(0);
+        let entry = self.cached_table.as_ref().and_then(|(_, bytes)| u64_at(bytes, at)).unwrap_or(0);
         Ok(entry & !COPIED != 0)
     }
 

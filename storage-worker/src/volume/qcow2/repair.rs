@@ -91,7 +91,7 @@ fn require_representable(header: &Header, usage: &ClusterUsage) -> Result<(), Qc
             let offset = cluster << header.cluster_bits;
             return Err(Qcow2Error::RefcountTooLow { offset, stored: largest, needed: u64::from(*needed) });
         }
-        // The ledger saturates, so the exact number is unknown.
+        // The reserve usage saturates, so the exact number is unknown.
         if *needed == u16::MAX {
             return Err(Qcow2Error::Unsupported(format!("repairing a cluster with {needed} or more references")));
         }

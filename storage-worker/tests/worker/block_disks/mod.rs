@@ -20,11 +20,11 @@ use std::sync::Mutex;
 
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockOptions;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RecordPage;
-use sdm_proto::block::Run;
 use sdm_proto::block::Shortage;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::location::Location;
@@ -88,7 +88,7 @@ async fn publish(attempt: Box<dyn Attempt + '_>, file: &dyn DomainFile) {
         file_bytes: stat.bytes,
         allocated_bytes: stat.allocated_bytes,
         virtual_bytes: stat.bytes,
-        true_bytes: None,
+        unrounded_bytes: None,
         hash: None,
         digest: None,
         qcow2: None,
@@ -109,7 +109,7 @@ impl Tables {
     fn grow(&mut self, WantedExtents { allocation, bytes }: WantedExtents) -> Result<Allocation, Option<Shortage>> {
         let allocation = self.allocations.get_mut(&allocation).unwrap();
         while u64::from(allocation.extent_count()) * (MIB as u64) < bytes {
-            allocation.append(Run::one(self.free.pop().ok_or_else(|| Some(shortage()))?));
+            allocation.append(ExtentRange::one(self.free.pop().ok_or_else(|| Some(shortage()))?));
         }
         Ok(allocation.clone())
     }

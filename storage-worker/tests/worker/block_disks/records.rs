@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::path::PathBuf;
 
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::PlacementMap;
-use sdm_proto::block::Run;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::DomainError;
 use sdm_storage_worker::domain::DomainKind;
@@ -72,7 +72,7 @@ fn chain(volumes: usize) -> Vec<VolumeSpec> {
 }
 
 fn record_of(luns: &Luns, extent: u32) -> Area {
-    luns.records(Run::one(extent)).remove(0).1
+    luns.records(ExtentRange::one(extent)).remove(0).1
 }
 
 fn volume_record(luns: &Luns, slot: u32) -> Area {
@@ -187,7 +187,7 @@ async fn a_damaged_record_is_refused_reported_and_repaired() {
         assert_eq!((fixture.findings(1).await, fixture.hash_base().await), (Vec::new(), hashed.clone()));
     }
     record_of(&luns, extent).write(b"damage").unwrap();
-    assert_eq!(fixture.scan(None).await.damaged, [Run::one(extent)]);
+    assert_eq!(fixture.scan(None).await.damaged, [ExtentRange::one(extent)]);
     done(fixture.delete(1).await);
     let page = fixture.scan(None).await;
     assert!(page.placements.is_empty() && page.damaged.is_empty(), "{page:?}");
@@ -343,7 +343,7 @@ async fn a_scan_finds_the_maps_and_a_listing_the_chains() {
     };
     let Done::Inspected(page) = done(fixture.run(Order::InspectDomain(order)).await) else { panic!("no listing") };
     let [temporary, snapshot] = &page.images[..] else { panic!("{page:?}") };
-    assert_eq!((&temporary.name, &temporary.kind), (&unfinished.dot_name(), &FoundKind::DotName));
+    assert_eq!((&temporary.name, &temporary.kind), (&unfinished.temporary_name(), &FoundKind::TemporaryName));
     let FoundKind::Placement { details, .. } = &snapshot.kind else { panic!("{snapshot:?}") };
     let metadata: Vec<_> = details.iter().map(|volume| volume.metadata.clone().unwrap()).collect();
     let places: Vec<_> = metadata.iter().map(|volume| (volume.role, volume.parent)).collect();

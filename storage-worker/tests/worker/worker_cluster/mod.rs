@@ -409,16 +409,20 @@ impl Domain {
     }
 
     pub fn create(&self) -> wire::Assignment {
-        let dot_name = self.token.dot_name(self.cluster.id);
-        let order =
-            wire::CreateDomainOrder { domain: Some(self.target()), name: "d".into(), dot_name, ..Default::default() };
+        let temporary_name = self.token.temporary_name(self.cluster.id);
+        let order = wire::CreateDomainOrder {
+            domain: Some(self.target()),
+            name: "d".into(),
+            temporary_name,
+            ..Default::default()
+        };
         assignment(self.token, wire::assignment::Order::CreateDomain(order))
     }
 
     pub fn placement(&self, token: Token) -> wire::PlacementTarget {
         wire::PlacementTarget {
             domain: Some(self.target()),
-            dot_name: token.dot_name(self.cluster.id),
+            temporary_name: token.temporary_name(self.cluster.id),
             placement_id: token.placement(self.cluster.id).to_string(),
             disk_id: Uuid::from_u128(0xd15c).to_string(),
             description: "web-01".into(),
@@ -432,13 +436,13 @@ impl Domain {
         self.path.join(self.id()).join("images").join(placement).join(volume)
     }
 
-    pub fn delete(&self, token: Token, made_by: Token) -> wire::Assignment {
+    pub fn delete(&self, token: Token, creator: Token) -> wire::Assignment {
         let order = wire::DeleteOrder {
             domain: Some(self.target()),
-            dot_name: made_by.dot_name(self.cluster.id),
-            placement_id: made_by.placement(self.cluster.id).to_string(),
-            made_by_token: made_by.to_string(),
-            deletion_dot_name: token.dot_name(self.cluster.id),
+            temporary_name: creator.temporary_name(self.cluster.id),
+            placement_id: creator.placement(self.cluster.id).to_string(),
+            creator_token: creator.to_string(),
+            deletion_name: token.temporary_name(self.cluster.id),
             whole_domain: false,
             ..Default::default()
         };

@@ -15,9 +15,9 @@ use crate::tables::extents::ExtentMap;
 use crate::tables::extents::Grant;
 use crate::tables::extents::Reuse;
 use sdm_proto::block::Allocation;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::NO_SLOT;
-use sdm_proto::block::RUNS_MAX;
-use sdm_proto::block::Run;
+use sdm_proto::block::RANGES_MAX;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::token::Token;
@@ -48,7 +48,7 @@ fn extended(pools: &mut Pools, mut allocation: Allocation, mut count: u32) -> Op
         pools.extents.take(run);
         allocation.append(run);
         count -= run.count;
-        if allocation.runs.len() > RUNS_MAX {
+        if allocation.runs.len() > RANGES_MAX {
             return None;
         }
     }
@@ -140,19 +140,19 @@ pub(super) fn retire(state: &mut State, domain: DomainId, extents: impl Iterator
     let id = Token::adopted(placement);
     let mut allocation = Allocation { id, volume: placement.uuid(), slot: NO_SLOT, runs: Vec::new() };
     for extent in extents {
-        allocation.append(Run::one(extent));
+        allocation.append(ExtentRange::one(extent));
     }
     put_allocation(state, DomainAllocation { domain, allocation });
     put_map(state, ExtentMap { placement, domain, slot: None, allocations: vec![id], reuse: Reuse::Retired });
 }
 
 /// Up to `count` free extents, for a reserve. The caller takes them.
-pub(super) fn choose(state: &mut State, domain: DomainId, count: u32) -> Vec<Run> {
+pub(super) fn choose(state: &mut State, domain: DomainId, count: u32) -> Vec<ExtentRange> {
     let mut count = count.min(block::free_room(state, domain).extents);
     let mut runs = Vec::new();
     let Some(mut pools) = make_room(state, domain, Room { extents: count, ..Room::default() }) else { return runs };
     while count > 0
-        && runs.len() < RUNS_MAX
+        && runs.len() < RANGES_MAX
         && let Some(run) = pools.extents.choose(count, None)
     {
         pools.extents.take(run);

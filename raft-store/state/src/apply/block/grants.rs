@@ -171,9 +171,9 @@ pub(in crate::apply) fn awaits_release(state: &mut State, owner: Owner) -> bool 
         return false;
     }
     let Some(checkpoint) = &job.work.checkpoint else { return false };
-    let is_kept = state.garbage_made_by(checkpoint.token).is_some_and(|garbage| !garbage.is_deletion_assigned());
+    let is_kept = state.garbage_created_by(checkpoint.token).is_some_and(|garbage| !garbage.is_deletion_assigned());
     // The attempts after the checkpoint's own have taken over its extents.
-    let later = state.attempt_garbage(job.txn).filter(|garbage| garbage.made_by >= checkpoint.token);
+    let later = state.attempt_garbage(job.txn).filter(|garbage| garbage.creator >= checkpoint.token);
     let is_written = later
         .filter_map(|garbage| garbage.placement)
         .any(|placement| block::grants_on(state, placement).any(|grant| grant.written == Some(placement)));

@@ -8,8 +8,8 @@ use crate::state::extents::put_allocation;
 use crate::state::extents::put_reserve;
 use crate::state::extents::remove_reserve;
 use crate::tables::extents::Reserve;
-use sdm_proto::block::Run;
-use sdm_proto::block::RunSet;
+use sdm_proto::block::ExtentRange;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::guests::ReserveReport;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -25,7 +25,7 @@ fn put_changed(state: &mut State, reserve: Reserve) {
 }
 
 /// Moves a run from the reserve to the end of an allocation, if the reserve has it.
-pub(super) fn extend(state: &mut State, key: (DomainId, WorkerId), allocation: Token, run: Run) -> bool {
+pub(super) fn extend(state: &mut State, key: (DomainId, WorkerId), allocation: Token, run: ExtentRange) -> bool {
     let reserve = state.reserves.get(&key).filter(|reserve| reserve.extents.contains(run)).cloned();
     let Some((mut reserve, mut row)) = reserve.zip(state.allocations.get(&allocation).cloned()) else { return false };
     reserve.extents.remove(run);
@@ -43,8 +43,9 @@ pub(in crate::apply) fn reported(state: &mut State, worker: WorkerId, report: &R
         && !report.returned.runs().is_empty()
     {
         let own = reserve.extents.runs().iter().flat_map(|run| run.extents());
-        let retired: Vec<u32> =
-            own.filter(|extent| reserve.is_reused_last && report.returned.contains(Run::one(*extent))).collect();
+        let retired: Vec<u32> = own
+            .filter(|extent| reserve.is_reused_last && report.returned.contains(ExtentRange::one(*extent)))
+            .collect();
         for run in report.returned.runs() {
             reserve.extents.remove(*run);
         }
@@ -84,7 +85,7 @@ fn set_target(state: &mut State, key @ (domain, worker): (DomainId, WorkerId)) {
     let new = Reserve {
         domain,
         worker,
-        extents: RunSet::default(),
+        extents: ExtentSet::default(),
         revision: Token::default(),
         target: 0,
         owed: 0,

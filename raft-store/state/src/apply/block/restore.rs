@@ -24,9 +24,9 @@ use crate::tables::garbage::Kind;
 use crate::tables::garbage::Place;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::RecordedPlacement;
-use sdm_proto::block::Run;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -93,7 +93,7 @@ pub(in crate::apply) fn restore_maps(
             let evidence = format!("{} (found after a restore)", records::describe(found)).into();
             let row = garbage.get_or_insert_with(|| Garbage {
                 placement: Some(placement),
-                cluster: maker(state, found),
+                cluster: creator(state, found),
                 ..Garbage::new(context.next_token(state), Kind::Orphan, place, found.token, txn, evidence, since_ms)
             });
             hold(state, row, reason);
@@ -134,7 +134,7 @@ pub(in crate::apply) fn adopt_maps(
         let since_ms = state.meta.clock_ms;
         let row = Garbage {
             placement: Some(placement),
-            cluster: maker(state, found),
+            cluster: creator(state, found),
             bytes: block::own_bytes(state, placement).unwrap_or(0),
             held: Some(Hold { reason, by: "sdm domain attach".to_owned(), txn, since_ms }),
             ..Garbage::new(context.next_token(state), Kind::Orphan, place.clone(), found.token, txn, evidence, since_ms)
@@ -215,7 +215,7 @@ pub(in crate::apply) fn map_orphan(state: &mut State, id: DomainId, found: &Reco
         return Err("it is already in the catalog, or recorded as garbage".to_owned());
     }
     let is_running = state.index.attempts.contains_key(&found.token);
-    let is_of_this_cluster = maker(state, found).is_none();
+    let is_of_this_cluster = creator(state, found).is_none();
     if is_running || (is_of_this_cluster && is_future(state, found.token)) {
         return Err("an attempt with its token may still create it".to_owned());
     }
@@ -234,13 +234,13 @@ pub(in crate::apply) fn map_orphan(state: &mut State, id: DomainId, found: &Reco
 }
 
 /// The value of [`Garbage::cluster`].
-pub(in crate::apply) fn maker(state: &State, found: &RecordedPlacement) -> Option<ClusterId> {
+pub(in crate::apply) fn creator(state: &State, found: &RecordedPlacement) -> Option<ClusterId> {
     Some(ClusterId::from_uuid(found.cluster)).filter(|cluster| *cluster != state.cluster_id())
 }
 
 /// Two clusters that were restored from one backup issue the same tokens, so the placement must match too.
 fn garbage_of<'s>(state: &'s State, found: &RecordedPlacement) -> Option<&'s Garbage> {
-    let from = state.index.garbage_by_maker.range((found.token, Token::default())..);
+    let from = state.index.garbage_by_creator.range((found.token, Token::default())..);
     let mut rows = from.take_while(|(creator, _)| *creator == found.token).filter_map(|(_, id)| state.garbage.get(id));
     rows.find(|row| row.placement == Some(PlacementId::from_uuid(found.map.placement)))
 }
@@ -310,7 +310,7 @@ fn extend_allocation(state: &mut State, domain: DomainId, found: &Allocation) ->
     let slot = if pools.volume_slots.contains(found.slot) { found.slot } else { NO_SLOT };
     let mut allocation = known.unwrap_or(Allocation { id, volume: found.volume, slot, runs: Vec::new() });
     for run in &found.runs {
-        for free in pools.extents.within(*run).filter(|free| free.count > 0).collect::<Vec<Run>>() {
+        for free in pools.extents.within(*run).filter(|free| free.count > 0).collect::<Vec<ExtentRange>>() {
             pools.extents.take(free);
             allocation.append(free);
         }

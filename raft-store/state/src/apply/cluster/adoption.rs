@@ -176,7 +176,7 @@ impl State {
         let is_built = self.open_txns_from(0).flat_map(|txn| &txn.built).any(|built| built.placement == placement.id);
         let is_in_use =
             is_built || block::grants_on(self, placement.id).any(|grant| grant.written == Some(placement.id));
-        if is_in_use || self.placements.contains(&placement.id) || self.maker_of(placement).is_none() {
+        if is_in_use || self.placements.contains(&placement.id) || self.creator_of(placement).is_none() {
             let message = format!("placement {} is in the catalog, or was created by this cluster", placement.id);
             return Err(refusal(message, "`sdm backup reconcile --dry-run` lists the unknown placements"));
         }

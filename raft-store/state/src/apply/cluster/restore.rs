@@ -112,7 +112,7 @@ impl State {
                     since_ms: self.meta.clock_ms,
                 });
             }
-            garbage.doomed = None;
+            garbage.deletion_start = None;
             garbage.work = Work { last_error: garbage.work.last_error, ..Work::default() };
             self.put_garbage(garbage);
         }

@@ -54,7 +54,7 @@ impl State {
             let has_grown = grown.is_some();
             let virtual_size = grown.unwrap_or(row.virtual_size);
             self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, check: None, ..row });
-            replicas::distrust_volume(self, result.volume);
+            replicas::require_comparison_of_users(self, result.volume);
             if has_grown {
                 self.note(txn, format!("the disk has grown to {virtual_size} bytes"));
                 self.project(context, disk.placement);

@@ -7,8 +7,8 @@ use crate::apply::replicas;
 use crate::apply::vm::foreign_chain;
 use crate::block;
 use crate::index::volume_users::VolumeUser;
-use crate::plan::blueprint::Blueprint;
-use crate::plan::blueprint::LayerSource;
+use crate::plan::chain_plan::ChainPlan;
+use crate::plan::chain_plan::LayerSource;
 use crate::plan::increments::current_copy;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -45,7 +45,7 @@ impl State {
         attempt: &Attempt,
         volumes: &[VolumeResult],
     ) {
-        let (Some(blueprint), Some(marker)) = (self.blueprint(&txn), txn.marker.take()) else { return };
+        let (Some(chain_plan), Some(marker)) = (self.chain_plan(&txn), txn.marker.take()) else { return };
         let placement = attempt.token.placement(self.cluster_id());
         let mut volumes = volumes.to_vec();
         if self.is_level_7() {
@@ -54,7 +54,7 @@ impl State {
                 volume.digest = None;
             }
         }
-        let built = Built { domain: blueprint.target, placement, token: attempt.token, marker, volumes };
+        let built = Built { domain: chain_plan.target, placement, token: attempt.token, marker, volumes };
         txn.built.push(built);
         txn.progress = Progress::Stage(txn.stage() + 1);
         txn.earlier_placement = (!self.is_level_7()).then_some(placement);
@@ -87,7 +87,7 @@ impl State {
         }
         let Some(txn) = self.txns.get(&id) else { return false };
         let (Spec::DeleteSnapshot { in_place: false, .. }, Some(job)) = (&txn.spec, txn.job) else { return false };
-        let layers = self.blueprint(txn).map(|blueprint| blueprint.layers).unwrap_or_default();
+        let layers = self.chain_plan(txn).map(|chain_plan| chain_plan.layers).unwrap_or_default();
         if !layers.iter().any(|layer| layer.volume.format == Format::Raw && layer.from != LayerSource::Link) {
             return false;
         }
@@ -122,13 +122,13 @@ impl State {
         }
     }
 
-    /// Verifies the reported hashes and sizes against the blueprint.
+    /// Verifies the reported hashes and sizes against the chain plan.
     pub(in crate::apply) fn check_layers(
         &self,
-        blueprint: &Blueprint,
+        chain_plan: &ChainPlan,
         volumes: &[VolumeResult],
     ) -> Result<(), Refusal> {
-        for (layer, result) in blueprint.layers.iter().zip(volumes) {
+        for (layer, result) in chain_plan.layers.iter().zip(volumes) {
             let source = match layer.from {
                 LayerSource::Link => Some(result.volume),
                 LayerSource::Bytes(volume) => Some(volume),
@@ -175,15 +175,15 @@ impl State {
         attempt: &Attempt,
         volumes: &[VolumeResult],
     ) -> Outcome {
-        let mut all: Vec<(Blueprint, Token, Vec<VolumeResult>)> = Vec::new();
+        let mut all: Vec<(ChainPlan, Token, Vec<VolumeResult>)> = Vec::new();
         for (stage, built) in (0..).zip(std::mem::take(&mut txn.built)) {
             let earlier = Txn { progress: Progress::Stage(stage), marker: Some(built.marker), ..txn.clone() };
-            all.extend(self.blueprint(&earlier).map(|blueprint| (blueprint, built.token, built.volumes)));
+            all.extend(self.chain_plan(&earlier).map(|chain_plan| (chain_plan, built.token, built.volumes)));
         }
-        all.extend(self.blueprint(txn).map(|blueprint| (blueprint, attempt.token, volumes.to_vec())));
+        all.extend(self.chain_plan(txn).map(|chain_plan| (chain_plan, attempt.token, volumes.to_vec())));
         let mut outcome = Outcome::default();
-        for (blueprint, token, results) in all {
-            outcome = self.put_built(context, txn, &blueprint, token, &results);
+        for (chain_plan, token, results) in all {
+            outcome = self.put_built(context, txn, &chain_plan, token, &results);
         }
         outcome
     }
@@ -192,18 +192,18 @@ impl State {
         &mut self,
         context: &mut ApplyContext,
         txn: &Txn,
-        blueprint: &Blueprint,
+        chain_plan: &ChainPlan,
         token: Token,
         results: &[VolumeResult],
     ) -> Outcome {
         let placement = token.placement(self.cluster_id());
-        let known = self.disks.get(&blueprint.disk).cloned();
+        let known = self.disks.get(&chain_plan.disk).cloned();
         let old = known.as_ref().and_then(|disk| self.placements.get(&disk.placement)).cloned();
         let linked = |id: &VolumeId| {
-            blueprint.layers.iter().any(|layer| layer.volume.id == *id && matches!(layer.from, LayerSource::Link))
+            chain_plan.layers.iter().any(|layer| layer.volume.id == *id && matches!(layer.from, LayerSource::Link))
         };
         let freed = old.as_ref().map_or(0, |old| self.own_bytes(old, linked));
-        for (layer, result) in blueprint.layers.iter().zip(results) {
+        for (layer, result) in chain_plan.layers.iter().zip(results) {
             let mut row = layer.volume.clone();
             row.file_size = result.file_size;
             row.allocated_bytes = result.allocated_bytes;
@@ -213,20 +213,20 @@ impl State {
             row.record_checksums(result);
             self.put_volume(row);
         }
-        let volumes: Vec<VolumeId> = blueprint.layers.iter().map(|layer| layer.volume.id).collect();
+        let volumes: Vec<VolumeId> = chain_plan.layers.iter().map(|layer| layer.volume.id).collect();
         let before = known.as_ref().map(|disk| disk.volumes.clone()).unwrap_or_default();
         let old_files = self.garbage_volumes(known.as_ref());
-        let domain = blueprint.target;
-        let disk = blueprint.disk;
+        let domain = chain_plan.target;
+        let disk = chain_plan.disk;
         self.put_placement(Placement { id: placement, domain, disk, token, txn: txn.id, cluster: None });
         let row = match known {
             Some(known) => Disk { placement, volumes: volumes.clone(), ..known },
             None => Disk {
                 created_unix_ms: txn.began_unix_ms,
-                description: blueprint.description.clone(),
-                template: blueprint.template,
+                description: chain_plan.description.clone(),
+                template: chain_plan.template,
                 labels: txn.labels.clone(),
-                ..Disk::new(disk, blueprint.name.clone(), placement, volumes.clone(), txn.id, self.meta.clock_ms)
+                ..Disk::new(disk, chain_plan.name.clone(), placement, volumes.clone(), txn.id, self.meta.clock_ms)
             },
         };
         let is_new = !self.disks.contains(&disk);

@@ -4,7 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::replicas;
 use crate::apply::vm::foreign_chain;
-use crate::blueprint_operations;
+use crate::chain_plan_operations;
 use crate::special_operations;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -55,7 +55,7 @@ impl State {
                 (disk, format!("volume {volume} is {}", if legal { "legal" } else { "illegal" }))
             }
             Spec::ResolveDisk { disk, committed } => {
-                replicas::distrust(self, disk);
+                replicas::require_comparison(self, disk);
                 foreign_chain::resolve(self, context, disk);
                 (disk, format!("the foreign chain was {}", if committed { "committed" } else { "discarded" }))
             }
@@ -71,7 +71,7 @@ impl State {
             | Spec::Replica { .. }
             | Spec::Definition { .. }
             | Spec::Throttle(_)
-            | blueprint_operations!()
+            | chain_plan_operations!()
             | special_operations!() => return,
         };
         let outcome = self.outcome_of_disk(disk);
@@ -102,7 +102,7 @@ impl State {
     pub(in crate::apply) fn put_legality(&mut self, row: Volume, legal: bool, by: &str, reason: IllegalReason) {
         let since_ms = self.meta.clock_ms;
         let by = by.to_owned();
-        replicas::distrust_volume(self, row.id);
+        replicas::require_comparison_of_users(self, row.id);
         let illegal_mark = (!legal).then(|| Box::new(IllegalMark { since_ms, by, reason }));
         self.put_volume(Volume { legal, illegal_mark, ..row });
     }

@@ -182,7 +182,7 @@ impl State {
         let Some(txn) = self.txn_of(owner) else { return false };
         let kept = work.checkpoint.as_ref().map(|checkpoint| checkpoint.token);
         let own: Vec<Token> =
-            self.attempt_garbage(txn).filter(|row| Some(row.made_by) != kept).map(|row| row.id).collect();
+            self.attempt_garbage(txn).filter(|row| Some(row.creator) != kept).map(|row| row.id).collect();
         if own.is_empty() || !self.lacks_space(owner, work) {
             return false;
         }

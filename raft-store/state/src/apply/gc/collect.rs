@@ -104,10 +104,12 @@ impl State {
 
     /// Records when the deletion was first assigned, for the refusal of a later restore.
     fn record_deletion_start(&mut self, id: Token) {
-        let Some(row) = self.garbage.get(&id).filter(|row| row.doomed.is_none() && row.trash.is_some()) else { return };
+        let Some(row) = self.garbage.get(&id).filter(|row| row.deletion_start.is_none() && row.trash.is_some()) else {
+            return;
+        };
         let Some(worker) = row.work.attempt.as_ref().map(|attempt| attempt.worker) else { return };
         let deletion_start = DeletionStart { at_ms: self.meta.clock_ms, worker };
-        let row = Garbage { doomed: Some(deletion_start), ..row.clone() };
+        let row = Garbage { deletion_start: Some(deletion_start), ..row.clone() };
         self.put_garbage(row);
     }
 }

@@ -5,7 +5,7 @@
 //! garbage, which is held unless it meets the rules for orphans.
 
 use crate::apply::ApplyContext;
-use crate::apply::block::restore::maker;
+use crate::apply::block::restore::creator;
 use crate::apply::block::restore::map_orphan;
 use crate::apply::cluster::level7;
 use crate::apply::cluster::level7::ADOPTED;
@@ -77,7 +77,7 @@ impl State {
         let found = orphan.records.as_deref()?;
         if records::is_unexplained(found) {
             Some("the extents may hold data of a disk".to_owned())
-        } else if maker(self, found).is_some() {
+        } else if creator(self, found).is_some() {
             Some("a host of that cluster may still write to it".to_owned())
         } else if found.is_published && orphan.txn.is_none() {
             Some("it is unknown whether this placement was committed".to_owned())
@@ -90,7 +90,7 @@ impl State {
     fn check_not_committed(&self, id: TxnId, txn: &Txn, token: Token) -> Result<(), String> {
         let Phase::Committed(outcome) = &txn.phase else { return Ok(()) };
         let placement = token.placement(self.cluster_id());
-        let by_stage = self.made_by_stage(txn, placement);
+        let by_stage = self.created_by_stage(txn, placement);
         if outcome.placement == Some(placement) || by_stage == Some(true) {
             return Err(format!(
                 "transaction {id} created and committed this placement, but it is no longer in the catalog"
@@ -109,7 +109,7 @@ impl State {
     }
 
     /// Whether a stage before the last one built this placement, or `None` if that is not recorded.
-    fn made_by_stage(&self, txn: &Txn, placement: PlacementId) -> Option<bool> {
+    fn created_by_stage(&self, txn: &Txn, placement: PlacementId) -> Option<bool> {
         if txn.stage() == 0 {
             return Some(false);
         }
@@ -157,7 +157,7 @@ impl State {
             let place = Place::within(&domain);
             self.put_garbage(Garbage {
                 placement,
-                cluster: found.and_then(|found| maker(self, found)),
+                cluster: found.and_then(|found| creator(self, found)),
                 bytes: own_bytes,
                 held,
                 ..Garbage::new(

@@ -5,7 +5,7 @@ use crate::apply::replicas;
 use crate::apply::vm::hotplug;
 use crate::measurement::grown_size;
 use crate::plan;
-use crate::plan::blueprint::Blueprint;
+use crate::plan::chain_plan::ChainPlan;
 use crate::state::State;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
@@ -51,25 +51,25 @@ pub(super) fn commit(
         }
         LiveForm::Snapshot { .. } => {
             for built in built {
-                let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
-                outcome = state.put_built(context, txn, &blueprint, built.token, &built.volumes);
+                let Some(chain_plan) = plan::live::chain_plan(state, txn, &built.marker) else { continue };
+                outcome = state.put_built(context, txn, &chain_plan, built.token, &built.volumes);
             }
         }
         LiveForm::Merge { .. } => {
             for built in built {
-                let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
-                outcome = put_merged(state, context, txn, &blueprint, &built);
+                let Some(chain_plan) = plan::live::chain_plan(state, txn, &built.marker) else { continue };
+                outcome = put_merged(state, context, txn, &chain_plan, &built);
             }
         }
         LiveForm::SnapshotByCommit { .. } => {
             for built in built {
-                let Some(blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
-                let leaf = state.chain(blueprint.disk).last().cloned();
-                let maker = maker_of(state, blueprint.disk);
-                outcome = put_merged(state, context, txn, &blueprint, &built);
-                let garbage = maker.and_then(|maker| state.garbage_made_by(maker)).map(|row| row.id);
+                let Some(chain_plan) = plan::live::chain_plan(state, txn, &built.marker) else { continue };
+                let leaf = state.chain(chain_plan.disk).last().cloned();
+                let creator = creator_of(state, chain_plan.disk);
+                outcome = put_merged(state, context, txn, &chain_plan, &built);
+                let garbage = creator.and_then(|creator| state.garbage_created_by(creator)).map(|row| row.id);
                 if let Some((leaf, garbage)) = leaf.zip(garbage) {
-                    replicas::leaf_replaced(state, txn, blueprint.disk, &leaf, garbage);
+                    replicas::leaf_replaced(state, txn, chain_plan.disk, &leaf, garbage);
                 }
             }
         }
@@ -78,7 +78,7 @@ pub(super) fn commit(
 }
 
 /// The attempt that built the disk's placement.
-pub(super) fn maker_of(state: &State, disk: DiskId) -> Option<Token> {
+pub(super) fn creator_of(state: &State, disk: DiskId) -> Option<Token> {
     Some(state.placements.get(&state.disks.get(&disk)?.placement)?.token)
 }
 
@@ -86,10 +86,10 @@ fn put_merged(
     state: &mut State,
     context: &mut ApplyContext,
     txn: &Txn,
-    blueprint: &Blueprint,
+    chain_plan: &ChainPlan,
     built: &Built,
 ) -> Outcome {
-    let outcome = state.put_built(context, txn, blueprint, built.token, &built.volumes);
+    let outcome = state.put_built(context, txn, chain_plan, built.token, &built.volumes);
     // A commit can grow its base, and in a block domain the new placement shares that volume's `.meta`.
     if crate::block::layout(state, built.domain).is_some() {
         state.project(context, built.placement);
@@ -103,17 +103,17 @@ pub(super) fn keep_switched(state: &mut State, context: &mut ApplyContext, txn: 
     let Some(live) = txn.live().cloned() else { return Vec::new() };
     let is_switched = |built: &mut Built| built.marker.disk.is_some_and(|disk| live.has_switched(disk));
     let switched: Vec<Built> = txn.built.extract_if(.., is_switched).collect();
-    let mut makers = Vec::new();
+    let mut creators = Vec::new();
     for built in switched {
-        let Some(mut blueprint) = plan::live::blueprint(state, txn, &built.marker) else { continue };
-        if let [.., anchor, _leaf] = &mut blueprint.layers[..] {
+        let Some(mut chain_plan) = plan::live::chain_plan(state, txn, &built.marker) else { continue };
+        if let [.., anchor, _leaf] = &mut chain_plan.layers[..] {
             anchor.volume.snapshot = None;
         }
-        makers.extend(maker_of(state, blueprint.disk));
-        put_merged(state, context, txn, &blueprint, &built);
-        state.note(txn, format!("disk {} keeps the new chain, to which QEMU has switched", blueprint.name));
+        creators.extend(creator_of(state, chain_plan.disk));
+        put_merged(state, context, txn, &chain_plan, &built);
+        state.note(txn, format!("disk {} keeps the new chain, to which QEMU has switched", chain_plan.name));
     }
-    makers
+    creators
 }
 
 /// Runs when a transaction is aborted in a stage after its builds.
@@ -146,12 +146,13 @@ pub(super) fn follow_sizes(state: &mut State, context: &mut ApplyContext, txn: &
 }
 
 /// Holds the garbage that these attempts built, if it lost without a living QEMU.
-pub(super) fn hold_losers(state: &mut State, txn: &mut Txn, makers: &[Token]) {
+pub(super) fn hold_losers(state: &mut State, txn: &mut Txn, creators: &[Token]) {
     if !txn.live().is_some_and(|live| live.holds_loser) {
         return;
     }
-    for maker in makers {
-        let own = state.index.garbage_by_maker.range((*maker, Token::default())..).next().filter(|(of, _)| of == maker);
+    for creator in creators {
+        let own =
+            state.index.garbage_by_creator.range((*creator, Token::default())..).next().filter(|(of, _)| of == creator);
         let Some(row) = own.and_then(|(_, id)| state.garbage.get(id)).cloned() else { continue };
         let text = format!("garbage {0} is held; when you have checked the guest's data: sdm gc unhold {0}", row.id);
         state.note(txn, text);
@@ -162,8 +163,8 @@ pub(super) fn hold_losers(state: &mut State, txn: &mut Txn, makers: &[Token]) {
 }
 
 /// Marks the leaves illegal if the transaction ends without a result although QEMU may have changed their chains.
-pub(super) fn mark_doubtful_disks_illegal(state: &mut State, context: &mut ApplyContext, txn: &mut Txn) {
-    for leaf in doubtful_leaves(state, txn) {
+pub(super) fn mark_uncertain_disks_illegal(state: &mut State, context: &mut ApplyContext, txn: &mut Txn) {
+    for leaf in uncertain_leaves(state, txn) {
         let reason =
             format!("transaction {} ended without a result, so the chain may lack the guest's last writes", txn.id);
         let text =
@@ -179,7 +180,7 @@ pub(super) fn mark_doubtful_disks_illegal(state: &mut State, context: &mut Apply
 }
 
 /// The legal leaves of the disks for which the catalog's chain may no longer be the guest's.
-fn doubtful_leaves(state: &State, txn: &Txn) -> Vec<Volume> {
+fn uncertain_leaves(state: &State, txn: &Txn) -> Vec<Volume> {
     let changes_chain = |stage| matches!(stage, Stage::Snapshot | Stage::Pull | Stage::Commit | Stage::Switch);
     let live = txn.live().into_iter().filter(|live| changes_chain(live.stage) || live.unknown.is_some());
     let leaves = live.flat_map(|live| &live.disks).filter_map(|disk| state.chain(*disk).last());

@@ -190,7 +190,7 @@ pub(crate) fn run_ended(state: &mut State, context: &mut ApplyContext, vm: Uuid)
 pub(in crate::apply) fn give_up(state: &mut State, context: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
     let Some(live) = txn.progress.live_mut() else { return };
     live.holds_loser = true;
-    effects::mark_doubtful_disks_illegal(state, context, &mut txn);
+    effects::mark_uncertain_disks_illegal(state, context, &mut txn);
     txn.pending_abort = None;
     stages::abort_now(state, context, txn, refusal);
 }

@@ -7,7 +7,7 @@ use crate::apply::ApplyContext;
 use crate::apply::vm::hotplug;
 use crate::feature_level::LEVEL_9;
 use crate::plan;
-use crate::plan::blueprint::LayerSource;
+use crate::plan::chain_plan::LayerSource;
 use crate::state::State;
 use crate::tables::txn::Built;
 use crate::tables::txn::Phase;
@@ -53,13 +53,13 @@ pub(in crate::apply) fn built(
     attempt: &Attempt,
     results: &[VolumeResult],
 ) {
-    let (Some(blueprint), Some(marker), Some(live)) =
-        (state.blueprint(&txn), txn.marker.take(), txn.progress.live_mut())
+    let (Some(chain_plan), Some(marker), Some(live)) =
+        (state.chain_plan(&txn), txn.marker.take(), txn.progress.live_mut())
     else {
         return;
     };
     // QEMU writes the other volumes, so their checksums would be wrong.
-    let kept = blueprint.layers.iter().zip(results).map(|(layer, result)| match layer.from {
+    let kept = chain_plan.layers.iter().zip(results).map(|(layer, result)| match layer.from {
         LayerSource::Bytes(_) => result.clone(),
         LayerSource::Link
         | LayerSource::Fresh
@@ -69,13 +69,13 @@ pub(in crate::apply) fn built(
     });
     let placement = attempt.token.placement(state.cluster_id());
     txn.built.push(Built {
-        domain: blueprint.target,
+        domain: chain_plan.target,
         placement,
         token: attempt.token,
         marker,
         volumes: kept.collect(),
     });
-    let copied = blueprint.layers.iter().filter(|layer| matches!(layer.from, LayerSource::Bytes(_)));
+    let copied = chain_plan.layers.iter().filter(|layer| matches!(layer.from, LayerSource::Bytes(_)));
     live.done_bytes = copied.map(|layer| layer.volume.file_size).fold(0, u64::saturating_add);
     let next = if txn.built.len() < live.disks.len() { Stage::Build } else { live.operation.action() };
     state.note(
@@ -236,7 +236,7 @@ pub(super) fn abort_now(state: &mut State, context: &mut ApplyContext, mut txn: 
 /// The catalog follows QEMU, so nothing is checked that could refuse the commit.
 pub(super) fn commit(state: &mut State, context: &mut ApplyContext, mut txn: Txn, results: &[VolumeResult]) {
     let Some(live) = txn.live().cloned() else { return };
-    let old: Vec<_> = live.disks.iter().filter_map(|disk| effects::maker_of(state, *disk)).collect();
+    let old: Vec<_> = live.disks.iter().filter_map(|disk| effects::creator_of(state, *disk)).collect();
     let mut outcome = effects::commit(state, context, &mut txn, results);
     outcome.bytes = outcome.bytes.max(live.done_bytes);
     effects::hold_losers(state, &mut txn, &old);

@@ -46,7 +46,7 @@ impl State {
             }
             Err(refusal) => refusal.hint.into(),
         };
-        let long = self.since(lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms));
+        let long = self.since(lock.granted.map_or(lock.requested_ms, |granted| granted.at_ms));
         let who = self.describe_lock_owner(lock);
         let holds = if lock.granted.is_some() { "holds it" } else { "waits for it" };
         match (lock.owner, session) {
@@ -113,7 +113,7 @@ impl State {
         let who = self.describe_lock_owner(lock);
         let promised_ms = self.sessions.get(&session).map_or(0, |row| row.ttl_ms);
         let seconds = sdm_proto::limits::lease_kept_ms(promised_ms).div_ceil(1000);
-        let held = self.since(lock.granted.map_or(lock.asked_ms, |granted| granted.at_ms));
+        let held = self.since(lock.granted.map_or(lock.requested_ms, |granted| granted.at_ms));
         let message = format!(
             "refusing to break lock {id} on {}: {who} holds it{held} and renewed its lease within the last \
                  {seconds} s, so its command may still write",

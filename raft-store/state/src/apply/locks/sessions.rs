@@ -254,7 +254,7 @@ impl State {
                 joined(acquire.resources.iter().cloned())
             },
             why: acquire.why.clone().into(),
-            asked_ms: self.meta.clock_ms,
+            requested_ms: self.meta.clock_ms,
             deadline_ms: self.meta.clock_ms.saturating_add(acquire.wait_ms),
             granted: None,
             txn: None,

@@ -19,7 +19,7 @@ use crate::tables::replicas::Policy;
 use crate::tables::replicas::PolicyChange;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaChange;
-use crate::tables::replicas::Standing;
+use crate::tables::replicas::SourceStatus;
 use crate::tables::replicas::Task;
 use crate::tables::replicas::TaskProgress;
 use crate::tables::txn::Outcome;
@@ -145,7 +145,7 @@ fn start_prune(state: &mut State, replica: &mut Replica, mut task: Task) {
 }
 
 fn new_point(state: &State, replica: &Replica, txn: &Txn, local_s: u64, compare: bool) -> Option<Point> {
-    let missing = replica.disks.iter().filter(|disk| disk.standing == Standing::Missing);
+    let missing = replica.disks.iter().filter(|disk| disk.source_status == SourceStatus::Missing);
     Some(Point {
         name: point_name(state, replica, local_s)?,
         sync: txn.id,
@@ -174,7 +174,7 @@ fn new_replica(state: &State, txn: &Txn, name: &Name, change: &ReplicaChange) ->
         scheduled_until_s: 0,
         failures: 0,
         ended_ms: 0,
-        doubt: None,
+        must_compare: None,
         epoch: state.meta.epoch,
         increments: 0,
         compared_ms: 0,

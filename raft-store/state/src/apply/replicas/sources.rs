@@ -14,7 +14,7 @@ use crate::tables::replicas::DISKS_MAX;
 use crate::tables::replicas::Exclusion;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
-use crate::tables::replicas::Standing;
+use crate::tables::replicas::SourceStatus;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
@@ -33,7 +33,7 @@ pub(super) fn new_disk(state: &State, source: DiskId) -> Option<ReplicaDisk> {
         target: None,
         snapshots: Vec::new(),
         pending: None,
-        standing: Standing::Source,
+        source_status: SourceStatus::Source,
         former_sources: Vec::new(),
         properties: DiskProperties::default(),
         replaced: Vec::new(),
@@ -57,7 +57,7 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
     record_point_disks(replica);
     let mut wanted = replica.vm.and_then(|vm| vm_disks(state, vm)).unwrap_or_else(|| {
         let mut kept: Vec<DiskId> = Vec::new();
-        for disk in replica.disks.iter().filter(|disk| disk.standing != Standing::Dropped) {
+        for disk in replica.disks.iter().filter(|disk| disk.source_status != SourceStatus::Dropped) {
             kept.push(disk.source);
         }
         for item in included {
@@ -69,12 +69,12 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
     });
     wanted.retain(|id| !replica.policy.excludes(*id));
     for disk in &mut replica.disks {
-        disk.standing = if !wanted.contains(&disk.source) {
-            Standing::Dropped
+        disk.source_status = if !wanted.contains(&disk.source) {
+            SourceStatus::Dropped
         } else if state.disks.contains(&disk.source) {
-            Standing::Source
+            SourceStatus::Source
         } else {
-            Standing::Missing
+            SourceStatus::Missing
         };
     }
     for id in wanted {
@@ -94,7 +94,7 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
 fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
     let Some(new) = new_disk(state, id) else { return };
     // A disk that replaces one of its name, as after a restore, continues that disk's points. It needs no full copy.
-    let is_replaced = |old: &&mut ReplicaDisk| old.name == new.name && old.standing != Standing::Source;
+    let is_replaced = |old: &&mut ReplicaDisk| old.name == new.name && old.source_status != SourceStatus::Source;
     if let Some(old) = replica.disks.iter_mut().find(is_replaced) {
         old.former_sources.insert(0, old.source);
         old.former_sources.truncate(CHAIN_MAX as usize);
@@ -102,7 +102,7 @@ fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
         old.committed_leaf = None;
         old.source = id;
         old.format = new.format;
-        old.standing = Standing::Source;
+        old.source_status = SourceStatus::Source;
         return;
     }
     let is_free = |name: &Name| {
@@ -120,25 +120,28 @@ fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
 }
 
 /// Makes the next sync compare, because the data of this disk's snapshots may have changed outside sdm.
-pub(in crate::apply) fn distrust(state: &mut State, disk: DiskId) {
+pub(in crate::apply) fn require_comparison(state: &mut State, disk: DiskId) {
     for replica in replicas_of(state, disk).cloned().collect::<Vec<_>>() {
-        put_replica(state, Replica { doubt: replica.doubt.or(Some(Comparison::ChangedOutside)), ..replica });
+        put_replica(
+            state,
+            Replica { must_compare: replica.must_compare.or(Some(Comparison::ChangedOutside)), ..replica },
+        );
     }
 }
 
-/// Like [`distrust`], for every disk that uses the volume.
-pub(in crate::apply) fn distrust_volume(state: &mut State, volume: VolumeId) {
+/// Like [`require_comparison`], for every disk that uses the volume.
+pub(in crate::apply) fn require_comparison_of_users(state: &mut State, volume: VolumeId) {
     if state.replicas.is_empty() {
         return;
     }
     for disk in state.users_of(volume).collect::<Vec<_>>() {
-        distrust(state, disk);
+        require_comparison(state, disk);
     }
 }
 
 /// Call when a disk leaves the catalog. A source can return, from the trash or with its domain.
 pub(in crate::apply) fn disk_removed(state: &mut State, id: DiskId) {
-    distrust(state, id);
+    require_comparison(state, id);
     let Some(mut replica) = holding_replica(state, id).cloned() else { return };
     replica.points.retain(|point| !point.disks.is_empty() && !point.disks.contains(&id));
     for disk in replica.disks.iter_mut().filter(|disk| disk.target == Some(id)) {

@@ -28,7 +28,7 @@ use crate::tables::replicas::Method;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
-use crate::tables::replicas::Standing;
+use crate::tables::replicas::SourceStatus;
 use crate::tables::replicas::Task;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
@@ -149,7 +149,7 @@ fn end_task(state: &mut State, mut replica: Replica, mut task: Task) {
     }
     replica.disks.retain(|disk| {
         let has_anchors = !disk.snapshots.is_empty() && state.disks.contains(&disk.source);
-        disk.standing != Standing::Dropped || disk.target.is_some() || has_anchors
+        disk.source_status != SourceStatus::Dropped || disk.target.is_some() || has_anchors
     });
     let progress = std::mem::take(&mut task.progress);
     if progress.has_merged_base {
@@ -279,9 +279,9 @@ fn frees_space(state: &mut State, replica: &Replica, task: &mut Task, refusal: &
 
 fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: &Refusal) {
     // The same snapshots are copied again, without trust in the anchors.
-    if refusal.reason == Reason::ReplicaDiverged && replica.doubt.is_none() {
+    if refusal.reason == Reason::ReplicaDiverged && replica.must_compare.is_none() {
         replica.diverged = true;
-        replica.doubt = Some(Comparison::Diverged);
+        replica.must_compare = Some(Comparison::Diverged);
         return;
     }
     // The damage may be the source's. The second copy then fails too.
@@ -335,9 +335,9 @@ fn add_point(state: &mut State, replica: &mut Replica, task: &mut Task, point: &
     if point.method != Method::Increment {
         replica.increments = 0;
         replica.compared_ms = state.meta.clock_ms;
-        replica.diverged &= replica.doubt == Some(Comparison::Diverged);
+        replica.diverged &= replica.must_compare == Some(Comparison::Diverged);
     }
-    replica.doubt = None;
+    replica.must_compare = None;
     replica.epoch = state.meta.epoch;
     replica.sync_error = None;
     if is_level_10 {

@@ -7,13 +7,13 @@ use crate::apply::replicas;
 use crate::apply::vm::definitions;
 use crate::apply::work::preparation::first_preparation;
 use crate::block;
-use crate::blueprint_operations;
+use crate::chain_plan_operations;
 use crate::command::Begin;
 use crate::feature_level::LEVEL_9;
 use crate::leases;
 use crate::plan::Plan;
 use crate::plan::block_space;
-use crate::plan::blueprint::inheritance;
+use crate::plan::chain_plan::inheritance;
 use crate::plan::handback::check_worker_release;
 use crate::plan::live;
 use crate::plan::replicas::check_workers;
@@ -195,7 +195,7 @@ impl State {
             owner: LockOwner::Txn(txn.id),
             resources: plan.locks,
             why: txn.summary.clone(),
-            asked_ms: self.meta.clock_ms,
+            requested_ms: self.meta.clock_ms,
             deadline_ms: self.meta.clock_ms.saturating_add(begin.lock_wait_ms),
             granted: None,
             txn: None,
@@ -252,7 +252,7 @@ impl State {
 
     /// Whether a lock set is held or waiting, and for how many seconds.
     pub(crate) fn lock_state_and_age(&self, lock: &LockSet) -> (&'static str, u64) {
-        let (state, since) = lock.granted.map_or(("asked for", lock.asked_ms), |granted| ("held", granted.at_ms));
+        let (state, since) = lock.granted.map_or(("asked for", lock.requested_ms), |granted| ("held", granted.at_ms));
         (state, self.meta.clock_ms.saturating_sub(since) / 1000)
     }
 
@@ -326,7 +326,7 @@ impl State {
             | Spec::ResolveDisk { .. }
             | Spec::RepairProjection { .. } => self.commit_metadata_change(context, txn),
             Spec::FlattenDisk { disk } if self.flattens_nothing(&txn) => self.commit_unchanged(context, txn, disk),
-            blueprint_operations!() | special_operations!() => {
+            chain_plan_operations!() | special_operations!() => {
                 if let Spec::Domain(change) = txn.spec.clone() {
                     return self.start_domain_change(context, txn, &change);
                 }

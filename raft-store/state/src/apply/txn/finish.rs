@@ -10,7 +10,7 @@ use crate::apply::live::interruptions;
 use crate::apply::live::stages;
 use crate::apply::replicas;
 use crate::apply::vm::definitions;
-use crate::blueprint_operations;
+use crate::chain_plan_operations;
 use crate::command::VerifiedVolume;
 use crate::feature_level::LEVEL_8;
 use crate::immediate_operations;
@@ -225,7 +225,7 @@ impl State {
                 self.commit_resize(context, disk, wanted, volumes)
             }
             Spec::AcceptVolume { disk, .. } => self.commit_acceptance(context, &mut txn, disk, volumes),
-            blueprint_operations!() if self.blueprint(&txn).is_some() => {
+            chain_plan_operations!() if self.chain_plan(&txn).is_some() => {
                 self.commit_built(context, &mut txn, attempt, volumes)
             }
             Spec::ImportDisk { name, domain, format, .. } => {
@@ -243,7 +243,7 @@ impl State {
             }
             Spec::VerifyVolume { disk, .. } => self.outcome_of_disk(disk),
             Spec::Noop { .. } => Outcome::default(),
-            Spec::Domain(_) | Spec::Vm(_) | blueprint_operations!() | immediate_operations!() => return,
+            Spec::Domain(_) | Spec::Vm(_) | chain_plan_operations!() | immediate_operations!() => return,
         };
         let blake3 = volumes.last().and_then(|volume| volume.blake3);
         let has_digests = self.meta.feature_level >= LEVEL_8;
@@ -301,8 +301,8 @@ impl State {
             return Err(Refusal::new(Class::Internal, Reason::WrongVolumes, message));
         }
         self.check_sizes(&txn.spec, volumes)?;
-        if let Some(blueprint) = self.blueprint(txn) {
-            return self.check_layers(&blueprint, volumes);
+        if let Some(chain_plan) = self.chain_plan(txn) {
+            return self.check_layers(&chain_plan, volumes);
         }
         if let Spec::AcceptVolume { .. } = txn.spec {
             return check_not_shrunk(self, volumes);
@@ -504,7 +504,7 @@ impl State {
         self.put_garbage(Garbage {
             placement: Some(placement.id),
             // A directory name derives from both the token and the cluster that created it.
-            cluster: self.maker_of(placement),
+            cluster: self.creator_of(placement),
             bytes,
             due_ms: self.meta.clock_ms.saturating_add(retention_ms),
             volumes: self.garbage_volumes(self.disks.get(&placement.disk)),

@@ -141,7 +141,7 @@ impl State {
             let txn = self.txn_of(owner);
             let before =
                 self.garbage.values().find(|garbage| garbage.kind == Kind::ClosedAttempt && Some(garbage.txn) == txn);
-            token = before.map_or(token, |garbage| garbage.made_by);
+            token = before.map_or(token, |garbage| garbage.creator);
         }
         work.attempts += 1;
         work.in_place = self.will_write_in_place(owner);

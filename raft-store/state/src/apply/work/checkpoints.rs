@@ -116,14 +116,14 @@ impl State {
         }
     }
 
-    pub(in crate::apply) fn garbage_made_by(&self, creator: Token) -> Option<&Garbage> {
+    pub(in crate::apply) fn garbage_created_by(&self, creator: Token) -> Option<&Garbage> {
         let own =
-            self.index.garbage_by_maker.range((creator, Token::default())..).next().filter(|(of, _)| *of == creator);
+            self.index.garbage_by_creator.range((creator, Token::default())..).next().filter(|(of, _)| *of == creator);
         self.garbage.get(&own?.1)
     }
 
     fn set_files_due(&mut self, creator: Token, due_ms: u64) {
-        if let Some(garbage) = self.garbage_made_by(creator) {
+        if let Some(garbage) = self.garbage_created_by(creator) {
             self.put_garbage(Garbage { due_ms, ..garbage.clone() });
         }
     }

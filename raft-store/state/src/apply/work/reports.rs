@@ -310,7 +310,7 @@ impl State {
 
     /// Planted bug for tests: finds the owner of a closed attempt.
     fn owner_of_closed_attempt(&self, closed: Token) -> Option<Owner> {
-        let txn = self.garbage.values().find(|garbage| garbage.made_by == closed)?.txn;
+        let txn = self.garbage.values().find(|garbage| garbage.creator == closed)?.txn;
         let step = self.txns.get(&txn).filter(|txn| txn.step.is_some()).map(|txn| Owner::Step(txn.id));
         step.or_else(|| self.jobs.values().find(|job| job.txn == txn).map(|job| Owner::Job(job.id)))
     }

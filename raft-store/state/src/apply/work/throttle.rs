@@ -1,4 +1,4 @@
-//! Records pauses and rate limits. The attempt stays as it is, and only the pace in its assignment changes.
+//! Records pauses and rate limits. The attempt stays as it is, and only the speed limit in its assignment changes.
 
 use crate::apply::ApplyContext;
 use crate::command::SessionRef;

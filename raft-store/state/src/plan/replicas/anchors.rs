@@ -68,7 +68,7 @@ pub(crate) fn writing_side(state: &State, disk: DiskId) -> Option<Token> {
 }
 
 /// The number of volumes beneath a leaf whose commit was aborted. `None` once a merge has separated it from its parent.
-pub(crate) fn layers_beneath(state: &State, disk: DiskId, leaf: &CommittedLeaf) -> Option<usize> {
+pub(crate) fn base_layers(state: &State, disk: DiskId, leaf: &CommittedLeaf) -> Option<usize> {
     state.chain(disk).position(|row| row.id == leaf.row.id && row.parent == leaf.row.parent)
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn layers_beneath(state: &State, disk: DiskId, leaf: &CommittedLeaf) 
 pub(crate) fn anchor(state: &State, disk: &ReplicaDisk) -> Option<VolumeId> {
     intact_anchor(state, disk).or_else(|| {
         let leaf = committed_leaf(state, disk)?;
-        layers_beneath(state, disk.source, leaf)?;
+        base_layers(state, disk.source, leaf)?;
         leaf.row.parent
     })
 }

@@ -13,7 +13,7 @@ use crate::tables::replicas::Expiry;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
-use crate::tables::replicas::Standing;
+use crate::tables::replicas::SourceStatus;
 use crate::tables::replicas::Task;
 use crate::tables::retention::DAY_S;
 use crate::tables::txn::Spec;
@@ -36,7 +36,8 @@ pub fn expired_points<'r>(state: &State, replica: &'r Replica) -> Vec<&'r Name> 
     let times: Vec<u64> = sound.iter().map(|point| point.local_s).collect();
     let mut protected: Vec<&Name> = replica.policy.held.iter().collect();
     // The last backup of a deleted disk may be its only copy.
-    let is_deleted = |disk: &&ReplicaDisk| disk.standing != Standing::Dropped && !state.disks.contains(&disk.source);
+    let is_deleted =
+        |disk: &&ReplicaDisk| disk.source_status != SourceStatus::Dropped && !state.disks.contains(&disk.source);
     for disk in replica.disks.iter().filter(is_deleted).filter_map(|disk| disk.target) {
         let last = replica.points.iter().rfind(|point| health::is_sound_on(state, disk, point));
         protected.extend(last.map(|point| &point.name));
@@ -72,7 +73,7 @@ impl<'s> Expired<'s> {
 
     /// Whether the disk is no longer synced, and has no point that stays.
     fn contains_all_of(&self, state: &State, disk: DiskId) -> bool {
-        let is_dropped = |own: &ReplicaDisk| own.target == Some(disk) && own.standing == Standing::Dropped;
+        let is_dropped = |own: &ReplicaDisk| own.target == Some(disk) && own.source_status == SourceStatus::Dropped;
         let mut snapshots = state.chain(disk).filter(|row| row.snapshot.is_some());
         self.replica.disks.iter().any(is_dropped) && snapshots.all(|row| self.contains(row))
     }

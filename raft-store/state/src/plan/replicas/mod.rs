@@ -315,7 +315,7 @@ pub(super) fn plan_point(
     for copy in copies {
         let (source, own) = state.known_disk(copy.source)?;
         state.refuse_illegal(source)?;
-        if copied_chain(state, copy).is_none() || (copy.since.is_some() && replica.doubt.is_some()) {
+        if copied_chain(state, copy).is_none() || (copy.since.is_some() && replica.must_compare.is_some()) {
             let message = format!("the snapshots of disk {} changed during the sync", source.name);
             return Err(Refusal::new(Class::Precondition, Reason::ChangedWhileWaiting, message)
                 .hint(format!("sdm replica sync {name}")));

@@ -54,7 +54,7 @@ pub struct Description<'s> {
     pub allows_ovf_store: bool,
     /// Whether it is planned without measuring the leaves that guests have written.
     pub ignores_sizes: bool,
-    /// Why the placement that its blueprint replaces is garbage.
+    /// Why the placement that its chain plan replaces is garbage.
     pub supersedes: Option<&'static str>,
     /// The domain whose metadata it rewrites under the storage lease.
     pub leased_domain: Option<DomainId>,

@@ -23,9 +23,9 @@ macro_rules! immediate_operations {
     };
 }
 
-/// The operations that build a placement from a blueprint.
+/// The operations that build a placement from a chain plan.
 #[macro_export]
-macro_rules! blueprint_operations {
+macro_rules! chain_plan_operations {
     () => {
         $crate::tables::txn::Spec::CreateDisk { .. }
             | $crate::tables::txn::Spec::CopyDisk { .. }

@@ -22,8 +22,8 @@ impl Naive {
         let fresh = |token: Token| if token.index == index { Ok(()) } else { Err(format!("token {token} is not new")) };
         for row in &mut self.garbage {
             if row.id == Token::default() {
-                let found = state.garbage.values().find(|known| known.made_by == row.made_by);
-                row.id = found.map(|known| known.id).ok_or_else(|| format!("no garbage of {}", row.made_by))?;
+                let found = state.garbage.values().find(|known| known.creator == row.creator);
+                row.id = found.map(|known| known.id).ok_or_else(|| format!("no garbage of {}", row.creator))?;
                 fresh(row.id)?;
             }
             let shown = state.work_of(Owner::Deletion(row.id)).and_then(|work| work.attempt.as_ref());
@@ -95,7 +95,7 @@ impl Naive {
             })
             .collect();
         let mine = self.disks.iter().map(|disk| {
-            (disk.id, disk.name.clone(), disk.placement, Some((disk.domain, disk.made_by)), disk.volumes.clone())
+            (disk.id, disk.name.clone(), disk.placement, Some((disk.domain, disk.creator)), disk.volumes.clone())
         });
         same("disks", &mine.collect::<BTreeSet<_>>(), &disks)?;
         for disk in &self.disks {
@@ -120,7 +120,7 @@ impl Naive {
             let what = format!("garbage {} ({:?})", row.id, row.kind);
             same(&what, &row.kind, &shown.kind)?;
             same(&what, &(row.domain, Some(row.placement)), &(shown.place.domain, shown.placement))?;
-            same(&what, &(row.made_by, row.txn, row.due), &(shown.made_by, shown.txn, shown.due_ms))?;
+            same(&what, &(row.creator, row.txn, row.due), &(shown.creator, shown.txn, shown.due_ms))?;
             same(&what, &row.held, &shown.held.as_ref().map(|hold| hold.reason.clone()))?;
             let trash = shown.trash.as_ref().map(|trash| (trash.disk.id, trash.disk.name.to_string()));
             same(&what, &row.trash.as_ref().map(|disk| (disk.id, disk.name.clone())), &trash)?;

@@ -23,7 +23,7 @@ impl Naive {
             kind: Kind::Deleted,
             domain: disk.domain,
             placement: disk.placement,
-            made_by: disk.made_by,
+            creator: disk.creator,
             txn,
             due: self.now + kept,
             held: None,

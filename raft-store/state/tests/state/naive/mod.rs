@@ -120,7 +120,7 @@ pub struct Disk {
     pub name: String,
     pub domain: DomainId,
     pub placement: PlacementId,
-    pub made_by: Token,
+    pub creator: Token,
     pub volumes: Vec<VolumeId>,
 }
 
@@ -130,7 +130,7 @@ pub struct Garbage {
     pub kind: Kind,
     pub domain: DomainId,
     pub placement: PlacementId,
-    pub made_by: Token,
+    pub creator: Token,
     pub txn: TxnId,
     pub due: u64,
     pub held: Option<String>,

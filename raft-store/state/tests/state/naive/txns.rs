@@ -239,7 +239,7 @@ impl Naive {
             kind: Kind::ClosedAttempt,
             domain,
             placement: of_token(attempt.token, cluster),
-            made_by: attempt.token,
+            creator: attempt.token,
             txn: id,
             due: now,
             held: None,
@@ -315,19 +315,19 @@ impl Naive {
                 let fresh = self.disk(row).is_none()
                     && self.garbage.iter().all(|garbage| garbage.trash.as_ref().is_none_or(|disk| disk.id != row));
                 assert!(fresh, "disk {row} was there already");
-                let made_by = attempt.token;
-                self.disks.push(Disk { id: row, name: name.to_string(), domain, placement, made_by, volumes });
+                let creator = attempt.token;
+                self.disks.push(Disk { id: row, name: name.to_string(), domain, placement, creator, volumes });
             }
             Spec::MoveDisk { disk, to } => {
                 let row = self.disks.iter_mut().find(|row| row.id == disk).expect("it is locked");
-                let old = std::mem::replace(row, Disk { domain: to, placement, made_by: attempt.token, ..row.clone() });
+                let old = std::mem::replace(row, Disk { domain: to, placement, creator: attempt.token, ..row.clone() });
                 let now = self.now;
                 self.garbage.push(Garbage {
                     id: Token::default(),
                     kind: Kind::Superseded,
                     domain: old.domain,
                     placement: old.placement,
-                    made_by: old.made_by,
+                    creator: old.creator,
                     txn: id,
                     due: now,
                     held: None,

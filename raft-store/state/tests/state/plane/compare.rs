@@ -61,7 +61,7 @@ impl Model {
         same(&what("domain"), &row.domain, &placement.domain)?;
         same(&what("template"), &row.template, &disk.template)?;
         let dir = placement.id.to_string();
-        if storage.dir(placement.domain, &dir).is_none_or(|dir| dir.made_by != placement.token) {
+        if storage.dir(placement.domain, &dir).is_none_or(|dir| dir.creator != placement.token) {
             return Err(format!("disk {} is in the catalog, but its directory is not on the storage", row.name));
         }
         for id in &disk.volumes {
@@ -139,22 +139,22 @@ impl Model {
         for (id, trash) in &mut self.trash {
             let name = &trash.disk.name;
             let Some(row) = state.garbage.get(id) else {
-                if !trash.doomed {
+                if !trash.deletion_start {
                     return Err(format!("disk {name} vanished from the trash"));
                 }
                 gone.push(*id);
                 continue;
             };
-            if row.is_deletion_assigned() && !trash.doomed {
+            if row.is_deletion_assigned() && !trash.deletion_start {
                 if now < trash.until_ms && !self.purged.contains(id) {
                     return Err(format!("disk {name} is deleted before its time"));
                 }
                 if self.held.contains(id) {
                     return Err(format!("disk {name} is deleted while it is held"));
                 }
-                trash.doomed = true;
+                trash.deletion_start = true;
             }
-            if trash.doomed {
+            if trash.deletion_start {
                 continue;
             }
             let kept = row.trash.as_ref().ok_or_else(|| format!("disk {name} in the trash has no rows"))?;

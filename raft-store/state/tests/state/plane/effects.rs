@@ -188,7 +188,7 @@ impl Model {
         match found {
             Some(row) => {
                 let until_ms = moment.after.meta.clock_ms + retention;
-                self.trash.insert(row.id, Trash { id, disk, until_ms, doomed: false });
+                self.trash.insert(row.id, Trash { id, disk, until_ms, deletion_start: false });
             }
             None if retention > 0 => return Err(format!("disk {} cannot be restored", disk.name)),
             None => {}
@@ -305,7 +305,7 @@ impl Model {
         match order {
             GarbageOrder::RestoreDisk { garbage, name } => {
                 let trash = self.trash.remove(garbage).ok_or("what was restored was not in the trash")?;
-                if trash.doomed {
+                if trash.deletion_start {
                     return Err(format!("disk {} was restored while it is being deleted", trash.disk.name));
                 }
                 let name = name.as_ref().map_or(trash.disk.name.clone(), ToString::to_string);

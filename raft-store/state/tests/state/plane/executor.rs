@@ -171,8 +171,8 @@ fn result(storage: &Storage, domain: DomainId, dir: &str, row: &CatalogVolume) -
     })
 }
 
-fn dot_name(token: Token) -> String {
-    token.dot_name(ClusterId::default())
+fn temporary_name(token: Token) -> String {
+    token.temporary_name(ClusterId::default())
 }
 
 /// Publishes what was built; what the same attempt published before is left as it is.
@@ -185,9 +185,9 @@ fn publish(
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let words = words_of(&new.disk_name, &new.disk_description, rows);
     let place = storage.open(id(new.domain.domain))?;
-    let name = if own.reach == Reach::End { new.placement.to_string() } else { dot_name(own.token) };
-    place.dirs.remove(&dot_name(own.token));
-    place.dirs.entry(name.clone()).or_insert(Directory { made_by: own.token, txn: own.txn, files, words });
+    let name = if own.reach == Reach::End { new.placement.to_string() } else { temporary_name(own.token) };
+    place.dirs.remove(&temporary_name(own.token));
+    place.dirs.entry(name.clone()).or_insert(Directory { creator: own.token, txn: own.txn, files, words });
     rows.iter().map(|row| result(storage, id(new.domain.domain), &name, row)).collect()
 }
 
@@ -286,13 +286,13 @@ fn receive(
 fn grow(
     storage: &mut Storage,
     domain: DomainId,
-    (placement, made_by): (PlacementId, Token),
+    (placement, creator): (PlacementId, Token),
     row: &CatalogVolume,
     size: u64,
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let name = placement.to_string();
     let place = storage.open(domain)?;
-    let dir = place.dirs.get(&name).filter(|dir| dir.made_by == made_by).ok_or("another directory")?;
+    let dir = place.dirs.get(&name).filter(|dir| dir.creator == creator).ok_or("another directory")?;
     let number = *dir.files.get(&id(row.volume)).ok_or("the file is missing")?;
     if storage.links(number) > 1 {
         return Err("linked");
@@ -306,13 +306,13 @@ fn grow(
 fn merge(
     storage: &mut Storage,
     domain: DomainId,
-    (placement, made_by): (PlacementId, Token),
+    (placement, creator): (PlacementId, Token),
     volumes: &[CatalogVolume],
     settle_only: bool,
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let name = placement.to_string();
     let place = storage.open(domain)?;
-    let dir = place.dirs.get(&name).filter(|dir| dir.made_by == made_by).ok_or("another directory")?;
+    let dir = place.dirs.get(&name).filter(|dir| dir.creator == creator).ok_or("another directory")?;
     let [.., base, top] = volumes else { return Err("two volumes are merged") };
     let number = |row: &CatalogVolume| dir.files.get(&id(row.volume)).copied().ok_or("the file is missing");
     let (base, child) = (number(base)?, number(top)?);
@@ -326,11 +326,11 @@ fn merge(
 fn project(
     storage: &mut Storage,
     domain: DomainId,
-    (placement, made_by): (PlacementId, Token),
+    (placement, creator): (PlacementId, Token),
     words: String,
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let place = storage.open(domain)?;
-    let dir = place.dirs.get_mut(&placement.to_string()).filter(|dir| dir.made_by == made_by);
+    let dir = place.dirs.get_mut(&placement.to_string()).filter(|dir| dir.creator == creator);
     dir.ok_or("another directory")?.words = words;
     Ok(Vec::new())
 }
@@ -338,12 +338,12 @@ fn project(
 fn delete(
     storage: &mut Storage,
     domain: DomainId,
-    (placement, made_by): (Option<PlacementId>, Token),
+    (placement, creator): (Option<PlacementId>, Token),
 ) -> Result<Vec<VolumeResult>, &'static str> {
     let place = storage.open(domain)?;
-    place.dirs.remove(&dot_name(made_by));
+    place.dirs.remove(&temporary_name(creator));
     let name = placement.map(|id| id.to_string()).unwrap_or_default();
-    if place.dirs.get(&name).is_some_and(|dir| dir.made_by == made_by) {
+    if place.dirs.get(&name).is_some_and(|dir| dir.creator == creator) {
         place.dirs.remove(&name);
     }
     Ok(Vec::new())

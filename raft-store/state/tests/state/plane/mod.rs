@@ -12,9 +12,9 @@ mod storage;
 use effects::Moment;
 use effects::host_of;
 use executor::Reach;
-use model::Asked;
 use model::Model;
 use model::ModelDomain;
+use model::Requested;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::order::Assignment;
@@ -248,31 +248,32 @@ impl History {
         let mut rows: Vec<_> = after.txns.values().collect();
         rows.sort_by_key(|txn| txn.began_index);
         for row in rows {
-            let Some(asked) = self.model.asked.get(&row.id).cloned() else { continue };
-            if asked.ended.is_some() && !before.txns.contains(&row.id) {
+            let Some(requested) = self.model.requested.get(&row.id).cloned() else { continue };
+            if requested.ended.is_some() && !before.txns.contains(&row.id) {
                 return Err(format!("{} was done before, and is begun once more", row.id));
             }
             let ended = row.phase.is_final().then(|| row.phase.as_str());
-            if asked.ended == ended {
+            if requested.ended == ended {
                 continue;
             }
-            if asked.ended.is_some() {
-                return Err(format!("{} was {:?} and is {ended:?} now", row.id, asked.ended));
+            if requested.ended.is_some() {
+                return Err(format!("{} was {:?} and is {ended:?} now", row.id, requested.ended));
             }
-            if let Some(asked) = self.model.asked.get_mut(&row.id) {
-                asked.ended = ended;
+            if let Some(requested) = self.model.requested.get_mut(&row.id) {
+                requested.ended = ended;
             }
-            self.count(format!("{} {}", asked.begin.spec.kind(), row.phase.as_str()));
+            self.count(format!("{} {}", requested.begin.spec.kind(), row.phase.as_str()));
             match &row.phase {
                 Phase::Committed(outcome) => {
-                    let moment = Moment { before, after: &after, storage: &self.storage, sent: asked.sent };
-                    let done = self.model.done(&asked.begin.spec, outcome, &moment);
+                    let moment = Moment { before, after: &after, storage: &self.storage, sent: requested.sent };
+                    let done = self.model.done(&requested.begin.spec, outcome, &moment);
                     done.map_err(|wrong| format!("{}: {wrong}", row.summary))?;
                 }
-                _ => self.not_done(&asked.begin.spec, &row.phase)?,
+                _ => self.not_done(&requested.begin.spec, &row.phase)?,
             }
         }
-        let lost = self.model.asked.iter().find(|(id, asked)| asked.ended.is_none() && !after.txns.contains(id));
+        let lost =
+            self.model.requested.iter().find(|(id, requested)| requested.ended.is_none() && !after.txns.contains(id));
         match lost {
             Some((id, _)) => Err(format!("transaction {id} is forgotten before it ended")),
             None => Ok(()),
@@ -354,12 +355,12 @@ impl History {
             }
         }
         let reasons = self.model.reasons(&spec);
-        self.model.asked.insert(id, Asked { begin: begin.clone(), ended: None, sent });
+        self.model.requested.insert(id, Requested { begin: begin.clone(), ended: None, sent });
         let known_reason = |reason: &str| rules::KNOWN.contains(&reason);
         match self.apply(Command::Begin(begin))? {
             Reply::Txn(_) => {}
             Reply::Refused(_) => {
-                self.model.asked.remove(&id);
+                self.model.requested.remove(&id);
                 return Ok(id);
             }
             other => return Err(format!("a request was answered with {other}")),
@@ -398,7 +399,7 @@ impl History {
     /// Executes an assignment and returns its report. The assignment no longer counts as hanging.
     fn carry_out(&mut self, at: usize, assignment: &Assignment, reach: Reach) -> Option<Report> {
         self.hanging.retain(|hanging| hanging.assignment.token != assignment.token || hanging.host != at);
-        let sent = self.model.asked.get(&assignment.txn).map(|asked| asked.sent.clone());
+        let sent = self.model.requested.get(&assignment.txn).map(|requested| requested.sent.clone());
         executor::do_order(&mut self.storage, assignment, reach, sent.as_ref())
     }
 
@@ -497,7 +498,7 @@ impl History {
                     if self.may_have_won(dir) {
                         continue;
                     }
-                    return Err(format!("unknown directory {name} made by {} is on the storage", dir.made_by));
+                    return Err(format!("unknown directory {name} made by {} is on the storage", dir.creator));
                 };
                 let volumes: Vec<_> =
                     disk.volumes.iter().filter_map(|id| state.volumes.get(id)).map(Into::into).collect();

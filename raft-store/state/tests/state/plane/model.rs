@@ -44,7 +44,7 @@ pub struct Trash {
     pub disk: ModelDisk,
     /// The disk is not deleted automatically before this time.
     pub until_ms: u64,
-    pub doomed: bool,
+    pub deletion_start: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -90,7 +90,7 @@ pub struct Host {
 
 /// A request that was sent.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct Requested {
     pub begin: Begin,
     /// The name of the outcome, once there is one.
     pub ended: Option<&'static str>,
@@ -114,7 +114,7 @@ pub struct Model {
     /// Trash that was purged before its retention ended.
     pub purged: BTreeSet<Token>,
     pub illegal: BTreeSet<VolumeId>,
-    pub asked: BTreeMap<TxnId, Asked>,
+    pub requested: BTreeMap<TxnId, Requested>,
 }
 
 impl Model {

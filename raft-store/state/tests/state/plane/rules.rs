@@ -268,7 +268,7 @@ impl Model {
         match order {
             GarbageOrder::RestoreDisk { garbage, name } => {
                 let Some(trash) = self.trash.get(garbage) else { return };
-                why.when(trash.doomed, "DELETION_ASSIGNED");
+                why.when(trash.deletion_start, "DELETION_ASSIGNED");
                 self.name_is_free(why, name.as_ref().map_or(trash.disk.name.as_str(), |name| name.as_str()));
                 self.works_in(why, trash.disk.domain);
             }

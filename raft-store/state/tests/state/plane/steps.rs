@@ -508,7 +508,7 @@ impl History {
     }
 
     fn copy_of_a_request(&mut self) -> Checked {
-        let sent: Vec<_> = self.model.asked.values().map(|asked| asked.begin.clone()).collect();
+        let sent: Vec<_> = self.model.requested.values().map(|requested| requested.begin.clone()).collect();
         let Some(mut begin) = self.rng.pick(&sent) else { return Ok(()) };
         if self.rng.chance(10) {
             begin.request_hash = [3; 32];
@@ -518,7 +518,7 @@ impl History {
 
     fn operator_meddles(&mut self) -> Checked {
         let open: Vec<_> = self.state.txns.values().filter(|txn| !txn.phase.is_final()).map(|txn| txn.id).collect();
-        let all: Vec<_> = self.model.asked.keys().copied().collect();
+        let all: Vec<_> = self.model.requested.keys().copied().collect();
         let from = if self.rng.chance(70) { open } else { all };
         let Some(txn) = self.rng.pick(&from) else { return Ok(()) };
         let abort = Command::Abort { txn, reason: "changed my mind".into() };
@@ -537,7 +537,7 @@ impl History {
     pub(super) fn audit_of(&mut self, domain: DomainId, marked: bool) -> Checked {
         let Some(place) = self.storage.domains.get(&domain) else { return Ok(()) };
         let orphan = |dir: &Directory| Orphan {
-            token: dir.made_by,
+            token: dir.creator,
             txn: marked.then_some(dir.txn),
             bytes: BLOCK,
             evidence: "it lies there".into(),

@@ -32,7 +32,7 @@ pub struct File {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Directory {
     /// What its mark says.
-    pub made_by: Token,
+    pub creator: Token,
     pub txn: TxnId,
     /// File numbers. Two directories may link the same file.
     pub files: BTreeMap<VolumeId, usize>,

@@ -1,13 +1,13 @@
-//! Script commands that pause and limit jobs. A job is named by its disk, and each command prints the pace of all jobs.
+//! Script commands that pause and limit jobs. A job is named by its disk, and each command prints the speed limit of all jobs.
 
 use super::Script;
 use super::size_of;
 use crate::world::worker_id;
 use sdm_proto::ids::TxnId;
 use sdm_state::Command;
-use sdm_state::job_control::Pace;
-use sdm_state::job_control::Paces;
 use sdm_state::job_control::Scope;
+use sdm_state::job_control::SpeedLimit;
+use sdm_state::job_control::SpeedLimits;
 use sdm_state::job_control::has_open_job;
 use sdm_state::job_control::job_work;
 use sdm_state::tables::throttle::Rate;
@@ -61,19 +61,19 @@ impl Script {
     }
 
     fn list_jobs(&self, out: &mut String) {
-        let (state, paces) = (&self.world.state, Paces::new(&self.world.state));
+        let (state, speed_limits) = (&self.world.state, SpeedLimits::new(&self.world.state));
         for txn in state.open_txns_from(0).filter(|txn| has_open_job(state, txn)) {
-            let pace = match paces.of(txn) {
-                Pace::Full => "full speed".to_owned(),
-                Pace::Paused => "paused".to_owned(),
-                Pace::Limited(share) => match share.scope {
+            let speed_limit = match speed_limits.of(txn) {
+                SpeedLimit::Full => "full speed".to_owned(),
+                SpeedLimit::Paused => "paused".to_owned(),
+                SpeedLimit::Limited(share) => match share.scope {
                     Scope::Job(_) => share.rate.to_string(),
                     Scope::Worker(id) => format!("{} of {}", share.rate, state.worker_label(id)),
                     Scope::Domain(id) => {
                         format!("{} of {}", share.rate, state.domains.get(&id).expect("a domain").name)
                     }
                 },
-                Pace::IgnoredBy(id) => format!("ignored by {}", state.worker_label(id)),
+                SpeedLimit::IgnoredBy(id) => format!("ignored by {}", state.worker_label(id)),
             };
             let mut place = "no worker".to_owned();
             if let Some(attempt) = job_work(state, txn).and_then(|work| work.attempt.as_ref()) {
@@ -81,10 +81,14 @@ impl Script {
                 place = format!("attempt {} on {}", attempt.number, workers.join(" from "));
                 for worker in workers {
                     let sent = self.world.assignments(&worker).into_iter().find(|sent| sent.txn == txn.id);
-                    assert_eq!(sent.map(|sent| sent.pace), Some(paces.of(txn).into()), "what {worker} is sent");
+                    assert_eq!(
+                        sent.map(|sent| sent.speed_limit),
+                        Some(speed_limits.of(txn).into()),
+                        "what {worker} is sent"
+                    );
                 }
             }
-            _ = writeln!(out, "    {}: {pace}, {place}", txn.summary);
+            _ = writeln!(out, "    {}: {speed_limit}, {place}", txn.summary);
         }
     }
 }

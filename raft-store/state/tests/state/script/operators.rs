@@ -411,9 +411,9 @@ impl Script {
         for row in state.garbage.values().filter(|row| row.trash.is_some() || row.held.is_some()) {
             let kept = row.trash.as_ref().map(|trash| format!("trash of {}", trash.disk.name)).unwrap_or_default();
             let held = row.held.as_ref().map(|hold| format!(" held: {}", hold.reason)).unwrap_or_default();
-            let doomed = if row.is_deletion_assigned() { " being deleted" } else { "" };
+            let deletion_start = if row.is_deletion_assigned() { " being deleted" } else { "" };
             let id = self.labelled(row.id.to_string());
-            lines.insert(format!("garbage {id}"), format!("{kept}{held}{doomed}"));
+            lines.insert(format!("garbage {id}"), format!("{kept}{held}{deletion_start}"));
         }
         let gone: Vec<String> =
             self.stood.keys().filter(|key| !lines.contains_key(*key)).map(|key| format!("{key}: gone")).collect();

@@ -52,7 +52,7 @@ impl Script {
             _ = writeln!(out, "    lease of {name}: host {}, generation {}", host.id, host.generation);
         }
         for (_, _, lease) in leases::lost_holders(state) {
-            _ = writeln!(out, "    {}", leases::outlook(state, lease).describe(state.meta.clock_ms));
+            _ = writeln!(out, "    {}", leases::forecast(state, lease).describe(state.meta.clock_ms));
         }
         Some(out)
     }

@@ -146,12 +146,12 @@ impl World {
 #[derive(Default)]
 pub struct Hosts {
     /// By worker, attempt and domain.
-    told: BTreeMap<(WorkerId, Token, Uuid), Told>,
+    assigned: BTreeMap<(WorkerId, Token, Uuid), Granted>,
     /// The attempt and the domain of each release.
     releases: BTreeMap<Token, (Token, Uuid)>,
 }
 
-struct Told {
+struct Granted {
     session: u64,
     boot_id: String,
     is_leased: bool,
@@ -165,12 +165,12 @@ struct Told {
 impl Hosts {
     /// Panics if the entry freed what a host may use, or gave two attempts the same volume to fill.
     pub fn check(&mut self, state: &State, command: &Command) {
-        if state.meta.restored.is_some() || (self.told.is_empty() && state.extent_maps.is_empty()) {
+        if state.meta.restored.is_some() || (self.assigned.is_empty() && state.extent_maps.is_empty()) {
             return;
         }
         self.forget(state, command);
-        for ((_, attempt, _), told) in &self.told {
-            for map in &told.maps {
+        for ((_, attempt, _), assigned) in &self.assigned {
+            for map in &assigned.maps {
                 let row = state.extent_maps.get(&PlacementId::from_uuid(map.placement));
                 let is_kept = row.is_some_and(|row| row.slot == map.slot && row.reuse != Reuse::Retired);
                 assert!(is_kept, "a map of attempt {attempt} was freed by {command:?}");
@@ -191,17 +191,17 @@ impl Hosts {
     }
 
     fn forget(&mut self, state: &State, command: &Command) {
-        self.told.retain(|(worker, attempt, domain), told| {
+        self.assigned.retain(|(worker, attempt, domain), assigned| {
             let row = state.workers.get(worker).expect("the worker of an attempt that has not let go");
             let has_let_go = matches!(command, Command::ReportAttempt { session, token, report }
                 if row.session == Some(session.id)
                     && report.is_result()
                     && (token == attempt || self.releases.get(token) == Some(&(*attempt, *domain))));
             // The focused tests cover when sanlock fences a lost holder.
-            let is_fenced = row.identity.boot_id != told.boot_id
-                || row.confirmed_down.as_ref().is_some_and(|down| down.session >= told.session)
-                || (told.is_leased && !row.is_live());
-            let key = row.keys.get(&DomainId::from_uuid(*domain)).filter(|_| !told.is_sender);
+            let is_fenced = row.identity.boot_id != assigned.boot_id
+                || row.confirmed_down.as_ref().is_some_and(|down| down.session >= assigned.session)
+                || (assigned.is_leased && !row.is_live());
+            let key = row.keys.get(&DomainId::from_uuid(*domain)).filter(|_| !assigned.is_sender);
             let is_revoked = key.is_some_and(|key| key.fenced_attempts.is_some() && key.state != KeyState::Revoking);
             let is_active = state.domains.get(&DomainId::from_uuid(*domain)).is_some_and(|row| !row.state.is_hidden());
             is_active && !has_let_go && !is_fenced && !is_revoked
@@ -219,13 +219,13 @@ impl Hosts {
         let volumes = new.into_iter().flat_map(|map| map.volumes.iter().enumerate());
         let filled: Vec<Token> =
             volumes.filter(|(index, _)| !is_link(*index)).map(|(_, at)| at.allocation.id).collect();
-        for ((_, other, _), told) in self.told.iter().filter(|((_, other, _), _)| *other != assignment.token) {
-            let is_shared = told.filled.iter().any(|id| filled.contains(id));
+        for ((_, other, _), assigned) in self.assigned.iter().filter(|((_, other, _), _)| *other != assignment.token) {
+            let is_shared = assigned.filled.iter().any(|id| filled.contains(id));
             assert!(!is_shared, "attempts {other} and {} may write the same extents", assignment.token);
         }
         for root in order.domains() {
             let Some(extents) = &root.extents else { continue };
-            let told = Told {
+            let assigned = Granted {
                 session: row.session.unwrap_or_default(),
                 boot_id: row.identity.boot_id.clone(),
                 is_leased: assignment.lease.is_some(),
@@ -233,7 +233,7 @@ impl Hosts {
                 maps: extents.maps.clone(),
                 filled: if root.domain == order.domain().domain { filled.clone() } else { Vec::new() },
             };
-            self.told.insert((worker, assignment.token, root.domain), told);
+            self.assigned.insert((worker, assignment.token, root.domain), assigned);
         }
     }
 }

@@ -396,7 +396,7 @@ fn built(row: CatalogVolume, from: &LayerSource, source: &[CatalogVolume]) -> Vo
     let (allocated_bytes, blake3) = match from {
         LayerSource::Link => (row.allocated_bytes, None),
         LayerSource::Fresh => (4096, None),
-        LayerSource::Changes(changes) if changes.beneath == 0 => (1 << 20, Some([8; 32])),
+        LayerSource::Changes(changes) if changes.base_layers == 0 => (1 << 20, Some([8; 32])),
         LayerSource::Changes(_) | LayerSource::Received(_) => (1 << 16, Some([8; 32])),
         LayerSource::Bytes { volume } => (1 << 19, Some(hash_of(*volume).map_or([7; 32], |hash| hash.0))),
         LayerSource::Flatten { .. } => (1 << 20, Some([8; 32])),

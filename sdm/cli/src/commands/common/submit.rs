@@ -92,7 +92,7 @@ pub async fn begin<A: MutationResponse>(
     }
     let id = &header.request_id;
     // Record it first, because the transaction can start even if the response is lost.
-    context.attachment.set(Begun::Asked(id.clone()));
+    context.attachment.set(Begun::Requested(id.clone()));
     match ask.await.map(MutationResponse::into_parts) {
         Ok((Some(txn), _)) => {
             context.attachment.set(begun);

@@ -13,10 +13,10 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::OpenError;
+use sdm_raft_store::offline::Inventory;
 use sdm_raft_store::offline::ReplayError;
 use sdm_raft_store::offline::StoppedDataDir;
 use sdm_raft_store::offline::StoppedError;
-use sdm_raft_store::offline::Survey;
 use sdm_raft_store::offline::TABLES;
 use sdm_raft_store::offline::rows_of;
 use sdm_raft_store::offline::table_counts;
@@ -65,12 +65,12 @@ struct DumpView {
     #[serde(rename = "folder")]
     directory: String,
     #[serde(flatten)]
-    survey: Survey,
+    survey: Inventory,
 }
 
 impl Report for DumpView {
     fn text(&self) -> String {
-        let Survey { identity, log, snapshot, voters, members, .. } = &self.survey;
+        let Inventory { identity, log, snapshot, voters, members, .. } = &self.survey;
         let shown = |index: Option<u64>| index.map_or("-".to_owned(), |index| index.to_string());
         let mut text = format!(
             "member {} (id {}) of cluster {}  pool {}  epoch {}\nvote: term {} for {}\nlog: {} to {}  purged up to {}  \

@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 
 /// The limits of a domain.
 const LUNS_MAX: usize = 32;
-const RUNS_MAX: u64 = 2_048;
+const RANGES_MAX: u64 = 2_048;
 
 /// On each LUN, the test's volumes begin at this extent, after oVirt's own.
 const FIRST_EXTENT: u64 = 40;
@@ -44,7 +44,7 @@ fn add_scattered(group: &mut VolumeGroup, number: u32, segments: u64, next: &mut
 fn lvm_accepts_any_number_of_segments_and_luns() {
     let Some(site) = Site::start_with_lvm() else { return };
     let mut random = StdRng::seed_from_u64(55);
-    for (number, luns, most) in [(1, 1, 100), (2, random.random_range(10..20), 1_000), (3, LUNS_MAX, RUNS_MAX)] {
+    for (number, luns, most) in [(1, 1, 100), (2, random.random_range(10..20), 1_000), (3, LUNS_MAX, RANGES_MAX)] {
         let counts = [9, 10, random.random_range(11..100), most];
         // The sizes leave room for an uneven spread.
         let bytes = (FIRST_EXTENT + 4 * counts.iter().sum::<u64>() / luns as u64) * EXTENT + 4 * GIB;

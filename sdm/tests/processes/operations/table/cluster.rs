@@ -6,7 +6,7 @@ use super::setups::line;
 use super::setups::nothing;
 use super::setups::trashed;
 use crate::luns;
-use crate::operations::Stands;
+use crate::operations::SpareState;
 use crate::operations::World;
 
 pub(super) const ROWS: &[Operation] = &[
@@ -97,23 +97,23 @@ pub(super) const ROWS: &[Operation] = &[
     },
     Operation {
         name: "domain maintenance",
-        prepare: |world, disk| world.spare_stands(disk, Stands::Active),
+        prepare: |world, disk| world.spare_state(disk, SpareState::Active),
         line: |world, _| line(&["domain", "maintenance", &world.spare().name]),
-        done: |world, _| world.spare_is(Stands::Maintained),
+        done: |world, _| world.spare_is(SpareState::Maintained),
         waits: false,
         in_place: false,
     },
     Operation {
         name: "domain activate",
-        prepare: |world, disk| world.spare_stands(disk, Stands::Maintained),
+        prepare: |world, disk| world.spare_state(disk, SpareState::Maintained),
         line: |world, _| line(&["domain", "activate", &world.spare().name]),
-        done: |world, _| world.spare_is(Stands::Active),
+        done: |world, _| world.spare_is(SpareState::Active),
         waits: false,
         in_place: false,
     },
     Operation {
         name: "domain rename",
-        prepare: |world, disk| world.spare_stands(disk, Stands::Active),
+        prepare: |world, disk| world.spare_state(disk, SpareState::Active),
         line: |world, disk| line(&["domain", "rename", &world.spare().name, &format!("{disk}-renamed")]),
         done: |world, disk| world.spare_is_called(&format!("{disk}-renamed")),
         waits: false,
@@ -121,7 +121,7 @@ pub(super) const ROWS: &[Operation] = &[
     },
     Operation {
         name: "domain set",
-        prepare: |world, disk| world.spare_stands(disk, Stands::Active),
+        prepare: |world, disk| world.spare_state(disk, SpareState::Active),
         line: |world, _| line(&["domain", "set", &world.spare().name, "--retention", "0s"]),
         done: |world, _| world.spare_keeps_nothing(),
         waits: false,
@@ -131,7 +131,7 @@ pub(super) const ROWS: &[Operation] = &[
         name: "domain detach",
         prepare: |world, disk| {
             in_spare(world, disk);
-            world.spare_stands(disk, Stands::Maintained);
+            world.spare_state(disk, SpareState::Maintained);
         },
         line: |world, _| line(&["domain", "detach", &world.spare().name, "--yes"]),
         done: |world, _| world.spare_is_detached(),
@@ -142,7 +142,7 @@ pub(super) const ROWS: &[Operation] = &[
         name: "domain attach",
         prepare: |world, disk| {
             in_spare(world, disk);
-            world.spare_stands(disk, Stands::Detached);
+            world.spare_state(disk, SpareState::Detached);
         },
         line: |world, _| line(&["domain", "attach", World::text(&world.spare().dir), "--local"]),
         done: |world, _| world.spare_is_attached(),
@@ -161,7 +161,7 @@ pub(super) const ROWS: &[Operation] = &[
         name: "domain forget",
         prepare: |world, disk| {
             in_spare(world, disk);
-            world.spare_stands(disk, Stands::Lost);
+            world.spare_state(disk, SpareState::Lost);
         },
         line: |world, _| {
             let name = &world.spare().name;

@@ -2,7 +2,7 @@
 
 use crate::luns::Kind;
 use crate::operations::Expected;
-use crate::operations::Stands;
+use crate::operations::SpareState;
 use crate::operations::World;
 use crate::operations::spare::SPARE;
 use crate::operations::vm::data_disk;
@@ -92,7 +92,7 @@ pub(super) fn set_legality(world: &World, disk: &str, verb: &str) -> Vec<String>
 }
 
 pub(super) fn in_spare(world: &mut World, disk: &str) {
-    world.spare_stands(disk, Stands::Active);
+    world.spare_state(disk, SpareState::Active);
     world.create_in(SPARE, disk, "qcow2");
 }
 

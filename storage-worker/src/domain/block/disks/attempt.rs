@@ -110,7 +110,7 @@ impl Attempt for BlockAttempt<'_> {
     }
 
     fn own_checkpoint(&self, point: ResumePoint) -> ResumePoint {
-        ResumePoint { dot_name: self.order.dot_name(), placement: self.order.placement, ..point }
+        ResumePoint { temporary_name: self.order.temporary_name(), placement: self.order.placement, ..point }
     }
 
     async fn take_over(&self, point: &ResumePoint) -> Result<bool, DomainError> {

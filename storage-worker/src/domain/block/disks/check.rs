@@ -101,7 +101,7 @@ impl BlockDomain {
         // A missing volume has been reported.
         let Ok(mapped) = self.mapped(expected.placement, spec.volume) else { return Ok(None) };
         let Records { slot, claims, .. } = Records::read(&self.luns, &mapped.allocation)?;
-        let bytes = spec.true_bytes.or(spec.virtual_bytes).unwrap_or(0);
+        let bytes = spec.unrounded_bytes.or(spec.virtual_bytes).unwrap_or(0);
         Ok(match slot.metadata {
             None if slot.record == Sealed::Empty => None,
             None => metadata_wrong("its .meta text is damaged"),

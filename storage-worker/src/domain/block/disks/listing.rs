@@ -101,7 +101,7 @@ pub(super) fn inspection_page(scan: &Scan, order: &InspectDomain) -> Result<Insp
 fn name_of(found: &ScannedPlacement) -> String {
     match found.publication {
         Publication::Published(..) | Publication::Uncertain => found.creator.placement.to_string(),
-        Publication::Unpublished => found.creator.token.dot_name(ClusterId::from_uuid(found.creator.cluster)),
+        Publication::Unpublished => found.creator.token.temporary_name(ClusterId::from_uuid(found.creator.cluster)),
     }
 }
 
@@ -109,7 +109,7 @@ fn kind_of(scan: &Scan, found: &ScannedPlacement, has_details: bool) -> Result<F
     let mark = match &found.publication {
         Publication::Published(mark, _) => &mark.origin,
         Publication::Uncertain => return Ok(FoundKind::Other("volumes whose mark may be damaged".to_owned())),
-        Publication::Unpublished => return Ok(FoundKind::DotName),
+        Publication::Unpublished => return Ok(FoundKind::TemporaryName),
     };
     let mut details = Vec::new();
     let mut switched = None;

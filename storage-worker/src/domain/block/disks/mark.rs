@@ -177,7 +177,7 @@ mod tests {
             file_bytes: bytes,
             allocated_bytes: bytes,
             virtual_bytes: bytes,
-            true_bytes: Some(bytes),
+            unrounded_bytes: Some(bytes),
             hash,
             digest: hash,
             qcow2: None,

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use sdm_proto::block::Allocation;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -60,7 +60,7 @@ pub(super) fn chunks(table: Area) -> impl Iterator<Item = Area> {
 pub(super) fn count_records(luns: &Luns, record: &OwnerRecord) -> Result<usize, DomainError> {
     let is_same = |other: OwnerRecord| (other.allocation, other.position) == (record.allocation, record.position);
     let mut count = 0;
-    for (_, table) in luns.records(Run { first: 0, count: luns.layout().extents }) {
+    for (_, table) in luns.records(ExtentRange { first: 0, count: luns.layout().extents }) {
         for area in chunks(table) {
             let bytes = area.read()?;
             let blocks = bytes.chunks_exact(RECORD_BYTES as usize);
@@ -71,7 +71,7 @@ pub(super) fn count_records(luns: &Luns, record: &OwnerRecord) -> Result<usize, 
 }
 
 /// The extents at these positions of an allocation.
-pub(super) fn runs_at(allocation: &Allocation, positions: Range<u32>) -> Vec<Run> {
+pub(super) fn runs_at(allocation: &Allocation, positions: Range<u32>) -> Vec<ExtentRange> {
     let mut runs = Vec::new();
     let mut next = 0_u32;
     for run in &allocation.runs {
@@ -80,7 +80,7 @@ pub(super) fn runs_at(allocation: &Allocation, positions: Range<u32>) -> Vec<Run
         let start = first.max(positions.start);
         let end = next.min(positions.end);
         if start < end {
-            runs.push(Run { first: run.first.saturating_add(start - first), count: end - start });
+            runs.push(ExtentRange { first: run.first.saturating_add(start - first), count: end - start });
         }
     }
     runs

@@ -182,7 +182,7 @@ fn rebuilt_mark(
         file_bytes: spec.file_bytes,
         allocated_bytes: spec.allocated_bytes,
         virtual_bytes: spec.virtual_bytes.unwrap_or(spec.file_bytes),
-        true_bytes: spec.true_bytes,
+        unrounded_bytes: spec.unrounded_bytes,
         hash: spec.verification.recorded.blake3,
         digest: spec.verification.recorded.digest,
         qcow2: None,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 use sdm_proto::block::Allocation;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::MappedVolume;
-use sdm_proto::block::Run;
 use sdm_proto::token::Token;
 use uuid::Uuid;
 
@@ -38,7 +38,7 @@ pub(super) struct Scan {
     pub placements: BTreeMap<Uuid, ScannedPlacement>,
     volumes: BTreeMap<Token, ScannedVolume>,
     /// The extents whose owner record is neither empty nor valid.
-    pub damaged: Vec<Run>,
+    pub damaged: Vec<ExtentRange>,
 }
 
 pub(super) struct ScannedPlacement {
@@ -145,7 +145,7 @@ impl Scan {
     fn read_owner_records(&mut self) -> Result<Vec<bool>, DomainError> {
         let mut owned = Vec::new();
         let domain = self.luns.domain();
-        for (run, table) in self.luns.records(Run { first: 0, count: self.luns.layout().extents }) {
+        for (run, table) in self.luns.records(ExtentRange { first: 0, count: self.luns.layout().extents }) {
             Self::read_table(&self.hooks, Some(table), (run.count, RECORD_BYTES), |index, block| {
                 let extent = run.first + index;
                 let record = OwnerRecord::decode(block);
@@ -159,7 +159,7 @@ impl Scan {
                     }
                     Sealed::Valid(_) | Sealed::Damaged => match self.damaged.last_mut() {
                         Some(last) if last.end() == extent => last.count += 1,
-                        _ => self.damaged.push(Run::one(extent)),
+                        _ => self.damaged.push(ExtentRange::one(extent)),
                     },
                 }
             })?;
@@ -208,7 +208,7 @@ impl Scan {
             let positions = claims.iter().map(|(position, _)| *position);
             volume.is_broken = !positions.filter(|position| *position < used).eq(0..used);
             for (_, extent) in claims {
-                volume.mapped.allocation.append(Run::one(extent));
+                volume.mapped.allocation.append(ExtentRange::one(extent));
             }
         }
     }

@@ -16,8 +16,8 @@ use crate::driver::DomainFile;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Qcow2Error;
 use sdm_proto::block::Allocation;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::MappedVolume;
-use sdm_proto::block::Run;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::order::SealVolume;
 
@@ -30,7 +30,7 @@ pub(super) fn seal_volume(luns: &Luns, hooks: &Hooks, order: &SealVolume) -> Res
     let unreported = find_extensions(luns, order)?;
     for (position, extent) in &unreported {
         if *position == allocation.extent_count() {
-            allocation.append(Run::one(*extent));
+            allocation.append(ExtentRange::one(*extent));
         }
     }
     let whole = luns.layout().bytes_of(allocation.extent_count());
@@ -50,7 +50,7 @@ pub(super) fn seal_volume(luns: &Luns, hooks: &Hooks, order: &SealVolume) -> Res
     let count = allocation.extent_count();
     let mut areas = record_areas(luns, &allocation, used.min(count)..count)?;
     let strays = unreported.iter().filter(|(position, _)| *position >= count);
-    areas.extend(strays.flat_map(|(_, extent)| luns.records(Run::one(*extent))).map(|(_, area)| area));
+    areas.extend(strays.flat_map(|(_, extent)| luns.records(ExtentRange::one(*extent))).map(|(_, area)| area));
     luns.verify_owner()?;
     areas.iter().try_for_each(Area::zero)?;
     luns.flush()?;

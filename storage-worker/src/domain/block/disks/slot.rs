@@ -10,7 +10,7 @@
 //! that is not committed changes nothing. The marks therefore describe the chains.
 
 use sdm_proto::block::Allocation;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -99,7 +99,7 @@ pub(super) struct Slot {
     pub metadata: Option<VolumeMetadata>,
     pub record: Sealed<VolumeRecord>,
     /// Empty if they are not stored.
-    pub runs: Vec<Run>,
+    pub runs: Vec<ExtentRange>,
 }
 
 impl Slot {
@@ -119,7 +119,7 @@ impl Slot {
             unseal::<(Token, Vec<(u32, u32)>)>(RUNS_KIND, &block[SECTOR_BYTES..]).valid()
             && matches!(record, Sealed::Valid(record) if record.allocation == allocation)
         {
-            runs.extend(stored.into_iter().map(|(first, count)| Run { first, count }));
+            runs.extend(stored.into_iter().map(|(first, count)| ExtentRange { first, count }));
         }
         Self { metadata: text.and_then(|text| VolumeMetadata::decode(text).ok()), record, runs }
     }

@@ -3,7 +3,7 @@
 
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::VOLUMES_MAX;
 
 use super::leases::initialize;
@@ -77,5 +77,5 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
 
 /// Zeroes the owner records of the extents from `first` on.
 pub(in crate::domain::block) fn clear_records(luns: &Luns, first: u32) -> Result<(), StorageError> {
-    luns.records(Run { first, count: u32::MAX }).iter().try_for_each(|(_, area)| area.zero())
+    luns.records(ExtentRange { first, count: u32::MAX }).iter().try_for_each(|(_, area)| area.zero())
 }

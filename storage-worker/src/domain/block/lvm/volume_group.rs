@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sdm_proto::block::Run;
-use sdm_proto::block::RunSet;
+use sdm_proto::block::ExtentRange;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::human::hex;
 use sdm_proto::reason::Reason;
 use serde::Deserialize;
@@ -234,7 +234,7 @@ impl VolumeGroup {
         let extents = |parts: &[Part]| -> Vec<(usize, u32)> {
             parts.iter().flat_map(|part| self.run_of(part).extents().map(|extent| (part.lun, extent))).collect()
         };
-        let expected = luns.layout.parts_of(Run { first: 0, count: luns.layout().extents });
+        let expected = luns.layout.parts_of(ExtentRange { first: 0, count: luns.layout().extents });
         let is_within = expected.iter().all(|part| part.offset >= self.extents_of(part.lun).offset);
         let pool = self.logical_volumes.get(POOL).and_then(|pool| self.parts(pool));
         self.name == luns.domain().to_string()
@@ -351,13 +351,13 @@ impl VolumeGroup {
     }
 
     /// The numbers that LVM gives to the extents of a part.
-    pub fn run_of(&self, part: &Part) -> Run {
+    pub fn run_of(&self, part: &Part) -> ExtentRange {
         let before = part.offset - self.extents_of(part.lun).offset;
         let extent_bytes = self.extent_bytes();
-        Run { first: (before / extent_bytes) as u32, count: (part.bytes / extent_bytes) as u32 }
+        ExtentRange { first: (before / extent_bytes) as u32, count: (part.bytes / extent_bytes) as u32 }
     }
 
-    pub fn part_of(&self, lun: usize, run: Run) -> Part {
+    pub fn part_of(&self, lun: usize, run: ExtentRange) -> Part {
         let before = u64::from(run.first) * self.extent_bytes();
         let bytes = u64::from(run.count) * self.extent_bytes();
         Part { lun, offset: self.extents_of(lun).offset + before, bytes }
@@ -370,7 +370,7 @@ impl VolumeGroup {
         let mut other = section([("id", json!(id)), ("status", status), ("segment_count", json!(parts.len()))]);
         let mut start = 0;
         for (number, part) in (1..).zip(parts) {
-            let Run { first, count } = self.run_of(part);
+            let ExtentRange { first, count } = self.run_of(part);
             let segment = json!({
                 "start_extent": start, "extent_count": count, "type": "striped", "stripe_count": 1,
                 "stripes": [self.names[part.lun], first],
@@ -436,11 +436,11 @@ impl VolumeGroup {
     /// Gives the layout's segments to the pool, and all other free extents to sdm's tables, so that LVM sees no free space.
     pub fn claim(&mut self, luns: &Luns, description: &str) -> Result<(), DomainError> {
         self.logical_volumes.remove(OWNERS);
-        self.put(POOL, &luns.layout.parts_of(Run { first: 0, count: luns.layout().extents }), Vec::new());
+        self.put(POOL, &luns.layout.parts_of(ExtentRange { first: 0, count: luns.layout().extents }), Vec::new());
         let used: Vec<Part> = self.logical_volumes.values().filter_map(|volume| self.parts(volume)).flatten().collect();
         let mut rest = Vec::new();
         for lun in 0..self.names.len() {
-            let mut free = RunSet::default();
+            let mut free = ExtentSet::default();
             free.insert(self.run_of(&self.extents_of(lun)));
             for part in used.iter().filter(|part| part.lun == lun) {
                 free.remove(self.run_of(part));

@@ -100,7 +100,7 @@ impl<D: DomainDriver> FileDomain<D> {
         let is_adopted = check.expected.token == adopted_token(check.expected.placement);
         let has_own_sequence = !is_adopted && !self.states_sectors();
         let differing = [
-            ("CAP", spec.true_bytes.or(spec.virtual_bytes).is_some_and(|bytes| found.virtual_bytes < bytes)),
+            ("CAP", spec.unrounded_bytes.or(spec.virtual_bytes).is_some_and(|bytes| found.virtual_bytes < bytes)),
             ("FORMAT", found.format != spec.format),
             ("IMAGE", is_own && found.image != check.expected.placement),
             ("DOMAIN", found.domain != self.root().domain),

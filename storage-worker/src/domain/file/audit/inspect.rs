@@ -25,8 +25,8 @@ use super::catalog_comparison::compare_catalog;
 use super::catalog_comparison::further_sections;
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::CATALOG;
-use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::PlacementFile;
+use crate::domain::file::formats::names::TemporaryName;
 use crate::domain::file::formats::names::is_plain_uuid;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
@@ -144,7 +144,7 @@ fn cost(image: &FoundImage) -> usize {
             volumes.len() * VOLUME_BYTES + details.iter().map(detail_cost).sum::<usize>()
         }
         FoundKind::Image { details } => details.iter().map(detail_cost).sum(),
-        FoundKind::DotName => 0,
+        FoundKind::TemporaryName => 0,
         FoundKind::Other(words) => words.len(),
     };
     IMAGE_BYTES + image.name.len() + texts
@@ -194,8 +194,8 @@ async fn kind_of<D: DomainDriver>(
     order: &InspectDomain,
     state: DomainState,
 ) -> Result<FoundKind, DomainError> {
-    if entry.kind == EntryKind::Directory && entry.name.parse::<DotName>().is_ok() {
-        return Ok(FoundKind::DotName);
+    if entry.kind == EntryKind::Directory && entry.name.parse::<TemporaryName>().is_ok() {
+        return Ok(FoundKind::TemporaryName);
     }
     if let Some(what) = not_an_image(entry) {
         return Ok(FoundKind::Other(what));

@@ -11,7 +11,7 @@ use crate::domain::file::small_files::atomic_replace::is_staging_name;
 /// The prefix of directories that are being built or deleted. oVirt's globs skip it.
 const DOT_PREFIX: &str = ".sdm-";
 
-/// Longest rest of a dot name: three 64-bit numbers with dashes fit.
+/// Longest rest of a temporary name: three 64-bit numbers with dashes fit.
 const DOT_REST_BYTES_MAX: usize = 64;
 
 /// The mark's name in `dom_md` and in each placement.
@@ -49,30 +49,30 @@ pub(crate) fn is_catalog_section(name: &str) -> bool {
 
 /// A directory name derived from a token: `.sdm-1-4711-0`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DotName(String);
+pub struct TemporaryName(String);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{}` is not a dot name: expected `.sdm-` followed by letters, digits or dashes", .0.escape_debug())]
-pub struct InvalidDotName(String);
+pub struct InvalidTemporaryName(String);
 
-impl DotName {
+impl TemporaryName {
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-impl FromStr for DotName {
-    type Err = InvalidDotName;
+impl FromStr for TemporaryName {
+    type Err = InvalidTemporaryName;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let rest = text.strip_prefix(DOT_PREFIX).unwrap_or_default();
         let is_valid = (1..=DOT_REST_BYTES_MAX).contains(&rest.len())
             && rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        if is_valid { Ok(Self(text.to_owned())) } else { Err(InvalidDotName(text.to_owned())) }
+        if is_valid { Ok(Self(text.to_owned())) } else { Err(InvalidTemporaryName(text.to_owned())) }
     }
 }
 
-impl fmt::Display for DotName {
+impl fmt::Display for TemporaryName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
@@ -147,12 +147,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_dot_names_are_refused() {
-        assert!(".sdm-1-4711-0".parse::<DotName>().is_ok());
+    fn unknown_temporary_names_are_refused() {
+        assert!(".sdm-1-4711-0".parse::<TemporaryName>().is_ok());
         for bad in
             ["", ".sdm-", ".sdm", "sdm-1", ".sdm-1/2", ".sdm-..", ".sdm-1\n", &format!(".sdm-{}", "1".repeat(65))]
         {
-            assert!(bad.parse::<DotName>().is_err(), "{bad:?} was taken");
+            assert!(bad.parse::<TemporaryName>().is_err(), "{bad:?} was taken");
         }
     }
 

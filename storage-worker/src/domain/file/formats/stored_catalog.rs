@@ -89,7 +89,7 @@ fn unmeasured(volume: Uuid) -> VolumeReport {
         file_bytes: 0,
         allocated_bytes: 0,
         virtual_bytes: 0,
-        true_bytes: None,
+        unrounded_bytes: None,
         hash: None,
         digest: None,
         qcow2: None,

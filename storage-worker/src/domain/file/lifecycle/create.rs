@@ -1,4 +1,4 @@
-//! Creates a domain: builds it under a dot name and publishes it with one rename.
+//! Creates a domain: builds it under a temporary name and publishes it with one rename.
 
 use crate::driver::DomainDriver;
 use crate::driver::DomainFile;
@@ -26,8 +26,8 @@ use crate::domain::file::formats::metadata::DEFAULT_ALIGNMENT_BYTES;
 use crate::domain::file::formats::metadata::DEFAULT_BLOCK_BYTES;
 use crate::domain::file::formats::metadata::DomainMetadata;
 use crate::domain::file::formats::metadata::VERSION;
-use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::MARK;
+use crate::domain::file::formats::names::TemporaryName;
 use crate::domain::file::formats::names::is_plain_uuid;
 use crate::domain::file::open::Owner;
 use crate::domain::file::open::open_path;
@@ -49,7 +49,7 @@ pub(crate) const MAILBOXES: [&str; 2] = ["inbox", "outbox"];
 /// domain.
 pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Result<DomainReport, DomainError> {
     let root = &order.domain;
-    let dot: DotName = order.dot_name().parse()?;
+    let dot: TemporaryName = order.temporary_name().parse()?;
     if root.path().to_str().is_none_or(|path| path.chars().any(char::is_control)) {
         return Err(DomainError::PathUnprintable(root.path().to_owned()));
     }
@@ -63,7 +63,11 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateDomain) -> Res
     })
 }
 
-async fn create<S: Storage>(storage: &S, order: &CreateDomain, dot: &DotName) -> Result<DomainReport, DomainError> {
+async fn create<S: Storage>(
+    storage: &S,
+    order: &CreateDomain,
+    dot: &TemporaryName,
+) -> Result<DomainReport, DomainError> {
     let root = &order.domain;
     let wanted = &order.ownership;
     let uid = resolve("user", &wanted.user, user_id)?;
@@ -139,11 +143,11 @@ async fn publish<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &Create
 async fn refuse_other_domains<D: DomainDriver>(driver: &D, order: &CreateDomain) -> Result<bool, DomainError> {
     let mut is_made = false;
     for entry in driver.list(&EntryPath::root()).await? {
-        if entry.kind != EntryKind::Directory || entry.name == order.dot_name() {
+        if entry.kind != EntryKind::Directory || entry.name == order.temporary_name() {
             continue;
         }
         let Ok(directory) = EntryPath::root().join(&entry.name) else { continue };
-        let is_staging_name = entry.name.parse::<DotName>().is_ok();
+        let is_staging_name = entry.name.parse::<TemporaryName>().is_ok();
         let owner = match read_owner(driver, &directory).await {
             // Partly created or partly deleted. If it is still published, its creator checks again and withdraws.
             Ok(Some(Owner { identity: None, .. })) | Err(DomainError::Corrupt { .. }) if is_staging_name => continue,
@@ -286,7 +290,7 @@ mod tests {
             for order in [&first, &second] {
                 let driver = open_path(&FileStorage, order.domain.path()).await.expect("it opens");
                 assert!(!refuse_other_domains(&driver, order).await.expect("no domain exists yet"));
-                let staged = EntryPath::root().join(&order.dot_name()).expect("a name");
+                let staged = EntryPath::root().join(&order.temporary_name()).expect("a name");
                 build(&driver, &staged, order).await.expect("it is built");
                 prepared.push((driver, staged));
             }

@@ -15,10 +15,10 @@ use crate::domain::DomainError;
 use crate::domain::file::formats::identity::DomainIdentity;
 use crate::domain::file::formats::names::CATALOG;
 use crate::domain::file::formats::names::DOMAIN_METADATA;
-use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::names::NEXT_CATALOG;
 use crate::domain::file::formats::names::NEXT_MARK;
+use crate::domain::file::formats::names::TemporaryName;
 use crate::domain::file::formats::names::is_catalog_section;
 use crate::domain::file::open::open_path;
 use crate::domain::file::open::read_owner;
@@ -37,8 +37,8 @@ const OWN_FILES: [&str; 4] = [MARK, NEXT_MARK, CATALOG, NEXT_CATALOG];
 pub async fn delete_domain<S: Storage>(storage: &S, order: &DeleteDomain) -> Result<DeletionReport, DomainError> {
     let driver = open_path(storage, order.domain.path()).await?;
     require_mounting(&driver, order.domain.path(), order.domain.requires_mount()).await?;
-    let dot = EntryPath::root().join(order.dot_name.parse::<DotName>()?.as_str())?;
-    let staged = EntryPath::root().join(order.deletion_dot_name.parse::<DotName>()?.as_str())?;
+    let dot = EntryPath::root().join(order.temporary_name.parse::<TemporaryName>()?.as_str())?;
+    let staged = EntryPath::root().join(order.deletion_name.parse::<TemporaryName>()?.as_str())?;
     let published = EntryPath::root().join(&order.domain.domain.to_string())?;
     let mut files = remove_domain_directory(&driver, &staged).await?;
     for (directory, evidence) in [(dot, Evidence::TheName), (published, Evidence::TheMark)] {

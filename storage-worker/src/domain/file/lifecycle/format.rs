@@ -1,7 +1,7 @@
 //! Deletes a whole domain that holds no published placement.
 //!
 //! A missing domain directory does not prove that the domain is gone: its storage may be unmounted. So either the
-//! domain's mark must match, or the deletion's dot name must show that an earlier run saw the domain. That empty dot
+//! domain's mark must match, or the deletion's temporary name must show that an earlier run saw the domain. That empty dot
 //! directory stays until the cluster has recorded the deletion; a second order then removes it.
 
 use crate::domain::error::Optional;
@@ -16,7 +16,7 @@ use crate::order::DeletionReport;
 use crate::order::FormatDomain;
 
 use crate::domain::DomainError;
-use crate::domain::file::formats::names::DotName;
+use crate::domain::file::formats::names::TemporaryName;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
 use crate::domain::file::open::open_path;
@@ -28,14 +28,14 @@ const DEPTH_MAX: usize = 16;
 /// The number of entries that a refusal lists.
 const EXAMPLES_MAX: usize = 4;
 
-/// Renames the domain to the dot name and deletes its files. The empty directory is removed only if `order.emptied` is
+/// Renames the domain to the temporary name and deletes its files. The empty directory is removed only if `order.emptied` is
 /// set. Idempotent.
 ///
 /// # Errors
 /// Changes nothing if the domain is missing, has another owner, or holds published names without
 /// `order.unknown_names_too`. Also fails if the storage fails.
 pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Result<DeletionReport, DomainError> {
-    let staged = EntryPath::root().join(order.dot_name.parse::<DotName>()?.as_str())?;
+    let staged = EntryPath::root().join(order.temporary_name.parse::<TemporaryName>()?.as_str())?;
     let published = EntryPath::root().join(&order.domain.domain.to_string())?;
     let path = open_path(storage, order.domain.path()).await?;
     require_mounting(&path, order.domain.path(), order.domain.requires_mount()).await?;
@@ -67,7 +67,7 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
 /// The catalog has no disk in a domain that is being deleted, so any published name belongs to another owner. Only dot
 /// names may be deleted.
 async fn refuse_unknown<D: DomainDriver>(domain: &FileDomain<D>) -> Result<(), DomainError> {
-    let is_rest = |entry: &Entry| entry.kind == EntryKind::Directory && entry.name.parse::<DotName>().is_ok();
+    let is_rest = |entry: &Entry| entry.kind == EntryKind::Directory && entry.name.parse::<TemporaryName>().is_ok();
     let names = domain.driver().list(&images()).await?;
     let unknown: Vec<String> = names.into_iter().filter(|entry| !is_rest(entry)).map(|entry| entry.name).collect();
     if unknown.is_empty() {

@@ -17,9 +17,9 @@ use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::file::audit::catalog_comparison::catalog_placements;
 use crate::domain::file::formats::location::Location;
-use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::names::PlacementFile;
+use crate::domain::file::formats::names::TemporaryName;
 use crate::domain::file::formats::names::is_plain_uuid;
 use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::formats::stored_catalog::StoredCatalog;
@@ -115,7 +115,7 @@ async fn move_dot_directories<D: DomainDriver>(
     to: &EntryPath,
 ) -> Result<(), DomainError> {
     for entry in driver.list(from).await? {
-        if entry.kind == EntryKind::Directory && entry.name.parse::<DotName>().is_ok() {
+        if entry.kind == EntryKind::Directory && entry.name.parse::<TemporaryName>().is_ok() {
             driver.rename(&from.join(&entry.name)?, &to.join(&entry.name)?).await?;
         }
     }

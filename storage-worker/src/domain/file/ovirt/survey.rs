@@ -29,7 +29,7 @@ use crate::domain::PlacementMark;
 use crate::domain::file::audit::catalog_comparison::Contents;
 use crate::domain::file::audit::catalog_comparison::ListedDisk;
 use crate::domain::file::audit::catalog_comparison::read_sections;
-use crate::domain::file::formats::names::DotName;
+use crate::domain::file::formats::names::TemporaryName;
 use crate::domain::file::formats::names::is_plain_uuid;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::Owner;
@@ -74,7 +74,7 @@ async fn candidates<'c, D: DomainDriver>(
     include_listed: bool,
 ) -> Result<BTreeMap<String, Candidate<'c>>, DomainError> {
     let entries = domain.driver().list(&images()).await?.into_iter();
-    let entries = entries.filter(|entry| entry.name.parse::<DotName>().is_err());
+    let entries = entries.filter(|entry| entry.name.parse::<TemporaryName>().is_err());
     let mut found: BTreeMap<_, _> = entries.map(|entry| (entry.name.clone(), Candidate::Unlisted(entry))).collect();
     for (name, disk) in catalog.iter().flat_map(Contents::disks) {
         if include_listed {
@@ -241,7 +241,7 @@ pub(crate) fn mark(root: &DomainRoot, transaction: &str, id: Uuid, image: &Ovirt
         file_bytes: volume.file_size,
         allocated_bytes: volume.allocated_bytes,
         virtual_bytes: volume.virtual_size,
-        true_bytes: None,
+        unrounded_bytes: None,
         hash: None,
         digest: None,
         qcow2: None,

@@ -36,8 +36,8 @@ use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::file::DIRECTORY_MODE;
 use crate::domain::file::FILE_MODE;
-use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::MARK;
+use crate::domain::file::formats::names::TemporaryName;
 use crate::domain::file::formats::volume_metadata::VolumeMetadata;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
@@ -134,7 +134,7 @@ impl<'d, D: DomainDriver> FileAttempt<'d, D> {
     /// Creates the dot directory, or empties what an earlier run of the same attempt left. Fails if the directory holds
     /// an unknown entry.
     pub async fn begin(domain: &'d FileDomain<D>, order: &'d NewPlacement) -> Result<Self, DomainError> {
-        let directory = domain.image(order.dot_name().parse::<DotName>()?.as_str())?;
+        let directory = domain.image(order.temporary_name().parse::<TemporaryName>()?.as_str())?;
         let published = domain.placement(order.placement)?;
         let attempt =
             Self { domain, order, directory, published, source: OnceLock::new(), mirror_target: OnceLock::new() };
@@ -256,12 +256,12 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
     }
 
     fn own_checkpoint(&self, point: ResumePoint) -> ResumePoint {
-        ResumePoint { dot_name: self.order.dot_name(), placement: self.order.placement, ..point }
+        ResumePoint { temporary_name: self.order.temporary_name(), placement: self.order.placement, ..point }
     }
 
     async fn take_over(&self, point: &ResumePoint) -> Result<bool, DomainError> {
         let driver = self.domain.driver();
-        let earlier = self.domain.image(point.dot_name.parse::<DotName>()?.as_str())?;
+        let earlier = self.domain.image(point.temporary_name.parse::<TemporaryName>()?.as_str())?;
         for name in point.volumes().map(|volume| volume.to_string()) {
             match driver.rename(&earlier.join(&name)?, &self.directory.join(&name)?).await {
                 Err(error) if error.is(StorageErrorKind::NotFound) => return Ok(false),

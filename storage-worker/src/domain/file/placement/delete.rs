@@ -1,8 +1,8 @@
-//! Deletes what one token created: first the dot name, then the published name.
+//! Deletes what one token created: first the temporary name, then the published name.
 //!
 //! A late writer with that token may still publish meanwhile. Its rename comes either before the first step, and then
 //! the second step finds the published name, or after it, and then the rename fails. Each directory is renamed to the
-//! deletion's own dot name before anything is unlinked, so a partly deleted placement is never visible.
+//! deletion's own temporary name before anything is unlinked, so a partly deleted placement is never visible.
 //!
 //! A directory is deleted completely or not at all. It stays if a process uses one of its volumes, or if it holds a
 //! volume that the order does not list: that volume may be a newer leaf that needs the other files.
@@ -27,9 +27,9 @@ use super::attempt::read_mark;
 use super::attempt::require_origin;
 use super::stable_names::StableNames;
 use crate::domain::DomainError;
-use crate::domain::file::formats::names::DotName;
 use crate::domain::file::formats::names::MARK;
 use crate::domain::file::formats::names::PlacementFile;
+use crate::domain::file::formats::names::TemporaryName;
 use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
@@ -46,8 +46,8 @@ pub async fn delete_placement<D: DomainDriver>(
     domain: &FileDomain<D>,
     order: &DeletePlacement,
 ) -> Result<DeletionReport, DomainError> {
-    let dot = domain.image(order.dot_name.parse::<DotName>()?.as_str())?;
-    let staged = domain.image(order.deletion_dot_name.parse::<DotName>()?.as_str())?;
+    let dot = domain.image(order.temporary_name.parse::<TemporaryName>()?.as_str())?;
+    let staged = domain.image(order.deletion_name.parse::<TemporaryName>()?.as_str())?;
     let published = order.placement.map(|placement| domain.placement(placement)).transpose()?;
     let mut report = DeletionReport::default();
     // Remove what an interrupted run of this deletion already renamed.
@@ -65,13 +65,13 @@ pub async fn delete_placement<D: DomainDriver>(
 /// The proof that a directory belongs to the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Evidence {
-    /// A dot name is derived from its token; a mark, if one is there yet, must agree.
+    /// A temporary name is derived from its token; a mark, if one is there yet, must agree.
     TheName,
     /// A published directory always has a mark.
     TheMark,
 }
 
-/// Verifies a directory and renames it to the deletion's dot name. Returns `false` if it does not exist.
+/// Verifies a directory and renames it to the deletion's temporary name. Returns `false` if it does not exist.
 async fn move_for_deletion<D: DomainDriver>(
     domain: &FileDomain<D>,
     directory: &EntryPath,

@@ -33,7 +33,7 @@ pub async fn project_placement<D: DomainDriver>(
         return Ok(());
     }
     clear(domain.driver(), &directory, |name| PlacementFile::of(name) == Some(PlacementFile::NextMetadata)).await?;
-    let placed = MetaTarget { placement: order.placement, made_by: &order.token, attempt: &order.attempt };
+    let placed = MetaTarget { placement: order.placement, creator: &order.token, attempt: &order.attempt };
     for spec in &order.volumes {
         // Only the existing file records the creation time, vdsm's operation counter and unknown keys.
         let known = known_metadata(domain.driver(), &directory, spec.volume).await?;
@@ -115,7 +115,7 @@ impl<D: DomainDriver> FileDomain<D> {
         staged.write(self.driver(), metadata.encode().as_bytes()).await?;
         // The placement or the domain may have changed owner meanwhile.
         let allowed = match self.require_ours().await {
-            Ok(()) => self.require_placement(placed.placement, placed.made_by).await.map(|_| ()),
+            Ok(()) => self.require_placement(placed.placement, placed.creator).await.map(|_| ()),
             other => other,
         };
         staged.publish(self.driver(), allowed).await

@@ -13,7 +13,7 @@ use crate::driver::StorageErrorKind;
 use super::whole_file::remove;
 use super::whole_file::write_new;
 use crate::domain::DomainError;
-use crate::domain::file::formats::names::DotName;
+use crate::domain::file::formats::names::TemporaryName;
 
 /// The suffix of staging files; vdsm uses the same one.
 const SUFFIX: &str = ".new";
@@ -21,17 +21,19 @@ const SUFFIX: &str = ".new";
 /// Whether `name` is a staging name of the file `of`.
 pub(crate) fn is_staging_name(name: &str, of: &str) -> bool {
     let rest = name.strip_prefix(of).and_then(|rest| rest.strip_prefix(SUFFIX));
-    rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('-').is_some_and(|token| dot_name(token).is_ok()))
+    rest.is_some_and(|rest| {
+        rest.is_empty() || rest.strip_prefix('-').is_some_and(|token| temporary_name(token).is_ok())
+    })
 }
 
 /// The name under which an attempt stages the file `of`.
 pub(crate) fn staging_name(of: &str, attempt: &str) -> Result<String, DomainError> {
-    dot_name(attempt)?;
+    temporary_name(attempt)?;
     Ok(format!("{of}{SUFFIX}-{attempt}"))
 }
 
-/// Validates an attempt's token by the rules for dot names.
-fn dot_name(token: &str) -> Result<DotName, DomainError> {
+/// Validates an attempt's token by the rules for temporary names.
+fn temporary_name(token: &str) -> Result<TemporaryName, DomainError> {
     Ok(format!(".sdm-{token}").parse()?)
 }
 

@@ -20,7 +20,7 @@ use sdm_proto::block;
 use sdm_proto::block::ATTACHED_HEADER_OFFSET;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
-use sdm_proto::block::Run;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::VOLUMES_MAX;
 use sdm_proto::human::bytes_text;
 use sdm_proto::reason::Reason;
@@ -141,13 +141,13 @@ fn uses_of(group: &VolumeGroup, luns: usize) -> Result<Vec<Vec<Use>>, LunError> 
 }
 
 /// The longest runs of adjacent extents whose use is wanted.
-fn runs(uses: &[Use], is_wanted: fn(Use) -> bool) -> Vec<Run> {
+fn runs(uses: &[Use], is_wanted: fn(Use) -> bool) -> Vec<ExtentRange> {
     let mut found = Vec::new();
     let mut first = 0;
     for chunk in uses.chunk_by(|a, b| is_wanted(*a) == is_wanted(*b)) {
         let count = chunk.len() as u32;
         if is_wanted(chunk[0]) {
-            found.push(Run { first, count });
+            found.push(ExtentRange { first, count });
         }
         first += count;
     }
@@ -175,9 +175,9 @@ impl Space<'_> {
     fn take_extents(&mut self, count: u32) -> Result<Part, LunError> {
         for (lun, uses) in self.uses.iter_mut().enumerate() {
             let found = runs(uses, |used| used == Use::Free).into_iter().find(|run| run.count >= count);
-            if let Some(Run { first, .. }) = found {
+            if let Some(ExtentRange { first, .. }) = found {
                 uses[first as usize..][..count as usize].fill(Use::Other);
-                return Ok(self.group.part_of(lun, Run { first, count }));
+                return Ok(self.group.part_of(lun, ExtentRange { first, count }));
             }
         }
         let bytes = bytes_text(u64::from(count) * self.group.extent_bytes());

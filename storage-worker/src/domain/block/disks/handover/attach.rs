@@ -7,8 +7,8 @@ use super::adopted_layout::unsupported;
 use super::entry_writer::EntryWriter;
 use super::store::Store;
 use super::survey::Entry;
+use super::survey::Inventory;
 use super::survey::Key;
-use super::survey::Survey;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::BlockDomains;
@@ -206,7 +206,7 @@ pub(super) fn original_group(luns: &Luns) -> Result<VolumeGroup, DomainError> {
 }
 
 /// How the disks of one section of the catalog differ from the volume group.
-fn findings(survey: &Survey<'_>, section: &str) -> Result<Vec<Finding>, DomainError> {
+fn findings(survey: &Inventory<'_>, section: &str) -> Result<Vec<Finding>, DomainError> {
     let Ok(Catalog { contents, .. }) = serde_json::from_str(section) else { return Ok(Vec::new()) };
     let mut findings = Vec::new();
     for (_, disk) in contents.disks() {
@@ -217,13 +217,13 @@ fn findings(survey: &Survey<'_>, section: &str) -> Result<Vec<Finding>, DomainEr
 }
 
 /// Whether a page reports the entry's image. It leaves out the disks that are as the catalog lists them.
-fn is_reported(survey: &Survey<'_>, entry: &Entry) -> bool {
+fn is_reported(survey: &Inventory<'_>, entry: &Entry) -> bool {
     survey.listed(entry.id).is_none() || entry.finding.is_some()
 }
 
 /// Fills a page with the entries after a name. `add` returns the size of what it has added.
 fn page_after(
-    survey: &Survey<'_>,
+    survey: &Inventory<'_>,
     after: &str,
     mut add: impl FnMut(&mut ImagePage, Key) -> Result<usize, DomainError>,
 ) -> Result<ImagePage, DomainError> {
@@ -249,7 +249,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         let candidate = Candidate::open(self.storage, &inspect.domain, devices, inspect.from_pool).await?;
         let luns = &candidate.luns;
         let catalog = Store::of(&candidate.luns).catalog()?;
-        let survey = Survey::read(luns, &self.hooks, &candidate.original, &catalog)?;
+        let survey = Inventory::read(luns, &self.hooks, &candidate.original, &catalog)?;
         let head = if inspect.survey { String::new() } else { catalog.texts.first().cloned().unwrap_or_default() };
         if inspect.after.is_empty() {
             candidate.require_unused(inspect.survey).await?;
@@ -293,7 +293,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         let store = Store::of(luns);
         let writer = GroupWriter::new(luns)?;
         let catalog = store.catalog()?;
-        let survey = Survey::read(luns, &self.hooks, original, &catalog)?;
+        let survey = Inventory::read(luns, &self.hooks, original, &catalog)?;
         // The watch may have taken minutes, in which oVirt may have attached the domain.
         let require_unchanged = || -> Result<(), DomainError> {
             if VolumeGroup::read(&luns.all)?.seqno != *seqno {
@@ -350,7 +350,7 @@ impl<S: Storage> BlockDomains<'_, S> {
             .texts
             .get(order.section as usize)
             .ok_or_else(|| LunError::damaged(luns.all[0].path(), "catalog"))?;
-        let survey = Survey::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?;
+        let survey = Inventory::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?;
         Ok((text.clone(), findings(&survey, text)?))
     }
 
@@ -358,7 +358,7 @@ impl<S: Storage> BlockDomains<'_, S> {
     pub async fn adopt_images(&self, order: &AdoptImages) -> Result<ImagePage, DomainError> {
         let luns = Luns::open(self.storage, &order.domain).await?;
         let catalog = Store::of(&luns).catalog()?;
-        let survey = Survey::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?;
+        let survey = Inventory::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?;
         let mut entries =
             EntryWriter::new(&survey, &catalog, &order.domain, &order.transaction).replacing(&order.replaced_ids);
         let page = page_after(&survey, &order.after, |page, key| {
@@ -385,7 +385,7 @@ impl<S: Storage> BlockDomains<'_, S> {
 }
 
 /// Clears the marks and the owner records, and the volume records that an earlier attach has left.
-fn clear_tables(survey: &Survey<'_>) -> Result<(), DomainError> {
+fn clear_tables(survey: &Inventory<'_>) -> Result<(), DomainError> {
     let luns = &survey.luns;
     clear_records(luns, 0)?;
     if let Some(first) = luns.mark(0) {

@@ -5,9 +5,9 @@ use super::entry_writer::EntryWriter;
 use super::ovirt_volumes::add_ovirt_volumes;
 use super::store::Store;
 use super::survey::IMAGE_TAG;
+use super::survey::Inventory;
 use super::survey::PARENT_TAG;
 use super::survey::SLOT_TAG;
-use super::survey::Survey;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::BlockDomains;
@@ -110,7 +110,7 @@ impl<S: Storage> BlockDomains<'_, S> {
             store.expect_commit(group)?;
         }
         if !luns.owner().is_released {
-            let survey = Survey::read(luns, &self.hooks, &original, &catalog)?;
+            let survey = Inventory::read(luns, &self.hooks, &original, &catalog)?;
             let mut entries = EntryWriter::new(&survey, &catalog, root, "");
             for key in survey.keys().into_values() {
                 let entry = survey.entry(key)?;

@@ -2,8 +2,8 @@
 
 use super::store::KeptCatalog;
 use super::survey::Entry;
+use super::survey::Inventory;
 use super::survey::Key;
-use super::survey::Survey;
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::block::disks::extent_file::Access;
@@ -39,7 +39,7 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 pub(super) struct EntryWriter<'s> {
-    survey: &'s Survey<'s>,
+    survey: &'s Inventory<'s>,
     root: &'s DomainRoot,
     transaction: &'s str,
     replaced: BTreeSet<Uuid>,
@@ -53,7 +53,7 @@ pub(super) struct EntryWriter<'s> {
 }
 
 impl<'s> EntryWriter<'s> {
-    pub fn new(survey: &'s Survey<'s>, catalog: &KeptCatalog, root: &'s DomainRoot, transaction: &'s str) -> Self {
+    pub fn new(survey: &'s Inventory<'s>, catalog: &KeptCatalog, root: &'s DomainRoot, transaction: &'s str) -> Self {
         let marks =
             catalog.texts.iter().filter_map(|text| StoredCatalog::parse(text)).flat_map(|section| section.marks(root));
         let marks = marks.map(|mark| (mark.placement, mark)).collect();

@@ -11,8 +11,8 @@ use crate::domain::block::sealed::is_filled_with;
 use crate::driver::StorageError;
 use crate::driver::ext3_image;
 use crate::lease::format;
-use sdm_proto::block::Run;
-use sdm_proto::block::RunSet;
+use sdm_proto::block::ExtentRange;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::human::bytes_text;
 use sdm_proto::reason::Reason;
 use std::collections::BTreeSet;
@@ -70,9 +70,9 @@ pub(super) fn add_ovirt_volumes(
                 }
             }
         }
-        let mut runs = RunSet::default();
+        let mut runs = ExtentSet::default();
         for extent in extents {
-            runs.insert(Run::one(extent));
+            runs.insert(ExtentRange::one(extent));
         }
         let parts: Vec<_> = runs.runs().iter().flat_map(|run| luns.layout.parts_of(*run)).collect();
         group.put(name, &parts, Vec::new());

@@ -33,7 +33,7 @@ use crate::volume::qcow2;
 use crate::volume::qcow2::Qcow2Error;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::MappedVolume;
-use sdm_proto::block::RUNS_MAX;
+use sdm_proto::block::RANGES_MAX;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ovirt::DiskType;
@@ -51,7 +51,7 @@ pub(super) const SLOT_TAG: &str = "MD_";
 const UNFINISHED_TAG: &str = "OVIRT_VOL_INITIALIZING";
 
 /// All ids are those of the tags, even where an attach has replaced them on the LUN.
-pub(super) struct Survey<'c> {
+pub(super) struct Inventory<'c> {
     pub luns: Luns,
     pub hooks: Hooks,
     catalog: &'c KeptCatalog,
@@ -132,9 +132,9 @@ fn allocation_of(
     let mut allocation = Allocation { id: Token::adopted(derived), volume: id, slot, runs: Vec::new() };
     for part in group.parts(volume).unwrap_or_default() {
         match luns.layout.run_of(&part) {
-            Some(run) if allocation.runs.len() < RUNS_MAX => allocation.append(run),
+            Some(run) if allocation.runs.len() < RANGES_MAX => allocation.append(run),
             _ => {
-                let why = format!("the logical volume {id} has more than {RUNS_MAX} segments");
+                let why = format!("the logical volume {id} has more than {RANGES_MAX} segments");
                 return Err(unsupported(group, &why, MOVE_DISKS).into());
             }
         }
@@ -142,7 +142,7 @@ fn allocation_of(
     Ok(allocation)
 }
 
-impl<'c> Survey<'c> {
+impl<'c> Inventory<'c> {
     /// # Errors
     /// The domain holds a hosted engine, or exceeds a limit.
     pub fn read(

@@ -3,8 +3,8 @@
 //! It is stored in a note before any record is written. An extent whose record may still land thus goes to no other
 //! volume, also after a restart of the worker.
 
-use sdm_proto::block::RUNS_MAX;
-use sdm_proto::block::RunSet;
+use sdm_proto::block::ExtentSet;
+use sdm_proto::block::RANGES_MAX;
 use sdm_proto::guests::Extension;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
@@ -18,29 +18,30 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Ledger {
-    pub told: HostVolumes,
+pub(super) struct ReserveUsage {
+    #[serde(rename = "told")]
+    pub assigned: HostVolumes,
     extensions: Vec<Extension>,
-    returned: RunSet,
+    returned: ExtentSet,
     /// What the devices have, by allocation.
     pub loaded: BTreeMap<Token, HostVolume>,
 }
 
-impl Ledger {
+impl ReserveUsage {
     pub fn new(assigned: HostVolumes) -> Self {
-        Self { told: assigned, extensions: Vec::new(), returned: RunSet::default(), loaded: BTreeMap::new() }
+        Self { assigned: assigned, extensions: Vec::new(), returned: ExtentSet::default(), loaded: BTreeMap::new() }
     }
 
     pub fn follow(&mut self, assigned: HostVolumes) {
-        if assigned.revision != self.told.revision {
-            self.returned = RunSet::default();
+        if assigned.revision != self.assigned.revision {
+            self.returned = ExtentSet::default();
         }
         let is_applied = |extension: &Extension| {
             let volume = assigned.volumes.iter().find(|volume| volume.allocation.id == extension.allocation);
             volume.is_some_and(|volume| volume.allocation.extent_count() > extension.position)
         };
         self.extensions.retain(|extension| assigned.growths.contains(&extension.grant) && !is_applied(extension));
-        self.told = assigned;
+        self.assigned = assigned;
     }
 
     /// The volume with the extensions that the cluster does not know yet.
@@ -65,7 +66,7 @@ impl Ledger {
     /// Extends each thin volume to its minimum or to what `wanted` has for its grant, as far as the reserve lasts, and
     /// gives up the surplus.
     pub fn spend(&mut self, wanted: &BTreeMap<Token, u32>) {
-        let mut unused = self.told.reserve.clone();
+        let mut unused = self.assigned.reserve.clone();
         for extension in &self.extensions {
             unused.remove(extension.run);
         }
@@ -73,13 +74,13 @@ impl Ledger {
             unused.remove(*run);
         }
         // The first pass keeps one volume from taking what the others need to continue.
-        for limit in [self.told.headroom, u32::MAX] {
-            for volume in &self.told.volumes {
+        for limit in [self.assigned.headroom, u32::MAX] {
+            for volume in &self.assigned.volumes {
                 let MapMode::Thin { grant, min_extents } = volume.mode else { continue };
                 let mut allocation = self.extended(volume).allocation;
                 let needed = min_extents.max(wanted.get(&grant).copied().unwrap_or(0));
                 let goal = needed.min(allocation.extent_count().saturating_add(limit));
-                while allocation.runs.len() < RUNS_MAX {
+                while allocation.runs.len() < RANGES_MAX {
                     let position = allocation.extent_count();
                     let last_end = allocation.runs.last().map(|run| run.end());
                     let Some(run) = unused.take(goal.saturating_sub(position), last_end) else { break };
@@ -89,7 +90,7 @@ impl Ledger {
             }
         }
         while self.returned.runs().len() < REPORT_ITEMS_MAX
-            && let Some(run) = unused.take(self.told.surplus.saturating_sub(self.returned.count()), None)
+            && let Some(run) = unused.take(self.assigned.surplus.saturating_sub(self.returned.count()), None)
         {
             self.returned.insert(run);
         }
@@ -107,10 +108,10 @@ impl Ledger {
             return None;
         }
         Some(ReserveReport {
-            domain: DomainId::from_uuid(self.told.domain.domain),
+            domain: DomainId::from_uuid(self.assigned.domain.domain),
             extensions,
             returned: self.returned.clone(),
-            revision: self.told.revision,
+            revision: self.assigned.revision,
         })
     }
 }
@@ -119,7 +120,7 @@ impl Ledger {
 mod tests {
     use super::*;
     use sdm_proto::block::Allocation;
-    use sdm_proto::block::Run;
+    use sdm_proto::block::ExtentRange;
     use sdm_proto::location::Location;
     use sdm_proto::order::PoolIdentity;
     use uuid::Uuid;
@@ -135,7 +136,7 @@ mod tests {
                 id: token(index.into()),
                 volume: Uuid::nil(),
                 slot: index,
-                runs: vec![Run::one(index)],
+                runs: vec![ExtentRange::one(index)],
             },
             disks: Vec::new(),
             virtual_bytes: 0,
@@ -144,8 +145,8 @@ mod tests {
             vm: None,
             is_migrating: false,
         };
-        let mut reserve = RunSet::default();
-        reserve.insert(Run { first: 10, count: 10 });
+        let mut reserve = ExtentSet::default();
+        reserve.insert(ExtentRange { first: 10, count: 10 });
         let domain = PoolIdentity::default().root(Uuid::nil(), Location::Block { device: String::new() });
         HostVolumes {
             domain,
@@ -159,21 +160,21 @@ mod tests {
         }
     }
 
-    fn extents(usage: &Ledger, index: usize) -> Vec<u32> {
-        usage.extended(&usage.told.volumes[index]).allocation.extents().collect()
+    fn extents(usage: &ReserveUsage, index: usize) -> Vec<u32> {
+        usage.extended(&usage.assigned.volumes[index]).allocation.extents().collect()
     }
 
     #[test]
     fn a_fast_volume_leaves_the_headroom_to_another() {
-        let mut usage = Ledger::new(assigned());
+        let mut usage = ReserveUsage::new(assigned());
         usage.spend(&[(token(101), 100), (token(102), 100)].into());
         assert_eq!((extents(&usage, 0).len(), extents(&usage, 1)), (9, vec![2, 12, 13]));
     }
 
     #[test]
     fn an_extension_does_not_load_the_lease_again() {
-        let mut usage = Ledger::new(assigned());
-        let volume = HostVolume { has_lease: true, ..usage.told.volumes[0].clone() };
+        let mut usage = ReserveUsage::new(assigned());
+        let volume = HostVolume { has_lease: true, ..usage.assigned.volumes[0].clone() };
         usage.spend(&[(token(101), 3)].into());
         let grown = usage.extended(&volume);
         assert_eq!(usage.changed_part(&grown), grown, "it has no devices yet");
@@ -185,7 +186,7 @@ mod tests {
 
     #[test]
     fn an_extent_goes_to_no_other_volume_until_its_seal() {
-        let mut usage = Ledger::new(assigned());
+        let mut usage = ReserveUsage::new(assigned());
         usage.spend(&[(token(101), 3)].into());
         assert_eq!(usage.report(), None, "its records are not durable yet");
         let mut closed = assigned();
@@ -200,7 +201,7 @@ mod tests {
 
     #[test]
     fn returned_extents_stay_unused_until_the_reserve_changes() {
-        let mut usage = Ledger::new(HostVolumes { surplus: 9, ..assigned() });
+        let mut usage = ReserveUsage::new(HostVolumes { surplus: 9, ..assigned() });
         usage.spend(&BTreeMap::new());
         assert_eq!(usage.report().map(|report| report.returned.count()), Some(9));
         usage.spend(&[(token(101), 3)].into());

@@ -1,8 +1,8 @@
 //! Compares the index of a block domain's free numbers with a set.
 
 use proptest::prelude::*;
-use sdm_proto::block::Run;
-use sdm_state::index::free_runs::FreeRuns;
+use sdm_proto::block::ExtentRange;
+use sdm_state::index::free_ranges::FreeRanges;
 use std::collections::BTreeSet;
 
 #[derive(Clone, Debug)]
@@ -20,18 +20,18 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn runs_of(set: &BTreeSet<u32>) -> Vec<Run> {
+fn runs_of(set: &BTreeSet<u32>) -> Vec<ExtentRange> {
     let numbers: Vec<u32> = set.iter().copied().collect();
-    numbers.chunk_by(|a, b| a + 1 == *b).map(|run| Run { first: run[0], count: run.len() as u32 }).collect()
+    numbers.chunk_by(|a, b| a + 1 == *b).map(|run| ExtentRange { first: run[0], count: run.len() as u32 }).collect()
 }
 
-fn expected_choice(set: &BTreeSet<u32>, count: u32, next: Option<u32>) -> Option<Run> {
+fn expected_choice(set: &BTreeSet<u32>, count: u32, next: Option<u32>) -> Option<ExtentRange> {
     let runs = runs_of(set);
-    let key = |run: &&Run| (run.count, run.first);
+    let key = |run: &&ExtentRange| (run.count, run.first);
     let adjacent = runs.iter().find(|run| Some(run.first) == next);
     let run =
         adjacent.or(runs.iter().filter(|run| run.count >= count).min_by_key(key)).or(runs.iter().max_by_key(key))?;
-    Some(Run { first: run.first, count: count.min(run.count) })
+    Some(ExtentRange { first: run.first, count: count.min(run.count) })
 }
 
 proptest! {
@@ -39,7 +39,7 @@ proptest! {
 
     #[test]
     fn free_runs_agree_with_a_set(steps in prop::collection::vec(step(), 1..100)) {
-        let (mut runs, mut set, mut size, mut taken) = (FreeRuns::default(), BTreeSet::new(), 0, Vec::new());
+        let (mut runs, mut set, mut size, mut taken) = (FreeRanges::default(), BTreeSet::new(), 0, Vec::new());
         for step in steps {
             match step {
                 Step::Grow(to) => {
@@ -65,7 +65,7 @@ proptest! {
             prop_assert_eq!((runs.free() as usize, runs.lowest()), (set.len(), set.first().copied()));
         }
         // A member that loads a snapshot takes the runs in another order.
-        let mut loaded = FreeRuns::default();
+        let mut loaded = FreeRanges::default();
         loaded.grow_to(size);
         for run in taken.iter().rev() {
             loaded.take(*run);

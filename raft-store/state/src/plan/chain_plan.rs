@@ -1,4 +1,4 @@
-//! A blueprint describes, layer by layer, the placement that a transaction stage builds. The dry run, the work order
+//! A chain plan describes, layer by layer, the placement that a transaction stage builds. The dry run, the work order
 //! and the commit each derive it from the catalog under the transaction's locks, so it is never stored.
 
 use super::increments;
@@ -36,7 +36,7 @@ pub(crate) const QCOW2_SHARE: u64 = 4096;
 
 /// A placement that is to be built.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Blueprint {
+pub(crate) struct ChainPlan {
     pub disk: DiskId,
     pub name: Name,
     pub description: String,
@@ -62,7 +62,7 @@ impl Source {
     }
 }
 
-impl Blueprint {
+impl ChainPlan {
     /// The estimated space that the build needs on the target file system.
     pub(crate) fn reserved_bytes(&self) -> u64 {
         self.layers.iter().map(|layer| self.layer_bytes(layer, true)).fold(0, u64::saturating_add)
@@ -283,16 +283,16 @@ impl State {
     }
 
     /// The placement that the current stage builds layer by layer, if any.
-    pub(crate) fn blueprint(&self, txn: &Txn) -> Option<Blueprint> {
+    pub(crate) fn chain_plan(&self, txn: &Txn) -> Option<ChainPlan> {
         let marker = txn.marker.as_ref()?;
         if txn.live().is_some() {
-            return super::live::blueprint(self, txn, marker);
+            return super::live::chain_plan(self, txn, marker);
         }
         let new_volume = *marker.volumes.last()?;
         match &txn.spec {
             Spec::CreateDisk { name, domain, size, format, preallocated, description } => {
                 let row = planned_volume(new_volume, marker.disk?, *format, *size);
-                Some(Blueprint {
+                Some(ChainPlan {
                     disk: marker.disk?,
                     name: name.clone(),
                     description: description.clone(),
@@ -305,7 +305,7 @@ impl State {
                     }],
                 })
             }
-            Spec::CopyDisk { .. } => self.blueprint_of_copy(txn, marker.disk?, new_volume),
+            Spec::CopyDisk { .. } => self.chain_plan_of_copy(txn, marker.disk?, new_volume),
             Spec::CloneLinked { disk, snapshot, name, description } => {
                 let source = self.disks.get(disk)?;
                 if txn.stage() + 1 < self.stages(&txn.spec) {
@@ -341,15 +341,15 @@ impl State {
                 Some(of_disk(disk, source, layers))
             }
             Spec::CreateSnapshot { disk, name, description } => {
-                self.blueprint_of_snapshot(txn, self.disks.get(disk)?, name, description, new_volume)
+                self.chain_plan_of_snapshot(txn, self.disks.get(disk)?, name, description, new_volume)
             }
             Spec::SnapshotDisks { name, description, .. } => {
-                self.blueprint_of_snapshot(txn, self.disks.get(&marker.disk?)?, name, description, new_volume)
+                self.chain_plan_of_snapshot(txn, self.disks.get(&marker.disk?)?, name, description, new_volume)
             }
             Spec::ImportIncrement { increment, allocated_bytes, .. } => {
-                increments::import_blueprint(self, txn, marker, increment, *allocated_bytes)
+                increments::import_chain_plan(self, txn, marker, increment, *allocated_bytes)
             }
-            Spec::AddPoint { domain, point, .. } => increments::point_blueprint(self, txn, marker, *domain, point),
+            Spec::AddPoint { domain, point, .. } => increments::point_chain_plan(self, txn, marker, *domain, point),
             Spec::DeleteSnapshot { disk, volume, in_place: false } => {
                 let disk = self.disks.get(disk)?;
                 let source = self.source_of(disk)?;
@@ -380,14 +380,14 @@ impl State {
         }
     }
 
-    pub(super) fn blueprint_of_snapshot(
+    pub(super) fn chain_plan_of_snapshot(
         &self,
         txn: &Txn,
         disk: &Disk,
         name: &Name,
         description: &str,
         leaf: VolumeId,
-    ) -> Option<Blueprint> {
+    ) -> Option<ChainPlan> {
         let snapshot = Snapshot {
             description: description.to_owned(),
             frozen: if self.meta.feature_level >= LEVEL_9 { txn.live().map(|live| live.frozen) } else { None },
@@ -397,13 +397,13 @@ impl State {
     }
 
     /// Freezes the disk's chain and adds a new leaf.
-    fn with_new_leaf(&self, txn: &Txn, disk: &Disk, snapshot: Option<Snapshot>, leaf: VolumeId) -> Option<Blueprint> {
-        let mut blueprint = self.built_over(txn, disk, self.source_of(disk)?, None, leaf)?;
+    fn with_new_leaf(&self, txn: &Txn, disk: &Disk, snapshot: Option<Snapshot>, leaf: VolumeId) -> Option<ChainPlan> {
+        let mut chain_plan = self.built_over(txn, disk, self.source_of(disk)?, None, leaf)?;
         if snapshot.is_some() {
-            let frozen = blueprint.layers.iter_mut().rev().nth(1)?;
+            let frozen = chain_plan.layers.iter_mut().rev().nth(1)?;
             frozen.volume.snapshot = snapshot;
         }
-        Some(blueprint)
+        Some(chain_plan)
     }
 
     /// A disk that shares the source chain up to `last` and has a new leaf on top.
@@ -414,14 +414,14 @@ impl State {
         source: Source,
         last: Option<VolumeId>,
         leaf: VolumeId,
-    ) -> Option<Blueprint> {
+    ) -> Option<ChainPlan> {
         let chain = up_to(source.volumes.clone(), last)?;
         let mut layers: Vec<Layer> = chain.iter().map(linked).collect();
         layers.push(leaf_over(txn, &chain, leaf, disk.id)?);
         Some(of_disk(disk, source, layers))
     }
 
-    fn blueprint_of_copy(&self, txn: &Txn, new_disk: DiskId, new_volume: VolumeId) -> Option<Blueprint> {
+    fn chain_plan_of_copy(&self, txn: &Txn, new_disk: DiskId, new_volume: VolumeId) -> Option<ChainPlan> {
         let Spec::CopyDisk { disk, snapshot, name, description, to, format, preallocated, template, .. } = &txn.spec
         else {
             return None;
@@ -438,7 +438,7 @@ impl State {
             LayerSource::Flatten(chain.iter().map(|row| row.id).collect())
         };
         let row = derived_volume(txn, new_volume, new_disk, format, seen);
-        Some(Blueprint {
+        Some(ChainPlan {
             disk: new_disk,
             name: name.clone(),
             description: description.clone(),
@@ -450,8 +450,8 @@ impl State {
     }
 }
 
-pub(super) fn of_disk(disk: &Disk, source: Source, layers: Vec<Layer>) -> Blueprint {
-    Blueprint {
+pub(super) fn of_disk(disk: &Disk, source: Source, layers: Vec<Layer>) -> ChainPlan {
+    ChainPlan {
         disk: disk.id,
         name: disk.name.clone(),
         description: disk.description.clone(),
