@@ -33,7 +33,7 @@ const STALL_TIME: Duration = Duration::from_secs(10);
 
 const CHUNKS_WAITING: usize = 4;
 
-fn chunk(message: Message) -> wire::InstallSnapshotRequest {
+fn request_of(message: Message) -> wire::InstallSnapshotRequest {
     let chunk_crc32c = match &message {
         Message::Chunk(bytes) => Some(crc32c::crc32c(bytes)),
         Message::Header(_) | Message::End(_) => None,
@@ -42,8 +42,8 @@ fn chunk(message: Message) -> wire::InstallSnapshotRequest {
 }
 
 /// Sends a chunk once the connection has room.
-async fn send_chunk(chunks: &mpsc::Sender<wire::InstallSnapshotRequest>, message: Message) -> Result<(), String> {
-    match tokio::time::timeout(STALL_TIME, chunks.send(chunk(message))).await {
+async fn send_chunk(requests: &mpsc::Sender<wire::InstallSnapshotRequest>, message: Message) -> Result<(), String> {
+    match tokio::time::timeout(STALL_TIME, requests.send(request_of(message))).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err("the connection is closed".to_owned()),
         Err(_) => Err(format!("the peer accepted no data for {STALL_TIME:?}")),
@@ -54,14 +54,14 @@ async fn send_chunk(chunks: &mpsc::Sender<wire::InstallSnapshotRequest>, message
 async fn feed(
     file: &SnapshotFile,
     header: wire::SnapshotHeader,
-    chunks: mpsc::Sender<wire::InstallSnapshotRequest>,
+    requests: mpsc::Sender<wire::InstallSnapshotRequest>,
 ) -> Result<(), String> {
-    send_chunk(&chunks, Message::Header(header)).await?;
+    send_chunk(&requests, Message::Header(header)).await?;
     let mut chunks = std::pin::pin!(file.chunks(limits::CHUNK_BYTES));
     while let Some(chunk) = chunks.next().await {
-        send_chunk(&chunks, Message::Chunk(chunk.map_err(|error| format!("reading the snapshot: {error}"))?)).await?;
+        send_chunk(&requests, Message::Chunk(chunk.map_err(|error| format!("reading the snapshot: {error}"))?)).await?;
     }
-    send_chunk(&chunks, Message::End(wire::SnapshotEnd { blake3: file.hash().to_vec().into() })).await
+    send_chunk(&requests, Message::End(wire::SnapshotEnd { blake3: file.hash().to_vec().into() })).await
 }
 
 /// Sends a snapshot and waits until the peer has installed it.
@@ -81,12 +81,12 @@ pub(crate) async fn send(
         file_bytes: file.length(),
     };
     tracing::info!(event = "snapshot_sending", peer, bytes = file.length(), "sending a snapshot");
-    let (chunks, receiver) = mpsc::channel(CHUNKS_WAITING);
+    let (requests, receiver) = mpsc::channel(CHUNKS_WAITING);
     let transfer = async {
         let mut call = std::pin::pin!(client.install_snapshot(ReceiverStream::new(receiver)));
         // The call ends only when the peer has all chunks, so both must run concurrently.
         let fed = tokio::select! {
-            fed = feed(file, header, chunks) => fed,
+            fed = feed(file, header, requests) => fed,
             answer = &mut call => return answer.map_err(|status| status.message().to_owned()),
         };
         let answer = match &fed {
@@ -191,7 +191,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_stalled_transfer_times_out_at_both_ends() {
         let chunk = || Message::Chunk(Bytes::from_static(b"rows"));
-        let (chunks, mut taken) = mpsc::channel(1);
+        let (requests, mut taken) = mpsc::channel(1);
         let begun = Instant::now();
         let reader = async {
             for _ in 0..3 {
@@ -201,13 +201,13 @@ mod tests {
         };
         let sender = async {
             for _ in 0..4 {
-                send_chunk(&chunks, chunk()).await.unwrap();
+                send_chunk(&requests, chunk()).await.unwrap();
             }
         };
         tokio::join!(reader, sender);
         assert!(begun.elapsed() > STALL_TIME * 2, "it may be long");
         let begun = Instant::now();
-        let why = send_chunk(&chunks, chunk()).await.unwrap_err();
+        let why = send_chunk(&requests, chunk()).await.unwrap_err();
         assert!(why.contains("accepted no data") && begun.elapsed() >= STALL_TIME, "{why}");
         let mut silent = futures_util::stream::pending();
         let why = next(&mut silent).await.unwrap_err();
@@ -217,8 +217,8 @@ mod tests {
     #[test]
     fn a_chunk_with_a_wrong_or_missing_checksum_is_refused() {
         let chunk = || Message::Chunk(Bytes::from_static(b"rows"));
-        assert_eq!(checked(chunk(chunk())).ok(), Some(chunk()));
-        let mut changed = chunk(chunk());
+        assert_eq!(checked(request_of(chunk())).ok(), Some(chunk()));
+        let mut changed = request_of(chunk());
         changed.message = Some(Message::Chunk(Bytes::from_static(b"rowz")));
         assert_eq!(checked(changed).map_err(|refusal| refusal.reason), Err("SNAPSHOT_BROKEN".into()));
         assert!(checked(wire::InstallSnapshotRequest { message: Some(chunk()), chunk_crc32c: None }).is_err());

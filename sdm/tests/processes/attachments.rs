@@ -12,7 +12,7 @@ use serde_json::Value;
 use std::path::Path;
 
 /// A cluster with host-1, share-1 and share-2, and the disk web-01 in share-1.
-fn scene() -> (Cluster, Sdm) {
+fn fixture() -> (Cluster, Sdm) {
     let cluster = Cluster::start(&Topology::three_members());
     cluster.make_domain("share-1");
     cluster.make_domain("share-2");
@@ -29,7 +29,7 @@ fn codes(sdm: &Sdm) -> Vec<String> {
 
 #[test]
 fn attached_disk_refuses_data_operations_until_detached() {
-    let (_cluster, sdm) = scene();
+    let (_cluster, sdm) = fixture();
     let given = sdm.done(&["disk", "attach", "web-01", "--host", "host-1", "--reason", "vm web-01"]);
     let attachment = &given["attachment"];
     assert_eq!((text_of(attachment, "access"), text_of(attachment, "state")), ("write", "attached"));
@@ -62,7 +62,7 @@ fn attached_disk_refuses_data_operations_until_detached() {
 
 #[test]
 fn readers_share_a_disk_with_read_operations() {
-    let (mut cluster, sdm) = scene();
+    let (mut cluster, sdm) = fixture();
     cluster.add_worker("host-2", &[]);
     cluster.start_node("host-2");
     cluster.await_reach("share-1", &["host-1", "host-2"]);
@@ -81,7 +81,7 @@ fn readers_share_a_disk_with_read_operations() {
 
 #[test]
 fn a_dry_run_of_an_attach_attaches_nothing() {
-    let (_cluster, sdm) = scene();
+    let (_cluster, sdm) = fixture();
     let plan = sdm.done(&["disk", "attach", "web-01", "--host", "host-1", "--dry-run"]);
     assert!(plan.to_string().contains("attach disk web-01 to host host-1 for writing"), "{plan}");
     assert_eq!(sdm.done(&["disk", "attachments"])["items"].as_array().map(Vec::len), Some(0));
@@ -94,7 +94,7 @@ fn a_dry_run_of_an_attach_attaches_nothing() {
 
 #[test]
 fn attach_repeated_at_another_member_attaches_once() {
-    let (cluster, sdm) = scene();
+    let (cluster, sdm) = fixture();
     let id = cluster::request_id(&sdm);
     let line = ["disk", "attach", "web-01", "--host", "host-1", "--request-id", &id];
     let first = cluster.sdm_at(&["node-a"]).done(&line);
@@ -105,7 +105,7 @@ fn attach_repeated_at_another_member_attaches_once() {
 
 #[test]
 fn lost_client_attachment_stays_unfenced_until_confirmed() {
-    let (_cluster, sdm) = scene();
+    let (_cluster, sdm) = fixture();
     // The session belongs to a `lock acquire` command, and expires when that command is killed.
     let holder = sdm.start(&["lock", "acquire", "user/vm-agent", "--ttl", "8s", "--", "sleep", "600"]);
     let mut session = String::new();
@@ -134,7 +134,7 @@ fn lost_client_attachment_stays_unfenced_until_confirmed() {
 
 #[test]
 fn disk_with_missing_or_truncated_file_is_not_attached() {
-    let (_cluster, sdm) = scene();
+    let (_cluster, sdm) = fixture();
     let path = |sdm: &Sdm| text_of(&sdm.done(&["disk", "show", "web-01"])["volumes"][0], "path").to_owned();
     let file = path(&sdm);
     let attach = ["disk", "attach", "web-01", "--host", "host-1"];

@@ -27,7 +27,7 @@ const MEMBER: &[&str] = &["--reuid=7361", "--regid=7361", "--groups=36"];
 const NOBODY: &[&str] = &["--reuid=65534", "--regid=65534", "--clear-groups"];
 
 /// A member, and one worker at a time.
-struct Site {
+struct Fixture {
     worker: Option<(String, Process)>,
     started: usize,
     cluster: Cluster,
@@ -35,7 +35,7 @@ struct Site {
     directory: tempfile::TempDir,
 }
 
-impl Site {
+impl Fixture {
     fn start(test: &str, user: &[&str]) -> Option<Self> {
         if !ready(test, &[Need::Root, Need::Tool("setpriv")]) {
             return None;
@@ -43,9 +43,9 @@ impl Site {
         let directory = tempfile::tempdir().expect("a temporary directory");
         run("chmod", &["1777", text(directory.path())]);
         let cluster = Cluster::start(&Topology::standard().hosts(&[]));
-        let mut site = Self { worker: None, started: 0, cluster, directory };
-        site.switch_worker(user);
-        Some(site)
+        let mut fixture = Self { worker: None, started: 0, cluster, directory };
+        fixture.switch_worker(user);
+        Some(fixture)
     }
 
     /// Replaces the worker with one that runs as `user`, with a umask that must have no effect.
@@ -151,30 +151,30 @@ fn follow(hint: &str) {
 #[test]
 fn a_root_worker_gives_every_entry_the_ownership_of_its_domain() {
     for user in [ROOT, SQUASHED_ROOT] {
-        let Some(site) = Site::start("a_root_worker_gives_every_entry_the_ownership_of_its_domain", user) else {
+        let Some(fixture) = Fixture::start("a_root_worker_gives_every_entry_the_ownership_of_its_domain", user) else {
             return;
         };
-        site.path("export", "36:36", "750");
-        let first = site.create("first", &site.path("export/first", "36:36", "770"), "");
-        let second = site.create("second", &site.path("second", "0:0", "1777"), "--owner 107:108 --mode 640");
-        site.await_shown("first", 36, 36, "0660");
-        site.await_shown("second", 107, 108, "0640");
-        let image = site.cluster.path("image");
+        fixture.path("export", "36:36", "750");
+        let first = fixture.create("first", &fixture.path("export/first", "36:36", "770"), "");
+        let second = fixture.create("second", &fixture.path("second", "0:0", "1777"), "--owner 107:108 --mode 640");
+        fixture.await_shown("first", 36, 36, "0660");
+        fixture.await_shown("second", 107, 108, "0640");
+        let image = fixture.cluster.path("image");
         std::fs::write(&image, vec![7; 9 << 20]).expect("an image");
-        site.done(&format!("disk import {} --name a --domain first", text(&image)));
+        fixture.done(&format!("disk import {} --name a --domain first", text(&image)));
         for line in ["disk copy a b --to second", "snapshot create a s", "disk rename b c", "domain rename first one"] {
-            site.done(line);
+            fixture.done(line);
         }
-        site.await_entries(&first, &["d 36:36 775", "f 36:36 660"]);
-        site.await_entries(&second, &["d 107:108 755", "f 107:108 640"]);
-        site.done("domain check one --hash");
-        site.done("domain check second --hash");
+        fixture.await_entries(&first, &["d 36:36 775", "f 36:36 660"]);
+        fixture.await_entries(&second, &["d 107:108 755", "f 107:108 640"]);
+        fixture.done("domain check one --hash");
+        fixture.done("domain check second --hash");
 
-        let third = site.create("third", &site.path("third", "0:0", "1777"), "--owner 36:36");
-        site.done("domain maintenance third");
-        site.done("domain delete third --yes");
+        let third = fixture.create("third", &fixture.path("third", "0:0", "1777"), "--owner 36:36");
+        fixture.done("domain maintenance third");
+        fixture.done("domain delete third --yes");
         until("the domain is deleted", || {
-            site.done("gc run");
+            fixture.done("gc run");
             let left = third.parent().expect("a path").read_dir().expect("a directory").count();
             if left == 0 { Ok(()) } else { Err(format!("{left} entries")) }
         });
@@ -183,26 +183,26 @@ fn a_root_worker_gives_every_entry_the_ownership_of_its_domain() {
 
 #[test]
 fn owner_and_mode_are_resolved_or_refused() {
-    let Some(mut site) = Site::start("owner_and_mode_are_resolved_or_refused", ROOT) else { return };
-    let path = site.path("named", "0:0", "755");
+    let Some(mut fixture) = Fixture::start("owner_and_mode_are_resolved_or_refused", ROOT) else { return };
+    let path = fixture.path("named", "0:0", "755");
     for (options, mention) in [("--owner no-such-user", "no-such-user"), ("--mode 770", "0770"), ("--mode rw", "rw")] {
-        site.refused(&format!("domain create named --path {path} --local {options}")).says(
+        fixture.refused(&format!("domain create named --path {path} --local {options}")).says(
             2,
             "BAD_OWNERSHIP",
             &[mention],
         );
     }
-    let named = site.create("named", &path, "--owner nobody:root --mode 0666");
-    site.await_entries(&named, &["d 65534:0 777", "f 65534:0 666"]);
+    let named = fixture.create("named", &path, "--owner nobody:root --mode 0666");
+    fixture.await_entries(&named, &["d 65534:0 777", "f 65534:0 666"]);
 
     // A set-group-ID directory passes its group on.
-    site.create("inherited", &site.path("inherited", "0:36", "2775"), "");
-    site.done("disk create a --domain inherited --size 1MiB");
-    assert_eq!(run("stat", &["-c", "%g %a", text(&site.leaf("a"))]), "36 660\n");
+    fixture.create("inherited", &fixture.path("inherited", "0:36", "2775"), "");
+    fixture.done("disk create a --domain inherited --size 1MiB");
+    assert_eq!(run("stat", &["-c", "%g %a", text(&fixture.leaf("a"))]), "36 660\n");
 
-    site.switch_worker(SQUASHED_ROOT);
-    let path = site.path("closed", "36:36", "755");
-    site.refused(&format!("domain create closed --path {path} --local --owner 107:107")).says(
+    fixture.switch_worker(SQUASHED_ROOT);
+    let path = fixture.path("closed", "36:36", "755");
+    fixture.refused(&format!("domain create closed --path {path} --local --owner 107:107")).says(
         6,
         "NOT_WRITABLE",
         &["root_squash", "36:36"],
@@ -211,145 +211,148 @@ fn owner_and_mode_are_resolved_or_refused() {
 
 #[test]
 fn workers_of_the_group_share_a_domain_with_its_owner() {
-    let Some(mut site) = Site::start("workers_of_the_group_share_a_domain_with_its_owner", OWNER) else { return };
-    let shared = site.create("shared", &site.path("shared", "36:36", "755"), "");
-    site.done("disk create a --domain shared --size 1MiB --format qcow2");
+    let Some(mut fixture) = Fixture::start("workers_of_the_group_share_a_domain_with_its_owner", OWNER) else { return };
+    let shared = fixture.create("shared", &fixture.path("shared", "36:36", "755"), "");
+    fixture.done("disk create a --domain shared --size 1MiB --format qcow2");
 
-    site.switch_worker(MEMBER);
-    site.cluster.await_reach("shared", &[site.host()]);
-    site.done("snapshot create a s");
-    let leaf = site.leaf("a");
+    fixture.switch_worker(MEMBER);
+    fixture.cluster.await_reach("shared", &[fixture.host()]);
+    fixture.done("snapshot create a s");
+    let leaf = fixture.leaf("a");
     assert_eq!(run("stat", &["-c", "%u:%g %a", text(&leaf)]), "7361:36 660\n");
     // QEMU's user is in the group too.
     run("setpriv", &["--reuid=107", "--regid=107", "--groups=36", "test", "-w", text(&leaf)]);
-    site.done("domain check shared");
+    fixture.done("domain check shared");
 
     // The directories of oVirt and of the first release are closed to the group.
     run("find", &[text(&shared), "-maxdepth", "1", "-type", "d", "-exec", "chmod", "755", "{}", "+"]);
-    let refused = site.refused("disk create b --domain shared --size 1MiB");
+    let refused = fixture.refused("disk create b --domain shared --size 1MiB");
     follow(refused.says(6, "STORAGE_ACCESS_DENIED", &["uid 7361", "0755"]).hint());
-    site.done("disk create b --domain shared --size 1MiB");
+    fixture.done("disk create b --domain shared --size 1MiB");
 
-    site.switch_worker(OWNER);
-    site.cluster.await_reach("shared", &[site.host()]);
-    site.done("disk resize a 2MiB");
-    site.done("snapshot create a t");
-    site.await_shown("shared", 36, 36, "0660");
+    fixture.switch_worker(OWNER);
+    fixture.cluster.await_reach("shared", &[fixture.host()]);
+    fixture.done("disk resize a 2MiB");
+    fixture.done("snapshot create a t");
+    fixture.await_shown("shared", 36, 36, "0660");
 }
 
 #[test]
 fn a_worker_outside_the_group_is_refused_and_leaves_nothing() {
-    let Some(site) = Site::start("a_worker_outside_the_group_is_refused_and_leaves_nothing", NOBODY) else { return };
+    let Some(fixture) = Fixture::start("a_worker_outside_the_group_is_refused_and_leaves_nothing", NOBODY) else {
+        return;
+    };
     for (mode, options) in [("775", "--local"), ("777", "--local --owner 36:36")] {
-        let path = site.path(mode, "36:36", mode);
-        let refused = site.refused(&format!("domain create d --path {path} {options}"));
+        let path = fixture.path(mode, "36:36", mode);
+        let refused = fixture.refused(&format!("domain create d --path {path} {options}"));
         refused.says(6, "NOT_WRITABLE", &["nobody", "36:36"]);
         assert!(refused.hint().ends_with("usermod -aG 36 nobody"), "{refused:?}");
         assert_eq!(Path::new(&path).read_dir().expect("a directory").count(), 0);
     }
     // Root needs no access, so its directories give the domain to the worker.
-    site.create("open", &site.path("open", "0:0", "777"), "");
-    site.await_shown("open", 65534, 65534, "0660");
-    let line = format!("domain create d --path {} --local", site.path("roots", "0:0", "755"));
+    fixture.create("open", &fixture.path("open", "0:0", "777"), "");
+    fixture.await_shown("open", 65534, 65534, "0660");
+    let line = format!("domain create d --path {} --local", fixture.path("roots", "0:0", "755"));
     // The owner of the path is not the only obstacle, so the hint names both.
-    let refused = site.refused(&format!("{line} --owner 0:36"));
+    let refused = fixture.refused(&format!("{line} --owner 0:36"));
     let hint = refused.says(6, "NOT_WRITABLE", &["nobody"]).hint();
     assert!(hint.contains("usermod -aG 36 nobody") && hint.contains("chown 65534:65534"), "{hint}");
-    follow(site.refused(&line).says(6, "NOT_WRITABLE", &["nobody", "0:0"]).hint());
-    site.done(&line);
+    follow(fixture.refused(&line).says(6, "NOT_WRITABLE", &["nobody", "0:0"]).hint());
+    fixture.done(&line);
 }
 
 #[test]
 fn a_writable_path_of_another_user_or_group_gives_the_domain_to_the_worker() {
     let test = "a_writable_path_of_another_user_or_group_gives_the_domain_to_the_worker";
-    let Some(site) = Site::start(test, NOBODY) else { return };
+    let Some(fixture) = Fixture::start(test, NOBODY) else { return };
     for (name, owner, mode) in [("open", "36:36", "777"), ("sticky", "36:0", "1777"), ("own", "65534:36", "755")] {
-        let domain = site.create(name, &site.path(name, owner, mode), "");
-        site.await_shown(name, 65534, 65534, "0660");
-        site.done(&format!("disk create {name} --domain {name} --size 1MiB"));
-        site.await_entries(&domain, &["d 65534:65534 775", "f 65534:65534 660"]);
-        site.done(&format!("domain check {name}"));
+        let domain = fixture.create(name, &fixture.path(name, owner, mode), "");
+        fixture.await_shown(name, 65534, 65534, "0660");
+        fixture.done(&format!("disk create {name} --domain {name} --size 1MiB"));
+        fixture.await_entries(&domain, &["d 65534:65534 775", "f 65534:65534 660"]);
+        fixture.done(&format!("domain check {name}"));
     }
     for (name, owner, warns) in [("foreign", "36:36", true), ("same", "65534:65534", false), ("roots", "0:0", false)] {
-        let created = site.run(&format!("domain create {name} --local --path {}", site.path(name, owner, "777")));
+        let created = fixture.run(&format!("domain create {name} --local --path {}", fixture.path(name, owner, "777")));
         assert_eq!((created.code, created.stderr.contains("belongs to 65534:65534")), (0, warns), "{created:?}");
     }
 }
 
 #[test]
 fn a_check_gives_the_command_that_repairs_ownership() {
-    let Some(site) = Site::start("a_check_gives_the_command_that_repairs_ownership", ROOT) else { return };
-    let domain = site.create("d", &site.path("it's", "36:36", "755"), "");
-    site.done("disk create a --domain d --size 1MiB");
+    let Some(fixture) = Fixture::start("a_check_gives_the_command_that_repairs_ownership", ROOT) else { return };
+    let domain = fixture.create("d", &fixture.path("it's", "36:36", "755"), "");
+    fixture.done("disk create a --domain d --size 1MiB");
     // What a root worker of the first release leaves.
-    run("chown", &["-R", "0:0", text(site.leaf("a").parent().expect("a directory"))]);
+    run("chown", &["-R", "0:0", text(fixture.leaf("a").parent().expect("a directory"))]);
     run("chown", &["0:0", text(&domain.join("dom_md/metadata"))]);
-    let findings = site.findings("d");
+    let findings = fixture.findings("d");
     let found: Vec<_> = findings.iter().map(|finding| json!([finding["reason"], finding["disk"]])).collect();
     assert_eq!(found, [json!(["OWNERSHIP_WRONG", ""]), json!(["OWNERSHIP_WRONG", "a"])]);
     // A root worker can still use those files.
-    site.done("disk copy a b --to d");
+    fixture.done("disk copy a b --to d");
     for finding in findings.iter().rev() {
         follow(finding["hint"].as_str().expect("a hint"));
     }
-    site.done("domain check d");
-    site.await_entries(&domain, &["d 36:36 775", "f 36:36 660"]);
+    fixture.done("domain check d");
+    fixture.await_entries(&domain, &["d 36:36 775", "f 36:36 660"]);
 }
 
 #[test]
 fn an_unreadable_disk_is_never_called_missing_damaged_or_illegal() {
-    let Some(site) = Site::start("an_unreadable_disk_is_never_called_missing_damaged_or_illegal", OWNER) else {
+    let Some(fixture) = Fixture::start("an_unreadable_disk_is_never_called_missing_damaged_or_illegal", OWNER) else {
         return;
     };
-    let domain = site.create("d", &site.path("d", "36:36", "755"), "");
-    site.done("disk create a --domain d --size 1MiB --format qcow2");
-    let leaf = site.leaf("a");
-    let attach = format!("disk attach a --host {}", site.host());
+    let domain = fixture.create("d", &fixture.path("d", "36:36", "755"), "");
+    fixture.done("disk create a --domain d --size 1MiB --format qcow2");
+    let leaf = fixture.leaf("a");
+    let attach = format!("disk attach a --host {}", fixture.host());
     for closed in [leaf.as_path(), leaf.parent().expect("a directory")] {
         run("chmod", &["000", text(closed)]);
-        let refused = site.refused(&attach);
+        let refused = fixture.refused(&attach);
         refused.says(5, "UNREADABLE", &["uid 36", "mode 0000"]);
         assert!(!refused.hint().contains("delete") && !refused.hint().contains("backup"), "{refused:?}");
-        let verified: Value = serde_json::from_str(&site.run("disk verify a").stdout).expect("JSON");
+        let verified: Value = serde_json::from_str(&fixture.run("disk verify a").stdout).expect("JSON");
         assert_eq!(json!([verified["status"], verified["volumes"][0]["status"]]), json!(["unverified", "skipped"]));
-        site.refused("disk copy a b --to d").says(6, "STORAGE_ACCESS_DENIED", &["mode 0000"]);
+        fixture.refused("disk copy a b --to d").says(6, "STORAGE_ACCESS_DENIED", &["mode 0000"]);
         if closed.is_dir() {
-            site.refused("gc audit d").says(6, "STORAGE_ACCESS_DENIED", &["mode 0000"]);
+            fixture.refused("gc audit d").says(6, "STORAGE_ACCESS_DENIED", &["mode 0000"]);
         }
-        let findings = site.findings("d");
+        let findings = fixture.findings("d");
         let reasons: Vec<_> = findings.iter().map(|finding| &finding["reason"]).collect();
         assert_eq!(reasons, ["UNREADABLE", "OWNERSHIP_WRONG"]);
         follow(findings[1]["hint"].as_str().expect("a hint"));
     }
 
-    site.done("gc run");
-    site.done("domain maintenance d");
-    site.done("domain detach d --yes");
+    fixture.done("gc run");
+    fixture.done("domain maintenance d");
+    fixture.done("domain detach d --yes");
     run("chmod", &["000", text(&leaf)]);
     let attach_domain = format!("domain attach {} --local", text(&domain));
-    follow(site.refused(&attach_domain).says(6, "STORAGE_ACCESS_DENIED", &["mode 0000"]).hint());
-    site.done(&attach_domain);
-    site.done("domain activate d");
-    site.done(&attach);
+    follow(fixture.refused(&attach_domain).says(6, "STORAGE_ACCESS_DENIED", &["mode 0000"]).hint());
+    fixture.done(&attach_domain);
+    fixture.done("domain activate d");
+    fixture.done(&attach);
 }
 
 /// oVirt writes `.meta` files that its group may only read.
 #[test]
 fn group_member_detaches_a_domain_with_a_read_only_template_meta() {
-    let Some(mut site) = Site::start("group_member_detaches_a_domain_with_a_read_only_template_meta", OWNER) else {
+    let Some(mut fixture) = Fixture::start("group_member_detaches_a_domain_with_a_read_only_template_meta", OWNER)
+    else {
         return;
     };
-    site.create("data", &site.path("data", "36:36", "0770"), "");
+    fixture.create("data", &fixture.path("data", "36:36", "0770"), "");
     for line in ["disk create own --size 4MiB", "template make own golden", "disk clone golden web", "gc run"] {
-        site.done(line);
+        fixture.done(line);
     }
-    let golden = site.done("disk show golden");
+    let golden = fixture.done("disk show golden");
     let meta = Path::new(golden["volumes"][0]["path"].as_str().expect("a path")).with_extension("meta");
     run("chmod", &["0644", text(&meta)]);
-    site.switch_worker(MEMBER);
-    site.done("domain maintenance data");
+    fixture.switch_worker(MEMBER);
+    fixture.done("domain maintenance data");
     until("the domain is detached", || {
-        let detached = site.run("domain detach data --yes");
+        let detached = fixture.run("domain detach data --yes");
         if detached.code == 0 { Ok(()) } else { Err(format!("{detached:?}")) }
     });
 }

@@ -25,7 +25,7 @@ impl Array {
         match &order.change {
             KeyChange::Register { .. } => _ = self.keys.insert(host.to_owned(), order.key),
             KeyChange::Reserve { .. } if self.keys.get(host) != Some(&order.key) => {
-                return Report::Refused(crate::live_scene::refusal(Reason::ReservationKeyLost));
+                return Report::Refused(crate::live_fixture::refusal(Reason::ReservationKeyLost));
             }
             KeyChange::Reserve { revoked } => {
                 self.is_reserved = true;

@@ -43,7 +43,7 @@ fn is_committed(world: &World, id: TxnId) -> bool {
 }
 
 /// Workers w1 and w2 reach d1 and d2; disks a and b are in d1.
-fn scene() -> (World, SessionRef, SessionRef, DiskId) {
+fn fixture() -> (World, SessionRef, SessionRef, DiskId) {
     let mut world = World::founded();
     let (s1, d1) = world.with_domain("w1", "d1");
     let d2 = world.add_domain("w1", s1, "d2");
@@ -57,7 +57,7 @@ fn scene() -> (World, SessionRef, SessionRef, DiskId) {
 
 #[test]
 fn allows_one_writer_or_many_readers() {
-    let (mut world, _, _, disk) = scene();
+    let (mut world, _, _, disk) = fixture();
     let first = attach(&mut world, disk, "w1", Access::Read, None);
     let second = attach(&mut world, disk, "w2", Access::Read, None);
     assert!(is_committed(&world, first) && is_committed(&world, second));
@@ -78,7 +78,7 @@ fn allows_one_writer_or_many_readers() {
 
 #[test]
 fn grants_have_increasing_tokens() {
-    let (mut world, _, _, disk) = scene();
+    let (mut world, _, _, disk) = fixture();
     let mut last = None;
     for _ in 0..3 {
         let id = attach(&mut world, disk, "w1", Access::Write, None);
@@ -92,7 +92,7 @@ fn grants_have_increasing_tokens() {
 
 #[test]
 fn only_write_attachment_clears_leaf_hash() {
-    let (mut world, _, _, disk) = scene();
+    let (mut world, _, _, disk) = fixture();
     let hash = |world: &World| {
         let leaf = world.state.disks.get(&disk).unwrap().volumes.last().copied().unwrap();
         world.state.volumes.get(&leaf).unwrap().blake3
@@ -106,7 +106,7 @@ fn only_write_attachment_clears_leaf_hash() {
 
 #[test]
 fn operations_on_attached_disk_are_refused_with_holder_and_hint() {
-    let (mut world, s1, _, disk) = scene();
+    let (mut world, s1, _, disk) = fixture();
     let to = world.state.domain_named(&name("d2")).unwrap().id;
     attach(&mut world, disk, "w2", Access::Write, None);
     for spec in [Spec::MoveDisk { disk, to }, Spec::DeleteDisk { disk }, Spec::ExportDisk { disk }] {
@@ -130,7 +130,7 @@ fn operations_on_attached_disk_are_refused_with_holder_and_hint() {
 
 #[test]
 fn attach_waits_for_running_move() {
-    let (mut world, s1, s2, disk) = scene();
+    let (mut world, s1, s2, disk) = fixture();
     let to = world.state.domain_named(&name("d2")).unwrap().id;
     let mover = world.begin(Spec::MoveDisk { disk, to });
     let waiting = attach(&mut world, disk, "w1", Access::Write, None);
@@ -142,7 +142,7 @@ fn attach_waits_for_running_move() {
 
 #[test]
 fn lost_drained_or_disconnected_hosts_cannot_attach() {
-    let (mut world, s1, s2, disk) = scene();
+    let (mut world, s1, s2, disk) = fixture();
     let domain = world.state.domain_named(&name("d1")).unwrap().id;
     world.unreach(s1, domain);
     let id = attach(&mut world, disk, "w1", Access::Read, None);
@@ -162,7 +162,7 @@ fn lost_drained_or_disconnected_hosts_cannot_attach() {
 
 #[test]
 fn ended_session_releases_read_attachments_and_keeps_write_attachments() {
-    let (mut world, _, _, disk) = scene();
+    let (mut world, _, _, disk) = fixture();
     let other = world.state.disk_named(&name("b")).unwrap().id;
     let client = open(&mut world, "agent of host 1");
     attach(&mut world, disk, "w1", Access::Write, Some(client));
@@ -183,7 +183,7 @@ fn ended_session_releases_read_attachments_and_keeps_write_attachments() {
 
 #[test]
 fn same_client_regains_its_attachment() {
-    let (mut world, _, _, disk) = scene();
+    let (mut world, _, _, disk) = fixture();
     let client = open(&mut world, "agent");
     attach(&mut world, disk, "w1", Access::Write, Some(client));
     let token = world.state.attachments_of(disk).next().unwrap().token;
@@ -200,7 +200,7 @@ fn same_client_regains_its_attachment() {
 #[test]
 fn rebooted_or_confirmed_down_host_is_no_longer_a_writer() {
     for reboots in [true, false] {
-        let (mut world, s1, _, disk) = scene();
+        let (mut world, s1, _, disk) = fixture();
         let client = open(&mut world, "agent");
         attach(&mut world, disk, "w1", Access::Write, Some(client));
         world.apply(Command::ExpireSessions { sessions: vec![client, s1] });
@@ -226,7 +226,7 @@ fn rebooted_or_confirmed_down_host_is_no_longer_a_writer() {
 
 #[test]
 fn durable_attachment_survives_session_end_and_host_loss() {
-    let (mut world, s1, _, disk) = scene();
+    let (mut world, s1, _, disk) = fixture();
     attach(&mut world, disk, "w1", Access::Write, None);
     world.apply(Command::ExpireSessions { sessions: vec![s1] });
     world.pass(3_600_000);
@@ -240,7 +240,7 @@ fn durable_attachment_survives_session_end_and_host_loss() {
 #[test]
 fn detaching_lost_writer_requires_proof() {
     for looked in [true, false] {
-        let (mut world, s1, s2, disk) = scene();
+        let (mut world, s1, s2, disk) = fixture();
         let other = world.state.disk_named(&name("b")).unwrap().id;
         attach(&mut world, disk, "w1", Access::Write, None);
         attach(&mut world, other, "w1", Access::Read, None);
@@ -268,7 +268,7 @@ fn detaching_lost_writer_requires_proof() {
 
 #[test]
 fn only_live_client_sessions_own_attachments() {
-    let (mut world, s1, _, disk) = scene();
+    let (mut world, s1, _, disk) = fixture();
     let id = attach(&mut world, disk, "w1", Access::Read, Some(s1));
     assert_eq!(world.refusal_of(id).reason, "NOT_A_CLIENT");
     let client = open(&mut world, "agent");
@@ -279,7 +279,7 @@ fn only_live_client_sessions_own_attachments() {
 
 #[test]
 fn missing_or_ambiguous_attachment_is_not_detached() {
-    let (mut world, _, _, disk) = scene();
+    let (mut world, _, _, disk) = fixture();
     let id = detach(&mut world, disk, None, false);
     assert_eq!(world.refusal_of(id).reason, "NOT_ATTACHED");
     attach(&mut world, disk, "w1", Access::Read, None);
@@ -291,7 +291,7 @@ fn missing_or_ambiguous_attachment_is_not_detached() {
 
 #[test]
 fn an_illegal_disk_is_not_attached() {
-    let (mut world, _, _, disk) = scene();
+    let (mut world, _, _, disk) = fixture();
     let leaf = world.state.disks.get(&disk).unwrap().volumes[0];
     let id = world.begin(Spec::SetVolumeLegality { disk, volume: leaf, legal: false });
     assert!(is_committed(&world, id), "{:?}", world.phase(id));

@@ -1,6 +1,6 @@
 //! Tests who gets the extents of a block domain, and when they are free again.
 
-use crate::live_scene::failure;
+use crate::live_fixture::failure;
 use crate::world::World;
 use crate::world::block::EXTENT;
 use crate::world::block::create_block;

@@ -1,10 +1,10 @@
 //! Thin disks of running VMs in a block domain: extensions, seals, and the reserves of hosts.
 
-use crate::block_scene::BlockScene;
-use crate::block_scene::RESERVE;
-use crate::live_scene::assignment_of;
-use crate::live_scene::failure;
-use crate::run_scene::HOSTS;
+use crate::block_fixture::BlockFixture;
+use crate::block_fixture::RESERVE;
+use crate::live_fixture::assignment_of;
+use crate::live_fixture::failure;
+use crate::run_fixture::HOSTS;
 use crate::world::block::EXTENT;
 use crate::world::block::wanted;
 use crate::world::name;
@@ -25,120 +25,120 @@ use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::WorkerChange;
 
 /// VM 0 runs on `w1`, which has extended its disk from 1 to 4 extents without a report.
-fn extended() -> BlockScene {
-    let mut scene = BlockScene::new(64);
-    scene.site.start("w1", 0, &[0], BeginKind::Start);
-    assert_eq!(scene.extend("w1", 0, 3), 3);
-    scene
+fn extended() -> BlockFixture {
+    let mut fixture = BlockFixture::new(64);
+    fixture.fixture.start("w1", 0, &[0], BeginKind::Start);
+    assert_eq!(fixture.extend("w1", 0, 3), 3);
+    fixture
 }
 
-fn snapshot(scene: &BlockScene, disk: usize) -> Spec {
-    let name = name(&format!("s{}", scene.site.world.index));
-    Spec::CreateSnapshot { disk: scene.site.disks[disk], name, description: String::new() }
+fn snapshot(fixture: &BlockFixture, disk: usize) -> Spec {
+    let name = name(&format!("s{}", fixture.fixture.world.index));
+    Spec::CreateSnapshot { disk: fixture.fixture.disks[disk], name, description: String::new() }
 }
 
 #[track_caller]
-fn assert_locked(scene: &mut BlockScene, host: &str, kind: BeginKind) {
-    scene.site.refused(host, scene.site.definition(0, &[0], kind), "LOCKED");
+fn assert_locked(fixture: &mut BlockFixture, host: &str, kind: BeginKind) {
+    fixture.fixture.refused(host, fixture.fixture.definition(0, &[0], kind), "LOCKED");
 }
 
 #[test]
 fn extension_counts_once_and_only_in_order_from_its_host() {
-    let mut scene = extended();
-    let report = scene.next_report("w1");
-    scene.send("w2", report.clone());
+    let mut fixture = extended();
+    let report = fixture.next_report("w1");
+    fixture.send("w2", report.clone());
     let mut gap = report.clone();
     gap.extensions.remove(0);
-    scene.send("w1", gap);
+    fixture.send("w1", gap);
     let mut foreign = report.clone();
     foreign.extensions[0].run = ExtentRange::one(1);
-    scene.send("w1", foreign);
-    assert_eq!(scene.lengths(0), [1]);
+    fixture.send("w1", foreign);
+    assert_eq!(fixture.lengths(0), [1]);
 
-    scene.send("w1", report.clone());
-    assert_eq!(scene.lengths(0), [4]);
-    scene.extend("w1", 0, 1);
-    scene.report("w1");
-    scene.send("w1", report);
-    assert_eq!(scene.lengths(0), [5]);
-    scene.check();
+    fixture.send("w1", report.clone());
+    assert_eq!(fixture.lengths(0), [4]);
+    fixture.extend("w1", 0, 1);
+    fixture.report("w1");
+    fixture.send("w1", report);
+    assert_eq!(fixture.lengths(0), [5]);
+    fixture.check();
 }
 
 #[test]
 fn late_report_counts_neither_under_a_closed_grant_nor_in_the_next_run() {
-    let mut scene = extended();
-    let late = scene.next_report("w1");
-    scene.site.end("w1", 0, false);
-    scene.send("w1", late.clone());
-    assert_eq!(scene.lengths(0), [1]);
-    scene.settle();
-    assert_eq!((scene.lengths(0), scene.free()), (vec![3], 59));
-    assert!(scene.site.world.state.reserves.is_empty() && scene.assigned("w1").is_none());
-    scene.site.start("w1", 0, &[0], BeginKind::Start);
-    scene.send("w1", late);
-    assert_eq!(scene.lengths(0), [3]);
+    let mut fixture = extended();
+    let late = fixture.next_report("w1");
+    fixture.fixture.end("w1", 0, false);
+    fixture.send("w1", late.clone());
+    assert_eq!(fixture.lengths(0), [1]);
+    fixture.settle();
+    assert_eq!((fixture.lengths(0), fixture.free()), (vec![3], 59));
+    assert!(fixture.fixture.world.state.reserves.is_empty() && fixture.assigned("w1").is_none());
+    fixture.fixture.start("w1", 0, &[0], BeginKind::Start);
+    fixture.send("w1", late);
+    assert_eq!(fixture.lengths(0), [3]);
 }
 
 #[test]
 fn disk_is_unusable_until_a_seal_succeeds() {
-    let mut scene = extended();
-    scene.site.end("w1", 0, false);
+    let mut fixture = extended();
+    fixture.fixture.end("w1", 0, false);
     let outside = Report::Sealed(SealedVolume { added: vec![ExtentRange::one(1)], bytes: Some(EXTENT) });
     for report in [failure(Reason::IoFailed), Report::Done { volumes: Vec::new(), bytes: 0 }, outside] {
-        let (seal, _) = scene.seal_of("w1").expect("a seal");
-        scene.site.world.report(scene.site.world.session_of("w1"), seal.token, report);
-        assert_locked(&mut scene, "w2", BeginKind::Start);
-        scene.site.world.pass(60_000);
+        let (seal, _) = fixture.seal_of("w1").expect("a seal");
+        fixture.fixture.world.report(fixture.fixture.world.session_of("w1"), seal.token, report);
+        assert_locked(&mut fixture, "w2", BeginKind::Start);
+        fixture.fixture.world.pass(60_000);
     }
-    let txn = scene.site.world.begin(snapshot(&scene, 0));
-    assert!(assignment_of(&scene.site.world, txn).is_none());
-    scene.site.world.pass(scene.site.world.state.meta.settings.unassigned_max_ms);
-    assert_eq!(scene.site.world.refusal_of(txn).reason, "LOCKED");
+    let txn = fixture.fixture.world.begin(snapshot(&fixture, 0));
+    assert!(assignment_of(&fixture.fixture.world, txn).is_none());
+    fixture.fixture.world.pass(fixture.fixture.world.state.meta.settings.unassigned_max_ms);
+    assert_eq!(fixture.fixture.world.refusal_of(txn).reason, "LOCKED");
 
-    let txn = scene.site.world.begin(snapshot(&scene, 0));
-    scene.settle();
-    scene.assert_committed(txn);
-    assert_eq!(scene.lengths(0), [3, 1]);
+    let txn = fixture.fixture.world.begin(snapshot(&fixture, 0));
+    fixture.settle();
+    fixture.assert_committed(txn);
+    assert_eq!(fixture.lengths(0), [3, 1]);
 }
 
 #[test]
 fn live_snapshot_seals_the_frozen_volume_while_the_new_leaf_grows() {
-    let mut scene = extended();
-    scene.report("w1");
-    scene.commit(snapshot(&scene, 0));
-    assert_eq!(scene.extend("w1", 0, 1), 1);
-    let next = scene.site.world.begin(snapshot(&scene, 0));
-    assert!(assignment_of(&scene.site.world, next).is_none());
-    assert_eq!((scene.lengths(0), scene.seal_of("w1").unwrap().1.is_in_use), (vec![4, 1], false));
-    scene.settle();
-    scene.assert_committed(next);
-    assert_eq!(scene.lengths(0), [3, 1, 1]);
-    assert_eq!(scene.volumes("w1", 0).iter().filter(|volume| volume.mode == MapMode::ReadOnly).count(), 2);
+    let mut fixture = extended();
+    fixture.report("w1");
+    fixture.commit(snapshot(&fixture, 0));
+    assert_eq!(fixture.extend("w1", 0, 1), 1);
+    let next = fixture.fixture.world.begin(snapshot(&fixture, 0));
+    assert!(assignment_of(&fixture.fixture.world, next).is_none());
+    assert_eq!((fixture.lengths(0), fixture.seal_of("w1").unwrap().1.is_in_use), (vec![4, 1], false));
+    fixture.settle();
+    fixture.assert_committed(next);
+    assert_eq!(fixture.lengths(0), [3, 1, 1]);
+    assert_eq!(fixture.volumes("w1", 0).iter().filter(|volume| volume.mode == MapMode::ReadOnly).count(), 2);
 }
 
 #[test]
 fn size_of_a_base_that_a_commit_has_grown_is_projected_also_after_the_next_snapshot() {
     for is_superseded in [false, true] {
-        let mut scene = extended();
-        let (disk, size) = (scene.site.disks[0], 32 * EXTENT);
+        let mut fixture = extended();
+        let (disk, size) = (fixture.fixture.disks[0], 32 * EXTENT);
         for grows in [false, true, false] {
-            scene.commit(if grows { Spec::ResizeDisk { disk, size } } else { snapshot(&scene, 0) });
-            scene.settle();
+            fixture.commit(if grows { Spec::ResizeDisk { disk, size } } else { snapshot(&fixture, 0) });
+            fixture.settle();
         }
-        let volume = scene.site.world.state.chain(disk).next().unwrap().id;
-        scene.commit(Spec::DeleteSnapshot { disk, volume, in_place: false });
+        let volume = fixture.fixture.world.state.chain(disk).next().unwrap().id;
+        fixture.commit(Spec::DeleteSnapshot { disk, volume, in_place: false });
         // A projection waits for the seals.
-        let seal = |scene: &mut BlockScene| {
-            while let Some((seal, _)) = scene.seal_of("w1") {
-                scene.answer("w1", &seal);
+        let seal = |fixture: &mut BlockFixture| {
+            while let Some((seal, _)) = fixture.seal_of("w1") {
+                fixture.answer("w1", &seal);
             }
         };
-        seal(&mut scene);
+        seal(&mut fixture);
         if is_superseded {
-            scene.commit(snapshot(&scene, 0));
-            seal(&mut scene);
+            fixture.commit(snapshot(&fixture, 0));
+            seal(&mut fixture);
         }
-        let world = &scene.site.world;
+        let world = &fixture.fixture.world;
         let placement = world.state.disks.get(&disk).unwrap().placement.uuid();
         let base = HOSTS.iter().flat_map(|host| world.assignments(host)).find_map(|at| match at.order {
             Order::ProjectPlacement(order) if order.placement == placement => Some(order.volumes[0].unplaced()),
@@ -150,206 +150,206 @@ fn size_of_a_base_that_a_commit_has_grown_is_projected_also_after_the_next_snaps
 
 #[test]
 fn seal_frees_no_extent_that_an_attempt_was_told() {
-    let mut scene = extended();
-    scene.report("w1");
-    let txn = scene.site.world.begin(snapshot(&scene, 0));
-    scene.site.world.end_attempt(txn, Some(failure(Reason::ProcessDied)));
-    scene.site.end("w1", 0, false);
-    let (seal, _) = scene.seal_of("w1").expect("a seal");
-    scene.answer("w1", &seal);
-    assert_eq!(scene.lengths(0), [4]);
+    let mut fixture = extended();
+    fixture.report("w1");
+    let txn = fixture.fixture.world.begin(snapshot(&fixture, 0));
+    fixture.fixture.world.end_attempt(txn, Some(failure(Reason::ProcessDied)));
+    fixture.fixture.end("w1", 0, false);
+    let (seal, _) = fixture.seal_of("w1").expect("a seal");
+    fixture.answer("w1", &seal);
+    assert_eq!(fixture.lengths(0), [4]);
 }
 
 #[test]
 fn only_its_host_extends_a_thin_volume() {
-    let mut scene = extended();
-    let txn = scene.site.world.begin(Spec::ResizeDisk { disk: scene.site.disks[0], size: 32 * EXTENT });
-    let leaf = scene.volumes("w1", 0)[0].allocation.id;
-    scene.site.world.end_attempt(txn, Some(wanted(leaf, 2 * EXTENT)));
-    assert_eq!(scene.lengths(0), [1]);
-    let (_, assignment) = assignment_of(&scene.site.world, txn).unwrap();
+    let mut fixture = extended();
+    let txn = fixture.fixture.world.begin(Spec::ResizeDisk { disk: fixture.fixture.disks[0], size: 32 * EXTENT });
+    let leaf = fixture.volumes("w1", 0)[0].allocation.id;
+    fixture.fixture.world.end_attempt(txn, Some(wanted(leaf, 2 * EXTENT)));
+    assert_eq!(fixture.lengths(0), [1]);
+    let (_, assignment) = assignment_of(&fixture.fixture.world, txn).unwrap();
     assert!(format!("{assignment:?}").contains("Shortage"), "{assignment:?}");
 }
 
 #[test]
 fn migration_target_extends_only_after_the_seal_of_the_source() {
-    let mut scene = extended();
-    scene.site.start("w2", 0, &[0], BeginKind::Incoming);
-    assert_eq!((scene.extend("w1", 0, 1), scene.volumes("w2", 0)[0].mode), (1, MapMode::Incoming));
-    scene.site.end("w1", 0, false);
-    assert_eq!(scene.volumes("w2", 0)[0].mode, MapMode::Incoming);
-    assert!(scene.seal_of("w1").unwrap().1.is_in_use);
-    assert_locked(&mut scene, "w3", BeginKind::Incoming);
-    scene.settle();
-    assert_eq!((scene.lengths(0), scene.extend("w2", 0, 1)), (vec![5], 1));
-    assert!(scene.assigned("w1").is_none());
+    let mut fixture = extended();
+    fixture.fixture.start("w2", 0, &[0], BeginKind::Incoming);
+    assert_eq!((fixture.extend("w1", 0, 1), fixture.volumes("w2", 0)[0].mode), (1, MapMode::Incoming));
+    fixture.fixture.end("w1", 0, false);
+    assert_eq!(fixture.volumes("w2", 0)[0].mode, MapMode::Incoming);
+    assert!(fixture.seal_of("w1").unwrap().1.is_in_use);
+    assert_locked(&mut fixture, "w3", BeginKind::Incoming);
+    fixture.settle();
+    assert_eq!((fixture.lengths(0), fixture.extend("w2", 0, 1)), (vec![5], 1));
+    assert!(fixture.assigned("w1").is_none());
 }
 
 #[test]
 fn seal_for_a_migration_is_repeated_if_the_guest_has_stopped() {
-    let mut scene = extended();
-    scene.site.start("w2", 0, &[0], BeginKind::Incoming);
-    scene.site.end("w1", 0, false);
-    let (seal, _) = scene.seal_of("w1").unwrap();
-    scene.site.end("w2", 0, false);
-    scene.answer("w1", &seal);
-    let (again, order) = scene.seal_of("w1").expect("another seal");
+    let mut fixture = extended();
+    fixture.fixture.start("w2", 0, &[0], BeginKind::Incoming);
+    fixture.fixture.end("w1", 0, false);
+    let (seal, _) = fixture.seal_of("w1").unwrap();
+    fixture.fixture.end("w2", 0, false);
+    fixture.answer("w1", &seal);
+    let (again, order) = fixture.seal_of("w1").expect("another seal");
     assert!(again.token != seal.token && !order.is_in_use && order.allocation.extent_count() == 4);
 }
 
 #[test]
 fn another_worker_seals_for_a_fenced_host() {
-    let mut scene = extended();
+    let mut fixture = extended();
     for host in HOSTS {
-        scene.site.world.lose(host);
+        fixture.fixture.world.lose(host);
     }
-    scene.site.confirm_down("w1");
-    assert!(HOSTS.iter().all(|host| scene.seal_of(host).is_none()));
-    scene.site.connect("w2", "boot");
-    let (first, _) = scene.seal_of("w2").expect("an inherited seal");
-    scene.site.world.lose("w2");
-    scene.site.connect("w3", "boot");
-    assert!(scene.seal_of("w3").is_none(), "w2 may still write");
-    assert_locked(&mut scene, "w3", BeginKind::Start);
+    fixture.fixture.confirm_down("w1");
+    assert!(HOSTS.iter().all(|host| fixture.seal_of(host).is_none()));
+    fixture.fixture.connect("w2", "boot");
+    let (first, _) = fixture.seal_of("w2").expect("an inherited seal");
+    fixture.fixture.world.lose("w2");
+    fixture.fixture.connect("w3", "boot");
+    assert!(fixture.seal_of("w3").is_none(), "w2 may still write");
+    assert_locked(&mut fixture, "w3", BeginKind::Start);
 
-    scene.site.confirm_down("w2");
-    assert_ne!(scene.seal_of("w3").expect("an inherited seal").0.token, first.token);
-    scene.site.commit(Spec::Worker(WorkerChange::Remove { worker: worker_id("w1") }));
-    let (seal, _) = scene.seal_of("w3").unwrap();
-    scene.answer("w3", &seal);
-    assert_eq!((scene.lengths(0), scene.free()), (vec![3], 59));
-    scene.site.start("w3", 0, &[0], BeginKind::Start);
+    fixture.fixture.confirm_down("w2");
+    assert_ne!(fixture.seal_of("w3").expect("an inherited seal").0.token, first.token);
+    fixture.fixture.commit(Spec::Worker(WorkerChange::Remove { worker: worker_id("w1") }));
+    let (seal, _) = fixture.seal_of("w3").unwrap();
+    fixture.answer("w3", &seal);
+    assert_eq!((fixture.lengths(0), fixture.free()), (vec![3], 59));
+    fixture.fixture.start("w3", 0, &[0], BeginKind::Start);
 }
 
 #[test]
 fn rebooted_host_gets_its_reserve_only_after_the_seal() {
-    let mut scene = extended();
-    scene.reboot("w1");
-    scene.site.start("w1", 1, &[1], BeginKind::Start);
-    assert_eq!(scene.reserve("w1"), 0);
-    scene.settle();
-    assert_eq!((scene.lengths(0), scene.extend("w1", 1, 1)), (vec![3], 1));
+    let mut fixture = extended();
+    fixture.reboot("w1");
+    fixture.fixture.start("w1", 1, &[1], BeginKind::Start);
+    assert_eq!(fixture.reserve("w1"), 0);
+    fixture.settle();
+    assert_eq!((fixture.lengths(0), fixture.extend("w1", 1, 1)), (vec![3], 1));
 }
 
 #[test]
 fn disk_in_the_trash_gets_the_length_of_its_seal() {
-    let mut scene = extended();
-    scene.site.end("w1", 0, false);
-    scene.commit(Spec::ChangeSetting { key: "retention".into(), value: 3_600_000 });
-    scene.commit(Spec::DeleteDisk { disk: scene.site.disks[0] });
-    let state = &scene.site.world.state;
+    let mut fixture = extended();
+    fixture.fixture.end("w1", 0, false);
+    fixture.commit(Spec::ChangeSetting { key: "retention".into(), value: 3_600_000 });
+    fixture.commit(Spec::DeleteDisk { disk: fixture.fixture.disks[0] });
+    let state = &fixture.fixture.world.state;
     let trash = state.garbage.values().find(|row| row.trash.is_some()).unwrap();
     assert!(state.is_garbage_blocked(trash));
     let garbage = trash.id;
-    scene.settle();
-    scene.commit(Spec::Garbage(GarbageOrder::RestoreDisk { garbage, name: None }));
-    assert_eq!(scene.site.world.state.chain(scene.site.disks[0]).last().unwrap().file_size, 3 * EXTENT);
+    fixture.settle();
+    fixture.commit(Spec::Garbage(GarbageOrder::RestoreDisk { garbage, name: None }));
+    assert_eq!(fixture.fixture.world.state.chain(fixture.fixture.disks[0]).last().unwrap().file_size, 3 * EXTENT);
 }
 
 #[test]
 fn forgotten_domain_leaves_no_seal_and_no_reserve() {
-    let mut scene = extended();
-    scene.site.start("w2", 1, &[1], BeginKind::Start);
-    scene.site.end("w2", 1, false);
-    let domain = scene.site.domains[0];
+    let mut fixture = extended();
+    fixture.fixture.start("w2", 1, &[1], BeginKind::Start);
+    fixture.fixture.end("w2", 1, false);
+    let domain = fixture.fixture.domains[0];
     for host in ["w2", "w3"] {
-        scene.site.world.unreach(scene.site.world.session_of(host), domain);
+        fixture.fixture.world.unreach(fixture.fixture.world.session_of(host), domain);
     }
-    scene.site.world.lose("w1");
-    scene.site.confirm_down("w1");
-    scene.site.world.begin(Spec::Domain(DomainChange::Maintenance { domain }));
-    let txn = scene.site.world.begin(Spec::Domain(DomainChange::Forget { domain }));
-    scene.site.world.pass(1_000);
-    scene.assert_committed(txn);
-    scene.settle();
-    let state = &scene.site.world.state;
+    fixture.fixture.world.lose("w1");
+    fixture.fixture.confirm_down("w1");
+    fixture.fixture.world.begin(Spec::Domain(DomainChange::Maintenance { domain }));
+    let txn = fixture.fixture.world.begin(Spec::Domain(DomainChange::Forget { domain }));
+    fixture.fixture.world.pass(1_000);
+    fixture.assert_committed(txn);
+    fixture.settle();
+    let state = &fixture.fixture.world.state;
     assert!(state.grants.is_empty() && state.reserves.is_empty(), "{:?}", state.grants);
 }
 
 #[test]
 fn reserve_is_refilled_at_half_and_follows_its_setting() {
-    let mut scene = extended();
-    scene.report("w1");
+    let mut fixture = extended();
+    fixture.report("w1");
     // It has also got the extent that the volume lacked of its minimum.
-    assert_eq!(scene.reserve("w1"), RESERVE + 1 - 3);
+    assert_eq!(fixture.reserve("w1"), RESERVE + 1 - 3);
     for expected in [5, 4, RESERVE] {
-        scene.extend("w1", 0, 1);
-        scene.report("w1");
-        assert_eq!(scene.reserve("w1"), expected);
+        fixture.extend("w1", 0, 1);
+        fixture.report("w1");
+        assert_eq!(fixture.reserve("w1"), expected);
     }
-    scene.commit(Spec::ChangeSetting { key: "thin_reserve".into(), value: 20 });
-    assert_eq!(scene.reserve("w1"), 20);
+    fixture.commit(Spec::ChangeSetting { key: "thin_reserve".into(), value: 20 });
+    assert_eq!(fixture.reserve("w1"), 20);
 }
 
 #[test]
 fn nearly_full_domain_moves_a_reserve_to_the_host_that_needs_it() {
-    let mut scene = BlockScene::new(32);
-    scene.site.start("w1", 0, &[0], BeginKind::Start);
-    scene.extend("w1", 0, 1);
-    scene.report("w1");
-    let (domain, size, description) = (scene.site.domains[0], scene.free() * EXTENT, String::new());
+    let mut fixture = BlockFixture::new(32);
+    fixture.fixture.start("w1", 0, &[0], BeginKind::Start);
+    fixture.extend("w1", 0, 1);
+    fixture.report("w1");
+    let (domain, size, description) = (fixture.fixture.domains[0], fixture.free() * EXTENT, String::new());
     let (format, preallocated) = (Format::Raw, false);
-    scene.commit(Spec::CreateDisk { name: name("large"), domain, size, format, preallocated, description });
-    scene.site.start("w2", 1, &[1], BeginKind::Start);
-    assert_eq!((scene.free(), scene.reserve("w1"), scene.reserve("w2")), (0, RESERVE, 0));
+    fixture.commit(Spec::CreateDisk { name: name("large"), domain, size, format, preallocated, description });
+    fixture.fixture.start("w2", 1, &[1], BeginKind::Start);
+    assert_eq!((fixture.free(), fixture.reserve("w1"), fixture.reserve("w2")), (0, RESERVE, 0));
 
-    let returned = scene.next_report("w1");
-    scene.send("w1", returned.clone());
-    assert_eq!((scene.reserve("w1"), scene.reserve("w2")), (2, 3));
-    scene.send("w1", returned);
-    assert_eq!((scene.reserve("w1"), scene.reserve("w2")), (2, 3));
+    let returned = fixture.next_report("w1");
+    fixture.send("w1", returned.clone());
+    assert_eq!((fixture.reserve("w1"), fixture.reserve("w2")), (2, 3));
+    fixture.send("w1", returned);
+    assert_eq!((fixture.reserve("w1"), fixture.reserve("w2")), (2, 3));
 
     // One guest can use all but the other host's share.
-    while scene.extend("w2", 1, 1) > 0 {
-        scene.report("w2");
-        scene.report("w1");
+    while fixture.extend("w2", 1, 1) > 0 {
+        fixture.report("w2");
+        fixture.report("w1");
     }
-    assert_eq!((scene.free(), scene.reserve("w1"), scene.lengths(1)), (0, 2, vec![7]));
-    scene.site.end("w1", 0, false);
-    scene.settle();
-    assert!(scene.reserve("w2") > 0);
+    assert_eq!((fixture.free(), fixture.reserve("w1"), fixture.lengths(1)), (0, 2, vec![7]));
+    fixture.fixture.end("w1", 0, false);
+    fixture.settle();
+    assert!(fixture.reserve("w2") > 0);
 }
 
 /// Each disk has its own VM.
-pub fn take(scene: &mut BlockScene, (action, host, disk, which): (u8, usize, usize, usize)) {
-    let (vm, id) = (u8::try_from(disk).unwrap(), scene.site.disks[disk]);
-    let sides = scene.site.hosts(vm);
+pub fn take(fixture: &mut BlockFixture, (action, host, disk, which): (u8, usize, usize, usize)) {
+    let (vm, id) = (u8::try_from(disk).unwrap(), fixture.fixture.disks[disk]);
+    let sides = fixture.fixture.hosts(vm);
     let (other, host) = (HOSTS[host], sides.get(which % 2).or(sides.first()).map_or(HOSTS[host], String::as_str));
-    if let Some(lost) = [host, other].into_iter().find(|host| !scene.site.world.worker(host).is_live()) {
-        let boot_id = scene.site.world.worker(lost).identity.boot_id.clone();
+    if let Some(lost) = [host, other].into_iter().find(|host| !fixture.fixture.world.worker(host).is_live()) {
+        let boot_id = fixture.fixture.world.worker(lost).identity.boot_id.clone();
         match which % 3 {
-            0 => return scene.site.connect(lost, &boot_id),
-            1 => scene.site.confirm_down(lost),
+            0 => return fixture.fixture.connect(lost, &boot_id),
+            1 => fixture.fixture.confirm_down(lost),
             _ => {}
         }
-        return scene.reboot(lost);
+        return fixture.reboot(lost);
     }
-    let state = &scene.site.world.state;
+    let state = &fixture.fixture.world.state;
     match action {
         0..5 => {
             let kind = if sides.is_empty() { BeginKind::Start } else { BeginKind::Incoming };
-            scene.site.begin(other, scene.site.definition(vm, &[disk], kind));
+            fixture.fixture.begin(other, fixture.fixture.definition(vm, &[disk], kind));
         }
-        5..7 if !sides.is_empty() => scene.site.end(host, vm, false),
-        7..13 => _ = scene.extend(host, disk, 2),
-        13..15 => scene.report(host),
-        15 => scene.site.world.lose(host),
-        16 | 17 => _ = scene.site.world.begin(snapshot(scene, disk)),
+        5..7 if !sides.is_empty() => fixture.fixture.end(host, vm, false),
+        7..13 => _ = fixture.extend(host, disk, 2),
+        13..15 => fixture.report(host),
+        15 => fixture.fixture.world.lose(host),
+        16 | 17 => _ = fixture.fixture.world.begin(snapshot(fixture, disk)),
         18 | 19 => {
             let volumes: Vec<_> = state.chain(id).map(|row| row.id).collect();
             let volume = volumes[which % volumes.len()];
-            scene.site.world.begin(Spec::DeleteSnapshot { disk: id, volume, in_place: action == 18 });
+            fixture.fixture.world.begin(Spec::DeleteSnapshot { disk: id, volume, in_place: action == 18 });
         }
-        20 => _ = scene.site.world.begin(Spec::MoveDisk { disk: id, to: scene.site.domains[which % 2] }),
+        20 => _ = fixture.fixture.world.begin(Spec::MoveDisk { disk: id, to: fixture.fixture.domains[which % 2] }),
         21 => {
             let garbage = state.garbage.values().map(|row| row.id).collect();
-            scene.site.world.apply(Command::Collect { garbage });
+            fixture.fixture.world.apply(Command::Collect { garbage });
         }
-        22 => scene.site.world.pass(2_000),
+        22 => fixture.fixture.world.pass(2_000),
         _ => {
-            let assignments = scene.site.world.assignments(host);
+            let assignments = fixture.fixture.world.assignments(host);
             if let Some(at) = which.checked_rem(assignments.len()) {
-                scene.answer(host, &assignments[at]);
+                fixture.answer(host, &assignments[at]);
             }
         }
     }
@@ -362,11 +362,11 @@ proptest! {
     fn no_extension_is_lost_and_no_disk_stays_locked(
         steps in prop::collection::vec((0u8..36, 0usize..3, 0usize..2, 0usize..60), 80..160),
     ) {
-        let mut scene = BlockScene::new(96);
+        let mut fixture = BlockFixture::new(96);
         for step in steps {
-            take(&mut scene, step);
-            scene.check();
+            take(&mut fixture, step);
+            fixture.check();
         }
-        scene.heal();
+        fixture.heal();
     }
 }

@@ -1,8 +1,8 @@
 //! Tests the detach and the attach of a block domain: its maps leave with it, and arrive with the pages of an adoption.
 
-use crate::block_scene::BlockScene;
-use crate::live_scene::assignment_of;
-use crate::live_scene::failure;
+use crate::block_fixture::BlockFixture;
+use crate::live_fixture::assignment_of;
+use crate::live_fixture::failure;
 use crate::world::World;
 use crate::world::block::EXTENT;
 use crate::world::catalog_in;
@@ -316,28 +316,28 @@ fn aborted_attach_restores_the_group_and_leaves_no_row() {
 
 #[test]
 fn detach_waits_for_a_lost_reader() {
-    let mut scene = BlockScene::new(16);
-    let (domain, disk) = (scene.site.domains[0], scene.site.disks[0]);
-    let export = scene.site.world.begin(Spec::ExportDisk { disk });
-    let (reader, _) = assignment_of(&scene.site.world, export).unwrap();
-    scene.site.world.lose(&reader);
-    scene.site.world.apply(Command::Abort { txn: export, reason: String::new() });
-    assert_eq!(blockers(&mut scene.site.world, domain), [format!("worker {reader}")]);
-    scene.site.confirm_down(&reader);
-    scene.commit(Spec::Domain(DomainChange::Detach { domain }));
+    let mut fixture = BlockFixture::new(16);
+    let (domain, disk) = (fixture.fixture.domains[0], fixture.fixture.disks[0]);
+    let export = fixture.fixture.world.begin(Spec::ExportDisk { disk });
+    let (reader, _) = assignment_of(&fixture.fixture.world, export).unwrap();
+    fixture.fixture.world.lose(&reader);
+    fixture.fixture.world.apply(Command::Abort { txn: export, reason: String::new() });
+    assert_eq!(blockers(&mut fixture.fixture.world, domain), [format!("worker {reader}")]);
+    fixture.fixture.confirm_down(&reader);
+    fixture.commit(Spec::Domain(DomainChange::Detach { domain }));
 }
 
 #[test]
 fn detach_waits_for_the_seal_of_a_thin_volume() {
-    let mut scene = BlockScene::new(32);
-    let domain = scene.site.domains[0];
-    scene.site.start("w1", 0, &[0], BeginKind::Start);
-    scene.extend("w1", 0, 2);
-    scene.site.end("w1", 0, false);
-    assert_eq!(blockers(&mut scene.site.world, domain), ["worker w1"]);
-    scene.settle();
-    scene.commit(Spec::Domain(DomainChange::Detach { domain }));
-    let state = &scene.site.world.state;
+    let mut fixture = BlockFixture::new(32);
+    let domain = fixture.fixture.domains[0];
+    fixture.fixture.start("w1", 0, &[0], BeginKind::Start);
+    fixture.extend("w1", 0, 2);
+    fixture.fixture.end("w1", 0, false);
+    assert_eq!(blockers(&mut fixture.fixture.world, domain), ["worker w1"]);
+    fixture.settle();
+    fixture.commit(Spec::Domain(DomainChange::Detach { domain }));
+    let state = &fixture.fixture.world.state;
     assert!(state.reserves.is_empty() && state.grants.is_empty() && state.allocations.is_empty());
 }
 

@@ -1,7 +1,7 @@
 //! Random histories in a cluster with one file domain and two small block domains. `World` checks the invariants and
 //! its model of the hosts after each entry. In the end, all extents must be free and no row may be left.
 
-use crate::live_scene::failure;
+use crate::live_fixture::failure;
 use crate::random_histories::History;
 use crate::random_histories::Step;
 use crate::world::World;

@@ -8,12 +8,12 @@
 //! `SDM_HISTORIES=100000 cargo test --release --workspace --test state contents_model`.
 //! A failure prints the seed and a minimal failing history; `SDM_SEED=… SDM_HISTORIES=1` reproduces it.
 
-use crate::plane;
-use plane::Coverage;
-use plane::Founded;
-use plane::History;
-use plane::shrunk;
-use plane::steps_of;
+use crate::cluster_model;
+use cluster_model::Coverage;
+use cluster_model::Founded;
+use cluster_model::History;
+use cluster_model::shrunk;
+use cluster_model::steps_of;
 
 /// The number of histories needed to reach every case in `COVERED`.
 const COVERING: u32 = 1000;

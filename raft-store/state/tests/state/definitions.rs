@@ -1,7 +1,7 @@
 //! Tests stored definitions, and that firmware state follows runs and snapshots.
 
-use crate::run_scene::Site;
-use crate::run_scene::vm;
+use crate::run_fixture::Fixture;
+use crate::run_fixture::vm;
 use crate::world::World;
 use crate::world::name;
 use proptest::prelude::*;
@@ -44,8 +44,8 @@ fn undefine(n: u8) -> Spec {
     Spec::Definition { vm: vm(n), change: DefinitionChange::Undefine }
 }
 
-fn stored(site: &Site) -> String {
-    site.world.state.definitions.get(&vm(1)).unwrap().firmware.0["uefi"].to_string()
+fn stored(fixture: &Fixture) -> String {
+    fixture.world.state.definitions.get(&vm(1)).unwrap().firmware.0["uefi"].to_string()
 }
 
 pub fn golden_scenario(world: &mut World, session: SessionRef, domain: DomainId) {
@@ -62,57 +62,57 @@ pub fn golden_scenario(world: &mut World, session: SessionRef, domain: DomainId)
 
 #[test]
 fn only_the_newest_report_of_the_guests_host_changes_the_firmware_state() {
-    let mut site = Site::new();
-    site.commit(define(1, &site.disks[..1], Firmware::default()));
-    assert!(!format!("{:?}", Vec::from_iter(site.world.state.txns.values())).contains("secret"));
+    let mut fixture = Fixture::new();
+    fixture.commit(define(1, &fixture.disks[..1], Firmware::default()));
+    assert!(!format!("{:?}", Vec::from_iter(fixture.world.state.txns.values())).contains("secret"));
     let report = |token, content| RunRequest::ReportFirmware { token, firmware: firmware(content) };
-    let source = site.start("w1", 1, &[0], BeginKind::Start);
+    let source = fixture.start("w1", 1, &[0], BeginKind::Start);
     let late = Command::Run {
-        session: site.world.session_of("w1"),
-        sequence: site.world.index,
+        session: fixture.world.session_of("w1"),
+        sequence: fixture.world.index,
         request: report(source, "old"),
     };
-    site.world.apply(late.clone());
-    site.request("w1", report(source, "new"));
-    site.world.apply(late);
-    let target = site.start("w2", 1, &[0], BeginKind::Incoming);
-    site.request("w2", report(target, "not arrived"));
-    site.request("w3", report(source, "foreign"));
-    assert_eq!(stored(&site), "new");
-    site.end("w1", 1, false);
-    site.request("w2", report(target, "arrived"));
-    site.request("w1", report(source, "left"));
-    site.commit(define(1, &site.disks[..1], Firmware::default()));
-    site.fails(define(1, &site.disks[..1], firmware("")), "VM_RUNNING");
-    site.fails(undefine(1), "VM_RUNNING");
-    assert_eq!(stored(&site), "arrived");
+    fixture.world.apply(late.clone());
+    fixture.request("w1", report(source, "new"));
+    fixture.world.apply(late);
+    let target = fixture.start("w2", 1, &[0], BeginKind::Incoming);
+    fixture.request("w2", report(target, "not arrived"));
+    fixture.request("w3", report(source, "foreign"));
+    assert_eq!(stored(&fixture), "new");
+    fixture.end("w1", 1, false);
+    fixture.request("w2", report(target, "arrived"));
+    fixture.request("w1", report(source, "left"));
+    fixture.commit(define(1, &fixture.disks[..1], Firmware::default()));
+    fixture.fails(define(1, &fixture.disks[..1], firmware("")), "VM_RUNNING");
+    fixture.fails(undefine(1), "VM_RUNNING");
+    assert_eq!(stored(&fixture), "arrived");
 }
 
 #[test]
 fn a_revert_changes_all_disks_and_the_firmware_state_in_one_entry() {
-    let mut site = Site::new();
-    let disks = site.disks;
+    let mut fixture = Fixture::new();
+    let disks = fixture.disks;
     for spec in [define(1, &disks, firmware("before")), snapshot(1, &disks), define(1, &disks, firmware("after"))] {
-        site.commit(spec);
+        fixture.commit(spec);
     }
-    let leaves = |site: &Site| disks.map(|disk| site.world.state.chain(disk).last().unwrap().id);
-    let (old, txn) = (leaves(&site), site.world.begin(revert(&site.world, 1, &disks)));
-    while !site.world.phase(txn).is_final() {
-        assert_eq!((leaves(&site), stored(&site).as_str()), (old, "after"));
-        site.refused("w1", site.definition(1, &[0], BeginKind::Start), "LOCKED");
-        site.world.step_of(txn);
+    let leaves = |fixture: &Fixture| disks.map(|disk| fixture.world.state.chain(disk).last().unwrap().id);
+    let (old, txn) = (leaves(&fixture), fixture.world.begin(revert(&fixture.world, 1, &disks)));
+    while !fixture.world.phase(txn).is_final() {
+        assert_eq!((leaves(&fixture), stored(&fixture).as_str()), (old, "after"));
+        fixture.refused("w1", fixture.definition(1, &[0], BeginKind::Start), "LOCKED");
+        fixture.world.step_of(txn);
     }
-    assert!(leaves(&site).iter().all(|leaf| !old.contains(leaf)) && stored(&site) == "before");
+    assert!(leaves(&fixture).iter().all(|leaf| !old.contains(leaf)) && stored(&fixture) == "before");
     for disk in disks {
-        assert_eq!(site.world.state.vm_versions.len(), 1);
-        let volume = site.world.state.chain(disk).find_map(|row| row.snapshot_id()).unwrap();
-        site.commit(Spec::DeleteSnapshot { disk, volume, in_place: false });
+        assert_eq!(fixture.world.state.vm_versions.len(), 1);
+        let volume = fixture.world.state.chain(disk).find_map(|row| row.snapshot_id()).unwrap();
+        fixture.commit(Spec::DeleteSnapshot { disk, volume, in_place: false });
     }
-    assert!(site.world.state.vm_versions.is_empty());
-    site.fails(Spec::DeleteDisk { disk: disks[0] }, "DISK_IN_DEFINITION");
-    site.fails(define(2, &disks[..1], Firmware::default()), "DISK_IN_DEFINITION");
-    site.commit(undefine(1));
-    site.commit(Spec::DeleteDisk { disk: disks[0] });
+    assert!(fixture.world.state.vm_versions.is_empty());
+    fixture.fails(Spec::DeleteDisk { disk: disks[0] }, "DISK_IN_DEFINITION");
+    fixture.fails(define(2, &disks[..1], Firmware::default()), "DISK_IN_DEFINITION");
+    fixture.commit(undefine(1));
+    fixture.commit(Spec::DeleteDisk { disk: disks[0] });
 }
 
 proptest! {
@@ -126,11 +126,11 @@ proptest! {
 
 /// Each change attaches a disk as one of three devices, or detaches it.
 fn follow_changes(changes: &[(usize, usize)]) {
-    let mut site = Site::new();
-    site.commit(define(1, &site.disks[..1], Firmware::default()));
-    let mut model = BTreeMap::from([("vda".to_owned(), site.disks[0])]);
+    let mut fixture = Fixture::new();
+    fixture.commit(define(1, &fixture.disks[..1], Firmware::default()));
+    let mut model = BTreeMap::from([("vda".to_owned(), fixture.disks[0])]);
     for &(disk, device) in changes {
-        let disk = site.disks[disk];
+        let disk = fixture.disks[disk];
         let change = if let Some(&device) = ["vda", "vdb", "sda"].get(device) {
             if model.values().all(|used| *used != disk) {
                 model.entry(device.to_owned()).or_insert(disk);
@@ -149,8 +149,8 @@ fn follow_changes(changes: &[(usize, usize)]) {
             model.retain(|_, used| *used != disk);
             VmChange::Unplug { vm: vm(1), disk, persistent: true }
         };
-        site.world.begin(Spec::Definition { vm: vm(1), change: change.definition_change().unwrap() });
-        let text = xml::render(&site.world.state.definitions.get(&vm(1)).unwrap().definition, |id| id.to_string());
+        fixture.world.begin(Spec::Definition { vm: vm(1), change: change.definition_change().unwrap() });
+        let text = xml::render(&fixture.world.state.definitions.get(&vm(1)).unwrap().definition, |id| id.to_string());
         let again = xml::parse_definition(&text, vm(1), |id| Ok(id.parse().unwrap())).unwrap();
         assert_eq!(xml::render(&again, |id| id.to_string()), text);
         assert_eq!(

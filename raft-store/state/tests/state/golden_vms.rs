@@ -1,18 +1,18 @@
 //! The part of the golden scenario that has a running VM.
 
-use crate::block_scene::add_thin_disk;
-use crate::live_scene::VM;
-use crate::live_scene::answer;
-use crate::live_scene::begin_run;
-use crate::live_scene::build;
-use crate::live_scene::end_run;
-use crate::live_scene::failure;
-use crate::live_scene::refusal;
-use crate::live_scene::report_chain;
-use crate::live_scene::report_guest;
-use crate::live_scene::snapshot_vm;
-use crate::live_scene::snapshot_vm_with;
-use crate::run_scene::vm;
+use crate::block_fixture::add_thin_disk;
+use crate::live_fixture::VM;
+use crate::live_fixture::answer;
+use crate::live_fixture::begin_run;
+use crate::live_fixture::build;
+use crate::live_fixture::end_run;
+use crate::live_fixture::failure;
+use crate::live_fixture::refusal;
+use crate::live_fixture::report_chain;
+use crate::live_fixture::report_guest;
+use crate::live_fixture::snapshot_vm;
+use crate::live_fixture::snapshot_vm_with;
+use crate::run_fixture::vm;
 use crate::world::World;
 use crate::world::name;
 use crate::world::worker_id;

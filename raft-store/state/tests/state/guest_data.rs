@@ -18,10 +18,10 @@ use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
-use world::Scene;
+use world::Fixture;
 use world::name;
 
-impl Scene {
+impl Fixture {
     fn chain(&self) -> Vec<VolumeId> {
         self.world.state.disks.get(&self.disk).unwrap().volumes.clone()
     }
@@ -43,87 +43,87 @@ impl Scene {
 #[test]
 fn a_dirty_leaf_is_repaired_in_place_before_it_is_frozen() {
     for clones in [false, true] {
-        let mut scene = Scene::new();
-        let leaf = scene.chain()[0];
+        let mut fixture = Fixture::new();
+        let leaf = fixture.chain()[0];
         let clone =
-            Spec::CloneLinked { disk: scene.disk, snapshot: None, name: name("clone"), description: String::new() };
-        let txn = scene.world.begin(if clones { clone } else { scene.snapshot("s1") });
-        assert!(matches!(scene.step(txn).order, Order::BuildChain(BuildChain { repair: None, .. })));
-        scene.refuse(txn, "QCOW2_DIRTY");
+            Spec::CloneLinked { disk: fixture.disk, snapshot: None, name: name("clone"), description: String::new() };
+        let txn = fixture.world.begin(if clones { clone } else { fixture.snapshot("s1") });
+        assert!(matches!(fixture.step(txn).order, Order::BuildChain(BuildChain { repair: None, .. })));
+        fixture.refuse(txn, "QCOW2_DIRTY");
         assert!(
-            matches!(scene.step(txn).order, Order::BuildChain(BuildChain { repair, .. }) if repair == Some(leaf.uuid()))
+            matches!(fixture.step(txn).order, Order::BuildChain(BuildChain { repair, .. }) if repair == Some(leaf.uuid()))
         );
-        assert_eq!(scene.volume(leaf).blake3, None, "the repair changes the file");
-        scene.succeed(txn);
+        assert_eq!(fixture.volume(leaf).blake3, None, "the repair changes the file");
+        fixture.succeed(txn);
         if clones {
-            assert!(matches!(scene.step(txn).order, Order::BuildChain(BuildChain { repair: None, .. })));
-            scene.succeed(txn);
+            assert!(matches!(fixture.step(txn).order, Order::BuildChain(BuildChain { repair: None, .. })));
+            fixture.succeed(txn);
         }
-        assert!(matches!(scene.world.phase(txn), Phase::Committed(_)));
+        assert!(matches!(fixture.world.phase(txn), Phase::Committed(_)));
     }
 }
 
 #[test]
 fn a_repair_keeps_its_locks_until_the_worker_reports_or_is_fenced() {
-    let mut scene = Scene::new();
-    let txn = scene.world.begin(scene.snapshot("s1"));
-    scene.refuse(txn, "QCOW2_DIRTY");
-    scene.world.apply(Command::Abort { txn, reason: "no".into() });
-    assert_eq!(scene.world.phase(txn), &Phase::Running);
-    scene.succeed(txn);
-    assert_eq!(scene.world.refusal_of(txn).reason, "ABORTED");
-    assert_eq!(scene.chain().len(), 1);
+    let mut fixture = Fixture::new();
+    let txn = fixture.world.begin(fixture.snapshot("s1"));
+    fixture.refuse(txn, "QCOW2_DIRTY");
+    fixture.world.apply(Command::Abort { txn, reason: "no".into() });
+    assert_eq!(fixture.world.phase(txn), &Phase::Running);
+    fixture.succeed(txn);
+    assert_eq!(fixture.world.refusal_of(txn).reason, "ABORTED");
+    assert_eq!(fixture.chain().len(), 1);
 
-    let txn = scene.world.begin(scene.snapshot("s1"));
-    scene.refuse(txn, "QCOW2_DIRTY");
-    scene.world.apply(Command::ExpireSessions { sessions: vec![scene.worker] });
-    scene.world.pass(3_600_000);
-    assert_eq!(scene.world.state.txns.get(&txn).unwrap().phase_name(), "fencing");
+    let txn = fixture.world.begin(fixture.snapshot("s1"));
+    fixture.refuse(txn, "QCOW2_DIRTY");
+    fixture.world.apply(Command::ExpireSessions { sessions: vec![fixture.worker] });
+    fixture.world.pass(3_600_000);
+    assert_eq!(fixture.world.state.txns.get(&txn).unwrap().phase_name(), "fencing");
 }
 
 #[test]
 fn a_leaf_that_stays_dirty_is_not_frozen() {
     for (level, refusals) in [(7, 1), (FEATURE_LEVEL_MAX, 2)] {
-        let mut scene = Scene::at_level(level);
-        let txn = scene.world.begin(scene.snapshot("s1"));
+        let mut fixture = Fixture::at_level(level);
+        let txn = fixture.world.begin(fixture.snapshot("s1"));
         for _ in 0..refusals {
-            scene.refuse(txn, "QCOW2_DIRTY");
+            fixture.refuse(txn, "QCOW2_DIRTY");
         }
-        assert_eq!(scene.world.refusal_of(txn).reason, "QCOW2_DIRTY");
+        assert_eq!(fixture.world.refusal_of(txn).reason, "QCOW2_DIRTY");
     }
 }
 
 #[test]
 fn a_merge_in_place_keeps_the_hash_of_its_target_until_that_is_verified() {
-    let mut scene = Scene::new();
-    scene.commit(scene.snapshot("s1"));
-    let [base, leaf] = scene.chain()[..] else { panic!("two volumes") };
-    scene.commit(Spec::AcceptVolume { disk: scene.disk, volume: leaf });
-    let recorded = scene.volume(leaf).blake3;
-    let merge = Spec::DeleteSnapshot { disk: scene.disk, volume: base, in_place: true };
+    let mut fixture = Fixture::new();
+    fixture.commit(fixture.snapshot("s1"));
+    let [base, leaf] = fixture.chain()[..] else { panic!("two volumes") };
+    fixture.commit(Spec::AcceptVolume { disk: fixture.disk, volume: leaf });
+    let recorded = fixture.volume(leaf).blake3;
+    let merge = Spec::DeleteSnapshot { disk: fixture.disk, volume: base, in_place: true };
 
-    let txn = scene.world.begin(merge.clone());
+    let txn = fixture.world.begin(merge.clone());
     assert!(
-        matches!(scene.step(txn).order, Order::HashVolume(HashVolume { volume, .. }) if volume.volume == leaf.uuid() && volume.recorded.blake3.map(|hash| hash.0) == recorded)
+        matches!(fixture.step(txn).order, Order::HashVolume(HashVolume { volume, .. }) if volume.volume == leaf.uuid() && volume.recorded.blake3.map(|hash| hash.0) == recorded)
     );
-    scene.refuse(txn, "HASH_MISMATCH");
-    assert!(scene.world.refusal_of(txn).hint.as_str().contains("sdm volume accept"));
-    assert!(recorded.is_some() && scene.volume(leaf).blake3 == recorded, "the mismatch stays on record");
+    fixture.refuse(txn, "HASH_MISMATCH");
+    assert!(fixture.world.refusal_of(txn).hint.as_str().contains("sdm volume accept"));
+    assert!(recorded.is_some() && fixture.volume(leaf).blake3 == recorded, "the mismatch stays on record");
 
-    let txn = scene.world.begin(merge);
-    scene.succeed(txn);
-    assert!(matches!(scene.step(txn).order, Order::MergeInPlace(_)));
-    assert_eq!(scene.volume(leaf).blake3, None);
+    let txn = fixture.world.begin(merge);
+    fixture.succeed(txn);
+    assert!(matches!(fixture.step(txn).order, Order::MergeInPlace(_)));
+    assert_eq!(fixture.volume(leaf).blake3, None);
 }
 
 #[test]
 fn an_accepted_volume_takes_the_measured_hash_and_only_a_leaf_grows() {
-    let mut scene = Scene::new();
-    scene.commit(scene.snapshot("s1"));
-    let [base, leaf] = scene.chain()[..] else { panic!("two volumes") };
+    let mut fixture = Fixture::new();
+    fixture.commit(fixture.snapshot("s1"));
+    let [base, leaf] = fixture.chain()[..] else { panic!("two volumes") };
     let mut accept = |volume: VolumeId, virtual_size: u64| {
-        let txn = scene.world.begin(Spec::AcceptVolume { disk: scene.disk, volume });
-        let step = scene.step(txn);
+        let txn = fixture.world.begin(Spec::AcceptVolume { disk: fixture.disk, volume });
+        let step = fixture.step(txn);
         assert!(matches!(step.order, Order::HashVolume(HashVolume { volume, .. }) if !volume.recorded.is_known()));
         let found = VolumeResult {
             volume,
@@ -133,9 +133,9 @@ fn an_accepted_volume_takes_the_measured_hash_and_only_a_leaf_grows() {
             blake3: Some([3; 32]),
             digest: None,
         };
-        scene.world.report(scene.worker, step.token, Report::Done { volumes: vec![found], bytes: 5 });
-        let row = scene.volume(volume);
-        (scene.world.phase(txn).as_str(), row.blake3 == Some([3; 32]), row.virtual_size)
+        fixture.world.report(fixture.worker, step.token, Report::Done { volumes: vec![found], bytes: 5 });
+        let row = fixture.volume(volume);
+        (fixture.world.phase(txn).as_str(), row.blake3 == Some([3; 32]), row.virtual_size)
     };
     assert_eq!(accept(base, 4096), ("aborted", false, 1 << 20));
     assert_eq!(accept(base, 2 << 20), ("committed", true, 1 << 20));
@@ -145,15 +145,15 @@ fn an_accepted_volume_takes_the_measured_hash_and_only_a_leaf_grows() {
 #[test]
 fn digests_are_recorded_from_level_8_and_verified() {
     for (level, recorded) in [(7, None), (8, Some([5; 32]))] {
-        let mut scene = Scene::at_level(level);
-        let leaf = scene.volume(scene.chain()[0]).clone();
+        let mut fixture = Fixture::at_level(level);
+        let leaf = fixture.volume(fixture.chain()[0]).clone();
         let mut export = |blake3, digest| {
-            let txn = scene.world.begin(Spec::ExportDisk { disk: scene.disk });
+            let txn = fixture.world.begin(Spec::ExportDisk { disk: fixture.disk });
             let Volume { id: volume, virtual_size, file_size, allocated_bytes, .. } = leaf;
             let volumes = vec![VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3, digest }];
-            let token = scene.step(txn).token;
-            scene.world.report(scene.worker, token, Report::Done { volumes, bytes: 5 });
-            (scene.world.phase(txn).as_str(), scene.volume(volume).digest)
+            let token = fixture.step(txn).token;
+            fixture.world.report(fixture.worker, token, Report::Done { volumes, bytes: 5 });
+            (fixture.world.phase(txn).as_str(), fixture.volume(volume).digest)
         };
         assert_eq!(export(leaf.blake3, Some([5; 32])), ("committed", recorded));
         assert_eq!(export(None, Some([6; 32])), (if level == 8 { "aborted" } else { "committed" }, recorded));
@@ -162,15 +162,15 @@ fn digests_are_recorded_from_level_8_and_verified() {
 
 #[test]
 fn an_old_worker_cannot_commit_a_read_of_a_volume_that_has_only_a_digest() {
-    let mut scene = Scene::new();
-    let Volume { id: volume, virtual_size, file_size, allocated_bytes, .. } = *scene.volume(scene.chain()[0]);
-    let (accept, export) = (Spec::AcceptVolume { disk: scene.disk, volume }, Spec::ExportDisk { disk: scene.disk });
+    let mut fixture = Fixture::new();
+    let Volume { id: volume, virtual_size, file_size, allocated_bytes, .. } = *fixture.volume(fixture.chain()[0]);
+    let (accept, export) = (Spec::AcceptVolume { disk: fixture.disk, volume }, Spec::ExportDisk { disk: fixture.disk });
     let mut run = |spec, blake3, digest| {
-        let txn = scene.world.begin(spec);
+        let txn = fixture.world.begin(spec);
         let volumes = vec![VolumeResult { volume, virtual_size, file_size, allocated_bytes, blake3, digest }];
-        let token = scene.step(txn).token;
-        scene.world.report(scene.worker, token, Report::Done { volumes, bytes: 5 });
-        scene.world.phase(txn).as_str()
+        let token = fixture.step(txn).token;
+        fixture.world.report(fixture.worker, token, Report::Done { volumes, bytes: 5 });
+        fixture.world.phase(txn).as_str()
     };
     assert_eq!(run(accept, None, Some([5; 32])), "committed");
     assert_eq!(run(export, Some([6; 32]), None), "aborted");
@@ -178,13 +178,13 @@ fn an_old_worker_cannot_commit_a_read_of_a_volume_that_has_only_a_digest() {
 
 #[test]
 fn a_deletion_names_the_volumes_of_its_placement_and_which_of_them_are_live() {
-    let mut scene = Scene::new();
-    scene.commit(scene.snapshot("s1"));
-    let [base, leaf] = scene.chain()[..] else { panic!("two volumes") };
-    scene.commit(Spec::RevertSnapshot { disk: scene.disk, volume: base, discard_newer: false });
-    let garbage = scene.world.state.garbage.values().map(|row| row.id).collect();
-    scene.world.apply(Command::Collect { garbage });
-    let lists = scene.world.assignments("w1").into_iter().filter_map(|assignment| match assignment.order {
+    let mut fixture = Fixture::new();
+    fixture.commit(fixture.snapshot("s1"));
+    let [base, leaf] = fixture.chain()[..] else { panic!("two volumes") };
+    fixture.commit(Spec::RevertSnapshot { disk: fixture.disk, volume: base, discard_newer: false });
+    let garbage = fixture.world.state.garbage.values().map(|row| row.id).collect();
+    fixture.world.apply(Command::Collect { garbage });
+    let lists = fixture.world.assignments("w1").into_iter().filter_map(|assignment| match assignment.order {
         Order::DeletePlacement(DeletePlacement { volumes, live_volumes, .. }) => Some((volumes, live_volumes)),
         _ => None,
     });
@@ -193,60 +193,61 @@ fn a_deletion_names_the_volumes_of_its_placement_and_which_of_them_are_live() {
 }
 
 /// A raw disk with one snapshot, and the running transaction that deletes it.
-fn deleting_a_raw_base(level: u32) -> (Scene, TxnId) {
-    let mut scene = Scene::at_level(level);
-    scene.commit(scene.snapshot("first"));
-    let txn = scene.world.begin(Spec::DeleteSnapshot { disk: scene.disk, volume: scene.chain()[0], in_place: false });
-    (scene, txn)
+fn deleting_a_raw_base(level: u32) -> (Fixture, TxnId) {
+    let mut fixture = Fixture::at_level(level);
+    fixture.commit(fixture.snapshot("first"));
+    let txn =
+        fixture.world.begin(Spec::DeleteSnapshot { disk: fixture.disk, volume: fixture.chain()[0], in_place: false });
+    (fixture, txn)
 }
 
 #[test]
 fn a_merge_into_a_raw_base_is_raw_unless_a_worker_refuses_that() {
     for (level, refusals, format) in [(8, 0, "raw"), (8, 1, "qcow2"), (7, 0, "qcow2")] {
-        let (mut scene, txn) = deleting_a_raw_base(level);
+        let (mut fixture, txn) = deleting_a_raw_base(level);
         for _ in 0..refusals {
-            scene.refuse(txn, "QCOW2_UNSUPPORTED");
+            fixture.refuse(txn, "QCOW2_UNSUPPORTED");
         }
-        scene.succeed(txn);
-        assert_eq!((scene.chain().len(), scene.volume(scene.chain()[0]).format.as_str()), (1, format));
+        fixture.succeed(txn);
+        assert_eq!((fixture.chain().len(), fixture.volume(fixture.chain()[0]).format.as_str()), (1, format));
     }
-    let (mut scene, txn) = deleting_a_raw_base(8);
+    let (mut fixture, txn) = deleting_a_raw_base(8);
     for _ in 0..2 {
-        scene.refuse(txn, "QCOW2_UNSUPPORTED");
+        fixture.refuse(txn, "QCOW2_UNSUPPORTED");
     }
-    assert!(matches!(scene.world.phase(txn), Phase::Aborted(_)));
+    assert!(matches!(fixture.world.phase(txn), Phase::Aborted(_)));
 }
 
 #[test]
 fn a_merge_commits_the_format_that_it_ordered_if_the_level_rises_meanwhile() {
-    let (mut scene, txn) = deleting_a_raw_base(7);
-    scene.world.state.meta.feature_level = 8;
-    scene.succeed(txn);
-    assert_eq!(scene.volume(scene.chain()[0]).format.as_str(), "qcow2");
+    let (mut fixture, txn) = deleting_a_raw_base(7);
+    fixture.world.state.meta.feature_level = 8;
+    fixture.succeed(txn);
+    assert_eq!(fixture.volume(fixture.chain()[0]).format.as_str(), "qcow2");
 }
 
 #[test]
 fn qcow2_is_not_preallocated_at_level_7() {
-    let mut scene = Scene::at_level(7);
+    let mut fixture = Fixture::at_level(7);
     let format = sdm_state::tables::catalog::Format::Qcow2;
-    let txn = scene.world.begin(Spec::ConvertDisk { disk: scene.disk, format, preallocated: true });
-    assert!(matches!(scene.world.phase(txn), Phase::Refused(refusal) if refusal.reason == "BAD_PREALLOCATION"));
+    let txn = fixture.world.begin(Spec::ConvertDisk { disk: fixture.disk, format, preallocated: true });
+    assert!(matches!(fixture.world.phase(txn), Phase::Refused(refusal) if refusal.reason == "BAD_PREALLOCATION"));
 }
 
 #[test]
 fn a_qcow2_disk_stays_preallocated_only_if_the_worker_reserved_its_growth() {
     for (file_size, is_preallocated) in [(9 << 20, true), (2 << 20, false)] {
-        let mut scene = Scene::new();
-        let (disk, format) = (scene.disk, sdm_state::tables::catalog::Format::Qcow2);
-        scene.commit(Spec::ConvertDisk { disk, format, preallocated: true });
-        let txn = scene.world.begin(Spec::ResizeDisk { disk, size: 8 << 20 });
-        let step = scene.step(txn);
+        let mut fixture = Fixture::new();
+        let (disk, format) = (fixture.disk, sdm_state::tables::catalog::Format::Qcow2);
+        fixture.commit(Spec::ConvertDisk { disk, format, preallocated: true });
+        let txn = fixture.world.begin(Spec::ResizeDisk { disk, size: 8 << 20 });
+        let step = fixture.step(txn);
         let Some(Report::Done { mut volumes, bytes }) = done_with(&step.order, &step.stream) else {
             panic!("no report")
         };
         volumes[0].file_size = file_size;
-        scene.world.report(scene.worker, step.token, Report::Done { volumes, bytes });
-        let leaf = scene.volume(scene.chain()[0]);
+        fixture.world.report(fixture.worker, step.token, Report::Done { volumes, bytes });
+        let leaf = fixture.volume(fixture.chain()[0]);
         assert_eq!((leaf.virtual_size, leaf.preallocated), (8 << 20, is_preallocated));
     }
 }

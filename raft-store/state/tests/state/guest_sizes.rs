@@ -16,17 +16,17 @@ use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::workers::WorkerChange;
-use world::Scene;
+use world::Fixture;
 use world::name;
 use world::worker_id;
 
 const MIB: u64 = 1 << 20;
 
-impl Scene {
+impl Fixture {
     fn attached() -> Self {
-        let mut scene = Self::new();
-        scene.attach(Access::Write, None);
-        scene
+        let mut fixture = Self::new();
+        fixture.attach(Access::Write, None);
+        fixture
     }
 
     fn attach(&mut self, access: Access, session: Option<SessionRef>) {
@@ -57,118 +57,121 @@ impl Scene {
 
 #[test]
 fn a_leaf_is_measured_during_a_write_attachment_and_once_afterwards() {
-    let mut scene = Scene::new();
-    scene.attach(Access::Read, None);
-    assert!(!scene.is_due());
-    scene.detach();
-    assert!(!scene.is_due());
+    let mut fixture = Fixture::new();
+    fixture.attach(Access::Read, None);
+    assert!(!fixture.is_due());
+    fixture.detach();
+    assert!(!fixture.is_due());
 
-    scene.attach(Access::Write, None);
-    let events = scene.world.state.events.len();
-    assert_eq!(scene.record(scene.measure(MIB, 8192)), (MIB, 8192));
-    scene.detach();
-    let events = scene.world.state.events.values().skip(events);
+    fixture.attach(Access::Write, None);
+    let events = fixture.world.state.events.len();
+    assert_eq!(fixture.record(fixture.measure(MIB, 8192)), (MIB, 8192));
+    fixture.detach();
+    let events = fixture.world.state.events.values().skip(events);
     assert_eq!(events.filter(|event| event.kind == sdm_state::tables::events::Kind::DiskChanged).count(), 0);
-    assert_eq!(scene.record(scene.measure(MIB, 4096)), (MIB, 4096));
-    assert!(!scene.is_due() && scene.world.state.projections.is_empty());
+    assert_eq!(fixture.record(fixture.measure(MIB, 4096)), (MIB, 4096));
+    assert!(!fixture.is_due() && fixture.world.state.projections.is_empty());
 }
 
 #[test]
 fn a_leaf_is_measured_after_its_host_was_fenced() {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     let open = OpenSession { owner: SessionOwner::Client("vm".into()), ttl_ms: 5_000, nonce: "n".into() };
-    let Reply::Session { session, .. } = scene.world.apply(Command::OpenSession(open)) else { panic!("no session") };
-    scene.attach(Access::Write, Some(session));
-    scene.world.apply(Command::ExpireSessions { sessions: vec![session, scene.worker] });
-    scene.world.begin(Spec::Worker(WorkerChange::ConfirmDown { worker: worker_id("w1"), session: scene.worker.id }));
-    assert!(scene.world.state.attachments.is_empty() && scene.is_due());
+    let Reply::Session { session, .. } = fixture.world.apply(Command::OpenSession(open)) else { panic!("no session") };
+    fixture.attach(Access::Write, Some(session));
+    fixture.world.apply(Command::ExpireSessions { sessions: vec![session, fixture.worker] });
+    fixture
+        .world
+        .begin(Spec::Worker(WorkerChange::ConfirmDown { worker: worker_id("w1"), session: fixture.worker.id }));
+    assert!(fixture.world.state.attachments.is_empty() && fixture.is_due());
 }
 
 #[test]
 fn a_leaf_grows_within_the_limit_and_never_shrinks() {
-    let mut scene = Scene::attached();
-    let too_large = scene.world.state.meta.settings.disk_bytes_max + 4096;
+    let mut fixture = Fixture::attached();
+    let too_large = fixture.world.state.meta.settings.disk_bytes_max + 4096;
     for size in [0, 4096, MIB + 512, too_large, u64::MAX] {
-        assert_eq!(scene.record(scene.measure(size, 0)), (MIB, 0), "{size}");
+        assert_eq!(fixture.record(fixture.measure(size, 0)), (MIB, 0), "{size}");
     }
-    assert_eq!(scene.record(scene.measure(2 * MIB, 0)), (2 * MIB, 0));
-    assert_eq!(scene.world.state.projections.len(), 1, "the .meta file gets the new size");
+    assert_eq!(fixture.record(fixture.measure(2 * MIB, 0)), (2 * MIB, 0));
+    assert_eq!(fixture.world.state.projections.len(), 1, "the .meta file gets the new size");
 }
 
 #[test]
 fn small_changes_are_recorded_only_when_the_attachment_ends() {
-    let mut scene = Scene::attached();
-    let is_worth =
-        |scene: &Scene, size, allocated| is_worth_recording(&scene.world.state, &scene.measure(size, allocated));
-    assert!(!is_worth(&scene, MIB, 16 * MIB) && !is_worth(&scene, 4096, MIB));
-    assert!(is_worth(&scene, MIB, 17 * MIB) && is_worth(&scene, 2 * MIB, MIB));
-    scene.detach();
-    assert!(is_worth(&scene, MIB, MIB / 2));
+    let mut fixture = Fixture::attached();
+    let is_worth = |fixture: &Fixture, size, allocated| {
+        is_worth_recording(&fixture.world.state, &fixture.measure(size, allocated))
+    };
+    assert!(!is_worth(&fixture, MIB, 16 * MIB) && !is_worth(&fixture, 4096, MIB));
+    assert!(is_worth(&fixture, MIB, 17 * MIB) && is_worth(&fixture, 2 * MIB, MIB));
+    fixture.detach();
+    assert!(is_worth(&fixture, MIB, MIB / 2));
 }
 
 #[test]
 fn a_late_measurement_is_void() {
     let unchanged = (MIB, MIB / 2);
-    let mut scene = Scene::attached();
-    let during = scene.measure(2 * MIB, 0);
-    scene.detach();
-    assert_eq!(scene.record(during), unchanged, "the guest may have written since");
+    let mut fixture = Fixture::attached();
+    let during = fixture.measure(2 * MIB, 0);
+    fixture.detach();
+    assert_eq!(fixture.record(during), unchanged, "the guest may have written since");
 
-    let between = scene.measure(2 * MIB, 0);
-    scene.attach(Access::Write, None);
-    scene.detach();
-    assert_eq!(scene.record(between), unchanged, "another guest may have written since");
+    let between = fixture.measure(2 * MIB, 0);
+    fixture.attach(Access::Write, None);
+    fixture.detach();
+    assert_eq!(fixture.record(between), unchanged, "another guest may have written since");
 
-    let before = scene.measure(2 * MIB, 0);
-    scene.world.begin(Spec::ResizeDisk { disk: scene.disk, size: 4 * MIB });
-    assert_eq!(scene.record(before), unchanged, "a transaction works with the recorded sizes");
-    scene.world.work("w1", scene.worker);
-    assert_eq!(scene.record(before), (4 * MIB, MIB / 2));
+    let before = fixture.measure(2 * MIB, 0);
+    fixture.world.begin(Spec::ResizeDisk { disk: fixture.disk, size: 4 * MIB });
+    assert_eq!(fixture.record(before), unchanged, "a transaction works with the recorded sizes");
+    fixture.world.work("w1", fixture.worker);
+    assert_eq!(fixture.record(before), (4 * MIB, MIB / 2));
 
-    let before = scene.measure(8 * MIB, 0);
-    scene.commit(Spec::CreateSnapshot { disk: scene.disk, name: name("s1"), description: String::new() });
-    assert_eq!(scene.record(before), (4 * MIB, MIB / 2), "the volume is frozen");
-    assert!(scene.is_due());
+    let before = fixture.measure(8 * MIB, 0);
+    fixture.commit(Spec::CreateSnapshot { disk: fixture.disk, name: name("s1"), description: String::new() });
+    assert_eq!(fixture.record(before), (4 * MIB, MIB / 2), "the volume is frozen");
+    assert!(fixture.is_due());
 }
 
 #[test]
 fn level_7_neither_marks_nor_measures_a_disk() {
-    let late = Scene::attached().measure(MIB, 0);
-    let mut scene = Scene::at_level(7);
-    let row = scene.world.state.disks.get(&scene.disk).cloned();
-    scene.attach(Access::Write, None);
-    assert!(!scene.is_due());
-    assert_eq!(scene.world.refused(Command::RecordMeasurements { measurements: vec![late] }).reason, "FEATURE_LEVEL");
-    scene.detach();
-    assert_eq!(scene.world.state.disks.get(&scene.disk).cloned(), row);
+    let late = Fixture::attached().measure(MIB, 0);
+    let mut fixture = Fixture::at_level(7);
+    let row = fixture.world.state.disks.get(&fixture.disk).cloned();
+    fixture.attach(Access::Write, None);
+    assert!(!fixture.is_due());
+    assert_eq!(fixture.world.refused(Command::RecordMeasurements { measurements: vec![late] }).reason, "FEATURE_LEVEL");
+    fixture.detach();
+    assert_eq!(fixture.world.state.disks.get(&fixture.disk).cloned(), row);
 
-    scene.attach(Access::Write, None);
-    crate::levels::raise(&mut scene.world);
-    assert!(scene.is_due(), "an attachment from before the upgrade is measured");
+    fixture.attach(Access::Write, None);
+    crate::levels::raise(&mut fixture.world);
+    assert!(fixture.is_due(), "an attachment from before the upgrade is measured");
 }
 
 #[test]
 fn a_shared_volume_counts_once_and_a_template_cannot_fill_up() {
-    let mut scene = Scene::new();
-    scene.commit(Spec::CopyDisk {
-        disk: scene.disk,
+    let mut fixture = Fixture::new();
+    fixture.commit(Spec::CopyDisk {
+        disk: fixture.disk,
         snapshot: None,
         name: name("gold"),
         description: String::new(),
-        to: scene.domain,
+        to: fixture.domain,
         format: None,
         preallocated: false,
         collapse: true,
         template: true,
     });
-    let disk = scene.world.state.disk_named(&name("gold")).unwrap().id;
+    let disk = fixture.world.state.disk_named(&name("gold")).unwrap().id;
     for clone in ["one", "two"] {
-        scene.commit(Spec::CloneLinked { disk, snapshot: None, name: name(clone), description: String::new() });
+        fixture.commit(Spec::CloneLinked { disk, snapshot: None, name: name(clone), description: String::new() });
     }
     let expected = DiskTotals {
         provisioned_bytes: 4 * MIB,
         allocated_bytes: MIB / 2 + MIB / 2 + 2 * 4096,
         unallocated_bytes: MIB / 2 + 2 * (MIB - 4096),
     };
-    assert_eq!(domain_totals(&scene.world.state)[&scene.domain], expected);
+    assert_eq!(domain_totals(&fixture.world.state)[&fixture.domain], expected);
 }

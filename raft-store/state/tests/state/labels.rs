@@ -1,6 +1,6 @@
 //! Disk labels: syntax, limits, filters, and clusters at feature level 7.
 
-use crate::world::Scene;
+use crate::world::Fixture;
 use crate::world::catalog_in;
 use crate::world::name;
 use sdm_proto::ids::DomainId;
@@ -20,9 +20,9 @@ fn labels(pairs: &[(&str, &str)]) -> Labels {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-fn label(scene: &Scene, set: Labels, remove: &[&str]) -> Spec {
+fn label(fixture: &Fixture, set: Labels, remove: &[&str]) -> Spec {
     let remove = remove.iter().map(|key| (*key).to_owned()).collect();
-    Spec::LabelDisk { disk: scene.disk, change: LabelChange { set, remove } }
+    Spec::LabelDisk { disk: fixture.disk, change: LabelChange { set, remove } }
 }
 
 fn create(domain: DomainId) -> Spec {
@@ -62,40 +62,40 @@ fn a_filter_requires_all_its_conditions() {
 
 #[test]
 fn the_limit_applies_to_the_result_of_a_change() {
-    let mut scene = Scene::new();
-    scene.commit(label(&scene, (0..LABELS_MAX).map(|n| (format!("k{n}"), String::new())).collect(), &[]));
-    let refused = scene.world.begin(label(&scene, labels(&[("more", "1")]), &[]));
-    assert_eq!(scene.world.refusal_of(refused).reason, "TOO_MANY_LABELS");
-    scene.commit(label(&scene, labels(&[("more", "1"), ("k1", "new")]), &["k0", "absent"]));
-    let found = &scene.world.state.disks.get(&scene.disk).unwrap().labels;
+    let mut fixture = Fixture::new();
+    fixture.commit(label(&fixture, (0..LABELS_MAX).map(|n| (format!("k{n}"), String::new())).collect(), &[]));
+    let refused = fixture.world.begin(label(&fixture, labels(&[("more", "1")]), &[]));
+    assert_eq!(fixture.world.refusal_of(refused).reason, "TOO_MANY_LABELS");
+    fixture.commit(label(&fixture, labels(&[("more", "1"), ("k1", "new")]), &["k0", "absent"]));
+    let found = &fixture.world.state.disks.get(&fixture.disk).unwrap().labels;
     assert_eq!((found.len(), found.get("k0"), found["k1"].as_str()), (LABELS_MAX, None, "new"));
-    assert!(scene.world.assignments("w1").is_empty(), "labels need no work on the storage");
+    assert!(fixture.world.assignments("w1").is_empty(), "labels need no work on the storage");
 
-    let (refused, _) = scene.world.begin_labelled(create(scene.domain), labels(&[("bad key", "")]));
-    assert_eq!(scene.world.refusal_of(refused).reason, "BAD_DISK_LABEL");
+    let (refused, _) = fixture.world.begin_labelled(create(fixture.domain), labels(&[("bad key", "")]));
+    assert_eq!(fixture.world.refusal_of(refused).reason, "BAD_DISK_LABEL");
 }
 
 #[test]
 fn level_7_refuses_labels() {
-    let mut scene = Scene::at_level(7);
+    let mut fixture = Fixture::at_level(7);
     let set = labels(&[("env", "prod")]);
-    for (spec, new) in [(label(&scene, set.clone(), &[]), Labels::new()), (create(scene.domain), set)] {
-        let (_, reply) = scene.world.begin_labelled(spec, new);
+    for (spec, new) in [(label(&fixture, set.clone(), &[]), Labels::new()), (create(fixture.domain), set)] {
+        let (_, reply) = fixture.world.begin_labelled(spec, new);
         assert!(matches!(&reply, Reply::Refused(refusal) if refusal.reason == "FEATURE_LEVEL"), "{reply:?}");
     }
 }
 
 /// Detaches the domain, writes `stored` into its catalog, and attaches it. Returns the disk's labels if it arrives.
 fn attached_labels(level: u32, stored: Labels) -> Option<Labels> {
-    let mut scene = Scene::at_level(level);
-    let domain = scene.domain;
-    scene.commit(Spec::Domain(DomainChange::Maintenance { domain }));
-    let detach = scene.world.begin(Spec::Domain(DomainChange::Detach { domain }));
-    let Order::DetachDomain(order) = scene.step(detach).order else { panic!("not a detach") };
+    let mut fixture = Fixture::at_level(level);
+    let domain = fixture.domain;
+    fixture.commit(Spec::Domain(DomainChange::Maintenance { domain }));
+    let detach = fixture.world.begin(Spec::Domain(DomainChange::Detach { domain }));
+    let Order::DetachDomain(order) = fixture.step(detach).order else { panic!("not a detach") };
     let mut catalog = catalog_in(&order.catalog);
-    scene.succeed(detach);
+    fixture.succeed(detach);
     catalog.contents.disks[0].labels = stored;
-    scene.world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
+    fixture.world.begin(Spec::Domain(DomainChange::Attach(Box::new(AttachDomain {
         block: None,
         adoption: None,
         domain,
@@ -107,8 +107,8 @@ fn attached_labels(level: u32, stored: Labels) -> Option<Labels> {
         catalog: String::new(),
         more: None,
     }))));
-    scene.world.work("w1", scene.worker);
-    scene.world.state.disks.get(&scene.disk).map(|disk| disk.labels.clone())
+    fixture.world.work("w1", fixture.worker);
+    fixture.world.state.disks.get(&fixture.disk).map(|disk| disk.labels.clone())
 }
 
 #[test]

@@ -21,7 +21,7 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::WorkerIdentity;
-use world::Scene;
+use world::Fixture;
 use world::World;
 
 const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
@@ -90,7 +90,7 @@ struct History {
 
 impl History {
     fn new() -> Self {
-        let Scene { mut world, domain, disk, .. } = Scene::new();
+        let Fixture { mut world, domain, disk, .. } = Fixture::new();
         world.with_sanlock(domain, &["w1"]);
         let mut history = Self { world, domain, disk, hosts: Default::default() };
         for at in 0..WORKERS.len() {

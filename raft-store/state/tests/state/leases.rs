@@ -37,7 +37,6 @@ use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::workers::WorkerChange;
 use sdm_state::tables::workers::WorkerIdentity;
-use world::Scene;
 use world::World;
 use world::enable_sanlock;
 use world::lease_held;
@@ -45,22 +44,22 @@ use world::name;
 use world::worker_id;
 
 /// A domain with one disk. Only w1 exists at first, so it gets the first attempt of everything.
-struct Site {
+struct Fixture {
     world: World,
     domain: DomainId,
     disk: DiskId,
 }
 
-impl Site {
+impl Fixture {
     fn plain() -> Self {
-        let Scene { world, domain, disk, .. } = Scene::new();
+        let world::Fixture { world, domain, disk, .. } = world::Fixture::new();
         Self { world, domain, disk }
     }
 
     fn new() -> Self {
-        let mut site = Self::plain();
-        site.world.with_sanlock(site.domain, &["w1"]);
-        site
+        let mut fixture = Self::plain();
+        fixture.world.with_sanlock(fixture.domain, &["w1"]);
+        fixture
     }
 
     fn add(&mut self, worker: &str) {
@@ -158,8 +157,8 @@ impl Site {
 
 #[test]
 fn level_7_refuses_sanlock_and_its_domains_can_use_it_after_the_upgrade() {
-    let attach = Site::new().detach();
-    let Scene { mut world, worker, domain, .. } = Scene::at_level(7);
+    let attach = Fixture::new().detach();
+    let world::Fixture { mut world, worker, domain, .. } = world::Fixture::at_level(7);
     for spec in [enable_sanlock(domain), Spec::Domain(DomainChange::DisableSanlock { domain }), attach] {
         let Reply::Refused(refusal) = world.begin_as(world::request(200), spec, 0) else { panic!("accepted") };
         assert_eq!(refusal.reason, "FEATURE_LEVEL");
@@ -174,7 +173,7 @@ fn level_7_refuses_sanlock_and_its_domains_can_use_it_after_the_upgrade() {
 
 #[test]
 fn a_host_id_stays_with_its_machine_and_is_reused_last() {
-    let Site { mut world, .. } = Site::new();
+    let Fixture { mut world, .. } = Fixture::new();
     world.open_worker("w1", "p2");
     world.open_worker("w2", "p1");
     world.lose("w2");
@@ -212,43 +211,43 @@ fn a_host_id_stays_with_its_machine_and_is_reused_last() {
 
 #[test]
 fn a_worker_of_the_first_release_cannot_enable_sanlock() {
-    let mut site = Site::plain();
-    site.world.apply(Command::ReportOldWorker { session: site.world.session_of("w1") });
-    let txn = site.world.begin(enable_sanlock(site.domain));
-    assert_eq!(site.world.refusal_of(txn).reason, "WORKER_TOO_OLD");
+    let mut fixture = Fixture::plain();
+    fixture.world.apply(Command::ReportOldWorker { session: fixture.world.session_of("w1") });
+    let txn = fixture.world.begin(enable_sanlock(fixture.domain));
+    assert_eq!(fixture.world.refusal_of(txn).reason, "WORKER_TOO_OLD");
 }
 
 #[test]
 fn every_kind_of_work_in_place_holds_the_lease_of_its_volume() {
-    let mut site = Site::new();
-    let merge = site.merge();
-    while !site.world.phase(merge).is_final() {
-        if !matches!(site.attempt("w1", merge).unwrap().order, Order::HashVolume(_)) {
-            site.assert_leaf_lease(merge);
+    let mut fixture = Fixture::new();
+    let merge = fixture.merge();
+    while !fixture.world.phase(merge).is_final() {
+        if !matches!(fixture.attempt("w1", merge).unwrap().order, Order::HashVolume(_)) {
+            fixture.assert_leaf_lease(merge);
         }
-        site.world.step_of(merge);
+        fixture.world.step_of(merge);
     }
-    let resize = site.resize();
-    site.assert_leaf_lease(resize);
-    site.world.step_of(resize);
+    let resize = fixture.resize();
+    fixture.assert_leaf_lease(resize);
+    fixture.world.step_of(resize);
 
     let snapshot =
-        site.world.begin(Spec::CreateSnapshot { disk: site.disk, name: name("two"), description: String::new() });
-    assert_eq!(site.attempt("w1", snapshot).unwrap().lease, None);
+        fixture.world.begin(Spec::CreateSnapshot { disk: fixture.disk, name: name("two"), description: String::new() });
+    assert_eq!(fixture.attempt("w1", snapshot).unwrap().lease, None);
     let dirty = Refusal::new(Class::Invalid, Reason::Qcow2Dirty, "not closed");
-    site.world.end_attempt(snapshot, Some(Report::Refused(dirty)));
-    site.assert_leaf_lease(snapshot);
+    fixture.world.end_attempt(snapshot, Some(Report::Refused(dirty)));
+    fixture.assert_leaf_lease(snapshot);
 }
 
 #[test]
 fn leased_work_waits_for_a_worker_that_is_joining() {
-    let mut site = Site::new();
-    let session = site.world.open_worker("w1", "p2");
-    site.world.reach(session, site.domain, 1 << 40);
-    let resize = site.resize();
-    assert_eq!((site.phase(resize), site.attempt("w1", resize)), ("running", None));
-    site.world.join("w1", site.domain, 2, true);
-    assert_eq!(site.attempt("w1", resize).and_then(|attempt| attempt.lease).unwrap().generation, 2);
+    let mut fixture = Fixture::new();
+    let session = fixture.world.open_worker("w1", "p2");
+    fixture.world.reach(session, fixture.domain, 1 << 40);
+    let resize = fixture.resize();
+    assert_eq!((fixture.phase(resize), fixture.attempt("w1", resize)), ("running", None));
+    fixture.world.join("w1", fixture.domain, 2, true);
+    assert_eq!(fixture.attempt("w1", resize).and_then(|attempt| attempt.lease).unwrap().generation, 2);
 }
 
 #[test]
@@ -256,246 +255,248 @@ fn only_the_end_of_the_recorded_generation_fences() {
     use HostState::{Dead, Free, Live, Silent, Unknown};
     for (generation, state) in [4, 5, 6].into_iter().flat_map(|at| [Unknown, Live, Silent, Dead, Free].map(|s| (at, s)))
     {
-        let mut site = Site::new();
-        site.world.join("w1", site.domain, 5, true);
-        let resize = site.resize();
-        site.add("w2");
-        site.see(generation, state);
-        assert!(site.attempt("w1", resize).is_some(), "a live worker is never fenced");
-        site.see(5, Live);
-        site.world.lose("w1");
-        assert_eq!(leases::watched_hosts(&site.world.state), [(site.domain, 1)].into());
-        site.see(generation, state);
+        let mut fixture = Fixture::new();
+        fixture.world.join("w1", fixture.domain, 5, true);
+        let resize = fixture.resize();
+        fixture.add("w2");
+        fixture.see(generation, state);
+        assert!(fixture.attempt("w1", resize).is_some(), "a live worker is never fenced");
+        fixture.see(5, Live);
+        fixture.world.lose("w1");
+        assert_eq!(leases::watched_hosts(&fixture.world.state), [(fixture.domain, 1)].into());
+        fixture.see(generation, state);
         let fences = generation == 6 || (generation == 5 && matches!(state, Dead | Free));
-        assert_eq!(site.attempt("w2", resize).is_some(), fences, "generation {generation}, {state:?}");
-        let mut events = site.world.state.events.values().filter(|event| event.kind == Kind::WorkerFenced);
+        assert_eq!(fixture.attempt("w2", resize).is_some(), fences, "generation {generation}, {state:?}");
+        let mut events = fixture.world.state.events.values().filter(|event| event.kind == Kind::WorkerFenced);
         assert_eq!(events.any(|event| event.text.as_str().contains("worker w2 sees host 1 generation 5")), fences);
     }
 }
 
 #[test]
 fn a_late_report_is_ignored() {
-    let mut site = Site::new();
-    let resize = site.resize();
-    site.add("w2");
-    site.see(1, HostState::Dead);
-    let late = site.world.worker("w2").lockspaces.clone();
-    site.see(1, HostState::Live);
-    site.world.lose("w1");
-    site.world.apply(Command::ReportLockspaces { session: site.world.session_of("w2"), reports: late });
-    assert_eq!((site.phase(resize), site.forecast(resize)), ("fencing", Some(Forecast::Renews)));
+    let mut fixture = Fixture::new();
+    let resize = fixture.resize();
+    fixture.add("w2");
+    fixture.see(1, HostState::Dead);
+    let late = fixture.world.worker("w2").lockspaces.clone();
+    fixture.see(1, HostState::Live);
+    fixture.world.lose("w1");
+    fixture.world.apply(Command::ReportLockspaces { session: fixture.world.session_of("w2"), reports: late });
+    assert_eq!((fixture.phase(resize), fixture.forecast(resize)), ("fencing", Some(Forecast::Renews)));
 }
 
 #[test]
 fn a_dead_host_keeps_its_attachments_and_its_work_in_other_domains() {
-    let mut site = Site::new();
-    let session = site.world.session_of("w1");
-    let other = site.world.add_domain("w1", session, "d2");
-    site.world.with_sanlock(other, &["w1"]);
-    let (far, guest) =
-        (site.world.add_disk("w1", session, "far", other), site.world.add_disk("w1", session, "g", site.domain));
+    let mut fixture = Fixture::new();
+    let session = fixture.world.session_of("w1");
+    let other = fixture.world.add_domain("w1", session, "d2");
+    fixture.world.with_sanlock(other, &["w1"]);
+    let (far, guest) = (
+        fixture.world.add_disk("w1", session, "far", other),
+        fixture.world.add_disk("w1", session, "g", fixture.domain),
+    );
     let attach =
         AttachmentChange::Attach { disk: guest, worker: worker_id("w1"), access: Access::Write, session: None };
-    site.commit(Spec::Attachment(attach));
-    let (resize, elsewhere) = (site.resize(), site.world.begin(Spec::ResizeDisk { disk: far, size: 2 << 20 }));
-    site.add("w2");
-    site.world.lose("w1");
-    let attachments: Vec<_> = site.world.state.attachments.values().cloned().collect();
-    site.see(1, HostState::Dead);
-    assert_eq!((site.phase(resize), site.phase(elsewhere)), ("running", "fencing"));
-    assert_eq!(site.forecast(elsewhere), Some(Forecast::NoObserver));
-    assert!(site.world.state.attachments.values().eq(&attachments) && attachments.len() == 1);
+    fixture.commit(Spec::Attachment(attach));
+    let (resize, elsewhere) = (fixture.resize(), fixture.world.begin(Spec::ResizeDisk { disk: far, size: 2 << 20 }));
+    fixture.add("w2");
+    fixture.world.lose("w1");
+    let attachments: Vec<_> = fixture.world.state.attachments.values().cloned().collect();
+    fixture.see(1, HostState::Dead);
+    assert_eq!((fixture.phase(resize), fixture.phase(elsewhere)), ("running", "fencing"));
+    assert_eq!(fixture.forecast(elsewhere), Some(Forecast::NoObserver));
+    assert!(fixture.world.state.attachments.values().eq(&attachments) && attachments.len() == 1);
 }
 
 #[test]
 fn a_host_without_a_watchdog_is_not_fenced() {
-    let mut site = Site::new();
-    site.world.join("w1", site.domain, 2, false);
-    let resize = site.resize();
-    site.add("w2");
-    site.world.lose("w1");
-    site.see(2, HostState::Dead);
-    assert_eq!((site.phase(resize), site.forecast(resize)), ("fencing", Some(Forecast::NoWatchdog)));
+    let mut fixture = Fixture::new();
+    fixture.world.join("w1", fixture.domain, 2, false);
+    let resize = fixture.resize();
+    fixture.add("w2");
+    fixture.world.lose("w1");
+    fixture.see(2, HostState::Dead);
+    assert_eq!((fixture.phase(resize), fixture.forecast(resize)), ("fencing", Some(Forecast::NoWatchdog)));
 }
 
 #[test]
 fn work_that_began_without_a_lease_is_never_fenced_through_one() {
     for is_retried in [false, true] {
-        let mut site = Site::plain();
-        let resize = site.resize();
-        site.world.with_sanlock(site.domain, &["w1"]);
+        let mut fixture = Fixture::plain();
+        let resize = fixture.resize();
+        fixture.world.with_sanlock(fixture.domain, &["w1"]);
         if is_retried {
             // The second attempt has a lease, but the first one's writes may still be in the host's cache.
-            site.world.end_attempt(resize, Some(Report::Stopped));
-            site.world.pass(1_000);
-            site.assert_leaf_lease(resize);
+            fixture.world.end_attempt(resize, Some(Report::Stopped));
+            fixture.world.pass(1_000);
+            fixture.assert_leaf_lease(resize);
         }
-        site.add("w2");
-        site.world.lose("w1");
-        site.see(1, HostState::Dead);
-        assert_eq!((site.phase(resize), site.forecast(resize)), ("fencing", None));
+        fixture.add("w2");
+        fixture.world.lose("w1");
+        fixture.see(1, HostState::Dead);
+        assert_eq!((fixture.phase(resize), fixture.forecast(resize)), ("fencing", None));
     }
 }
 
 #[test]
 fn pinned_work_is_fenced_by_the_end_of_the_hosts_latest_generation() {
-    let mut site = Site::new();
-    let resize = site.resize();
-    site.add("w2");
-    site.world.end_attempt(resize, Some(Report::Stopped));
-    site.world.join("w1", site.domain, 2, true);
-    site.world.lose("w1");
-    site.see(2, HostState::Live);
-    site.world.pass(5_000);
-    assert_eq!(site.attempt("w2", resize), None, "the host rejoined without a reboot");
-    site.see(2, HostState::Dead);
-    assert!(site.attempt("w2", resize).is_some());
+    let mut fixture = Fixture::new();
+    let resize = fixture.resize();
+    fixture.add("w2");
+    fixture.world.end_attempt(resize, Some(Report::Stopped));
+    fixture.world.join("w1", fixture.domain, 2, true);
+    fixture.world.lose("w1");
+    fixture.see(2, HostState::Live);
+    fixture.world.pass(5_000);
+    assert_eq!(fixture.attempt("w2", resize), None, "the host rejoined without a reboot");
+    fixture.see(2, HostState::Dead);
+    assert!(fixture.attempt("w2", resize).is_some());
 }
 
 #[test]
 fn a_worker_that_returns_after_the_fence_has_lost_its_attempt() {
-    let mut site = Site::new();
-    let resize = site.resize();
-    let old = site.attempt("w1", resize).unwrap();
-    site.add("w2");
-    site.world.lose("w1");
-    site.see(1, HostState::Dead);
-    let session = site.world.open_worker("w1", "p2");
-    let reply = site.world.report(session, old.token, done_with(&old.order, &old.stream).unwrap());
+    let mut fixture = Fixture::new();
+    let resize = fixture.resize();
+    let old = fixture.attempt("w1", resize).unwrap();
+    fixture.add("w2");
+    fixture.world.lose("w1");
+    fixture.see(1, HostState::Dead);
+    let session = fixture.world.open_worker("w1", "p2");
+    let reply = fixture.world.report(session, old.token, done_with(&old.order, &old.stream).unwrap());
     assert!(matches!(reply, Reply::Refused(refusal) if refusal.reason == "ATTEMPT_CLOSED"));
-    assert!(site.attempt("w1", resize).is_none() && site.attempt("w2", resize).is_some());
+    assert!(fixture.attempt("w1", resize).is_none() && fixture.attempt("w2", resize).is_some());
 }
 
 #[test]
 fn after_a_mistaken_confirm_down_nothing_ends_the_work_until_the_lease_is_taken() {
     for is_merge in [false, true] {
-        let mut site = Site::new();
-        let txn = if is_merge { site.merge() } else { site.resize() };
-        if matches!(site.attempt("w1", txn).unwrap().order, Order::HashVolume(_)) {
-            site.world.step_of(txn);
+        let mut fixture = Fixture::new();
+        let txn = if is_merge { fixture.merge() } else { fixture.resize() };
+        if matches!(fixture.attempt("w1", txn).unwrap().order, Order::HashVolume(_)) {
+            fixture.world.step_of(txn);
         }
-        site.add("w2");
-        site.world.lose("w1");
-        site.abort(txn);
-        site.confirm_down();
-        site.world.checks_each_entry = false;
+        fixture.add("w2");
+        fixture.world.lose("w1");
+        fixture.abort(txn);
+        fixture.confirm_down();
+        fixture.world.checks_each_entry = false;
         // More failures than any limit allows, for longer than any timeout.
         for _ in 0..220 {
-            site.world.pass(60_000);
-            assert!(site.attempt("w2", txn).unwrap().lease.is_some());
-            site.world.end_attempt(txn, Some(lease_held()));
+            fixture.world.pass(60_000);
+            assert!(fixture.attempt("w2", txn).unwrap().lease.is_some());
+            fixture.world.end_attempt(txn, Some(lease_held()));
         }
-        site.world.checks_each_entry = true;
-        let lock = site.world.state.txns.get(&txn).unwrap().lock.expect("the locks are still held");
+        fixture.world.checks_each_entry = true;
+        let lock = fixture.world.state.txns.get(&txn).unwrap().lock.expect("the locks are still held");
         let order = BreakLock { lock, reason: "hurry".into(), by: String::new() };
-        assert_eq!(site.world.refused(Command::BreakLock(order)).reason, "FENCE_REQUIRED");
-        let disable = site.disable();
-        assert_eq!(site.world.refusal_of(disable).reason, "DOMAIN_IN_USE");
-        site.world.pass(60_000);
-        site.world.step_of(txn);
-        assert_eq!(site.world.refusal_of(txn).reason, "ABORTED");
+        assert_eq!(fixture.world.refused(Command::BreakLock(order)).reason, "FENCE_REQUIRED");
+        let disable = fixture.disable();
+        assert_eq!(fixture.world.refusal_of(disable).reason, "DOMAIN_IN_USE");
+        fixture.world.pass(60_000);
+        fixture.world.step_of(txn);
+        assert_eq!(fixture.world.refusal_of(txn).reason, "ABORTED");
     }
 }
 
 #[test]
 fn a_foreign_holder_delays_a_first_attempt_for_a_limited_time() {
-    let mut site = Site::new();
-    let resize = site.resize();
-    site.world.end_attempt(resize, Some(lease_held()));
-    site.abort(resize);
-    site.world.step_of(resize);
-    assert_eq!(site.phase(resize), "aborted");
+    let mut fixture = Fixture::new();
+    let resize = fixture.resize();
+    fixture.world.end_attempt(resize, Some(lease_held()));
+    fixture.abort(resize);
+    fixture.world.step_of(resize);
+    assert_eq!(fixture.phase(resize), "aborted");
 
-    let resize = site.resize();
-    site.world.checks_each_entry = false;
+    let resize = fixture.resize();
+    fixture.world.checks_each_entry = false;
     for _ in 0..250 {
-        if let Some(attempt) = site.attempt("w1", resize) {
-            site.world.end_attempt(resize, attempt.lease.map(|_| lease_held()));
+        if let Some(attempt) = fixture.attempt("w1", resize) {
+            fixture.world.end_attempt(resize, attempt.lease.map(|_| lease_held()));
         }
-        site.world.pass(60_000);
+        fixture.world.pass(60_000);
     }
-    assert_eq!(site.world.refusal_of(resize).reason, "ATTEMPTS_USED_UP");
+    assert_eq!(fixture.world.refusal_of(resize).reason, "ATTEMPTS_USED_UP");
 }
 
 #[test]
 fn disabling_ends_the_wait_for_a_lease_that_no_worker_can_take() {
-    let mut site = Site::new();
-    let resize = site.resize();
-    site.add("w2");
-    site.world.lose("w1");
-    site.confirm_down();
-    site.world.fail_to_join("w2", site.domain);
-    site.world.pass(700_000);
-    assert_eq!((site.phase(resize), site.attempt("w2", resize)), ("running", None));
-    site.disable();
-    assert_eq!(site.attempt("w2", resize).unwrap().lease, None);
+    let mut fixture = Fixture::new();
+    let resize = fixture.resize();
+    fixture.add("w2");
+    fixture.world.lose("w1");
+    fixture.confirm_down();
+    fixture.world.fail_to_join("w2", fixture.domain);
+    fixture.world.pass(700_000);
+    assert_eq!((fixture.phase(resize), fixture.attempt("w2", resize)), ("running", None));
+    fixture.disable();
+    assert_eq!(fixture.attempt("w2", resize).unwrap().lease, None);
 }
 
 #[test]
 fn breaking_the_lock_ends_a_detach_whose_lease_no_worker_can_take() {
     for is_drained in [false, true] {
-        let mut site = Site::new();
-        let domain = site.domain;
-        site.commit(Spec::Domain(DomainChange::Maintenance { domain }));
-        let detach = site.world.begin(Spec::Domain(DomainChange::Detach { domain }));
-        site.add("w2");
-        site.world.lose("w1");
-        site.confirm_down();
-        let lock = site.world.state.txns.get(&detach).unwrap().lock.expect("the locks are still held");
+        let mut fixture = Fixture::new();
+        let domain = fixture.domain;
+        fixture.commit(Spec::Domain(DomainChange::Maintenance { domain }));
+        let detach = fixture.world.begin(Spec::Domain(DomainChange::Detach { domain }));
+        fixture.add("w2");
+        fixture.world.lose("w1");
+        fixture.confirm_down();
+        let lock = fixture.world.state.txns.get(&detach).unwrap().lock.expect("the locks are still held");
         let order = || Command::BreakLock(BreakLock { lock, reason: "stuck".into(), by: String::new() });
-        assert_eq!(site.world.refused(order()).reason, "FENCE_REQUIRED");
+        assert_eq!(fixture.world.refused(order()).reason, "FENCE_REQUIRED");
         if is_drained {
-            site.commit(Spec::Worker(WorkerChange::Drain { worker: worker_id("w2") }));
+            fixture.commit(Spec::Worker(WorkerChange::Drain { worker: worker_id("w2") }));
         } else {
-            site.world.fail_to_join("w2", domain);
+            fixture.world.fail_to_join("w2", domain);
         }
-        site.world.pass(700_000);
-        assert_eq!(site.phase(detach), "running");
-        site.world.apply(order());
-        assert_eq!(site.world.refusal_of(detach).reason, "LOCK_BROKEN");
+        fixture.world.pass(700_000);
+        assert_eq!(fixture.phase(detach), "running");
+        fixture.world.apply(order());
+        assert_eq!(fixture.world.refusal_of(detach).reason, "LOCK_BROKEN");
     }
 }
 
 #[test]
 fn a_lost_writer_of_the_domains_name_is_fenced() {
-    let mut site = Site::new();
-    site.commit(Spec::Domain(DomainChange::Rename { domain: site.domain, name: name("d9") }));
+    let mut fixture = Fixture::new();
+    fixture.commit(Spec::Domain(DomainChange::Rename { domain: fixture.domain, name: name("d9") }));
     assert_eq!(
-        site.attempt("w1", TxnId::default()).and_then(|attempt| attempt.lease).unwrap().resource,
+        fixture.attempt("w1", TxnId::default()).and_then(|attempt| attempt.lease).unwrap().resource,
         order::Resource::Domain
     );
-    site.add("w2");
-    site.world.lose("w1");
-    let is_written = |site: &mut Site| {
-        site.world.pass(2_000);
-        site.world.work("w2", site.world.session_of("w2"));
-        site.world.state.domains.get(&site.domain).unwrap().describing.is_none()
+    fixture.add("w2");
+    fixture.world.lose("w1");
+    let is_written = |fixture: &mut Fixture| {
+        fixture.world.pass(2_000);
+        fixture.world.work("w2", fixture.world.session_of("w2"));
+        fixture.world.state.domains.get(&fixture.domain).unwrap().describing.is_none()
     };
-    assert!(!is_written(&mut site));
-    site.see(1, HostState::Dead);
-    assert!(is_written(&mut site));
+    assert!(!is_written(&mut fixture));
+    fixture.see(1, HostState::Dead);
+    assert!(is_written(&mut fixture));
 }
 
 #[test]
 fn a_detached_domain_returns_with_sanlock_and_is_claimed_under_the_domain_lease() {
-    let mut site = Site::new();
-    let attach = site.detach();
-    assert_eq!(leases::lockspaces(&site.world.state), []);
-    site.world.report_lockspace("w1", site.domain, Membership::Joining);
+    let mut fixture = Fixture::new();
+    let attach = fixture.detach();
+    assert_eq!(leases::lockspaces(&fixture.world.state), []);
+    fixture.world.report_lockspace("w1", fixture.domain, Membership::Joining);
 
-    let failed = site.world.begin(attach.clone());
-    assert!(matches!(site.attempt("w1", failed).unwrap().order, Order::InitLeases(_)));
-    site.world.step_of(failed);
-    site.world.fail_to_join("w1", site.domain);
-    let refusal = site.world.refusal_of(failed);
+    let failed = fixture.world.begin(attach.clone());
+    assert!(matches!(fixture.attempt("w1", failed).unwrap().order, Order::InitLeases(_)));
+    fixture.world.step_of(failed);
+    fixture.world.fail_to_join("w1", fixture.domain);
+    let refusal = fixture.world.refusal_of(failed);
     assert!(refusal.reason == "SANLOCK_UNAVAILABLE" && refusal.hint.as_str().contains("--no-sanlock"), "{refusal:?}");
 
-    site.world.report_lockspace("w1", site.domain, Membership::Joining);
-    let txn = site.world.begin(attach);
-    site.world.step_of(txn);
-    assert_eq!(site.attempt("w1", txn), None);
-    site.world.join("w1", site.domain, 2, true);
-    assert_eq!(site.attempt("w1", txn).and_then(|attempt| attempt.lease).unwrap().resource, order::Resource::Domain);
-    site.world.step_of(txn);
-    assert!(leases::enabled(&site.world.state, site.domain).is_some());
+    fixture.world.report_lockspace("w1", fixture.domain, Membership::Joining);
+    let txn = fixture.world.begin(attach);
+    fixture.world.step_of(txn);
+    assert_eq!(fixture.attempt("w1", txn), None);
+    fixture.world.join("w1", fixture.domain, 2, true);
+    assert_eq!(fixture.attempt("w1", txn).and_then(|attempt| attempt.lease).unwrap().resource, order::Resource::Domain);
+    fixture.world.step_of(txn);
+    assert!(leases::enabled(&fixture.world.state, fixture.domain).is_some());
 }

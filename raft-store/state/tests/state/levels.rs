@@ -14,7 +14,7 @@ use sdm_state::tables::state_hashes::HASHES_KEPT;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
-use world::Scene;
+use world::Fixture;
 use world::World;
 use world::member;
 use world::name;
@@ -177,13 +177,13 @@ fn equal_entries_give_equal_hashes_across_snapshot() {
 #[test]
 fn level_7_stores_an_attach_without_the_fields_of_level_8() {
     for level in [7, 8] {
-        let mut scene = Scene::at_level(level);
-        let domain = scene.domain;
-        scene.commit(Spec::Domain(DomainChange::Maintenance { domain }));
-        let detach = scene.world.begin(Spec::Domain(DomainChange::Detach { domain }));
-        let Order::DetachDomain(order) = scene.step(detach).order else { panic!("not a detach") };
+        let mut fixture = Fixture::at_level(level);
+        let domain = fixture.domain;
+        fixture.commit(Spec::Domain(DomainChange::Maintenance { domain }));
+        let detach = fixture.world.begin(Spec::Domain(DomainChange::Detach { domain }));
+        let Order::DetachDomain(order) = fixture.step(detach).order else { panic!("not a detach") };
         let mut catalog = catalog_in(&order.catalog);
-        scene.succeed(detach);
+        fixture.succeed(detach);
         // A snapshot on the leaf makes the plan refuse the attach. A refused request is stored too.
         let (name, description) = (name("one"), String::new());
         let snapshot = Snapshot {
@@ -219,8 +219,8 @@ fn level_7_stores_an_attach_without_the_fields_of_level_8() {
         newer.disks[0].labels.insert("env".to_owned(), "prod".to_owned());
         newer.volumes[0].digest = Some([1; 32]);
         newer.volumes[0].snapshot.as_mut().unwrap().created_unix_ms = 1;
-        let txn = scene.world.begin(attach(newer.clone()));
+        let txn = fixture.world.begin(attach(newer.clone()));
         let expected = if level == 7 { catalog.contents.clone() } else { newer };
-        assert_eq!(scene.world.state.txns.get(&txn).unwrap().spec, attach(expected));
+        assert_eq!(fixture.world.state.txns.get(&txn).unwrap().spec, attach(expected));
     }
 }

@@ -2,15 +2,15 @@
 //! effect after their attempt has failed. A model knows which placements have all of the guest's writes. The catalog must
 //! name one of them, and one must survive garbage collection at all times.
 
-use crate::live_scene::LiveScene;
-use crate::live_scene::VM;
-use crate::live_scene::assignment_of;
-use crate::live_scene::end_run;
-use crate::live_scene::failure;
-use crate::live_scene::refusal;
-use crate::live_scene::result;
-use crate::live_scene::snapshot_vm;
-use crate::plane::Rng;
+use crate::cluster_model::Rng;
+use crate::live_fixture::LiveFixture;
+use crate::live_fixture::VM;
+use crate::live_fixture::assignment_of;
+use crate::live_fixture::end_run;
+use crate::live_fixture::failure;
+use crate::live_fixture::refusal;
+use crate::live_fixture::result;
+use crate::live_fixture::snapshot_vm;
 use crate::world;
 use crate::world::name;
 use sdm_proto::ids::DiskId;
@@ -34,7 +34,7 @@ use std::collections::BTreeSet;
 const WORKERS: [&str; 2] = ["w1", "w2"];
 
 struct History {
-    scene: LiveScene,
+    fixture: LiveFixture,
     rng: Rng,
     /// Whether QEMU runs. The cluster learns of its death later.
     is_running: bool,
@@ -50,28 +50,28 @@ struct History {
 
 impl History {
     fn new(seed: u64) -> Self {
-        let mut scene = LiveScene::new();
-        scene.world.checks_each_entry = false;
+        let mut fixture = LiveFixture::new();
+        fixture.world.checks_each_entry = false;
         let (switched, sizes, seen) = Default::default();
-        Self { scene, rng: Rng(seed), is_running: true, switched, sizes, late_call: None, seen }
+        Self { fixture, rng: Rng(seed), is_running: true, switched, sizes, late_call: None, seen }
     }
 
     fn open_txns(&self) -> Vec<TxnId> {
-        self.scene.world.state.open_txns_from(0).map(|txn| txn.id).collect()
+        self.fixture.world.state.open_txns_from(0).map(|txn| txn.id).collect()
     }
 
     fn is_live(&self, worker: &str) -> bool {
-        self.scene.world.worker(worker).is_live()
+        self.fixture.world.worker(worker).is_live()
     }
 
     fn host(&self) -> Option<String> {
-        let state = &self.scene.world.state;
+        let state = &self.fixture.world.state;
         state.runs.get(&VM).map(|run| state.worker_label(run.worker()))
     }
 
     fn begin(&mut self) {
-        let (state, disk) = (&self.scene.world.state, self.rng.pick(&self.scene.disks).unwrap());
-        let (row, label) = (state.disks.get(&disk).unwrap(), format!("s{}", self.scene.world.index));
+        let (state, disk) = (&self.fixture.world.state, self.rng.pick(&self.fixture.disks).unwrap());
+        let (row, label) = (state.disks.get(&disk).unwrap(), format!("s{}", self.fixture.world.index));
         let size = state.volumes.get(row.volumes.last().unwrap()).unwrap().virtual_size + (1 << 20);
         let spec = match self.rng.below(6) {
             0 => snapshot_vm(&label),
@@ -84,10 +84,10 @@ impl History {
             },
             _ => Spec::MoveDisk {
                 disk,
-                to: self.scene.domains[usize::from(state.domain_of(row).unwrap().id == self.scene.domains[0])],
+                to: self.fixture.domains[usize::from(state.domain_of(row).unwrap().id == self.fixture.domains[0])],
             },
         };
-        self.scene.world.begin(spec);
+        self.fixture.world.begin(spec);
     }
 
     /// What QEMU does for the order, if it still runs.
@@ -128,10 +128,10 @@ impl History {
             assert!(!self.is_running, "{order:?}");
             let is_new = order.action == LiveAction::Snapshot
                 || (order.action == LiveAction::Switch && self.has_happened(order));
-            return result(&self.scene.world.state, order, if is_new { LiveOutcome::Applied } else { unchanged });
+            return result(&self.fixture.world.state, order, if is_new { LiveOutcome::Applied } else { unchanged });
         }
         if matches!(order.action, LiveAction::Relink) {
-            return result(&self.scene.world.state, order, LiveOutcome::Applied);
+            return result(&self.fixture.world.state, order, LiveOutcome::Applied);
         }
         if !self.is_running {
             return failure(Reason::VmNotRunning);
@@ -149,7 +149,7 @@ impl History {
                 failure(Reason::ProcessDied),
                 Report::Refused(refusal(Reason::NoSpace)),
                 Report::Stopped,
-                result(&self.scene.world.state, order, LiveOutcome::Unknown(refusal(Reason::ChainUnknown))),
+                result(&self.fixture.world.state, order, LiveOutcome::Unknown(refusal(Reason::ChainUnknown))),
             ];
             return self.rng.pick(&reports).unwrap();
         }
@@ -164,18 +164,18 @@ impl History {
             }
             _ => unchanged,
         };
-        result(&self.scene.world.state, order, outcome)
+        result(&self.fixture.world.state, order, outcome)
     }
 
     fn work(&mut self, txn: TxnId, faults: bool) {
-        let Some((worker, at)) = assignment_of(&self.scene.world, txn).filter(|(worker, _)| self.is_live(worker))
+        let Some((worker, at)) = assignment_of(&self.fixture.world, txn).filter(|(worker, _)| self.is_live(worker))
         else {
             return;
         };
         let report = match &at.order {
             _ if at.stop => Report::Stopped,
             Order::Live(order) => {
-                self.seen.insert(format!("{:?} {}", self.scene.txn(txn).live().unwrap().stage, order.run_ended));
+                self.seen.insert(format!("{:?} {}", self.fixture.txn(txn).live().unwrap().stage, order.run_ended));
                 self.run(order, faults)
             }
             _ if faults && self.rng.chance(15) => failure(Reason::IoFailed),
@@ -188,16 +188,16 @@ impl History {
             }
             order => world::done(order).unwrap(),
         };
-        self.scene.world.report(self.scene.world.session_of(&worker), at.token, report);
+        self.fixture.world.report(self.fixture.world.session_of(&worker), at.token, report);
     }
 
     /// Reports the end of a dead QEMU, or starts the VM.
     fn follow_vm(&mut self, worker: &str) {
         match self.host() {
-            Some(host) if !self.is_running && self.is_live(&host) => end_run(&mut self.scene.world, false),
+            Some(host) if !self.is_running && self.is_live(&host) => end_run(&mut self.fixture.world, false),
             None if self.is_live(worker) => {
                 self.late_call = None;
-                self.is_running = matches!(self.scene.start(worker), Reply::Run(_));
+                self.is_running = matches!(self.fixture.start(worker), Reply::Run(_));
             }
             _ => {}
         }
@@ -209,29 +209,33 @@ impl History {
         match (self.rng.below(40), txn) {
             (0..=19, Some(txn)) => self.work(txn, true),
             (0..=20, _) if self.is_running => self.begin(),
-            (21, Some(txn)) => _ = self.scene.world.apply(Command::Abort { txn, reason: "enough".into() }),
+            (21, Some(txn)) => _ = self.fixture.world.apply(Command::Abort { txn, reason: "enough".into() }),
             // After the run, a break gives up on purpose.
-            (22, Some(txn)) if self.scene.txn(txn).live().is_some_and(|live| live.run_ended.is_none()) => {
-                let lock = self.scene.txn(txn).lock.unwrap();
-                self.scene.world.apply(Command::BreakLock(BreakLock { lock, reason: "why".into(), by: String::new() }));
+            (22, Some(txn)) if self.fixture.txn(txn).live().is_some_and(|live| live.run_ended.is_none()) => {
+                let lock = self.fixture.txn(txn).lock.unwrap();
+                self.fixture.world.apply(Command::BreakLock(BreakLock {
+                    lock,
+                    reason: "why".into(),
+                    by: String::new(),
+                }));
             }
             (23, _) => self.is_running = false,
-            (24, _) if self.is_live(worker) => self.scene.world.lose(worker),
+            (24, _) if self.is_live(worker) => self.fixture.world.lose(worker),
             (25, _) if !self.is_live(worker) => {
                 self.is_running &= self.host().is_some_and(|host| host != worker);
-                self.scene.confirm_down(worker);
+                self.fixture.confirm_down(worker);
             }
-            (26..=29, _) if !self.is_live(worker) => self.scene.connect(worker),
+            (26..=29, _) if !self.is_live(worker) => self.fixture.connect(worker),
             (30, _) => self.barrier(),
-            (31, _) => self.scene.collect(),
-            (32..=35, _) => self.scene.world.pass(self.rng.pick(&[2_000, 60_000, 60_000, 660_000]).unwrap()),
+            (31, _) => self.fixture.collect(),
+            (32..=35, _) => self.fixture.world.pass(self.rng.pick(&[2_000, 60_000, 60_000, 660_000]).unwrap()),
             _ => self.follow_vm(worker),
         }
     }
 
     fn check(&mut self) {
-        let state = &self.scene.world.state;
-        world::check_after(self.scene.world.index, state).unwrap();
+        let state = &self.fixture.world.state;
+        world::check_after(self.fixture.world.index, state).unwrap();
         for disk in state.disks.values() {
             let txn = live::txn_of_disk(state, disk.id);
             if let Some(used) = self.switched.get(&disk.id).copied() {
@@ -257,7 +261,7 @@ impl History {
         for _ in 0..40 {
             for worker in WORKERS {
                 if !self.is_live(worker) {
-                    self.scene.connect(worker);
+                    self.fixture.connect(worker);
                 }
             }
             self.follow_vm("w1");
@@ -270,9 +274,9 @@ impl History {
             if self.open_txns().is_empty() {
                 return;
             }
-            self.scene.world.pass(60_000);
+            self.fixture.world.pass(60_000);
         }
-        panic!("{}", self.scene.history(self.open_txns()[0]));
+        panic!("{}", self.fixture.history(self.open_txns()[0]));
     }
 }
 

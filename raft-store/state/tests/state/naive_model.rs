@@ -5,8 +5,8 @@
 //! `SDM_HISTORIES=100000 cargo test --release --workspace --test state naive_model`.
 //! A failure prints its seed; `SDM_SEED=… SDM_HISTORIES=1` reproduces it.
 
+use crate::cluster_model::Rng;
 use crate::naive;
-use crate::plane::Rng;
 use crate::world;
 use crate::world::done_with;
 use naive::Naive;

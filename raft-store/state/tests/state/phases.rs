@@ -20,7 +20,7 @@ use sdm_state::tables::work::Report;
 use world::World;
 use world::name;
 
-struct Scene {
+struct Fixture {
     world: World,
     worker: SessionRef,
     from: DomainId,
@@ -28,15 +28,15 @@ struct Scene {
     disk: DiskId,
 }
 
-fn scene() -> Scene {
+fn fixture() -> Fixture {
     let mut world = World::founded();
     let (worker, from) = world.with_domain("w1", "d1");
     let to = world.add_domain("w1", worker, "d2");
     let disk = world.add_disk("w1", worker, "a", from);
-    Scene { world, worker, from, to, disk }
+    Fixture { world, worker, from, to, disk }
 }
 
-impl Scene {
+impl Fixture {
     fn abort(&mut self, txn: TxnId) {
         self.world.apply(Command::Abort { txn, reason: "enough".into() });
     }
@@ -56,25 +56,25 @@ impl Scene {
 #[test]
 fn lock_wait_ends_by_grant_deadline_or_abort() {
     for way in 0..3 {
-        let mut scene = scene();
-        let holder = scene.world.begin(Spec::ExportDisk { disk: scene.disk });
-        let waiting = scene.world.begin(Spec::DeleteDisk { disk: scene.disk });
-        assert!(matches!(scene.world.phase(waiting), Phase::Waiting { .. }));
+        let mut fixture = fixture();
+        let holder = fixture.world.begin(Spec::ExportDisk { disk: fixture.disk });
+        let waiting = fixture.world.begin(Spec::DeleteDisk { disk: fixture.disk });
+        assert!(matches!(fixture.world.phase(waiting), Phase::Waiting { .. }));
         match way {
             0 => {
-                scene.world.work("w1", scene.worker);
-                assert!(matches!(scene.world.phase(waiting), Phase::Committed(_)));
+                fixture.world.work("w1", fixture.worker);
+                assert!(matches!(fixture.world.phase(waiting), Phase::Committed(_)));
             }
             1 => {
-                let token = scene.world.assignments("w1")[0].token;
-                scene.world.report(scene.worker, token, Report::Peer { connected: true });
-                scene.world.pass(300_000);
-                scene.is_over(waiting, "LOCK_WAIT_OVER");
-                assert!(matches!(scene.world.phase(holder), Phase::Running));
+                let token = fixture.world.assignments("w1")[0].token;
+                fixture.world.report(fixture.worker, token, Report::Peer { connected: true });
+                fixture.world.pass(300_000);
+                fixture.is_over(waiting, "LOCK_WAIT_OVER");
+                assert!(matches!(fixture.world.phase(holder), Phase::Running));
             }
             _ => {
-                scene.abort(waiting);
-                scene.is_over(waiting, "ABORTED");
+                fixture.abort(waiting);
+                fixture.is_over(waiting, "ABORTED");
             }
         }
     }
@@ -82,12 +82,12 @@ fn lock_wait_ends_by_grant_deadline_or_abort() {
 
 #[test]
 fn running_ends_by_report_loss_attempt_limit_or_abort() {
-    let mut done = scene();
+    let mut done = fixture();
     let txn = done.move_it();
     done.world.work("w1", done.worker);
     assert!(matches!(done.world.phase(txn), Phase::Committed(_)));
 
-    let mut failing = scene();
+    let mut failing = fixture();
     let txn = failing.move_it();
     for _ in 0..failing.world.state.meta.settings.attempts_max {
         failing.world.pass(failing.world.state.meta.settings.retry_max_ms);
@@ -97,7 +97,7 @@ fn running_ends_by_report_loss_attempt_limit_or_abort() {
     }
     failing.is_over(txn, "ATTEMPTS_USED_UP");
 
-    let mut unwanted = scene();
+    let mut unwanted = fixture();
     let txn = unwanted.move_it();
     unwanted.abort(txn);
     unwanted.is_over(txn, "ABORTED");
@@ -106,7 +106,7 @@ fn running_ends_by_report_loss_attempt_limit_or_abort() {
 
 #[test]
 fn hung_step_and_unavailable_storage_time_out() {
-    let mut hung = scene();
+    let mut hung = fixture();
     let spec = Spec::CreateDisk {
         name: name("b"),
         domain: hung.from,
@@ -121,7 +121,7 @@ fn hung_step_and_unavailable_storage_time_out() {
     let now = hung.world.assignments("w1").first().map(|assignment| assignment.token);
     assert_ne!(now, Some(first), "{:?}", hung.world.phase(txn));
 
-    let mut away = scene();
+    let mut away = fixture();
     let txn = away.move_it();
     away.world.unreach(away.worker, away.to);
     away.world.pass(away.world.state.meta.settings.unreachable_max_ms);
@@ -131,7 +131,7 @@ fn hung_step_and_unavailable_storage_time_out() {
 
 #[test]
 fn worker_wait_ends_by_return_retry_deadline_or_abort() {
-    let mut back = scene();
+    let mut back = fixture();
     let txn = back.move_it();
     back.world.apply(Command::ExpireSessions { sessions: vec![back.worker] });
     back.world.pass(2_000);
@@ -143,13 +143,13 @@ fn worker_wait_ends_by_return_retry_deadline_or_abort() {
     back.world.work("w1", again);
     assert!(matches!(back.world.phase(txn), Phase::Committed(_)));
 
-    let mut no_worker = scene();
+    let mut no_worker = fixture();
     let txn = no_worker.move_it();
     no_worker.world.apply(Command::ExpireSessions { sessions: vec![no_worker.worker] });
     no_worker.world.pass(no_worker.world.state.meta.settings.unassigned_max_ms + 60_000);
     no_worker.is_over(txn, "NO_WORKER");
 
-    let mut unwanted = scene();
+    let mut unwanted = fixture();
     let txn = unwanted.move_it();
     unwanted.world.apply(Command::ExpireSessions { sessions: vec![unwanted.worker] });
     unwanted.abort(txn);
@@ -158,17 +158,17 @@ fn worker_wait_ends_by_return_retry_deadline_or_abort() {
 
 #[test]
 fn an_import_without_a_sender_ends_at_its_deadline() {
-    let mut scene = scene();
+    let mut fixture = fixture();
     let spec = Spec::ImportDisk {
         name: name("b"),
-        domain: scene.from,
+        domain: fixture.from,
         format: Format::Raw,
         file_size: 1 << 20,
         allocated_bytes: 0,
     };
-    let txn = scene.world.begin(spec);
-    scene.world.pass(scene.world.state.meta.settings.peer_absence_max_ms);
-    scene.is_over(txn, "SOURCE_GONE");
+    let txn = fixture.world.begin(spec);
+    fixture.world.pass(fixture.world.state.meta.settings.peer_absence_max_ms);
+    fixture.is_over(txn, "SOURCE_GONE");
 }
 
 /// Delivers a copy of a request that its member took at this moment.
@@ -198,46 +198,46 @@ fn too_old(reply: Reply) {
 
 #[test]
 fn delete_repeated_after_result_expiry_spares_new_disk_with_same_name() {
-    let mut scene = scene();
-    let id = request_id::issue(scene.world.now_ms, [3; 16]);
-    let (now_ms, spec) = (scene.world.now_ms, Spec::DeleteDisk { disk: scene.disk });
-    deliver(&mut scene.world, id, spec, now_ms, now_ms + 600_000);
-    assert!(matches!(scene.world.phase(id), Phase::Committed(_)));
-    let window = scene.world.state.meta.settings.request_window_ms;
-    scene.world.pass(window + 60_000);
-    let heir = scene.world.add_disk("w1", scene.worker, "a", scene.from);
-    assert!(!scene.world.state.txns.contains(&id), "its result is forgotten");
+    let mut fixture = fixture();
+    let id = request_id::issue(fixture.world.now_ms, [3; 16]);
+    let (now_ms, spec) = (fixture.world.now_ms, Spec::DeleteDisk { disk: fixture.disk });
+    deliver(&mut fixture.world, id, spec, now_ms, now_ms + 600_000);
+    assert!(matches!(fixture.world.phase(id), Phase::Committed(_)));
+    let window = fixture.world.state.meta.settings.request_window_ms;
+    fixture.world.pass(window + 60_000);
+    let heir = fixture.world.add_disk("w1", fixture.worker, "a", fixture.from);
+    assert!(!fixture.world.state.txns.contains(&id), "its result is forgotten");
     // The member does not find the id, and resolves the name to the new disk.
-    let now_ms = scene.world.now_ms;
-    too_old(deliver(&mut scene.world, id, Spec::DeleteDisk { disk: heir }, now_ms, now_ms + 600_000));
-    assert!(scene.world.state.disks.contains(&heir));
+    let now_ms = fixture.world.now_ms;
+    too_old(deliver(&mut fixture.world, id, Spec::DeleteDisk { disk: heir }, now_ms, now_ms + 600_000));
+    assert!(fixture.world.state.disks.contains(&heir));
 }
 
 #[test]
 fn delayed_delete_spares_newer_disk() {
-    let mut scene = scene();
+    let mut fixture = fixture();
     let id = TxnId::derive("a plain id", &[]);
     // A member accepted the request just before it was partitioned. The client was refused and tried another member.
-    let taken_ms = scene.world.now_ms;
-    scene.world.pass(600_001);
-    let spec = Spec::DeleteDisk { disk: scene.disk };
-    too_old(deliver(&mut scene.world, id, spec, taken_ms, taken_ms + 600_000));
-    assert!(scene.world.state.disks.contains(&scene.disk));
-    assert!(!scene.world.state.txns.contains(&id), "nothing is recorded, so the id may be reused");
+    let taken_ms = fixture.world.now_ms;
+    fixture.world.pass(600_001);
+    let spec = Spec::DeleteDisk { disk: fixture.disk };
+    too_old(deliver(&mut fixture.world, id, spec, taken_ms, taken_ms + 600_000));
+    assert!(fixture.world.state.disks.contains(&fixture.disk));
+    assert!(!fixture.world.state.txns.contains(&id), "nothing is recorded, so the id may be reused");
 }
 
 #[test]
 fn delayed_and_repeated_delete_runs_once() {
-    let mut scene = scene();
+    let mut fixture = fixture();
     let id = TxnId::derive("a plain id", &[]);
-    let taken_ms = scene.world.now_ms;
-    let spec = Spec::DeleteDisk { disk: scene.disk };
+    let taken_ms = fixture.world.now_ms;
+    let spec = Spec::DeleteDisk { disk: fixture.disk };
     // The user repeats it under its id at another member, and makes a new disk of that name.
-    deliver(&mut scene.world, id, spec.clone(), taken_ms, taken_ms + 600_000);
-    assert!(matches!(scene.world.phase(id), Phase::Committed(_)));
-    let heir = scene.world.add_disk("w1", scene.worker, "a", scene.from);
-    let recorded = scene.world.state.txns.get(&id).cloned();
-    assert_eq!(deliver(&mut scene.world, id, spec, taken_ms, taken_ms + 600_000), Reply::Txn(id));
-    assert_eq!(scene.world.state.txns.get(&id).cloned(), recorded, "the first result, once more");
-    assert!(scene.world.state.disks.contains(&heir));
+    deliver(&mut fixture.world, id, spec.clone(), taken_ms, taken_ms + 600_000);
+    assert!(matches!(fixture.world.phase(id), Phase::Committed(_)));
+    let heir = fixture.world.add_disk("w1", fixture.worker, "a", fixture.from);
+    let recorded = fixture.world.state.txns.get(&id).cloned();
+    assert_eq!(deliver(&mut fixture.world, id, spec, taken_ms, taken_ms + 600_000), Reply::Txn(id));
+    assert_eq!(fixture.world.state.txns.get(&id).cloned(), recorded, "the first result, once more");
+    assert!(fixture.world.state.disks.contains(&heir));
 }

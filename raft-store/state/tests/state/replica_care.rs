@@ -1,7 +1,7 @@
 //! Replicas that meet damage, a full domain, readers and changes of their disks.
 
-use crate::live_scene::refusal;
-use crate::replicas::Scene;
+use crate::live_fixture::refusal;
+use crate::replicas::Fixture;
 use crate::replicas::commit;
 use crate::replicas::replica;
 use crate::replicas::request;
@@ -31,14 +31,14 @@ fn refuse(reason: Reason) -> Option<Report> {
     Some(Report::Refused(refusal(reason)))
 }
 
-impl Scene {
+impl Fixture {
     /// A replica that keeps all of its points so far.
     fn with_points(count: u64) -> Self {
-        let mut scene = Self::new("9");
+        let mut fixture = Self::new("9");
         for _ in 0..count {
-            scene.sync();
+            fixture.sync();
         }
-        scene
+        fixture
     }
 
     fn file(&self, disk: usize, layer: usize) -> VolumeId {
@@ -101,276 +101,276 @@ fn with_damage(file: VolumeId) -> impl FnMut(&Spec, u32) -> Option<Report> {
 
 #[test]
 fn a_sync_verifies_the_files_that_are_due() {
-    let mut scene = Scene::with_points(2);
-    let verified = |scene: &mut Scene| {
+    let mut fixture = Fixture::with_points(2);
+    let verified = |fixture: &mut Fixture| {
         let mut count = 0;
-        scene.sync_with(|spec, _| {
+        fixture.sync_with(|spec, _| {
             count += usize::from(matches!(spec, Spec::VerifyVolume { .. }));
             None
         });
         count
     };
-    assert_eq!(verified(&mut scene), 0);
-    scene.set(PolicyChange { verify_every_s: Some(10), ..Default::default() }, false);
-    scene.world.pass(10_000);
-    assert_eq!([verified(&mut scene), verified(&mut scene)], [6, 0]);
+    assert_eq!(verified(&mut fixture), 0);
+    fixture.set(PolicyChange { verify_every_s: Some(10), ..Default::default() }, false);
+    fixture.world.pass(10_000);
+    assert_eq!([verified(&mut fixture), verified(&mut fixture)], [6, 0]);
     assert_eq!(
-        scene.world.state.volumes.get(&scene.file(0, 0)).unwrap().check.as_ref().unwrap().result,
+        fixture.world.state.volumes.get(&fixture.file(0, 0)).unwrap().check.as_ref().unwrap().result,
         CheckResult::Sound
     );
 }
 
 #[test]
 fn a_sync_repairs_on_the_sound_files_and_holds_the_others() {
-    let mut scene = Scene::with_points(3);
-    let (base, file) = (scene.file(0, 0), scene.record_damage(0, 1));
-    assert_eq!(scene.newest_sound(), Some(1));
-    let promotion = scene.refused(request(ReplicaChange::Promote));
-    assert_eq!(scene.world.refusal_of(promotion).reason, Reason::ReplicaDamaged);
+    let mut fixture = Fixture::with_points(3);
+    let (base, file) = (fixture.file(0, 0), fixture.record_damage(0, 1));
+    assert_eq!(fixture.newest_sound(), Some(1));
+    let promotion = fixture.refused(request(ReplicaChange::Promote));
+    assert_eq!(fixture.world.refusal_of(promotion).reason, Reason::ReplicaDamaged);
 
-    let copied = scene.sync_with(with_damage(file));
+    let copied = fixture.sync_with(with_damage(file));
     assert_eq!((copied[0].base_layers, copied[0].compares), (0, true));
-    assert_eq!((scene.method(), scene.newest_sound()), (Method::Comparison(Comparison::Repair), Some(4)));
-    assert_eq!((scene.file(0, 0), scene.snapshots(scene.target(0)).len()), (base, 2));
-    let lacks: Vec<usize> = replica(&scene.world).points.iter().map(|point| point.missing.len()).collect();
+    assert_eq!((fixture.method(), fixture.newest_sound()), (Method::Comparison(Comparison::Repair), Some(4)));
+    assert_eq!((fixture.file(0, 0), fixture.snapshots(fixture.target(0)).len()), (base, 2));
+    let lacks: Vec<usize> = replica(&fixture.world).points.iter().map(|point| point.missing.len()).collect();
     assert_eq!(lacks, [0, 1, 1, 0], "the other disk keeps its points");
-    let held: Vec<_> = scene.old_placements().into_iter().filter(|row| row.held.is_some()).collect();
+    let held: Vec<_> = fixture.old_placements().into_iter().filter(|row| row.held.is_some()).collect();
     assert!(matches!(held[..], [row] if row.volumes.contains(&file)), "{held:?}");
 }
 
 #[test]
 fn a_damaged_base_is_replaced_by_a_full_copy() {
-    let mut scene = Scene::with_points(2);
-    let file = scene.record_damage(1, 0);
-    let copied = scene.sync_with(with_damage(file));
-    assert_eq!((copied[1].base_layers, copied[1].compares, scene.snapshots(scene.target(1)).len()), (0, false, 1));
+    let mut fixture = Fixture::with_points(2);
+    let file = fixture.record_damage(1, 0);
+    let copied = fixture.sync_with(with_damage(file));
+    assert_eq!((copied[1].base_layers, copied[1].compares, fixture.snapshots(fixture.target(1)).len()), (0, false, 1));
 }
 
 #[test]
 fn a_file_that_was_put_back_costs_no_point() {
-    let mut scene = Scene::with_points(2);
-    scene.record_damage(0, 0);
-    scene.sync();
-    assert_eq!((scene.method(), scene.snapshots(scene.target(0)).len()), (Method::Increment, 3));
+    let mut fixture = Fixture::with_points(2);
+    fixture.record_damage(0, 0);
+    fixture.sync();
+    assert_eq!((fixture.method(), fixture.snapshots(fixture.target(0)).len()), (Method::Increment, 3));
 }
 
 #[test]
 fn a_point_expires_only_after_its_successor_is_verified_on_all_disks() {
-    let mut scene = Scene::with_points(3);
-    scene.keep("2", false);
-    let successor = scene.file(1, 2);
-    scene.sync_with(with_damage(successor));
-    assert_eq!((scene.points(), scene.newest_sound()), (vec![1, 2, 3, 4], Some(2)));
+    let mut fixture = Fixture::with_points(3);
+    fixture.keep("2", false);
+    let successor = fixture.file(1, 2);
+    fixture.sync_with(with_damage(successor));
+    assert_eq!((fixture.points(), fixture.newest_sound()), (vec![1, 2, 3, 4], Some(2)));
 }
 
 #[test]
 fn damage_that_a_merge_meets_is_located_and_stops_the_expiry() {
-    let mut scene = Scene::with_points(3);
-    scene.keep("2", false);
-    let (target, mut verify) = (scene.target(0), with_damage(scene.file(0, 2)));
-    scene.sync_with(|spec, stage| match spec {
+    let mut fixture = Fixture::with_points(3);
+    fixture.keep("2", false);
+    let (target, mut verify) = (fixture.target(0), with_damage(fixture.file(0, 2)));
+    fixture.sync_with(|spec, stage| match spec {
         Spec::DeleteSnapshot { disk, .. } if *disk == target => refuse(Reason::HashMismatch),
         _ => verify(spec, stage),
     });
-    assert_eq!((scene.points(), scene.newest_sound()), (vec![1, 2, 3, 4], Some(2)));
-    assert_eq!(health::unsound_files(&scene.world.state, replica(&scene.world)).count(), 1);
+    assert_eq!((fixture.points(), fixture.newest_sound()), (vec![1, 2, 3, 4], Some(2)));
+    assert_eq!(health::unsound_files(&fixture.world.state, replica(&fixture.world)).count(), 1);
 }
 
 #[test]
 fn damage_also_stops_the_expiry_of_the_sound_points_beneath_it() {
-    let mut scene = Scene::with_points(5);
-    scene.keep("2", false);
-    let file = scene.file(1, 4);
-    scene.sync_with(with_damage(file));
-    assert_eq!((scene.points(), scene.newest_sound()), (vec![1, 2, 3, 4, 5, 6], Some(4)));
+    let mut fixture = Fixture::with_points(5);
+    fixture.keep("2", false);
+    let file = fixture.file(1, 4);
+    fixture.sync_with(with_damage(file));
+    assert_eq!((fixture.points(), fixture.newest_sound()), (vec![1, 2, 3, 4, 5, 6], Some(4)));
 }
 
 #[test]
 fn a_prune_of_a_damaged_replica_keeps_its_newest_sound_point() {
-    let mut scene = Scene::with_points(3);
-    let file = scene.record_damage(0, 2);
-    scene.keep("1", true);
-    run_task(&mut scene.world, with_damage(file));
-    assert_eq!((scene.points(), scene.newest_sound()), (vec![2, 3], Some(2)));
+    let mut fixture = Fixture::with_points(3);
+    let file = fixture.record_damage(0, 2);
+    fixture.keep("1", true);
+    run_task(&mut fixture.world, with_damage(file));
+    assert_eq!((fixture.points(), fixture.newest_sound()), (vec![2, 3], Some(2)));
 }
 
 #[test]
 fn a_failed_restore_marks_the_replica_until_its_files_are_verified() {
-    let mut scene = Scene::with_points(2);
-    let restore = scene.begin_reading(scene.target(0), 1);
-    scene.world.end_attempt(restore, refuse(Reason::HashMismatch));
-    assert_eq!(scene.newest_sound(), None);
-    scene.sync();
-    assert_eq!((scene.points(), scene.newest_sound()), (vec![1, 2, 3], Some(3)));
+    let mut fixture = Fixture::with_points(2);
+    let restore = fixture.begin_reading(fixture.target(0), 1);
+    fixture.world.end_attempt(restore, refuse(Reason::HashMismatch));
+    assert_eq!(fixture.newest_sound(), None);
+    fixture.sync();
+    assert_eq!((fixture.points(), fixture.newest_sound()), (vec![1, 2, 3], Some(3)));
 }
 
 #[test]
 fn a_prune_that_cannot_merge_keeps_the_points_and_the_error_of_the_last_sync() {
-    let mut scene = Scene::with_points(3);
-    scene.sync_with(|spec, _| matches!(spec, Spec::AddPoint { .. }).then(|| refuse(Reason::NoSpace))?);
-    scene.keep("1", true);
+    let mut fixture = Fixture::with_points(3);
+    fixture.sync_with(|spec, _| matches!(spec, Spec::AddPoint { .. }).then(|| refuse(Reason::NoSpace))?);
+    fixture.keep("1", true);
     let mut tried = Vec::new();
-    run_task(&mut scene.world, |spec, _| {
+    run_task(&mut fixture.world, |spec, _| {
         let Spec::DeleteSnapshot { in_place, .. } = spec else { return None };
         tried.push(*in_place);
         refuse(Reason::NoSpace)
     });
-    assert_eq!((tried, scene.points()), (vec![false, true, false, true], vec![1, 2, 3]));
-    assert_eq!(replica(&scene.world).sync_error.as_ref().unwrap().reason, Reason::NoSpace);
+    assert_eq!((tried, fixture.points()), (vec![false, true, false, true], vec![1, 2, 3]));
+    assert_eq!(replica(&fixture.world).sync_error.as_ref().unwrap().reason, Reason::NoSpace);
 }
 
 #[test]
 fn a_prune_merges_in_place_if_a_copy_does_not_fit() {
-    let mut scene = Scene::with_points(3);
-    scene.keep("1", true);
-    run_task(&mut scene.world, |spec, _| {
+    let mut fixture = Fixture::with_points(3);
+    fixture.keep("1", true);
+    run_task(&mut fixture.world, |spec, _| {
         matches!(spec, Spec::DeleteSnapshot { in_place: false, .. }).then(|| refuse(Reason::NoSpace))?
     });
-    assert_eq!(scene.points(), [3]);
-    assert!(scene.world.state.volumes.get(&scene.file(0, 0)).unwrap().has_checksum());
+    assert_eq!(fixture.points(), [3]);
+    assert!(fixture.world.state.volumes.get(&fixture.file(0, 0)).unwrap().has_checksum());
 }
 
 #[test]
 fn a_sync_whose_merge_does_not_fit_recommends_a_prune() {
-    let mut scene = Scene::with_points(3);
-    scene.keep("1", false);
-    let targets = [scene.target(0), scene.target(1)];
-    scene.sync_with(|spec, _| match spec {
+    let mut fixture = Fixture::with_points(3);
+    fixture.keep("1", false);
+    let targets = [fixture.target(0), fixture.target(1)];
+    fixture.sync_with(|spec, _| match spec {
         Spec::DeleteSnapshot { disk, .. } if targets.contains(disk) => refuse(Reason::NoSpace),
         _ => None,
     });
-    let error = replica(&scene.world).last_task.as_ref().unwrap().cleanup_error.as_ref().unwrap();
+    let error = replica(&fixture.world).last_task.as_ref().unwrap().cleanup_error.as_ref().unwrap();
     assert!(error.hint.as_str().ends_with("sdm replica set r --prune"), "{error:?}");
 }
 
 #[test]
 fn a_held_point_neither_expires_nor_is_deleted_with_its_replica() {
-    let mut scene = Scene::with_points(3);
-    let hold = vec![replica(&scene.world).points[1].name.clone()];
-    scene.set(PolicyChange { hold: hold.clone(), ..Default::default() }, false);
-    scene.keep("1", true);
-    run_task(&mut scene.world, |_, _| None);
-    assert_eq!(scene.points(), [2, 3]);
-    let deletion = scene.refused(request(ReplicaChange::Delete));
-    assert_eq!(scene.world.refusal_of(deletion).reason, Reason::PointHeld);
-    scene.set(PolicyChange { unhold: hold, ..Default::default() }, true);
-    run_task(&mut scene.world, |_, _| None);
-    assert_eq!(scene.points(), [3]);
+    let mut fixture = Fixture::with_points(3);
+    let hold = vec![replica(&fixture.world).points[1].name.clone()];
+    fixture.set(PolicyChange { hold: hold.clone(), ..Default::default() }, false);
+    fixture.keep("1", true);
+    run_task(&mut fixture.world, |_, _| None);
+    assert_eq!(fixture.points(), [2, 3]);
+    let deletion = fixture.refused(request(ReplicaChange::Delete));
+    assert_eq!(fixture.world.refusal_of(deletion).reason, Reason::PointHeld);
+    fixture.set(PolicyChange { unhold: hold, ..Default::default() }, true);
+    run_task(&mut fixture.world, |_, _| None);
+    assert_eq!(fixture.points(), [3]);
 }
 
 #[test]
 fn long_retentions_fit() {
-    let mut scene = Scene::new("24h,7d,4w,12m");
-    scene.keep("42", false);
+    let mut fixture = Fixture::new("24h,7d,4w,12m");
+    fixture.keep("42", false);
     for _ in 0..44 {
-        scene.sync();
+        fixture.sync();
     }
-    assert!(scene.points().ends_with(&(3..=44).collect::<Vec<_>>()), "{:?}", scene.points());
+    assert!(fixture.points().ends_with(&(3..=44).collect::<Vec<_>>()), "{:?}", fixture.points());
 }
 
 #[test]
 fn replaced_files_stay_for_a_day_unless_the_domain_is_full() {
-    let mut scene = Scene::with_points(2);
-    let is_kept = |scene: &Scene| {
-        scene.old_placements().iter().any(|row| row.due_ms > scene.world.state.meta.clock_ms + DAY_S * 999)
+    let mut fixture = Fixture::with_points(2);
+    let is_kept = |fixture: &Fixture| {
+        fixture.old_placements().iter().any(|row| row.due_ms > fixture.world.state.meta.clock_ms + DAY_S * 999)
     };
-    assert!(is_kept(&scene));
+    assert!(is_kept(&fixture));
     let mut full = refuse(Reason::NoSpace);
-    scene.sync_with(|spec, _| full.take_if(|_| matches!(spec, Spec::AddPoint { .. })));
-    assert_eq!((scene.points(), is_kept(&scene)), (vec![1, 2, 3], false));
+    fixture.sync_with(|spec, _| full.take_if(|_| matches!(spec, Spec::AddPoint { .. })));
+    assert_eq!((fixture.points(), is_kept(&fixture)), (vec![1, 2, 3], false));
 }
 
 #[test]
 fn a_deleted_source_is_reported_and_keeps_its_last_point_until_it_is_excluded() {
-    let mut scene = Scene::with_points(2);
-    scene.keep("1", false);
-    commit(&mut scene.world, Spec::DeleteDisk { disk: scene.disks[1] });
-    let omissions = |scene: &Scene| coverage::omissions(&scene.world.state, replica(&scene.world)).len();
-    assert_eq!([scene.sync().len(), scene.sync().len(), omissions(&scene)], [1, 1, 1]);
-    assert!(scene.points().ends_with(&[2, 4]), "{:?}", scene.points());
-    assert_eq!(replica(&scene.world).points.last().unwrap().missing, [name("source-b")]);
+    let mut fixture = Fixture::with_points(2);
+    fixture.keep("1", false);
+    commit(&mut fixture.world, Spec::DeleteDisk { disk: fixture.disks[1] });
+    let omissions = |fixture: &Fixture| coverage::omissions(&fixture.world.state, replica(&fixture.world)).len();
+    assert_eq!([fixture.sync().len(), fixture.sync().len(), omissions(&fixture)], [1, 1, 1]);
+    assert!(fixture.points().ends_with(&[2, 4]), "{:?}", fixture.points());
+    assert_eq!(replica(&fixture.world).points.last().unwrap().missing, [name("source-b")]);
 
-    let policy = PolicyChange { exclude: vec![Exclusion::Disk(scene.disks[1])], ..Default::default() };
-    scene.refused(request(ReplicaChange::Set { policy: policy.clone(), local_s: 0, prune: true }));
-    scene.set(policy, false);
-    scene.keep("1", true);
-    run_task(&mut scene.world, |_, _| None);
-    assert_eq!((scene.points(), omissions(&scene), replica(&scene.world).disks.len()), (vec![4], 0, 1));
-    assert!(scene.world.state.disk_named(&name("r.source-b")).is_none());
+    let policy = PolicyChange { exclude: vec![Exclusion::Disk(fixture.disks[1])], ..Default::default() };
+    fixture.refused(request(ReplicaChange::Set { policy: policy.clone(), local_s: 0, prune: true }));
+    fixture.set(policy, false);
+    fixture.keep("1", true);
+    run_task(&mut fixture.world, |_, _| None);
+    assert_eq!((fixture.points(), omissions(&fixture), replica(&fixture.world).disks.len()), (vec![4], 0, 1));
+    assert!(fixture.world.state.disk_named(&name("r.source-b")).is_none());
 }
 
 #[test]
 fn damage_in_an_excluded_disk_stops_no_expiry_and_ends_with_its_points() {
-    let mut scene = Scene::with_points(2);
-    scene.set(PolicyChange { exclude: vec![Exclusion::Disk(scene.disks[1])], ..Default::default() }, false);
-    let file = scene.record_damage(1, 0);
-    scene.sync_with(with_damage(file));
-    assert!(health::is_damaged(&scene.world.state, replica(&scene.world)));
-    scene.keep("1", true);
-    run_task(&mut scene.world, with_damage(file));
-    assert_eq!((scene.points(), replica(&scene.world).disks.len()), (vec![3], 1));
-    assert!(!health::is_damaged(&scene.world.state, replica(&scene.world)));
+    let mut fixture = Fixture::with_points(2);
+    fixture.set(PolicyChange { exclude: vec![Exclusion::Disk(fixture.disks[1])], ..Default::default() }, false);
+    let file = fixture.record_damage(1, 0);
+    fixture.sync_with(with_damage(file));
+    assert!(health::is_damaged(&fixture.world.state, replica(&fixture.world)));
+    fixture.keep("1", true);
+    run_task(&mut fixture.world, with_damage(file));
+    assert_eq!((fixture.points(), replica(&fixture.world).disks.len()), (vec![3], 1));
+    assert!(!health::is_damaged(&fixture.world.state, replica(&fixture.world)));
 }
 
 #[test]
 fn an_included_disk_is_copied_in_full_and_the_others_stay_increments() {
-    let mut scene = Scene::with_points(1);
-    let (session, domain) = (scene.world.session_of("w1"), scene.world.state.domain_named(&name("d1")).unwrap().id);
-    let disk = scene.world.add_disk("w1", session, "source-c", domain);
-    scene.set(PolicyChange { include: vec![Exclusion::Disk(disk)], ..Default::default() }, false);
-    assert_eq!(scene.sync(), [(1, false), (1, false), (0, false)]);
-    let counts: Vec<usize> = replica(&scene.world).points.iter().map(|point| point.disks.len()).collect();
+    let mut fixture = Fixture::with_points(1);
+    let (session, domain) = (fixture.world.session_of("w1"), fixture.world.state.domain_named(&name("d1")).unwrap().id);
+    let disk = fixture.world.add_disk("w1", session, "source-c", domain);
+    fixture.set(PolicyChange { include: vec![Exclusion::Disk(disk)], ..Default::default() }, false);
+    assert_eq!(fixture.sync(), [(1, false), (1, false), (0, false)]);
+    let counts: Vec<usize> = replica(&fixture.world).points.iter().map(|point| point.disks.len()).collect();
     assert_eq!(counts, [2, 3]);
 }
 
 #[test]
 fn a_sync_runs_beside_readers_and_merges_nothing_that_they_read() {
-    let mut scene = Scene::with_points(3);
-    scene.keep("1", false);
-    let readers = [scene.begin_reading(scene.target(0), 1), scene.begin_reading(scene.disks[0], 1)];
-    scene.sync();
-    assert_eq!((scene.points(), scene.snapshots(scene.disks[0]).len()), (vec![1, 2, 3, 4], 3));
-    assert_eq!(replica(&scene.world).last_task.as_ref().unwrap().cleanup_error, None);
+    let mut fixture = Fixture::with_points(3);
+    fixture.keep("1", false);
+    let readers = [fixture.begin_reading(fixture.target(0), 1), fixture.begin_reading(fixture.disks[0], 1)];
+    fixture.sync();
+    assert_eq!((fixture.points(), fixture.snapshots(fixture.disks[0]).len()), (vec![1, 2, 3, 4], 3));
+    assert_eq!(replica(&fixture.world).last_task.as_ref().unwrap().cleanup_error, None);
     for reader in readers {
-        scene.world.step_of(reader);
-        assert_eq!(scene.world.phase(reader).as_str(), "committed");
+        fixture.world.step_of(reader);
+        assert_eq!(fixture.world.phase(reader).as_str(), "committed");
     }
-    scene.sync();
-    assert_eq!(scene.points(), [5]);
+    fixture.sync();
+    assert_eq!(fixture.points(), [5]);
 }
 
 #[test]
 fn a_merge_gives_way_to_a_reader() {
-    let mut scene = Scene::with_points(3);
-    scene.keep("1", false);
-    commit(&mut scene.world, sync_at(4 * DAY_S, true));
-    let target = scene.target(0);
+    let mut fixture = Fixture::with_points(3);
+    fixture.keep("1", false);
+    commit(&mut fixture.world, sync_at(4 * DAY_S, true));
+    let target = fixture.target(0);
     loop {
-        let spec = next_step(&scene.world.state, replica(&scene.world)).unwrap();
-        scene.world.apply(Command::AdvanceReplica { name: name("r"), unix_ms: 0, refusal: None });
+        let spec = next_step(&fixture.world.state, replica(&fixture.world)).unwrap();
+        fixture.world.apply(Command::AdvanceReplica { name: name("r"), unix_ms: 0, refusal: None });
         if matches!(spec, Spec::DeleteSnapshot { disk, .. } if disk == target) {
             break;
         }
-        while let Some(step) = replica(&scene.world).task.as_ref().unwrap().step {
-            scene.world.step_of(step);
+        while let Some(step) = replica(&fixture.world).task.as_ref().unwrap().step {
+            fixture.world.step_of(step);
         }
     }
-    scene.begin_reading(target, 2);
-    run_task(&mut scene.world, |_, _| None);
+    fixture.begin_reading(target, 2);
+    run_task(&mut fixture.world, |_, _| None);
     assert_eq!(
-        (scene.points(), &replica(&scene.world).last_task.as_ref().unwrap().cleanup_error),
+        (fixture.points(), &replica(&fixture.world).last_task.as_ref().unwrap().cleanup_error),
         (vec![1, 2, 3, 4], &None)
     );
 }
 
 #[test]
 fn a_sync_waits_for_locks_as_long_as_its_request_says() {
-    let mut scene = Scene::with_points(1);
-    scene.world.begin(Spec::ResizeDisk { disk: scene.disks[0], size: 2 << 20 });
+    let mut fixture = Fixture::with_points(1);
+    fixture.world.begin(Spec::ResizeDisk { disk: fixture.disks[0], size: 2 << 20 });
     commit(
-        &mut scene.world,
+        &mut fixture.world,
         request(ReplicaChange::Sync { compare: false, is_scheduled: false, local_s: 9, lock_wait_ms: Some(0) }),
     );
-    run_task(&mut scene.world, |_, _| None);
-    assert_eq!(replica(&scene.world).sync_error.as_ref().unwrap().reason, Reason::Locked);
+    run_task(&mut fixture.world, |_, _| None);
+    assert_eq!(replica(&fixture.world).sync_error.as_ref().unwrap().reason, Reason::Locked);
 }

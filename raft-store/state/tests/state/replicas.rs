@@ -1,8 +1,8 @@
 //! Replicas and increments: the steps of a sync, the trust in anchors, the retention and the schedule.
 
 use crate::histories;
-use crate::live_scene::assignment_of;
-use crate::live_scene::refusal;
+use crate::live_fixture::assignment_of;
+use crate::live_fixture::refusal;
 use crate::world::World;
 use crate::world::name;
 use proptest::prelude::*;
@@ -143,13 +143,13 @@ pub fn golden_scenario(world: &mut World, session: SessionRef, domain: DomainId)
     commit(world, request(ReplicaChange::Set { policy, local_s: 9, prune: false }));
 }
 
-pub struct Scene {
+pub struct Fixture {
     pub world: World,
     pub disks: [DiskId; 2],
     days: u64,
 }
 
-impl Scene {
+impl Fixture {
     pub fn new(keep: &str) -> Self {
         Self::in_world(World::founded(), keep)
     }
@@ -201,95 +201,98 @@ impl Scene {
 #[test]
 fn a_sync_copies_the_layers_above_the_anchor_and_then_drops_anchors_and_expired_points() {
     for level in [9, 10] {
-        sync_five_times(Scene::in_world(World::founded_at(level), "2"), level);
+        sync_five_times(Fixture::in_world(World::founded_at(level), "2"), level);
     }
 }
 
-fn sync_five_times(mut scene: Scene, level: u32) {
-    assert_eq!((scene.sync(), scene.method()), (vec![(0, false); 2], Method::Full));
-    assert_eq!((scene.sync(), scene.method()), (vec![(1, false); 2], Method::Increment));
-    assert_eq!(scene.sync(), [(2, false); 2]);
-    assert_eq!(scene.snapshots(scene.target(1)).len(), 3, "the large base stays");
-    assert_eq!(scene.points(), if level == 9 { &[2, 3][..] } else { &[1, 2, 3] });
+fn sync_five_times(mut fixture: Fixture, level: u32) {
+    assert_eq!((fixture.sync(), fixture.method()), (vec![(0, false); 2], Method::Full));
+    assert_eq!((fixture.sync(), fixture.method()), (vec![(1, false); 2], Method::Increment));
+    assert_eq!(fixture.sync(), [(2, false); 2]);
+    assert_eq!(fixture.snapshots(fixture.target(1)).len(), 3, "the large base stays");
+    assert_eq!(fixture.points(), if level == 9 { &[2, 3][..] } else { &[1, 2, 3] });
     for _ in 0..2 {
-        _ = scene.sync();
+        _ = fixture.sync();
     }
-    let points: Vec<String> = replica(&scene.world).points.iter().map(|point| point.name.to_string()).collect();
+    let points: Vec<String> = replica(&fixture.world).points.iter().map(|point| point.name.to_string()).collect();
     // From level 10 on, the base that the fourth sync has merged is large again, and keeps its name.
     let all = ["1970-01-04-000000", "1970-01-05-000000", "1970-01-06-000000"];
     assert_eq!(points, all[usize::from(level == 9)..]);
-    assert_eq!(scene.snapshots(scene.target(1)), points);
+    assert_eq!(fixture.snapshots(fixture.target(1)), points);
     // The lowest anchor of a stopped disk stays.
-    assert_eq!(scene.snapshots(scene.disks[1]), ["r.1970-01-02-000000", "r.1970-01-06-000000"]);
-    assert_eq!(scene.world.state.chain(scene.target(1)).count(), points.len() + 1);
+    assert_eq!(fixture.snapshots(fixture.disks[1]), ["r.1970-01-02-000000", "r.1970-01-06-000000"]);
+    assert_eq!(fixture.world.state.chain(fixture.target(1)).count(), points.len() + 1);
 }
 
 #[test]
 fn a_sync_that_fails_at_its_second_disk_changes_no_point_and_keeps_the_anchors() {
-    let mut scene = Scene::new("1");
-    scene.sync();
-    let rows = |scene: &Scene| {
-        let disks = [0, 1].map(|number| scene.world.state.disks.get(&scene.target(number)).cloned());
-        (replica(&scene.world).points.clone(), disks)
+    let mut fixture = Fixture::new("1");
+    fixture.sync();
+    let rows = |fixture: &Fixture| {
+        let disks = [0, 1].map(|number| fixture.world.state.disks.get(&fixture.target(number)).cloned());
+        (replica(&fixture.world).points.clone(), disks)
     };
-    let before = rows(&scene);
-    scene.sync_with(|spec, stage| {
+    let before = rows(&fixture);
+    fixture.sync_with(|spec, stage| {
         (matches!(spec, Spec::AddPoint { .. }) && stage == 1).then(|| Report::Refused(refusal(Reason::NoSpace)))
     });
-    assert_eq!(rows(&scene), before);
-    assert_eq!(replica(&scene.world).last_task.as_ref().unwrap().error.as_ref().unwrap().reason, Reason::NoSpace);
-    assert_eq!(scene.snapshots(scene.disks[0]), ["r.1970-01-02-000000"]);
+    assert_eq!(rows(&fixture), before);
+    assert_eq!(replica(&fixture.world).last_task.as_ref().unwrap().error.as_ref().unwrap().reason, Reason::NoSpace);
+    assert_eq!(fixture.snapshots(fixture.disks[0]), ["r.1970-01-02-000000"]);
 
-    assert!(!is_due(&scene.world.state, replica(&scene.world), 2 * DAY_S + 1));
-    scene.world.pass(600_000);
-    assert!(is_due(&scene.world.state, replica(&scene.world), 2 * DAY_S + 600), "the failed sync is repeated");
-    assert_eq!(scene.sync(), [(1, false); 2]);
+    assert!(!is_due(&fixture.world.state, replica(&fixture.world), 2 * DAY_S + 1));
+    fixture.world.pass(600_000);
+    assert!(is_due(&fixture.world.state, replica(&fixture.world), 2 * DAY_S + 600), "the failed sync is repeated");
+    assert_eq!(fixture.sync(), [(1, false); 2]);
 }
 
 #[test]
 fn another_snapshot_with_the_name_of_the_anchor_is_not_trusted() {
-    let mut scene = Scene::new("3");
-    scene.sync();
-    let disk = scene.disks[0];
-    let volume = scene.world.state.disks.get(&disk).unwrap().volumes[0];
-    commit(&mut scene.world, Spec::DeleteSnapshot { disk, volume, in_place: false });
-    snapshot(&mut scene.world, disk, "r.1970-01-02-000000");
-    assert_eq!((scene.sync()[0], scene.method()), ((0, true), Method::Comparison(Comparison::AnchorGone)));
-    assert_eq!(scene.snapshots(disk).len(), 2, "the user's snapshot stays");
+    let mut fixture = Fixture::new("3");
+    fixture.sync();
+    let disk = fixture.disks[0];
+    let volume = fixture.world.state.disks.get(&disk).unwrap().volumes[0];
+    commit(&mut fixture.world, Spec::DeleteSnapshot { disk, volume, in_place: false });
+    snapshot(&mut fixture.world, disk, "r.1970-01-02-000000");
+    assert_eq!((fixture.sync()[0], fixture.method()), ((0, true), Method::Comparison(Comparison::AnchorGone)));
+    assert_eq!(fixture.snapshots(disk).len(), 2, "the user's snapshot stays");
 }
 
 #[test]
 fn a_sync_compares_after_an_accepted_volume_and_repairs_a_divergence() {
-    let mut scene = Scene::new("3");
-    scene.sync();
-    let disk = scene.disks[0];
-    let volume = scene.world.state.disks.get(&disk).unwrap().volumes[0];
-    commit(&mut scene.world, Spec::AcceptVolume { disk, volume });
-    assert_eq!((scene.sync(), scene.method()), (vec![(0, true); 2], Method::Comparison(Comparison::ChangedOutside)));
+    let mut fixture = Fixture::new("3");
+    fixture.sync();
+    let disk = fixture.disks[0];
+    let volume = fixture.world.state.disks.get(&disk).unwrap().volumes[0];
+    commit(&mut fixture.world, Spec::AcceptVolume { disk, volume });
+    assert_eq!(
+        (fixture.sync(), fixture.method()),
+        (vec![(0, true); 2], Method::Comparison(Comparison::ChangedOutside))
+    );
 
     let mut diverged = Some(Report::Refused(refusal(Reason::ReplicaDiverged)));
-    scene.sync_with(|spec, _| diverged.take_if(|_| matches!(spec, Spec::AddPoint { .. })));
-    assert_eq!((scene.method(), replica(&scene.world).diverged), (Method::Comparison(Comparison::Diverged), true));
+    fixture.sync_with(|spec, _| diverged.take_if(|_| matches!(spec, Spec::AddPoint { .. })));
+    assert_eq!((fixture.method(), replica(&fixture.world).diverged), (Method::Comparison(Comparison::Diverged), true));
 }
 
 #[test]
 fn stopped_disks_are_frozen_one_by_one_if_one_is_dirty() {
-    let mut scene = Scene::new("3");
+    let mut fixture = Fixture::new("3");
     let dirty = |spec: &Spec, _| {
         matches!(spec, Spec::SnapshotDisks { .. }).then(|| Report::Refused(refusal(Reason::Qcow2Dirty)))
     };
-    assert_eq!(scene.sync_with(dirty).len(), 2);
-    assert_eq!(scene.method(), Method::Full);
+    assert_eq!(fixture.sync_with(dirty).len(), 2);
+    assert_eq!(fixture.method(), Method::Full);
 }
 
 #[test]
 fn only_a_sync_changes_the_disks_of_a_replica_until_it_is_promoted() {
-    let mut scene = Scene::new("1");
+    let mut fixture = Fixture::new("1");
     for _ in 0..2 {
-        _ = scene.sync();
+        _ = fixture.sync();
     }
-    let disk = scene.target(0);
-    let [base, point, _] = scene.world.state.disks.get(&disk).unwrap().volumes[..] else { panic!("three volumes") };
+    let disk = fixture.target(0);
+    let [base, point, _] = fixture.world.state.disks.get(&disk).unwrap().volumes[..] else { panic!("three volumes") };
     for spec in [
         Spec::ResizeDisk { disk, size: 2 << 20 },
         Spec::DeleteDisk { disk },
@@ -299,41 +302,42 @@ fn only_a_sync_changes_the_disks_of_a_replica_until_it_is_promoted() {
         Spec::DeleteSnapshot { disk, volume: base, in_place: true },
         import(disk, increment(point, "next")),
     ] {
-        let txn = scene.refused(spec.clone());
-        assert_eq!(scene.world.refusal_of(txn).reason, Reason::ReplicaReadOnly, "{spec:?}");
+        let txn = fixture.refused(spec.clone());
+        assert_eq!(fixture.world.refusal_of(txn).reason, Reason::ReplicaReadOnly, "{spec:?}");
     }
-    commit(&mut scene.world, request(ReplicaChange::Promote));
-    commit(&mut scene.world, Spec::ResizeDisk { disk, size: 2 << 20 });
-    run_task(&mut scene.world, |_, _| None);
-    assert!(scene.world.state.replicas.is_empty() && scene.snapshots(scene.disks[0]).is_empty());
+    commit(&mut fixture.world, request(ReplicaChange::Promote));
+    commit(&mut fixture.world, Spec::ResizeDisk { disk, size: 2 << 20 });
+    run_task(&mut fixture.world, |_, _| None);
+    assert!(fixture.world.state.replicas.is_empty() && fixture.snapshots(fixture.disks[0]).is_empty());
 }
 
 #[test]
 fn missed_slots_make_one_sync_however_many_leaders_propose_it() {
-    let mut scene = Scene::new("3");
-    scene.refused(sync_at(DAY_S - 1, true));
-    commit(&mut scene.world, sync_at(5 * DAY_S + 7, true));
-    scene.refused(sync_at(5 * DAY_S + 7, true));
-    run_task(&mut scene.world, |_, _| None);
-    scene.refused(sync_at(6 * DAY_S - 1, true));
-    commit(&mut scene.world, sync_at(6 * DAY_S, true));
+    let mut fixture = Fixture::new("3");
+    fixture.refused(sync_at(DAY_S - 1, true));
+    commit(&mut fixture.world, sync_at(5 * DAY_S + 7, true));
+    fixture.refused(sync_at(5 * DAY_S + 7, true));
+    run_task(&mut fixture.world, |_, _| None);
+    fixture.refused(sync_at(6 * DAY_S - 1, true));
+    commit(&mut fixture.world, sync_at(6 * DAY_S, true));
 }
 
 #[test]
 fn an_increment_applies_only_to_its_base() {
-    let mut scene = Scene::new("1");
-    let disk = scene.disks[0];
-    let (base, other) = (snapshot(&mut scene.world, disk, "base"), snapshot(&mut scene.world, scene.disks[1], "base"));
+    let mut fixture = Fixture::new("1");
+    let disk = fixture.disks[0];
+    let (base, other) =
+        (snapshot(&mut fixture.world, disk, "base"), snapshot(&mut fixture.world, fixture.disks[1], "base"));
     let first = increment(base, "first");
     let second = increment(first.snapshot_id, "second");
     for wrong in [increment(other, "first"), second.clone()] {
-        let txn = scene.refused(import(disk, wrong));
-        assert_eq!(scene.world.refusal_of(txn).reason, Reason::WrongBase);
+        let txn = fixture.refused(import(disk, wrong));
+        assert_eq!(fixture.world.refusal_of(txn).reason, Reason::WrongBase);
     }
     for increment in [first, second] {
-        commit(&mut scene.world, import(disk, increment));
+        commit(&mut fixture.world, import(disk, increment));
     }
-    assert_eq!(scene.snapshots(disk), ["base", "first", "second"]);
+    assert_eq!(fixture.snapshots(disk), ["base", "first", "second"]);
 }
 
 #[test]

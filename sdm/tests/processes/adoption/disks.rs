@@ -1,6 +1,6 @@
 //! What an adoption makes of each kind of image, and that all operations work on the disks afterwards.
 
-use super::Site;
+use super::Fixture;
 use super::attach_line;
 use super::fates;
 use super::ovirt_domain::OvirtDomain;
@@ -54,9 +54,9 @@ fn add_template(domain: &OvirtDomain, clones: [(u32, &str); 2]) {
 #[test]
 fn chains_and_clones_are_adopted_in_place_and_support_all_operations() {
     for version in [4, 5] {
-        let Some(site) = Site::start(&Topology::standard()) else { return };
-        site.cluster.make_domain("other");
-        let domain = site.ovirt_domain(1, "data", version);
+        let Some(fixture) = Fixture::start(&Topology::standard()) else { return };
+        fixture.cluster.make_domain("other");
+        let domain = fixture.ovirt_domain(1, "data", version);
         add_chain(&domain);
         add_template(&domain, [(30, "first"), (34, "second")]);
         let tracked = domain.qcow2(40, &alias("tracked"), "preallocation=falloc");
@@ -65,22 +65,22 @@ fn chains_and_clones_are_adopted_in_place_and_support_all_operations() {
         let inode = tracked.metadata().expect("a file").ino();
 
         let before = domain.hashes();
-        let plan = site.done(&attach_line(&domain, "--dry-run"));
+        let plan = fixture.done(&attach_line(&domain, "--dry-run"));
         assert_eq!(fates(&plan), ["base", "first", "second", "tracked", "web"].map(|name| format!("{name} legal ")));
         assert_eq!(domain.hashes(), before);
-        site.done(&attach_line(&domain, ""));
-        site.assert_consistent("data");
-        let web = site.done("disk show web");
+        fixture.done(&attach_line(&domain, ""));
+        fixture.assert_consistent("data");
+        let web = fixture.done("disk show web");
         assert_eq!([text_of(&web, "id"), text_of(&web, "placement_id")], [id(10), id(10)]);
-        assert_eq!(site.leaf("web"), domain.image(10).join(id(12)));
-        assert_eq!(names(&items(&site.done("snapshot list web"))), ["ovirt-1", "ovirt-2"]);
-        assert_eq!(names(&list(&site.sdm, "template")), ["base"]);
-        assert_eq!(site.done("disk show tracked")["virtual_size"], SIZE);
-        assert_eq!(site.leaf("tracked").metadata().expect("a file").ino(), inode);
-        assert_eq!(site.done("gc audit data --grace 100ms --apply")["findings"], serde_json::json!([]));
-        site.refused("disk delete base").says(5, "TEMPLATE_IN_USE", &[]);
+        assert_eq!(fixture.leaf("web"), domain.image(10).join(id(12)));
+        assert_eq!(names(&items(&fixture.done("snapshot list web"))), ["ovirt-1", "ovirt-2"]);
+        assert_eq!(names(&list(&fixture.sdm, "template")), ["base"]);
+        assert_eq!(fixture.done("disk show tracked")["virtual_size"], SIZE);
+        assert_eq!(fixture.leaf("tracked").metadata().expect("a file").ino(), inode);
+        assert_eq!(fixture.done("gc audit data --grace 100ms --apply")["findings"], serde_json::json!([]));
+        fixture.refused("disk delete base").says(5, "TEMPLATE_IN_USE", &[]);
 
-        let export = site.cluster.path("web.raw");
+        let export = fixture.cluster.path("web.raw");
         for line in [
             "disk attach web --host host-1",
             "disk detach web",
@@ -98,33 +98,33 @@ fn chains_and_clones_are_adopted_in_place_and_support_all_operations() {
             "snapshot delete web ovirt-1",
             "gc run",
         ] {
-            site.done(line);
+            fixture.done(line);
         }
         assert!(!domain.image(10).exists() && !domain.image(34).exists());
-        assert_blocks(&site.leaf("web"), &[1, 2, 3]);
-        assert_blocks(&site.leaf("third"), &[1]);
+        assert_blocks(&fixture.leaf("web"), &[1, 2, 3]);
+        assert_blocks(&fixture.leaf("third"), &[1]);
         assert_eq!(std::fs::read(export).expect("the export")[3 << 16], 3);
-        assert!(run("qemu-img", &["info", text(&site.leaf("tracked"))]).contains("checkpoint-1"));
-        assert_eq!(meta(&site.leaf("web"), "SIZE"), if version == 4 { "16384" } else { "" });
+        assert!(run("qemu-img", &["info", text(&fixture.leaf("tracked"))]).contains("checkpoint-1"));
+        assert_eq!(meta(&fixture.leaf("web"), "SIZE"), if version == 4 { "16384" } else { "" });
         assert_eq!(keys_of(&domain.metadata())["VERSION"], version.to_string());
 
-        site.detach("data");
-        site.done(&attach_line(&domain, ""));
-        site.assert_consistent("data");
-        assert_eq!(site.done("disk show first")["id"], id(30));
-        site.done("snapshot create first again");
-        assert_blocks(&site.leaf("first"), &[1, 2]);
-        site.done("disk move web --to other");
-        assert_blocks(&site.leaf("web"), &[1, 2, 3]);
+        fixture.detach("data");
+        fixture.done(&attach_line(&domain, ""));
+        fixture.assert_consistent("data");
+        assert_eq!(fixture.done("disk show first")["id"], id(30));
+        fixture.done("snapshot create first again");
+        assert_blocks(&fixture.leaf("first"), &[1, 2]);
+        fixture.done("disk move web --to other");
+        assert_blocks(&fixture.leaf("web"), &[1, 2, 3]);
     }
 }
 
 #[test]
 fn names_are_valid_and_unique_and_special_disks_keep_their_type() {
-    let Some(site) = Site::start(&Topology::standard()) else { return };
-    site.cluster.make_domain("other");
-    site.done("disk create taken --size 1MiB");
-    let domain = site.ovirt_domain(1, "data", 5);
+    let Some(fixture) = Fixture::start(&Topology::standard()) else { return };
+    fixture.cluster.make_domain("other");
+    fixture.done("disk create taken --size 1MiB");
+    let domain = fixture.ovirt_domain(1, "data", 5);
     let cut = format!(r#"{{"DiskAlias":"cut","DiskDescription":"{}"#, "x".repeat(171));
     let descriptions =
         [&alias("twin"), &alias("twin"), &alias("taken"), &alias("Müller's disk"), "", &cut, "free text"];
@@ -144,47 +144,47 @@ fn names_are_valid_and_unique_and_special_disks_keep_their_type() {
     write_block(&store, 1);
     let before = domain.hashes();
 
-    let table = site.sdm.run_for_people(&split_arguments(&attach_line(&domain, "--dry-run"))).stdout;
+    let table = fixture.sdm.run_for_people(&split_arguments(&attach_line(&domain, "--dry-run"))).stdout;
     assert!(table.contains("Müller's disk") && table.contains("legal disks: 12,"), "{table}");
-    site.done(&attach_line(&domain, ""));
-    site.assert_consistent("data");
-    let name = |number: u32| text_of(&site.done(&format!("disk show {}", id(number))), "name").to_owned();
+    fixture.done(&attach_line(&domain, ""));
+    fixture.assert_consistent("data");
+    let name = |number: u32| text_of(&fixture.done(&format!("disk show {}", id(number))), "name").to_owned();
     let suffixed = |stem: &str, number: u32| format!("{stem}-{:.8}", id(number));
     let (first, second) = if id(100) < id(102) { (100, 102) } else { (102, 100) };
     assert_eq!([name(first), name(second)], ["twin".to_owned(), suffixed("twin", second)]);
     assert_eq!([name(104), name(108)], [suffixed("taken", 104), suffixed("disk", 108)]);
     assert_eq!([106, 110, 112, 60].map(name), ["Muller-s-disk", "cut", "free-text", "OVF_STORE"]);
-    site.done("snapshot create Muller-s-disk one");
-    assert_eq!(site.done("disk show Muller-s-disk")["ovirt_alias"], "Müller's disk");
-    assert!(meta(&site.leaf("Muller-s-disk"), "DESCRIPTION").contains(r"M\u00fcller's disk"));
+    fixture.done("snapshot create Muller-s-disk one");
+    assert_eq!(fixture.done("disk show Muller-s-disk")["ovirt_alias"], "Müller's disk");
+    assert!(meta(&fixture.leaf("Muller-s-disk"), "DESCRIPTION").contains(r"M\u00fcller's disk"));
 
     for (_, code, name) in special {
-        site.done(&format!("disk move {name} --to other"));
-        assert_eq!(meta(&site.leaf(name), "DISKTYPE"), code);
+        fixture.done(&format!("disk move {name} --to other"));
+        assert_eq!(meta(&fixture.leaf(name), "DISKTYPE"), code);
     }
-    assert_eq!(std::fs::read(site.leaf("installer.iso")).expect("the image"), iso_bytes);
-    site.assert_consistent("other");
+    assert_eq!(std::fs::read(fixture.leaf("installer.iso")).expect("the image"), iso_bytes);
+    fixture.assert_consistent("other");
 
     for line in ["attach OVF_STORE --host host-1", "move OVF_STORE --to other", "delete OVF_STORE"] {
-        site.refused(&format!("disk {line}")).says(5, "OVF_STORE_DISK", &["VM definitions"]);
+        fixture.refused(&format!("disk {line}")).says(5, "OVF_STORE_DISK", &["VM definitions"]);
     }
-    site.done(&format!("disk export OVF_STORE {}", text(&site.cluster.path("ovf.tar"))));
-    site.done("volume repair OVF_STORE");
-    site.detach("data");
+    fixture.done(&format!("disk export OVF_STORE {}", text(&fixture.cluster.path("ovf.tar"))));
+    fixture.done("volume repair OVF_STORE");
+    fixture.detach("data");
     let after = domain.hashes();
     for file in [store.with_extension("meta"), store] {
         assert_eq!(after[&file], before[&file]);
     }
-    site.done(&attach_line(&domain, ""));
-    site.refused("disk delete OVF_STORE").says(5, "OVF_STORE_DISK", &[]);
-    site.done(&format!("volume set-illegal {} --reason migrated", id(61)));
-    site.done("disk delete OVF_STORE");
+    fixture.done(&attach_line(&domain, ""));
+    fixture.refused("disk delete OVF_STORE").says(5, "OVF_STORE_DISK", &[]);
+    fixture.done(&format!("volume set-illegal {} --reason migrated", id(61)));
+    fixture.done("disk delete OVF_STORE");
 }
 
 #[test]
 fn incomplete_images_are_marked_and_nothing_is_deleted() {
-    let Some(site) = Site::start(&Topology::standard()) else { return };
-    let domain = site.ovirt_domain(1, "data", 5);
+    let Some(fixture) = Fixture::start(&Topology::standard()) else { return };
+    let domain = fixture.ovirt_domain(1, "data", 5);
     let layered = |number: u32, name: &str| {
         let base = domain.raw(number, &alias(name));
         (domain.snapshot(&base, number + 2, "compat=1.1", false), base)
@@ -211,7 +211,7 @@ fn incomplete_images_are_marked_and_nothing_is_deleted() {
     let mut before = domain.hashes();
     before.retain(|path, _| !path.starts_with(domain.root.join("dom_md")));
 
-    let found = fates(&site.done(&attach_line(&domain, "--dry-run")));
+    let found = fates(&fixture.done(&attach_line(&domain, "--dry-run")));
     let expected = [
         ("filling illegal", "oVirt marked"),
         ("fake illegal", "oVirt marked"),
@@ -232,25 +232,25 @@ fn incomplete_images_are_marked_and_nothing_is_deleted() {
         assert!(found.iter().any(|fate| fate.starts_with(start) && fate.contains(problem)), "{start}: {found:#?}");
     }
 
-    let attached = site.sdm.run(&split_arguments(&attach_line(&domain, "")));
+    let attached = fixture.sdm.run(&split_arguments(&attach_line(&domain, "")));
     assert!(attached.stderr.contains("7 illegal disks") && attached.stdout.contains("images/: 4"), "{attached:?}");
-    site.refused("disk attach merging --host host-1").says(5, "DISK_ILLEGAL", &["during a merge"]);
-    let audit = site.done("gc audit data --grace 100ms --apply");
+    fixture.refused("disk attach merging --host host-1").says(5, "DISK_ILLEGAL", &["during a merge"]);
+    let audit = fixture.done("gc audit data --grace 100ms --apply");
     let kinds: Vec<_> = audit["findings"].as_array().expect("findings").iter().map(|at| text_of(at, "kind")).collect();
     assert_eq!(kinds, ["unknown"; 4], "{audit:#}");
-    site.done("gc run");
+    fixture.done("gc run");
     let after = domain.hashes();
     for (path, hash) in &before {
         assert_eq!(after.get(path), Some(hash), "{}", path.display());
     }
-    site.done(&format!("volume set-legal {} --reason complete", id(11)));
-    site.done("disk attach filling --host host-1");
+    fixture.done(&format!("volume set-legal {} --reason complete", id(11)));
+    fixture.done("disk attach filling --host host-1");
 }
 
 #[test]
 fn disk_with_a_missing_or_wrong_backing_format_is_illegal() {
-    let Some(site) = Site::start(&Topology::standard()) else { return };
-    let domain = site.ovirt_domain(1, "data", 5);
+    let Some(fixture) = Fixture::start(&Topology::standard()) else { return };
+    let domain = fixture.ovirt_domain(1, "data", 5);
     let base = domain.qcow2(10, &alias("wrong"), "compat=1.1");
     domain.snapshot(&base, 12, "compat=1.1", false);
     set_meta(&base, &[("FORMAT", "RAW")]);
@@ -261,7 +261,7 @@ fn disk_with_a_missing_or_wrong_backing_format_is_illegal() {
     bytes[at] = 1;
     std::fs::write(&leaf, bytes).expect("written");
 
-    let found = fates(&site.done(&attach_line(&domain, "--dry-run")));
+    let found = fates(&fixture.done(&attach_line(&domain, "--dry-run")));
     for (start, problem) in [("wrong illegal", "backing format"), ("missing illegal", "backing file is raw")] {
         assert!(found.iter().any(|fate| fate.starts_with(start) && fate.contains(problem)), "{start}: {found:#?}");
     }
@@ -269,36 +269,39 @@ fn disk_with_a_missing_or_wrong_backing_format_is_illegal() {
 
 #[test]
 fn template_in_two_domains_gets_new_ids_in_the_second() {
-    let Some(site) = Site::start(&Topology::standard()) else { return };
-    let [first, second] = [(1, "one"), (2, "two")].map(|(number, name)| site.ovirt_domain(number, name, 5));
+    let Some(fixture) = Fixture::start(&Topology::standard()) else { return };
+    let [first, second] = [(1, "one"), (2, "two")].map(|(number, name)| fixture.ovirt_domain(number, name, 5));
     add_template(&first, [(30, "a"), (34, "b")]);
     add_template(&second, [(40, "c"), (44, "d")]);
-    site.done(&attach_line(&first, ""));
-    let plan = site.done(&attach_line(&second, "--dry-run"));
+    fixture.done(&attach_line(&first, ""));
+    let plan = fixture.done(&attach_line(&second, "--dry-run"));
     let planned = plan["images"].as_array().and_then(|images| images.iter().find(|image| image["template"] == true));
     let planned = planned.expect("a template");
     assert!(planned["notes"].to_string().contains(&id(20)), "{planned}");
-    site.done(&attach_line(&second, ""));
+    fixture.done(&attach_line(&second, ""));
 
-    let copy = site.done(&format!("disk show {}", text_of(planned, "name")));
+    let copy = fixture.done(&format!("disk show {}", text_of(planned, "name")));
     assert!(copy["id"] == planned["disk_id"] && copy["id"] != id(20) && copy["shares_with_count"] == 2, "{copy}");
-    assert_eq!([site.done("disk show base")["id"].clone(), site.done("disk show c")["id"].clone()], [id(20), id(40)]);
+    assert_eq!(
+        [fixture.done("disk show base")["id"].clone(), fixture.done("disk show c")["id"].clone()],
+        [id(20), id(40)]
+    );
     for clone in ["a", "c", "d"] {
-        assert_blocks(&site.leaf(clone), &[1, 2]);
+        assert_blocks(&fixture.leaf(clone), &[1, 2]);
     }
     for domain in ["one", "two"] {
-        site.assert_consistent(domain);
+        fixture.assert_consistent(domain);
     }
     for line in ["disk delete a", "disk delete b", "disk delete base", "gc run", "snapshot create c later"] {
-        site.done(line);
+        fixture.done(line);
     }
-    assert_blocks(&site.leaf("c"), &[1, 2]);
+    assert_blocks(&fixture.leaf("c"), &[1, 2]);
 }
 
 #[test]
 fn clones_follow_a_replaced_image_id_and_a_second_copy_of_the_template_is_skipped() {
-    let Some(site) = Site::start(&Topology::standard()) else { return };
-    let [first, second] = [(1, "one"), (2, "two")].map(|(number, name)| site.ovirt_domain(number, name, 5));
+    let Some(fixture) = Fixture::start(&Topology::standard()) else { return };
+    let [first, second] = [(1, "one"), (2, "two")].map(|(number, name)| fixture.ovirt_domain(number, name, 5));
     // Only the image id is the same in both domains.
     let other = first.raw(20, &alias("other"));
     for extension in ["", "meta"] {
@@ -306,88 +309,88 @@ fn clones_follow_a_replaced_image_id_and_a_second_copy_of_the_template_is_skippe
         std::fs::rename(other.with_extension(extension), renamed).expect("renamed");
     }
     add_template(&second, [(40, "c"), (44, "d")]);
-    site.done(&attach_line(&first, ""));
-    site.done(&attach_line(&second, ""));
-    let template = site.done("disk show base");
+    fixture.done(&attach_line(&first, ""));
+    fixture.done(&attach_line(&second, ""));
+    let template = fixture.done("disk show base");
     assert_eq!(meta(&second.image(40).join(id(21)), "IMAGE"), text_of(&template, "id"));
 
-    site.detach("two");
+    fixture.detach("two");
     let copy = second.raw(20, &alias("again"));
-    site.done(&attach_line(&second, ""));
+    fixture.done(&attach_line(&second, ""));
     assert!(copy.exists());
-    assert_eq!(items(&site.done("disk list --domain two")).len(), 3);
-    assert_blocks(&site.leaf("c"), &[1, 2]);
+    assert_eq!(items(&fixture.done("disk list --domain two")).len(), 3);
+    assert_blocks(&fixture.leaf("c"), &[1, 2]);
 }
 
 #[test]
 fn disks_that_ovirt_added_to_a_detached_domain_are_adopted() {
-    let Some(site) = Site::start(&Topology::standard()) else { return };
-    let domain = OvirtDomain::at(&site.cluster.make_domain("fast"));
+    let Some(fixture) = Fixture::start(&Topology::standard()) else { return };
+    let domain = OvirtDomain::at(&fixture.cluster.make_domain("fast"));
     for line in ["disk create own --size 4MiB", "template make own golden", "snapshot create own kept"] {
-        site.done(line);
+        fixture.done(line);
     }
-    let golden = site.done("disk show golden");
+    let golden = fixture.done("disk show golden");
     let golden = Path::new(text_of(&golden["volumes"][0], "path"));
     // A directory that an attempt of sdm published and never committed.
-    let (own, orphan) = (site.leaf("own"), domain.image(90));
+    let (own, orphan) = (fixture.leaf("own"), domain.image(90));
     run("cp", &["-r", text(own.parent().expect("a directory")), text(&orphan)]);
-    site.detach("fast");
+    fixture.detach("fast");
     assert!(!orphan.exists(), "oVirt would offer it as a disk");
     add_chain(&domain);
     write_block(&domain.clone_of(golden, 30, "own"), 2);
 
     let clone = format!("own-{:.8}", id(30));
     let expected = [format!("{clone} legal "), "web legal ".to_owned()];
-    assert_eq!(fates(&site.done(&attach_line(&domain, "--dry-run"))), expected);
-    site.done(&attach_line(&domain, ""));
-    site.assert_consistent("fast");
+    assert_eq!(fates(&fixture.done(&attach_line(&domain, "--dry-run"))), expected);
+    fixture.done(&attach_line(&domain, ""));
+    fixture.assert_consistent("fast");
     assert!(orphan.join(".sdm").exists());
-    assert_eq!(names(&items(&site.done("snapshot list own"))), ["kept"]);
-    assert_eq!(site.done("disk show golden")["shares_with"][0]["name"], clone);
-    assert_blocks(&site.leaf("web"), &[1, 2, 3]);
+    assert_eq!(names(&items(&fixture.done("snapshot list own"))), ["kept"]);
+    assert_eq!(fixture.done("disk show golden")["shares_with"][0]["name"], clone);
+    assert_blocks(&fixture.leaf("web"), &[1, 2, 3]);
 }
 
 #[test]
 fn restored_cluster_finds_adopted_disks_and_their_later_changes() {
-    let Some(mut site) = Site::start(&Topology::standard()) else { return };
-    let domain = site.ovirt_domain(1, "data", 4);
+    let Some(mut fixture) = Fixture::start(&Topology::standard()) else { return };
+    let domain = fixture.ovirt_domain(1, "data", 4);
     add_chain(&domain);
     add_template(&domain, [(30, "first"), (34, "second")]);
-    site.done(&attach_line(&domain, ""));
-    let backup = site.cluster.path("state.backup");
-    site.done(&format!("backup create {}", text(&backup)));
+    fixture.done(&attach_line(&domain, ""));
+    let backup = fixture.cluster.path("state.backup");
+    fixture.done(&format!("backup create {}", text(&backup)));
     for line in ["snapshot create web later", "snapshot create first later", "gc run"] {
-        site.done(line);
+        fixture.done(line);
     }
-    site.cluster.kill_members();
-    site.cluster.kill("host-1");
-    let cluster_id = restore(&mut site.cluster, text(&backup), "node-r");
-    site.cluster.readmit("host-1", "node-r", &cluster_id);
-    site.cluster.start_node("host-1");
-    site.sdm = site.cluster.sdm_at(&["node-r"]);
-    await_worker(&site.sdm, "host-1");
+    fixture.cluster.kill_members();
+    fixture.cluster.kill("host-1");
+    let cluster_id = restore(&mut fixture.cluster, text(&backup), "node-r");
+    fixture.cluster.readmit("host-1", "node-r", &cluster_id);
+    fixture.cluster.start_node("host-1");
+    fixture.sdm = fixture.cluster.sdm_at(&["node-r"]);
+    await_worker(&fixture.sdm, "host-1");
 
-    let reconciled = site.done("backup reconcile");
+    let reconciled = fixture.done("backup reconcile");
     assert!(reconciled["illegal_disks"] == 0 && reconciled["disks"][1]["state"] == "adopted", "{reconciled:#}");
-    site.done("backup reconcile --release");
-    await_reach(&site.sdm, "data", true);
-    assert_blocks(&site.leaf("web"), &[1, 2, 3]);
+    fixture.done("backup reconcile --release");
+    await_reach(&fixture.sdm, "data", true);
+    assert_blocks(&fixture.leaf("web"), &[1, 2, 3]);
     for line in ["snapshot create second after", "disk delete first", "gc run"] {
-        site.done(line);
+        fixture.done(line);
     }
     assert!(!domain.image(34).exists());
-    site.assert_consistent("data");
+    fixture.assert_consistent("data");
 }
 
 #[test]
 fn an_alias_beyond_ascii_is_transliterated() {
-    let Some(site) = Site::start(&Topology::standard()) else { return };
-    let domain = site.ovirt_domain(1, "data", 5);
+    let Some(fixture) = Fixture::start(&Topology::standard()) else { return };
+    let domain = fixture.ovirt_domain(1, "data", 5);
     for (number, name) in [(10, "диск 1"), (20, "Büro"), (30, "数据")] {
         domain.raw(number, &alias(name));
     }
-    site.done(&attach_line(&domain, ""));
-    let mut found = names(&list(&site.sdm, "disk"));
+    fixture.done(&attach_line(&domain, ""));
+    let mut found = names(&list(&fixture.sdm, "disk"));
     found.sort();
     assert_eq!(found, ["Buro", "Shu-Ju", "disk-1"]);
 }

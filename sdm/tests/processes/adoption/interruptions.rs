@@ -1,6 +1,6 @@
 //! An adoption that is killed or aborted continues or can be repeated, and changes no guest data.
 
-use super::Site;
+use super::Fixture;
 use super::attach_line;
 use super::ovirt_domain::OvirtDomain;
 use super::ovirt_domain::alias;
@@ -25,8 +25,8 @@ fn marks(domain: &OvirtDomain) -> usize {
 #[test]
 fn adoption_of_several_pages_survives_kills_and_an_abort() {
     const DISKS: usize = 280;
-    let Some(mut site) = Site::start(&Topology::three_members()) else { return };
-    let domain = site.ovirt_domain(1, "data", 5);
+    let Some(mut fixture) = Fixture::start(&Topology::three_members()) else { return };
+    let domain = fixture.ovirt_domain(1, "data", 5);
     domain.fill(DISKS as u32, 2);
     // A detach may add lease files.
     let stamps = || {
@@ -40,42 +40,42 @@ fn adoption_of_several_pages_survives_kills_and_an_abort() {
         until("the adoption proceeds", || if marks(&domain) >= least { Ok(()) } else { Err("few marks".to_owned()) });
     };
 
-    let txn = request_id(&site.sdm);
-    site.done(&attach_line(&domain, &format!("--no-wait --request-id {txn}")));
+    let txn = request_id(&fixture.sdm);
+    fixture.done(&attach_line(&domain, &format!("--no-wait --request-id {txn}")));
     await_marks(1);
-    site.cluster.kill("host-1");
-    site.abort(&txn);
-    site.cluster.start_node("host-1");
-    if site.is_committed(&txn) {
+    fixture.cluster.kill("host-1");
+    fixture.abort(&txn);
+    fixture.cluster.start_node("host-1");
+    if fixture.is_committed(&txn) {
         // The adoption was faster than the kill.
-        site.detach("data");
+        fixture.detach("data");
     }
-    assert_eq!((marks(&domain), items(&site.done("domain list")).len()), (0, 0));
+    assert_eq!((marks(&domain), items(&fixture.done("domain list")).len()), (0, 0));
 
-    let txn = request_id(&site.sdm);
-    let leader = site.cluster.leader();
-    let client = site.sdm.start(&split_arguments(&attach_line(&domain, &format!("--request-id {txn}"))));
+    let txn = request_id(&fixture.sdm);
+    let leader = fixture.cluster.leader();
+    let client = fixture.sdm.start(&split_arguments(&attach_line(&domain, &format!("--request-id {txn}"))));
     await_marks(1);
     client.kill();
-    site.cluster.kill(&leader);
+    fixture.cluster.kill(&leader);
     await_marks(DISKS / 2);
-    site.cluster.kill("host-1");
-    site.cluster.start_node("host-1");
-    assert!(site.is_committed(&txn));
-    assert_eq!(items(&site.done("disk list")).len(), DISKS);
+    fixture.cluster.kill("host-1");
+    fixture.cluster.start_node("host-1");
+    assert!(fixture.is_committed(&txn));
+    assert_eq!(items(&fixture.done("disk list")).len(), DISKS);
     assert_eq!(stamps().symmetric_difference(&before).next(), None);
-    site.cluster.start_node(&leader);
-    site.assert_consistent("data");
-    nothing_is_open(&site.sdm);
+    fixture.cluster.start_node(&leader);
+    fixture.assert_consistent("data");
+    nothing_is_open(&fixture.sdm);
 }
 
 /// The I/O process dies at its Nth fsync, while it claims the domain, replaces ids or changes backing file names. Every
 /// other attach is then aborted and repeated. `SDM_KILLS=all` tries each N.
 #[test]
 fn crash_at_any_sync_loses_no_guest_data() {
-    let Some(mut site) = Site::start(&Topology::standard()) else { return };
-    let with_clone = |site: &Site, number: u32| {
-        let domain = site.ovirt_domain(number, &format!("d{number}"), 5);
+    let Some(mut fixture) = Fixture::start(&Topology::standard()) else { return };
+    let with_clone = |fixture: &Fixture, number: u32| {
+        let domain = fixture.ovirt_domain(number, &format!("d{number}"), 5);
         let template = domain.qcow2(20, &alias("base"), "compat=1.1");
         write_block(&template, 1);
         let middle = domain.clone_of(&template, number + 1, "vm");
@@ -83,25 +83,25 @@ fn crash_at_any_sync_loses_no_guest_data() {
         write_block(&domain.snapshot(&middle, number + 3, "compat=1.1", true), 3);
         (domain.image(number + 1).join(id(number + 3)), domain)
     };
-    site.done(&attach_line(&with_clone(&site, 100).1, ""));
+    fixture.done(&attach_line(&with_clone(&fixture, 100).1, ""));
 
     let step = if std::env::var("SDM_KILLS").is_ok_and(|mode| mode == "all") { 1 } else { 9 };
     for (round, call) in (2..60).step_by(step).enumerate() {
         let number = 1000 + 10 * call;
-        let (leaf, domain) = with_clone(&site, number);
-        let (txn, has_crashed) = site.crash_at_sync(call, &attach_line(&domain, ""));
+        let (leaf, domain) = with_clone(&fixture, number);
+        let (txn, has_crashed) = fixture.crash_at_sync(call, &attach_line(&domain, ""));
         assert_blocks(&leaf, &[1, 2, 3]);
         if round % 2 == 1 {
-            site.abort(&txn);
+            fixture.abort(&txn);
         }
-        site.restart_worker("");
-        if !site.is_committed(&txn) {
-            site.done(&attach_line(&domain, ""));
+        fixture.restart_worker("");
+        if !fixture.is_committed(&txn) {
+            fixture.done(&attach_line(&domain, ""));
         }
-        let disks = items(&site.done(&format!("disk list --domain d{number}")));
+        let disks = items(&fixture.done(&format!("disk list --domain d{number}")));
         assert!(disks.len() == 2 && disks.iter().all(|disk| disk["shares_with_count"] == 1), "{disks:#?}");
-        assert_blocks(&site.leaf(&id(number + 1)), &[1, 2, 3]);
-        site.assert_consistent(&format!("d{number}"));
+        assert_blocks(&fixture.leaf(&id(number + 1)), &[1, 2, 3]);
+        fixture.assert_consistent(&format!("d{number}"));
         if !has_crashed {
             break;
         }

@@ -33,7 +33,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 /// A cluster with the worker `host-1`.
-struct Site {
+struct Fixture {
     cluster: Cluster,
     sdm: Sdm,
 }
@@ -51,7 +51,7 @@ fn fates(plan: &Value) -> Vec<String> {
     plan["images"].as_array().expect("images").iter().map(fate).collect()
 }
 
-impl Site {
+impl Fixture {
     /// None if QEMU's tools are missing.
     fn start(topology: &Topology) -> Option<Self> {
         let test = std::thread::current().name().unwrap_or_default().to_owned();

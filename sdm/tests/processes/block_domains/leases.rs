@@ -1,6 +1,6 @@
 //! Tests SANLock on a LUN, with a real daemon for each worker.
 
-use super::Site;
+use super::Fixture;
 use crate::cluster::Cluster;
 use crate::cluster::Topology;
 use crate::cluster::text_of;
@@ -21,45 +21,45 @@ fn sanlock_is_on_by_default_and_a_held_lease_stops_a_second_writer() {
     }
     let cluster = Cluster::start(&Topology::standard().hosts(&HOSTS.map(|host| (host, &[][..]))));
     let [own, other] = HOSTS.map(|host| Sanlock::start(&cluster.sanlock_dir(host)));
-    let site = Site { lun: cluster.path("lun"), sdm: cluster.sdm(), cluster };
-    luns::make_first_lun(&site.lun, 16);
-    luns::create_domain(&site.sdm, "san", &site.lun, &["--io-timeout", "1s"]);
+    let fixture = Fixture { lun: cluster.path("lun"), sdm: cluster.sdm(), cluster };
+    luns::make_first_lun(&fixture.lun, 16);
+    luns::create_domain(&fixture.sdm, "san", &fixture.lun, &["--io-timeout", "1s"]);
     for host in HOSTS {
-        until(&format!("{host} has joined"), || match site.done(&format!("worker show {host}")) {
+        until(&format!("{host} has joined"), || match fixture.done(&format!("worker show {host}")) {
             shown if shown["lockspaces"][0]["state"] == "joined" => Ok(()),
             shown => Err(shown.to_string()),
         });
     }
-    site.done("worker drain host-2");
-    site.import("web", 4);
-    site.done("snapshot create web first");
+    fixture.done("worker drain host-2");
+    fixture.import("web", 4);
+    fixture.done("snapshot create web first");
 
-    let merge = site.done("snapshot delete web first --in-place --yes --limit 1KiB/s --no-wait");
+    let merge = fixture.done("snapshot delete web first --in-place --yes --limit 1KiB/s --no-wait");
     let merge = text_of(&merge["transaction"], "id");
     let lease = until("sdm and the daemon show the same lease", || {
         let (lease, status) =
-            (site.done(&format!("txn show {merge}"))["lease"].clone(), own.run(&["client", "status"]));
+            (fixture.done(&format!("txn show {merge}"))["lease"].clone(), own.run(&["client", "status"]));
         let [lockspace, resource] = ["lockspace", "resource"].map(|key| lease[key].as_str().unwrap_or("none"));
-        let name = format!("{lockspace}:{resource}:{}:{}", text(&site.lun), lease["offset"]);
+        let name = format!("{lockspace}:{resource}:{}:{}", text(&fixture.lun), lease["offset"]);
         if status.contains(&format!("r {name}:")) { Ok(name) } else { Err(format!("{lease}\n{status}")) }
     });
-    site.done(&format!("job limit {merge} none"));
-    site.done(&format!("job watch {merge}"));
-    site.assert_holds("web", "web");
+    fixture.done(&format!("job limit {merge} none"));
+    fixture.done(&format!("job watch {merge}"));
+    fixture.assert_holds("web", "web");
 
     let holder = other.hold(&lease);
-    let resize = site.done("disk resize web 8MiB --no-wait");
+    let resize = fixture.done("disk resize web 8MiB --no-wait");
     let resize = text_of(&resize["transaction"], "id");
-    until("the resize meets the lease", || match txn_history(&site.sdm, resize) {
+    until("the resize meets the lease", || match txn_history(&fixture.sdm, resize) {
         (_, lines) if lines.iter().any(|line| line.contains("is alive and holds it")) => Ok(()),
         (_, lines) => Err(lines.join("\n")),
     });
     drop(holder);
-    site.done(&format!("txn watch {resize}"));
-    site.check();
+    fixture.done(&format!("txn watch {resize}"));
+    fixture.check();
 
-    site.done("disk delete web");
-    site.delete_domain();
+    fixture.done("disk delete web");
+    fixture.delete_domain();
     // A daemon lists a lockspace for up to a second after it has released its host id.
     for daemon in [own, other] {
         until("the host has left the lockspace", || match daemon.run(&["client", "status"]) {

@@ -1,6 +1,6 @@
 //! Creates, extends and deletes block domains, and offers them devices that they must refuse.
 
-use super::Site;
+use super::Fixture;
 use crate::cluster::Sdm;
 use crate::cluster::list;
 use crate::cluster::names;
@@ -24,21 +24,22 @@ fn wrong_devices_are_named_and_left_unchanged() {
     if !ready("wrong_devices_are_named_and_left_unchanged", &[Need::Tool("mkfs.ext4"), Need::Tool("blkid")]) {
         return;
     }
-    let site = Site::start(8);
+    let fixture = Fixture::start(8);
     let sparse = |name: &str, mib: u64| {
-        let path = site.cluster.path(name);
+        let path = fixture.cluster.path(name);
         File::create_new(&path).and_then(|file| file.set_len(mib * MIB)).unwrap();
         path
     };
     let (empty, tiny, ext4, unsigned) = (sparse("empty", 200), sparse("tiny", 2), sparse("fs", 200), sparse("db", 200));
     run("mkfs.ext4", &["-q", text(&ext4)]);
     File::options().write(true).open(&unsigned).unwrap().write_all_at(b"data", 77 * MIB + 70_000).unwrap();
-    let (clone, alias) = (site.cluster.path("clone"), site.cluster.path("alias"));
-    run("cp", &[text(&site.lun), text(&clone)]);
+    let (clone, alias) = (fixture.cluster.path("clone"), fixture.cluster.path("alias"));
+    run("cp", &[text(&fixture.lun), text(&clone)]);
     symlink(&empty, &alias).unwrap();
-    let (image, directory) = (noise(site.cluster.scratch().path(), "image", 6), site.cluster.scratch().dir("dir"));
+    let (image, directory) =
+        (noise(fixture.cluster.scratch().path(), "image", 6), fixture.cluster.scratch().dir("dir"));
 
-    let files = [&empty, &tiny, &ext4, &unsigned, &clone, &image, &site.lun];
+    let files = [&empty, &tiny, &ext4, &unsigned, &clone, &image, &fixture.lun];
     let change_times = || files.map(|file| file.metadata().unwrap().modified().unwrap());
     let before = change_times();
     let cases: [(&Path, i32, &str, &str); 8] = [
@@ -49,90 +50,90 @@ fn wrong_devices_are_named_and_left_unchanged() {
         (&tiny, 2, "LUN_UNSUITABLE", "too small"),
         (&directory, 2, "LUN_UNSUITABLE", "neither a block device"),
         (&alias, 2, "BAD_LAYOUT", "the same LUN"),
-        (&site.cluster.path("absent"), 3, "PATH_MISSING", "does not exist"),
+        (&fixture.cluster.path("absent"), 3, "PATH_MISSING", "does not exist"),
     ];
     // The empty LUN comes first, and must not be written either.
     let create = format!("create new {}", luns::SMALL.join(" "));
     for (device, code, reason, cause) in cases {
         for command in [&create, "extend san"] {
             let refused =
-                site.refused(&format!("domain {command} --device {} --device {}", text(&empty), text(device)));
+                fixture.refused(&format!("domain {command} --device {} --device {}", text(&empty), text(device)));
             refused.says(code, reason, &[text(device), cause]);
         }
     }
-    let own = site.refused(&format!("domain {create} --device {}", text(&site.lun)));
-    assert!(own.message().contains(text(&site.lun)), "{own:?}");
+    let own = fixture.refused(&format!("domain {create} --device {}", text(&fixture.lun)));
+    assert!(own.message().contains(text(&fixture.lun)), "{own:?}");
     assert_eq!(change_times(), before, "{files:?}");
-    assert_eq!(names(&list(&site.sdm, "domain")), ["san"]);
-    nothing_is_open(&site.sdm);
+    assert_eq!(names(&list(&fixture.sdm, "domain")), ["san"]);
+    nothing_is_open(&fixture.sdm);
 
-    let refused = site.refused(&format!("domain {create} --device {}", text(&ext4)));
+    let refused = fixture.refused(&format!("domain {create} --device {}", text(&ext4)));
     run("sh", &["-c", refused.hint().split_once("erase all of it: ").expect("a command").1]);
-    site.done(&format!("domain {create} --device {}", text(&ext4)));
+    fixture.done(&format!("domain {create} --device {}", text(&ext4)));
 }
 
 #[test]
 fn domain_grows_by_a_larger_and_by_a_new_lun() {
-    let site = Site::start(8);
-    site.import("old", 6);
-    let import = site.import_line("new", 16);
-    let refused = site.refused(&import);
+    let fixture = Fixture::start(8);
+    fixture.import("old", 6);
+    let import = fixture.import_line("new", 16);
+    let refused = fixture.refused(&import);
     assert!(refused.says(7, "NO_SPACE", &["san"]).hint().contains("sdm domain extend san"), "{refused:?}");
 
     // One of the new MiB holds the owner records.
-    luns::append(&site.lun, 8);
-    site.done("domain extend san");
-    assert_eq!(site.free_extents(), 9);
-    let second = site.add_lun(8);
-    site.done(&format!("domain extend san --device {}", text(&second)));
-    assert_eq!(site.free_extents(), 17);
-    assert_eq!(site.done("domain show san")["block"]["luns"][1]["path"], text(&second));
+    luns::append(&fixture.lun, 8);
+    fixture.done("domain extend san");
+    assert_eq!(fixture.free_extents(), 9);
+    let second = fixture.add_lun(8);
+    fixture.done(&format!("domain extend san --device {}", text(&second)));
+    assert_eq!(fixture.free_extents(), 17);
+    assert_eq!(fixture.done("domain show san")["block"]["luns"][1]["path"], text(&second));
 
-    site.done(&import);
+    fixture.done(&import);
     for disk in ["old", "new"] {
-        site.assert_holds(disk, disk);
+        fixture.assert_holds(disk, disk);
     }
-    assert_eq!(site.check().free.len(), 1);
-    site.done("domain check san --hash");
+    assert_eq!(fixture.check().free.len(), 1);
+    fixture.done("domain check san --hash");
 }
 
 #[test]
 fn luns_of_a_deleted_domain_serve_a_new_one() {
-    let site = Site::start(8);
-    let second = site.add_lun(8);
-    site.import("old", 12);
-    site.done("domain maintenance san");
-    site.refused("domain delete san --yes").says(5, "DOMAIN_IN_USE", &["san"]);
-    site.done("domain activate san");
-    site.done("disk delete old");
-    site.delete_domain();
+    let fixture = Fixture::start(8);
+    let second = fixture.add_lun(8);
+    fixture.import("old", 12);
+    fixture.done("domain maintenance san");
+    fixture.refused("domain delete san --yes").says(5, "DOMAIN_IN_USE", &["san"]);
+    fixture.done("domain activate san");
+    fixture.done("disk delete old");
+    fixture.delete_domain();
 
-    luns::create_domain(&site.sdm, "san", &site.lun, &["--device", text(&second)]);
-    site.cluster.await_reach("san", &["host-1"]);
-    assert_eq!(site.check().free.len(), 16);
-    site.done("disk create new --domain san --size 16MiB --format raw");
-    File::create_new(site.cluster.path("zeros")).and_then(|file| file.set_len(16 * MIB)).unwrap();
-    site.assert_holds("new", "zeros");
+    luns::create_domain(&fixture.sdm, "san", &fixture.lun, &["--device", text(&second)]);
+    fixture.cluster.await_reach("san", &["host-1"]);
+    assert_eq!(fixture.check().free.len(), 16);
+    fixture.done("disk create new --domain san --size 16MiB --format raw");
+    File::create_new(fixture.cluster.path("zeros")).and_then(|file| file.set_len(16 * MIB)).unwrap();
+    fixture.assert_holds("new", "zeros");
 }
 
 #[test]
 fn unsupported_commands_are_refused_with_an_alternative() {
-    let site = Site::start(8);
-    assert_eq!(site.done("disk create web --domain san --size 1GiB")["disk"]["format"], "qcow2");
-    let refused = site.refused("disk attach web --host host-1");
+    let fixture = Fixture::start(8);
+    assert_eq!(fixture.done("disk create web --domain san --size 1GiB")["disk"]["format"], "qcow2");
+    let refused = fixture.refused("disk attach web --host host-1");
     assert!(
         refused.says(5, "VMS_DISABLED", &["host-1", "block volumes"]).hint().contains("sdm host prepare"),
         "{refused:?}"
     );
-    site.cluster.make_domain("nfs");
-    site.done("disk move web --to nfs");
-    site.done("disk attach web --host host-1");
+    fixture.cluster.make_domain("nfs");
+    fixture.done("disk move web --to nfs");
+    fixture.done("disk attach web --host host-1");
 
-    site.refused(&format!("domain attach --device {}", text(&site.lun))).says(5, "DOMAIN_NOT_DETACHED", &[]);
-    let refused = site.refused(&format!("domain attach {} --local", text(&site.lun)));
+    fixture.refused(&format!("domain attach --device {}", text(&fixture.lun))).says(5, "DOMAIN_NOT_DETACHED", &[]);
+    let refused = fixture.refused(&format!("domain attach {} --local", text(&fixture.lun)));
     assert!(refused.hint().contains("--device"), "{refused:?}");
-    site.refused("domain extend nfs").says(5, "STORAGE_UNSUPPORTED", &["nfs", "file domain"]);
-    assert_eq!(text_of(&site.done("domain show san"), "type"), "block");
+    fixture.refused("domain extend nfs").says(5, "STORAGE_UNSUPPORTED", &["nfs", "file domain"]);
+    assert_eq!(text_of(&fixture.done("domain show san"), "type"), "block");
 }
 
 #[test]

@@ -32,13 +32,13 @@ use serde_json::Value;
 use std::path::PathBuf;
 
 /// A cluster with the block domain `san`.
-struct Site {
+struct Fixture {
     cluster: Cluster,
     sdm: Sdm,
     lun: PathBuf,
 }
 
-impl Site {
+impl Fixture {
     /// With one member and the worker `host-1`.
     fn start(extents: u64) -> Self {
         Self::with_topology(&Topology::standard(), extents)

@@ -1,6 +1,6 @@
 //! Fills a block domain, and has lost hosts block a part of it.
 
-use super::Site;
+use super::Fixture;
 use crate::cluster::Finished;
 use crate::cluster::Topology;
 use crate::cluster::nothing_is_open;
@@ -18,11 +18,11 @@ use std::fs::File;
 
 #[test]
 fn full_domain_refuses_new_work_and_loses_nothing() {
-    let site = Site::start(8);
-    site.import("web", 6);
-    site.done("snapshot create web first");
-    site.done("disk create db --domain san --size 1MiB --format raw");
-    assert_eq!(site.check().free.len(), 0);
+    let fixture = Fixture::start(8);
+    fixture.import("web", 6);
+    fixture.done("snapshot create web first");
+    fixture.done("disk create db --domain san --size 1MiB --format raw");
+    assert_eq!(fixture.check().free.len(), 0);
     for line in [
         "disk create new --domain san --size 1MiB",
         "snapshot create web second",
@@ -30,24 +30,24 @@ fn full_domain_refuses_new_work_and_loses_nothing() {
         "disk copy db new",
         "disk resize db 2MiB",
     ] {
-        site.refused(line).says(7, "NO_SPACE", &["san"]);
+        fixture.refused(line).says(7, "NO_SPACE", &["san"]);
     }
-    await_check(&site.sdm, "DOMAIN_LOW_SPACE", true);
-    site.assert_holds("web", "web");
+    await_check(&fixture.sdm, "DOMAIN_LOW_SPACE", true);
+    fixture.assert_holds("web", "web");
 
-    site.done("disk delete db");
-    site.done("gc run");
-    site.done("snapshot create web second");
-    site.check();
-    nothing_is_open(&site.sdm);
+    fixture.done("disk delete db");
+    fixture.done("gc run");
+    fixture.done("snapshot create web second");
+    fixture.check();
+    nothing_is_open(&fixture.sdm);
 }
 
 /// The cluster does not know the size, so the volume starts with one extent.
-fn import_through_a_pipe(site: &Site, disk: &str, mib: u64) -> Finished {
-    let mut file = File::open(noise(site.cluster.scratch().path(), disk, mib)).unwrap();
+fn import_through_a_pipe(fixture: &Fixture, disk: &str, mib: u64) -> Finished {
+    let mut file = File::open(noise(fixture.cluster.scratch().path(), disk, mib)).unwrap();
     let (reader, mut writer) = std::io::pipe().unwrap();
     let line = format!("disk import - --name {disk} --domain san");
-    let command = site.sdm.start_with(&["-o", "json"], &split_arguments(&line), |command| _ = command.stdin(reader));
+    let command = fixture.sdm.start_with(&["-o", "json"], &split_arguments(&line), |command| _ = command.stdin(reader));
     // A command that fails closes the pipe.
     std::thread::spawn(move || std::io::copy(&mut file, &mut writer));
     command.finish()
@@ -55,24 +55,24 @@ fn import_through_a_pipe(site: &Site, disk: &str, mib: u64) -> Finished {
 
 #[test]
 fn import_through_a_pipe_grows_until_the_domain_is_full() {
-    let site = Site::start(48);
-    import_through_a_pipe(&site, "fits", 29).result();
-    assert_eq!(site.free_extents(), 19, "the extents that it got in advance are free again");
-    import_through_a_pipe(&site, "large", 24).refusal().says(7, "NO_SPACE", &["san"]);
-    assert_eq!(site.check().free.len(), 19);
-    import_through_a_pipe(&site, "rest", 19).result();
+    let fixture = Fixture::start(48);
+    import_through_a_pipe(&fixture, "fits", 29).result();
+    assert_eq!(fixture.free_extents(), 19, "the extents that it got in advance are free again");
+    import_through_a_pipe(&fixture, "large", 24).refusal().says(7, "NO_SPACE", &["san"]);
+    assert_eq!(fixture.check().free.len(), 19);
+    import_through_a_pipe(&fixture, "rest", 19).result();
     for disk in ["fits", "rest"] {
-        site.assert_holds(disk, disk);
+        fixture.assert_holds(disk, disk);
     }
-    site.check();
-    nothing_is_open(&site.sdm);
+    fixture.check();
+    nothing_is_open(&fixture.sdm);
 }
 
 /// Waits until exactly these lost workers block space, and returns what `domain show` says about them.
 #[track_caller]
-fn await_blockers(site: &Site, workers: &[&str]) -> Vec<Value> {
+fn await_blockers(fixture: &Fixture, workers: &[&str]) -> Vec<Value> {
     until(&format!("{workers:?} block space"), || {
-        let mut found = site.done("domain show san")["block"]["blocked_space"].as_array().expect("a list").clone();
+        let mut found = fixture.done("domain show san")["block"]["blocked_space"].as_array().expect("a list").clone();
         found.sort_by_key(|space| text_of(space, "worker").to_owned());
         let is_expected = found.iter().map(|space| text_of(space, "worker")).eq(workers.iter().copied());
         let are_lost = found.iter().all(|space| space["worker_lost"] == true);
@@ -83,57 +83,58 @@ fn await_blockers(site: &Site, workers: &[&str]) -> Vec<Value> {
 #[test]
 fn lost_hosts_block_space_until_they_return_or_are_confirmed_down() {
     const HOSTS: [&str; 3] = ["host-1", "host-2", "host-3"];
-    let mut site = Site::with_topology(&Topology::standard().hosts(&HOSTS.map(|host| (host, &[][..]))).http(), 24);
-    site.import("web", 4);
+    let mut fixture =
+        Fixture::with_topology(&Topology::standard().hosts(&HOSTS.map(|host| (host, &[][..]))).http(), 24);
+    fixture.import("web", 4);
     for host in HOSTS {
-        _ = site.done(&format!("worker drain {host}"));
+        _ = fixture.done(&format!("worker drain {host}"));
     }
     let jobs = ["host-1", "host-2"].map(|host| {
-        site.done(&format!("worker undrain {host}"));
-        let begun = site.done(&format!("disk copy web of-{host} --limit 1KiB/s --no-wait"));
+        fixture.done(&format!("worker undrain {host}"));
+        let begun = fixture.done(&format!("disk copy web of-{host} --limit 1KiB/s --no-wait"));
         let job = text_of(&begun["transaction"], "id").to_owned();
-        until("the copy has begun", || match site.done(&format!("job show {job}")) {
+        until("the copy has begun", || match fixture.done(&format!("job show {job}")) {
             shown if shown["progress"].is_null() => Err(shown.to_string()),
             _ => Ok(()),
         });
-        site.done(&format!("worker drain {host}"));
+        fixture.done(&format!("worker drain {host}"));
         job
     });
-    site.done("worker undrain host-3");
-    let pid = site.cluster.pid("host-1");
+    fixture.done("worker undrain host-3");
+    let pid = fixture.cluster.pid("host-1");
     let stopped = Stopped::new([vec![pid], children_of(pid)].concat());
-    site.cluster.kill("host-2");
+    fixture.cluster.kill("host-2");
 
-    let blocked = await_blockers(&site, &["host-1", "host-2"]);
+    let blocked = await_blockers(&fixture, &["host-1", "host-2"]);
     assert_eq!([&blocked[0]["bytes"], &blocked[1]["bytes"]], [4 * MIB; 2]);
-    assert!(text_of(&await_check(&site.sdm, "SPACE_BLOCKED", true), "hint").contains("confirm-down"));
+    assert!(text_of(&await_check(&fixture.sdm, "SPACE_BLOCKED", true), "hint").contains("confirm-down"));
     for line in ["domain show san", "status", "explain domain/san", "explain worker/host-2"] {
-        let shown = site.sdm.run_for_people(&split_arguments(line)).stdout;
+        let shown = fixture.sdm.run_for_people(&split_arguments(line)).stdout;
         assert!(shown.contains("worker host-2 is lost and not fenced"), "{line}:\n{shown}");
     }
     let series = format!("sdm_domain_blocked_bytes{{domain=\"san\"}} {}", 8 * MIB);
-    assert!(site.cluster.get("node-a", "/metrics").contains(&series), "no {series}");
+    assert!(fixture.cluster.get("node-a", "/metrics").contains(&series), "no {series}");
 
     // The third host repeats both copies in other extents, and fills the rest of the domain.
     for job in &jobs {
-        site.done(&format!("job limit {job} none"));
-        site.done(&format!("job watch {job}"));
+        fixture.done(&format!("job limit {job} none"));
+        fixture.done(&format!("job watch {job}"));
     }
-    site.import("db", 4);
-    site.done("gc run");
-    let import = site.import_line("new", 8);
-    let refused = site.refused(&import);
+    fixture.import("db", 4);
+    fixture.done("gc run");
+    let import = fixture.import_line("new", 8);
+    let refused = fixture.refused(&import);
     assert!(refused.says(7, "NO_SPACE", &["blocked by worker"]).hint().contains("confirm-down"), "{refused:?}");
 
     stopped.resume();
-    await_blockers(&site, &["host-2"]);
-    follow(&site.sdm, text_of(&blocked[1], "hint"), "sdm worker confirm-down");
-    assert_eq!(site.check().free.len(), 8);
-    await_check(&site.sdm, "SPACE_BLOCKED", false);
-    site.done(&import);
+    await_blockers(&fixture, &["host-2"]);
+    follow(&fixture.sdm, text_of(&blocked[1], "hint"), "sdm worker confirm-down");
+    assert_eq!(fixture.check().free.len(), 8);
+    await_check(&fixture.sdm, "SPACE_BLOCKED", false);
+    fixture.done(&import);
     for (disk, original) in [("of-host-1", "web"), ("of-host-2", "web"), ("db", "db"), ("new", "new")] {
-        site.assert_holds(disk, original);
+        fixture.assert_holds(disk, original);
     }
-    site.check();
-    nothing_is_open(&site.sdm);
+    fixture.check();
+    nothing_is_open(&fixture.sdm);
 }

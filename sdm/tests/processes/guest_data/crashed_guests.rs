@@ -1,6 +1,6 @@
 //! A guest with lazy refcounts crashes and leaves its image dirty. Every operation still works and keeps its data.
 
-use super::Site;
+use super::Fixture;
 use super::path_of;
 use crate::cluster::Topology;
 use crate::cluster::text_of;
@@ -15,40 +15,40 @@ fn is_dirty(volume: &Value) -> bool {
     serde_json::from_str::<Value>(&info).expect("JSON")["dirty-flag"] == true
 }
 
-fn crash(site: &Site, disk: &str) {
+fn crash(fixture: &Fixture, disk: &str) {
     // A guest may switch lazy refcounts on for any leaf.
     let write = format!("write -P {FLUSHED}");
-    site.guest(disk, &["reopen -o lazy-refcounts=on", &write, "flush", "sigraise 9"]);
-    assert!(is_dirty(site.volumes(disk).last().expect("a leaf")));
+    fixture.guest(disk, &["reopen -o lazy-refcounts=on", &write, "flush", "sigraise 9"]);
+    assert!(is_dirty(fixture.volumes(disk).last().expect("a leaf")));
 }
 
 #[track_caller]
-fn assert_clean(site: &Site, disk: &str) {
-    for volume in site.volumes(disk).iter().filter(|volume| volume["format"] == "qcow2") {
+fn assert_clean(fixture: &Fixture, disk: &str) {
+    for volume in fixture.volumes(disk).iter().filter(|volume| volume["format"] == "qcow2") {
         assert!(!is_dirty(volume), "{disk}: {volume}");
         run("qemu-img", &["check", "-q", text(&path_of(volume))]);
     }
-    site.assert_holds(disk, FLUSHED);
-    site.assert_holds(disk, "1 0 1M");
+    fixture.assert_holds(disk, FLUSHED);
+    fixture.assert_holds(disk, "1 0 1M");
 }
 
 #[test]
 fn domain_check_advises_no_repair_and_the_next_guest_keeps_the_data() {
-    let Some(site) = Site::start() else { return };
-    site.import("vm", "lazy_refcounts=on");
-    crash(&site, "vm");
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.import("vm", "lazy_refcounts=on");
+    crash(&fixture, "vm");
     for options in [&[][..], &["--hash"]] {
-        let checked = site.sdm.run(&[&["domain", "check", "fast"], options].concat());
+        let checked = fixture.sdm.run(&[&["domain", "check", "fast"], options].concat());
         assert!(checked.stdout.contains("NOT_CLOSED") && !checked.stdout.contains("qemu-img"), "{checked:?}");
     }
-    site.guest("vm", &["write -P 9 32M 1M"]);
-    assert_clean(&site, "vm");
-    site.done("domain check fast --hash");
+    fixture.guest("vm", &["write -P 9 32M 1M"]);
+    assert_clean(&fixture, "vm");
+    fixture.done("domain check fast --hash");
 }
 
 #[test]
 fn every_operation_that_freezes_or_writes_a_dirty_image_repairs_it() {
-    let Some(site) = Site::start() else { return };
+    let Some(fixture) = Fixture::start() else { return };
     for (disk, line, result) in [
         ("a", "snapshot create a first", "a"),
         ("b", "disk clone b b2 --linked", "b2"),
@@ -56,56 +56,56 @@ fn every_operation_that_freezes_or_writes_a_dirty_image_repairs_it() {
         ("d", "disk convert d --format raw", "d"),
         ("e", "template make e e2", "e2"),
     ] {
-        site.import(disk, "lazy_refcounts=on");
-        crash(&site, disk);
-        site.done(line);
-        assert_clean(&site, result);
+        fixture.import(disk, "lazy_refcounts=on");
+        crash(&fixture, disk);
+        fixture.done(line);
+        assert_clean(&fixture, result);
     }
-    site.done("disk clone e2 e3");
-    assert_clean(&site, "e3");
-    site.done("disk delete e");
+    fixture.done("disk clone e2 e3");
+    assert_clean(&fixture, "e3");
+    fixture.done("disk delete e");
     for (disk, options) in [("f", ""), ("g", " --in-place")] {
-        site.import(disk, "lazy_refcounts=on");
-        site.done(&format!("snapshot create {disk} first"));
-        crash(&site, disk);
-        site.done("gc run");
-        site.done(&format!("snapshot delete {disk} first{options}"));
-        assert_clean(&site, disk);
+        fixture.import(disk, "lazy_refcounts=on");
+        fixture.done(&format!("snapshot create {disk} first"));
+        crash(&fixture, disk);
+        fixture.done("gc run");
+        fixture.done(&format!("snapshot delete {disk} first{options}"));
+        assert_clean(&fixture, disk);
     }
-    site.done("domain check fast --hash");
+    fixture.done("domain check fast --hash");
 }
 
 #[test]
 fn a_repair_does_not_leave_the_hash_that_a_move_recorded() {
     let topology = Topology::standard().hosts(&[("host-1", &["fast"]), ("host-2", &["bulk"])]);
-    let Some(site) = Site::with_topology(&topology) else { return };
-    site.import("vm", "lazy_refcounts=on");
-    crash(&site, "vm");
-    site.done("disk move vm --to bulk");
-    assert!(site.volumes("vm")[0]["digest"].is_string());
+    let Some(fixture) = Fixture::with_topology(&topology) else { return };
+    fixture.import("vm", "lazy_refcounts=on");
+    crash(&fixture, "vm");
+    fixture.done("disk move vm --to bulk");
+    assert!(fixture.volumes("vm")[0]["digest"].is_string());
     // No worker reaches both domains, so the template's bytes are pulled.
-    site.done("template make vm base --to fast");
-    site.done("snapshot create vm first");
-    site.done("disk move vm --to fast");
-    assert_clean(&site, "base");
-    assert_clean(&site, "vm");
-    site.done("domain check fast --hash");
+    fixture.done("template make vm base --to fast");
+    fixture.done("snapshot create vm first");
+    fixture.done("disk move vm --to fast");
+    assert_clean(&fixture, "base");
+    assert_clean(&fixture, "vm");
+    fixture.done("domain check fast --hash");
 }
 
 #[test]
 fn an_image_with_wrong_refcounts_is_neither_frozen_nor_made_a_template() {
-    let Some(site) = Site::start() else { return };
-    site.import("vm", "lazy_refcounts=on");
-    crash(&site, "vm");
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.import("vm", "lazy_refcounts=on");
+    crash(&fixture, "vm");
     // This is what `qemu-img check -r leaks` does to a dirty image: it clears the dirty bit and repairs nothing.
-    let file = std::fs::File::options().write(true).open(site.leaf("vm")).expect("the leaf");
+    let file = std::fs::File::options().write(true).open(fixture.leaf("vm")).expect("the leaf");
     std::os::unix::fs::FileExt::write_all_at(&file, &[0], 79).expect("written");
     for line in ["snapshot create vm first", "disk clone vm other --linked", "template make vm base"] {
-        let refused = site.refused(line);
+        let refused = fixture.refused(line);
         refused.says(2, "QCOW2_CORRUPT", &["refcount"]);
         assert!(refused.hint().contains("qemu-img check -r all"), "{refused:?}");
     }
-    run("qemu-img", &["check", "-q", "-r", "all", text(&site.leaf("vm"))]);
-    site.done("snapshot create vm first");
-    assert_clean(&site, "vm");
+    run("qemu-img", &["check", "-q", "-r", "all", text(&fixture.leaf("vm"))]);
+    fixture.done("snapshot create vm first");
+    assert_clean(&fixture, "vm");
 }

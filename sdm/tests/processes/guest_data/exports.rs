@@ -1,6 +1,6 @@
 //! Exports in each format, to files, block devices and standard output.
 
-use super::Site;
+use super::Fixture;
 use crate::cluster::Finished;
 use crate::cluster::nothing_is_open;
 use crate::cluster::request_id;
@@ -24,7 +24,7 @@ use std::path::Path;
 use std::process::Child;
 use std::process::Stdio;
 
-impl Site {
+impl Fixture {
     fn import_raw(&self, disk: &str, file: &Path) {
         self.done(&format!("disk import {} --name {disk} --domain fast --format raw", text(file)));
     }
@@ -57,10 +57,10 @@ fn odd_image(path: &Path) -> Vec<u8> {
 
 #[test]
 fn any_disk_exports_in_either_format() {
-    let Some(site) = Site::start() else { return };
-    let out = site.cluster.path("out");
+    let Some(fixture) = Fixture::start() else { return };
+    let out = fixture.cluster.path("out");
     let export = |disk: &str, options: &str, format: &str, source: &Value| {
-        let result = site.done(&format!("disk export {disk} {} --overwrite {options}", text(&out)));
+        let result = fixture.done(&format!("disk export {disk} {} --overwrite {options}", text(&out)));
         assert_eq!(text_of(&result, "format"), format, "{disk} {options}");
         run(
             "qemu-img",
@@ -76,69 +76,71 @@ fn any_disk_exports_in_either_format() {
         }
         result
     };
-    site.import("vm", "cluster_size=4k");
-    let base = site.volumes("vm").remove(0);
+    fixture.import("vm", "cluster_size=4k");
+    let base = fixture.volumes("vm").remove(0);
     for unchanged in ["--no-blake3", "--format qcow2", "--format qcow2 --collapse"] {
         assert_eq!(export("vm", unchanged, "qcow2", &base)["digest"], base["digest"]);
     }
     export("vm", "--collapse", "raw", &base);
 
     // Several L2 tables, compressed data, allocated zeros, and zeros that hide the base.
-    site.done("snapshot create vm first");
-    site.done("disk resize vm 2GiB");
-    site.guest("vm", &["write -P 2 511M 3M", "write -c -P 3 9M 128k", "write -P 0 20M 1M", "write -z 64k 64k"]);
-    site.guest("vm", &["write -P 4 2147483136 512"]);
-    let [base, leaf] = &site.volumes("vm")[..] else { panic!("two volumes") };
+    fixture.done("snapshot create vm first");
+    fixture.done("disk resize vm 2GiB");
+    fixture.guest("vm", &["write -P 2 511M 3M", "write -c -P 3 9M 128k", "write -P 0 20M 1M", "write -z 64k 64k"]);
+    fixture.guest("vm", &["write -P 4 2147483136 512"]);
+    let [base, leaf] = &fixture.volumes("vm")[..] else { panic!("two volumes") };
     export("vm", "--format qcow2", "qcow2", leaf);
     export("vm", "--format raw --no-blake3", "raw", leaf);
     export("vm", "--snapshot first --collapse", "raw", base);
 
-    odd_image(&site.cluster.path("odd"));
-    site.import_raw("odd", &site.cluster.path("odd"));
-    site.done("disk create empty --domain fast --size 1TiB --format raw");
+    odd_image(&fixture.cluster.path("odd"));
+    fixture.import_raw("odd", &fixture.cluster.path("odd"));
+    fixture.done("disk create empty --domain fast --size 1TiB --format raw");
     for disk in ["empty", "odd"] {
-        export(disk, "--format qcow2 --no-blake3", "qcow2", &site.volumes(disk)[0]);
+        export(disk, "--format qcow2 --no-blake3", "qcow2", &fixture.volumes(disk)[0]);
     }
-    File::options().write(true).open(site.leaf("odd")).unwrap().write_all_at(b"x", 1 << 20).unwrap();
-    let damaged = site.cluster.path("damaged");
-    site.refused(&format!("disk export odd {} --format qcow2", text(&damaged))).says(5, "HASH_MISMATCH", &[]);
+    File::options().write(true).open(fixture.leaf("odd")).unwrap().write_all_at(b"x", 1 << 20).unwrap();
+    let damaged = fixture.cluster.path("damaged");
+    fixture.refused(&format!("disk export odd {} --format qcow2", text(&damaged))).says(5, "HASH_MISMATCH", &[]);
     assert!(!damaged.exists());
 }
 
 #[test]
 fn files_and_standard_output_get_the_same_bytes_with_any_compression() {
     let tools = ["gzip", "xz", "zstd"];
-    let Some(site) = Site::start().filter(|_| ready("compressed exports", &tools.map(Need::Tool))) else { return };
-    let content = odd_image(&site.cluster.path("odd"));
-    site.import_raw("vm", &site.cluster.path("odd"));
-    let (bytes, finished) = finish(site.export_to_pipe("vm -"));
+    let Some(fixture) = Fixture::start().filter(|_| ready("compressed exports", &tools.map(Need::Tool))) else {
+        return;
+    };
+    let content = odd_image(&fixture.cluster.path("odd"));
+    fixture.import_raw("vm", &fixture.cluster.path("odd"));
+    let (bytes, finished) = finish(fixture.export_to_pipe("vm -"));
     let result: Value = serde_json::from_str(&finished.stderr).unwrap();
     assert!(bytes == content && finished.code == 0, "{finished:?}");
     assert_eq!((text_of(&result, "format"), text_of(&result, "digest")), ("raw", &*digest(&content).to_string()));
-    let (bytes, planned) = finish(site.export_to_pipe("vm - --format qcow2 --dry-run"));
+    let (bytes, planned) = finish(fixture.export_to_pipe("vm - --format qcow2 --dry-run"));
     assert!(bytes.is_empty() && planned.stderr.contains("as one qcow2 image"), "{planned:?}");
 
-    let misnamed = site.cluster.path("vm.qcow2.gz");
-    let warned = site.sdm.run(&["disk", "export", "vm", text(&misnamed)]);
+    let misnamed = fixture.cluster.path("vm.qcow2.gz");
+    let warned = fixture.sdm.run(&["disk", "export", "vm", text(&misnamed)]);
     assert!(["--compress gzip", "--format qcow2"].iter().all(|hint| warned.stderr.contains(hint)), "{warned:?}");
     assert!(std::fs::read(&misnamed).unwrap() == content);
 
-    let plain = site.cluster.path("plain");
-    site.done(&format!("disk export vm {} --format qcow2", text(&plain)));
+    let plain = fixture.cluster.path("plain");
+    fixture.done(&format!("disk export vm {} --format qcow2", text(&plain)));
     for tool in tools {
-        let file = site.cluster.path(tool);
+        let file = fixture.cluster.path(tool);
         let unpacked = || Some(try_run(tool, &["-dc", text(&file)])).filter(|run| run.status.success()).unwrap().stdout;
-        let result = site.done(&format!("disk export vm {} --compress {tool}", text(&file)));
+        let result = fixture.done(&format!("disk export vm {} --compress {tool}", text(&file)));
         assert_eq!(result["compressed_bytes"], file.metadata().unwrap().len());
         assert!(result["compression"] == tool && unpacked() == content, "{tool}");
-        let (bytes, _) = finish(site.export_to_pipe(&format!("vm - --format qcow2 --compress {tool}")));
+        let (bytes, _) = finish(fixture.export_to_pipe(&format!("vm - --format qcow2 --compress {tool}")));
         std::fs::write(&file, bytes).unwrap();
         assert!(unpacked() == std::fs::read(&plain).unwrap(), "{tool}");
     }
 
     // The mismatch is found at the end, and the output must not look complete.
-    File::options().write(true).open(site.leaf("vm")).unwrap().write_all_at(b"x", 1 << 20).unwrap();
-    let (bytes, finished) = finish(site.export_to_pipe("vm - --compress gzip"));
+    File::options().write(true).open(fixture.leaf("vm")).unwrap().write_all_at(b"x", 1 << 20).unwrap();
+    let (bytes, finished) = finish(fixture.export_to_pipe("vm - --compress gzip"));
     finished.refusal().states(5, "HASH_MISMATCH", &[]);
     std::fs::write(&misnamed, bytes).unwrap();
     assert!(!try_run("gzip", &["-t", text(&misnamed)]).status.success());
@@ -146,32 +148,32 @@ fn files_and_standard_output_get_the_same_bytes_with_any_compression() {
 
 #[test]
 fn standard_output_fails_clearly_and_never_repeats_bytes() {
-    let Some(mut site) = Site::start() else { return };
+    let Some(mut fixture) = Fixture::start() else { return };
     // Larger than all buffers between the worker and the pipe.
-    let image = noise(site.cluster.scratch().path(), "image", 64);
-    site.import_raw("vm", &image);
-    let start = |site: &Site, id: &str| {
-        let (mut export, mut first) = (site.export_to_pipe(&format!("vm - --request-id {id}")), vec![0; 4096]);
+    let image = noise(fixture.cluster.scratch().path(), "image", 64);
+    fixture.import_raw("vm", &image);
+    let start = |fixture: &Fixture, id: &str| {
+        let (mut export, mut first) = (fixture.export_to_pipe(&format!("vm - --request-id {id}")), vec![0; 4096]);
         export.stdout.as_mut().unwrap().read_exact(&mut first).unwrap();
         (export, first)
     };
-    let id = request_id(&site.sdm);
-    let (mut export, _) = start(&site, &id);
+    let id = request_id(&fixture.sdm);
+    let (mut export, _) = start(&fixture, &id);
     drop(export.stdout.take());
     finish(export).1.refusal().says(8, "PIPE_CLOSED", &["standard output"]);
-    assert_eq!(txn_history(&site.sdm, &id).0["phase"], "aborted");
+    assert_eq!(txn_history(&fixture.sdm, &id).0["phase"], "aborted");
 
-    let (export, first) = start(&site, &request_id(&site.sdm));
-    site.cluster.kill("host-1");
-    site.cluster.start_node("host-1");
+    let (export, first) = start(&fixture, &request_id(&fixture.sdm));
+    fixture.cluster.kill("host-1");
+    fixture.cluster.start_node("host-1");
     let (rest, finished) = finish(export);
     finished.refusal().says(8, "EXPORT_INTERRUPTED", &["rewound"]);
     assert!(std::fs::read(&image).unwrap().starts_with(&[first, rest].concat()));
-    nothing_is_open(&site.sdm);
+    nothing_is_open(&fixture.sdm);
 
     if ready("export to a terminal", &[Need::Tool("script")]) {
-        let program = site.sdm.command(&[]).get_program().display().to_string();
-        let line = format!("'{program}' --endpoints {} disk export vm -", site.sdm.endpoints[0]);
+        let program = fixture.sdm.command(&[]).get_program().display().to_string();
+        let line = format!("'{program}' --endpoints {} disk export vm -", fixture.sdm.endpoints[0]);
         let output = try_run("script", &["-qec", &line, "/dev/null"]);
         assert_eq!(output.status.code(), Some(2), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stdout).contains("OUTPUT_IS_TERMINAL"), "{output:?}");
@@ -192,33 +194,34 @@ fn a_block_device_gets_the_image_with_its_holes_zeroed() {
     if !ready("export to a block device", &[Need::Root, Need::Tool("losetup"), Need::Device("/dev/loop-control")]) {
         return;
     }
-    let Some(site) = Site::start() else { return };
-    let content = odd_image(&site.cluster.path("odd"));
-    site.import_raw("vm", &site.cluster.path("odd"));
-    site.done("disk create large --domain fast --size 17MiB --format raw");
-    let (backing, link, mut expected) = (site.cluster.path("backing"), site.cluster.path("link"), vec![0xee; 16 << 20]);
+    let Some(fixture) = Fixture::start() else { return };
+    let content = odd_image(&fixture.cluster.path("odd"));
+    fixture.import_raw("vm", &fixture.cluster.path("odd"));
+    fixture.done("disk create large --domain fast --size 17MiB --format raw");
+    let (backing, link, mut expected) =
+        (fixture.cluster.path("backing"), fixture.cluster.path("link"), vec![0xee; 16 << 20]);
     std::fs::write(&backing, &expected).unwrap();
     let device = LoopDevice(run("losetup", &["--find", "--show", text(&backing)]).trim().to_owned());
     std::os::unix::fs::symlink(&device.0, &link).unwrap();
     let line = |disk: &str, options: &str| format!("disk export {disk} {} {options}", text(&link));
 
-    site.refused(&line("vm", "--collapse")).says(4, "FILE_EXISTS", &["block device"]);
-    site.refused(&line("vm", "--overwrite --compress xz")).says(2, "USAGE", &["block device"]);
-    site.refused(&line("large", "--overwrite")).says(7, "NO_SPACE", &["16777216", "17825792"]);
+    fixture.refused(&line("vm", "--collapse")).says(4, "FILE_EXISTS", &["block device"]);
+    fixture.refused(&line("vm", "--overwrite --compress xz")).says(2, "USAGE", &["block device"]);
+    fixture.refused(&line("large", "--overwrite")).says(7, "NO_SPACE", &["16777216", "17825792"]);
     // A mount holds a device in the same way.
     let holder = rustix::fs::open(&link, rustix::fs::OFlags::EXCL | rustix::fs::OFlags::CLOEXEC, 0.into()).unwrap();
-    site.refused(&line("vm", "--overwrite")).says(5, "VOLUME_IN_USE", &["mounted"]);
+    fixture.refused(&line("vm", "--overwrite")).says(5, "VOLUME_IN_USE", &["mounted"]);
     drop(holder);
-    let qemu = open_in_qemu(&link, &["-f", "raw"], &site.cluster.path("qemu.log"));
-    site.refused(&line("vm", "--overwrite")).says(5, "VOLUME_IN_USE", &[&qemu_name(&qemu)]);
+    let qemu = open_in_qemu(&link, &["-f", "raw"], &fixture.cluster.path("qemu.log"));
+    fixture.refused(&line("vm", "--overwrite")).says(5, "VOLUME_IN_USE", &[&qemu_name(&qemu)]);
     drop(qemu);
     assert!(std::fs::read(&backing).unwrap() == expected, "a refused export wrote");
 
-    site.done(&line("vm", "--overwrite"));
+    fixture.done(&line("vm", "--overwrite"));
     expected[..content.len()].copy_from_slice(&content);
     assert!(std::fs::read(&backing).unwrap() == expected);
-    site.done(&line("vm", "--overwrite --format qcow2"));
+    fixture.done(&line("vm", "--overwrite --format qcow2"));
     run("qemu-img", &["check", "-f", "qcow2", &device.0]);
-    run("qemu-img", &["compare", "-f", "raw", "-F", "qcow2", text(&site.leaf("vm")), &device.0]);
-    nothing_is_open(&site.sdm);
+    run("qemu-img", &["compare", "-f", "raw", "-F", "qcow2", text(&fixture.leaf("vm")), &device.0]);
+    nothing_is_open(&fixture.sdm);
 }

@@ -1,13 +1,13 @@
 //! `disk export --since` and `disk import --onto`, in files and through a pipe to another cluster.
 
-use super::Site;
+use super::Fixture;
 use crate::host::run;
 use crate::host::spawn;
 use crate::host::text;
 use serde_json::Value;
 use std::process::Stdio;
 
-impl Site {
+impl Fixture {
     /// Creates the disk `web` with the snapshots `mon`, `tue` and `wed`.
     pub(super) fn with_week(&self) {
         self.import("web", "cluster_size=64k");
@@ -40,24 +40,24 @@ impl Site {
 
 #[test]
 fn increments_are_plain_overlays_that_apply_only_to_their_unchanged_base() {
-    let (Some(site), Some(other)) = (Site::start(), Site::start()) else { return };
-    site.with_week();
-    let file = |name: &str| text(&site.cluster.path(&format!("{name}.qcow2"))).to_owned();
-    site.done(&format!("disk export web {} --snapshot mon --format qcow2", file("mon")));
+    let (Some(fixture), Some(other)) = (Fixture::start(), Fixture::start()) else { return };
+    fixture.with_week();
+    let file = |name: &str| text(&fixture.cluster.path(&format!("{name}.qcow2"))).to_owned();
+    fixture.done(&format!("disk export web {} --snapshot mon --format qcow2", file("mon")));
     for (since, day) in [("mon", "tue"), ("tue", "wed")] {
-        let exported = site.done(&format!("disk export web {} --snapshot {day} --since {since}", file(day)));
+        let exported = fixture.done(&format!("disk export web {} --snapshot {day} --since {since}", file(day)));
         assert!(exported["bytes"].as_u64().unwrap() <= 8 << 16, "three clusters and the tables: {exported}");
         run("qemu-img", &["check", &file(day)]);
-        run("qemu-img", &["compare", "-F", "qcow2", &site.snapshot_path(day), &file(day)]);
+        run("qemu-img", &["compare", "-F", "qcow2", &fixture.snapshot_path(day), &file(day)]);
     }
-    site.refused(&format!("disk export web {} --snapshot mon --since tue", file("no"))).says(5, "WRONG_BASE", &[]);
+    fixture.refused(&format!("disk export web {} --snapshot mon --since tue", file("no"))).says(5, "WRONG_BASE", &[]);
 
-    site.pipe("--snapshot mon --format qcow2", &other, "--name web --domain fast");
+    fixture.pipe("--snapshot mon --format qcow2", &other, "--name web --domain fast");
     let onto = |day: &str| format!("disk import {} --onto web", file(day));
     other.refused(&onto("wed")).says(5, "WRONG_BASE", &["tue"]);
     other.refused(&onto("mon")).says(2, "INCREMENT_INVALID", &[]);
     other.refused(&format!("disk import {} --name new --domain fast", file("tue"))).says(2, "INCREMENT_INVALID", &[]);
-    site.pipe("--snapshot tue --since mon", &other, "--onto web");
+    fixture.pipe("--snapshot tue --since mon", &other, "--onto web");
     other.refused(&onto("tue")).says(5, "WRONG_BASE", &[]);
     other.guest("web", &["write -P 9 0 512"]);
     other.refused(&onto("wed")).says(5, "WRITTEN_SINCE_BASE", &[]);
@@ -69,7 +69,7 @@ fn increments_are_plain_overlays_that_apply_only_to_their_unchanged_base() {
     other.refused(&onto("cut")).says(2, "QCOW2_TRUNCATED", &[]);
     other.done(&onto("wed"));
     for day in ["mon", "tue", "wed"] {
-        run("qemu-img", &["compare", &site.snapshot_path(day), &other.snapshot_path(day)]);
+        run("qemu-img", &["compare", &fixture.snapshot_path(day), &other.snapshot_path(day)]);
     }
     other.done("domain check fast --hash");
 }

@@ -44,14 +44,14 @@ use serde_json::Value;
 use std::path::PathBuf;
 
 /// A cluster with one member, the worker `host-1` and the domains `fast` and `bulk`.
-struct Site {
+struct Fixture {
     cluster: Cluster,
     sdm: Sdm,
     /// The directory of `fast`.
     fast: PathBuf,
 }
 
-impl Site {
+impl Fixture {
     /// None if QEMU's tools are missing.
     fn start() -> Option<Self> {
         Self::with_topology(&Topology::standard())

@@ -1,6 +1,6 @@
 //! `sdm disk nbd` against the clients of libnbd and QEMU.
 
-use super::Site;
+use super::Fixture;
 use crate::cluster::nothing_is_open;
 use crate::host::Need;
 use crate::host::ready;
@@ -18,11 +18,13 @@ use std::path::Path;
 
 #[test]
 fn clients_read_a_snapshot_and_its_maps() {
-    let Some(site) = Site::start().filter(|_| ready("NBD", &["nbdcopy", "nbdinfo"].map(Need::Tool))) else { return };
-    site.with_week();
-    let (socket, copy, tue) = (site.cluster.path("nbd"), site.cluster.path("copy"), site.snapshot_path("tue"));
+    let Some(fixture) = Fixture::start().filter(|_| ready("NBD", &["nbdcopy", "nbdinfo"].map(Need::Tool))) else {
+        return;
+    };
+    fixture.with_week();
+    let (socket, copy, tue) = (fixture.cluster.path("nbd"), fixture.cluster.path("copy"), fixture.snapshot_path("tue"));
     let serve = ["disk", "nbd", "web", "--snapshot", "tue", "--since", "mon"];
-    let server = site.sdm.start(&[&serve[..], &["--socket", text(&socket)]].concat());
+    let server = fixture.sdm.start(&[&serve[..], &["--socket", text(&socket)]].concat());
     let uri = format!("nbd+unix:///?socket={}", text(&socket));
     await_server(&socket);
 
@@ -46,18 +48,18 @@ fn clients_read_a_snapshot_and_its_maps() {
     if ready("nbdfuse", &[Need::Root, Need::Tool("nbdfuse"), Need::Device("/dev/fuse")]) {
         let script = r#"nbdfuse -r -P "$0.pid" "$0" "$1" & until [ -s "$0.pid" ]; do kill -0 $! || exit; sleep 0.05; done
             cmp -n 9000000 "$0/nbd" "$2"; same=$?; umount "$0"; wait; exit $same"#;
-        run("sh", &["-c", script, text(&site.cluster.scratch().dir("mount")), &uri, text(&copy)]);
+        run("sh", &["-c", script, text(&fixture.cluster.scratch().dir("mount")), &uri, text(&copy)]);
     }
     send(server.pid(), Signal::TERM);
     server.finish().result();
     assert!(!socket.exists());
 
-    let (command, activated) = (site.sdm.command(&serve), site.cluster.path("activated"));
+    let (command, activated) = (fixture.sdm.command(&serve), fixture.cluster.path("activated"));
     let words = std::iter::once(command.get_program()).chain(command.get_args()).map(|word| word.to_str().unwrap());
     let arguments = ["SDM_CONFIG=none", "nbdcopy", "--", "["].into_iter().chain(words).chain(["]", text(&activated)]);
     run("env", &arguments.collect::<Vec<_>>());
     run("qemu-img", &["compare", "-f", "raw", text(&activated), &tue]);
-    nothing_is_open(&site.sdm);
+    nothing_is_open(&fixture.sdm);
 }
 
 /// The socket exists before the server listens on it.
@@ -86,10 +88,10 @@ fn ask(stream: &mut UnixStream, option: u32, data: &[u8]) -> u32 {
 #[test]
 fn the_server_refuses_what_the_protocol_forbids_and_ends_at_a_hangup() {
     const INVALID: u32 = 1 << 31 | 3;
-    let Some(site) = Site::start() else { return };
-    site.done("disk create web --domain fast --size 1M");
-    let socket = site.cluster.path("nbd");
-    let server = site.sdm.start(&["disk", "nbd", "web", "--socket", text(&socket)]);
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.done("disk create web --domain fast --size 1M");
+    let socket = fixture.cluster.path("nbd");
+    let server = fixture.sdm.start(&["disk", "nbd", "web", "--socket", text(&socket)]);
     await_server(&socket);
     assert_eq!(connect(&socket, 1 | 4).read(&mut [0]).unwrap(), 0, "an unknown flag ends the connection");
 
@@ -113,5 +115,5 @@ fn the_server_refuses_what_the_protocol_forbids_and_ends_at_a_hangup() {
     send(server.pid(), if ignored.unwrap() & 1 == 0 { Signal::HUP } else { Signal::TERM });
     server.finish().result();
     assert!(!socket.exists());
-    nothing_is_open(&site.sdm);
+    nothing_is_open(&fixture.sdm);
 }

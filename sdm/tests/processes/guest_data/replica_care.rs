@@ -1,6 +1,6 @@
 //! Replicas that meet damage, a full domain, a reader and changes of their disks.
 
-use super::Site;
+use super::Fixture;
 use super::path_of;
 use super::replicas::flip_byte;
 use crate::cluster::nothing_is_open;
@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use std::collections::BTreeSet;
 
-impl Site {
+impl Fixture {
     /// The messages of the status check with this code.
     fn warnings(&self, code: &str) -> String {
         let status = self.done("status");
@@ -39,108 +39,111 @@ impl Site {
 
 #[test]
 fn damage_is_reported_until_a_sync_has_repaired_it() {
-    let Some(site) = Site::start() else { return };
-    let points = site.with_points("bulk", 3);
-    std::fs::remove_file(path_of(&site.volumes("r.b")[1])).unwrap();
-    site.refused("replica promote r --yes").says(5, "VOLUME_MISSING", &["r.b"]);
-    let shown = site.done("replica show r");
+    let Some(fixture) = Fixture::start() else { return };
+    let points = fixture.with_points("bulk", 3);
+    std::fs::remove_file(path_of(&fixture.volumes("r.b")[1])).unwrap();
+    fixture.refused("replica promote r --yes").says(5, "VOLUME_MISSING", &["r.b"]);
+    let shown = fixture.done("replica show r");
     assert_eq!(shown["state"], "damaged", "{shown}");
-    assert!(site.warnings("REPLICA_DAMAGED").contains(&format!("newest sound point is {}", points[0])));
+    assert!(fixture.warnings("REPLICA_DAMAGED").contains(&format!("newest sound point is {}", points[0])));
 
-    assert_eq!(site.sync()["method_reason"], "a file of the replica was damaged");
-    let shown = site.done("replica show r");
+    assert_eq!(fixture.sync()["method_reason"], "a file of the replica was damaged");
+    let shown = fixture.done("replica show r");
     assert!(
         shown["state"] == "ok" && shown["points"][1]["missing"][0] == "b" && shown["held_garbage"][0].is_string(),
         "{shown}"
     );
-    assert_eq!(site.warnings("REPLICA_DAMAGED"), "");
+    assert_eq!(fixture.warnings("REPLICA_DAMAGED"), "");
     let unhold = format!("gc unhold {}", shown["held_garbage"][0].as_str().unwrap());
-    assert!(site.warnings("REPLICA_REPAIRED").contains(&unhold));
-    site.done(&unhold);
-    assert_eq!(site.warnings("REPLICA_REPAIRED"), "");
-    site.done("replica verify r");
-    site.done("replica restore r --to fast");
+    assert!(fixture.warnings("REPLICA_REPAIRED").contains(&unhold));
+    fixture.done(&unhold);
+    assert_eq!(fixture.warnings("REPLICA_REPAIRED"), "");
+    fixture.done("replica verify r");
+    fixture.done("replica restore r --to fast");
     for pattern in ["1 64k 64k", "2 128k 64k", "3 192k 64k"] {
-        site.assert_holds("b-restored", pattern);
+        fixture.assert_holds("b-restored", pattern);
     }
 }
 
 #[test]
 fn a_sync_finds_damage_in_the_files_that_are_due_and_in_those_that_it_links() {
-    let Some(site) = Site::start() else { return };
-    site.with_points("bulk", 1);
-    std::fs::remove_file(path_of(&site.volumes("r.a")[0])).unwrap();
-    assert_eq!(site.sync()["method_reason"], "a file of the replica was damaged");
-    site.done("replica set r --verify-every 1s");
-    flip_byte(&path_of(&site.volumes("r.b")[0]));
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.with_points("bulk", 1);
+    std::fs::remove_file(path_of(&fixture.volumes("r.a")[0])).unwrap();
+    assert_eq!(fixture.sync()["method_reason"], "a file of the replica was damaged");
+    fixture.done("replica set r --verify-every 1s");
+    flip_byte(&path_of(&fixture.volumes("r.b")[0]));
     until("a sync has verified the file", || {
-        let point = site.sync();
+        let point = fixture.sync();
         if point["method"] == "comparison" { Ok(()) } else { Err(point.to_string()) }
     });
-    site.done("replica verify r");
-    assert!(site.done("replica show r")["files"].as_array().unwrap().iter().all(|file| file["result"] == "sound"));
+    fixture.done("replica verify r");
+    assert!(fixture.done("replica show r")["files"].as_array().unwrap().iter().all(|file| file["result"] == "sound"));
 }
 
 #[test]
 fn a_prune_frees_a_domain_that_has_no_space_for_a_merged_copy() {
     let needs = [Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")];
-    let Some(site) = Site::start().filter(|_| ready("a prune of a full domain", &needs)) else { return };
-    let mount = site.cluster.path("small");
+    let Some(fixture) = Fixture::start().filter(|_| ready("a prune of a full domain", &needs)) else { return };
+    let mount = fixture.cluster.path("small");
     let _mount = Mount::small_ext4(&mount, 48 << 20);
-    site.cluster.make_domain_at("small", &mount);
-    site.done("disk create a --domain fast --size 32M --format raw");
-    site.done("replica create r --disks a --to small");
+    fixture.cluster.make_domain_at("small", &mount);
+    fixture.done("disk create a --domain fast --size 32M --format raw");
+    fixture.done("replica create r --disks a --to small");
     for write in ["1 0 12M", "2 0 4M", "3 0 4M", "4 0 4M"] {
-        site.guest("a", &[&format!("write -P {write}")]);
-        site.sync();
+        fixture.guest("a", &[&format!("write -P {write}")]);
+        fixture.sync();
     }
     let free = rustix::fs::statvfs(&mount).map(|found| found.f_bavail * found.f_frsize).unwrap();
     std::fs::write(mount.join("filler"), vec![1; (free - (2 << 20)) as usize]).unwrap();
-    let points = site.points();
-    site.guest("a", &["write -P 5 0 4M"]);
-    assert!(site.refused("replica sync r").says(7, "NO_SPACE", &[]).hint().contains("--prune"));
+    let points = fixture.points();
+    fixture.guest("a", &["write -P 5 0 4M"]);
+    assert!(fixture.refused("replica sync r").says(7, "NO_SPACE", &[]).hint().contains("--prune"));
 
-    site.done("replica set r --keep 1 --prune");
+    fixture.done("replica set r --keep 1 --prune");
     // The full copy goes too if the other merges have freed enough space for it.
-    assert!(!site.points().contains(&points[1]) && !site.points().contains(&points[2]), "{:?}", site.points());
-    assert_eq!(site.done("replica show r")["state"], "failed", "only a new point ends the failure");
-    site.done("replica verify r");
-    site.done(&format!("replica restore r --dir {} --to fast", text_of(&site.done("replica show r"), "directory")));
-    site.assert_holds("a-restored", "4 0 4M");
-    site.assert_holds("a-restored", "1 4M 8M");
+    assert!(!fixture.points().contains(&points[1]) && !fixture.points().contains(&points[2]), "{:?}", fixture.points());
+    assert_eq!(fixture.done("replica show r")["state"], "failed", "only a new point ends the failure");
+    fixture.done("replica verify r");
+    fixture
+        .done(&format!("replica restore r --dir {} --to fast", text_of(&fixture.done("replica show r"), "directory")));
+    fixture.assert_holds("a-restored", "4 0 4M");
+    fixture.assert_holds("a-restored", "1 4M 8M");
     // The point fits, but the merge after it may not.
-    site.done("replica sync r");
-    site.assert_holds("r.a", "5 0 4M");
-    site.done(&format!("replica verify r --dir {}", text(&mount)));
+    fixture.done("replica sync r");
+    fixture.assert_holds("r.a", "5 0 4M");
+    fixture.done(&format!("replica verify r --dir {}", text(&mount)));
 }
 
 #[test]
 fn a_replica_follows_its_vm_and_restores_it_over_itself() {
-    let Some(site) = Site::start() else { return };
+    let Some(fixture) = Fixture::start() else { return };
     for disk in ["root", "data", "scratch"] {
-        site.done(&format!("disk create {disk} --domain fast --size 8M --format qcow2 --label role={disk}"));
+        fixture.done(&format!("disk create {disk} --domain fast --size 8M --format qcow2 --label role={disk}"));
     }
-    site.done("disk describe root system");
+    fixture.done("disk describe root system");
     let log = "<serial type='file'><source path='/var/log/web.log'/></serial>";
-    site.define(
+    fixture.define(
         &["root", "scratch"],
         &format!("<disk type='file'><source file='/srv/own.raw'/><target dev='vdz'/></disk>{log}"),
     );
-    site.guest("root", &["write -P 1 0 64k"]);
-    site.done("replica create r --vm web --to bulk --exclude scratch");
-    let first = site.sync();
-    assert!(site.warnings("REPLICA_INCOMPLETE").contains("sdm replica set r --exclude vdz"));
-    site.done("replica set r --exclude vdz");
-    site.done("vm attach web data --persistent");
-    assert!(site.warnings("REPLICA_INCOMPLETE").contains("disk data"));
-    site.guest("root", &["write -P 2 0 64k"]);
-    assert_eq!((&first["disks"], &site.sync()["disks"]), (&json!(["root"]), &json!(["root", "data"])));
-    assert_eq!(site.warnings("REPLICA_INCOMPLETE"), "");
+    fixture.guest("root", &["write -P 1 0 64k"]);
+    fixture.done("replica create r --vm web --to bulk --exclude scratch");
+    let first = fixture.sync();
+    assert!(fixture.warnings("REPLICA_INCOMPLETE").contains("sdm replica set r --exclude vdz"));
+    fixture.done("replica set r --exclude vdz");
+    fixture.done("vm attach web data --persistent");
+    assert!(fixture.warnings("REPLICA_INCOMPLETE").contains("disk data"));
+    fixture.guest("root", &["write -P 2 0 64k"]);
+    assert_eq!((&first["disks"], &fixture.sync()["disks"]), (&json!(["root"]), &json!(["root", "data"])));
+    assert_eq!(fixture.warnings("REPLICA_INCOMPLETE"), "");
 
-    for (suffix, from) in [("-1", String::new()), ("-2", format!(" --dir {}", text(&site.cluster.path("bulk"))))] {
-        site.done(&format!("replica restore r --to fast --suffix {suffix}{from}"));
-        let (xml, root) =
-            (site.done(&format!("vm xml web{suffix}")).to_string(), site.done(&format!("disk show root{suffix}")));
+    for (suffix, from) in [("-1", String::new()), ("-2", format!(" --dir {}", text(&fixture.cluster.path("bulk"))))] {
+        fixture.done(&format!("replica restore r --to fast --suffix {suffix}{from}"));
+        let (xml, root) = (
+            fixture.done(&format!("vm xml web{suffix}")).to_string(),
+            fixture.done(&format!("disk show root{suffix}")),
+        );
         assert!(
             !xml.contains("own.raw") && !xml.contains("scratch") && xml.contains(&format!("web.log{suffix}")),
             "{xml}"
@@ -149,81 +152,81 @@ fn a_replica_follows_its_vm_and_restores_it_over_itself() {
     }
 
     let restore = format!("replica restore r --replace --point {}", text_of(&first, "name"));
-    site.refused(&restore).says(2, "CONFIRMATION_NEEDED", &["web"]);
-    let requested = site.sdm.run(&restore.split(' ').collect::<Vec<_>>());
+    fixture.refused(&restore).says(2, "CONFIRMATION_NEEDED", &["web"]);
+    let requested = fixture.sdm.run(&restore.split(' ').collect::<Vec<_>>());
     assert!(
         requested.stderr.contains("loses disk data") && !requested.stderr.contains("loses disk scratch"),
         "{requested:?}"
     );
-    let (id, restored) = (site.done("vm show web")["id"].clone(), site.done(&format!("{restore} --yes")));
-    site.assert_holds("root", "1 0 64k");
-    site.assert_holds(restored["replaced_disks"][0].as_str().unwrap(), "2 0 64k");
-    let vm = site.done("vm show web");
+    let (id, restored) = (fixture.done("vm show web")["id"].clone(), fixture.done(&format!("{restore} --yes")));
+    fixture.assert_holds("root", "1 0 64k");
+    fixture.assert_holds(restored["replaced_disks"][0].as_str().unwrap(), "2 0 64k");
+    let vm = fixture.done("vm show web");
     let disks: BTreeSet<&str> = vm["disks"].as_array().unwrap().iter().map(|disk| text_of(disk, "disk")).collect();
     assert_eq!((&vm["id"], disks), (&id, ["root", "scratch"].into()));
     // The restored disk continues the points of the old one, and the VM of an older point still has its disk.
-    let point = site.sync();
+    let point = fixture.sync();
     assert!(point["method"] == "comparison" && point["disks"] == json!(["root"]), "{point}");
-    site.assert_holds("r.root", "1 0 64k");
-    site.done(&format!("replica restore r --to fast --suffix -3 --point {}", text_of(&first, "name")));
-    assert_eq!(site.done("vm show web-3")["disks"][0]["disk"], "root-3");
+    fixture.assert_holds("r.root", "1 0 64k");
+    fixture.done(&format!("replica restore r --to fast --suffix -3 --point {}", text_of(&first, "name")));
+    assert_eq!(fixture.done("vm show web-3")["disks"][0]["disk"], "root-3");
 }
 
 #[test]
 fn a_renamed_disk_is_replaced_under_its_new_name() {
-    let Some(site) = Site::start() else { return };
-    site.done("disk create old --domain fast --size 8M --format qcow2");
-    site.define(&["old"], "");
-    site.guest("old", &["write -P 1 0 64k"]);
-    site.done("replica create r --vm web --to bulk");
-    site.sync();
-    site.done("disk rename old new");
-    site.done("disk create old --domain fast --size 1M");
-    site.refused("replica set r --exclude old").says(2, "BAD_REPLICA", &["neither"]);
-    site.guest("new", &["write -P 2 0 64k"]);
-    site.done("replica restore r --replace --yes");
-    site.assert_holds("new", "1 0 64k");
-    let vm = site.done("vm show web");
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.done("disk create old --domain fast --size 8M --format qcow2");
+    fixture.define(&["old"], "");
+    fixture.guest("old", &["write -P 1 0 64k"]);
+    fixture.done("replica create r --vm web --to bulk");
+    fixture.sync();
+    fixture.done("disk rename old new");
+    fixture.done("disk create old --domain fast --size 1M");
+    fixture.refused("replica set r --exclude old").says(2, "BAD_REPLICA", &["neither"]);
+    fixture.guest("new", &["write -P 2 0 64k"]);
+    fixture.done("replica restore r --replace --yes");
+    fixture.assert_holds("new", "1 0 64k");
+    let vm = fixture.done("vm show web");
     assert!(vm["disks"][0]["disk"] == "new" && vm["disks"][1].is_null(), "{vm}");
 }
 
 #[test]
 fn a_file_that_is_copied_back_from_a_mirror_costs_no_point() {
-    let Some(site) = Site::start() else { return };
-    let (points, copy) = (site.with_points("bulk", 2), site.cluster.path("copy"));
-    let file = path_of(&site.volumes("r.b")[0]);
+    let Some(fixture) = Fixture::start() else { return };
+    let (points, copy) = (fixture.with_points("bulk", 2), fixture.cluster.path("copy"));
+    let file = path_of(&fixture.volumes("r.b")[0]);
     run("cp", &["-p", text(&file), text(&copy)]);
     std::fs::remove_file(&file).unwrap();
-    assert_eq!(site.sdm.run(&["replica", "verify", "r"]).code, 8);
+    assert_eq!(fixture.sdm.run(&["replica", "verify", "r"]).code, 8);
     run("cp", &["-p", text(&copy), text(&file)]);
-    site.done("replica verify r");
-    assert_eq!(site.sync()["method"], "increment");
-    assert!(site.points().starts_with(&points));
+    fixture.done("replica verify r");
+    assert_eq!(fixture.sync()["method"], "increment");
+    assert!(fixture.points().starts_with(&points));
 }
 
 #[test]
 fn syncs_continue_while_snapshots_are_served() {
-    let Some(site) = Site::start() else { return };
-    let points = site.with_points("bulk", 2);
-    site.done("replica set r --keep 1 --keep-replaced 0");
+    let Some(fixture) = Fixture::start() else { return };
+    let points = fixture.with_points("bulk", 2);
+    fixture.done("replica set r --keep 1 --keep-replaced 0");
     let mut servers = Vec::new();
     for (disk, snapshot) in [("r.a", points[0].clone()), ("a", format!("r.{}", points[0]))] {
-        let socket = site.cluster.path(&format!("{disk}.sock"));
-        let server = site.sdm.start(&["disk", "nbd", disk, "--snapshot", &snapshot, "--socket", text(&socket)]);
+        let socket = fixture.cluster.path(&format!("{disk}.sock"));
+        let server = fixture.sdm.start(&["disk", "nbd", disk, "--snapshot", &snapshot, "--socket", text(&socket)]);
         let uri = format!("nbd+unix:///?socket={}", text(&socket));
         super::nbd::await_server(&socket);
         run("qemu-img", &["info", &uri]);
         servers.push((server, socket, uri));
     }
-    site.guest("b", &["write -P 9 64k 64k"]);
-    site.done("replica sync r --no-wait-lock");
-    site.done("gc run");
-    assert!(site.points().starts_with(&points));
+    fixture.guest("b", &["write -P 9 64k 64k"]);
+    fixture.done("replica sync r --no-wait-lock");
+    fixture.done("gc run");
+    assert!(fixture.points().starts_with(&points));
     for (server, socket, uri) in servers {
         run("qemu-io", &["-r", "-f", "raw", "-c", "read -P 1 64k 64k", "-c", "read -P 0 128k 64k", &uri]);
         send(server.pid(), Signal::TERM);
         server.finish().result();
         assert!(!socket.exists());
     }
-    nothing_is_open(&site.sdm);
+    nothing_is_open(&fixture.sdm);
 }

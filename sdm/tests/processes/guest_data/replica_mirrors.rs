@@ -1,6 +1,6 @@
 //! Mirrors of a replica's directory, made by rsync and rclone, and restores from them.
 
-use super::Site;
+use super::Fixture;
 use crate::cluster::text_of;
 use crate::host::Need;
 use crate::host::ready;
@@ -25,7 +25,7 @@ fn bytes<'p>(files: impl Iterator<Item = &'p PathBuf>) -> u64 {
     files.map(|file| file.metadata().unwrap().len()).sum()
 }
 
-impl Site {
+impl Fixture {
     /// Creates the replica `r` of the disk `a`, which has 16 MiB of ones. Returns its directory.
     fn with_mirrored_replica(&self) -> PathBuf {
         self.done("disk create a --domain fast --size 32M --format raw");
@@ -44,8 +44,8 @@ impl Site {
 
 /// `mirror` copies the first directory to the second, as the guide says.
 fn mirror_nights(tool: &'static str, mirror: impl Fn(&str, &str) -> std::process::Output + Sync) {
-    let Some(site) = Site::start().filter(|_| ready(tool, &[Need::Tool(tool)])) else { return };
-    let (source, copy) = (site.with_mirrored_replica(), site.cluster.scratch().dir("mirror"));
+    let Some(fixture) = Fixture::start().filter(|_| ready(tool, &[Need::Tool(tool)])) else { return };
+    let (source, copy) = (fixture.with_mirrored_replica(), fixture.cluster.scratch().dir("mirror"));
     let update = || {
         let before = files(&copy, "");
         let output = mirror(text(&source), text(&copy));
@@ -53,7 +53,7 @@ fn mirror_nights(tool: &'static str, mirror: impl Fn(&str, &str) -> std::process
         bytes(files(&copy, "").difference(&before))
     };
     assert!(update() > 16 << 20);
-    site.night(2);
+    fixture.night(2);
     assert!((2 << 20..3 << 20).contains(&update()), "a change of 2 MiB adds one small file");
 
     // Each mirror is made from nothing, beside syncs that merge points and beside the collector.
@@ -69,24 +69,24 @@ fn mirror_nights(tool: &'static str, mirror: impl Fn(&str, &str) -> std::process
             copies
         });
         for byte in 3..=5 {
-            site.night(byte);
-            site.done("gc run");
+            fixture.night(byte);
+            fixture.done("gc run");
         }
         is_done.store(true, Ordering::Relaxed);
         mirrors.join().unwrap()
     });
     for copy in &copies {
         let verified: Value =
-            serde_json::from_str(&site.sdm.run(&["replica", "verify", "r", "--dir", text(copy)]).stdout).unwrap();
+            serde_json::from_str(&fixture.sdm.run(&["replica", "verify", "r", "--dir", text(copy)]).stdout).unwrap();
         assert!(verified["newest_sound_point"].is_string(), "{verified}");
     }
     update();
     for file in files(&copy, ".qcow2") {
         run("cmp", &[text(&file), text(&source.join(file.strip_prefix(&copy).unwrap()))]);
     }
-    site.done(&format!("replica restore r --dir {} --to fast", text(&copy)));
-    site.assert_holds("a-restored", "5 0 2M");
-    site.assert_holds("a-restored", "1 2M 14M");
+    fixture.done(&format!("replica restore r --dir {} --to fast", text(&copy)));
+    fixture.assert_holds("a-restored", "5 0 2M");
+    fixture.assert_holds("a-restored", "1 2M 14M");
 }
 
 #[test]
@@ -108,54 +108,54 @@ fn rclone_copies_only_what_is_new_and_every_mirror_restores() {
 
 #[test]
 fn a_partial_mirror_restores_what_is_intact_and_says_what_is_not() {
-    let Some(site) = Site::start() else { return };
-    let (source, copy) = (site.with_mirrored_replica(), site.cluster.path("mirror"));
-    let (first, before) = (site.night(2), files(&source, ".qcow2"));
-    let second = site.night(3);
+    let Some(fixture) = Fixture::start() else { return };
+    let (source, copy) = (fixture.with_mirrored_replica(), fixture.cluster.path("mirror"));
+    let (first, before) = (fixture.night(2), files(&source, ".qcow2"));
+    let second = fixture.night(3);
     run("cp", &["-a", text(&source), text(&copy)]);
     for new in files(&source, ".qcow2").difference(&before) {
         std::fs::remove_file(copy.join(new.strip_prefix(&source).unwrap())).unwrap();
     }
     let directory = format!("--dir {}", text(&copy));
-    assert_eq!(site.done(&format!("replica show r {directory}"))["newest_sound_point"], first.as_str());
-    assert_eq!(site.sdm.run(&["replica", "verify", "r", "--dir", text(&copy)]).code, 8);
-    site.refused(&format!("replica restore r {directory} --to fast --point {second}")).says(
+    assert_eq!(fixture.done(&format!("replica show r {directory}"))["newest_sound_point"], first.as_str());
+    assert_eq!(fixture.sdm.run(&["replica", "verify", "r", "--dir", text(&copy)]).code, 8);
+    fixture.refused(&format!("replica restore r {directory} --to fast --point {second}")).says(
         3,
         "FILE_NOT_FOUND",
         &["is missing"],
     );
-    let restored = site.sdm.run(&["replica", "restore", "r", "--dir", text(&copy), "--to", "fast"]);
+    let restored = fixture.sdm.run(&["replica", "restore", "r", "--dir", text(&copy), "--to", "fast"]);
     assert!(restored.stderr.contains(&second), "{restored:?}");
     assert_eq!(restored.result()["point"], first.as_str());
-    site.assert_holds("a-restored", "2 0 2M");
+    fixture.assert_holds("a-restored", "2 0 2M");
 
     // Another replica of that name is beside it.
-    let id = text_of(&site.done("replica show r"), "id").to_owned();
-    site.done("replica delete r --yes");
+    let id = text_of(&fixture.done("replica show r"), "id").to_owned();
+    fixture.done("replica delete r --yes");
     until("the names are gone", || {
-        site.done("gc run");
+        fixture.done("gc run");
         if source.exists() { Err(format!("{:?}", files(&source, ""))) } else { Ok(()) }
     });
-    site.done("replica create r --disks a --to bulk");
-    site.sync();
-    run("cp", &["-a", text_of(&site.done("replica show r"), "directory"), text(&copy)]);
-    site.refused(&format!("replica show r {directory}")).says(2, "AMBIGUOUS", &["several"]);
-    assert_eq!(site.done(&format!("replica show r {directory} --id {id}"))["id"], id.as_str());
+    fixture.done("replica create r --disks a --to bulk");
+    fixture.sync();
+    run("cp", &["-a", text_of(&fixture.done("replica show r"), "directory"), text(&copy)]);
+    fixture.refused(&format!("replica show r {directory}")).says(2, "AMBIGUOUS", &["several"]);
+    assert_eq!(fixture.done(&format!("replica show r {directory} --id {id}"))["id"], id.as_str());
 }
 
 #[test]
 fn replaced_files_go_after_their_time_and_the_others_stay() {
-    let Some(site) = Site::start() else { return };
-    let source = site.with_mirrored_replica();
-    site.done("replica set r --keep-replaced 0");
+    let Some(fixture) = Fixture::start() else { return };
+    let source = fixture.with_mirrored_replica();
+    fixture.done("replica set r --keep-replaced 0");
     for byte in 2..=4 {
-        site.night(byte);
+        fixture.night(byte);
     }
     until("only the last placement has names", || {
-        site.done("gc run");
+        fixture.done("gc run");
         let found = files(&source, ".json");
         if found.len() == 1 { Ok(()) } else { Err(format!("{found:?}")) }
     });
-    assert_eq!(files(&source, "").len(), 1 + site.points().len());
-    site.done(&format!("replica verify r --dir {}", text(&source)));
+    assert_eq!(files(&source, "").len(), 1 + fixture.points().len());
+    fixture.done(&format!("replica verify r --dir {}", text(&source)));
 }

@@ -1,6 +1,6 @@
 //! Replicas of stopped disks: every kept point against a model, damage, a full target, and the loss of the cluster.
 
-use super::Site;
+use super::Fixture;
 use super::path_of;
 use crate::cluster::text_of;
 use crate::host::Mount;
@@ -20,7 +20,7 @@ use std::path::Path;
 
 pub(super) const CLUSTER: usize = 64 << 10;
 
-impl Site {
+impl Fixture {
     /// Returns the new point.
     #[track_caller]
     pub(super) fn sync(&self) -> Value {
@@ -98,51 +98,51 @@ pub(super) fn flip_byte(path: &Path) {
 }
 
 /// `SDM_HISTORIES=N` runs N times as many rounds.
-fn follow_the_model(site: &Site, to: &str, seed: u64, format: &str, options: &[&str]) {
+fn follow_the_model(fixture: &Fixture, to: &str, seed: u64, format: &str, options: &[&str]) {
     let (mut random, mut model) = (StdRng::seed_from_u64(seed), vec![7; (2 << 20) + 1536]);
-    let (raw, image) = (site.cluster.path("raw"), site.cluster.path("image"));
+    let (raw, image) = (fixture.cluster.path("raw"), fixture.cluster.path("image"));
     std::fs::write(&raw, &model).unwrap();
     run("qemu-img", &[&["convert", "-O", format], options, &[text(&raw), text(&image)]].concat());
-    site.done(&format!("disk import {} --name web --domain fast --format {format}", text(&image)));
-    site.done("snapshot create web start");
-    site.done(&format!("replica create r --disks web --to {to} --keep 3"));
+    fixture.done(&format!("disk import {} --name web --domain fast --format {format}", text(&image)));
+    fixture.done("snapshot create web start");
+    fixture.done(&format!("replica create r --disks web --to {to} --keep 3"));
     let (start, mut points, mut made) = (model.clone(), BTreeMap::new(), Vec::new());
     let times: usize = std::env::var("SDM_HISTORIES").map_or(1, |times| times.parse().unwrap_or(5));
     for round in 0..9 * times {
-        site.scribble(&mut model, &mut random);
+        fixture.scribble(&mut model, &mut random);
         let change = if round < 9 { round } else { random.random_range(1..9) };
         match change {
             2 => {
-                site.done("disk resize web +1M");
-                model.resize(site.done("disk show web")["virtual_size"].as_u64().unwrap() as usize, 0);
+                fixture.done("disk resize web +1M");
+                model.resize(fixture.done("disk show web")["virtual_size"].as_u64().unwrap() as usize, 0);
             }
-            3 => _ = site.done(&format!("snapshot create web own-{round}")),
+            3 => _ = fixture.done(&format!("snapshot create web own-{round}")),
             4 => {
                 for to in ["other", "fast"] {
-                    _ = site.done(&format!("disk move web --to {to}"));
+                    _ = fixture.done(&format!("disk move web --to {to}"));
                 }
             }
             5 => {
-                let snapshots = site.done("disk show web")["snapshots"].clone();
+                let snapshots = fixture.done("disk show web")["snapshots"].clone();
                 let anchor = snapshots.as_array().unwrap().last().unwrap();
-                site.done(&format!("snapshot delete web {} --yes", text_of(anchor, "name")));
+                fixture.done(&format!("snapshot delete web {} --yes", text_of(anchor, "name")));
             }
             6 => {
-                site.done("snapshot revert web start --discard-newer --yes");
+                fixture.done("snapshot revert web start --discard-newer --yes");
                 model.clone_from(&start);
-                model.resize(site.done("disk show web")["virtual_size"].as_u64().unwrap() as usize, 0);
+                model.resize(fixture.done("disk show web")["virtual_size"].as_u64().unwrap() as usize, 0);
             }
             // Only a file of a file domain can be changed by its path.
             7 if to != "san" => {
-                flip_byte(&path_of(site.volumes("r.web").iter().rev().nth(1).unwrap()));
-                assert_eq!(site.sdm.run(&["replica", "verify", "r"]).code, 8);
+                flip_byte(&path_of(fixture.volumes("r.web").iter().rev().nth(1).unwrap()));
+                assert_eq!(fixture.sdm.run(&["replica", "verify", "r"]).code, 8);
                 // The repair drops the damaged point. The retention may have dropped the third of the others before.
                 made = made.into_iter().rev().skip(1).take(2).rev().collect();
             }
             _ => {}
         }
-        site.scribble(&mut model, &mut random);
-        let point = site.sync();
+        fixture.scribble(&mut model, &mut random);
+        let point = fixture.sync();
         let method = if round == 0 {
             "full"
         } else if matches!(change, 5 | 6) || (change == 7 && to != "san") {
@@ -153,45 +153,45 @@ fn follow_the_model(site: &Site, to: &str, seed: u64, format: &str, options: &[&
         assert_eq!(point["method"], method, "round {round}");
         made.push(text_of(&point, "name").to_owned());
         points.insert(text_of(&point, "name").to_owned(), model.clone());
-        let (kept, disk) = (site.points(), site.done("disk show r.web"));
+        let (kept, disk) = (fixture.points(), fixture.done("disk show r.web"));
         // The full copy stays after it has expired, until its merge is due.
         assert!(kept.len() <= 4 && made.iter().rev().take(3).all(|point| kept.contains(point)), "{kept:?}");
         for point in &kept {
-            site.assert_point(&disk, point, &points[point]);
+            fixture.assert_point(&disk, point, &points[point]);
         }
     }
-    let compared = site.done("replica sync r --compare")["point"].clone();
+    let compared = fixture.done("replica sync r --compare")["point"].clone();
     assert_eq!(compared["method_reason"], "it was requested", "the increments have missed a change");
-    site.done("replica verify r");
-    let oldest = site.points().remove(0);
-    site.done(&format!("replica restore r --point {oldest} --to fast"));
-    site.assert_image(&site.leaf("web-restored"), format, &points[&oldest]);
-    site.done("replica delete r --yes");
-    site.refused("disk show r.web").says(3, "DISK_NOT_FOUND", &[]);
-    assert!(!site.done("disk show web")["snapshots"].to_string().contains("\"r."), "an anchor is left");
+    fixture.done("replica verify r");
+    let oldest = fixture.points().remove(0);
+    fixture.done(&format!("replica restore r --point {oldest} --to fast"));
+    fixture.assert_image(&fixture.leaf("web-restored"), format, &points[&oldest]);
+    fixture.done("replica delete r --yes");
+    fixture.refused("disk show r.web").says(3, "DISK_NOT_FOUND", &[]);
+    assert!(!fixture.done("disk show web")["snapshots"].to_string().contains("\"r."), "an anchor is left");
 }
 
 #[test]
 fn every_point_of_a_compressed_version_2_image_equals_the_model() {
-    let Some(site) = Site::start() else { return };
-    site.cluster.make_domain("other");
-    follow_the_model(&site, "bulk", 1, "qcow2", &["-c", "-o", "compat=0.10,cluster_size=4k"]);
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.cluster.make_domain("other");
+    follow_the_model(&fixture, "bulk", 1, "qcow2", &["-c", "-o", "compat=0.10,cluster_size=4k"]);
 }
 
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn every_point_of_a_raw_disk_in_a_block_domain_equals_the_model() {
-    let Some(site) = Site::start() else { return };
-    site.cluster.make_domain("other");
-    Kind::Block.make_domain(&site.cluster, "san", 128);
-    site.cluster.await_reach("san", &["host-1"]);
-    follow_the_model(&site, "san", 2, "raw", &[]);
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.cluster.make_domain("other");
+    Kind::Block.make_domain(&fixture.cluster, "san", 128);
+    fixture.cluster.await_reach("san", &["host-1"]);
+    follow_the_model(&fixture, "san", 2, "raw", &[]);
 }
 
 #[test]
 fn a_new_cluster_restores_from_the_directory_and_a_flipped_byte_fails_every_restore() {
-    let (Some(site), Some(new)) = (Site::start(), Site::start()) else { return };
-    let (points, directory) = (site.with_points("bulk", 3), site.cluster.path("bulk"));
+    let (Some(fixture), Some(new)) = (Fixture::start(), Fixture::start()) else { return };
+    let (points, directory) = (fixture.with_points("bulk", 3), fixture.cluster.path("bulk"));
     let from_directory = |options: &str| format!("replica restore r --dir {} --to fast {options}", text(&directory));
     new.done(&from_directory(&format!("--point {}", points[1])));
     for (disk, format) in [("a-restored", "raw"), ("b-restored", "qcow2")] {
@@ -200,9 +200,9 @@ fn a_new_cluster_restores_from_the_directory_and_a_flipped_byte_fails_every_rest
             new.assert_holds(disk, pattern);
         }
     }
-    let manifest = std::fs::read(site.leaf("r.b").with_file_name("replica.json")).unwrap();
+    let manifest = std::fs::read(fixture.leaf("r.b").with_file_name("replica.json")).unwrap();
     let manifest: Value = serde_json::from_slice(&manifest).unwrap();
-    let [middle, top] = [1, 2].map(|at| site.leaf("r.b").with_file_name(text_of(&manifest["points"][at], "file")));
+    let [middle, top] = [1, 2].map(|at| fixture.leaf("r.b").with_file_name(text_of(&manifest["points"][at], "file")));
     run("qemu-io", &["-r", "-c", "read -P 1 64k 64k", "-c", "read -P 3 192k 64k", text(&top)]);
 
     let data = std::fs::read(&middle).unwrap().chunks(CLUSTER).position(|cluster| cluster == [2; CLUSTER]).unwrap();
@@ -213,85 +213,85 @@ fn a_new_cluster_restores_from_the_directory_and_a_flipped_byte_fails_every_rest
         refused.hint().contains(&format!("--point {}", points[0])) && refused.hint().contains("--disks a"),
         "{refused:?}"
     );
-    let refused = site.refused("replica restore r --disks b --to fast");
+    let refused = fixture.refused("replica restore r --disks b --to fast");
     assert!(
         refused.reason() == "HASH_MISMATCH" && refused.hint().contains(&format!("--point {} ", points[0])),
         "{refused:?}"
     );
-    site.done(&format!("replica restore r --point {} --to fast", points[0]));
-    let verified = site.sdm.run(&["replica", "verify", "r"]);
+    fixture.done(&format!("replica restore r --point {} --to fast", points[0]));
+    let verified = fixture.sdm.run(&["replica", "verify", "r"]);
     assert!(verified.code != 0 && verified.stdout.contains(text_of(&manifest["points"][1], "file")), "{verified:?}");
 
-    site.done(&format!("volume set-illegal {} --reason damaged", text_of(&manifest["points"][1], "file")));
-    site.done(&format!("replica restore r --point {} --disks b --to fast --suffix -old", points[0]));
-    site.refused("replica restore r --disks b --to fast --suffix -new").says(5, "DISK_ILLEGAL", &[]);
+    fixture.done(&format!("volume set-illegal {} --reason damaged", text_of(&manifest["points"][1], "file")));
+    fixture.done(&format!("replica restore r --point {} --disks b --to fast --suffix -old", points[0]));
+    fixture.refused("replica restore r --disks b --to fast --suffix -new").says(5, "DISK_ILLEGAL", &[]);
 }
 
 #[test]
 fn a_full_target_fails_the_sync_and_keeps_the_points() {
     let needs = [Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")];
-    let Some(site) = Site::start().filter(|_| ready("a full replica", &needs)) else { return };
-    let mount = site.cluster.path("small");
+    let Some(fixture) = Fixture::start().filter(|_| ready("a full replica", &needs)) else { return };
+    let mount = fixture.cluster.path("small");
     let _mount = Mount::small_ext4(&mount, 32 << 20);
-    site.cluster.make_domain_at("small", &mount);
-    let points = site.with_points("small", 1);
-    site.done("replica set r --keep 1");
-    site.guest("b", &["write -P 5 1M 40M"]);
-    site.refused("replica sync r").says(7, "NO_SPACE", &["small"]);
-    assert_eq!((site.points(), site.done("replica show r")["state"].clone()), (points, "failed".into()));
-    site.done("replica verify r");
-    site.assert_holds("b", "5 1M 40M");
-    site.guest("b", &["discard 1M 40M"]);
-    site.done("gc run");
-    assert_eq!(site.sync()["method"], "increment");
+    fixture.cluster.make_domain_at("small", &mount);
+    let points = fixture.with_points("small", 1);
+    fixture.done("replica set r --keep 1");
+    fixture.guest("b", &["write -P 5 1M 40M"]);
+    fixture.refused("replica sync r").says(7, "NO_SPACE", &["small"]);
+    assert_eq!((fixture.points(), fixture.done("replica show r")["state"].clone()), (points, "failed".into()));
+    fixture.done("replica verify r");
+    fixture.assert_holds("b", "5 1M 40M");
+    fixture.guest("b", &["discard 1M 40M"]);
+    fixture.done("gc run");
+    assert_eq!(fixture.sync()["method"], "increment");
 }
 
 #[test]
 fn points_expire_on_request_and_a_sync_keeps_a_written_target() {
-    let Some(site) = Site::start() else { return };
-    let points = site.with_points("bulk", 2);
-    let plan = site.done("replica set r --keep 1 --prune --dry-run").to_string();
+    let Some(fixture) = Fixture::start() else { return };
+    let points = fixture.with_points("bulk", 2);
+    let plan = fixture.done("replica set r --keep 1 --prune --dry-run").to_string();
     assert!(
         plan.contains(&format!("point {} will be destroyed", points[0]))
             && !plan.contains(&format!("point {} will", points[1])),
         "{plan}"
     );
-    site.done(&format!("replica hold r {}", points[0]));
-    assert_eq!(site.done("replica set r --keep 1 --prune")["expired"], serde_json::json!([]));
-    site.refused("replica delete r --yes").says(5, "POINT_HELD", &[&points[0]]);
-    site.done(&format!("replica unhold r {}", points[0]));
-    assert_eq!(site.done("replica set r --prune")["expired"][0], points[0].as_str());
-    assert_eq!(site.points(), points[1..]);
-    assert_eq!(site.volumes("r.b").len(), 2);
-    run("qemu-io", &["-c", "write -P 9 0 4k", text(&site.leaf("r.b"))]);
-    assert_eq!(site.refused("replica sync r").reason(), "WRITTEN_SINCE_BASE");
-    site.assert_holds("r.b", "9 0 4k");
+    fixture.done(&format!("replica hold r {}", points[0]));
+    assert_eq!(fixture.done("replica set r --keep 1 --prune")["expired"], serde_json::json!([]));
+    fixture.refused("replica delete r --yes").says(5, "POINT_HELD", &[&points[0]]);
+    fixture.done(&format!("replica unhold r {}", points[0]));
+    assert_eq!(fixture.done("replica set r --prune")["expired"][0], points[0].as_str());
+    assert_eq!(fixture.points(), points[1..]);
+    assert_eq!(fixture.volumes("r.b").len(), 2);
+    run("qemu-io", &["-c", "write -P 9 0 4k", text(&fixture.leaf("r.b"))]);
+    assert_eq!(fixture.refused("replica sync r").reason(), "WRITTEN_SINCE_BASE");
+    fixture.assert_holds("r.b", "9 0 4k");
 }
 
 #[test]
 fn a_schedule_adds_points_and_a_promoted_replica_is_writable() {
-    let Some(site) = Site::start() else { return };
-    let first = site.with_points("bulk", 1);
-    site.refused("disk attach r.a --host host-1").says(5, "REPLICA_READ_ONLY", &["replica r"]);
-    site.refused("replica set r --keep 63d").says(2, "BAD_REPLICA", &["62"]);
-    site.done("replica set r --keep 24h,7d,4w,12m");
-    site.refused("replica set r --at 25:00").says(2, "BAD_REPLICA", &["25:00"]);
-    site.refused("replica create s --disks a --to fast").says(2, "BAD_REPLICA", &["fast"]);
-    site.done("replica set r --every 1s --keep 1");
+    let Some(fixture) = Fixture::start() else { return };
+    let first = fixture.with_points("bulk", 1);
+    fixture.refused("disk attach r.a --host host-1").says(5, "REPLICA_READ_ONLY", &["replica r"]);
+    fixture.refused("replica set r --keep 63d").says(2, "BAD_REPLICA", &["62"]);
+    fixture.done("replica set r --keep 24h,7d,4w,12m");
+    fixture.refused("replica set r --at 25:00").says(2, "BAD_REPLICA", &["25:00"]);
+    fixture.refused("replica create s --disks a --to fast").says(2, "BAD_REPLICA", &["fast"]);
+    fixture.done("replica set r --every 1s --keep 1");
     until("the schedule has replaced the point", || {
-        Some(site.points()).filter(|now| *now != first).ok_or(String::new())
+        Some(fixture.points()).filter(|now| *now != first).ok_or(String::new())
     });
-    assert_eq!(site.done("status")["replicas"][0]["name"], "r");
+    assert_eq!(fixture.done("status")["replicas"][0]["name"], "r");
     for command in [&["status"][..], &["replica", "list"], &["replica", "show", "r"], &["explain", "replica/r"]] {
-        let shown = site.sdm.run_for_people(command);
+        let shown = fixture.sdm.run_for_people(command);
         assert!(shown.code == 0 && shown.stdout.to_lowercase().contains("point"), "{shown:?}");
     }
-    site.done("replica promote r --yes");
+    fixture.done("replica promote r --yes");
     until("the replica is gone", || {
-        let shown = site.sdm.run(&["replica", "show", "r"]);
+        let shown = fixture.sdm.run(&["replica", "show", "r"]);
         if shown.code == 3 { Ok(()) } else { Err(format!("{shown:?}")) }
     });
-    site.guest("r.a", &["write -P 9 0 4k"]);
-    site.assert_holds("r.a", "1 64k 64k");
-    assert_eq!(site.volumes("a").len(), 1);
+    fixture.guest("r.a", &["write -P 9 0 4k"]);
+    fixture.assert_holds("r.a", "1 64k 64k");
+    assert_eq!(fixture.volumes("a").len(), 1);
 }

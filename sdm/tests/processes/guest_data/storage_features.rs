@@ -1,6 +1,6 @@
 //! The storage probe, and operations on storage that is small, read-only, or lacks a feature.
 
-use super::Site;
+use super::Fixture;
 use crate::cluster::Topology;
 use crate::cluster::dot_names;
 use crate::cluster::program;
@@ -27,8 +27,8 @@ const MIB: u64 = 1 << 20;
 const LOOP: &[Need] = &[Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")];
 const FUSE: &[Need] = &[Need::Root, Need::Tool("bindfs"), Need::Tool("nsenter"), Need::Device("/dev/fuse")];
 
-fn site(topology: &Topology, needs: &[Need]) -> Option<Site> {
-    ready(std::thread::current().name().unwrap_or_default(), needs).then(|| Site::with_topology(topology)).flatten()
+fn fixture(topology: &Topology, needs: &[Need]) -> Option<Fixture> {
+    ready(std::thread::current().name().unwrap_or_default(), needs).then(|| Fixture::with_topology(topology)).flatten()
 }
 
 /// Hard links, locks, hole map, fallocate and reflink.
@@ -46,42 +46,42 @@ fn probe_files(domain: &Path) -> Vec<PathBuf> {
 }
 
 /// Starts `host-2` in a mount namespace of its own. Returns the arguments with which nsenter enters it.
-fn add_host(site: &mut Site) -> Vec<String> {
+fn add_host(fixture: &mut Fixture) -> Vec<String> {
     let binary = program().get_program().to_string_lossy().into_owned();
-    site.cluster.add_worker("host-2", &[]);
-    site.cluster.arguments_mut("host-2").splice(0..0, ["--mount".to_owned(), binary]);
-    site.cluster.use_binary(Some("unshare".into()));
-    site.cluster.start_node("host-2");
-    site.cluster.use_binary(None);
-    site.cluster.await_reach("bulk", &["host-1", "host-2"]);
-    vec!["--mount".to_owned(), format!("--target={}", site.cluster.pid("host-2"))]
+    fixture.cluster.add_worker("host-2", &[]);
+    fixture.cluster.arguments_mut("host-2").splice(0..0, ["--mount".to_owned(), binary]);
+    fixture.cluster.use_binary(Some("unshare".into()));
+    fixture.cluster.start_node("host-2");
+    fixture.cluster.use_binary(None);
+    fixture.cluster.await_reach("bulk", &["host-1", "host-2"]);
+    vec!["--mount".to_owned(), format!("--target={}", fixture.cluster.pid("host-2"))]
 }
 
-fn start_on(site: &Site, host: &[String], name: &str, line: &[&str]) -> Process {
+fn start_on(fixture: &Fixture, host: &[String], name: &str, line: &[&str]) -> Process {
     let mut command = Command::new("nsenter");
     command.args(host).args(["setpriv", "--pdeathsig", "KILL"]).args(line);
-    Process::start(name, command, &site.cluster.path(&format!("{name}.log")))
+    Process::start(name, command, &fixture.cluster.path(&format!("{name}.log")))
 }
 
-fn await_mount(site: &Site, is_expected: impl Fn(&Value) -> bool) -> Value {
+fn await_mount(fixture: &Fixture, is_expected: impl Fn(&Value) -> bool) -> Value {
     until("host-2 reports its mount", || {
-        let storage = site.done("domain show fast")["storage"].clone();
+        let storage = fixture.done("domain show fast")["storage"].clone();
         if is_expected(&storage["hosts"][1]["mount"]) { Ok(storage) } else { Err(storage.to_string()) }
     })
 }
 
 #[test]
 fn the_probe_finds_the_features_also_when_full_and_removes_its_leftovers() {
-    let Some(site) = site(&Topology::standard(), LOOP) else { return };
-    let path = site.cluster.path("small");
+    let Some(fixture) = fixture(&Topology::standard(), LOOP) else { return };
+    let path = fixture.cluster.path("small");
     let _mount = Mount::small_ext4(&path, 48 * MIB);
-    let made = site.done(&format!("domain create small --path {}", text(&path)))["domain"].clone();
+    let made = fixture.done(&format!("domain create small --path {}", text(&path)))["domain"].clone();
     let directory = path.join(text_of(&made, "id"));
-    for storage in [&made["storage"], &site.done("domain show small")["storage"]] {
+    for storage in [&made["storage"], &fixture.done("domain show small")["storage"]] {
         assert_eq!(features(storage), json!([true, true, true, true, false]), "{storage}");
         assert_eq!((text_of(&storage["probe"]["mount"], "file_system"), codes(&storage["warnings"])), ("ext4", vec![]));
     }
-    let shown = site.sdm.run_for_people(&["domain", "check", "small"]).stdout;
+    let shown = fixture.sdm.run_for_people(&["domain", "check", "small"]).stdout;
     assert!(shown.contains("hard links: yes, locks: this host only, hole map: yes"), "{shown}");
 
     // One file is from a killed probe, and the other from a probe that is running.
@@ -93,7 +93,7 @@ fn the_probe_finds_the_features_also_when_full_and_removes_its_leftovers() {
     for chunk in [vec![1; 1 << 20], vec![1; 1024]] {
         while filler.write_all(&chunk).and_then(|()| filler.sync_data()).is_ok() {}
     }
-    let storage = &site.done("domain check small")["storage"];
+    let storage = &fixture.done("domain check small")["storage"];
     assert_eq!(features(storage), json!([true, true, true, true, null]), "{storage}");
     assert!(text_of(&storage["probe"], "incomplete").contains("no space"), "{storage}");
     assert_eq!(probe_files(&directory), [running]);
@@ -101,40 +101,40 @@ fn the_probe_finds_the_features_also_when_full_and_removes_its_leftovers() {
 
 #[test]
 fn disks_grow_without_fallocate() {
-    let Some(site) = site(&Topology::standard(), LOOP) else { return };
-    let path = site.cluster.path("old");
+    let Some(fixture) = fixture(&Topology::standard(), LOOP) else { return };
+    let path = fixture.cluster.path("old");
     let _mount = Mount::small(&path, "ext3", 64 * MIB);
-    let made = site.done(&format!("domain create old --path {}", text(&path)));
+    let made = fixture.done(&format!("domain create old --path {}", text(&path)));
     assert_eq!(codes(&made["domain"]["storage"]["warnings"]), ["NO_FALLOCATE"]);
     for (disk, options, size) in [
         ("sparse", "--format raw", 1 << 30),
         ("reserved", "--format raw --preallocate", 16 * MIB),
         ("tables", "--format qcow2", 5 << 40),
     ] {
-        site.done(&format!("disk create {disk} --domain old --size 8MiB {options}"));
-        site.guest(disk, &["write -P 7 7M 1M"]);
-        site.done(&format!("disk resize {disk} {size}"));
-        site.assert_holds(disk, "7 7M 1M");
-        site.assert_holds(disk, &format!("0 {} 1M", size - MIB));
+        fixture.done(&format!("disk create {disk} --domain old --size 8MiB {options}"));
+        fixture.guest(disk, &["write -P 7 7M 1M"]);
+        fixture.done(&format!("disk resize {disk} {size}"));
+        fixture.assert_holds(disk, "7 7M 1M");
+        fixture.assert_holds(disk, &format!("0 {} 1M", size - MIB));
     }
-    site.done("domain check old");
+    fixture.done("domain check old");
 }
 
 #[test]
 fn a_copy_that_cannot_fit_writes_nothing() {
-    let Some(site) = site(&Topology::standard(), LOOP) else { return };
-    let path = site.cluster.path("small");
+    let Some(fixture) = fixture(&Topology::standard(), LOOP) else { return };
+    let path = fixture.cluster.path("small");
     let _mount = Mount::small_ext4(&path, 24 * MIB);
-    let directory = site.cluster.make_domain_at("small", &path);
+    let directory = fixture.cluster.make_domain_at("small", &path);
     for disk in ["measured", "unmeasured"] {
-        site.done(&format!("disk create {disk} --domain fast --size 64MiB --format raw"));
+        fixture.done(&format!("disk create {disk} --domain fast --size 64MiB --format raw"));
     }
-    site.guest("measured", &["write 0 32M"]);
+    fixture.guest("measured", &["write 0 32M"]);
     // The catalog does not learn of a write without an attachment.
-    run("qemu-io", &["-f", "raw", "-c", "write 0 32M", text(&site.leaf("unmeasured"))]);
+    run("qemu-io", &["-f", "raw", "-c", "write 0 32M", text(&fixture.leaf("unmeasured"))]);
     for disk in ["measured", "unmeasured"] {
         for line in ["move DISK --to small", "copy DISK new --to small", "copy DISK new --to small --format qcow2"] {
-            site.refused(&format!("disk {}", line.replace("DISK", disk))).says(7, "NO_SPACE", &["lacks"]);
+            fixture.refused(&format!("disk {}", line.replace("DISK", disk))).says(7, "NO_SPACE", &["lacks"]);
         }
     }
     assert_eq!(dot_names(&directory).len(), 0);
@@ -142,57 +142,57 @@ fn a_copy_that_cannot_fit_writes_nothing() {
 
 #[test]
 fn without_a_hole_map_an_empty_disk_is_not_read_and_a_copy_stays_sparse() {
-    let Some(site) = site(&Topology::standard().http(), FUSE) else { return };
-    let path = site.cluster.path("plain");
-    let _mount = Mount::served(&site.cluster.path("behind"), &path, &site.cluster.path("bindfs.log"));
-    let made = site.done(&format!("domain create plain --path {}", text(&path)));
+    let Some(fixture) = fixture(&Topology::standard().http(), FUSE) else { return };
+    let path = fixture.cluster.path("plain");
+    let _mount = Mount::served(&fixture.cluster.path("behind"), &path, &fixture.cluster.path("bindfs.log"));
+    let made = fixture.done(&format!("domain create plain --path {}", text(&path)));
     if made["domain"]["storage"]["probe"]["hole_map"] == true {
         crate::host::skip::notice("this version of bindfs has a hole map");
         return;
     }
     assert!(codes(&made["domain"]["storage"]["warnings"]).contains(&"NO_HOLE_MAP"), "{made}");
     for disk in ["empty", "written"] {
-        site.done(&format!("disk create {disk} --domain plain --size 64MiB --format raw"));
+        fixture.done(&format!("disk create {disk} --domain plain --size 64MiB --format raw"));
     }
-    site.done("disk move empty --to fast");
+    fixture.done("disk move empty --to fast");
     let read: f64 = until("the reads are counted", || {
-        let metrics = site.cluster.get("host-1", "/metrics");
+        let metrics = fixture.cluster.get("host-1", "/metrics");
         let line = metrics.lines().find_map(|line| line.strip_prefix("sdm_worker_read_bytes_total "));
         line.and_then(|bytes| bytes.parse().ok()).filter(|bytes| *bytes >= 262_144.0).ok_or(metrics.clone())
     });
     assert!(read < (8 * MIB) as f64, "{read} bytes were read");
-    site.assert_holds("empty", "0 0 64M");
+    fixture.assert_holds("empty", "0 0 64M");
 
-    site.guest("written", &["write -P 3 30M 4k"]);
-    site.done("disk move written --to fast");
-    site.assert_holds("written", "3 30M 4k");
-    assert!(site.leaf("written").metadata().expect("a file").blocks() * 512 <= 2 * MIB);
+    fixture.guest("written", &["write -P 3 30M 4k"]);
+    fixture.done("disk move written --to fast");
+    fixture.assert_holds("written", "3 30M 4k");
+    assert!(fixture.leaf("written").metadata().expect("a file").blocks() * 512 <= 2 * MIB);
 }
 
 #[test]
 fn a_host_with_a_read_only_mount_only_reads() {
-    let Some(mut site) = site(&Topology::standard(), &[Need::Root, Need::Tool("nsenter")]) else { return };
-    site.import("vm", "compat=1.1");
-    let (host, path) = (add_host(&mut site), site.cluster.path("fast"));
+    let Some(mut fixture) = fixture(&Topology::standard(), &[Need::Root, Need::Tool("nsenter")]) else { return };
+    fixture.import("vm", "compat=1.1");
+    let (host, path) = (add_host(&mut fixture), fixture.cluster.path("fast"));
     run("nsenter", &[&host[0], &host[1], "mount", "--bind", "-o", "ro", text(&path), text(&path)]);
-    let storage = await_mount(&site, |mount| mount["read_only"] == true);
+    let storage = await_mount(&fixture, |mount| mount["read_only"] == true);
     assert!(codes(&storage["warnings"]).contains(&"MOUNT_READ_ONLY"), "{storage}");
 
-    let refused = site.refused("disk attach vm --host host-2");
+    let refused = fixture.refused("disk attach vm --host host-2");
     refused.says(5, "MOUNT_READ_ONLY", &["host-2", "fast", "read-only"]);
-    site.done(refused.hint().split_once(": sdm ").expect("a command").1);
-    site.done("disk detach vm");
+    fixture.done(refused.hint().split_once(": sdm ").expect("a command").1);
+    fixture.done("disk detach vm");
     // A slow job makes host-1 the busier worker.
-    site.done("worker drain host-2");
-    let busy = site.done("disk copy vm busy --to bulk --limit 64KiB/s --no-wait");
-    site.done("worker undrain host-2");
-    let made = site.done("disk create new --domain fast --size 1MiB");
-    let history = site.done(&format!("txn show {}", text_of(&made["transaction"], "id"))).to_string();
+    fixture.done("worker drain host-2");
+    let busy = fixture.done("disk copy vm busy --to bulk --limit 64KiB/s --no-wait");
+    fixture.done("worker undrain host-2");
+    let made = fixture.done("disk create new --domain fast --size 1MiB");
+    let history = fixture.done(&format!("txn show {}", text_of(&made["transaction"], "id"))).to_string();
     assert!(history.contains("host-1") && !history.contains("host-2"), "{history} {busy}");
 
-    site.cluster.kill("host-1");
+    fixture.cluster.kill("host-1");
     let probe = until("host-2 probes the storage", || {
-        let checked = site.done("domain check fast");
+        let checked = fixture.done("domain check fast");
         Some(checked["storage"].clone()).filter(|found| found["probe"]["worker"] == "host-2").ok_or(checked.to_string())
     });
     assert_eq!(features(&probe), json!([null, true, true, null, null]), "{probe}");
@@ -201,25 +201,25 @@ fn a_host_with_a_read_only_mount_only_reads() {
 /// bindfs keeps locks in the client, as NFS does with `nolock`.
 #[test]
 fn a_qemu_is_found_on_a_host_whose_locks_no_other_host_sees() {
-    let Some(mut site) = site(&Topology::standard(), FUSE) else { return };
-    site.import("vm", "compat=1.1");
-    let (host, path, leaf) = (add_host(&mut site), site.cluster.path("fast"), site.leaf("vm"));
-    let _bindfs = start_on(&site, &host, "bindfs", &["bindfs", "-f", "-o", "nonempty", text(&path), text(&path)]);
-    await_mount(&site, |mount| mount["file_system"].as_str().is_some_and(|name| name.starts_with("fuse")));
+    let Some(mut fixture) = fixture(&Topology::standard(), FUSE) else { return };
+    fixture.import("vm", "compat=1.1");
+    let (host, path, leaf) = (add_host(&mut fixture), fixture.cluster.path("fast"), fixture.leaf("vm"));
+    let _bindfs = start_on(&fixture, &host, "bindfs", &["bindfs", "-f", "-o", "nonempty", text(&path), text(&path)]);
+    await_mount(&fixture, |mount| mount["file_system"].as_str().is_some_and(|name| name.starts_with("fuse")));
     let line = ["stdbuf", "-oL", "qemu-io", "-f", "qcow2", "-c", "read 0 512", "-c", "sleep 300000", text(&leaf)];
-    let qemu = start_on(&site, &host, "qemu-io", &line);
+    let qemu = start_on(&fixture, &host, "qemu-io", &line);
     until("QEMU runs", || if qemu.read_log().contains("read 512") { Ok(()) } else { Err(qemu.read_log()) });
-    site.assert_holds("vm", "1 0 1M");
+    fixture.assert_holds("vm", "1 0 1M");
 
-    site.done("worker drain host-2");
+    fixture.done("worker drain host-2");
     for line in ["disk delete vm", "disk move vm --to bulk", "snapshot create vm a", "disk attach vm --host host-1"] {
-        site.refused(line).says(5, "VOLUME_IN_USE", &["host-2"]);
+        fixture.refused(line).says(5, "VOLUME_IN_USE", &["host-2"]);
     }
     drop(qemu);
-    site.done("worker undrain host-2");
-    site.done("disk attach vm --host host-2");
-    site.cluster.kill("host-2");
-    site.cluster.await_worker_state("host-2", "lost");
-    let detached = site.sdm.run(&["disk", "detach", "vm", "--stopped", "--reason", "checked"]);
+    fixture.done("worker undrain host-2");
+    fixture.done("disk attach vm --host host-2");
+    fixture.cluster.kill("host-2");
+    fixture.cluster.await_worker_state("host-2", "lost");
+    let detached = fixture.sdm.run(&["disk", "detach", "vm", "--stopped", "--reason", "checked"]);
     assert!(detached.code == 0 && detached.stderr.contains("could not test"), "{}", detached.stderr);
 }

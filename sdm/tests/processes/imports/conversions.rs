@@ -1,6 +1,6 @@
 //! Imports that need qemu-img: other formats, and images that refer to other files.
 
-use super::Site;
+use super::Fixture;
 use super::read;
 use crate::cluster::dot_names;
 use crate::cluster::request_id;
@@ -22,8 +22,8 @@ const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::To
 
 /// Checks that the guest sees the same data in the disk and in the image.
 #[track_caller]
-fn assert_same(site: &Site, disk: &str, disk_format: &str, image: &str, format: &str) {
-    run("qemu-img", &["compare", "-f", disk_format, "-F", format, text(&site.export(disk)), &site.path(image)]);
+fn assert_same(fixture: &Fixture, disk: &str, disk_format: &str, image: &str, format: &str) {
+    run("qemu-img", &["compare", "-f", disk_format, "-F", format, text(&fixture.export(disk)), &fixture.path(image)]);
 }
 
 #[test]
@@ -31,8 +31,8 @@ fn other_formats_are_detected_and_converted() {
     if !ready("other_formats_are_detected_and_converted", TOOLS) {
         return;
     }
-    let site = Site::new("foreign");
-    noise_with_holes(site.files.path(), "raw", 4);
+    let fixture = Fixture::new("foreign");
+    noise_with_holes(fixture.files.path(), "raw", 4);
     let forms = [
         ("sparse", "vmdk", "vmdk"),
         ("optimized", "vmdk", "vmdk -o subformat=streamOptimized"),
@@ -42,37 +42,40 @@ fn other_formats_are_detected_and_converted() {
         ("box", "vdi", "vdi"),
     ];
     for (name, format, options) in forms {
-        site.shell(&format!("qemu-img convert -f raw -O {options} raw {name}; head -c -1500000 {name} > cut"));
-        let imported = site.import(&site.path(name), name, &[]).result();
+        fixture.shell(&format!("qemu-img convert -f raw -O {options} raw {name}; head -c -1500000 {name} > cut"));
+        let imported = fixture.import(&fixture.path(name), name, &[]).result();
         assert_eq!((&imported["source_format"], &imported["disk"]["format"]), (&format.into(), &"raw".into()));
-        assert_same(&site, name, "raw", "raw", "raw");
-        let cut = site.import(&site.path("cut"), "cut", &["--format", format]);
+        assert_same(&fixture, name, "raw", "raw", "raw");
+        let cut = fixture.import(&fixture.path("cut"), "cut", &["--format", format]);
         assert_eq!(cut.refusal().reason(), "CONVERSION_FAILED", "{name}");
     }
-    let sum = site.shell("gzip -1 < fixed > a.vhd.gz; sha256sum a.vhd.gz");
-    assert_eq!(site.import(&site.path("a.vhd.gz"), "packed", &["--checksum", &sum]).result()["source_format"], "vhd");
-    assert_same(&site, "packed", "raw", "raw", "raw");
+    let sum = fixture.shell("gzip -1 < fixed > a.vhd.gz; sha256sum a.vhd.gz");
+    assert_eq!(
+        fixture.import(&fixture.path("a.vhd.gz"), "packed", &["--checksum", &sum]).result()["source_format"],
+        "vhd"
+    );
+    assert_same(&fixture, "packed", "raw", "raw", "raw");
 
-    let sparse = site.path("sparse");
-    site.import(&sparse, "wrong", &["--checksum", &sum]).refusal().says(8, "CHECKSUM_MISMATCH", &[]);
-    site.import(&sparse, "large", &["--max-size", "3M"]).refusal().says(2, "SIZE_TOO_LARGE", &[]);
+    let sparse = fixture.path("sparse");
+    fixture.import(&sparse, "wrong", &["--checksum", &sum]).refusal().says(8, "CHECKSUM_MISMATCH", &[]);
+    fixture.import(&sparse, "large", &["--max-size", "3M"]).refusal().says(2, "SIZE_TOO_LARGE", &[]);
     let with =
-        |name, variable, value: &str| site.start(&sparse, name, &[], |run| _ = run.env(variable, value)).finish();
-    let missing = with("missing", "PATH", &site.path("tmp")).refusal();
+        |name, variable, value: &str| fixture.start(&sparse, name, &[], |run| _ = run.env(variable, value)).finish();
+    let missing = with("missing", "PATH", &fixture.path("tmp")).refusal();
     assert!(missing.says(5, "QEMU_IMG_MISSING", &["VMDK"]).hint().contains("qemu-utils"));
-    with("nowhere", "TMPDIR", &site.path("none")).refusal().says(5, "FILE_NOT_WRITABLE", &["none"]);
+    with("nowhere", "TMPDIR", &fixture.path("none")).refusal().says(5, "FILE_NOT_WRITABLE", &["none"]);
     // The name is checked before the conversion.
-    assert_eq!(with("sparse", "TMPDIR", &site.path("none")).refusal().reason(), "DISK_EXISTS");
-    let kept = site.import(&sparse, "kept", &["--format", "raw"]);
+    assert_eq!(with("sparse", "TMPDIR", &fixture.path("none")).refusal().reason(), "DISK_EXISTS");
+    let kept = fixture.import(&sparse, "kept", &["--format", "raw"]);
     assert!(kept.stderr.contains("looks like a VMDK file"), "{kept:?}");
-    site.assert_holds("kept", sparse.as_ref());
+    fixture.assert_holds("kept", sparse.as_ref());
 
     let (reader, mut writer) = std::io::pipe().unwrap();
-    let started = site.start("-", "stopped", &[], |command| _ = command.stdin(reader));
+    let started = fixture.start("-", "stopped", &[], |command| _ = command.stdin(reader));
     writer.write_all(&read(&sparse)).unwrap();
     send(started.pid(), Signal::INT);
     started.finish().refusal().says(130, "INTERRUPTED", &["nothing was started"]);
-    site.assert_only_disks(8);
+    fixture.assert_only_disks(8);
 }
 
 #[test]
@@ -80,9 +83,9 @@ fn files_in_the_own_directory_are_read_only_with_permission() {
     if !ready("files_in_the_own_directory_are_read_only_with_permission", TOOLS) {
         return;
     }
-    let site = Site::new("chained");
-    noise(site.files.path(), "raw", 2);
-    site.shell(
+    let fixture = Fixture::new("chained");
+    noise(fixture.files.path(), "raw", 2);
+    fixture.shell(
         "qemu-img create -f qcow2 -F raw -b raw middle; qemu-io -f qcow2 -c 'write -P 1 4k 8k' middle
          qemu-img create -f qcow2 -F qcow2 -b \"$PWD/middle\" top 3M; qemu-io -f qcow2 -c 'write -P 2 8k 8k' top
          qemu-img convert -f raw -O qcow2 -o data_file=data raw split
@@ -98,17 +101,17 @@ fn files_in_the_own_directory_are_read_only_with_permission() {
         ("split", "qcow2", "QCOW2_DATA_FILE"),
     ];
     for (image, format, reason) in images {
-        let refused = site.import(&site.path(image), image, &[]).refusal();
+        let refused = fixture.import(&fixture.path(image), image, &[]).refusal();
         assert!(refused.says(2, reason, &[]).hint().contains("--with-backing"), "{refused:?}");
-        site.import(&site.path(image), image, &["--with-backing"]).result();
+        fixture.import(&fixture.path(image), image, &["--with-backing"]).result();
         // QEMU would look for the data file in its working directory.
         let (expected, expected_format) = if image == "split" { ("raw", "raw") } else { (image, format) };
-        assert_same(&site, image, if format == "qcow2" { format } else { "raw" }, expected, expected_format);
+        assert_same(&fixture, image, if format == "qcow2" { format } else { "raw" }, expected, expected_format);
     }
-    let top = std::fs::File::open(site.path("top")).unwrap();
-    let piped = site.start("-", "piped", &["--with-backing"], |command| _ = command.stdin(top)).finish();
+    let top = std::fs::File::open(fixture.path("top")).unwrap();
+    let piped = fixture.start("-", "piped", &["--with-backing"], |command| _ = command.stdin(top)).finish();
     piped.refusal().says(2, "EXTERNAL_REFERENCE", &["no directory"]);
-    site.assert_only_disks(4);
+    fixture.assert_only_disks(4);
 }
 
 #[test]
@@ -116,10 +119,10 @@ fn vhd_keeps_the_size_that_its_creator_means() {
     if !ready("vhd_keeps_the_size_that_its_creator_means", TOOLS) {
         return;
     }
-    let site = Site::new("azure");
-    noise(site.files.path(), "raw", 1);
-    site.shell("qemu-img convert -f raw -O vpc -o subformat=fixed,force_size=on raw vhd");
-    let mut image = read(site.path("vhd"));
+    let fixture = Fixture::new("azure");
+    noise(fixture.files.path(), "raw", 1);
+    fixture.shell("qemu-img convert -f raw -O vpc -o subformat=fixed,force_size=on raw vhd");
+    let mut image = read(fixture.path("vhd"));
     for (name, creator, bytes) in [("azure", b"wa\0\0", 1 << 20), ("pc", b"vpc ", 30 * 4 * 17 * 512)] {
         let footer = &mut image[1 << 20..];
         footer[28..32].copy_from_slice(creator);
@@ -128,9 +131,9 @@ fn vhd_keeps_the_size_that_its_creator_means() {
         footer[64..68].fill(0);
         let checksum = !footer.iter().map(|byte| u32::from(*byte)).sum::<u32>();
         footer[64..68].copy_from_slice(&checksum.to_be_bytes());
-        std::fs::write(site.path("vhd"), &image).unwrap();
-        assert_eq!(site.import(&site.path("vhd"), name, &[]).result()["file_bytes"], bytes);
-        assert!(read(site.export(name)) == image[..bytes], "{name}");
+        std::fs::write(fixture.path("vhd"), &image).unwrap();
+        assert_eq!(fixture.import(&fixture.path("vhd"), name, &[]).result()["file_bytes"], bytes);
+        assert!(read(fixture.export(name)) == image[..bytes], "{name}");
     }
 }
 
@@ -139,9 +142,9 @@ fn vmdk_extents_are_imported_only_through_their_descriptor() {
     if !ready("vmdk_extents_are_imported_only_through_their_descriptor", TOOLS) {
         return;
     }
-    let site = Site::new("extents");
-    let raw = noise(site.files.path(), "raw", 1);
-    site.shell(
+    let fixture = Fixture::new("extents");
+    let raw = noise(fixture.files.path(), "raw", 1);
+    fixture.shell(
         r#"qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse raw split.vmdk
            cp split-s001.vmdk bare; dd if=/dev/zero of=bare bs=1 seek=28 count=16 conv=notrunc
            printf COWD > delta; printf '\276\272\376\312' > sesparse; truncate -s 1M delta sesparse
@@ -149,17 +152,17 @@ fn vmdk_extents_are_imported_only_through_their_descriptor() {
            for at in $(seq 0 16 2047); do echo "RW 16 FLAT \"raw\" $at"; done >> many"#,
     );
     for extent in ["split-s001.vmdk", "bare", "delta", "sesparse"] {
-        let refused = site.import(&site.path(extent), "lone", &["--with-backing"]).refusal();
+        let refused = fixture.import(&fixture.path(extent), "lone", &["--with-backing"]).refusal();
         assert!(refused.says(2, "EXTERNAL_REFERENCE", &[extent]).hint().contains("its descriptor"), "{refused:?}");
     }
     let limit = Rlimit { current: Some(64), ..rustix::process::getrlimit(Resource::Nofile) };
     for descriptor in ["split.vmdk", "many"] {
-        let started = site.start(&site.path(descriptor), descriptor, &["--with-backing"], |command| {
+        let started = fixture.start(&fixture.path(descriptor), descriptor, &["--with-backing"], |command| {
             // SAFETY: the closure makes one system call and does not allocate.
             unsafe { command.pre_exec(move || Ok(rustix::process::setrlimit(Resource::Nofile, limit)?)) };
         });
         started.finish().result();
-        site.assert_holds(descriptor, &raw);
+        fixture.assert_holds(descriptor, &raw);
     }
 }
 
@@ -168,14 +171,16 @@ fn dry_run_and_ended_request_do_not_convert() {
     if !ready("dry_run_and_ended_request_do_not_convert", TOOLS) {
         return;
     }
-    let site = Site::new("planned");
-    noise(site.files.path(), "raw", 1);
-    site.shell(
+    let fixture = Fixture::new("planned");
+    noise(fixture.files.path(), "raw", 1);
+    fixture.shell(
         "truncate -s 64M raw; qemu-img convert -f raw -O vmdk raw whole; qemu-img create -f qcow2 -F raw -b raw top
          qemu-img create -f vmdk -F vmdk -b whole child; gzip -k child",
     );
     let with = |image: &str, options: &[&str], variable: &str| {
-        site.start(&site.path(image), "a", options, |command| _ = command.env(variable, site.path("none"))).finish()
+        fixture
+            .start(&fixture.path(image), "a", options, |command| _ = command.env(variable, fixture.path("none")))
+            .finish()
     };
     // A request that reserves space has a length, so it works at feature level 7.
     for image in ["whole", "top"] {
@@ -184,19 +189,19 @@ fn dry_run_and_ended_request_do_not_convert() {
     }
     with("whole", &["--dry-run"], "PATH").refusal().says(5, "QEMU_IMG_MISSING", &[]);
     for image in ["child", "child.gz"] {
-        site.import(&site.path(image), "a", &["--dry-run"]).refusal().says(2, "EXTERNAL_REFERENCE", &["whole"]);
+        fixture.import(&fixture.path(image), "a", &["--dry-run"]).refusal().says(2, "EXTERNAL_REFERENCE", &["whole"]);
     }
 
-    let id = request_id(&site.sdm);
+    let id = request_id(&fixture.sdm);
     let options = ["--request-id", &id];
     let (reader, mut writer) = std::io::pipe().unwrap();
-    let started = site.start("-", "a", &options, |command| _ = command.stdin(reader));
+    let started = fixture.start("-", "a", &options, |command| _ = command.stdin(reader));
     writer.write_all(&[1; 2 << 20]).unwrap();
-    until("the worker writes", || dot_names(&site.directory).pop_first().ok_or_else(String::new));
+    until("the worker writes", || dot_names(&fixture.directory).pop_first().ok_or_else(String::new));
     send(started.pid(), Signal::INT);
     started.finish().refusal().says(130, "INTERRUPTED", &["was aborted"]);
     assert_eq!(with("whole", &options, "TMPDIR").refusal().reason(), "ABORTED");
-    site.assert_only_disks(0);
+    fixture.assert_only_disks(0);
 }
 
 #[test]
@@ -204,16 +209,16 @@ fn reference_out_of_the_directory_is_refused() {
     if !ready("reference_out_of_the_directory_is_refused", TOOLS) {
         return;
     }
-    let site = Site::new("confined");
-    let outside = noise(site.files.path(), "outside", 1);
-    site.shell("mkdir own; ln -s ../outside own/link; mkfifo own/fifo");
+    let fixture = Fixture::new("confined");
+    let outside = noise(fixture.files.path(), "outside", 1);
+    fixture.shell("mkdir own; ln -s ../outside own/link; mkfifo own/fifo");
     let refused = |image: &str, mention: &str| {
-        let finished = site.import(&site.path(&format!("own/{image}")), "image", &["--with-backing"]);
+        let finished = fixture.import(&fixture.path(&format!("own/{image}")), "image", &["--with-backing"]);
         finished.refusal().says(2, "EXTERNAL_REFERENCE", &[mention]);
     };
     let protocol = format!("file:{}", text(&outside));
     for name in ["../outside", text(&outside), "link", "fifo", "missing", &protocol] {
-        site.shell(&format!(
+        fixture.shell(&format!(
             "cd own; qemu-img create -f qcow2 -u -F raw -b '{name}' middle 1M
              qemu-img create -f qcow2 -u -F qcow2 -b middle top 1M
              printf '# Disk DescriptorFile\\ncreateType=\"vmfs\"\\nRW 2048 FLAT \"{name}\" 0\\n' > flat"
@@ -221,7 +226,7 @@ fn reference_out_of_the_directory_is_refused() {
         refused("top", name);
         refused("flat", name);
     }
-    site.shell(
+    fixture.shell(
         "cd own; qemu-img create -f qcow2 -u -F qcow2 -b top middle 1M
          qemu-img create -f qcow2 -o data_file=../data split 1M
          qemu-img create -f vmdk ../parent 1M; qemu-img create -f vmdk -F vmdk -b ../parent child
@@ -235,5 +240,5 @@ fn reference_out_of_the_directory_is_refused() {
     refused("child", "../parent");
     refused("differencing", "differencing VHD");
     refused("embedded", "../outside");
-    site.assert_only_disks(0);
+    fixture.assert_only_disks(0);
 }

@@ -1,6 +1,6 @@
 //! Imports from URLs.
 
-use super::Site;
+use super::Fixture;
 use super::read;
 use super::server::chunked;
 use super::server::response;
@@ -25,8 +25,8 @@ use std::sync::atomic::Ordering;
 
 #[test]
 fn download_follows_redirects_and_keeps_its_secrets() {
-    let site = Site::new("fetched");
-    let file = noise(site.files.path(), "raw", 2);
+    let fixture = Fixture::new("fetched");
+    let file = noise(fixture.files.path(), "raw", 2);
     let bytes = read(&file);
     let server = serve(None, move |request, out| {
         let cut = |mut response: Vec<u8>| {
@@ -51,7 +51,7 @@ fn download_follows_redirects_and_keeps_its_secrets() {
     });
     let import = |path: &str| {
         let url = format!("http://me:secret@{server}/{path}?token=secret");
-        let finished = site.import(&url, path, &[]);
+        let finished = fixture.import(&url, path, &[]);
         assert!(!finished.stdout.contains("secret") && !finished.stderr.contains("secret"), "{finished:?}");
         finished
     };
@@ -59,7 +59,7 @@ fn download_follows_redirects_and_keeps_its_secrets() {
         let finished = import(path);
         assert_eq!(finished.stderr.contains("--checksum"), path == "unframed", "{finished:?}");
         assert_eq!(finished.result()["file_blake3"], blake3::hash(&read(&file)).to_string());
-        site.assert_holds(path, &file);
+        fixture.assert_holds(path, &file);
     }
     for path in ["cut", "cut-chunked"] {
         import(path).refusal().says(8, "DOWNLOAD_FAILED", &[&format!("http://{server}/{path}"), "ended after"]);
@@ -68,20 +68,20 @@ fn download_follows_redirects_and_keeps_its_secrets() {
     for path in ["page", "typed"] {
         assert!(import(path).refusal().says(2, "IMAGE_UNSUPPORTED", &["HTML"]).hint().contains("check the URL"));
     }
-    site.import(&format!("http://{server}/whole"), "denied", &[]).refusal().says(6, "DOWNLOAD_FAILED", &["401"]);
+    fixture.import(&format!("http://{server}/whole"), "denied", &[]).refusal().says(6, "DOWNLOAD_FAILED", &["401"]);
     let url = format!("http://me:secret@{server}/moved?token=secret");
     let traced =
-        site.start(&url, "traced", &["--dry-run"], |command| _ = command.env("RUST_LOG", "ureq=trace")).finish();
+        fixture.start(&url, "traced", &["--dry-run"], |command| _ = command.env("RUST_LOG", "ureq=trace")).finish();
     assert!(traced.stderr.contains("ureq"), "{traced:?}");
     assert!(!traced.stderr.contains("secret") && !traced.stderr.contains("bWU6c2VjcmV0"), "{traced:?}");
-    site.assert_only_disks(3);
+    fixture.assert_only_disks(3);
 }
 
 #[test]
 fn broken_download_continues_only_with_the_same_file() {
     const DATE: &str = "Tue, 01 Dec 2026 10:00:00 GMT";
-    let site = Site::new("resumed");
-    let file = noise(site.files.path(), "raw", 1);
+    let fixture = Fixture::new("resumed");
+    let file = noise(fixture.files.path(), "raw", 1);
     let bytes = read(&file);
     let server = serve(None, move |request, out| {
         let header = |name: &str| request.lines().find_map(|line| line.strip_prefix(name));
@@ -104,10 +104,10 @@ fn broken_download_continues_only_with_the_same_file() {
         };
         _ = out.write_all(&answer[..sent.min(answer.len())]);
     });
-    let import = |path: &str| site.import(&format!("http://{server}/{path}"), path, &[]);
+    let import = |path: &str| fixture.import(&format!("http://{server}/{path}"), path, &[]);
     for path in ["ranges", "dated"] {
         import(path).result();
-        site.assert_holds(path, &file);
+        fixture.assert_holds(path, &file);
     }
     let changed = "has changed";
     for (path, cause) in
@@ -115,13 +115,13 @@ fn broken_download_continues_only_with_the_same_file() {
     {
         import(path).refusal().says(8, "DOWNLOAD_FAILED", &["ended after", cause]);
     }
-    site.assert_only_disks(2);
+    fixture.assert_only_disks(2);
 }
 
 #[test]
 fn download_continues_at_its_mirror_and_waits_for_a_busy_server() {
-    let site = Site::new("mirrored");
-    let file = noise(site.files.path(), "raw", 1);
+    let fixture = Fixture::new("mirrored");
+    let file = noise(fixture.files.path(), "raw", 1);
     let (bytes, seen) = (read(&file), Mutex::new(Vec::new()));
     let mirror = serve(None, move |request, out| {
         let target = request.split(' ').nth(1).unwrap();
@@ -149,10 +149,10 @@ fn download_continues_at_its_mirror_and_waits_for_a_busy_server() {
         };
         _ = out.write_all(&response(&head, b""));
     });
-    let import = |path: &str| site.import(&format!("http://me:secret@{redirector}/{path}"), path, &[]);
+    let import = |path: &str| fixture.import(&format!("http://me:secret@{redirector}/{path}"), path, &[]);
     for path in ["image", "signed"] {
         import(path).result();
-        site.assert_holds(path, &file);
+        fixture.assert_holds(path, &file);
     }
     import("down").refusal().says(8, "DOWNLOAD_FAILED", &["503"]);
     import("loop").refusal().says(8, "DOWNLOAD_FAILED", &["redirects more than"]);
@@ -163,20 +163,20 @@ fn content_encoding_is_decoded_or_refused() {
     if !ready("content_encoding_is_decoded_or_refused", &[Need::Tool("gzip")]) {
         return;
     }
-    let site = Site::new("encoded");
-    let file = noise(site.files.path(), "raw", 1);
-    let (sum, packed_sum) = (site.shell("sha256sum raw"), site.shell("gzip -k raw; sha256sum raw.gz"));
-    let packed = read(site.files.join("raw.gz"));
+    let fixture = Fixture::new("encoded");
+    let file = noise(fixture.files.path(), "raw", 1);
+    let (sum, packed_sum) = (fixture.shell("sha256sum raw"), fixture.shell("gzip -k raw; sha256sum raw.gz"));
+    let packed = read(fixture.files.join("raw.gz"));
     let server = serve(None, move |request, out| {
         let coding = request.split([' ', '/']).nth(2).unwrap();
         _ = out.write_all(&response(&format!("200 OK\r\ncontent-encoding: {coding}"), &packed));
     });
     let import =
-        |path: &str, name: &str, options: &[&str]| site.import(&format!("http://{server}/{path}"), name, options);
+        |path: &str, name: &str, options: &[&str]| fixture.import(&format!("http://{server}/{path}"), name, options);
     import("gzip/a", "decoded", &["--format", "raw", "--checksum", &sum]).result();
-    site.assert_holds("decoded", &file);
+    fixture.assert_holds("decoded", &file);
     import("gzip/a.gz", "labelled", &["--checksum", &packed_sum]).result();
-    site.assert_holds("labelled", &file);
+    fixture.assert_holds("labelled", &file);
     for coding in ["deflate", "br", "gzip,gzip"] {
         import(coding, "refused", &["--format", "raw"]).refusal().says(
             8,
@@ -184,15 +184,15 @@ fn content_encoding_is_decoded_or_refused() {
             &["Content-Encoding", coding],
         );
     }
-    site.assert_only_disks(2);
+    fixture.assert_only_disks(2);
 }
 
 #[test]
 fn text_is_refused_or_imported_with_a_warning() {
-    let site = Site::new("texts");
+    let fixture = Fixture::new("texts");
     let import = |name: &str, content: &[u8], options: &[&str]| {
-        std::fs::write(site.files.join(name), content).unwrap();
-        site.import(&site.path(name), "a", &[options, &["--dry-run"]].concat())
+        std::fs::write(fixture.files.join(name), content).unwrap();
+        fixture.import(&fixture.path(name), "a", &[options, &["--dry-run"]].concat())
     };
     let listing = format!("<?xml version=\"1.0\"?>{}", "<Key>é</Key>\n".repeat(9999));
     for (name, content) in [
@@ -205,7 +205,11 @@ fn text_is_refused_or_imported_with_a_warning() {
         assert!(import(name, content.as_bytes(), &["--format", "raw"]).stderr.contains("imported as raw"), "{name}");
     }
     let server = serve(None, |_, out| _ = out.write_all(&response("200 OK\r\ncontent-type: text/plain", b"Denied")));
-    site.import(&format!("http://{server}/a"), "a", &[]).refusal().says(2, "IMAGE_UNSUPPORTED", &["looks like text"]);
+    fixture.import(&format!("http://{server}/a"), "a", &[]).refusal().says(
+        2,
+        "IMAGE_UNSUPPORTED",
+        &["looks like text"],
+    );
 
     assert!(import("note", b"hello\n", &[]).stderr.contains("only 6 bytes of text"));
     assert!(import("b.qcow2", &[0; 4096], &[]).stderr.contains("lacks that format's signature"));
@@ -216,7 +220,7 @@ fn text_is_refused_or_imported_with_a_warning() {
 
 #[test]
 fn download_uses_the_proxy_unless_the_host_is_exempt() {
-    let site = Site::new("proxied");
+    let fixture = Fixture::new("proxied");
     let answering = |body: &'static [u8]| {
         serve(None, move |request, out| {
             if request.starts_with("CONNECT") {
@@ -228,14 +232,14 @@ fn download_uses_the_proxy_unless_the_host_is_exempt() {
     };
     let (origin, proxy) = (answering(b"origin"), answering(b"proxy"));
     for (name, exempt) in [("proxy", ""), ("origin", "example.org, 127.0.0.0/8")] {
-        let started = site.start(&format!("http://{origin}/a"), name, &[], |command| {
+        let started = fixture.start(&format!("http://{origin}/a"), name, &[], |command| {
             command.env("http_proxy", format!("http://{proxy}")).env("no_proxy", exempt);
         });
         started.finish().result();
-        assert_eq!(read(site.export(name)), name.as_bytes());
+        assert_eq!(read(fixture.export(name)), name.as_bytes());
     }
     let socks = |exempt: &str| {
-        let started = site.start(&format!("http://{origin}/a"), "socks", &[], |command| {
+        let started = fixture.start(&format!("http://{origin}/a"), "socks", &[], |command| {
             command.env("ALL_PROXY", format!("socks5://{proxy}")).env("NO_PROXY", exempt);
         });
         started.finish()
@@ -249,8 +253,8 @@ fn https_needs_a_trusted_certificate() {
     if !ready("https_needs_a_trusted_certificate", &[Need::Tool("openssl")]) {
         return;
     }
-    let site = Site::new("secured");
-    site.shell(
+    let fixture = Fixture::new("secured");
+    fixture.shell(
         "new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2'
          $new -subj /CN=other -keyout other.key -out other.pem
          $new -subj /CN=ca -keyout ca.key -out ca.pem
@@ -258,7 +262,7 @@ fn https_needs_a_trusted_certificate() {
              -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE",
     );
     let plain = serve(None, |_, out| _ = out.write_all(&response("200 OK", b"plain")));
-    let server = serve(Some(site.files.path()), move |request, out| {
+    let server = serve(Some(fixture.files.path()), move |request, out| {
         if request.starts_with("GET /image ") {
             _ = out.write_all(&response("200 OK", b"image"));
         } else {
@@ -267,23 +271,23 @@ fn https_needs_a_trusted_certificate() {
     });
     let import = |path: &str, trusted: &str| {
         let url = format!("https://{server}/{path}");
-        site.start(&url, path, &[], |command| _ = command.env("SSL_CERT_FILE", site.path(trusted))).finish()
+        fixture.start(&url, path, &[], |command| _ = command.env("SSL_CERT_FILE", fixture.path(trusted))).finish()
     };
     import("image", "other.pem").refusal().says(8, "DOWNLOAD_FAILED", &["certificate"]);
     import("moved", "ca.pem").refusal().says(8, "DOWNLOAD_FAILED", &["from https to http"]);
     import("image", "ca.pem").result();
-    assert_eq!(read(site.export("image")), b"image");
+    assert_eq!(read(fixture.export("image")), b"image");
 }
 
 #[test]
 fn lost_attempt_restarts_a_download_and_fails_standard_input() {
     let cluster = Cluster::start(&Topology::standard());
-    let site = Site::of(&cluster, "lost", cluster.make_domain("lost"));
-    let file = noise(site.files.path(), "raw", 64);
+    let fixture = Fixture::of(&cluster, "lost", cluster.make_domain("lost"));
+    let file = noise(fixture.files.path(), "raw", 64);
     // More than the client keeps in memory and the buffers hold.
     let (whole, first_part) = (read(&file), 60 << 20);
     let kill_writers = {
-        let (worker, directory) = (cluster.pid("host-1"), site.directory.clone());
+        let (worker, directory) = (cluster.pid("host-1"), fixture.directory.clone());
         move || {
             let writers = until("the worker writes", || {
                 let names = dot_names(&directory);
@@ -298,7 +302,7 @@ fn lost_attempt_restarts_a_download_and_fails_standard_input() {
     };
 
     let (reader, mut writer) = std::io::pipe().unwrap();
-    let started = site.start("-", "piped", &[], |command| _ = command.stdin(reader));
+    let started = fixture.start("-", "piped", &[], |command| _ = command.stdin(reader));
     writer.write_all(&whole[..first_part]).unwrap();
     kill_writers();
     started.finish().refusal().says(8, "STREAM_LOST", &["standard input"]);
@@ -311,9 +315,9 @@ fn lost_attempt_restarts_a_download_and_fails_standard_input() {
         }
         _ = out.write_all(&answer[first_part..]);
     });
-    let imported = site.import(&format!("http://{server}/a"), "fetched", &[]).result();
-    let (_, history) = txn_history(&site.sdm, text_of(&imported["transaction"], "id"));
+    let imported = fixture.import(&format!("http://{server}/a"), "fetched", &[]).result();
+    let (_, history) = txn_history(&fixture.sdm, text_of(&imported["transaction"], "id"));
     assert!(history.iter().any(|line| line.contains("committed attempt 2")), "{history:#?}");
-    site.assert_holds("fetched", &file);
-    site.assert_only_disks(1);
+    fixture.assert_holds("fetched", &file);
+    fixture.assert_only_disks(1);
 }

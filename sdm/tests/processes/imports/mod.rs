@@ -30,7 +30,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 /// A domain, and a directory for the files of one test. Disk names start with the domain's name.
-struct Site {
+struct Fixture {
     sdm: Sdm,
     domain: &'static str,
     directory: PathBuf,
@@ -38,11 +38,11 @@ struct Site {
     _shared: Option<Shared>,
 }
 
-impl Site {
+impl Fixture {
     fn new(domain: &'static str) -> Self {
         let shared = Shared::cluster();
-        let site = Self::of(&shared, domain, shared.make_domain(domain));
-        Self { _shared: Some(shared), ..site }
+        let fixture = Self::of(&shared, domain, shared.make_domain(domain));
+        Self { _shared: Some(shared), ..fixture }
     }
 
     fn of(cluster: &Cluster, domain: &'static str, directory: PathBuf) -> Self {

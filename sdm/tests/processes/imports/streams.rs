@@ -1,6 +1,6 @@
 //! Imports from compressed files, standard input and block devices.
 
-use super::Site;
+use super::Fixture;
 use super::read;
 use crate::cluster::Cluster;
 use crate::cluster::Topology;
@@ -30,66 +30,70 @@ fn compressed_file_is_verified_and_decompressed() {
     if !ready("compressed_file_is_verified_and_decompressed", PACKERS) {
         return;
     }
-    let site = Site::new("packed");
-    noise(site.files.path(), "first", 1);
-    site.shell("truncate -s 7M second; echo odd >> second; cat first second > raw");
+    let fixture = Fixture::new("packed");
+    noise(fixture.files.path(), "first", 1);
+    fixture.shell("truncate -s 7M second; echo odd >> second; cat first second > raw");
     for tool in ["gzip", "xz", "zstd"] {
         // Two members, as parallel compressors write them.
-        let sum = site.shell(&format!("for f in first second; do {tool} -1 < $f; done > {tool}; sha256sum {tool}"));
-        let imported = site.import(&site.path(tool), tool, &["--checksum", &sum]).result();
+        let sum = fixture.shell(&format!("for f in first second; do {tool} -1 < $f; done > {tool}; sha256sum {tool}"));
+        let imported = fixture.import(&fixture.path(tool), tool, &["--checksum", &sum]).result();
         assert_eq!((&imported["source_format"], &imported["source_compression"]), (&"raw".into(), &tool.into()));
         assert!(imported["disk"]["volumes"][0]["allocated_bytes"].as_u64().unwrap() < 2 << 20, "{imported}");
-        site.assert_holds(tool, &site.files.join("raw"));
+        fixture.assert_holds(tool, &fixture.files.join("raw"));
 
-        let wrong = site.import(&site.path(tool), "wrong", &["--checksum", &"0".repeat(64)]);
+        let wrong = fixture.import(&fixture.path(tool), "wrong", &["--checksum", &"0".repeat(64)]);
         wrong.refusal().says(8, "CHECKSUM_MISMATCH", &[&sum[..64]]);
-        site.shell(&format!("head -c -5 {tool} > cut"));
-        site.import(&site.path("cut"), "cut", &[]).refusal().says(8, "DECOMPRESSION_FAILED", &[tool, "truncated"]);
+        fixture.shell(&format!("head -c -5 {tool} > cut"));
+        fixture.import(&fixture.path("cut"), "cut", &[]).refusal().says(
+            8,
+            "DECOMPRESSION_FAILED",
+            &[tool, "truncated"],
+        );
     }
-    site.import(&site.path("zstd"), "large", &["--max-size", "4M"]).refusal().says(
+    fixture.import(&fixture.path("zstd"), "large", &["--max-size", "4M"]).refusal().says(
         2,
         "SIZE_TOO_LARGE",
         &["--max-size"],
     );
-    let wrong = site.import(&site.path("raw"), "wrong", &["--checksum", &"0".repeat(64)]);
+    let wrong = fixture.import(&fixture.path("raw"), "wrong", &["--checksum", &"0".repeat(64)]);
     wrong.refusal().says(8, "CHECKSUM_MISMATCH", &[]);
 
     // As in the first release, `--format raw` keeps the bytes.
-    let kept = site.import(&site.path("xz"), "kept", &["--format", "raw"]);
+    let kept = fixture.import(&fixture.path("xz"), "kept", &["--format", "raw"]);
     assert!(kept.stderr.contains("warning") && kept.stderr.contains("--decompress"), "{kept:?}");
-    site.assert_holds("kept", &site.files.join("xz"));
-    site.import(&site.path("xz"), "asked", &["--format", "raw", "--decompress"]).result();
-    site.assert_holds("asked", &site.files.join("raw"));
+    fixture.assert_holds("kept", &fixture.files.join("xz"));
+    fixture.import(&fixture.path("xz"), "asked", &["--format", "raw", "--decompress"]).result();
+    fixture.assert_holds("asked", &fixture.files.join("raw"));
 
-    site.shell("qemu-img convert -f raw -O qcow2 raw image; zstd -q image; head -c 500000 image | zstd > half");
-    let line = ["disk", "import", &site.path("image.zst"), "--name", "packed-image", "--domain", "packed"];
-    let said = site.sdm.run_for_people(&line);
+    fixture.shell("qemu-img convert -f raw -O qcow2 raw image; zstd -q image; head -c 500000 image | zstd > half");
+    let line = ["disk", "import", &fixture.path("image.zst"), "--name", "packed-image", "--domain", "packed"];
+    let said = fixture.sdm.run_for_people(&line);
     assert!(said.stderr.contains("found a qcow2 image") && said.stderr.contains("compressed with zstd"), "{said:?}");
-    site.assert_holds("image", &site.files.join("image"));
-    assert!(site.import(&site.path("half"), "half", &[]).refusal().reason().starts_with("QCOW2_"));
-    site.assert_only_disks(6);
+    fixture.assert_holds("image", &fixture.files.join("image"));
+    assert!(fixture.import(&fixture.path("half"), "half", &[]).refusal().reason().starts_with("QCOW2_"));
+    fixture.assert_only_disks(6);
 }
 
 #[test]
 fn standard_input_is_imported_once_and_ctrl_c_aborts_it() {
-    let site = Site::new("piped");
-    let file = noise_with_holes(site.files.path(), "raw", 4);
-    let id = request_id(&site.sdm);
+    let fixture = Fixture::new("piped");
+    let file = noise_with_holes(fixture.files.path(), "raw", 4);
+    let id = request_id(&fixture.sdm);
     let import = |options: &[&str]| {
-        site.start("-", "whole", options, |command| _ = command.stdin(File::open(&file).unwrap())).finish()
+        fixture.start("-", "whole", options, |command| _ = command.stdin(File::open(&file).unwrap())).finish()
     };
     assert_eq!(import(&["--dry-run"]).result()["reserved_bytes"], 0);
     assert_eq!(import(&["--request-id", &id]).result()["file_bytes"], 4 << 20);
-    site.assert_holds("whole", &file);
+    fixture.assert_holds("whole", &file);
     assert!(import(&["--request-id", &id]).stderr.contains("had already completed"));
 
     let (reader, mut writer) = std::io::pipe().unwrap();
-    let started = site.start("-", "stopped", &[], |command| _ = command.stdin(reader));
+    let started = fixture.start("-", "stopped", &[], |command| _ = command.stdin(reader));
     writer.write_all(&read(&file)).unwrap();
-    until("the worker writes", || dot_names(&site.directory).pop_first().ok_or_else(String::new));
+    until("the worker writes", || dot_names(&fixture.directory).pop_first().ok_or_else(String::new));
     send(started.pid(), Signal::INT);
     started.finish().refusal().says(130, "INTERRUPTED", &["was aborted"]);
-    site.assert_only_disks(1);
+    fixture.assert_only_disks(1);
 }
 
 #[test]
@@ -97,18 +101,18 @@ fn redirected_file_is_guarded_and_a_fifo_points_to_standard_input() {
     if !ready("redirected_file_is_guarded_and_a_fifo_points_to_standard_input", &[Need::Tool("qemu-io")]) {
         return;
     }
-    let site = Site::new("guarded");
-    let file = noise(site.files.path(), "raw", 1);
-    let _qemu = open_in_qemu(&file, &["-f", "raw"], &site.files.join("log"));
+    let fixture = Fixture::new("guarded");
+    let file = noise(fixture.files.path(), "raw", 1);
+    let _qemu = open_in_qemu(&file, &["-f", "raw"], &fixture.files.join("log"));
     let import = |options: &[&str]| {
-        site.start("-", "a", options, |command| _ = command.stdin(File::open(&file).unwrap())).finish()
+        fixture.start("-", "a", options, |command| _ = command.stdin(File::open(&file).unwrap())).finish()
     };
     import(&[]).refusal().says(5, "VOLUME_IN_USE", &["qemu-io"]);
     assert!(import(&["--force-share"]).stderr.contains("may be inconsistent"));
-    site.assert_holds("a", &file);
+    fixture.assert_holds("a", &file);
 
-    site.shell("mkfifo fifo");
-    let refused = site.import(&site.path("fifo"), "b", &[]).refusal();
+    fixture.shell("mkfifo fifo");
+    let refused = fixture.import(&fixture.path("fifo"), "b", &[]).refusal();
     assert!(refused.says(2, "NOT_A_FILE", &["FIFO"]).hint().contains("| sdm disk import -"), "{refused:?}");
 }
 
@@ -121,11 +125,11 @@ fn stream_stops_when_the_domain_is_full() {
     let path = scratch.join("mount");
     let _mount = Mount::small_ext4(&path, 32 << 20);
     let cluster = Cluster::start(&Topology::standard());
-    let site = Site::of(&cluster, "small", cluster.make_domain_at("small", &path));
-    let file = File::open(noise(site.files.path(), "raw", 48)).unwrap();
-    let refused = site.start("-", "large", &[], |command| _ = command.stdin(file)).finish().refusal();
+    let fixture = Fixture::of(&cluster, "small", cluster.make_domain_at("small", &path));
+    let file = File::open(noise(fixture.files.path(), "raw", 48)).unwrap();
+    let refused = fixture.start("-", "large", &[], |command| _ = command.stdin(file)).finish().refusal();
     refused.says(7, "NO_SPACE", &["no space left"]);
-    site.assert_only_disks(0);
+    fixture.assert_only_disks(0);
 }
 
 /// A loop device, which is detached when dropped.
@@ -142,22 +146,22 @@ fn block_device_is_imported_unless_it_is_in_use() {
     if !ready("block_device_is_imported_unless_it_is_in_use", LOOPS) {
         return;
     }
-    let site = Site::new("device");
-    let file = noise_with_holes(site.files.path(), "raw", 4);
+    let fixture = Fixture::new("device");
+    let file = noise_with_holes(fixture.files.path(), "raw", 4);
     let device = Loop(run("losetup", &["--find", "--show", text(&file)]).trim().to_owned());
-    let imported = site.import(&device.0, "free", &[]).result();
+    let imported = fixture.import(&device.0, "free", &[]).result();
     assert!(imported["disk"]["volumes"][0]["allocated_bytes"].as_u64().unwrap() < 3 << 20, "{imported}");
-    site.assert_holds("free", &file);
+    fixture.assert_holds("free", &file);
 
     // A mount claims the device in the same way.
     let flags = rustix::fs::OFlags::EXCL | rustix::fs::OFlags::CLOEXEC;
     let _claim = rustix::fs::open(&device.0, flags, rustix::fs::Mode::empty()).unwrap();
-    site.import(&device.0, "busy", &[]).refusal().says(5, "VOLUME_IN_USE", &[&device.0]);
-    site.import(&device.0, "busy", &["--force-share"]).result();
+    fixture.import(&device.0, "busy", &[]).refusal().says(5, "VOLUME_IN_USE", &[&device.0]);
+    fixture.import(&device.0, "busy", &["--force-share"]).result();
     let redirected = |options: &[&str]| {
-        site.start("-", "piped", options, |command| _ = command.stdin(File::open(&device.0).unwrap())).finish()
+        fixture.start("-", "piped", options, |command| _ = command.stdin(File::open(&device.0).unwrap())).finish()
     };
     redirected(&[]).refusal().says(5, "VOLUME_IN_USE", &["mounted"]);
     redirected(&["--force-share"]).result();
-    site.assert_holds("piped", &file);
+    fixture.assert_holds("piped", &file);
 }

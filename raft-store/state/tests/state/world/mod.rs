@@ -1,12 +1,12 @@
 //! A test cluster that applies entries in order and checks every invariant after each one.
 
 pub mod block;
+mod fixture;
 mod sanlock;
-mod scene;
 
+pub use fixture::Fixture;
 pub use sanlock::enable_sanlock;
 pub use sanlock::lease_held;
-pub use scene::Scene;
 
 use sdm_proto::block::LunFault;
 use sdm_proto::block::LunFaultKind;

@@ -3,7 +3,7 @@
 use super::assert_same_data;
 use super::read_detached;
 use super::write_blocks;
-use crate::adoption::Site;
+use crate::adoption::Fixture;
 use crate::adoption::ovirt_domain::alias;
 use crate::adoption::ovirt_domain::keys_of;
 use crate::adoption::ovirt_domain::name_of;
@@ -22,8 +22,8 @@ fn sync_numbers(first: u32) -> impl Iterator<Item = u32> {
 }
 
 /// A group with a template and its clone `vm`, and the clone's leaf.
-fn group_with_clone(site: &Site, number: u32) -> (VolumeGroup, PathBuf) {
-    let group = site.volume_group(number, &format!("d{number}"), &[6 * GIB, GIB]);
+fn group_with_clone(fixture: &Fixture, number: u32) -> (VolumeGroup, PathBuf) {
+    let group = fixture.volume_group(number, &format!("d{number}"), &[6 * GIB, GIB]);
     let template = group.files.qcow2(20, &alias("base"), "compat=1.1");
     write_blocks(&template, 1);
     let leaf = group.files.clone_of(&template, number + 1, "vm");
@@ -38,10 +38,10 @@ fn group_with_clone(site: &Site, number: u32) -> (VolumeGroup, PathBuf) {
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn aborted_attach_restores_the_volume_group() {
-    let Some(mut site) = Site::start_with_lvm() else { return };
-    let (other, _) = group_with_clone(&site, 100);
-    site.attach_group(&other);
-    let (group, leaf) = group_with_clone(&site, 200);
+    let Some(mut fixture) = Fixture::start_with_lvm() else { return };
+    let (other, _) = group_with_clone(&fixture, 100);
+    fixture.attach_group(&other);
+    let (group, leaf) = group_with_clone(&fixture, 200);
     let read = || {
         let files = group.extract();
         assert_same_data(&leaf, &files[name_of(&leaf)]);
@@ -50,35 +50,35 @@ fn aborted_attach_restores_the_volume_group() {
     };
     let before = read();
     for call in sync_numbers(5) {
-        let (txn, _) = site.crash_at_sync(call, &group.attach_line(""));
-        site.abort(&txn);
-        site.restart_worker("");
-        if site.is_committed(&txn) {
+        let (txn, _) = fixture.crash_at_sync(call, &group.attach_line(""));
+        fixture.abort(&txn);
+        fixture.restart_worker("");
+        if fixture.is_committed(&txn) {
             assert!(call > 5, "no attach was aborted");
             break;
         }
         group.lvm(&format!("vgck {}", group.name));
         assert_eq!(read(), before, "fsync {call}");
-        assert_eq!(list(&site.sdm, "domain").len(), 1);
-        nothing_is_open(&site.sdm);
+        assert_eq!(list(&fixture.sdm, "domain").len(), 1);
+        nothing_is_open(&fixture.sdm);
     }
-    site.assert_consistent("d200");
-    site.assert_holds(name_of(leaf.parent().expect("an image")), &leaf);
+    fixture.assert_consistent("d200");
+    fixture.assert_holds(name_of(leaf.parent().expect("an image")), &leaf);
 }
 
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn attach_and_detach_continue_after_a_crash() {
-    let Some(mut site) = Site::start_with_lvm() else { return };
-    let (group, leaf) = group_with_clone(&site, 100);
+    let Some(mut fixture) = Fixture::start_with_lvm() else { return };
+    let (group, leaf) = group_with_clone(&fixture, 100);
     for call in sync_numbers(2) {
         let mut finish = |line: &str| {
-            let (txn, has_crashed) = site.crash_at_sync(call, line);
-            site.restart_worker("");
-            assert!(site.is_committed(&txn), "{line}, fsync {call}");
+            let (txn, has_crashed) = fixture.crash_at_sync(call, line);
+            fixture.restart_worker("");
+            assert!(fixture.is_committed(&txn), "{line}, fsync {call}");
             if line.contains("attach") {
-                site.assert_consistent("d100");
-                site.done("domain maintenance d100");
+                fixture.assert_consistent("d100");
+                fixture.done("domain maintenance d100");
             }
             has_crashed
         };

@@ -1,7 +1,7 @@
 //! Stock LVM accepts the texts that sdm writes, and a text that it refuses or that is overwritten costs no disk.
 
 use super::write_blocks;
-use crate::adoption::Site;
+use crate::adoption::Fixture;
 use crate::adoption::ovirt_domain::alias;
 use crate::adoption::ovirt_domain::name_of;
 use crate::adoption::volume_group::EXTENT;
@@ -42,13 +42,13 @@ fn add_scattered(group: &mut VolumeGroup, number: u32, segments: u64, next: &mut
 
 #[test]
 fn lvm_accepts_any_number_of_segments_and_luns() {
-    let Some(site) = Site::start_with_lvm() else { return };
+    let Some(fixture) = Fixture::start_with_lvm() else { return };
     let mut random = StdRng::seed_from_u64(55);
     for (number, luns, most) in [(1, 1, 100), (2, random.random_range(10..20), 1_000), (3, LUNS_MAX, RANGES_MAX)] {
         let counts = [9, 10, random.random_range(11..100), most];
         // The sizes leave room for an uneven spread.
         let bytes = (FIRST_EXTENT + 4 * counts.iter().sum::<u64>() / luns as u64) * EXTENT + 4 * GIB;
-        let mut group = site.volume_group(1_000 * number, &format!("d{number}"), &vec![bytes; luns]);
+        let mut group = fixture.volume_group(1_000 * number, &format!("d{number}"), &vec![bytes; luns]);
         let mut next = vec![FIRST_EXTENT; luns];
         for (disk, segments) in (4 * number..).zip(counts) {
             add_scattered(&mut group, disk, segments, &mut next, &mut random);
@@ -59,9 +59,9 @@ fn lvm_accepts_any_number_of_segments_and_luns() {
         let before = segments_of(&group);
         assert!(before.iter().any(|(_, segments)| segments.len() as u64 == most));
 
-        site.attach_group(&group);
+        fixture.attach_group(&group);
         group.lvm(&format!("vgs --foreign {}", group.name));
-        site.detach(&format!("d{number}"));
+        fixture.detach(&format!("d{number}"));
         group.lvm(&format!("vgck {}", group.name));
         assert_eq!(segments_of(&group), before, "{luns} LUNs");
     }
@@ -88,43 +88,43 @@ fn fill_metadata(group: &VolumeGroup) {
 
 #[test]
 fn text_that_lvm_refuses_leaves_the_domain_attached() {
-    let Some(site) = Site::start_with_lvm() else { return };
-    let lun = Lun::new(&site.cluster.path("lun"), 3 * GIB);
-    site.done(&format!("domain create san --device {} --extent-size 1MiB --volumes 16", lun.path()));
-    let name = text_of(&site.done("domain show san"), "id").to_owned();
-    let group = VolumeGroup::on(site.cluster.scratch().path(), &name, vec![lun]);
-    site.cluster.await_reach("san", &["host-1"]);
-    site.done("disk create web --size 1MiB");
+    let Some(fixture) = Fixture::start_with_lvm() else { return };
+    let lun = Lun::new(&fixture.cluster.path("lun"), 3 * GIB);
+    fixture.done(&format!("domain create san --device {} --extent-size 1MiB --volumes 16", lun.path()));
+    let name = text_of(&fixture.done("domain show san"), "id").to_owned();
+    let group = VolumeGroup::on(fixture.cluster.scratch().path(), &name, vec![lun]);
+    fixture.cluster.await_reach("san", &["host-1"]);
+    fixture.done("disk create web --size 1MiB");
     fill_metadata(&group);
 
-    let added = Lun::new(&site.cluster.path("added"), 64 * MIB);
-    site.refused(&format!("domain extend san --device {}", added.path())).says(
+    let added = Lun::new(&fixture.cluster.path("added"), 64 * MIB);
+    fixture.refused(&format!("domain extend san --device {}", added.path())).says(
         5,
         "LVM_REFUSED",
         &["exceeds maximum metadata size"],
     );
-    site.done("domain maintenance san");
-    site.refused("domain detach san --yes").says(5, "LVM_REFUSED", &["exceeds maximum metadata size"]);
-    site.done("domain activate san");
-    site.done("snapshot create web later");
-    site.done("domain check san --hash");
+    fixture.done("domain maintenance san");
+    fixture.refused("domain detach san --yes").says(5, "LVM_REFUSED", &["exceeds maximum metadata size"]);
+    fixture.done("domain activate san");
+    fixture.done("snapshot create web later");
+    fixture.done("domain check san --hash");
 }
 
 #[test]
 fn group_of_ovirt_is_repaired_after_its_luns_lost_their_first_sectors() {
-    let Some(site) = Site::start_with_lvm() else { return };
-    let group = site.volume_group(1, "data", &[6 * GIB, GIB]);
+    let Some(fixture) = Fixture::start_with_lvm() else { return };
+    let group = fixture.volume_group(1, "data", &[6 * GIB, GIB]);
     let web = group.files.qcow2(10, &alias("web"), "compat=1.1");
     write_blocks(&web, 1);
     group.add(&web, &[(1, 2)]);
     group.store(&[&web]);
-    site.attach_group(&group);
+    fixture.attach_group(&group);
     for lun in &group.luns {
         run("dd", &["if=/dev/zero", &format!("of={}", lun.path()), "bs=1M", "count=1", "oflag=direct"]);
     }
-    site.assert_holds("web", &web);
-    site.done("domain repair data");
-    site.done("domain check data");
-    site.detach("data");
+    fixture.assert_holds("web", &web);
+    fixture.done("domain repair data");
+    fixture.done("domain check data");
+    fixture.detach("data");
     super::assert_same_data(&web, &super::read_detached(&group)[name_of(&web)]);
 }

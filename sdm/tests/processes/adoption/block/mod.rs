@@ -10,7 +10,7 @@ mod metadata;
 mod refusals;
 mod round_trips;
 
-use super::Site;
+use super::Fixture;
 use super::ovirt_domain::NO_PARENT;
 use super::ovirt_domain::format_of;
 use super::ovirt_domain::keys_of;
@@ -79,7 +79,7 @@ fn read_detached(group: &VolumeGroup) -> BTreeMap<String, PathBuf> {
     files
 }
 
-impl Site {
+impl Fixture {
     fn start_with_lvm() -> Option<Self> {
         let test = std::thread::current().name().unwrap_or_default().to_owned();
         ready(&test, NEEDS_LVM).then(|| Self::start(&Topology::standard()))?

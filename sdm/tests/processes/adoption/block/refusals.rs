@@ -1,6 +1,6 @@
 //! Volume groups that an attach must refuse, in a dry run too, without changing them.
 
-use crate::adoption::Site;
+use crate::adoption::Fixture;
 use crate::adoption::ovirt_domain::alias;
 use crate::adoption::ovirt_domain::id;
 use crate::adoption::ovirt_domain::set_meta;
@@ -21,9 +21,9 @@ use rustix::fs::Mode;
 use rustix::fs::OFlags;
 
 #[track_caller]
-fn assert_refused(site: &Site, group: &VolumeGroup, line: &str, reason: &str, mention: &str) -> Refused {
+fn assert_refused(fixture: &Fixture, group: &VolumeGroup, line: &str, reason: &str, mention: &str) -> Refused {
     let before = group.hash();
-    let [planned, refused] = ["--dry-run", ""].map(|option| site.refused(&format!("{line} {option}")));
+    let [planned, refused] = ["--dry-run", ""].map(|option| fixture.refused(&format!("{line} {option}")));
     planned.says(refused.code, reason, &[mention]);
     refused.says(planned.code, reason, &[mention]);
     assert_eq!(group.hash(), before, "{line}");
@@ -32,24 +32,24 @@ fn assert_refused(site: &Site, group: &VolumeGroup, line: &str, reason: &str, me
 
 #[test]
 fn unsupported_incomplete_and_busy_groups_are_refused() {
-    let Some(site) = Site::start_with_lvm() else { return };
-    let group = site.volume_group(1, "data", &[6 * GIB, 3 * GIB]);
+    let Some(fixture) = Fixture::start_with_lvm() else { return };
+    let group = fixture.volume_group(1, "data", &[6 * GIB, 3 * GIB]);
     let volume = group.files.qcow2(10, &alias("web"), "compat=1.1");
     set_meta(&volume, &[("DISKTYPE", "HEVD")]);
     group.add_all(&[&volume]);
     let (name, line, [first, second]) = (&group.name, group.attach_line(""), [0, 1].map(|lun| group.luns[lun].path()));
-    let refuse = |reason: &str, mention: &str| assert_refused(&site, &group, &line, reason, mention);
+    let refuse = |reason: &str, mention: &str| assert_refused(&fixture, &group, &line, reason, mention);
     refuse("DOMAIN_NOT_SUPPORTED", "hosted engine");
     set_meta(&volume, &[("DISKTYPE", "DATA")]);
     group.store(&[&volume]);
 
-    let empty = Lun::new(&site.cluster.path("empty"), GIB);
+    let empty = Lun::new(&fixture.cluster.path("empty"), GIB);
     for (line, reason, mention) in [
         (format!("domain attach {first}"), "LUN_MISSING", "another LUN"),
         (format!("domain attach {second}"), "DOMAIN_MISSING", second),
         (format!("{line} --device {}", empty.path()), "LUN_UNSUITABLE", empty.path()),
     ] {
-        assert_refused(&site, &group, &line, reason, mention);
+        assert_refused(&fixture, &group, &line, reason, mention);
     }
     group.set(&[("VERSION", "4")]);
     refuse("DOMAIN_NOT_SUPPORTED", "version 4");
@@ -81,11 +81,11 @@ fn unsupported_incomplete_and_busy_groups_are_refused() {
     group.set(&[("POOL_UUID", &pool)]);
     let option = format!("--from-pool {pool}");
     assert!(refuse("DOMAIN_TAKEN", &pool).hint().ends_with(&option));
-    assert_eq!(list(&site.sdm, "domain").len(), 0);
-    nothing_is_open(&site.sdm);
-    site.done(&group.attach_line(&option));
+    assert_eq!(list(&fixture.sdm, "domain").len(), 0);
+    nothing_is_open(&fixture.sdm);
+    fixture.done(&group.attach_line(&option));
 
-    let other = Site::start(&Topology::standard()).expect("the tools were found");
+    let other = Fixture::start(&Topology::standard()).expect("the tools were found");
     assert_refused(&other, &group, &line, "DOMAIN_TAKEN", name);
 }
 
@@ -94,8 +94,8 @@ fn renewing_host_is_refused_and_crashed_host_is_not() {
     if !ready("renewing_host_is_refused_and_crashed_host_is_not", NEEDS_SANLOCK) {
         return;
     }
-    let Some(site) = Site::start_with_lvm() else { return };
-    let group = site.volume_group(1, "data", &[6 * GIB]);
+    let Some(fixture) = Fixture::start_with_lvm() else { return };
+    let group = fixture.volume_group(1, "data", &[6 * GIB]);
     group.add_all(&[&group.files.qcow2(10, &alias("web"), "compat=1.1")]);
     let volumes = group.volumes();
     // These commands only read and write the LUN, without a daemon.
@@ -105,9 +105,9 @@ fn renewing_host_is_refused_and_crashed_host_is_not() {
     };
     sanlock("init", 0);
     sanlock("acquire_id", 7);
-    let _daemon = Sanlock::start(&site.cluster.sanlock_dir("host-1"));
+    let _daemon = Sanlock::start(&fixture.cluster.sanlock_dir("host-1"));
     for options in ["--dry-run", "--no-sanlock", "--sanlock --io-timeout 1s"] {
-        let mut attach = site.sdm.start(&split_arguments(&group.attach_line(options)));
+        let mut attach = fixture.sdm.start(&split_arguments(&group.attach_line(options)));
         until("the attach ends", || {
             sanlock("renew_id", 7);
             if attach.is_running() { Err("it runs".to_owned()) } else { Ok(()) }
@@ -115,8 +115,8 @@ fn renewing_host_is_refused_and_crashed_host_is_not() {
         attach.finish().refusal().says(5, "DOMAIN_HAS_LIVE_HOSTS", &["7 (node7)"]);
     }
     assert_eq!(group.volumes(), volumes);
-    site.done(&group.attach_line("--sanlock --io-timeout 1s"));
-    site.done("disk resize web 1GiB");
-    site.detach("data");
+    fixture.done(&group.attach_line("--sanlock --io-timeout 1s"));
+    fixture.done("disk resize web 1GiB");
+    fixture.detach("data");
     super::read_detached(&group);
 }

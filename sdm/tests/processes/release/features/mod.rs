@@ -25,14 +25,14 @@ use serde_json::json;
 use std::path::Path;
 
 /// The unpacked archive, and the cluster that runs the commands.
-struct Site {
+struct UpgradedCluster {
     sdm: Sdm,
     /// Set if the commands do not go to the recorded cluster.
     new_cluster: Option<Cluster>,
     fixture: Fixture,
 }
 
-impl Site {
+impl UpgradedCluster {
     /// Starts no process.
     fn unpack() -> Self {
         let fixture = Fixture::unpack_archive(RELEASE_0_3, "features.tar.gz");
@@ -47,20 +47,20 @@ impl Site {
 
     /// Starts the recorded member and worker.
     fn start() -> Self {
-        let mut site = Self::unpack();
-        site.fixture.start_member();
-        site.start_worker();
-        site
+        let mut upgraded = Self::unpack();
+        upgraded.fixture.start_member();
+        upgraded.start_worker();
+        upgraded
     }
 
     /// Starts a new cluster with the empty domains `main` and `spare`, and leaves the recorded one stopped.
     fn start_new_cluster() -> Self {
-        let site = Self::unpack();
+        let upgraded = Self::unpack();
         let cluster = Cluster::start(&Topology::standard());
         for domain in ["main", "spare"] {
             cluster.make_domain(domain);
         }
-        Self { sdm: cluster.sdm(), new_cluster: Some(cluster), ..site }
+        Self { sdm: cluster.sdm(), new_cluster: Some(cluster), ..upgraded }
     }
 
     fn start_worker(&mut self) {
@@ -143,10 +143,10 @@ impl Site {
 
 #[test]
 fn commands_give_the_recorded_answers_and_state_hashes() {
-    let mut site = Site::unpack();
+    let mut upgraded = UpgradedCluster::unpack();
     replay(RELEASE_0_3, &Sdm::default(), "offline", Comparison::Files);
-    site.fixture.start_member();
-    replay(RELEASE_0_3, &site.sdm, "queries", Comparison::RecordedObjects);
-    site.start_worker();
-    replay(RELEASE_0_3, &site.sdm, "changes", Comparison::NewObjects);
+    upgraded.fixture.start_member();
+    replay(RELEASE_0_3, &upgraded.sdm, "queries", Comparison::RecordedObjects);
+    upgraded.start_worker();
+    replay(RELEASE_0_3, &upgraded.sdm, "changes", Comparison::NewObjects);
 }

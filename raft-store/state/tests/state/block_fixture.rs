@@ -1,11 +1,11 @@
 //! The setup of the tests of thin guests: a small block domain, and hosts that extend volumes as workers do.
 
 use crate::array::Array;
-use crate::live_scene::assignment_of;
-use crate::live_scene::refusal;
-use crate::live_scene::result;
-use crate::run_scene::HOSTS;
-use crate::run_scene::Site;
+use crate::live_fixture::assignment_of;
+use crate::live_fixture::refusal;
+use crate::live_fixture::result;
+use crate::run_fixture::Fixture;
+use crate::run_fixture::HOSTS;
 use crate::world::World;
 use crate::world::block::EXTENT;
 use crate::world::name;
@@ -51,8 +51,8 @@ pub fn add_thin_disk(world: &mut World, disk: &str, domain: DomainId) -> DiskId 
 }
 
 /// The first domain is a block domain, and has three thin disks of one extent each.
-pub struct BlockScene {
-    pub site: Site,
+pub struct BlockFixture {
+    pub fixture: Fixture,
     pub array: Array,
     /// All extensions that each host has made since it booted.
     reserve_usages: BTreeMap<String, Vec<Extension>>,
@@ -60,7 +60,7 @@ pub struct BlockScene {
     records: BTreeMap<Token, Vec<u32>>,
 }
 
-impl BlockScene {
+impl BlockFixture {
     pub fn new(extents: u32) -> Self {
         let settings = Settings { thin_headroom: 1, thin_reserve: RESERVE, events_max: 4, ..Settings::default() };
         let mut world = World::founded_with(settings);
@@ -68,28 +68,28 @@ impl BlockScene {
         let san = world.add_block_domain("w1", "san", extents, 64);
         world.reach(session, san, 0);
         let disks = ["disk0", "disk1", "disk2"].map(|disk| add_thin_disk(&mut world, disk, san));
-        let site = Site { world, domains: [san, file], disks };
-        let mut scene =
-            Self { site, array: Array::default(), reserve_usages: BTreeMap::new(), records: BTreeMap::new() };
+        let fixture = Fixture { world, domains: [san, file], disks };
+        let mut fixture =
+            Self { fixture, array: Array::default(), reserve_usages: BTreeMap::new(), records: BTreeMap::new() };
         for host in HOSTS {
-            scene.site.connect(host, "boot");
+            fixture.fixture.connect(host, "boot");
         }
-        scene.settle();
-        scene
+        fixture.settle();
+        fixture
     }
 
     pub fn reboot(&mut self, host: &str) {
         self.reserve_usages.remove(host);
-        self.site.connect(host, &format!("boot {}", self.site.world.index));
+        self.fixture.connect(host, &format!("boot {}", self.fixture.world.index));
     }
 
     pub fn assigned(&self, host: &str) -> Option<HostVolumes> {
-        block_guests::host_volumes(&self.site.world.state, worker_id(host)).pop()
+        block_guests::host_volumes(&self.fixture.world.state, worker_id(host)).pop()
     }
 
     pub fn volumes(&self, host: &str, disk: usize) -> Vec<HostVolume> {
         let volumes = self.assigned(host).into_iter().flat_map(|assigned| assigned.volumes);
-        volumes.filter(|volume| volume.disks.contains(&self.site.disks[disk].uuid())).collect()
+        volumes.filter(|volume| volume.disks.contains(&self.fixture.disks[disk].uuid())).collect()
     }
 
     pub fn reserve(&self, host: &str) -> u32 {
@@ -97,13 +97,13 @@ impl BlockScene {
     }
 
     pub fn free(&self) -> u64 {
-        block::capacity(&self.site.world.state, self.site.domains[0]).unwrap().free_bytes / EXTENT
+        block::capacity(&self.fixture.world.state, self.fixture.domains[0]).unwrap().free_bytes / EXTENT
     }
 
     /// The number of extents that the state knows for each volume of the disk, base first.
     pub fn lengths(&self, disk: usize) -> Vec<u32> {
-        let state = &self.site.world.state;
-        let disk = state.disks.get(&self.site.disks[disk]).unwrap();
+        let state = &self.fixture.world.state;
+        let disk = state.disks.get(&self.fixture.disks[disk]).unwrap();
         disk.volumes.iter().map(|id| block::allocation_of(state, disk.placement, *id).unwrap().extent_count()).collect()
     }
 
@@ -144,11 +144,11 @@ impl BlockScene {
             revision = assigned.revision;
         }
         let extensions = self.reserve_usages.get(host).cloned().unwrap_or_default();
-        ReserveReport { domain: self.site.domains[0], extensions, returned, revision }
+        ReserveReport { domain: self.fixture.domains[0], extensions, returned, revision }
     }
 
     pub fn send(&mut self, host: &str, report: ReserveReport) {
-        assert_eq!(self.site.request(host, RunRequest::ReportReserve(report)), Reply::Done);
+        assert_eq!(self.fixture.request(host, RunRequest::ReportReserve(report)), Reply::Done);
     }
 
     pub fn report(&mut self, host: &str) {
@@ -156,7 +156,7 @@ impl BlockScene {
     }
 
     pub fn seal_of(&self, host: &str) -> Option<(Assignment, SealVolume)> {
-        self.site.world.assignments(host).into_iter().find_map(|assignment| match assignment.order.clone() {
+        self.fixture.world.assignments(host).into_iter().find_map(|assignment| match assignment.order.clone() {
             Order::SealVolume(order) => Some((assignment, order)),
             _ => None,
         })
@@ -173,7 +173,7 @@ impl BlockScene {
             kept.iter().copied().skip(order.allocation.extents().count()).map(ExtentRange::one).collect();
         assert!(added.iter().all(|run| order.reserve.contains(*run)), "{order:?} lacks {added:?}");
         let bytes = (!order.is_in_use).then_some(kept.len() as u64 * EXTENT);
-        let world = &mut self.site.world;
+        let world = &mut self.fixture.world;
         assert_eq!(
             world.report(world.session_of(host), token, Report::Sealed(SealedVolume { added, bytes })),
             Reply::Done
@@ -183,7 +183,7 @@ impl BlockScene {
 
     /// Answers one assignment with success.
     pub fn answer(&mut self, host: &str, assignment: &Assignment) {
-        let world = &self.site.world;
+        let world = &self.fixture.world;
         let mut report = match &assignment.order {
             Order::SealVolume(order) => return self.seal(host, assignment.token, order),
             Order::ChangeKeys(order) => self.array.execute(host, order),
@@ -201,13 +201,13 @@ impl BlockScene {
                 volume.file_size = EXTENT;
             }
         }
-        self.site.world.report(self.site.world.session_of(host), assignment.token, report);
+        self.fixture.world.report(self.fixture.world.session_of(host), assignment.token, report);
     }
 
     /// Runs a transaction to its commit, and answers nothing else.
     pub fn commit(&mut self, spec: Spec) {
-        let txn = self.site.world.begin(spec);
-        while let Some((host, assignment)) = assignment_of(&self.site.world, txn) {
+        let txn = self.fixture.world.begin(spec);
+        while let Some((host, assignment)) = assignment_of(&self.fixture.world, txn) {
             self.answer(&host, &assignment);
         }
         self.assert_committed(txn);
@@ -215,18 +215,23 @@ impl BlockScene {
 
     #[track_caller]
     pub fn assert_committed(&self, txn: TxnId) {
-        assert_eq!(self.site.world.phase(txn).as_str(), "committed", "{:?}", self.site.world.state.txns.get(&txn));
+        assert_eq!(
+            self.fixture.world.phase(txn).as_str(),
+            "committed",
+            "{:?}",
+            self.fixture.world.state.txns.get(&txn)
+        );
     }
 
     /// Answers the assignments of all live hosts until none is left.
     pub fn settle(&mut self) {
         for _ in 0..500 {
-            let world = &self.site.world;
+            let world = &self.fixture.world;
             let mut live = HOSTS.into_iter().filter(|host| world.worker(host).is_live());
             let Some((host, next)) = live.find_map(|host| Some((host, world.assignments(host).pop()?))) else { return };
             self.answer(host, &next);
         }
-        panic!("the work does not end: {:?}", HOSTS.map(|host| self.site.world.assignments(host)));
+        panic!("the work does not end: {:?}", HOSTS.map(|host| self.fixture.world.assignments(host)));
     }
 
     /// Reboots all hosts, and panics unless all work then ends and no space stays blocked.
@@ -236,29 +241,29 @@ impl BlockScene {
         }
         for _ in 0..4 {
             self.settle();
-            self.site.world.pass(60_000);
+            self.fixture.world.pass(60_000);
         }
         self.check();
-        let state = &self.site.world.state;
+        let state = &self.fixture.world.state;
         assert!(
-            self.site.disks.iter().all(|disk| block_guests::unsealed(state, *disk).is_none()),
+            self.fixture.disks.iter().all(|disk| block_guests::unsealed(state, *disk).is_none()),
             "{:?}",
             state.workers
         );
         assert!(state.open_txns_from(0).next().is_none(), "{:?}", state.open_txns_from(0).next());
-        assert!(state.reserves.is_empty() && block::blocked_space(state, self.site.domains[0]).is_empty());
+        assert!(state.reserves.is_empty() && block::blocked_space(state, self.fixture.domains[0]).is_empty());
     }
 
     /// Panics unless each recorded extent is at its position, or in a reserve while its volume has a growth.
     pub fn check(&self) {
-        let state = &self.site.world.state;
-        self.array.check(state, self.site.domains[0]);
+        let state = &self.fixture.world.state;
+        self.array.check(state, self.fixture.domains[0]);
         for (id, records) in &self.records {
             let known: Vec<u32> = state.allocations.get(id).expect("an extended volume").allocation.extents().collect();
             let unreported = records.strip_prefix(known.as_slice()).expect("the state's extents are the recorded ones");
             let grant =
                 state.grants.values().find_map(|grant| grant.growth().filter(|growth| growth.allocation == *id));
-            let reserve = state.reserves.get(&(self.site.domains[0], grant.expect("a growth").host)).unwrap();
+            let reserve = state.reserves.get(&(self.fixture.domains[0], grant.expect("a growth").host)).unwrap();
             assert!(
                 unreported.iter().all(|extent| reserve.extents.contains(ExtentRange::one(*extent))),
                 "{id}: {unreported:?}"

@@ -174,14 +174,14 @@ pub fn report_guest(world: &mut World, halt: Option<Halt>) -> Reply {
 }
 
 /// Hosts `w1` and `w2` reach both domains. The VM runs on `w1`, and its disks are in the first domain.
-pub struct LiveScene {
+pub struct LiveFixture {
     pub world: World,
     pub domains: [DomainId; 2],
     /// The first one has the snapshot `base`.
     pub disks: [DiskId; 2],
 }
 
-impl LiveScene {
+impl LiveFixture {
     pub fn stopped() -> Self {
         let mut world = World::founded();
         let (w1, first) = world.with_domain("w1", "d1");
@@ -190,16 +190,16 @@ impl LiveScene {
         let snapshot =
             world.begin(Spec::CreateSnapshot { disk: disks[0], name: name("base"), description: String::new() });
         world.step_of(snapshot);
-        let mut scene = Self { world, domains, disks };
-        scene.collect();
-        scene.connect("w2");
-        scene
+        let mut fixture = Self { world, domains, disks };
+        fixture.collect();
+        fixture.connect("w2");
+        fixture
     }
 
     pub fn new() -> Self {
-        let mut scene = Self::stopped();
-        assert!(matches!(scene.start("w1"), Reply::Run(_)));
-        scene
+        let mut fixture = Self::stopped();
+        assert!(matches!(fixture.start("w1"), Reply::Run(_)));
+        fixture
     }
 
     pub fn start(&mut self, worker: &str) -> Reply {

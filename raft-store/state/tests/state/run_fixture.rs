@@ -1,7 +1,7 @@
 //! The setup that the tests of runs share: three hosts, two domains and three disks.
 
-use crate::live_scene::assignment_of;
-use crate::live_scene::result;
+use crate::live_fixture::assignment_of;
+use crate::live_fixture::result;
 use crate::world;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -36,14 +36,14 @@ pub fn vm(n: u8) -> Uuid {
     Uuid::from_u128(n.into())
 }
 
-pub struct Site {
+pub struct Fixture {
     pub world: World,
     pub domains: [DomainId; 2],
     /// They are in the first domain.
     pub disks: [DiskId; 3],
 }
 
-impl Site {
+impl Fixture {
     pub fn new() -> Self {
         Self::with_sanlock(0)
     }
@@ -57,11 +57,11 @@ impl Site {
         for domain in &domains[..count] {
             world.with_sanlock(*domain, &["w1"]);
         }
-        let mut site = Self { world, domains, disks };
+        let mut fixture = Self { world, domains, disks };
         for host in HOSTS {
-            site.connect(host, "boot");
+            fixture.connect(host, "boot");
         }
-        site
+        fixture
     }
 
     /// Starts a new process of the worker. Its host's generation in the lockspaces is the length of its boot id, less 3.
@@ -129,7 +129,7 @@ impl Site {
     /// Checks that the begin is refused with a hint, and changes no run.
     #[track_caller]
     pub fn refused(&mut self, worker: &str, begin: BeginRun, reason: &str) -> Refusal {
-        let sums = |site: &Self| (site.world.state.runs.sum(false), site.world.state.attachments.sum(false));
+        let sums = |fixture: &Self| (fixture.world.state.runs.sum(false), fixture.world.state.attachments.sum(false));
         let before = sums(self);
         let Reply::Refused(refusal) = self.begin(worker, begin) else { panic!("no {reason}") };
         assert!(refusal.reason == reason && !refusal.hint.is_empty() && sums(self) == before, "{refusal}");

@@ -11,14 +11,14 @@ use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 
 /// A worker `w1`, a domain, and a raw disk of 1 MiB that is half allocated and has a hash.
-pub struct Scene {
+pub struct Fixture {
     pub world: World,
     pub worker: SessionRef,
     pub domain: DomainId,
     pub disk: DiskId,
 }
 
-impl Scene {
+impl Fixture {
     pub fn new() -> Self {
         Self::at_level(FEATURE_LEVEL_MAX)
     }
