@@ -13,21 +13,19 @@
 //! - `location`: where a domain is, and so its kind.
 //! - `order`, `report`: the work that a worker is given, and what it reports about it.
 //! - `storage`: mounts, and the features of storage.
-//! - `vm`: libvirt's XML, stored definitions and firmware state.
+//! - `vm`: stable paths, stored definitions and firmware state.
 //! - `failpoint`: fault injection for tests.
 //!
 //! With the feature `grpc`:
 //! - `wire`: the generated messages and services; `json` completes the JSON form of those that the CLI prints.
 //! - `unary`: the code that all unary calls of the generated clients share.
 //! - `legacy`: orders and reports as the protobuf messages of releases 0.1 and 0.2.
-//! - `reflection`: the services of members and of workers, for health checks and server reflection.
 //! - `summary`: conclusions from messages, which the CLI and the status page share.
 //! - `status`: conversion between refusals and gRPC statuses.
 //! - `auth`: the cluster secret and peer identity checks.
 //! - `stale`: the request header and the response metadata of stale reads.
 //! - `tls`: certificates, roles and join tokens.
 //! - `net`: connections, channels and listeners.
-//! - `metrics`: Prometheus metrics.
 //! - `runtime`: the clock, the blocking pool and the check after fsync.
 
 #![forbid(unsafe_code)]
@@ -49,8 +47,6 @@ mod json;
 pub mod legacy;
 pub mod limits;
 pub mod location;
-#[cfg(feature = "grpc")]
-pub mod metrics;
 pub mod msgpack;
 pub mod names;
 #[cfg(feature = "grpc")]
@@ -60,8 +56,6 @@ pub mod ovirt;
 pub mod ownership;
 pub mod principal;
 pub mod reason;
-#[cfg(feature = "grpc")]
-pub mod reflection;
 pub mod refusal;
 pub mod report;
 pub mod request_id;

@@ -37,6 +37,6 @@ fn main() -> std::process::ExitCode {
     if let Some(hook) = HookCommand::of_process() {
         return std::process::ExitCode::from(hook.run().number());
     }
-    _ = sdm_proto::metrics::COMMIT.set(env!("SDM_COMMIT"));
+    _ = sdm_server::metrics::COMMIT.set(env!("SDM_COMMIT"));
     std::process::ExitCode::from(sdm_cli::cli::run(commands::run).number())
 }

@@ -1,4 +1,4 @@
-//! The routes of the worker's HTTP listener. `sdm_proto::net::http` has its limits and access rules.
+//! The routes of the worker's HTTP listener. `sdm_server::http` has its limits and access rules.
 
 use crate::gateway::DesiredState;
 use crate::metrics::WorkerMetrics;
@@ -6,8 +6,8 @@ use axum::Router;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use sdm_proto::net::Transport;
-use sdm_proto::net::http::healthz;
-use sdm_proto::net::http::readyz;
+use sdm_server::http::healthz;
+use sdm_server::http::readyz;
 use std::sync::Arc;
 use tokio::sync::watch;
 

@@ -14,7 +14,7 @@ use crate::Link;
 use futures_util::stream::BoxStream;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::Transport;
-use sdm_proto::net::server;
+use sdm_server::grpc::server;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

@@ -23,7 +23,7 @@ use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::ids::WorkerId;
-use sdm_proto::metrics::Histogram;
+use sdm_server::metrics::Histogram;
 use sdm_proto::names::Name;
 use sdm_proto::net::Transport;
 use sdm_proto::refusal::Refusal;

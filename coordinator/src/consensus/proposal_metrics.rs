@@ -1,9 +1,9 @@
 //! Counts and times the entries that this member appends as the leader.
 
 use prometheus_client::metrics::counter::Counter;
-use sdm_proto::metrics::Histogram;
-use sdm_proto::metrics::Scrape;
-use sdm_proto::metrics::latency_histogram;
+use sdm_server::metrics::Histogram;
+use sdm_server::metrics::Scrape;
+use sdm_server::metrics::latency_histogram;
 use tokio::time::Instant;
 
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! The routes of the member's HTTP listener. `sdm_proto::net::http` has its limits and access rules.
+//! The routes of the member's HTTP listener. `sdm_server::http` has its limits and access rules.
 
 mod page;
 
@@ -9,8 +9,8 @@ use crate::server::readiness::ReadinessGate;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
-use sdm_proto::net::http::healthz;
-use sdm_proto::net::http::readyz;
+use sdm_server::http::healthz;
+use sdm_server::http::readyz;
 use sdm_proto::reason::Reason;
 use std::sync::Arc;
 use tokio::time::Instant;

@@ -25,10 +25,9 @@ use crate::server::readiness::Stage;
 use futures_util::future::LocalBoxFuture;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
-use sdm_proto::metrics::GrpcMetrics;
-use sdm_proto::net;
+use sdm_server::metrics::GrpcMetrics;
 use sdm_proto::net::Incoming;
-use sdm_proto::net::http::HttpListener;
+use sdm_server::http::HttpListener;
 use sdm_proto::tls::Role;
 use sdm_raft_store::Identity;
 use sdm_raft_store::IdentityFile;
@@ -236,7 +235,7 @@ async fn serve(
     incoming: Incoming,
     closing: CancellationToken,
 ) -> Result<(), MemberError> {
-    let serving = net::counted_server(grpc).serve_with_incoming_shutdown(gate, incoming, closing.cancelled_owned());
+    let serving = sdm_server::grpc::counted_server(grpc).serve_with_incoming_shutdown(gate, incoming, closing.cancelled_owned());
     serving.await.map_err(|error| MemberError::Serve(error.to_string()))
 }
 

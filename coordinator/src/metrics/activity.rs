@@ -2,8 +2,8 @@
 //! does no work for the metrics.
 
 use crate::consensus::core::Core;
-use sdm_proto::metrics::Histogram;
-use sdm_proto::metrics::Scrape;
+use sdm_server::metrics::Histogram;
+use sdm_server::metrics::Scrape;
 use sdm_state::State;
 use sdm_state::tables::events::Event;
 use sdm_state::tables::events::Kind;

@@ -2,7 +2,7 @@
 
 use crate::background::backups;
 use crate::consensus::core::Core;
-use sdm_proto::metrics::Scrape;
+use sdm_server::metrics::Scrape;
 use std::time::Duration;
 
 pub(super) fn collect(scrape: &mut Scrape, core: &Core) {

@@ -1,7 +1,7 @@
 //! Gauges of the replicated state. They come from indexes and from tables of open work, never from a scan of the disks.
 
 use crate::present;
-use sdm_proto::metrics::Scrape;
+use sdm_server::metrics::Scrape;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::SpeedLimits;

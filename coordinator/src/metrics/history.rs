@@ -2,7 +2,7 @@
 
 use crate::consensus::core::Core;
 use crate::history::status;
-use sdm_proto::metrics::Scrape;
+use sdm_server::metrics::Scrape;
 
 pub(super) fn collect(scrape: &mut Scrape, core: &Core) {
     let Some(status) = status::of(core) else { return };

@@ -2,7 +2,7 @@
 
 use crate::consensus::core::Core;
 use openraft::async_runtime::WatchReceiver;
-use sdm_proto::metrics::Scrape;
+use sdm_server::metrics::Scrape;
 use sdm_proto::wire::v1;
 
 pub(super) fn collect(scrape: &mut Scrape, core: &Core, status: &v1::GetStatusResponse) {

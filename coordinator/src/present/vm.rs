@@ -1,7 +1,7 @@
 //! Converts VMs and their disks to API messages.
 
 use sdm_proto::storage::stable_path;
-use sdm_proto::vm::xml;
+use sdm_vm_xml as xml;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;

@@ -2,7 +2,7 @@
 //! follower notice that its leader is gone.
 
 use crate::consensus::core::Core;
-use sdm_proto::reflection;
+use sdm_server::reflection;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic_health::ServingStatus;

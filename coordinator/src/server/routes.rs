@@ -12,7 +12,7 @@ use crate::services::member::MemberApi;
 use sdm_proto::auth::Guard;
 use sdm_proto::limits::ASSIGNMENTS_BYTES_MAX;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
-use sdm_proto::reflection;
+use sdm_server::reflection;
 use sdm_proto::wire::internal::v1::member_service_server::MemberServiceServer;
 use sdm_proto::wire::internal::v1::raft_service_server::RaftServiceServer;
 use sdm_proto::wire::internal::v1::worker_gateway_service_server::WorkerGatewayServiceServer;

@@ -17,7 +17,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Firmware;
 use sdm_proto::vm::default_id;
-use sdm_proto::vm::xml;
+use sdm_vm_xml as xml;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;

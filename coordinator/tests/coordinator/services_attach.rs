@@ -11,7 +11,6 @@ use sdm_proto::auth::Guard;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
 use sdm_proto::ids::DomainId;
-use sdm_proto::net;
 use sdm_proto::net::Transport;
 use sdm_proto::wire::internal::v1::AdoptDomainRequest;
 use sdm_proto::wire::internal::v1::AdoptDomainResponse;
@@ -126,7 +125,7 @@ async fn attach_requires_catalog_unchanged_since_read() {
     let data = Detached(Arc::clone(&text));
     let service = WorkerDataServiceServer::with_interceptor(data, Guard::internal(secret(), identity));
     let (_, incoming) = fixture.network.host("a").listen(hello("a").address).await.unwrap();
-    tokio::spawn(net::server().add_service(service).serve_with_incoming(incoming));
+    tokio::spawn(sdm_server::grpc::server().add_service(service).serve_with_incoming(incoming));
 
     let first = attach(&fixture, domain).await;
     let order = worker.only_assignment().await;

@@ -9,7 +9,6 @@ use fixture::worker::hello;
 use sdm_proto::auth::Guard;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
-use sdm_proto::net;
 use sdm_proto::net::Transport;
 use sdm_proto::wire::internal::v1::AdoptDomainRequest;
 use sdm_proto::wire::internal::v1::AdoptDomainResponse;
@@ -107,7 +106,7 @@ async fn moving(serves: bool) -> (Fixture, v1::Transaction) {
         });
         let service = WorkerDataServiceServer::with_interceptor(HalfDone, Guard::internal(secret(), identity));
         let (_, incoming) = fixture.network.host("a").listen(hello("a").address).await.unwrap();
-        tokio::spawn(net::server().add_service(service).serve_with_incoming(incoming));
+        tokio::spawn(sdm_server::grpc::server().add_service(service).serve_with_incoming(incoming));
     }
     tokio::spawn(worker.complete_all(jobs_end));
     for domain in ["nfs1", "nfs2"] {

@@ -2,8 +2,8 @@
 
 use sdm_cli::commands::vm::ovf::translate;
 use sdm_proto::names::Name;
-use sdm_proto::vm::xml;
-use sdm_proto::vm::xml::Template;
+use sdm_vm_xml as xml;
+use sdm_vm_xml::Template;
 
 const DESCRIPTOR: &str = "<Envelope xmlns:o='urn:o'><References><File o:id='f' o:href='a'/></References>
 <Disk o:diskId='d' o:fileRef='f' o:disk-interface='VirtIO_SCSI' o:boot='true' o:volume-format='RAW'/>

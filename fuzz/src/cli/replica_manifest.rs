@@ -5,7 +5,7 @@ use sdm_cli::output::Format;
 use sdm_cli::output::Printer;
 use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::order::Manifest;
-use sdm_proto::vm::xml::copy_definition;
+use sdm_vm_xml::copy_definition;
 use sdm_test_support::fuzz::block_on;
 use serde_json::json;
 use uuid::Uuid;

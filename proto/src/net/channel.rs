@@ -1,26 +1,21 @@
-//! Builds gRPC channels and servers with the shared settings: a connect timeout, HTTP/2 pings that detect partitions,
+//! Builds gRPC channels with the shared settings: a connect timeout, HTTP/2 pings that detect partitions,
 //! and window and frame sizes for file streams.
 
 use super::transport::Connection;
 use super::transport::Transport;
 use crate::limits;
-use crate::metrics::GrpcMetrics;
-use crate::tls::AccessLayer;
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::sync::Arc;
 use tonic::transport::Channel;
 use tonic::transport::Endpoint;
-use tonic::transport::Server;
 use tonic::transport::Uri;
-use tower::layer::util::Identity;
-use tower::layer::util::Stack;
 
 /// Bytes in flight of one stream, and of one connection. Covers 1 GiB/s at 4 ms, more than one
 /// disk delivers.
-const STREAM_WINDOW: u32 = 4 << 20;
-const CONNECTION_WINDOW: u32 = 16 << 20;
+pub const STREAM_WINDOW: u32 = 4 << 20;
+pub const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// A channel to the member at `host:port` that connects when first used, and again after each failure. It sets
 /// no deadline: each call carries its own.
@@ -72,26 +67,4 @@ fn channel_over(connect: Arc<Connect>, address: &str) -> io::Result<Channel> {
         }
     });
     Ok(endpoint.connect_with_connector_lazy(connector))
-}
-
-/// A server builder with the same settings. It authorizes each call by the role in the client's certificate.
-#[must_use]
-pub fn server() -> Server<Stack<AccessLayer, Identity>> {
-    builder().layer(AccessLayer)
-}
-
-/// Like [`server`], and counts all calls, including the denied ones.
-#[must_use]
-pub fn counted_server(metrics: GrpcMetrics) -> Server<Stack<AccessLayer, Stack<GrpcMetrics, Identity>>> {
-    builder().layer(metrics).layer(AccessLayer)
-}
-
-fn builder() -> Server {
-    Server::builder()
-        .http2_keepalive_interval(Some(limits::KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(limits::KEEPALIVE_TIMEOUT))
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_frame_size(limits::FRAME_BYTES_MAX)
-        .tcp_nodelay(true)
 }

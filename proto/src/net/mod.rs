@@ -2,20 +2,18 @@
 //!
 //! - `transport`: the `Transport` trait and its TCP implementation.
 //! - `listener`: limits on accepted TCP connections.
-//! - `channel`: gRPC channels and servers with the shared settings.
-//! - `http`: the HTTP listener.
+//! - `channel`: gRPC channels with the shared settings.
 //! - `file_offer`: passing an open file to a worker on the same host.
 
 mod channel;
 pub mod file_offer;
-pub mod http;
 mod listener;
 mod transport;
 
 pub use channel::channel;
-pub use channel::counted_server;
+pub use channel::CONNECTION_WINDOW;
+pub use channel::STREAM_WINDOW;
 pub use channel::is_connect_failure;
-pub use channel::server;
 pub use channel::worker_channel;
 pub use transport::Connection;
 pub use transport::Incoming;

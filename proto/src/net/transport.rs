@@ -94,6 +94,7 @@ impl Transport for TcpTransport {
     }
 }
 
+#[cfg(feature = "server")]
 impl tonic::transport::server::Connected for Connection {
     type ConnectInfo = Peer;
 

@@ -27,7 +27,7 @@
 //! # }
 //! ```
 //!
-//! Every gRPC server from [`net::server`](crate::net::server) authorizes each call by the table in `roles`, and its
+//! Every gRPC server with the [`AccessLayer`] authorizes each call by the table in `roles`, and its
 //! handlers get the principal from [`caller`]. Other servers call [`Peer::authorize`](crate::net::Peer::authorize) on
 //! [`Connection::peer`](crate::net::Connection::peer), for example with [`VIEWERS`]. A connection is closed when the
 //! peer's certificate expires or is revoked.

@@ -3,12 +3,10 @@
 //! - [`paths`]: the stable paths of attached disks.
 //! - `description`: a running VM.
 //! - `stored`: a definition and the firmware state in the cluster.
-//! - [`xml`]: reads and writes libvirt's XML.
 
 mod description;
 pub mod paths;
 mod stored;
-pub mod xml;
 
 pub use description::*;
 pub use stored::*;

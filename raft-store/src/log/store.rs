@@ -23,7 +23,7 @@ use crate::types::TypeConfig;
 use crate::types::Vote;
 use openraft::storage::LogState;
 use openraft::storage::RaftLogStorage;
-use sdm_proto::metrics::Histogram;
+use sdm_server::metrics::Histogram;
 use std::io;
 use std::sync::Arc;
 use std::sync::Mutex;

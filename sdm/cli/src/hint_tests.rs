@@ -10,8 +10,10 @@ use std::path::Path;
 use std::path::PathBuf;
 
 /// Source directories whose messages reach users, relative to the workspace root.
-const SOURCE_DIRS: [&str; 8] = [
+const SOURCE_DIRS: [&str; 10] = [
     "proto/src",
+    "server/src",
+    "vm-xml/src",
     "client/src",
     "raft-store/src",
     "raft-store/state/src",

@@ -11,4 +11,4 @@ mod libvirt;
 pub use api::*;
 pub use libvirt::Libvirt;
 pub use sdm_proto::vm::paths;
-pub use sdm_proto::vm::xml;
+pub use sdm_vm_xml as xml;

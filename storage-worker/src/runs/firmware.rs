@@ -10,7 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use flate2::Compression;
 use flate2::read::ZlibDecoder;
 use flate2::read::ZlibEncoder;
-use sdm_proto::vm::xml::firmware_files;
+use sdm_vm_xml::firmware_files;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;

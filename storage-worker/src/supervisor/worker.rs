@@ -32,7 +32,7 @@ use sdm_proto::auth::PeerIdentity;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::net::Incoming;
 use sdm_proto::net::Transport;
-use sdm_proto::net::http::HttpListener;
+use sdm_server::http::HttpListener;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::Clock;

@@ -9,10 +9,9 @@ use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::Guard;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::limits;
-use sdm_proto::metrics::GrpcMetrics;
-use sdm_proto::net;
+use sdm_server::metrics::GrpcMetrics;
 use sdm_proto::net::Incoming;
-use sdm_proto::reflection;
+use sdm_server::reflection;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataServiceServer;
 use sdm_proto::wire::v1::transfer_service_server::TransferServiceServer;
 use std::future::Future;
@@ -46,7 +45,7 @@ impl TransferServer {
         for service in &reflection::WORKER.names {
             health.set_service_status(service, ServingStatus::Serving).await;
         }
-        net::counted_server(self.metrics)
+        sdm_server::grpc::counted_server(self.metrics)
             .add_routes(reflection::WORKER.reflection.clone())
             .add_service(InterceptedService::new(transfers, Guard::public(self.secret.clone())))
             .add_service(InterceptedService::new(data, Guard::internal(self.secret, self.identity)))

@@ -7,7 +7,7 @@ use crate::tables::replicas::SourceStatus;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::text::shell_word;
-use sdm_proto::vm::xml;
+use sdm_vm_xml as xml;
 
 /// The disks that the VM writes now or after its next start. `None` if it neither runs nor is defined.
 #[must_use]

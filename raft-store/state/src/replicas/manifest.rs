@@ -17,7 +17,7 @@ use sdm_proto::order::MANIFEST_VERSION;
 use sdm_proto::order::Manifest;
 use sdm_proto::order::ManifestPoint;
 use sdm_proto::order::ManifestVm;
-use sdm_proto::vm::xml;
+use sdm_vm_xml as xml;
 
 /// The names of the sources that a point has. The point that a sync is adding has no targets yet.
 fn source_names(replica: &Replica, point: &Name) -> Vec<Name> {

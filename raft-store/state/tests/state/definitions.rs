@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::vm::Firmware;
-use sdm_proto::vm::xml;
+use sdm_vm_xml as xml;
 use sdm_state::Command;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::definitions::DefinitionChange;

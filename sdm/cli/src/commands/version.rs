@@ -5,7 +5,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use clap::Args;
-use sdm_proto::metrics::COMMIT;
+use sdm_server::metrics::COMMIT;
 use serde::Serialize;
 
 #[derive(Args, Debug)]

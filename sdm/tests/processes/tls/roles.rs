@@ -38,7 +38,7 @@ fn all_rpcs() -> Vec<(String, &'static str)> {
         for file in prost_types::FileDescriptorSet::decode(set).expect("descriptors").file {
             for service in &file.service {
                 let name = format!("{}.{}", file.package(), service.name());
-                let node = if sdm_proto::reflection::WORKER.names.contains(&name) { "host-1" } else { "node-a" };
+                let node = if sdm_server::reflection::WORKER.names.contains(&name) { "host-1" } else { "node-a" };
                 rpcs.extend(service.method.iter().map(|method| (format!("/{name}/{}", method.name()), node)));
             }
         }

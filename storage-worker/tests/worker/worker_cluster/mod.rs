@@ -133,7 +133,7 @@ impl Cluster {
         identity.set(PeerIdentity { cluster_id: self.id.to_string(), epoch: 1, name: format!("member/{name}") });
         let service = WorkerGatewayServiceServer::new(Member { name: name.to_owned(), cluster: Arc::clone(self) });
         let guard = Guard::with_newcomers(ClusterSecret::default(), identity);
-        let server = sdm_proto::net::server().add_service(InterceptedService::new(service, guard));
+        let server = sdm_server::grpc::server().add_service(InterceptedService::new(service, guard));
         tokio::spawn(server.serve_with_incoming(incoming));
         address
     }

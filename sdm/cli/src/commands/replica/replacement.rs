@@ -14,7 +14,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
-use sdm_proto::vm::xml;
+use sdm_vm_xml as xml;
 use sdm_proto::wire::v1;
 
 /// The suffix of the new disks while they are copied.

@@ -6,7 +6,7 @@ use quick_xml::escape::escape;
 use roxmltree::Document;
 use roxmltree::Node;
 use roxmltree::ParsingOptions;
-use sdm_proto::vm::xml::free_name;
+use sdm_vm_xml::free_name;
 use sdm_state::tables::runs::RUN_DISKS_MAX;
 
 /// Descriptors of large appliances have a few thousand.

@@ -1,25 +1,25 @@
 //! A user's VM definition, whose disks are filled in from the catalog. All other text stays as the user wrote it.
 
-use super::definition;
-use super::document;
-use super::document::XmlError;
-use super::document::child;
-use super::document::child_attribute;
-use super::document::devices;
-use super::document::is;
-use super::document::quoted;
-use super::edits::Edit;
-use super::edits::after;
-use super::edits::append;
-use super::edits::apply;
-use super::edits::removal;
-use super::edits::set;
-use super::edits::unset;
-use super::elements;
-use super::identity;
-use crate::limits::VM_LEASES_MAX;
-use crate::order::StableVolume;
-use crate::vm::paths;
+use crate::definition;
+use crate::document;
+use crate::document::XmlError;
+use crate::document::child;
+use crate::document::child_attribute;
+use crate::document::devices;
+use crate::document::is;
+use crate::document::quoted;
+use crate::edits::Edit;
+use crate::edits::after;
+use crate::edits::append;
+use crate::edits::apply;
+use crate::edits::removal;
+use crate::edits::set;
+use crate::edits::unset;
+use crate::elements;
+use crate::identity;
+use sdm_proto::limits::VM_LEASES_MAX;
+use sdm_proto::order::StableVolume;
+use sdm_proto::vm::paths;
 use roxmltree::Node;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -112,7 +112,7 @@ impl Template {
 }
 
 /// The name or id of the disk that the element refers to, or `None` for a disk that sdm does not manage.
-pub(super) fn named_disk(element: Node<'_, '_>) -> Result<Option<String>, XmlError> {
+pub(crate) fn named_disk(element: Node<'_, '_>) -> Result<Option<String>, XmlError> {
     if let Some(name) = child_attribute(element, "source", "sdm").map(str::trim) {
         if name.is_empty() {
             let hint = "write <source sdm='DISK'/> with a name or id from `sdm disk list`";
@@ -168,17 +168,17 @@ fn fill_disk(
 }
 
 /// Removes the leases of volumes, which may be out of date.
-pub(super) fn old_leases(root: Node<'_, '_>) -> Vec<Edit> {
+pub(crate) fn old_leases(root: Node<'_, '_>) -> Vec<Edit> {
     let is_ours = |lease: &Node<'_, '_>| child_attribute(*lease, "target", "path").is_some_and(paths::is_under_root);
     devices(root, "lease").filter(is_ours).map(removal).collect()
 }
 
-pub(super) fn device_names(root: Node<'_, '_>) -> BTreeSet<String> {
+pub(crate) fn device_names(root: Node<'_, '_>) -> BTreeSet<String> {
     devices(root, "disk").filter_map(|disk| child_attribute(disk, "target", "dev")).map(str::to_owned).collect()
 }
 
 /// Returns the device name of a disk, which gets the first free one if it has none. New children go to `added`.
-pub(super) fn name_device(
+pub(crate) fn name_device(
     edits: &mut Vec<Edit>,
     element: Node<'_, '_>,
     used: &mut BTreeSet<String>,

@@ -1,8 +1,8 @@
 //! Parses XML within limits, and reports errors with their position.
 
-use crate::reason::Reason;
-use crate::refusal::Class;
-use crate::refusal::Refusal;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use roxmltree::Document;
 use roxmltree::Error;
 use roxmltree::Node;
@@ -35,7 +35,7 @@ impl XmlError {
         Self { message: message.into(), hint: FORMAT_HINT.to_owned() }
     }
 
-    pub(super) fn at(node: Node<'_, '_>, message: &str, hint: &str) -> Self {
+    pub(crate) fn at(node: Node<'_, '_>, message: &str, hint: &str) -> Self {
         let position = node.document().text_pos_at(node.range().start);
         let message = format!("line {}, column {} of the VM's XML: {message}", position.row, position.col);
         Self { message, hint: hint.to_owned() }
@@ -49,7 +49,7 @@ impl From<XmlError> for Refusal {
 }
 
 /// Parses a document whose root is `<domain>`. Positions refer to the text after a byte order mark.
-pub(super) fn parse(text: &str) -> Result<Document<'_>, XmlError> {
+pub(crate) fn parse(text: &str) -> Result<Document<'_>, XmlError> {
     if text.len() > BYTES_MAX {
         let message = format!("the VM's XML is larger than {} MiB, the limit of libvirt", BYTES_MAX >> 20);
         return Err(XmlError::new(message));
@@ -90,26 +90,26 @@ fn malformed(text: &str, error: &Error) -> XmlError {
 }
 
 /// A user's text for a message: shortened, and with control characters escaped.
-pub(super) fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     format!("{:?}", text.chars().take(200).collect::<String>())
 }
 
 /// Whether this is libvirt's element of that name. Its elements have no namespace.
-pub(super) fn is(node: Node<'_, '_>, name: &str) -> bool {
+pub(crate) fn is(node: Node<'_, '_>, name: &str) -> bool {
     let has_no_prefix = || node.document().input_text()[node.range()][1..].starts_with(name);
     node.tag_name().name() == name && node.tag_name().namespace().is_none_or(str::is_empty) && has_no_prefix()
 }
 
-pub(super) fn child<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>> {
+pub(crate) fn child<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>> {
     node.children().find(|node| is(*node, name))
 }
 
-pub(super) fn child_attribute<'a>(node: Node<'a, '_>, name: &str, attribute: &str) -> Option<&'a str> {
+pub(crate) fn child_attribute<'a>(node: Node<'a, '_>, name: &str, attribute: &str) -> Option<&'a str> {
     child(node, name)?.attribute(attribute)
 }
 
 /// The VM's devices of one kind.
-pub(super) fn devices<'a, 'i>(root: Node<'a, 'i>, kind: &'static str) -> impl Iterator<Item = Node<'a, 'i>> {
+pub(crate) fn devices<'a, 'i>(root: Node<'a, 'i>, kind: &'static str) -> impl Iterator<Item = Node<'a, 'i>> {
     let lists = root.children().filter(|node| is(*node, "devices"));
     lists.flat_map(|list| list.children()).filter(move |node| is(*node, kind))
 }

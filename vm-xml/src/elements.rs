@@ -1,13 +1,13 @@
 //! Writes disks, leases and the XML arguments of libvirt's calls.
 
-use crate::order::StableVolume;
-use crate::vm::Vm;
-use crate::vm::VmDisk;
-use crate::vm::paths;
+use sdm_proto::order::StableVolume;
+use sdm_proto::vm::Vm;
+use sdm_proto::vm::VmDisk;
+use sdm_proto::vm::paths;
 use quick_xml::escape::escape;
 
 /// Without it, libvirt changes the owner of the whole chain, and restores only that of the leaf.
-pub(super) const NO_RELABEL: &str = "<seclabel model='dac' relabel='no'/>";
+pub(crate) const NO_RELABEL: &str = "<seclabel model='dac' relabel='no'/>";
 
 /// Removes [`NO_RELABEL`] from XML of this module, for a VM whose files libvirt does not relabel.
 pub fn fit_labels(xml: String, relabels: bool) -> String {
@@ -22,7 +22,7 @@ pub fn disk_element(disk: &VmDisk) -> String {
     element(&format!("<disk type='{}' device='disk'>", kind(disk.chain.last()).0), lines, "</disk>").join("\n")
 }
 
-pub(super) fn driver_options(discards: bool) -> String {
+pub(crate) fn driver_options(discards: bool) -> String {
     format!(" cache='none' error_policy='stop'{}", if discards { " discard='unmap'" } else { "" })
 }
 
@@ -98,29 +98,29 @@ pub fn snapshot(devices: &[String], leaves: &[(String, StableVolume)]) -> String
 }
 
 /// libvirt's type of a layer, and the attribute that has its path.
-pub(super) fn kind(volume: Option<&StableVolume>) -> (&'static str, &'static str) {
+pub(crate) fn kind(volume: Option<&StableVolume>) -> (&'static str, &'static str) {
     if volume.is_some_and(|volume| volume.block) { ("block", "dev") } else { ("file", "file") }
 }
 
-pub(super) fn format_name(volume: &StableVolume) -> &'static str {
+pub(crate) fn format_name(volume: &StableVolume) -> &'static str {
     if volume.qcow2 { "qcow2" } else { "raw" }
 }
 
 /// libvirt derives an omitted bus from the device's name.
-pub(super) fn target(device: &str, bus: &str) -> String {
+pub(crate) fn target(device: &str, bus: &str) -> String {
     let bus = if bus.is_empty() { String::new() } else { format!(" bus='{}'", escape(bus)) };
     format!("<target dev='{}'{bus}/>", escape(device))
 }
 
 /// The lines of a disk's driver, source and backing stores.
-pub(super) fn layers(chain: &[StableVolume], driver_options: &str) -> Vec<String> {
+pub(crate) fn layers(chain: &[StableVolume], driver_options: &str) -> Vec<String> {
     let Some((leaf, below)) = chain.split_last() else { return Vec::new() };
     let driver = format!("<driver name='qemu' type='{}'{driver_options}/>", format_name(leaf));
     [vec![driver], source(leaf), backing_store(below)].concat()
 }
 
 /// The lines that name the layers below a leaf. The innermost, empty element ends the chain.
-pub(super) fn backing_store(below: &[StableVolume]) -> Vec<String> {
+pub(crate) fn backing_store(below: &[StableVolume]) -> Vec<String> {
     below.iter().fold(vec!["<backingStore/>".to_owned()], |inner, layer| {
         let format = format!("<format type='{}'/>", format_name(layer));
         element(

@@ -1,12 +1,12 @@
 //! Completes a definition, so that the guest sees the same hardware at each start and on every host.
 
-use super::document::child;
-use super::document::child_attribute;
-use super::document::devices;
-use super::edits::Edit;
-use super::edits::after;
-use super::edits::append;
-use super::edits::set;
+use crate::document::child;
+use crate::document::child_attribute;
+use crate::document::devices;
+use crate::edits::Edit;
+use crate::edits::after;
+use crate::edits::append;
+use crate::edits::set;
 use roxmltree::Node;
 use uuid::Uuid;
 
@@ -14,7 +14,7 @@ use uuid::Uuid;
 const ROOT_PORTS: usize = 14;
 
 /// Adds the UUID, MAC addresses and PCIe ports that are missing.
-pub(super) fn complete(root: Node<'_, '_>, id: Uuid) -> Vec<Edit> {
+pub(crate) fn complete(root: Node<'_, '_>, id: Uuid) -> Vec<Edit> {
     let mut edits = Vec::new();
     add_uuid(&mut edits, root, id);
     add_mac_addresses(&mut edits, root, id);

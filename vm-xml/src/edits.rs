@@ -5,10 +5,10 @@ use roxmltree::Node;
 use std::ops::Range;
 
 /// Text that replaces a range of the document.
-pub(super) type Edit = (Range<usize>, String);
+pub(crate) type Edit = (Range<usize>, String);
 
 /// Replaces an attribute, or adds it after the element's name.
-pub(super) fn set(element: Node<'_, '_>, name: &str, value: &str) -> Edit {
+pub(crate) fn set(element: Node<'_, '_>, name: &str, value: &str) -> Edit {
     let attribute = format!("{name}='{}'", escape(value));
     match attribute_range(element, name) {
         Some(old) => (old, attribute),
@@ -19,7 +19,7 @@ pub(super) fn set(element: Node<'_, '_>, name: &str, value: &str) -> Edit {
     }
 }
 
-pub(super) fn unset(element: Node<'_, '_>, name: &str) -> Option<Edit> {
+pub(crate) fn unset(element: Node<'_, '_>, name: &str) -> Option<Edit> {
     attribute_range(element, name).map(|old| (with_leading_space(element, old), String::new()))
 }
 
@@ -27,7 +27,7 @@ fn attribute_range(element: Node<'_, '_>, name: &str) -> Option<Range<usize>> {
     element.attributes().find(|old| old.name() == name && old.namespace().is_none()).map(|old| old.range())
 }
 
-pub(super) fn removal(element: Node<'_, '_>) -> Edit {
+pub(crate) fn removal(element: Node<'_, '_>) -> Edit {
     (with_leading_space(element, element.range()), String::new())
 }
 
@@ -36,7 +36,7 @@ fn with_leading_space(node: Node<'_, '_>, range: Range<usize>) -> Range<usize> {
 }
 
 /// Adds a last child to an element.
-pub(super) fn append(element: Node<'_, '_>, content: &str) -> Edit {
+pub(crate) fn append(element: Node<'_, '_>, content: &str) -> Edit {
     let Range { start, end } = element.range();
     let text = &element.document().input_text()[start..end];
     if text.ends_with("/>") {
@@ -47,7 +47,7 @@ pub(super) fn append(element: Node<'_, '_>, content: &str) -> Edit {
 }
 
 /// Adds lines after an element, with its indentation.
-pub(super) fn after(element: Node<'_, '_>, lines: &[String]) -> Edit {
+pub(crate) fn after(element: Node<'_, '_>, lines: &[String]) -> Edit {
     let Range { start, end } = element.range();
     let before = &element.document().input_text()[..start];
     let indentation = &before[before.trim_end_matches([' ', '\t']).len()..];
@@ -57,7 +57,7 @@ pub(super) fn after(element: Node<'_, '_>, lines: &[String]) -> Edit {
 }
 
 /// The edits must not overlap. Insertions at one position keep their order.
-pub(super) fn apply(text: &str, mut edits: Vec<Edit>) -> String {
+pub(crate) fn apply(text: &str, mut edits: Vec<Edit>) -> String {
     edits.sort_by_key(|(range, _)| (range.start, range.end));
     let mut result = String::new();
     let mut copied = 0;

@@ -1,23 +1,23 @@
 //! Reads a VM's definition, as libvirt passes it to a hook or describes a running VM.
 
-use super::document;
-use super::document::XmlError;
-use super::document::child;
-use super::document::child_attribute;
-use super::document::devices;
-use super::document::quoted;
-use crate::order::StableVolume;
-use crate::vm::Mirror;
-use crate::vm::Vm;
-use crate::vm::VmDisk;
-use crate::vm::paths;
+use crate::document;
+use crate::document::XmlError;
+use crate::document::child;
+use crate::document::child_attribute;
+use crate::document::devices;
+use crate::document::quoted;
+use sdm_proto::order::StableVolume;
+use sdm_proto::vm::Mirror;
+use sdm_proto::vm::Vm;
+use sdm_proto::vm::VmDisk;
+use sdm_proto::vm::paths;
 use roxmltree::Node;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
 const AGENT_CHANNEL: &str = "org.qemu.guest_agent.0";
 
-pub(super) const DISK_HINT: &str = "replace the <disk> element with the output of `sdm disk xml DISK`";
+pub(crate) const DISK_HINT: &str = "replace the <disk> element with the output of `sdm disk xml DISK`";
 
 /// Whether XML that libvirt wrote may have a disk under the stable paths. It accepts input of any size and shape, so
 /// that a VM without such a disk is never refused for its XML.
@@ -72,12 +72,12 @@ pub fn relabels(xml: &str) -> bool {
     })
 }
 
-pub(super) fn name(root: Node<'_, '_>) -> Result<String, XmlError> {
+pub(crate) fn name(root: Node<'_, '_>) -> Result<String, XmlError> {
     let name = child(root, "name").map(text).filter(|name| !name.trim().is_empty());
     name.ok_or_else(|| XmlError::at(root, "the VM has no <name>", "add a <name> element, such as <name>web-01</name>"))
 }
 
-pub(super) fn id(root: Node<'_, '_>) -> Result<Option<Uuid>, XmlError> {
+pub(crate) fn id(root: Node<'_, '_>) -> Result<Option<Uuid>, XmlError> {
     let Some(element) = child(root, "uuid") else { return Ok(None) };
     // libvirt ignores hyphens and spaces in any position.
     let digits = text(element).replace(|letter: char| letter == '-' || letter.is_whitespace(), "");
@@ -88,18 +88,18 @@ pub(super) fn id(root: Node<'_, '_>) -> Result<Option<Uuid>, XmlError> {
 }
 
 /// An element's text, which comments may interrupt.
-pub(super) fn text(element: Node<'_, '_>) -> String {
+pub(crate) fn text(element: Node<'_, '_>) -> String {
     element.children().filter(Node::is_text).filter_map(|node| node.text()).collect()
 }
 
 /// The path in the `<source>` of a disk, a backing store or a mirror.
-pub(super) fn source_path<'a>(layer: Node<'a, '_>) -> Option<&'a str> {
+pub(crate) fn source_path<'a>(layer: Node<'a, '_>) -> Option<&'a str> {
     let source = child(layer, "source")?;
     source.attribute("file").or_else(|| source.attribute("dev"))
 }
 
 /// The error for a path that is under the stable paths but names no volume.
-pub(super) fn not_a_volume(layer: Node<'_, '_>, path: &str) -> XmlError {
+pub(crate) fn not_a_volume(layer: Node<'_, '_>, path: &str) -> XmlError {
     XmlError::at(layer, &format!("{} is not the path of a volume", quoted(path)), DISK_HINT)
 }
 
@@ -160,16 +160,16 @@ pub fn layer_names(xml: &str) -> BTreeMap<(Uuid, Uuid), String> {
         .collect()
 }
 
-pub(super) fn is_read_only(disk: Node<'_, '_>) -> bool {
+pub(crate) fn is_read_only(disk: Node<'_, '_>) -> bool {
     child(disk, "readonly").is_some() || is_cdrom(disk)
 }
 
-pub(super) fn is_cdrom(disk: Node<'_, '_>) -> bool {
+pub(crate) fn is_cdrom(disk: Node<'_, '_>) -> bool {
     disk.attribute("device") == Some("cdrom")
 }
 
 /// libvirt leaves an empty `<source>` with an index in a drive whose medium was ejected.
-pub(super) fn has_source(disk: Node<'_, '_>) -> bool {
+pub(crate) fn has_source(disk: Node<'_, '_>) -> bool {
     child(disk, "source").is_some_and(|source| source.attributes().any(|found| found.name() != "index"))
 }
 

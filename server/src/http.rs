@@ -1,14 +1,14 @@
 //! The HTTP listener of members and workers, for metrics, health probes and the status page. On a loopback address it
 //! serves plain HTTP to everyone. On any other it requires TLS, and a viewer's certificate except for the probes.
 
-use super::transport::Connection;
-use super::transport::Incoming;
-use super::transport::Peer;
-use super::transport::Transport;
-use crate::reason::Reason;
-use crate::refusal::Class;
-use crate::refusal::Refusal;
-use crate::tls::VIEWERS;
+use sdm_proto::net::Connection;
+use sdm_proto::net::Incoming;
+use sdm_proto::net::Peer;
+use sdm_proto::net::Transport;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::tls::VIEWERS;
 use axum::Router;
 use axum::response::IntoResponse;
 use axum::response::Response;

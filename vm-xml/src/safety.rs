@@ -1,13 +1,13 @@
 //! Finds the ways of using an sdm disk that libvirt allows, but that would corrupt the disk or lose its writes.
 
-use super::definition;
-use super::definition::DISK_HINT;
-use super::document;
-use super::document::XmlError;
-use super::document::child;
-use super::document::child_attribute;
-use super::document::devices;
-use crate::vm::paths;
+use crate::definition;
+use crate::definition::DISK_HINT;
+use crate::document;
+use crate::document::XmlError;
+use crate::document::child;
+use crate::document::child_attribute;
+use crate::document::devices;
+use sdm_proto::vm::paths;
 use roxmltree::Node;
 
 const CLONE_HINT: &str = "give the VM a clone of its own: sdm disk clone DISK NAME --linked";

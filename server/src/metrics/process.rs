@@ -1,7 +1,7 @@
 //! The metrics of this process, under Prometheus's standard names. A value that cannot be read is left out.
 
 use super::Scrape;
-use crate::net::Transport;
+use sdm_proto::net::Transport;
 use rustix::process::Resource;
 use rustix::process::getrlimit;
 use rustix::time::ClockId;

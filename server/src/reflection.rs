@@ -1,8 +1,8 @@
 //! Lists the gRPC services that members and workers serve, and describes them through server reflection.
 
-use crate::wire;
-use crate::wire::internal::v1::worker_data_service_server;
-use crate::wire::v1::transfer_service_server;
+use sdm_proto::wire;
+use sdm_proto::wire::internal::v1::worker_data_service_server;
+use sdm_proto::wire::v1::transfer_service_server;
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use std::sync::LazyLock;

@@ -1,12 +1,12 @@
 //! Reads the devices of a VM for display, and finds the files in which libvirt keeps its firmware state.
 
-use super::definition;
-use super::definition::text;
-use super::document;
-use super::document::child;
-use super::document::child_attribute;
-use super::document::devices;
-use crate::vm::FIRMWARE_PARTS;
+use crate::definition;
+use crate::definition::text;
+use crate::document;
+use crate::document::child;
+use crate::document::child_attribute;
+use crate::document::devices;
+use sdm_proto::vm::FIRMWARE_PARTS;
 use roxmltree::Node;
 use std::path::Path;
 use std::path::PathBuf;

@@ -10,6 +10,8 @@
 //! - `stored`: converts between a user's file and a stored definition.
 //! - `hardware`: the devices of a VM for display, and the files of its firmware.
 
+#![forbid(unsafe_code)]
+
 mod definition;
 mod document;
 mod edits;

@@ -4,7 +4,7 @@
 use super::Histogram;
 use super::Scrape;
 use super::latency_histogram;
-use crate::wire;
+use sdm_proto::wire;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
