@@ -1,12 +1,13 @@
 //! What the tests of several crates share. The product does not depend on this crate.
+//!
+//! The simulated storage of a member and of a worker are the crates in `member/` and `worker/`. An edit of the state then
+//! does not rebuild the worker's tests, and an edit of the worker does not rebuild the member's.
 
 pub mod benchmark;
 pub mod clock;
 pub mod fuzz;
-pub mod member_disk;
 pub mod network;
 pub mod skip;
-pub mod worker;
 
 use std::time::Duration;
 

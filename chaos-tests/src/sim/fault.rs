@@ -1,7 +1,7 @@
 //! The faults of the simulation. Each carries what is needed to undo it.
 
 use rustix::io::Errno;
-use sdm_test_support::member_disk::Crash;
+use sdm_test_member::Crash;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use uuid::Uuid;

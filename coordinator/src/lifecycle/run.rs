@@ -429,7 +429,7 @@ impl Activation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sdm_test_support::member_disk::SimulatedDisk;
+    use sdm_test_member::SimulatedDisk;
     use uuid::Uuid;
 
     #[tokio::test]

@@ -101,8 +101,8 @@ fn read(files: &dyn Files) -> io::Result<Option<SetupStep>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sdm_test_support::member_disk::Crash;
-    use sdm_test_support::member_disk::SimulatedDisk;
+    use sdm_test_member::Crash;
+    use sdm_test_member::SimulatedDisk;
 
     #[tokio::test]
     async fn marker_survives_crash_until_cleared() {

@@ -82,8 +82,8 @@ fn read(files: &dyn Files) -> io::Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sdm_test_support::member_disk::Crash;
-    use sdm_test_support::member_disk::SimulatedDisk;
+    use sdm_test_member::Crash;
+    use sdm_test_member::SimulatedDisk;
 
     #[tokio::test]
     async fn written_count_survives_crash() {

@@ -11,7 +11,7 @@ use sdm_proto::refusal::Class;
 use sdm_raft_store::raft::RaftTiming;
 use sdm_state::Command;
 use sdm_test_support::clock::SimulatedClock;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::SimulatedDisk;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;

@@ -22,8 +22,8 @@ use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::Storage;
 use sdm_test_support::fuzz::Target;
 use sdm_test_support::fuzz::block_on;
-use sdm_test_support::worker::SimulatedFile;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedFile;
+use sdm_test_worker::SimulatedStorage;
 
 pub const TARGETS: &[Target] = &[
     Target { name: "block_records", seeds: block_records::seeds, run: block_records::run },

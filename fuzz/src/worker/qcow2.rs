@@ -16,7 +16,7 @@ use sdm_storage_worker::volume::qcow2::Backing;
 use sdm_storage_worker::volume::qcow2::Header;
 use sdm_storage_worker::volume::qcow2::Map;
 use sdm_storage_worker::volume::qcow2::Mapped;
-use sdm_test_support::worker::SimulatedFile;
+use sdm_test_worker::SimulatedFile;
 
 use super::block_on;
 use super::content;

@@ -11,7 +11,7 @@ use sdm_raft_store::StateMachine;
 use sdm_raft_store::TypeConfig;
 use sdm_raft_store::log::FirstEntry;
 use sdm_raft_store::open::open_with;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::SimulatedDisk;
 
 async fn stores(disk: &MemberDisk) -> (LogStore, StateMachine) {
     IdentityFile::of(disk).write(&identity(0)).await.expect("the identity can be written");

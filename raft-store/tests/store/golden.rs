@@ -23,7 +23,7 @@ use sdm_raft_store::Payload;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::tables::settings::Settings;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::SimulatedDisk;
 use std::path::PathBuf;
 
 /// The current format: one metadata record, chained entries and a witness.

@@ -3,8 +3,8 @@
 use crate::common::identity;
 use sdm_raft_store::Identity;
 use sdm_raft_store::IdentityFile;
-use sdm_test_support::member_disk::Crash;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::Crash;
+use sdm_test_member::SimulatedDisk;
 use std::io;
 
 #[tokio::test]

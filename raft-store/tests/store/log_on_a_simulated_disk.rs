@@ -23,8 +23,8 @@ use sdm_raft_store::OpenError;
 use sdm_raft_store::Opened;
 use sdm_raft_store::log::RecordError;
 use sdm_raft_store::log::RecoveryError;
-use sdm_test_support::member_disk::Crash;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::Crash;
+use sdm_test_member::SimulatedDisk;
 use std::io;
 use std::time::Duration;
 

@@ -17,8 +17,8 @@ use sdm_raft_store::MemberDisk;
 use sdm_raft_store::OpenError;
 use sdm_raft_store::log::RecordError;
 use sdm_raft_store::log::RecoveryError;
-use sdm_test_support::member_disk::Crash;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::Crash;
+use sdm_test_member::SimulatedDisk;
 
 #[tokio::test]
 async fn database_missing_newest_batch_is_refused() {

@@ -16,8 +16,8 @@ use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::tables::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::settings::Settings;
-use sdm_test_support::member_disk::Crash;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::Crash;
+use sdm_test_member::SimulatedDisk;
 use std::collections::BTreeMap;
 
 /// Values of the log, and names of the snapshots.

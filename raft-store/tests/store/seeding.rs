@@ -7,8 +7,8 @@ use sdm_raft_store::SeedError;
 use sdm_raft_store::open;
 use sdm_raft_store::seed_data_dir;
 use sdm_state::State;
-use sdm_test_support::member_disk::Crash;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::Crash;
+use sdm_test_member::SimulatedDisk;
 use std::io;
 use uuid::Uuid;
 

@@ -19,8 +19,8 @@ use sdm_raft_store::Opened;
 use sdm_raft_store::SnapshotFile;
 use sdm_raft_store::SnapshotReceiver;
 use sdm_raft_store::snapshot::SnapshotError;
-use sdm_test_support::member_disk::Crash;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::Crash;
+use sdm_test_member::SimulatedDisk;
 use std::io;
 
 fn ticks(indexes: std::ops::Range<u64>) -> Vec<sdm_raft_store::LogEntry> {

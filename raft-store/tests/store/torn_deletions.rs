@@ -16,8 +16,8 @@ use sdm_raft_store::OpenError;
 use sdm_raft_store::log::LogStore;
 use sdm_raft_store::log::RecordError;
 use sdm_raft_store::log::RecoveryError;
-use sdm_test_support::member_disk::Crash;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::Crash;
+use sdm_test_member::SimulatedDisk;
 
 /// A log of the entries 0 to 9, and a snapshot of those up to 4.
 async fn ten_entries(machine: &SimulatedDisk) -> LogStore {

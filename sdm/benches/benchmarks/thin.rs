@@ -16,7 +16,7 @@ use crate::rig::Rig;
 use crate::settings::list;
 use crate::settings::setting;
 use crate::statistics::quantile;
-use sdm_test_support::worker::LoopDevice;
+use sdm_test_worker::LoopDevice;
 use std::time::Duration;
 use std::time::Instant;
 

@@ -44,7 +44,7 @@ use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeSpec;
 use sdm_storage_worker::volume::qcow2::Backing;
 use sdm_storage_worker::volume::qcow2::check_layer;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 
 /// A layer of a test's chain: its number and its format, base first.

@@ -30,8 +30,8 @@ use sdm_storage_worker::volume::qcow2::Header;
 use sdm_storage_worker::volume::qcow2::Qcow2Error;
 use sdm_storage_worker::volume::qcow2::is_dirty;
 use sdm_storage_worker::volume::qcow2::rebuild_refcounts;
-use sdm_test_support::worker::SimulatedFile;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedFile;
+use sdm_test_worker::SimulatedStorage;
 
 const VIRTUAL_BYTES: u64 = 8 << 20;
 const FEATURES_BYTE: usize = 79;

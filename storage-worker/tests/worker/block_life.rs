@@ -36,7 +36,7 @@ use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::RenameDomain;
 use sdm_storage_worker::order::RepairDomain;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 
 pub const MIB: u64 = 1 << 20;

@@ -25,7 +25,7 @@ use sdm_storage_worker::order::InspectDomain;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 
 const CATALOG: &str = r#"{"version":1}"#;

@@ -25,7 +25,7 @@ use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::VolumeFormat;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use serde_json::json;
 use uuid::Uuid;
 

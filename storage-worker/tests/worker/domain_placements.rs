@@ -32,7 +32,7 @@ use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::Source;
 use sdm_storage_worker::order::VolumeFormat;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 
 const SIZE: u64 = 1 << 20;

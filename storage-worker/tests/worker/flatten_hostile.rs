@@ -30,7 +30,7 @@ use sdm_storage_worker::flatten::flatten_to_raw;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Checksums;
 use sdm_storage_worker::order::Verification;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 
 const MODE: u32 = 0o660;
 

@@ -8,7 +8,7 @@ use sdm_proto::runtime::BootClock;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order;
 use sdm_proto::wire::internal::v1::report::Outcome;
-use sdm_test_support::worker::InProcess;
+use sdm_test_worker::InProcess;
 use std::path::Path;
 use std::sync::Arc;
 

@@ -32,7 +32,7 @@ use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeRole;
 use sdm_storage_worker::volume::qcow2::Backing;
 use sdm_storage_worker::volume::qcow2::check_layer;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 
 const MIB: u64 = 1 << 20;

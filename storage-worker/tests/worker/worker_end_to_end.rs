@@ -15,7 +15,7 @@ use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::download_response;
 use sdm_proto::wire::v1::upload_request;
-use sdm_test_support::worker::InProcess;
+use sdm_test_worker::InProcess;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::mpsc;

@@ -12,7 +12,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order;
 use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_test_support::clock::SimulatedClock;
-use sdm_test_support::worker::InProcess;
+use sdm_test_worker::InProcess;
 use std::future::Future;
 use std::path::Path;
 use std::sync::Arc;

@@ -32,7 +32,7 @@ use sdm_client::services::disks;
 use sdm_client::services::transactions;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use std::collections::BTreeSet;
 
 /// How many ranges each guest writes. The rest of the disk stays sparse.

@@ -9,8 +9,8 @@ use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::Storage;
-use sdm_test_support::worker::SimulatedFile;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedFile;
+use sdm_test_worker::SimulatedStorage;
 use std::path::Path;
 
 /// "QFI" and 0xfb.

@@ -39,7 +39,7 @@ use sdm_raft_store::backup::check_backup;
 use sdm_raft_store::backup::restore_on;
 use sdm_raft_store::backup::write_backup;
 use sdm_raft_store::disk::FileWriter;
-use sdm_test_support::member_disk::SimulatedDisk;
+use sdm_test_member::SimulatedDisk;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io;

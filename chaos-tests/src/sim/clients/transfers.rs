@@ -16,7 +16,7 @@ use sdm_client::services::transfers;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::download_response;
 use sdm_proto::wire::v1::upload_request::Message;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use std::convert::Infallible;
 use std::time::Duration;
 

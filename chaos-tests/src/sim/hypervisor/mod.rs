@@ -25,7 +25,7 @@ use crate::history::Guarantee;
 use sdm_storage_worker::hypervisor::DiskEvent;
 use sdm_storage_worker::hypervisor::Vm;
 use sdm_storage_worker::mapper::Table;
-use sdm_test_support::worker::SimulatedRunDir;
+use sdm_test_worker::SimulatedRunDir;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;

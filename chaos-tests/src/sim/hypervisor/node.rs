@@ -11,7 +11,7 @@ use crate::sim::clients::overlay::GuestError;
 use crate::sim::storage::open_images::ImageUser;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::hypervisor::StableVolume;
-use sdm_test_support::worker::SimulatedFile;
+use sdm_test_worker::SimulatedFile;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

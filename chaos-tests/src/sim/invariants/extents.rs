@@ -38,7 +38,7 @@ use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::PoolIdentity;
 use sdm_storage_worker::order::ScanRecords;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 
 /// What a new LUN is full of.
 pub const MARKER: u8 = 0xa5;

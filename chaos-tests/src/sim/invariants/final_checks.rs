@@ -24,7 +24,7 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::OpenHow;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;

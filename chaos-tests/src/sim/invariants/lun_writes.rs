@@ -22,7 +22,7 @@ use sdm_state::block;
 use sdm_state::block_guests;
 use sdm_storage_worker::domain::block::Area;
 use sdm_storage_worker::domain::block::Luns;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -8,7 +8,7 @@ use crate::sim::fault::WORKER_KILL;
 use crate::sim::hypervisor::Libvirtd;
 use crate::sim::plan::Planted;
 use rand::RngExt;
-use sdm_test_support::member_disk::Crash;
+use sdm_test_member::Crash;
 use std::io::ErrorKind;
 use std::time::Duration;
 use turmoil::Sim;

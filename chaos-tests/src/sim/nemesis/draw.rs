@@ -15,7 +15,7 @@ use crate::sim::plan::pick;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use rustix::io::Errno;
-use sdm_test_support::member_disk::Crash;
+use sdm_test_member::Crash;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

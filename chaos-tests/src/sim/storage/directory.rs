@@ -23,7 +23,7 @@ use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::driver::Space;
 use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::StorageErrorKind;
-use sdm_test_support::worker::SimulatedDriver;
+use sdm_test_worker::SimulatedDriver;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

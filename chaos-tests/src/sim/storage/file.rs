@@ -12,7 +12,7 @@ use sdm_storage_worker::driver::EntryStat;
 use sdm_storage_worker::driver::ImageUsers;
 use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::StorageErrorKind;
-use sdm_test_support::worker::SimulatedFile;
+use sdm_test_worker::SimulatedFile;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::PoisonError;

@@ -13,7 +13,7 @@ use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::process::OrderRunner;
-use sdm_test_support::worker::InProcess;
+use sdm_test_worker::InProcess;
 use serde_json::json;
 use std::sync::Arc;
 use std::sync::Weak;

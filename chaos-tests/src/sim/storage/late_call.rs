@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::StorageError;
-use sdm_test_support::worker::SimulatedDriver;
+use sdm_test_worker::SimulatedDriver;
 use std::sync::Arc;
 
 /// A call that changes the namespace.

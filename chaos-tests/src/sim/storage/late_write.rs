@@ -6,7 +6,7 @@ use crate::sim::invariants::fencing::Journal;
 use crate::sim::invariants::fencing::OrderLabel;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::driver::StorageError;
-use sdm_test_support::worker::SimulatedFile;
+use sdm_test_worker::SimulatedFile;
 use std::sync::Arc;
 use std::sync::Weak;
 

@@ -1,6 +1,6 @@
 //! The volumes that QEMU processes have open. Workers meet them as image locks, and must never write them.
 
-use sdm_test_support::worker::SimulatedFile;
+use sdm_test_worker::SimulatedFile;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;

@@ -17,7 +17,7 @@ use crate::host::try_run;
 use crate::ovirt::sha1;
 use rustix::fs::FallocateFlags;
 use rustix::fs::SeekFrom;
-use sdm_test_support::worker::LoopDevice;
+use sdm_test_worker::LoopDevice;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fs::File;

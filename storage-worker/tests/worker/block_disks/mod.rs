@@ -46,7 +46,7 @@ use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::ScanRecords;
 use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::order::VolumeReport;
-use sdm_test_support::worker::SimulatedStorage;
+use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 
 use crate::fixture;

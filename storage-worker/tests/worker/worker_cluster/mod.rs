@@ -27,7 +27,7 @@ use sdm_storage_worker::WorkerConfig;
 use sdm_storage_worker::WorkerError;
 use sdm_storage_worker::process::IoProcesses;
 use sdm_test_support::network::SimulatedNetwork;
-use sdm_test_support::worker::SimulatedDataDir;
+use sdm_test_worker::SimulatedDataDir;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::path::PathBuf;

@@ -35,7 +35,7 @@ use crate::host::Need;
 use crate::host::ready;
 use crate::host::until;
 use rustix::process::Signal;
-use sdm_test_support::worker::LoopDevice;
+use sdm_test_worker::LoopDevice;
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::path::Path;

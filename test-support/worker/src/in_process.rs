@@ -1,7 +1,7 @@
 //! Simulated I/O processes, which run the real child loop as tokio tasks. A test can hang a domain's storage, and
 //! freeze processes so that a kill does not end them, like a call stuck in the kernel.
 
-use super::SimulatedRunDir;
+use crate::SimulatedRunDir;
 use futures_util::future::BoxFuture;
 use sdm_storage_worker::data_dir::ChildrenLock;
 use sdm_storage_worker::hypervisor::Hypervisor;

@@ -16,14 +16,14 @@ use std::sync::PoisonError;
 
 use rustix::io::Errno;
 
-use super::lun::SimulatedLun;
-use super::tree::Content;
-use super::tree::Node;
-use super::tree::NodeId;
-use super::tree::PAGE_BYTES;
-use super::tree::ROOT;
-use super::tree::Tree;
-use super::tree::errno;
+use crate::lun::SimulatedLun;
+use crate::tree::Content;
+use crate::tree::Node;
+use crate::tree::NodeId;
+use crate::tree::PAGE_BYTES;
+use crate::tree::ROOT;
+use crate::tree::Tree;
+use crate::tree::errno;
 use sdm_storage_worker::driver::Access;
 use sdm_storage_worker::driver::Caching;
 use sdm_storage_worker::driver::DomainDriver;
@@ -484,7 +484,7 @@ impl SimulatedFile {
     }
 
     /// A call on a LUN, which fails if the file has become shorter than `end`.
-    pub(super) fn call_within<T>(
+    pub(crate) fn call_within<T>(
         &self,
         operation: &'static str,
         end: u64,

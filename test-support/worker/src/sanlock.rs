@@ -4,7 +4,7 @@
 //! files, or their records on a LUN, exist. It has no clock: the caller advances it one second at a time, and so decides
 //! how long a second is.
 
-use super::SimulatedStorage;
+use crate::SimulatedStorage;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use sdm_storage_worker::driver::DomainDriver;

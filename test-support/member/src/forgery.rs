@@ -1,7 +1,7 @@
 //! Replaces an entry in a simulated log and fixes its checksums. This imitates a bit flip in memory, or an entry
 //! written by another build, which no checksum can detect. `raft-store/src/log/record.rs` describes the format.
 
-use super::SimulatedDisk;
+use crate::SimulatedDisk;
 
 /// The kind of a frame that holds a command.
 const NORMAL: u8 = 1;

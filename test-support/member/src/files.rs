@@ -1,8 +1,8 @@
 //! Simulated directories, which track the names and bytes that would survive a crash.
 
-use super::Contents;
-use super::Crash;
-use super::SimulatedDisk;
+use crate::Contents;
+use crate::Crash;
+use crate::SimulatedDisk;
 use sdm_raft_store::disk::FileReader;
 use sdm_raft_store::disk::FileWriter;
 use sdm_raft_store::disk::Files;
@@ -30,13 +30,13 @@ fn bytes(file: &File) -> MutexGuard<'_, Bytes> {
 
 /// One directory: its names now, and after a crash.
 #[derive(Debug, Default)]
-pub(super) struct Directory {
+pub(crate) struct Directory {
     current: BTreeMap<String, File>,
     synced: BTreeMap<String, File>,
 }
 
 impl Directory {
-    pub(super) fn crash(&mut self, crash: Crash) {
+    pub(crate) fn crash(&mut self, crash: Crash) {
         if crash == Crash::KeepUnsynced {
             return;
         }
@@ -47,26 +47,26 @@ impl Directory {
         }
     }
 
-    pub(super) fn names(&self) -> Vec<String> {
+    pub(crate) fn names(&self) -> Vec<String> {
         self.current.keys().cloned().collect()
     }
 
-    pub(super) fn durable(&self, name: &str) -> Option<Vec<u8>> {
+    pub(crate) fn durable(&self, name: &str) -> Option<Vec<u8>> {
         self.synced.get(name).map(|file| bytes(file).synced.clone())
     }
 
-    pub(super) fn put(&mut self, name: &str, bytes: &[u8]) {
+    pub(crate) fn put(&mut self, name: &str, bytes: &[u8]) {
         let file = Arc::new(Mutex::new(Bytes { current: bytes.to_vec(), synced: bytes.to_vec() }));
         self.current.insert(name.to_owned(), file.clone());
         self.synced.insert(name.to_owned(), file);
     }
 
-    pub(super) fn lose(&mut self, name: &str) -> bool {
+    pub(crate) fn lose(&mut self, name: &str) -> bool {
         self.synced.remove(name);
         self.current.remove(name).is_some()
     }
 
-    pub(super) fn change(&mut self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn change(&mut self, name: &str, change: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some(file) = self.current.get(name) else { return false };
         let mut bytes = bytes(file);
         change(&mut bytes.current);
@@ -76,11 +76,11 @@ impl Directory {
 }
 
 /// Which directory of the disk this is.
-pub(super) type DirectorySelector = fn(&mut Contents) -> &mut Directory;
+pub(crate) type DirectorySelector = fn(&mut Contents) -> &mut Directory;
 
 /// A directory of a member that started at `boot`.
 #[derive(Debug)]
-pub(super) struct SimulatedFiles {
+pub(crate) struct SimulatedFiles {
     disk: SimulatedDisk,
     boot: u64,
     which: DirectorySelector,
@@ -88,7 +88,7 @@ pub(super) struct SimulatedFiles {
 }
 
 impl SimulatedFiles {
-    pub(super) fn new(disk: SimulatedDisk, boot: u64, which: DirectorySelector, guard: Arc<watch::Sender<()>>) -> Self {
+    pub(crate) fn new(disk: SimulatedDisk, boot: u64, which: DirectorySelector, guard: Arc<watch::Sender<()>>) -> Self {
         SimulatedFiles { disk, boot, which, guard }
     }
 

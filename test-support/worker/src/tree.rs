@@ -14,16 +14,16 @@ use sdm_storage_worker::driver::EntryKind;
 use sdm_storage_worker::driver::EntryStat;
 
 /// Granularity of holes.
-pub(super) const PAGE_BYTES: usize = 4096;
+pub(crate) const PAGE_BYTES: usize = 4096;
 
-pub(super) type NodeId = u64;
+pub(crate) type NodeId = u64;
 type Page = Arc<[u8]>;
 
-pub(super) const ROOT: NodeId = 0;
+pub(crate) const ROOT: NodeId = 0;
 
 /// Content of a file: pages that were written, everything else is a hole.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Content {
+pub(crate) struct Content {
     pub bytes: u64,
     /// Each sync clones it, so its clones share their nodes.
     pub pages: OrdMap<u64, Page>,
@@ -82,7 +82,7 @@ impl Content {
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Node {
+pub(crate) enum Node {
     File(Content),
     Directory(BTreeMap<String, NodeId>),
     Special(EntryKind),
@@ -90,7 +90,7 @@ pub(super) enum Node {
 
 /// All nodes, as seen now and as last synced.
 #[derive(Debug)]
-pub(super) struct Tree {
+pub(crate) struct Tree {
     nodes: BTreeMap<NodeId, Node>,
     durable: BTreeMap<NodeId, Node>,
     /// Pages that look clean and were never written: a sync of them failed.
@@ -104,7 +104,7 @@ fn is_drawn(seed: u64, node: NodeId, page: u64) -> bool {
     mixed >> 63 == 1
 }
 
-pub(super) fn errno(errno: Errno) -> io::Error {
+pub(crate) fn errno(errno: Errno) -> io::Error {
     errno.into()
 }
 

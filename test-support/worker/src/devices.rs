@@ -43,7 +43,7 @@ impl std::fmt::Debug for SimulatedDevices {
 }
 
 impl SimulatedDevices {
-    pub(super) fn answer(&self, request: &Request) -> io::Result<Vec<Device>> {
+    pub(crate) fn answer(&self, request: &Request) -> io::Result<Vec<Device>> {
         self.service.answer(request)
     }
 

@@ -1,7 +1,7 @@
 //! The simulated log database: the synced image, the batches written since, and the current contents.
 
-use super::Crash;
-use super::SimulatedDisk;
+use crate::Crash;
+use crate::SimulatedDisk;
 use futures_util::future::BoxFuture;
 use sdm_proto::failpoint;
 use sdm_raft_store::disk::Batch;
@@ -18,7 +18,7 @@ type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// What the log database holds.
 #[derive(Debug, Default)]
-pub(super) struct LogImage {
+pub(crate) struct LogImage {
     synced: Pairs,
     unsynced: Vec<Change>,
     current: Pairs,
@@ -75,7 +75,7 @@ impl LogImage {
         }
     }
 
-    pub(super) fn lose_end(&mut self, batches: usize) -> usize {
+    pub(crate) fn lose_end(&mut self, batches: usize) -> usize {
         for lost in 0..batches {
             let Some(before) = self.before.pop_back() else { return lost };
             for (key, value) in before.into_iter().rev() {
@@ -89,7 +89,7 @@ impl LogImage {
         batches
     }
 
-    pub(super) fn crash(&mut self, crash: Crash) {
+    pub(crate) fn crash(&mut self, crash: Crash) {
         let kept = match crash {
             Crash::LoseUnsynced => 0,
             Crash::KeepUnsynced => self.unsynced.len(),
@@ -102,28 +102,28 @@ impl LogImage {
         self.current.clone_from(&self.synced);
     }
 
-    pub(super) fn keys(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn keys(&self) -> Vec<Vec<u8>> {
         self.current.keys().cloned().collect()
     }
 
-    pub(super) fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.current.get(key).cloned()
     }
 
-    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
+    pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) {
         for pairs in [&mut self.synced, &mut self.current] {
             pairs.insert(key.to_vec(), value.to_vec());
         }
     }
 
-    pub(super) fn change(&mut self, key: &[u8], mut change: impl FnMut(&mut Vec<u8>)) -> bool {
+    pub(crate) fn change(&mut self, key: &[u8], mut change: impl FnMut(&mut Vec<u8>)) -> bool {
         if let Some(value) = self.synced.get_mut(key) {
             change(value);
         }
         self.current.get_mut(key).map(change).is_some()
     }
 
-    pub(super) fn lose(&mut self, key: &[u8]) -> bool {
+    pub(crate) fn lose(&mut self, key: &[u8]) -> bool {
         self.synced.remove(key);
         self.current.remove(key).is_some()
     }
@@ -131,14 +131,14 @@ impl LogImage {
 
 /// The log of a member that started at `boot`.
 #[derive(Debug)]
-pub(super) struct SimulatedLog {
+pub(crate) struct SimulatedLog {
     disk: SimulatedDisk,
     boot: u64,
     _guard: Arc<watch::Sender<()>>,
 }
 
 impl SimulatedLog {
-    pub(super) fn new(disk: SimulatedDisk, boot: u64, guard: Arc<watch::Sender<()>>) -> Self {
+    pub(crate) fn new(disk: SimulatedDisk, boot: u64, guard: Arc<watch::Sender<()>>) -> Self {
         SimulatedLog { disk, boot, _guard: guard }
     }
 

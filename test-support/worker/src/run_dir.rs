@@ -1,6 +1,6 @@
 //! A `/run/sdm` in memory. Its clones are one host's directory.
 
-use super::SimulatedDevices;
+use crate::SimulatedDevices;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

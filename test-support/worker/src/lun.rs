@@ -8,11 +8,11 @@ use sdm_storage_worker::driver::LunProperties;
 use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::check_lun_range;
 
-use super::SimulatedFile;
-use super::tree::PAGE_BYTES;
+use crate::SimulatedFile;
+use crate::tree::PAGE_BYTES;
 
 #[derive(Debug)]
-pub(super) struct SimulatedLun {
+pub(crate) struct SimulatedLun {
     file: SimulatedFile,
     bytes: u64,
     wwid: String,
