@@ -10,7 +10,7 @@ use sdm_raft_store::MemberDisk;
 use sdm_raft_store::archive::ArchiveSettings;
 use sdm_raft_store::raft::LogCut;
 use sdm_raft_store::raft::RaftTiming;
-use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -26,7 +26,11 @@ use sdm_state::command::SessionRef;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Format;
-use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::cluster::workers::DomainProbe;
+use sdm_state::tables::cluster::workers::DomainReport;
+use sdm_state::tables::cluster::workers::Worker;
+use sdm_state::tables::cluster::workers::WorkerIdentity;
+use sdm_state::tables::gc::garbage::Garbage;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::CreateBlockDomain;
@@ -34,10 +38,6 @@ use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
-use sdm_state::tables::workers::DomainProbe;
-use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::Worker;
-use sdm_state::tables::workers::WorkerIdentity;
 
 pub(crate) struct Sample {
     pub(crate) state: State,
@@ -64,7 +64,7 @@ pub(crate) fn identity(label: &str) -> WorkerIdentity {
 
 impl Sample {
     pub(crate) fn new() -> Self {
-        Self::at_level(sdm_state::tables::members::FEATURE_LEVEL_MAX)
+        Self::at_level(sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX)
     }
 
     /// Like `new`, but founds the cluster at this feature level.
@@ -83,7 +83,7 @@ impl Sample {
             pool_id: PoolId::derive("sample", &[]),
             epoch: 1,
             member,
-            settings: sdm_state::tables::settings::Settings::default(),
+            settings: sdm_state::tables::cluster::settings::Settings::default(),
         }));
         sample.arrive("a");
         for domain in ["nfs1", "nfs2"] {
@@ -131,7 +131,7 @@ impl Sample {
 
     /// Worker `a` releases the extents of its closed attempts.
     pub(crate) fn release_extents(&mut self) {
-        let grants = sdm_state::block::closed_grants(&self.state, self.worker("a").identity.id);
+        let grants = sdm_state::shared_storage::block::closed_grants(&self.state, self.worker("a").identity.id);
         for token in grants.map(|grant| grant.id).collect::<Vec<_>>() {
             let report = Report::Done { volumes: Vec::new(), bytes: 0 };
             self.apply(Command::ReportAttempt { session: self.session("a"), token, report });

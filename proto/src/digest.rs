@@ -100,7 +100,7 @@ impl Digester {
                 self.partial.resize(start, 0);
                 self.partial.extend_from_slice(part);
             }
-            offset = offset + part.len() as u64;
+            offset += part.len() as u64;
             bytes = rest;
         }
     }

@@ -17,7 +17,7 @@
 //! - `failpoint`: fault injection for tests.
 //!
 //! With the feature `grpc`:
-//! - `wire`: the generated messages and services; `json` completes the JSON form of those that the CLI prints.
+//! - `wire`: the generated messages and services.
 //! - `unary`: the code that all unary calls of the generated clients share.
 //! - `legacy`: orders and reports as the protobuf messages of releases 0.1 and 0.2.
 //! - `summary`: conclusions from messages, which the CLI and the status page share.
@@ -30,19 +30,15 @@
 
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "grpc")]
-pub mod auth;
 pub mod batches;
 pub mod block;
 pub mod digest;
 pub mod failpoint;
-pub mod guests;
 #[cfg(feature = "grpc")]
-mod host_status;
+mod grpc;
+pub mod guests;
 pub mod human;
 pub mod ids;
-#[cfg(feature = "grpc")]
-mod json;
 #[cfg(feature = "grpc")]
 pub mod legacy;
 pub mod limits;
@@ -61,8 +57,6 @@ pub mod report;
 pub mod request_id;
 #[cfg(feature = "grpc")]
 pub mod runtime;
-#[cfg(feature = "grpc")]
-mod secret;
 pub mod storage;
 pub mod text;
 #[cfg(feature = "grpc")]
@@ -71,12 +65,14 @@ pub mod token;
 pub mod vm;
 
 #[cfg(feature = "grpc")]
-pub mod stale;
+pub use grpc::auth;
 #[cfg(feature = "grpc")]
-pub mod status;
+pub use grpc::stale;
 #[cfg(feature = "grpc")]
-pub mod summary;
+pub use grpc::status;
 #[cfg(feature = "grpc")]
-pub mod unary;
+pub use grpc::summary;
 #[cfg(feature = "grpc")]
-pub mod wire;
+pub use grpc::unary;
+#[cfg(feature = "grpc")]
+pub use grpc::wire;

@@ -1,14 +1,6 @@
 //! The HTTP listener of members and workers, for metrics, health probes and the status page. On a loopback address it
 //! serves plain HTTP to everyone. On any other it requires TLS, and a viewer's certificate except for the probes.
 
-use sdm_proto::net::Connection;
-use sdm_proto::net::Incoming;
-use sdm_proto::net::Peer;
-use sdm_proto::net::Transport;
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
-use sdm_proto::tls::VIEWERS;
 use axum::Router;
 use axum::response::IntoResponse;
 use axum::response::Response;
@@ -22,6 +14,14 @@ use hyper_util::rt::TokioIo;
 use hyper_util::rt::TokioTimer;
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
+use sdm_proto::net::Connection;
+use sdm_proto::net::Incoming;
+use sdm_proto::net::Peer;
+use sdm_proto::net::Transport;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::tls::VIEWERS;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;

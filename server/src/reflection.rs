@@ -1,10 +1,10 @@
 //! Lists the gRPC services that members and workers serve, and describes them through server reflection.
 
+use prost::Message;
+use prost_types::FileDescriptorSet;
 use sdm_proto::wire;
 use sdm_proto::wire::internal::v1::worker_data_service_server;
 use sdm_proto::wire::v1::transfer_service_server;
-use prost::Message;
-use prost_types::FileDescriptorSet;
 use std::sync::LazyLock;
 use tonic::service::Routes;
 use tonic_reflection::server::Builder;

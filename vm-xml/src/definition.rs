@@ -6,12 +6,12 @@ use crate::document::child;
 use crate::document::child_attribute;
 use crate::document::devices;
 use crate::document::quoted;
+use roxmltree::Node;
 use sdm_proto::order::StableVolume;
 use sdm_proto::vm::Mirror;
 use sdm_proto::vm::Vm;
 use sdm_proto::vm::VmDisk;
 use sdm_proto::vm::paths;
-use roxmltree::Node;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 

@@ -1,12 +1,12 @@
 //! Parses XML within limits, and reports errors with their position.
 
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
 use roxmltree::Document;
 use roxmltree::Error;
 use roxmltree::Node;
 use roxmltree::ParsingOptions;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 
 /// The longest string in libvirt's protocol.
 pub const BYTES_MAX: usize = 4 << 20;

@@ -1,10 +1,10 @@
 //! Writes disks, leases and the XML arguments of libvirt's calls.
 
+use quick_xml::escape::escape;
 use sdm_proto::order::StableVolume;
 use sdm_proto::vm::Vm;
 use sdm_proto::vm::VmDisk;
 use sdm_proto::vm::paths;
-use quick_xml::escape::escape;
 
 /// Without it, libvirt changes the owner of the whole chain, and restores only that of the leaf.
 pub(crate) const NO_RELABEL: &str = "<seclabel model='dac' relabel='no'/>";

@@ -6,8 +6,8 @@ use crate::document;
 use crate::document::child;
 use crate::document::child_attribute;
 use crate::document::devices;
-use sdm_proto::vm::FIRMWARE_PARTS;
 use roxmltree::Node;
+use sdm_proto::vm::FIRMWARE_PARTS;
 use std::path::Path;
 use std::path::PathBuf;
 

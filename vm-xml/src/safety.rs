@@ -7,8 +7,8 @@ use crate::document::XmlError;
 use crate::document::child;
 use crate::document::child_attribute;
 use crate::document::devices;
-use sdm_proto::vm::paths;
 use roxmltree::Node;
+use sdm_proto::vm::paths;
 
 const CLONE_HINT: &str = "give the VM a clone of its own: sdm disk clone DISK NAME --linked";
 

@@ -17,10 +17,10 @@ use crate::edits::set;
 use crate::edits::unset;
 use crate::elements;
 use crate::identity;
+use roxmltree::Node;
 use sdm_proto::limits::VM_LEASES_MAX;
 use sdm_proto::order::StableVolume;
 use sdm_proto::vm::paths;
-use roxmltree::Node;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 

@@ -11,7 +11,7 @@ use sdm_state::State;
 use sdm_state::certificates::key_of;
 use sdm_state::feature_level::LEVEL_8;
 use sdm_state::feature_level::LEVEL_9;
-use sdm_state::tables::certificates::CertificateChange;
+use sdm_state::tables::cluster::certificates::CertificateChange;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

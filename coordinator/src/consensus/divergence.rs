@@ -10,9 +10,9 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
-use sdm_state::tables::state_hashes::Parted;
-use sdm_state::tables::state_hashes::Split;
-use sdm_state::tables::state_hashes::Verdict;
+use sdm_state::tables::cluster::state_hashes::Parted;
+use sdm_state::tables::cluster::state_hashes::Split;
+use sdm_state::tables::cluster::state_hashes::Verdict;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -5,8 +5,8 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_state::State;
 use sdm_state::feature_level::LEVEL_8;
-use sdm_state::tables::workers::DomainProbe;
-use sdm_state::tables::workers::DomainReport;
+use sdm_state::tables::cluster::workers::DomainProbe;
+use sdm_state::tables::cluster::workers::DomainReport;
 use std::collections::BTreeMap;
 
 /// The most domain reports that wait to be proposed. Far more than a pool has.

@@ -17,13 +17,13 @@ use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::Assignments;
 use sdm_proto::wire::internal::v1::DomainTarget;
 use sdm_state::State;
-use sdm_state::block_guests::host_volumes;
-use sdm_state::reservations::expected_keys;
 use sdm_state::runs::HostRun;
 use sdm_state::runs::Link;
 use sdm_state::runs::host_runs;
 use sdm_state::runs::keeps_links;
 use sdm_state::runs::links;
+use sdm_state::shared_storage::block_guests::host_volumes;
+use sdm_state::shared_storage::reservations::expected_keys;
 use std::collections::BTreeMap;
 
 /// A message that has this many bytes of orders takes no further one. That leaves room for the largest order, whose

@@ -8,7 +8,7 @@ use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::worker_message::Message;
 use sdm_state::Command;
 use sdm_state::command::SessionRef;
-use sdm_state::tables::workers::WorkerIdentity;
+use sdm_state::tables::cluster::workers::WorkerIdentity;
 use std::time::Duration;
 use tonic::Streaming;
 

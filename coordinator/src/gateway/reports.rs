@@ -27,15 +27,15 @@ use sdm_proto::token::NotAToken;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1;
 use sdm_state::State;
-use sdm_state::block;
 use sdm_state::feature_level::LEVEL_9;
+use sdm_state::shared_storage::block;
+use sdm_state::tables::cluster::workers::DomainProbe;
+use sdm_state::tables::cluster::workers::DomainReport;
 use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::work::CatalogSection;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
-use sdm_state::tables::workers::DomainProbe;
-use sdm_state::tables::workers::DomainReport;
 use std::collections::BTreeMap;
 
 /// Longest text that is kept of a report, in bytes: it is written to every member's log.

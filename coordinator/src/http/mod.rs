@@ -9,9 +9,9 @@ use crate::server::readiness::ReadinessGate;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
+use sdm_proto::reason::Reason;
 use sdm_server::http::healthz;
 use sdm_server::http::readyz;
-use sdm_proto::reason::Reason;
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -11,8 +11,8 @@ use sdm_proto::tls::CertificateInfo;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;
 use sdm_state::feature_level::LEVEL_8;
-use sdm_state::tables::certificates::CertificateChange;
-use sdm_state::tables::certificates::Grant;
+use sdm_state::tables::cluster::certificates::CertificateChange;
+use sdm_state::tables::cluster::certificates::Grant;
 use std::path::Path;
 
 /// Leaves a working day to install the other hosts.

@@ -25,15 +25,15 @@ use crate::server::readiness::Stage;
 use futures_util::future::LocalBoxFuture;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
-use sdm_server::metrics::GrpcMetrics;
 use sdm_proto::net::Incoming;
-use sdm_server::http::HttpListener;
 use sdm_proto::tls::Role;
 use sdm_raft_store::Identity;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::disk::Closed;
 use sdm_raft_store::identity::IdentityError;
+use sdm_server::http::HttpListener;
+use sdm_server::metrics::GrpcMetrics;
 use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -153,7 +153,7 @@ async fn next_step(
     if let Some(identity) = known {
         if identity.name != config.name.as_str() {
             let requested = config.name.to_string();
-            return Err(MemberError::AnotherName { found: identity.name.clone(), requested: requested });
+            return Err(MemberError::AnotherName { found: identity.name.clone(), requested });
         }
         if let (Start::Join(via), Some(SetupStep::Joining { incarnation, .. })) = (&config.start, &pending) {
             // This member has an id but is not admitted yet. The member that it asked first may be gone.
@@ -235,7 +235,8 @@ async fn serve(
     incoming: Incoming,
     closing: CancellationToken,
 ) -> Result<(), MemberError> {
-    let serving = sdm_server::grpc::counted_server(grpc).serve_with_incoming_shutdown(gate, incoming, closing.cancelled_owned());
+    let serving =
+        sdm_server::grpc::counted_server(grpc).serve_with_incoming_shutdown(gate, incoming, closing.cancelled_owned());
     serving.await.map_err(|error| MemberError::Serve(error.to_string()))
 }
 

@@ -5,7 +5,7 @@ use crate::error::MemberError;
 use sdm_raft_store::MemberDisk;
 use sdm_raft_store::disk::Files;
 use sdm_raft_store::disk::read_exact_at;
-use sdm_state::tables::certificates::CertificateChange;
+use sdm_state::tables::cluster::certificates::CertificateChange;
 use serde::Deserialize;
 use serde::Serialize;
 use std::io;

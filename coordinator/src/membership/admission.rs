@@ -20,7 +20,7 @@ use sdm_raft_store::LeaderId;
 use sdm_raft_store::MemberNode;
 use sdm_raft_store::NodeId;
 use sdm_state::State;
-use sdm_state::tables::members::Member;
+use sdm_state::tables::cluster::members::Member;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;

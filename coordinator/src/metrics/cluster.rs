@@ -1,15 +1,15 @@
 //! Gauges of the replicated state. They come from indexes and from tables of open work, never from a scan of the disks.
 
 use crate::present;
-use sdm_server::metrics::Scrape;
 use sdm_proto::wire::v1;
+use sdm_server::metrics::Scrape;
 use sdm_state::State;
 use sdm_state::job_control::SpeedLimits;
 use sdm_state::job_control::has_open_job;
-use sdm_state::leases;
 use sdm_state::replicas::health;
 use sdm_state::runs;
 use sdm_state::runs::Condition;
+use sdm_state::shared_storage::leases;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::txn::Phase;

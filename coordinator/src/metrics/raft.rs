@@ -2,8 +2,8 @@
 
 use crate::consensus::core::Core;
 use openraft::async_runtime::WatchReceiver;
-use sdm_server::metrics::Scrape;
 use sdm_proto::wire::v1;
+use sdm_server::metrics::Scrape;
 
 pub(super) fn collect(scrape: &mut Scrape, core: &Core, status: &v1::GetStatusResponse) {
     let inner = &core.inner;

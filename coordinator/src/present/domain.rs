@@ -3,7 +3,7 @@
 use sdm_proto::location::Location;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::leases;
+use sdm_state::shared_storage::leases;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;

@@ -8,9 +8,9 @@ use super::seconds_until;
 use crate::background::collector::deleter_exists;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::block::release_hint;
-use sdm_state::tables::garbage::Garbage;
-use sdm_state::tables::gc_plans::GcPlan;
+use sdm_state::shared_storage::block::release_hint;
+use sdm_state::tables::gc::garbage::Garbage;
+use sdm_state::tables::gc::plans::GcPlan;
 use std::collections::BTreeMap;
 
 pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {

@@ -6,13 +6,13 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::order::Resource;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::leases;
-use sdm_state::leases::Forecast;
-use sdm_state::leases::Lockspace;
-use sdm_state::tables::leases::Lease;
+use sdm_state::shared_storage::leases;
+use sdm_state::shared_storage::leases::Forecast;
+use sdm_state::shared_storage::leases::Lockspace;
+use sdm_state::tables::cluster::workers::Worker;
+use sdm_state::tables::shared_storage::leases::Lease;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Owner;
-use sdm_state::tables::workers::Worker;
 
 /// The longest list of leases or hosts, so that a message stays small in a large cluster.
 const SHOWN_MAX: usize = 100;
@@ -193,11 +193,11 @@ mod tests {
     use super::*;
     use crate::test_state::Sample;
     use sdm_state::Command;
-    use sdm_state::tables::leases::DaemonDetails;
-    use sdm_state::tables::leases::Host;
-    use sdm_state::tables::leases::LockspaceReports;
-    use sdm_state::tables::leases::Membership;
-    use sdm_state::tables::leases::Sanlock;
+    use sdm_state::tables::shared_storage::leases::DaemonDetails;
+    use sdm_state::tables::shared_storage::leases::Host;
+    use sdm_state::tables::shared_storage::leases::LockspaceReports;
+    use sdm_state::tables::shared_storage::leases::Membership;
+    use sdm_state::tables::shared_storage::leases::Sanlock;
     use std::collections::BTreeMap;
 
     #[test]
@@ -225,7 +225,8 @@ mod tests {
     fn the_lockspace_of_a_block_domain_is_at_an_offset_of_its_first_lun() {
         let sample = Sample::with_block_domain();
         let domain = sample.domain("san1");
-        let (layout, sanlock) = (sdm_state::block::layout(&sample.state, domain.id), Sanlock { io_timeout_s: 10 });
+        let (layout, sanlock) =
+            (sdm_state::shared_storage::block::layout(&sample.state, domain.id), Sanlock { io_timeout_s: 10 });
         let lockspace =
             Lockspace { domain: domain.id, name: &domain.name, path: domain.location.path(), layout, sanlock };
         let shown = host(sample.worker("a"), lockspace);

@@ -10,13 +10,13 @@ use super::transaction::current_work;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::live::Live;
 use sdm_state::tables::txn::live::Operation;
 use sdm_state::tables::txn::live::Stage;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Work;
-use sdm_state::tables::workers::Worker;
 
 /// What an attempt of the current stage does.
 pub(super) fn activity(state: &State, txn: &Txn, live: &Live, attempt: &Attempt) -> String {

@@ -7,7 +7,7 @@ use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::Domain;
-use sdm_state::tables::workers::Worker;
+use sdm_state::tables::cluster::workers::Worker;
 
 /// The most warnings of one domain.
 const WARNINGS_MAX: usize = 20;

@@ -8,8 +8,9 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::SpeedLimit;
 use sdm_state::job_control::SpeedLimits;
-use sdm_state::leases;
-use sdm_state::leases::Forecast;
+use sdm_state::shared_storage::leases;
+use sdm_state::shared_storage::leases::Forecast;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::live::Stage;
@@ -17,7 +18,6 @@ use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Owner;
 use sdm_state::tables::work::Pin;
 use sdm_state::tables::work::Work;
-use sdm_state::tables::workers::Worker;
 
 /// Returns `None` for a finished transaction.
 pub(crate) fn next_action(state: &State, txn: &Txn) -> Option<v1::Standing> {

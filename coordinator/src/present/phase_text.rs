@@ -11,7 +11,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_state::State;
 use sdm_state::handback::check_worker_release;
 use sdm_state::immediate_operations;
-use sdm_state::leases;
+use sdm_state::shared_storage::leases;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::txn::Phase;
@@ -24,7 +25,6 @@ use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Owner;
 use sdm_state::tables::work::Work;
-use sdm_state::tables::workers::Worker;
 
 /// The most lock holders that a sentence names.
 const HOLDERS_MAX: usize = 3;

@@ -4,9 +4,9 @@
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_state::State;
-use sdm_state::block;
-use sdm_state::tables::workers::DomainProbe;
-use sdm_state::tables::workers::Worker;
+use sdm_state::shared_storage::block;
+use sdm_state::tables::cluster::workers::DomainProbe;
+use sdm_state::tables::cluster::workers::Worker;
 
 /// The size is 0 while it is unknown.
 #[derive(Clone, Copy, Debug, Default)]

@@ -1,7 +1,6 @@
 //! Converts VMs and their disks to API messages.
 
 use sdm_proto::storage::stable_path;
-use sdm_vm_xml as xml;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;
@@ -12,6 +11,7 @@ use sdm_state::tables::definitions::DefinedVm;
 use sdm_state::tables::locks::Owner;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::runs::Run;
+use sdm_vm_xml as xml;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use uuid::Uuid;

@@ -4,8 +4,8 @@ use super::attachment;
 use super::domain_label;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::throttle::Rate;
-use sdm_state::tables::workers::Worker;
 
 /// The most attachments and transactions listed per worker, so that a thousand workers fit into one message.
 const SHOWN_MAX: usize = 100;

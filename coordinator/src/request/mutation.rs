@@ -375,7 +375,7 @@ pub(crate) fn check_length(field: &str, text: &str, most: usize, reason: Reason)
 mod tests {
     use super::*;
     use crate::test_state::Sample;
-    use sdm_state::tables::restore::Restored;
+    use sdm_state::tables::cluster::restore::Restored;
     use sdm_state::tables::txn::Txn;
 
     fn hash() -> RequestHash {

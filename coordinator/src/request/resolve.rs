@@ -13,8 +13,8 @@ use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Volume;
-use sdm_state::tables::garbage::Garbage;
-use sdm_state::tables::workers::Worker;
+use sdm_state::tables::cluster::workers::Worker;
+use sdm_state::tables::gc::garbage::Garbage;
 use uuid::Uuid;
 
 /// Names that a refusal lists at most.
@@ -308,8 +308,8 @@ mod tests {
     use sdm_state::Command;
     use sdm_state::command::OpenSession;
     use sdm_state::command::SessionOwner;
+    use sdm_state::tables::cluster::workers::WorkerIdentity;
     use sdm_state::tables::txn::Spec;
-    use sdm_state::tables::workers::WorkerIdentity;
 
     #[test]
     fn a_disk_is_found_by_its_name_and_by_its_id() {

@@ -26,8 +26,8 @@ use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::Attachment;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::attachments::AttachmentOwner;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::txn::Spec;
-use sdm_state::tables::workers::Worker;
 
 pub(crate) async fn attach_disk(
     core: &Core,

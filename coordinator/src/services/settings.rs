@@ -8,8 +8,8 @@ use crate::request::mutation::RequestHash;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::tables::setting_keys::SETTINGS;
-use sdm_state::tables::setting_keys::Setting;
+use sdm_state::tables::cluster::setting_keys::SETTINGS;
+use sdm_state::tables::cluster::setting_keys::Setting;
 use sdm_state::tables::txn::Spec;
 
 pub(crate) async fn change_setting(core: &Core, request: v1::ChangeSettingRequest) -> Result<MutationResult, Refusal> {

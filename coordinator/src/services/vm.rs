@@ -17,13 +17,13 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Firmware;
 use sdm_proto::vm::default_id;
-use sdm_vm_xml as xml;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::definitions::DefinitionChange;
 use sdm_state::tables::runs::Run;
+use sdm_vm_xml as xml;
 use std::collections::BTreeSet;
 
 use sdm_state::runs::find_run;

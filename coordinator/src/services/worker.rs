@@ -14,11 +14,11 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
+use sdm_state::tables::cluster::workers::Worker;
+use sdm_state::tables::cluster::workers::WorkerChange;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Spec;
-use sdm_state::tables::workers::Worker;
-use sdm_state::tables::workers::WorkerChange;
 
 pub(crate) async fn list_workers(
     core: &Core,

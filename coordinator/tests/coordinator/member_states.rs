@@ -13,7 +13,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::raft_service_client::RaftServiceClient;
 use sdm_proto::wire::v1::RemoveMemberRequest;
 use sdm_state::Command;
-use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use sdm_test_member::SimulatedDisk;
 use std::sync::Arc;
 use tokio::time::Instant;

@@ -5,8 +5,8 @@ use sdm_cli::output::Format;
 use sdm_cli::output::Printer;
 use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::order::Manifest;
-use sdm_vm_xml::copy_definition;
 use sdm_test_support::fuzz::block_on;
+use sdm_vm_xml::copy_definition;
 use serde_json::json;
 use uuid::Uuid;
 

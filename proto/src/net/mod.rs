@@ -10,9 +10,9 @@ pub mod file_offer;
 mod listener;
 mod transport;
 
-pub use channel::channel;
 pub use channel::CONNECTION_WINDOW;
 pub use channel::STREAM_WINDOW;
+pub use channel::channel;
 pub use channel::is_connect_failure;
 pub use channel::worker_channel;
 pub use transport::Connection;

@@ -10,7 +10,7 @@ use sdm_proto::ids::ClusterId;
 use sdm_proto::names::Name;
 use sdm_state::RestoreAs;
 use sdm_state::command::AddMember;
-use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use std::io;
 use std::path::Path;
 use std::path::PathBuf;

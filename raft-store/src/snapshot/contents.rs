@@ -122,8 +122,8 @@ mod tests {
     use sdm_state::command::AddMember;
     use sdm_state::command::Found;
     use sdm_state::fill::Fill;
-    use sdm_state::tables::members::FEATURE_LEVEL_MAX;
-    use sdm_state::tables::settings::Settings;
+    use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
+    use sdm_state::tables::cluster::settings::Settings;
     use uuid::Uuid;
 
     /// At 260 bytes per volume, this exceeds the batches in flight.

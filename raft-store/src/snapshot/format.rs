@@ -21,7 +21,7 @@ use crate::types::LogId;
 use crate::types::SnapshotMeta;
 use crate::types::StoredMembership;
 use sdm_state::encoding::envelope::EnvelopeError;
-use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use serde::Deserialize;
 use serde::Serialize;
 use std::io;

@@ -104,7 +104,7 @@ impl Fill {
             ("waiting lock requests", waiting, settings.sessions_max.min(settings.locks_max).saturating_sub(1)),
         ];
         match bounds.into_iter().find(|(_, requested, most)| requested > most) {
-            Some((what, requested, most)) => Err(FillError::TooMany { what, requested: requested, most }),
+            Some((what, requested, most)) => Err(FillError::TooMany { what, requested, most }),
             None => Ok(()),
         }
     }

@@ -9,13 +9,12 @@
 //! - `command`: the input.
 //! - `state`, `index`: the tables together, their queries, and the indexes derived from them.
 //! - `encoding`: the stored format.
-//! - `job_control`, `space`, `block`, `remedies`: the speed limit of jobs, the sums of sizes per domain, the extents of block
-//!   domains, and suggested fixes for illegal volumes.
-//! - `plan`, `leases`, `runs`, `live`, `measurement`, `block_guests`, `reservations`: read-only decisions about requests,
-//!   storage leases, running VMs, their transactions, the leaves whose sizes guests may have changed, what hosts map and
-//!   extend for their guests in block domains, and the keys of SCSI reservations.
+//! - `job_control`, `space`, `shared_storage::block`, `remedies`: the speed limit of jobs, the sums of sizes per domain, the
+//!   extents of block domains, and suggested fixes for illegal volumes.
+//! - `plan`, `runs`, `live`, `measurement`, `shared_storage`: read-only decisions about requests, running VMs, their
+//!   transactions, the leaves whose sizes guests may have changed, and LUNs and fencing.
 //! - `replicas`: when a replica is due, and the next transaction of its task.
-//! - `records`: the comparison of a block domain's owner records with the state.
+//! - `shared_storage::records`: the comparison of a block domain's owner records with the state.
 //! - `assignments`, `apply`: the orders for workers, and the state machine.
 //! - `dry_run`, `invariants`, `fill`: previews of commands, consistency checks, and large states for benchmarks.
 
@@ -24,8 +23,6 @@
 
 mod apply;
 pub mod assignments;
-pub mod block;
-pub mod block_guests;
 pub mod command;
 pub mod dry_run;
 #[expect(clippy::wildcard_enum_match_arm, reason = "all but a few rows and commands are encoded alike")]
@@ -35,16 +32,14 @@ pub mod fill;
 pub mod index;
 pub mod invariants;
 pub mod job_control;
-pub mod leases;
 pub mod live;
 pub mod measurement;
 mod plan;
-pub mod records;
 pub mod remedies;
 pub mod replicas;
 pub mod reply;
-pub mod reservations;
 pub mod runs;
+pub mod shared_storage;
 pub mod space;
 mod state;
 pub mod tables;
@@ -61,8 +56,8 @@ pub use index::deadlines::WaitingGarbage;
 pub use index::volume_users::VolumeUser;
 
 pub use plan::certificates;
-pub use plan::definitions::check_name as check_vm_name;
-pub use plan::handback;
+pub use plan::domain::handback;
+pub use plan::vm::definitions::check_name as check_vm_name;
 pub use reply::Reply;
 pub use state::Meta;
 pub use state::State;

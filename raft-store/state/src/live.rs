@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 /// Whether the request would act on a running VM if it began now.
 #[must_use]
 pub fn is_live(state: &State, spec: &Spec) -> bool {
-    crate::plan::live::live_of(state, spec).is_some()
+    crate::plan::vm::live::live_of(state, spec).is_some()
 }
 
 /// The running live transaction that changes the disk.

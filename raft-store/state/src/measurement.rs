@@ -3,9 +3,9 @@
 //!
 //! A measurement changes nothing on the storage, so it needs no attempt: any member asks a worker and proposes the result.
 
-use crate::block_guests;
 use crate::command::Leaf;
 use crate::command::Measurement;
+use crate::shared_storage::block_guests;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Format;

@@ -26,7 +26,7 @@ use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
-use sdm_state::tables::settings::Settings;
+use sdm_state::tables::cluster::settings::Settings;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -70,7 +70,7 @@ fn view() -> StateView {
                 address: "m1:7400".into(),
                 incarnation: "first".into(),
                 version: "test".into(),
-                feature_level_max: sdm_state::tables::members::FEATURE_LEVEL_MAX,
+                feature_level_max: sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX,
             },
             settings: Settings::default(),
         }),

@@ -17,7 +17,7 @@ use sdm_raft_store::seed_data_dir;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::fill::Fill;
-use sdm_state::tables::settings::Settings;
+use sdm_state::tables::cluster::settings::Settings;
 use sdm_test_support::TIMEOUT;
 use std::io::ErrorKind;
 use std::io::Write;
@@ -165,7 +165,7 @@ async fn member_with_a_large_state(dir: &Path) -> Opened {
         address: "m1:7400".to_owned(),
         incarnation: "one".to_owned(),
         version: "test".to_owned(),
-        feature_level_max: sdm_state::tables::members::FEATURE_LEVEL_MAX,
+        feature_level_max: sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX,
     };
     let found = Found {
         cluster_id: identity.cluster_id,

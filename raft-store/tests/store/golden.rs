@@ -22,7 +22,7 @@ use sdm_raft_store::Opened;
 use sdm_raft_store::Payload;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
-use sdm_state::tables::settings::Settings;
+use sdm_state::tables::cluster::settings::Settings;
 use sdm_test_member::SimulatedDisk;
 use std::path::PathBuf;
 

@@ -21,7 +21,7 @@ fn state() -> State {
     state.meta.cluster_id = Some(identity().cluster_id);
     state.meta.pool_id = identity().pool_id;
     state.meta.epoch = 4;
-    state.meta.feature_level = sdm_state::tables::members::FEATURE_LEVEL_MAX;
+    state.meta.feature_level = sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
     state.meta.applied_index = 1_000_000;
     state
 }

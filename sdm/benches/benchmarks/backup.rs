@@ -129,7 +129,9 @@ impl Bench {
             let [replica, first, second] = ["replica", "full", "increment"].map(|name| format!("{name}-{round}"));
             self.sdm(&format!("replica create {replica} --disks root --to {DOMAIN_2}"));
             full.push((self.sync(&replica).1, self.backup_by_hand(&first, None)));
-            [&self.ours, &self.by_hand].into_iter().for_each(|vm| self.change(vm, INCREMENT_MIB, round));
+            for vm in [&self.ours, &self.by_hand] {
+                self.change(vm, INCREMENT_MIB, round);
+            }
             let (durable_ms, ms, point) = self.sync(&replica);
             assert_eq!(point["method"], "increment", "{point}");
             let peer_ms = self.backup_by_hand(&second, Some(&first));
@@ -252,7 +254,9 @@ pub fn run() {
         &by_hand.write_file("plain.xml", &by_hand.guest.xml_with(&rig::guest::data_disk(0, &element))),
     ]);
     by_hand.await_writes(3);
-    [&ours, &by_hand].into_iter().for_each(|vm| host.make_idle(vm));
+    for vm in [&ours, &by_hand] {
+        host.make_idle(vm);
+    }
     let bench = Bench { rig, ours, by_hand, directory, data_mib, rounds: setting("SDM_BENCH_ROUNDS", 5) };
     println!("| operation | sdm | peer | median ratio | target |\n|---|---|---|---|---|");
     bench.backups();

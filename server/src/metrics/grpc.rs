@@ -4,7 +4,6 @@
 use super::Histogram;
 use super::Scrape;
 use super::latency_histogram;
-use sdm_proto::wire;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::HeaderMap;
@@ -13,6 +12,7 @@ use http::Response;
 use http_body::Frame;
 use prost::Message;
 use prost_types::FileDescriptorSet;
+use sdm_proto::wire;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::LazyLock;

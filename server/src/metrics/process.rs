@@ -1,11 +1,11 @@
 //! The metrics of this process, under Prometheus's standard names. A value that cannot be read is left out.
 
 use super::Scrape;
-use sdm_proto::net::Transport;
 use rustix::process::Resource;
 use rustix::process::getrlimit;
 use rustix::time::ClockId;
 use rustix::time::clock_gettime;
+use sdm_proto::net::Transport;
 use std::path::Path;
 use std::sync::LazyLock;
 use std::sync::OnceLock;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  parent ◄── gone ◄── child        each cluster that `gone` holds and `child` does not ──► into `child`
-//!  parent ◄─────────── child        the header of `child` names `parent` (another order: volume/qcow2/rebase.rs)
+//!  parent ◄─────────── child        the header of `child` names `parent` (another order: volume/qcow2/in_place/rebase.rs)
 //! ```
 //! The first step (`pull`) never changes the guest data, however often it is interrupted and restarted. When it is
 //! complete, `child` reads the same over `parent` as over `gone`.

@@ -15,7 +15,7 @@ use crate::sim::plan::pick;
 use crate::sim::shared::Phase;
 use rand::RngExt;
 use sdm_proto::ids::TxnId;
-use sdm_state::tables::reservations::KeyState;
+use sdm_state::tables::shared_storage::reservations::KeyState;
 use std::path::Path;
 use std::time::Duration;
 use turmoil::Sim;

@@ -5,9 +5,9 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::token::Token;
 use sdm_state::State;
-use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::cluster::workers::Worker;
+use sdm_state::tables::gc::garbage::Garbage;
 use sdm_state::tables::work::Owner;
-use sdm_state::tables::workers::Worker;
 use std::collections::BTreeMap;
 use std::fmt;
 

@@ -22,8 +22,8 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::replicas_of;
 use sdm_state::runs;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::runs::RunSide;
-use sdm_state::tables::workers::Worker;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 

@@ -23,7 +23,7 @@ use sdm_raft_store::backup::write_backup;
 use sdm_raft_store::disk::FileWriter;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::tables::restore::Reconcile;
+use sdm_state::tables::cluster::restore::Reconcile;
 use std::io;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;

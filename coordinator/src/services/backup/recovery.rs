@@ -20,12 +20,12 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::block;
 use sdm_state::holding_replica;
+use sdm_state::shared_storage::block;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Placement;
-use sdm_state::tables::restore::DiskAdoption;
-use sdm_state::tables::restore::Reconcile;
+use sdm_state::tables::cluster::restore::DiskAdoption;
+use sdm_state::tables::cluster::restore::Reconcile;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 

@@ -13,7 +13,7 @@ use sdm_state::tables::catalog::Placement;
 use sdm_state::tables::catalog::RAW_BLOCK_BYTES;
 use sdm_state::tables::catalog::Snapshot;
 use sdm_state::tables::catalog::Volume;
-use sdm_state::tables::restore::DAMAGED_RECORDS;
+use sdm_state::tables::cluster::restore::DAMAGED_RECORDS;
 
 /// How much of a name is kept when a suffix makes it unique.
 const STEM_CHARS_MAX: usize = 40;

@@ -17,7 +17,7 @@ use sdm_proto::tls::CertificateInfo;
 use sdm_proto::tls::Principal;
 use sdm_proto::wire::v1;
 use sdm_state::certificates::key_of;
-use sdm_state::tables::certificates::CertificateChange;
+use sdm_state::tables::cluster::certificates::CertificateChange;
 use std::time::Duration;
 
 pub(crate) async fn issue_certificate(

@@ -11,7 +11,7 @@ use sdm_proto::tls::Role;
 use sdm_proto::wire::internal::v1::TlsStatus;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::tables::certificates::CertificateFacts;
+use sdm_state::tables::cluster::certificates::CertificateFacts;
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
 

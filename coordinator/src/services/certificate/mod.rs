@@ -30,9 +30,9 @@ use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::certificates::check;
 use sdm_state::feature_level::LEVEL_9;
-use sdm_state::tables::certificates::Certificate;
-use sdm_state::tables::certificates::CertificateChange;
-use sdm_state::tables::certificates::CertificateFacts;
+use sdm_state::tables::cluster::certificates::Certificate;
+use sdm_state::tables::cluster::certificates::CertificateChange;
+use sdm_state::tables::cluster::certificates::CertificateFacts;
 use std::sync::Arc;
 
 pub(crate) fn facts_of(certificate: &CertificateInfo, feature_level: u32) -> CertificateFacts {

@@ -19,9 +19,9 @@ use sdm_proto::tls::Role;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::certificates::certificates_of;
-use sdm_state::tables::certificates::CertificateChange;
-use sdm_state::tables::certificates::CertificateFacts;
-use sdm_state::tables::certificates::Revocation;
+use sdm_state::tables::cluster::certificates::CertificateChange;
+use sdm_state::tables::cluster::certificates::CertificateFacts;
+use sdm_state::tables::cluster::certificates::Revocation;
 use std::collections::BTreeSet;
 
 pub(crate) async fn revoke_certificate(

@@ -20,11 +20,11 @@ use sdm_proto::tls::Role;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::certificates::usable_token;
-use sdm_state::tables::certificates;
-use sdm_state::tables::certificates::CertificateChange;
-use sdm_state::tables::certificates::Grant;
-use sdm_state::tables::certificates::TokenUse;
-use sdm_state::tables::certificates::token_id;
+use sdm_state::tables::cluster::certificates;
+use sdm_state::tables::cluster::certificates::CertificateChange;
+use sdm_state::tables::cluster::certificates::Grant;
+use sdm_state::tables::cluster::certificates::TokenUse;
+use sdm_state::tables::cluster::certificates::token_id;
 use tonic::Request;
 
 const TTL_DEFAULT_MS: u64 = 3_600_000;

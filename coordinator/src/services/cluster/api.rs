@@ -39,7 +39,7 @@ use sdm_raft_store::NodeId;
 use sdm_raft_store::StateView;
 use sdm_state::State;
 use sdm_state::tables::catalog::Domain;
-use sdm_state::tables::members::AnnouncedMember;
+use sdm_state::tables::cluster::members::AnnouncedMember;
 use std::sync::Arc;
 use tokio::time::Instant;
 

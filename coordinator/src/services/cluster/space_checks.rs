@@ -106,9 +106,9 @@ mod tests {
     use sdm_state::Command;
     use sdm_state::space::DiskTotals;
     use sdm_state::tables::catalog::Format;
+    use sdm_state::tables::cluster::workers::DomainProbe;
+    use sdm_state::tables::cluster::workers::DomainReport;
     use sdm_state::tables::txn::Spec;
-    use sdm_state::tables::workers::DomainProbe;
-    use sdm_state::tables::workers::DomainReport;
 
     /// The checks for two domains of 100 GiB, to each of which guests can write 6 GiB more.
     fn checks(free_gib: u64, file_systems: [&str; 2]) -> Vec<String> {

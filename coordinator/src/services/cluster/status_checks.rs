@@ -11,9 +11,9 @@ use crate::present::unsafe_mounts;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::leases::fencing_prefix;
+use sdm_state::shared_storage::leases::fencing_prefix;
 use sdm_state::tables::catalog::DomainState;
-use sdm_state::tables::workers::Worker;
+use sdm_state::tables::cluster::workers::Worker;
 
 /// The most warnings of one kind that are listed. The rest are counted.
 const LISTED_MAX: usize = 8;

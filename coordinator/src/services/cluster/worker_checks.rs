@@ -8,7 +8,7 @@ use crate::present::check;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::tables::workers::Worker;
+use sdm_state::tables::cluster::workers::Worker;
 use std::collections::BTreeSet;
 
 pub(super) fn observed_checks(core: &Core, pings: &[Ping], checks: &mut Vec<v1::HealthCheck>) {

@@ -22,7 +22,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::set_domain_request::Retention;
-use sdm_state::leases;
+use sdm_state::shared_storage::leases;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Spec;

@@ -23,10 +23,10 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::CreateBlockDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
-use sdm_state::tables::workers::Worker;
 use std::time::Duration;
 
 /// A worker that takes longer to open a device does not hold up an extension.

@@ -28,6 +28,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::feature_level::LEVEL_8;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use sdm_state::tables::txn::Spec;
@@ -35,7 +36,6 @@ use sdm_state::tables::txn::domain_spec::Adoption;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::domain_spec::MoreSections;
-use sdm_state::tables::workers::Worker;
 
 /// The most locks, and the most attachments, that a maintenance response lists.
 const RUNNING_NAMED_MAX: usize = 64;

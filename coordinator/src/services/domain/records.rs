@@ -14,8 +14,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_raft_store::StateView;
-use sdm_state::records;
-use sdm_state::records::Differences;
+use sdm_state::shared_storage::records;
+use sdm_state::shared_storage::records::Differences;
 use sdm_state::tables::catalog::Domain;
 use std::sync::Arc;
 

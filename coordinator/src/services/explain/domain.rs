@@ -21,7 +21,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::names::is_device_path;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::leases;
+use sdm_state::shared_storage::leases;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;
 use sdm_state::tables::catalog::Leaving;

@@ -15,8 +15,8 @@ use crate::services::cluster::status_checks::attribution;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::block::release_hint;
-use sdm_state::tables::garbage::Garbage;
+use sdm_state::shared_storage::block::release_hint;
+use sdm_state::tables::gc::garbage::Garbage;
 
 pub(super) fn of_garbage(state: &State, id: Token) -> v1::Explanation {
     let Some(garbage) = state.garbage.get(&id) else { return v1::Explanation::default() };

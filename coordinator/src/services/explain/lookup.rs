@@ -23,7 +23,7 @@ use sdm_state::job_control::job_work;
 use sdm_state::job_control::txn_of_job;
 use sdm_state::runs;
 use sdm_state::tables::catalog::Disk;
-use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::gc::garbage::Garbage;
 use sdm_state::tables::locks::Resource;
 use uuid::Uuid;
 

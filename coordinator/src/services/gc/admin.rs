@@ -15,7 +15,7 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
-use sdm_state::tables::garbage::Kind;
+use sdm_state::tables::gc::garbage::Kind;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::NAMED_MAX;

@@ -27,12 +27,12 @@ use sdm_proto::wire::v1::audit_domain_response::Message;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::block;
-use sdm_state::records::ENTRY_WEIGHT_MAX;
-use sdm_state::records::weight;
-use sdm_state::tables::audits::AuditCounts;
-use sdm_state::tables::audits::AuditOutcome;
+use sdm_state::shared_storage::block;
+use sdm_state::shared_storage::records::ENTRY_WEIGHT_MAX;
+use sdm_state::shared_storage::records::weight;
 use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::gc::audits::AuditCounts;
+use sdm_state::tables::gc::audits::AuditOutcome;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::NAMED_MAX;
@@ -121,7 +121,7 @@ pub(super) async fn count_findings(core: &Core, domain: DomainId, grace: Duratio
     let before = Call::begin(core).read().await?;
     let domain = resolve::domain(&before.state, &requested)?.clone();
     let header = v1::MutationHeader::default();
-    let scan = Scan { core: core.clone(), before, domain, requested: requested, grace, apply: false, header };
+    let scan = Scan { core: core.clone(), before, domain, requested, grace, apply: false, header };
     let (first, _) = scan.list().await?;
     Ok(counts_of(&scan.compare(first).await?.0.summary))
 }

@@ -13,12 +13,12 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::found_image::Kind;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::block;
-use sdm_state::records;
-use sdm_state::records::Differences;
+use sdm_state::shared_storage::block;
+use sdm_state::shared_storage::records;
+use sdm_state::shared_storage::records::Differences;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Volume;
-use sdm_state::tables::extents::Reuse;
+use sdm_state::tables::shared_storage::extents::Reuse;
 use sdm_state::tables::txn::gc_spec::Orphan;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -408,7 +408,7 @@ mod tests {
     use sdm_proto::block::BlockLayout;
     use sdm_proto::block::PlacementMap;
     use sdm_proto::location::Location;
-    use sdm_state::tables::extents::BlockDomain;
+    use sdm_state::tables::shared_storage::extents::BlockDomain;
 
     type Listing = BTreeMap<String, ListedEntry>;
 

@@ -6,7 +6,7 @@ use crate::services::gc::audit;
 use sdm_proto::ids::DomainId;
 use sdm_raft_store::LeaderId;
 use sdm_state::audit_due_ms;
-use sdm_state::tables::audits::AuditOutcome;
+use sdm_state::tables::gc::audits::AuditOutcome;
 use std::time::Duration;
 
 /// How often the leader looks for due audits. This is also the shortest useful interval.

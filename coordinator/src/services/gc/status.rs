@@ -5,7 +5,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::audit_due_ms;
-use sdm_state::tables::garbage::Garbage;
+use sdm_state::tables::gc::garbage::Garbage;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 

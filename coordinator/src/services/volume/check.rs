@@ -22,10 +22,10 @@ use sdm_state::State;
 use sdm_state::live;
 use sdm_state::runs::run_of_disk;
 use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
 use sdm_state::tables::txn::Spec;
-use sdm_state::tables::workers::Worker;
 use std::time::Duration;
 
 /// Findings that do not keep a guest from using the disk. QEMU repairs an image that was not closed.

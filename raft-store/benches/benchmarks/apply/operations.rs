@@ -15,15 +15,15 @@ use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::fill::disk_name;
 use sdm_state::tables::catalog::Format;
+use sdm_state::tables::cluster::workers::DomainProbe;
+use sdm_state::tables::cluster::workers::DomainReport;
+use sdm_state::tables::cluster::workers::WorkerIdentity;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::sessions::Holder;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
-use sdm_state::tables::workers::DomainProbe;
-use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::WorkerIdentity;
 use std::collections::BTreeMap;
 use std::time::Instant;
 

@@ -2,11 +2,11 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
-use crate::block_guests;
 use crate::index::deadlines::Due;
 use crate::index::deadlines::hang_deadline_ms;
 use crate::job_control::job_of;
-use crate::leases;
+use crate::shared_storage::block_guests;
+use crate::shared_storage::leases;
 use crate::state::State;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::txn::description::Transfer;

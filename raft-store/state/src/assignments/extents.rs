@@ -1,13 +1,13 @@
 //! Tells a worker the extents of its grants, and derives the orders that release them.
 
-use crate::block;
-use crate::block_guests;
-use crate::leases;
 use crate::live::txn_of_disk;
+use crate::shared_storage::block;
+use crate::shared_storage::block_guests;
+use crate::shared_storage::leases;
 use crate::state::State;
-use crate::tables::extents::Fence;
-use crate::tables::extents::Grant;
-use crate::tables::extents::Growth;
+use crate::tables::shared_storage::extents::Fence;
+use crate::tables::shared_storage::extents::Grant;
+use crate::tables::shared_storage::extents::Growth;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::block::Shortage;
 use sdm_proto::guests::filled_bytes;

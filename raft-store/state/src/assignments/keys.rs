@@ -1,10 +1,10 @@
 //! Derives the orders that register, revoke and clear the keys of SCSI reservations.
 
 use super::extents::without_txn;
-use crate::block;
-use crate::reservations;
+use crate::shared_storage::block;
+use crate::shared_storage::reservations;
 use crate::state::State;
-use crate::tables::reservations::Failures;
+use crate::tables::shared_storage::reservations::Failures;
 use sdm_proto::block::Allocation;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;

@@ -1,11 +1,11 @@
 //! Derives the order for the current stage of a transaction on a running VM.
 
 use super::OrderWithStream;
-use crate::block;
-use crate::block_guests;
-use crate::leases;
 use crate::plan;
-use crate::plan::live_merge::Merge;
+use crate::plan::vm::live_merge::Merge;
+use crate::shared_storage::block;
+use crate::shared_storage::block_guests;
+use crate::shared_storage::leases;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Format;
@@ -108,7 +108,7 @@ impl State {
         let rows = self.whole_chain(disk)?;
         let old = self.live_chain(self.domain_of(disk)?.id, id, disk.placement, rows.iter())?;
         let new = txn.built.iter().find(|built| built.marker.disk == Some(id)).and_then(|built| {
-            let layers = plan::live::chain_plan(self, txn, &built.marker)?.layers;
+            let layers = plan::vm::live::chain_plan(self, txn, &built.marker)?.layers;
             self.live_chain(built.domain, id, built.placement, layers.iter().map(|layer| &layer.volume))
         });
         // QEMU writes into the leaf, except in a commit.

@@ -19,11 +19,11 @@ mod volumes;
 
 pub use volumes::placed_chain;
 
-use crate::block;
 use crate::feature_level::LEVEL_8;
 use crate::job_control::SpeedLimits;
 use crate::job_control::job_of;
-use crate::leases;
+use crate::shared_storage::block;
+use crate::shared_storage::leases;
 use crate::state::State;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;

@@ -4,7 +4,7 @@ use super::PlacementShown;
 use super::build_words;
 use super::placement_shown;
 use crate::plan;
-use crate::plan::live_merge::Merge;
+use crate::plan::vm::live_merge::Merge;
 use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::tables::txn::Spec;
@@ -21,8 +21,8 @@ const RELINK: &str = "move the disk's stable path to the new placement; the old 
 pub(super) fn shown_work(state: &State, draft: &Txn, live: &Live) -> (Vec<String>, Vec<PlacementShown>, u32) {
     let disks = if live.operation.builds() { &live.disks[..] } else { &[] };
     let built = disks.iter().filter_map(|disk| {
-        let marker = plan::live::marker(state, draft, &Live { disks: vec![*disk], ..live.clone() })?;
-        plan::live::chain_plan(state, draft, &marker)
+        let marker = plan::vm::live::marker(state, draft, &Live { disks: vec![*disk], ..live.clone() })?;
+        plan::vm::live::chain_plan(state, draft, &marker)
     });
     let (mut steps, mut placements): (Vec<_>, Vec<_>) =
         built.map(|chain_plan| (build_words(&chain_plan), placement_shown(&chain_plan))).unzip();

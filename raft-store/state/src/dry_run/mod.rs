@@ -4,22 +4,22 @@
 
 mod live;
 
-use crate::block;
 use crate::chain_plan_operations;
 use crate::command::Begin;
 use crate::command::Under;
 use crate::immediate_operations;
-use crate::plan::block_space;
 use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::LayerSource;
-use crate::plan::definitions;
-use crate::plan::handback::ovirt_warnings;
-use crate::plan::live::live_of;
-use crate::plan::live_merge::Merge;
+use crate::plan::disk::snapshot_ids::with_snapshot_volume;
+use crate::plan::domain::block_space;
+use crate::plan::domain::handback::ovirt_warnings;
 use crate::plan::replicas;
-use crate::plan::snapshot_ids::with_snapshot_volume;
+use crate::plan::vm::definitions;
+use crate::plan::vm::live::live_of;
+use crate::plan::vm::live_merge::Merge;
 use crate::remedies::set_legal_warning;
+use crate::shared_storage::block;
 use crate::special_operations;
 use crate::state::State;
 use crate::tables::locks::LockSet;

@@ -9,7 +9,7 @@ use crate::command::Command;
 use crate::command::Entry;
 use crate::feature_level::FEATURE_LEVEL_MIN;
 use crate::reply::Reply;
-use crate::tables::members::FEATURE_LEVEL_MAX;
+use crate::tables::cluster::members::FEATURE_LEVEL_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -3,11 +3,11 @@
 
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
-use crate::tables::extents::Grant;
-use crate::tables::garbage::Garbage;
-use crate::tables::garbage::Kind;
+use crate::tables::cluster::settings::Settings;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Kind;
 use crate::tables::locks::LockSet;
-use crate::tables::settings::Settings;
+use crate::tables::shared_storage::extents::Grant;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;

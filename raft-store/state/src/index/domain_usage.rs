@@ -1,8 +1,8 @@
 //! Indexes each domain's placements, reserved bytes and live workers, to avoid table scans.
 
 use crate::tables::catalog::Placement;
+use crate::tables::cluster::workers::Worker;
 use crate::tables::jobs::Job;
-use crate::tables::workers::Worker;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;

@@ -3,7 +3,7 @@
 
 use crate::state::State;
 use crate::tables::catalog::Disk;
-use crate::tables::garbage::Trashed;
+use crate::tables::gc::garbage::Trashed;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;

@@ -1,9 +1,9 @@
 //! Checks that each extent and slot of a block domain has at most one owner, and that no row is lost or freed early.
 
-use crate::block;
-use crate::block_guests;
+use crate::shared_storage::block;
+use crate::shared_storage::block_guests;
 use crate::state::State;
-use crate::tables::extents::Reuse;
+use crate::tables::shared_storage::extents::Reuse;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::ids::DomainId;

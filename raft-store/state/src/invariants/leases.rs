@@ -1,8 +1,8 @@
 //! Invariants of host ids and storage leases.
 
-use crate::leases;
+use crate::shared_storage::leases;
 use crate::state::State;
-use crate::tables::leases::HOST_ID_MAX;
+use crate::tables::shared_storage::leases::HOST_ID_MAX;
 use std::collections::BTreeSet;
 
 pub(super) fn check(state: &State, violations: &mut Vec<String>) {

@@ -18,7 +18,7 @@ mod runs;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::AttachmentOwner;
-use crate::tables::garbage::Kind as GarbageKind;
+use crate::tables::gc::garbage::Kind as GarbageKind;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::locks::Unsettled;
 use crate::tables::txn::Phase;
@@ -236,7 +236,7 @@ fn attempts_are_unique_and_live(state: &State, violations: &mut Vec<String>) {
             continue;
         }
         for worker in [Some(attempt.worker), attempt.source_worker].into_iter().flatten() {
-            if !state.workers.get(&worker).is_some_and(crate::tables::workers::Worker::is_live) {
+            if !state.workers.get(&worker).is_some_and(crate::tables::cluster::workers::Worker::is_live) {
                 violations.push(format!("attempt {} is assigned to worker {worker}, which is not live", attempt.token));
             }
         }

@@ -1,6 +1,6 @@
 //! Invariants of runs and their attachments.
 
-use crate::leases;
+use crate::shared_storage::leases;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use std::collections::BTreeSet;

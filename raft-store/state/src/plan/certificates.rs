@@ -2,14 +2,14 @@
 //! add entries to the log.
 
 use crate::state::State;
-use crate::tables::certificates::CERTIFICATES_MAX;
-use crate::tables::certificates::Certificate;
-use crate::tables::certificates::CertificateChange;
-use crate::tables::certificates::CertificateFacts;
-use crate::tables::certificates::JOIN_TOKENS_MAX;
-use crate::tables::certificates::JoinToken;
-use crate::tables::certificates::TokenUse;
-use crate::tables::certificates::token_id;
+use crate::tables::cluster::certificates::CERTIFICATES_MAX;
+use crate::tables::cluster::certificates::Certificate;
+use crate::tables::cluster::certificates::CertificateChange;
+use crate::tables::cluster::certificates::CertificateFacts;
+use crate::tables::cluster::certificates::JOIN_TOKENS_MAX;
+use crate::tables::cluster::certificates::JoinToken;
+use crate::tables::cluster::certificates::TokenUse;
+use crate::tables::cluster::certificates::token_id;
 use sdm_proto::principal::Principal;
 use sdm_proto::principal::Role;
 use sdm_proto::reason::Reason;

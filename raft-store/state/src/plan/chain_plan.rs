@@ -4,8 +4,8 @@
 use super::increments;
 use crate::feature_level::LEVEL_9;
 use crate::immediate_operations;
-use crate::plan::definitions::revert_target;
-use crate::plan::flatten::flattened;
+use crate::plan::disk::flatten::flattened;
+use crate::plan::vm::definitions::revert_target;
 use crate::special_operations;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -286,7 +286,7 @@ impl State {
     pub(crate) fn chain_plan(&self, txn: &Txn) -> Option<ChainPlan> {
         let marker = txn.marker.as_ref()?;
         if txn.live().is_some() {
-            return super::live::chain_plan(self, txn, marker);
+            return super::vm::live::chain_plan(self, txn, marker);
         }
         let new_volume = *marker.volumes.last()?;
         match &txn.spec {

@@ -1,11 +1,11 @@
 //! Plans garbage and trash requests: restore, purge, hold, collection plans and retention.
 
 use super::Plan;
-use crate::block;
+use crate::shared_storage::block;
 use crate::state::State;
-use crate::tables::garbage::Garbage;
-use crate::tables::garbage::Trashed;
-use crate::tables::gc_plans::GcPlan;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Trashed;
+use crate::tables::gc::plans::GcPlan;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::locks::joined;

@@ -1,53 +1,33 @@
 //! Decides which locks a transaction needs and whether the current catalog allows it. Planning runs when a request
 //! arrives and again just before its locks are granted.
 //!
-//! - `disks`, `snapshots`, `clones`, `attachments`, `domains`, `garbage`, `sanlock`, `settings`, `throttle`, `vms`,
-//!   `workers`: plans by kind of request.
-//! - `block_domains`, `block_space`: the creation and growth of block domains, what they cannot do, and the extents
-//!   that work needs.
-//! - `sharing`, `attached_catalog`: checks for shared volumes and for the rows of an attached domain.
+//! - `disk`, `domain`, `vm`, `garbage`, `settings`, `throttle`, `workers`: plans by kind of request.
 //! - `replicas`, `increments`: replicas, and the layers that a sync, an export or an import passes between disks.
-//! - `live_merge`: how QEMU merges a snapshot that is deleted under a running VM.
-//! - `snapshot_ids`: the volume of the snapshot that a request names.
-//! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
-//! - `definitions`: the definitions of VMs, and the snapshots of stopped ones.
-//! - `live`: transactions on running VMs.
-//! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
-//! - `chain_plan`, `flatten`: the layers that a stage builds.
-//! - `volumes`: the existing volume that a stage hashes, repairs or writes in place.
+//! - `chain_plan`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
 
-pub(crate) mod attached_catalog;
-mod attachments;
-pub(crate) mod block_domains;
-pub(crate) mod block_space;
 pub mod certificates;
 pub(crate) mod chain_plan;
-mod clones;
-pub(crate) mod definitions;
-mod disks;
-mod domains;
-pub(crate) mod flatten;
+pub(crate) mod disk;
+pub mod domain;
 mod garbage;
-pub mod handback;
 pub(crate) mod increments;
-pub(crate) mod live;
-pub(crate) mod live_merge;
-pub(crate) mod ovf_store;
 pub(crate) mod replicas;
-mod sanlock;
 pub(crate) mod scheduler;
 mod settings;
-mod sharing;
-pub(crate) mod snapshot_ids;
-mod snapshots;
 pub(crate) mod throttle;
-mod vms;
-pub(crate) mod volumes;
+pub(crate) mod vm;
 pub(crate) mod work_kind;
 mod workers;
 
+use self::disk::changes as disks;
+use self::disk::clones;
+use self::disk::snapshots;
+use self::domain::ovf_store;
+use self::vm::changes as vms;
+use self::vm::definitions;
+use self::vm::live;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;

@@ -1,14 +1,15 @@
 //! Chooses the worker for a piece of work, and checks that domains are reachable and have enough space.
 
-use crate::block;
 use crate::job_control::ignores_limits;
 use crate::job_control::job_of;
-use crate::leases::needed_lockspace;
-use crate::plan::handback::moves_marks;
+use crate::plan::domain::handback::moves_marks;
 use crate::plan::work_kind::JobPlan;
 use crate::plan::work_kind::WorkKind;
 use crate::runs;
+use crate::shared_storage::block;
+use crate::shared_storage::leases::needed_lockspace;
 use crate::state::State;
+use crate::tables::cluster::workers::Worker;
 use crate::tables::jobs::Job;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::txn::Preparation;
@@ -16,7 +17,6 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
-use crate::tables::workers::Worker;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
@@ -130,7 +130,7 @@ impl State {
             let only = self.pin_of(work).or(live.run_ended.is_none().then_some(live.worker));
             let is_allowed = |row: &&Worker| only.map_or(row.takes_work(), |only| only == row.identity.id);
             let fitting =
-                self.workers.values().filter(is_allowed).filter(|row| super::live::suits(self, txn, live, row));
+                self.workers.values().filter(is_allowed).filter(|row| super::vm::live::suits(self, txn, live, row));
             return self.least_busy(work, written, fitting.map(|row| row.identity.id).filter(is_joined)).map(alone);
         }
         match owner {

@@ -3,9 +3,9 @@
 use super::Plan;
 use super::plan;
 use crate::state::State;
-use crate::tables::setting_keys::Setting;
-use crate::tables::setting_keys::Unit;
-use crate::tables::settings::Settings;
+use crate::tables::cluster::setting_keys::Setting;
+use crate::tables::cluster::setting_keys::Unit;
+use crate::tables::cluster::settings::Settings;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

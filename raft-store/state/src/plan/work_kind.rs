@@ -1,13 +1,13 @@
 //! Classifies a transaction's current stage as instant, a step or a job. Scheduling, assignment, monitoring and
 //! completion all use this classification.
 
-use crate::block;
 use crate::chain_plan_operations;
 use crate::immediate_operations;
 use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::LayerSource;
-use crate::plan::volumes::hashed_volume;
-use crate::plan::volumes::repaired_volume;
+use crate::plan::disk::volumes::hashed_volume;
+use crate::plan::disk::volumes::repaired_volume;
+use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
@@ -106,7 +106,7 @@ impl State {
     /// The kind of work that the transaction's current stage is.
     pub(crate) fn work_kind(&self, txn: &Txn) -> WorkKind {
         if let Some(live) = txn.live() {
-            return super::live::work_kind(self, txn, live);
+            return super::vm::live::work_kind(self, txn, live);
         }
         if let Some((disk, volume)) = hashed_volume(self, txn) {
             let source = self.domain_of_disk(disk);

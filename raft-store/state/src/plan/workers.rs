@@ -2,16 +2,16 @@
 
 use super::Plan;
 use super::plan;
-use crate::block;
-use crate::reservations;
 use crate::runs;
+use crate::shared_storage::block;
+use crate::shared_storage::reservations;
 use crate::state::State;
+use crate::tables::cluster::workers::Worker;
+use crate::tables::cluster::workers::WorkerChange;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::work::Owner;
-use crate::tables::workers::Worker;
-use crate::tables::workers::WorkerChange;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

@@ -17,7 +17,7 @@ use crate::plan::replicas::health;
 use crate::plan::replicas::locks::has_reader;
 use crate::runs::run_of_disk;
 use crate::state::State;
-use crate::tables::garbage::Garbage;
+use crate::tables::gc::garbage::Garbage;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::Method;
 use crate::tables::replicas::Point;

@@ -2,14 +2,14 @@
 //! that it writes, because a host that cannot renew its leases kills their holders, or its watchdog resets it.
 
 use super::runs_at;
-use crate::leases;
-use crate::leases::Forecast;
+use crate::shared_storage::leases;
+use crate::shared_storage::leases::Forecast;
 use crate::state::State;
-use crate::tables::leases::Lease;
 use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
 use crate::tables::runs::Run;
 use crate::tables::runs::RunSide;
+use crate::tables::shared_storage::leases::Lease;
 use crate::tables::txn::description::LiveForm;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;

@@ -42,7 +42,7 @@ pub use crate::tables::runs::vm_label;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
-use crate::tables::garbage::Garbage;
+use crate::tables::gc::garbage::Garbage;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Resource;
 use crate::tables::runs::Run;

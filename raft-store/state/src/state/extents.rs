@@ -3,11 +3,11 @@
 use crate::index::deadlines;
 use crate::index::extents::Room;
 use crate::state::State;
-use crate::tables::extents::DomainAllocation;
-use crate::tables::extents::ExtentMap;
-use crate::tables::extents::Grant;
-use crate::tables::extents::Reserve;
-use crate::tables::extents::Reuse;
+use crate::tables::shared_storage::extents::DomainAllocation;
+use crate::tables::shared_storage::extents::ExtentMap;
+use crate::tables::shared_storage::extents::Grant;
+use crate::tables::shared_storage::extents::Reserve;
+use crate::tables::shared_storage::extents::Reuse;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::ids::DiskId;

@@ -1,7 +1,7 @@
 //! Finds garbage by its domain or by the attempt that made it.
 
 use crate::state::State;
-use crate::tables::garbage::Garbage;
+use crate::tables::gc::garbage::Garbage;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;

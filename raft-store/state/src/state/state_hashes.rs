@@ -1,8 +1,8 @@
 //! Compares this state with the hashes that the members have reported.
 
 use crate::state::State;
-use crate::tables::state_hashes::HashPoint;
-use crate::tables::state_hashes::Verdict;
+use crate::tables::cluster::state_hashes::HashPoint;
+use crate::tables::cluster::state_hashes::Verdict;
 use std::collections::BTreeSet;
 
 impl State {

@@ -1,11 +1,11 @@
 //! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
-use crate::tables::audits::LastAudit;
-use crate::tables::extents::BlockDomain;
+use crate::tables::gc::audits::LastAudit;
 use crate::tables::labels::Labels;
-use crate::tables::leases::Sanlock;
 use crate::tables::replicas::FileCheck;
 use crate::tables::runs::ForeignChain;
+use crate::tables::shared_storage::extents::BlockDomain;
+use crate::tables::shared_storage::leases::Sanlock;
 use crate::tables::throttle::Rate;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;

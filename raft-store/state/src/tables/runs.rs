@@ -12,7 +12,7 @@
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Format;
 use crate::tables::definitions::DefinitionChange;
-use crate::tables::leases::Host;
+use crate::tables::shared_storage::leases::Host;
 use sdm_proto::guests::ReserveReport;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;

@@ -1,7 +1,7 @@
 //! Attempts of steps, jobs and deletions, and the workers' reports on them. Each piece of work has at most one open
 //! attempt.
 
-use crate::tables::leases::Lease;
+use crate::tables::shared_storage::leases::Lease;
 use crate::tables::txn::domain_spec::DomainContents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;

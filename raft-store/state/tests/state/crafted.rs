@@ -4,8 +4,8 @@ use sdm_state::State;
 use sdm_state::encoding::envelope::encode_row;
 use sdm_state::tables::catalog::Placement;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::cluster::state_hashes::HashPoint;
 use sdm_state::tables::forgotten_domains::Forgotten;
-use sdm_state::tables::state_hashes::HashPoint;
 use serde::Serialize;
 
 /// A row under the name that it has in a snapshot.

@@ -4,8 +4,8 @@
 //! `SDM_BLESS=1 cargo test --workspace --test state golden` rewrites the recording of the highest level. Do this only
 //! while that level is unreleased. Recordings of lower levels are never rewritten; their hashes are in this file.
 
-use crate::block_handover::attach_luns;
-use crate::block_handover::ovirt_disk;
+use crate::block::handover::attach_luns;
+use crate::block::handover::ovirt_disk;
 use crate::script::certificate_change;
 use crate::world;
 use crate::world::block::lun;
@@ -48,20 +48,21 @@ use sdm_state::measurement::leaf_to_measure;
 use sdm_state::reply::Reply;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
-use sdm_state::tables::audits::AuditCounts;
-use sdm_state::tables::audits::AuditOutcome;
 use sdm_state::tables::catalog::Format;
-use sdm_state::tables::garbage::Garbage;
-use sdm_state::tables::garbage::Kind;
+use sdm_state::tables::cluster::members::AnnouncedMember;
+use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::cluster::restore::Reconcile;
+use sdm_state::tables::cluster::settings::Settings;
+use sdm_state::tables::cluster::workers::WorkerChange;
+use sdm_state::tables::gc::audits::AuditCounts;
+use sdm_state::tables::gc::audits::AuditOutcome;
+use sdm_state::tables::gc::garbage::Garbage;
+use sdm_state::tables::gc::garbage::Kind;
 use sdm_state::tables::labels::LabelChange;
-use sdm_state::tables::leases::HostState;
-use sdm_state::tables::leases::HostView;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
-use sdm_state::tables::members::AnnouncedMember;
-use sdm_state::tables::members::FEATURE_LEVEL_MAX;
-use sdm_state::tables::restore::Reconcile;
-use sdm_state::tables::settings::Settings;
+use sdm_state::tables::shared_storage::leases::HostState;
+use sdm_state::tables::shared_storage::leases::HostView;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Phase;
@@ -74,7 +75,6 @@ use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::Orphan;
 use sdm_state::tables::work::CatalogSection;
 use sdm_state::tables::work::Report;
-use sdm_state::tables::workers::WorkerChange;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -211,8 +211,8 @@ fn scenario() -> World {
     certificates(&mut world);
     crate::golden_vms::scenario(&mut world, s1, d1);
     crate::golden_vms::thin_guest(&mut world, s1);
-    crate::replicas::golden_scenario(&mut world, s1, d1);
-    crate::definitions::golden_scenario(&mut world, s1, d1);
+    crate::replicas::syncs::golden_scenario(&mut world, s1, d1);
+    crate::vm::definitions::golden_scenario(&mut world, s1, d1);
     adopted_and_fenced(&mut world, s1);
     block_domain(&mut world, s1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
@@ -223,7 +223,7 @@ fn scenario() -> World {
 /// Adopts a volume group, and fences it by reservations. It leaves a registered key, a revoked one and a failed one.
 fn adopted_and_fenced(world: &mut World, session: SessionRef) {
     let thin = world.state.domain_named(&name("thin")).expect("a block domain").id;
-    let mut layout = sdm_state::block::layout(&world.state, thin).expect("a layout").clone();
+    let mut layout = sdm_state::shared_storage::block::layout(&world.state, thin).expect("a layout").clone();
     layout.luns[0].path = lun("adopted", layout.extents);
     let domain = DomainId::derive("oVirt volume group", &[]);
     let attach = world.begin(attach_luns(domain, "adopted", layout, DomainContents::default()));

@@ -10,10 +10,14 @@ fn no_module_imports_a_higher_layer() {
     let root = fs::read_to_string(source.join("lib.rs")).unwrap();
     let mut layers = BTreeMap::new();
     for (layer, item) in root.lines().filter_map(|line| line.strip_prefix("//! - ")).enumerate() {
-        let (modules, _) = item.split_once(':').unwrap();
+        let (modules, _) = item.split_once(": ").unwrap();
         layers.extend(modules.split(", ").map(|module| (module.trim_matches('`'), layer)));
     }
-    let layer_of = |path: &str| layers.get(path.split([':', ';', '/', '.']).next().unwrap()).copied();
+    // A child can have another layer than its parent.
+    let layer_of = |path: &str| {
+        let names: Vec<&str> = path.split([':', ';', '/', '.', ' ']).filter(|name| !name.is_empty()).take(2).collect();
+        layers.get(names.join("::").as_str()).or(layers.get(names[0])).copied()
+    };
     let mut paths = vec![source.clone()];
     while let Some(path) = paths.pop() {
         if path.is_dir() {

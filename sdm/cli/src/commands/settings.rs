@@ -22,7 +22,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::feature_level::LEVEL_8;
-use sdm_state::tables::setting_keys::Unit;
+use sdm_state::tables::cluster::setting_keys::Unit;
 use serde::Serialize;
 
 #[derive(Args, Debug)]

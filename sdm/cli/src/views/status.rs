@@ -1,8 +1,8 @@
 //! Text and JSON forms of `sdm status`.
 
 use super::BackupView;
+use super::catalog::sanlock::lease_fields;
 use super::list::table_of;
-use super::sanlock::lease_fields;
 use crate::output::ExitCode;
 use crate::output::Report;
 use crate::output::age_text;

@@ -1,8 +1,8 @@
 //! Renders a transaction's details and history for `sdm txn show`.
 
+use super::catalog::sanlock::lease_fields;
 use super::list::fields_text;
 use super::list::unless_empty;
-use super::sanlock::lease_fields;
 use super::transaction::standing_text;
 use super::transaction::subject;
 use crate::output::Report;

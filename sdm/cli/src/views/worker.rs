@@ -1,11 +1,11 @@
 //! Table and JSON forms of a worker.
 
-use super::block::blocked_fields;
+use super::catalog::block::blocked_fields;
+use super::catalog::sanlock::host_fields;
+use super::catalog::sanlock::lease_fields;
 use super::cells::limit_text;
 use super::list::Fields;
 use super::list::Row;
-use super::sanlock::host_fields;
-use super::sanlock::lease_fields;
 use crate::output::or_dash;
 use sdm_proto::wire::v1;
 use serde::Serialize;

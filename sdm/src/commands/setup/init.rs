@@ -16,7 +16,7 @@ use sdm_proto::tls::JoinToken;
 use sdm_proto::tls::LIFETIME_DEFAULT;
 use sdm_proto::tls::Principal;
 use sdm_proto::tls::Role;
-use sdm_state::tables::certificates::Grant;
+use sdm_state::tables::cluster::certificates::Grant;
 use serde::Serialize;
 use std::path::PathBuf;
 

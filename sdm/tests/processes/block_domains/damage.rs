@@ -4,7 +4,7 @@ use super::Fixture;
 use crate::cluster::list;
 use crate::cluster::split_arguments;
 use crate::cluster::text_of;
-use crate::hints::follow;
+use crate::commands::hints::follow;
 use crate::host::run;
 use crate::host::text;
 use crate::host::until;

@@ -1,9 +1,6 @@
 //! Loses the cluster, and gets the disks back from the records on the LUNs.
 
 use super::Fixture;
-use crate::backup::await_reach;
-use crate::backup::await_worker;
-use crate::backup::restore;
 use crate::cluster::Sdm;
 use crate::cluster::items;
 use crate::cluster::list;
@@ -14,6 +11,9 @@ use crate::host::Need;
 use crate::host::ready;
 use crate::host::run;
 use crate::host::text;
+use crate::membership::backup::await_reach;
+use crate::membership::backup::await_worker;
+use crate::membership::backup::restore;
 
 #[test]
 fn restore_from_an_old_backup_reads_the_maps_from_the_luns() {

@@ -6,13 +6,13 @@ use crate::cluster::Topology;
 use crate::cluster::nothing_is_open;
 use crate::cluster::split_arguments;
 use crate::cluster::text_of;
-use crate::hints::follow;
+use crate::commands::hints::follow;
 use crate::host::Stopped;
 use crate::host::children_of;
 use crate::host::until;
 use crate::images::noise;
 use crate::luns::MIB;
-use crate::scheduled_backups::await_check;
+use crate::membership::scheduled_backups::await_check;
 use serde_json::Value;
 use std::fs::File;
 

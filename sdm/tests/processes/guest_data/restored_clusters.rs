@@ -1,14 +1,14 @@
 //! A restored cluster adopts the disks that were changed or created after its backup.
 
 use super::Fixture;
-use crate::backup::await_reach;
-use crate::backup::await_worker;
-use crate::backup::restore;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
+use crate::membership::backup::await_reach;
+use crate::membership::backup::await_worker;
+use crate::membership::backup::restore;
 use serde_json::Value;
 
 fn back_up(fixture: &Fixture) {

@@ -16,7 +16,7 @@ use sdm_raft_store::archive::Selection;
 use sdm_raft_store::archive::Series;
 use sdm_raft_store::archive::Span;
 use sdm_raft_store::archive::Spans;
-use sdm_state::tables::settings::Settings;
+use sdm_state::tables::cluster::settings::Settings;
 use serde_json::json;
 use std::path::Path;
 

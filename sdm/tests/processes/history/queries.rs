@@ -4,7 +4,7 @@ use super::*;
 use crate::host::run;
 use crate::host::text;
 use sdm_proto::runtime::unix_ms;
-use sdm_state::tables::settings::Settings;
+use sdm_state::tables::cluster::settings::Settings;
 use serde_json::json;
 
 #[test]

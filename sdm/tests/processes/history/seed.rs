@@ -16,8 +16,8 @@ use sdm_state::Entry;
 use sdm_state::State;
 use sdm_state::command::AddMember;
 use sdm_state::command::Found;
-use sdm_state::tables::members::FEATURE_LEVEL_MAX;
-use sdm_state::tables::settings::Settings;
+use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::cluster::settings::Settings;
 use std::path::Path;
 use uuid::Uuid;
 

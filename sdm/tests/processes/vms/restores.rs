@@ -5,12 +5,12 @@ use super::rig::DOMAIN_2;
 use super::rig::HOST_1;
 use super::rig::Layout;
 use super::rig::Rig;
-use crate::backup::await_worker;
 use crate::cluster::Sdm;
 use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
 use crate::host::until;
+use crate::membership::backup::await_worker;
 use std::path::Path;
 use std::path::PathBuf;
 

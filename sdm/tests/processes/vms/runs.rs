@@ -9,7 +9,7 @@ use super::rig::Rig;
 use super::rig::Vm;
 use crate::cluster::items;
 use crate::cluster::text_of;
-use crate::hints::follow;
+use crate::commands::hints::follow;
 use crate::host::until;
 use serde_json::Value;
 

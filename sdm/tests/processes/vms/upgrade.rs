@@ -12,12 +12,12 @@ use super::rig::Vm;
 use crate::cluster::list;
 use crate::cluster::program;
 use crate::host::until;
-use crate::rolling_restart::finish_bench;
-use crate::rolling_restart::level;
-use crate::rolling_restart::older_binary;
-use crate::rolling_restart::pass_hash_points;
-use crate::rolling_restart::start;
-use crate::rolling_restart::stop;
+use crate::membership::rolling_restart::finish_bench;
+use crate::membership::rolling_restart::level;
+use crate::membership::rolling_restart::older_binary;
+use crate::membership::rolling_restart::pass_hash_points;
+use crate::membership::rolling_restart::start;
+use crate::membership::rolling_restart::stop;
 
 /// Runs a command with the binary that the first host has installed.
 #[track_caller]

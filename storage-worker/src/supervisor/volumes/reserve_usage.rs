@@ -29,7 +29,7 @@ pub(super) struct ReserveUsage {
 
 impl ReserveUsage {
     pub fn new(assigned: HostVolumes) -> Self {
-        Self { assigned: assigned, extensions: Vec::new(), returned: ExtentSet::default(), loaded: BTreeMap::new() }
+        Self { assigned, extensions: Vec::new(), returned: ExtentSet::default(), loaded: BTreeMap::new() }
     }
 
     pub fn follow(&mut self, assigned: HostVolumes) {

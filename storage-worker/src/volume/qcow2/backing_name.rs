@@ -6,10 +6,10 @@ use super::Qcow2Error;
 use super::be::u32_at;
 use super::be::u64_at;
 use super::extensions::extension_in;
-use super::grow::SECTOR_BYTES;
 use super::header::BACKING_NAME_BYTES_MAX;
 use super::header::Backing;
 use super::image::read_bytes;
+use super::in_place::grow::SECTOR_BYTES;
 use crate::driver::DomainFile;
 
 /// The name's offset (8 bytes) and length (4 bytes) in the header.

@@ -21,9 +21,9 @@ use super::bitmaps;
 use super::check::count_layer;
 use super::extensions::BitmapsExtension;
 use super::image::read_bytes;
-use super::rebase::check_replace_header;
-use super::rebase::replace_header;
-use super::refcount_growth::RefcountGrowth;
+use super::in_place::rebase::check_replace_header;
+use super::in_place::rebase::replace_header;
+use super::in_place::refcount_growth::RefcountGrowth;
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 

@@ -5,7 +5,7 @@
 //! - `used_bytes`: which bytes of a file belong to its image.
 //! - `map`, `decompress`: locate and decode guest data.
 //! - `create`, `new_image`, `encode`: write new images.
-//! - `grow`, `allocate`, `refcount_growth`, `rebase`, `repair`: change an image in place.
+//! - `in_place`: changes an existing image.
 //! - `bitmap_set`, `bitmap_writer`: choose and write the dirty bitmaps of a new, merged or grown layer.
 //! - `image`, `be`, `error`: shared helpers.
 //!
@@ -17,7 +17,6 @@
 //! Images are untrusted input. Every size that an image states is bounded before memory is allocated, every offset is
 //! checked before it is read, and no table is walked twice for the same question.
 
-mod allocate;
 mod backing_name;
 mod be;
 mod bitmap_set;
@@ -30,20 +29,16 @@ mod decompress;
 mod encode;
 mod error;
 mod extensions;
-mod grow;
 mod header;
 mod image;
+mod in_place;
 mod map;
 mod new_image;
-mod rebase;
-mod refcount_growth;
 mod refcounts;
-mod repair;
 mod snapshots;
 mod tables;
 mod used_bytes;
 
-pub use allocate::ClusterAllocator;
 pub use backing_name::read_backing_format;
 pub use backing_name::read_foreign_header;
 pub use backing_name::rename_backing;
@@ -59,7 +54,6 @@ pub use error::Qcow2Error;
 pub(crate) use error::counted;
 pub use extensions::INCREMENT_HEAD_BYTES;
 pub use extensions::increment_in;
-pub use grow::grow;
 pub use header::Backing;
 pub use header::Compression;
 pub use header::HEAD_BYTES;
@@ -70,15 +64,17 @@ pub use header::virtual_bytes_in;
 pub use image::FileImage;
 pub use image::HeadImage;
 pub use image::Image;
+pub use in_place::allocate::ClusterAllocator;
+pub use in_place::grow::grow;
+pub use in_place::rebase::check_rebase;
+pub use in_place::rebase::names_backing;
+pub use in_place::rebase::rebase;
+pub use in_place::repair::is_dirty;
+pub use in_place::repair::rebuild_refcounts;
 pub use map::Map;
 pub use map::Mapped;
 pub use new_image::NewImage;
 pub use new_image::NewRefcounts;
-pub use rebase::check_rebase;
-pub use rebase::names_backing;
-pub use rebase::rebase;
 pub use refcounts::allocated_end;
-pub use repair::is_dirty;
-pub use repair::rebuild_refcounts;
 pub use used_bytes::leaked_clusters;
 pub use used_bytes::used_ranges;

@@ -1,19 +1,19 @@
 //! Takes and returns the extents and slots of block domains.
 
 use crate::apply::ApplyContext;
-use crate::block;
 use crate::index::extents::Pools;
 use crate::index::extents::Room;
-use crate::plan::block_space::Need;
-use crate::plan::block_space::room_for;
+use crate::plan::domain::block_space::Need;
+use crate::plan::domain::block_space::room_for;
+use crate::shared_storage::block;
 use crate::state::State;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_map;
 use crate::state::extents::remove_map;
-use crate::tables::extents::DomainAllocation;
-use crate::tables::extents::ExtentMap;
-use crate::tables::extents::Grant;
-use crate::tables::extents::Reuse;
+use crate::tables::shared_storage::extents::DomainAllocation;
+use crate::tables::shared_storage::extents::ExtentMap;
+use crate::tables::shared_storage::extents::Grant;
+use crate::tables::shared_storage::extents::Reuse;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::NO_SLOT;

@@ -12,20 +12,20 @@ use super::allocator;
 use super::guests;
 use super::keys;
 use crate::apply::ApplyContext;
-use crate::block;
 use crate::feature_level::LEVEL_10;
 use crate::plan;
-use crate::plan::block_space;
-use crate::reservations;
+use crate::plan::domain::block_space;
+use crate::shared_storage::block;
+use crate::shared_storage::reservations;
 use crate::state::State;
 use crate::state::extents::put_grant;
 use crate::state::extents::put_map;
 use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
-use crate::tables::extents::ExtentMap;
-use crate::tables::extents::Fence;
-use crate::tables::extents::Grant;
-use crate::tables::extents::Reuse;
+use crate::tables::shared_storage::extents::ExtentMap;
+use crate::tables::shared_storage::extents::Fence;
+use crate::tables::shared_storage::extents::Grant;
+use crate::tables::shared_storage::extents::Reuse;
 use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
@@ -56,7 +56,7 @@ fn uses_luns(state: &State, owner: Owner) -> bool {
     let has_block_domain = || {
         let (source, target) = state.domains_of(owner);
         let txn = state.owning_txn(owner);
-        let live = txn.and_then(|txn| Some(plan::live::domains(state, txn, txn.live()?))).into_iter().flatten();
+        let live = txn.and_then(|txn| Some(plan::vm::live::domains(state, txn, txn.live()?))).into_iter().flatten();
         source.into_iter().chain(target).chain(live).any(|domain| block::layout(state, domain).is_some())
     };
     state.owning_txn(owner).is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::CreateBlock(_))))

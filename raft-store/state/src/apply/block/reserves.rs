@@ -1,13 +1,13 @@
 //! Fills and frees the reserves of hosts, and moves their extents to the volumes that hosts have extended.
 
 use super::allocator;
-use crate::block;
-use crate::block_guests;
+use crate::shared_storage::block;
+use crate::shared_storage::block_guests;
 use crate::state::State;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_reserve;
 use crate::state::extents::remove_reserve;
-use crate::tables::extents::Reserve;
+use crate::tables::shared_storage::extents::Reserve;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::ExtentSet;
 use sdm_proto::guests::ReserveReport;

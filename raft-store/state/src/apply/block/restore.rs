@@ -5,23 +5,23 @@
 
 use super::lifecycle::is_growth;
 use crate::apply::ApplyContext;
-use crate::block;
-use crate::records;
 use crate::reply::Reply;
+use crate::shared_storage::block;
+use crate::shared_storage::records;
 use crate::state::State;
 use crate::state::extents::mark_changed;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_map;
 use crate::state::extents::remove_map;
 use crate::tables::catalog::Domain;
-use crate::tables::extents::BlockDomain;
-use crate::tables::extents::DomainAllocation;
-use crate::tables::extents::ExtentMap;
-use crate::tables::extents::Reuse;
-use crate::tables::garbage::Garbage;
-use crate::tables::garbage::Hold;
-use crate::tables::garbage::Kind;
-use crate::tables::garbage::Place;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::garbage::Kind;
+use crate::tables::gc::garbage::Place;
+use crate::tables::shared_storage::extents::BlockDomain;
+use crate::tables::shared_storage::extents::DomainAllocation;
+use crate::tables::shared_storage::extents::ExtentMap;
+use crate::tables::shared_storage::extents::Reuse;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::ExtentRange;
@@ -64,7 +64,7 @@ pub(in crate::apply) fn restore_layout(
     let block = Some(Box::new(BlockDomain {
         layout: layout.clone(),
         is_mapped: false,
-        reservation: crate::reservations::of(state, id).cloned(),
+        reservation: crate::shared_storage::reservations::of(state, id).cloned(),
     }));
     state.put_domain(Domain { block, ..domain });
     Ok(Reply::Done)

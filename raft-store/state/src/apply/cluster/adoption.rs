@@ -1,21 +1,21 @@
 //! Adopts a disk that was changed or created after the backup from which the cluster was restored.
 
 use crate::apply::ApplyContext;
-use crate::block;
 use crate::index::volume_users::VolumeUser;
 use crate::reply::Reply;
 use crate::runs;
+use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
-use crate::tables::extents::Reuse;
-use crate::tables::garbage::Garbage;
-use crate::tables::garbage::Hold;
-use crate::tables::garbage::Kind;
+use crate::tables::cluster::restore::DiskAdoption;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::garbage::Kind;
 use crate::tables::locks::Resource;
-use crate::tables::restore::DiskAdoption;
+use crate::tables::shared_storage::extents::Reuse;
 use crate::tables::txn::domain_spec::DomainContents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;

@@ -4,12 +4,12 @@ use crate::plan::certificates::check;
 use crate::plan::certificates::key_of;
 use crate::reply::Reply;
 use crate::state::State;
-use crate::tables::certificates::Certificate;
-use crate::tables::certificates::CertificateChange;
-use crate::tables::certificates::CertificateFacts;
-use crate::tables::certificates::JoinToken;
-use crate::tables::certificates::Revocation;
-use crate::tables::certificates::token_id;
+use crate::tables::cluster::certificates::Certificate;
+use crate::tables::cluster::certificates::CertificateChange;
+use crate::tables::cluster::certificates::CertificateFacts;
+use crate::tables::cluster::certificates::JoinToken;
+use crate::tables::cluster::certificates::Revocation;
+use crate::tables::cluster::certificates::token_id;
 use crate::tables::events::Kind;
 use sdm_proto::refusal::Refusal;
 

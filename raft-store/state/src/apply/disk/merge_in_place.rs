@@ -14,7 +14,7 @@ use crate::apply::live::interruptions;
 use crate::feature_level::LEVEL_10;
 use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
 use crate::plan::chain_plan::QCOW2_SHARE;
-use crate::plan::volumes::in_place_volume;
+use crate::plan::disk::volumes::in_place_volume;
 use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::state::replicas::holding_replica;

@@ -2,13 +2,14 @@
 //! size is read before an abort, and a disk that has already grown is committed instead.
 
 use crate::apply::ApplyContext;
-use crate::block;
-use crate::plan::volumes::in_place_volume;
+use crate::plan::disk::volumes::in_place_volume;
 use crate::plan::work_kind::WorkKind;
+use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::RAW_BLOCK_BYTES;
-use crate::tables::garbage::Kind;
+use crate::tables::cluster::workers::Worker;
+use crate::tables::gc::garbage::Kind;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
@@ -18,7 +19,6 @@ use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
-use crate::tables::workers::Worker;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;

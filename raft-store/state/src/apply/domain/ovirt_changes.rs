@@ -4,7 +4,7 @@
 //! oVirt's operations can explain.
 
 use super::ovirt_adoption::volume_rows;
-use crate::plan::attached_catalog::check_layer;
+use crate::plan::domain::attached_catalog::check_layer;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Snapshot;

@@ -9,19 +9,19 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::feature_level::LEVEL_9;
-use crate::leases;
+use crate::shared_storage::leases;
 use crate::state::State;
 use crate::tables::catalog::Domain;
-use crate::tables::leases::HOST_ID_MAX;
-use crate::tables::leases::HOST_ID_PORTABLE_MAX;
-use crate::tables::leases::Membership;
-use crate::tables::leases::Sanlock;
+use crate::tables::cluster::workers::Worker;
+use crate::tables::shared_storage::leases::HOST_ID_MAX;
+use crate::tables::shared_storage::leases::HOST_ID_PORTABLE_MAX;
+use crate::tables::shared_storage::leases::Membership;
+use crate::tables::shared_storage::leases::Sanlock;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
-use crate::tables::workers::Worker;
 use sdm_proto::ids::DomainId;
 use std::collections::BTreeSet;
 

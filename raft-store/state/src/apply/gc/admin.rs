@@ -2,14 +2,14 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants::RELEASE_WAIT_MS;
-use crate::block;
-use crate::plan::block_space;
+use crate::plan::domain::block_space;
+use crate::shared_storage::block;
 use crate::state::State;
-use crate::tables::garbage::Garbage;
-use crate::tables::garbage::Hold;
-use crate::tables::garbage::Kind;
-use crate::tables::gc_plans::GcPlan;
-use crate::tables::gc_plans::PlanItem;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::garbage::Kind;
+use crate::tables::gc::plans::GcPlan;
+use crate::tables::gc::plans::PlanItem;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;

@@ -2,11 +2,11 @@
 
 use crate::reply::Reply;
 use crate::state::State;
-use crate::tables::audits::AuditCounts;
-use crate::tables::audits::AuditOutcome;
-use crate::tables::audits::LastAudit;
 use crate::tables::catalog::Domain;
 use crate::tables::events::Kind;
+use crate::tables::gc::audits::AuditCounts;
+use crate::tables::gc::audits::AuditOutcome;
+use crate::tables::gc::audits::LastAudit;
 use sdm_proto::ids::DomainId;
 use sdm_proto::refusal::Refusal;
 

@@ -3,8 +3,8 @@
 use crate::apply::ApplyContext;
 use crate::state::State;
 use crate::tables::catalog::Disk;
-use crate::tables::garbage::Garbage;
-use crate::tables::garbage::Trashed;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Trashed;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::DomainId;

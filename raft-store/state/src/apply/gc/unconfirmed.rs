@@ -1,8 +1,8 @@
 //! Holds the garbage that depends on log entries which may never have been committed.
 
 use crate::state::State;
-use crate::tables::garbage::Garbage;
-use crate::tables::garbage::Hold;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Hold;
 
 impl State {
     /// Holds each row that the entries after `committed` created or may have released for deletion, and returns their

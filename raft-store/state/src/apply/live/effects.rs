@@ -9,8 +9,8 @@ use crate::plan::chain_plan::ChainPlan;
 use crate::state::State;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
-use crate::tables::garbage::Garbage;
-use crate::tables::garbage::Hold;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Hold;
 use crate::tables::txn::Built;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
@@ -51,19 +51,19 @@ pub(super) fn commit(
         }
         LiveForm::Snapshot { .. } => {
             for built in built {
-                let Some(chain_plan) = plan::live::chain_plan(state, txn, &built.marker) else { continue };
+                let Some(chain_plan) = plan::vm::live::chain_plan(state, txn, &built.marker) else { continue };
                 outcome = state.put_built(context, txn, &chain_plan, built.token, &built.volumes);
             }
         }
         LiveForm::Merge { .. } => {
             for built in built {
-                let Some(chain_plan) = plan::live::chain_plan(state, txn, &built.marker) else { continue };
+                let Some(chain_plan) = plan::vm::live::chain_plan(state, txn, &built.marker) else { continue };
                 outcome = put_merged(state, context, txn, &chain_plan, &built);
             }
         }
         LiveForm::SnapshotByCommit { .. } => {
             for built in built {
-                let Some(chain_plan) = plan::live::chain_plan(state, txn, &built.marker) else { continue };
+                let Some(chain_plan) = plan::vm::live::chain_plan(state, txn, &built.marker) else { continue };
                 let leaf = state.chain(chain_plan.disk).last().cloned();
                 let creator = creator_of(state, chain_plan.disk);
                 outcome = put_merged(state, context, txn, &chain_plan, &built);
@@ -91,7 +91,7 @@ fn put_merged(
 ) -> Outcome {
     let outcome = state.put_built(context, txn, chain_plan, built.token, &built.volumes);
     // A commit can grow its base, and in a block domain the new placement shares that volume's `.meta`.
-    if crate::block::layout(state, built.domain).is_some() {
+    if crate::shared_storage::block::layout(state, built.domain).is_some() {
         state.project(context, built.placement);
     }
     outcome
@@ -105,7 +105,7 @@ pub(super) fn keep_switched(state: &mut State, context: &mut ApplyContext, txn: 
     let switched: Vec<Built> = txn.built.extract_if(.., is_switched).collect();
     let mut creators = Vec::new();
     for built in switched {
-        let Some(mut chain_plan) = plan::live::chain_plan(state, txn, &built.marker) else { continue };
+        let Some(mut chain_plan) = plan::vm::live::chain_plan(state, txn, &built.marker) else { continue };
         if let [.., anchor, _leaf] = &mut chain_plan.layers[..] {
             anchor.volume.snapshot = None;
         }

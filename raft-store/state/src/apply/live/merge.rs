@@ -2,7 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::feature_level::LEVEL_9;
-use crate::plan::live_merge::Merge;
+use crate::plan::vm::live_merge::Merge;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Spec;

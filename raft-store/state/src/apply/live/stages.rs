@@ -38,7 +38,7 @@ fn enter(state: &mut State, context: &mut ApplyContext, mut txn: Txn, stage: Sta
     let Some(live) = txn.progress.live_mut() else { return };
     live.stage = stage;
     let live = live.clone();
-    txn.marker = plan::live::marker(state, &txn, &live);
+    txn.marker = plan::vm::live::marker(state, &txn, &live);
     if stage == live.operation.action() {
         merge::before_job(state, &mut txn);
     }

@@ -4,10 +4,10 @@
 use crate::apply::ApplyContext;
 use crate::command::BreakLock;
 use crate::command::SessionRef;
-use crate::leases::fencing_prefix;
-use crate::leases::has_joined_worker;
-use crate::leases::needed_lockspace;
 use crate::reply::Reply;
+use crate::shared_storage::leases::fencing_prefix;
+use crate::shared_storage::leases::has_joined_worker;
+use crate::shared_storage::leases::needed_lockspace;
 use crate::state::State;
 use crate::tables::events::Kind;
 use crate::tables::locks::LockSet;

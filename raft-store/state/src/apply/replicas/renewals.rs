@@ -1,12 +1,12 @@
 //! Records where the changes since the newest point are, after a sync has begun to commit leaves into their anchors.
 
-use crate::plan::live_merge::Merge;
 use crate::plan::replicas::anchors::newest_point;
 use crate::plan::replicas::anchors::writing_side;
+use crate::plan::vm::live_merge::Merge;
 use crate::state::State;
 use crate::state::replicas::put_replica;
 use crate::tables::catalog::Volume;
-use crate::tables::garbage::Garbage;
+use crate::tables::gc::garbage::Garbage;
 use crate::tables::replicas::CommittedLeaf;
 use crate::tables::replicas::LeafPlace;
 use crate::tables::replicas::Replica;

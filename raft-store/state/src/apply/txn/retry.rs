@@ -2,13 +2,13 @@
 //! cannot connect.
 
 use crate::apply::ApplyContext;
-use crate::leases::fencing_prefix;
 use crate::reply::Reply;
+use crate::shared_storage::leases::fencing_prefix;
 use crate::state::State;
+use crate::tables::cluster::workers::Worker;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
-use crate::tables::workers::Worker;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;

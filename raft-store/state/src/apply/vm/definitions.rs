@@ -1,6 +1,6 @@
 //! Changes the definitions and the firmware state of VMs, and keeps their versions for snapshots and replicas.
 
-use crate::plan::definitions::revert_target;
+use crate::plan::vm::definitions::revert_target;
 use crate::runs;
 use crate::state::State;
 use crate::state::definitions::put_definition;

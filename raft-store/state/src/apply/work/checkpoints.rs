@@ -4,7 +4,7 @@ use crate::apply::ApplyContext;
 use crate::feature_level::LEVEL_8;
 use crate::job_control::job_of;
 use crate::state::State;
-use crate::tables::garbage::Garbage;
+use crate::tables::gc::garbage::Garbage;
 use crate::tables::work::Attempt;
 use crate::tables::work::Checkpoint;
 use crate::tables::work::Owner;

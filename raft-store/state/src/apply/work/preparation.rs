@@ -3,7 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::feature_level::LEVEL_8;
-use crate::plan::volumes::frozen_leaf;
+use crate::plan::disk::volumes::frozen_leaf;
 use crate::state::State;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Progress;

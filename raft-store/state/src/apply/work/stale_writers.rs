@@ -15,7 +15,7 @@
 
 use crate::apply::ApplyContext;
 use crate::state::State;
-use crate::tables::leases::Lease;
+use crate::tables::shared_storage::leases::Lease;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Pin;
@@ -137,7 +137,7 @@ impl State {
     pub fn describe_stale_writer(&self, owner: Owner) -> Option<String> {
         let late = self.work_of(owner)?.late.first()?;
         let name = self.worker_label(late.worker);
-        let session = self.workers.get(&late.worker).and_then(crate::tables::workers::Worker::last_session);
+        let session = self.workers.get(&late.worker).and_then(crate::tables::cluster::workers::Worker::last_session);
         let session = session.unwrap_or(late.session);
         Some(format!(
             "an abandoned attempt on worker {name} may still write: restart the worker, or, if you are \

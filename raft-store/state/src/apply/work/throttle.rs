@@ -5,6 +5,7 @@ use crate::command::SessionRef;
 use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Domain;
+use crate::tables::cluster::workers::Worker;
 use crate::tables::events::Kind;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::Outcome;
@@ -12,7 +13,6 @@ use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
-use crate::tables::workers::Worker;
 use sdm_proto::ids::TxnId;
 use sdm_proto::refusal::Refusal;
 

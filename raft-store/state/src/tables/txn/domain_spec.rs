@@ -3,7 +3,7 @@
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
-use crate::tables::leases::Sanlock;
+use crate::tables::shared_storage::leases::Sanlock;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
 use sdm_proto::ids::DomainId;

@@ -1,6 +1,6 @@
 //! Specifications of trash and garbage collection transactions. They need no worker and finish in their first entry.
 
-use crate::tables::garbage::Kind;
+use crate::tables::gc::garbage::Kind;
 use sdm_proto::block::RecordedPlacement;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;

@@ -3,6 +3,7 @@
 use crate::immediate_operations;
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::catalog::Format;
+use crate::tables::cluster::workers::WorkerChange;
 use crate::tables::definitions::DefinitionChange;
 use crate::tables::labels::LabelChange;
 use crate::tables::replicas::Point;
@@ -13,7 +14,6 @@ use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::gc_spec::GarbageOrder;
 use crate::tables::txn::live::FreezeOptions;
-use crate::tables::workers::WorkerChange;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;

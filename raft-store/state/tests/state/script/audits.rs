@@ -4,8 +4,8 @@ use super::Script;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::audit_due_ms;
-use sdm_state::tables::audits::AuditCounts;
-use sdm_state::tables::audits::AuditOutcome;
+use sdm_state::tables::gc::audits::AuditCounts;
+use sdm_state::tables::gc::audits::AuditOutcome;
 use std::fmt::Write as _;
 
 impl Script {

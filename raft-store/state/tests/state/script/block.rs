@@ -3,7 +3,7 @@
 use super::Script;
 use super::size_word;
 use crate::world::block::create_block;
-use sdm_state::block;
+use sdm_state::shared_storage::block;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 

@@ -5,12 +5,12 @@ use super::refusal_words;
 use sdm_proto::principal::Principal;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::tables::certificates::CertificateChange as Change;
-use sdm_state::tables::certificates::CertificateFacts;
-use sdm_state::tables::certificates::Grant;
-use sdm_state::tables::certificates::Revocation;
-use sdm_state::tables::certificates::TokenUse;
-use sdm_state::tables::certificates::token_id;
+use sdm_state::tables::cluster::certificates::CertificateChange as Change;
+use sdm_state::tables::cluster::certificates::CertificateFacts;
+use sdm_state::tables::cluster::certificates::Grant;
+use sdm_state::tables::cluster::certificates::Revocation;
+use sdm_state::tables::cluster::certificates::TokenUse;
+use sdm_state::tables::cluster::certificates::token_id;
 use std::fmt::Write as _;
 
 const HOUR_MS: u64 = 3_600_000;

@@ -35,7 +35,7 @@ use sdm_state::Reply;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::catalog::Volume;
-use sdm_state::tables::settings::Settings;
+use sdm_state::tables::cluster::settings::Settings;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use std::collections::BTreeMap;

@@ -17,6 +17,8 @@ use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::cluster::workers::WorkerChange;
+use sdm_state::tables::cluster::workers::WorkerIdentity;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Owner;
@@ -26,8 +28,6 @@ use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::Orphan;
-use sdm_state::tables::workers::WorkerChange;
-use sdm_state::tables::workers::WorkerIdentity;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -302,7 +302,7 @@ impl Script {
     }
 
     fn garbage_of(&self, label: &str) -> Token {
-        let is_it = |row: &&sdm_state::tables::garbage::Garbage| {
+        let is_it = |row: &&sdm_state::tables::gc::garbage::Garbage| {
             self.operators.labels.iter().any(|(id, known)| known == label && *id == row.id.to_string())
         };
         self.world.state.garbage.values().find(is_it).map_or(Token { epoch: 9, index: 9, ordinal: 9 }, |row| row.id)

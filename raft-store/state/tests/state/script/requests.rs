@@ -7,7 +7,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::request_id;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::tables::settings::Settings;
+use sdm_state::tables::cluster::settings::Settings;
 use sdm_state::tables::work::Report;
 
 /// `chain_max=3 locks_max=1`: these as given, all others as they are by default.

@@ -6,7 +6,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::order::Assignment;
 use sdm_state::command::SessionRef;
-use sdm_state::tables::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 

@@ -39,18 +39,18 @@ use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::invariants;
 use sdm_state::tables::catalog::Format;
+use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
+use sdm_state::tables::cluster::settings::Settings;
+use sdm_state::tables::cluster::workers::DomainProbe;
+use sdm_state::tables::cluster::workers::DomainReport;
+use sdm_state::tables::cluster::workers::WorkerIdentity;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::labels::Labels;
-use sdm_state::tables::members::FEATURE_LEVEL_MAX;
-use sdm_state::tables::settings::Settings;
 use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
-use sdm_state::tables::workers::DomainProbe;
-use sdm_state::tables::workers::DomainReport;
-use sdm_state::tables::workers::WorkerIdentity;
 
 pub struct World {
     pub state: State,

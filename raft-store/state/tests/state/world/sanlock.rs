@@ -9,15 +9,15 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::command::SessionRef;
-use sdm_state::tables::leases::Host;
-use sdm_state::tables::leases::HostView;
-use sdm_state::tables::leases::LockspaceReports;
-use sdm_state::tables::leases::Membership;
-use sdm_state::tables::leases::Sanlock;
+use sdm_state::tables::cluster::workers::Worker;
+use sdm_state::tables::shared_storage::leases::Host;
+use sdm_state::tables::shared_storage::leases::HostView;
+use sdm_state::tables::shared_storage::leases::LockspaceReports;
+use sdm_state::tables::shared_storage::leases::Membership;
+use sdm_state::tables::shared_storage::leases::Sanlock;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::work::Report;
-use sdm_state::tables::workers::Worker;
 
 pub fn enable_sanlock(domain: DomainId) -> Spec {
     Spec::Domain(DomainChange::EnableSanlock { domain, sanlock: Sanlock { io_timeout_s: 10 } })

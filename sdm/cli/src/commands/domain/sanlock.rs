@@ -17,7 +17,7 @@ use sdm_proto::text::quoted;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_state::feature_level::LEVEL_8;
-use sdm_state::tables::leases::IO_TIMEOUT_MAX_S;
+use sdm_state::tables::shared_storage::leases::IO_TIMEOUT_MAX_S;
 
 #[derive(Subcommand, Debug)]
 #[command(defer = true)]

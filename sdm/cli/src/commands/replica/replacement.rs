@@ -14,8 +14,8 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
-use sdm_vm_xml as xml;
 use sdm_proto::wire::v1;
+use sdm_vm_xml as xml;
 
 /// The suffix of the new disks while they are copied.
 pub(super) const COPY_SUFFIX: &str = "-restoring";

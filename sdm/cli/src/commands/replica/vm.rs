@@ -13,8 +13,8 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
 use sdm_proto::vm::Firmware;
-use sdm_vm_xml as xml;
 use sdm_proto::wire::v1;
+use sdm_vm_xml as xml;
 use std::collections::BTreeMap;
 
 /// The VM of a point, if it has one and the caller may define it.

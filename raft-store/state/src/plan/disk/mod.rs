@@ -1,0 +1,16 @@
+//! Plans the requests about disks.
+//!
+//! - `changes`, `snapshots`, `clones`, `attachments`: plans by kind of request.
+//! - `sharing`: checks for shared volumes.
+//! - `snapshot_ids`: the volume of the snapshot that a request names.
+//! - `flatten`: the layers of a flattened chain.
+//! - `volumes`: the existing volume that a stage hashes, repairs or writes in place.
+
+pub(super) mod attachments;
+pub(super) mod changes;
+pub(super) mod clones;
+pub(crate) mod flatten;
+pub(super) mod sharing;
+pub(crate) mod snapshot_ids;
+pub(super) mod snapshots;
+pub(crate) mod volumes;

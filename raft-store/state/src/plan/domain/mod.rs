@@ -1,0 +1,16 @@
+//! Plans the requests about domains.
+//!
+//! - `changes`, `sanlock`: plans by kind of request.
+//! - `block_domains`, `block_space`: the creation and growth of block domains, what they cannot do, and the extents
+//!   that work needs.
+//! - `attached_catalog`: checks for the rows of an attached domain.
+//! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
+//! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
+
+pub(crate) mod attached_catalog;
+pub(crate) mod block_domains;
+pub(crate) mod block_space;
+pub(super) mod changes;
+pub mod handback;
+pub(crate) mod ovf_store;
+pub(super) mod sanlock;

@@ -1,0 +1,289 @@
+//! Plans changes of a VM's definition, and the snapshot and the revert of a stopped VM.
+
+use crate::plan::Plan;
+use crate::plan::plan;
+use crate::plan::vm::changes as vms;
+use crate::runs;
+use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Volume;
+use crate::tables::definitions::DEFINITIONS_MAX;
+use crate::tables::definitions::DefinitionChange;
+use crate::tables::locks::Mode;
+use crate::tables::runs::RUN_DISKS_MAX;
+use crate::tables::runs::VM_NAME_BYTES_MAX;
+use crate::tables::runs::vm_label;
+use crate::tables::txn::Spec;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::names::Name;
+use sdm_proto::ovirt::Uuid;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::Definition;
+use sdm_proto::vm::Drive;
+
+fn invalid(message: String, hint: impl Into<String>) -> Refusal {
+    Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint.into())
+}
+
+/// A plan that locks the VM. The lock also delays a start of the VM.
+fn plan_of(state: &State, definition: &Definition, summary: String) -> Plan {
+    let object = format!("vm/{}", runs::definition_word(state, definition));
+    plan(vec![(runs::disks_lock(definition.id), Mode::Exclusive)], summary, &[object])
+}
+
+pub(in crate::plan) fn plan_change(state: &State, vm: Uuid, change: &DefinitionChange) -> Result<Plan, Refusal> {
+    let definition = if let DefinitionChange::Define { definition, .. } = change {
+        definition
+    } else {
+        runs::known_definition(state, vm)?
+    };
+    let summary = match change {
+        DefinitionChange::Define { firmware, only_new, .. } => {
+            let replaces_firmware = !firmware.0.is_empty();
+            check_define(state, vm, definition, replaces_firmware, *only_new)?
+        }
+        DefinitionChange::Undefine => {
+            refuse_running(state, vm, "undefine")?;
+            format!("undefine VM {}", vm_label(&definition.name))
+        }
+        DefinitionChange::Attach(drive) => check_attach(state, definition, drive)?,
+        DefinitionChange::Detach(id) => check_detach(state, definition, *id)?,
+    };
+    Ok(plan_of(state, definition, summary))
+}
+
+fn show_hint(state: &State, definition: &Definition) -> String {
+    format!("sdm vm show {}", runs::definition_word(state, definition))
+}
+
+/// Checks a new or changed definition, and returns the plan's summary.
+fn check_define(
+    state: &State,
+    vm: Uuid,
+    definition: &Definition,
+    replaces_firmware: bool,
+    only_new: bool,
+) -> Result<String, Refusal> {
+    let name = vm_label(&definition.name);
+    check_name(state, vm, &definition.name, only_new)?;
+    check_drives(state, definition, &definition.drives, definition.drives.len())?;
+    if definition.disks().next().is_none() {
+        let message = format!("the definition of VM {name} names no disk of the catalog");
+        return Err(invalid(message, "name a disk with <disk><source sdm='DISK'/></disk>"));
+    }
+    if replaces_firmware {
+        refuse_running(state, vm, "replace the firmware state of")?;
+    }
+    let Ok(old) = runs::known_definition(state, vm) else { return Ok(format!("define VM {name}")) };
+    let dropped =
+        old.disks().filter(|disk| definition.drive_of(*disk).is_none()).filter_map(|disk| state.disks.get(&disk));
+    let dropped: String = dropped.map(|disk| format!(", without disk {}", disk.name)).collect();
+    let reset = if replaces_firmware { " and the firmware state" } else { "" };
+    Ok(format!("replace the definition{reset} of VM {name}{dropped}"))
+}
+
+/// Checks that the definition can take the drive, and returns the plan's summary.
+fn check_attach(state: &State, definition: &Definition, drive: &Drive) -> Result<String, Refusal> {
+    let name = vm_label(&definition.name);
+    let show = show_hint(state, definition);
+    let (disk, _) = state.known_disk(drive.disk.unwrap_or_default())?;
+    if definition.drive_of(disk.id).is_some() {
+        let message = format!("VM {name} already has disk {}", disk.name);
+        return Err(Refusal::new(Class::Conflict, Reason::AlreadyAttached, message).hint(show));
+    }
+    match (&drive.added_on, definition.drives.iter().find(|old| old.device == drive.device)) {
+        (Some(bus), None) => vms::check_device(&drive.device, bus)?,
+        (Some(_), Some(old)) => {
+            return Err(invalid(format!("VM {name} already has a device named {}", old.device), show));
+        }
+        (None, Some(old)) if old.disk.is_none() => {}
+        (None, _) => {
+            let message = format!("the definition of VM {name} has no empty CD-ROM drive {}", drive.device);
+            return Err(Refusal::new(Class::Precondition, Reason::NoEmptyDrive, message.trim_end().to_owned())
+                .hint("eject a medium with `sdm vm eject VM --persistent`, or add <disk device='cdrom'/>"));
+        }
+    }
+    // A medium fills an existing CD-ROM drive.
+    let added_drives = if drive.is_cdrom { 0 } else { 1 };
+    check_drives(state, definition, std::slice::from_ref(drive), definition.drives.len() + added_drives)?;
+    let purpose = vms::purpose(drive.is_cdrom, drive.read_only);
+    Ok(format!("add disk {} to the definition of VM {name} {purpose}", disk.name))
+}
+
+/// Checks that the definition has the disk, and returns the plan's summary.
+fn check_detach(state: &State, definition: &Definition, id: DiskId) -> Result<String, Refusal> {
+    let name = vm_label(&definition.name);
+    let (disk, _) = state.known_disk(id)?;
+    if definition.drive_of(id).is_none() {
+        let message = format!("the definition of VM {name} does not have disk {}", disk.name);
+        return Err(Refusal::new(Class::Precondition, Reason::NotAttached, message).hint(show_hint(state, definition)));
+    }
+    Ok(format!("remove disk {} from the definition of VM {name}", disk.name))
+}
+
+/// Checks that a VM can be defined with this UUID and name.
+///
+/// # Errors
+/// BAD_VM_DEFINITION, VM_EXISTS or TOO_MANY_VMS.
+pub fn check_name(state: &State, vm: Uuid, name: &str, only_new: bool) -> Result<(), Refusal> {
+    if name.len() > VM_NAME_BYTES_MAX || name.contains(['/', '\n']) {
+        let message = format!("a VM's name is one line of at most {VM_NAME_BYTES_MAX} bytes, without a slash");
+        return Err(invalid(message, "change the <name> element"));
+    }
+    // A copied file with another name must not replace the VM whose UUID it still has.
+    let old = state.definitions.get(&vm).map(|row| &row.definition).or_else(|| runs::definition_named(state, name));
+    match old {
+        Some(old) if only_new || old.id != vm || old.name != name => {
+            let message = format!("VM {} is already defined, with the UUID {}", vm_label(&old.name), old.id);
+            let hint = format!(
+                "give the new VM a name and a UUID of its own, or remove the old one: sdm vm undefine {}",
+                runs::definition_word(state, old)
+            );
+            Err(Refusal::new(Class::Conflict, Reason::VmExists, message).hint(hint))
+        }
+        None if state.definitions.len() >= DEFINITIONS_MAX => {
+            let message = format!("the limit of {DEFINITIONS_MAX} defined VMs is reached");
+            Err(Refusal::new(Class::Exhausted, Reason::TooManyVms, message).hint("undefine unused VMs: sdm vm list"))
+        }
+        None if only_new => refuse_running(state, vm, "create"),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// `total` is the number of drives that the definition is to have.
+fn check_drives(state: &State, definition: &Definition, new: &[Drive], total: usize) -> Result<(), Refusal> {
+    if total > RUN_DISKS_MAX {
+        return Err(invalid(format!("a VM has at most {RUN_DISKS_MAX} disks"), "use fewer, larger disks"));
+    }
+    for (drive, id) in new.iter().filter_map(|drive| Some((drive, drive.disk?))) {
+        let (disk, _) = state.known_disk(id)?;
+        if drive.read_only {
+            continue;
+        }
+        crate::plan::replicas::refuse_replica(state, disk)?;
+        if disk.template {
+            let hint = format!("make it read-only, or use a clone: sdm disk clone {} NAME", disk.name);
+            return Err(Refusal::new(
+                Class::Precondition,
+                Reason::TemplateReadOnly,
+                format!("disk {} is a template", disk.name),
+            )
+            .hint(hint));
+        }
+        // Reverting one VM would change the other.
+        let is_other_writer =
+            |other: &&Definition| other.id != definition.id && other.writable_disks().any(|own| own == id);
+        if let Some(other) = runs::definitions_of(state, id).find(is_other_writer) {
+            return Err(in_definition(state, disk, other));
+        }
+    }
+    Ok(())
+}
+
+fn in_definition(state: &State, disk: &Disk, definition: &Definition) -> Refusal {
+    let name = &disk.name;
+    let vm = runs::definition_word(state, definition);
+    let message = format!("disk {name} is in the definition of VM {}", vm_label(&definition.name));
+    Refusal::new(Class::Precondition, Reason::DiskInDefinition, message)
+        .hint(format!("remove it from that VM first: sdm vm detach {vm} {name} --persistent"))
+}
+
+pub(in crate::plan) fn refuse_defined(state: &State, disk: &Disk) -> Result<(), Refusal> {
+    runs::definitions_of(state, disk.id).next().map_or(Ok(()), |definition| Err(in_definition(state, disk, definition)))
+}
+
+fn refuse_running(state: &State, vm: Uuid, verb: &str) -> Result<(), Refusal> {
+    let Some(run) = state.runs.get(&vm) else { return Ok(()) };
+    let message =
+        format!("cannot {verb} VM {}, which runs on host {}", vm_label(&run.name), state.worker_label(run.worker()));
+    let stop = || format!("stop it first: sdm vm stop {}", runs::vm_word(state, run));
+    Err(Refusal::new(Class::Precondition, Reason::VmRunning, message)
+        .hint(runs::lost_hint(state, run).unwrap_or_else(stop)))
+}
+
+/// Joins the plans of one operation for each writable disk of a stopped VM.
+fn plan_each(
+    state: &State,
+    vm: Uuid,
+    verb: &str,
+    disks: &[DiskId],
+    specs: impl Iterator<Item = Spec>,
+) -> Result<Plan, Refusal> {
+    refuse_running(state, vm, verb)?;
+    let definition = runs::known_definition(state, vm)?;
+    let name = vm_label(&definition.name);
+    if disks.is_empty() || !definition.writable_disks().eq(disks.iter().copied()) {
+        let message = format!("VM {name} writes no disk of this cluster, or its disks have just changed");
+        return Err(Refusal::new(Class::Precondition, Reason::NotAttached, message).hint(format!("sdm vm show {vm}")));
+    }
+    let Plan { locks, summary, mut objects } = plan_of(state, definition, format!("{verb} VM {name}"));
+    let mut locks = Vec::from_iter(locks);
+    for (disk, spec) in disks.iter().zip(specs) {
+        state.refuse_attached(state.known_disk(*disk)?.0, Access::Write)?;
+        let own = state.plan_admitted(&spec, None)?;
+        locks.extend(own.locks);
+        objects.extend(own.objects);
+    }
+    Ok(plan(locks, summary, &objects))
+}
+
+pub(in crate::plan) fn plan_snapshot(
+    state: &State,
+    vm: Uuid,
+    disks: &[DiskId],
+    name: &Name,
+    description: &str,
+) -> Result<Plan, Refusal> {
+    let specs = disks.iter().map(|disk| Spec::CreateSnapshot {
+        disk: *disk,
+        name: name.clone(),
+        description: description.to_owned(),
+    });
+    plan_each(state, vm, &format!("make snapshot {name} of"), disks, specs)
+}
+
+pub(in crate::plan) fn plan_revert(
+    state: &State,
+    vm: Uuid,
+    disks: &[DiskId],
+    snapshots: &[VolumeId],
+    discard_newer: bool,
+) -> Result<Plan, Refusal> {
+    let specs =
+        disks.iter().zip(snapshots).map(|(disk, id)| Spec::RevertSnapshot { disk: *disk, volume: *id, discard_newer });
+    let mut plan = plan_each(state, vm, "revert", disks, specs)?;
+    if let Some(snapshot) = revert_target(state, disks, snapshots, 0).and_then(|(_, row)| row.snapshot.as_ref()) {
+        plan.summary = format!("{} to snapshot {}", plan.summary, snapshot.name);
+    }
+    Ok(plan)
+}
+
+/// The disk that a stage of a VM's revert changes, and the volume of its snapshot.
+pub(crate) fn revert_target<'s>(
+    state: &'s State,
+    disks: &[DiskId],
+    snapshots: &[VolumeId],
+    stage: u32,
+) -> Option<(DiskId, &'s Volume)> {
+    let (disk, id) = disks.iter().zip(snapshots).nth(stage as usize)?;
+    Some((*disk, state.chain(*disk).find(|row| row.snapshot_id() == Some(*id))?))
+}
+
+/// The warnings that a dry run shows for the change.
+pub(crate) fn warnings(state: &State, vm: Uuid, change: &DefinitionChange) -> Vec<String> {
+    let drops = match change {
+        DefinitionChange::Define { firmware, .. } => !firmware.0.is_empty(),
+        DefinitionChange::Undefine => true,
+        DefinitionChange::Attach(_) | DefinitionChange::Detach(_) => false,
+    };
+    let is_lost =
+        drops && state.definitions.get(&vm).is_some_and(|row| row.firmware.0.values().any(|part| !part.is_empty()));
+    if !is_lost {
+        return Vec::new();
+    }
+    vec!["the VM loses its UEFI variables and TPM state, with any key to its disks".to_owned()]
+}

@@ -1,0 +1,9 @@
+//! The rows of garbage collection.
+//!
+//! - `garbage`: what the catalog no longer references.
+//! - `plans`: the orders of operators.
+//! - `audits`: the comparisons of a domain with the catalog.
+
+pub mod audits;
+pub mod garbage;
+pub mod plans;

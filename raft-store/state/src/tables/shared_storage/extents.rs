@@ -1,0 +1,159 @@
+//! The rows of block domains: which placement names which allocation, and which hosts know of them (docs/adr/0030).
+//!
+//! ```text
+//! grant ──▶ map ──▶ allocation ──▶ extents and a slot
+//! ```
+//!
+//! A row stays for as long as another one points to it, so no extent is free while a host may still use it.
+
+use crate::tables::shared_storage::leases::Lease;
+use crate::tables::shared_storage::reservations::Reservation;
+use sdm_proto::block::Allocation;
+use sdm_proto::block::BlockLayout;
+use sdm_proto::block::ExtentSet;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::location::Location;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
+use serde::Deserialize;
+use serde::Serialize;
+
+/// What a block domain has besides the fields of every domain.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BlockDomain {
+    pub layout: BlockLayout,
+    /// Unset from a restore until the maps have been read from the LUN. Nothing is granted meanwhile.
+    pub is_mapped: bool,
+    /// Set if lost hosts are fenced by SCSI reservations.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reservation: Option<Reservation>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DomainAllocation {
+    pub domain: DomainId,
+    pub allocation: Allocation,
+}
+
+/// The storage of one placement, from the assignment of the attempt that builds it until its garbage is deleted.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ExtentMap {
+    pub placement: PlacementId,
+    pub domain: DomainId,
+    /// The position of its mark. `None` for extents that a restore found without a mark.
+    pub slot: Option<u32>,
+    /// Base first.
+    pub allocations: Vec<Token>,
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub reuse: Reuse,
+}
+
+/// When the space of a deleted map is used again. Fencing stops a host, but not a write that is already on its way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reuse {
+    #[default]
+    AtOnce,
+    /// A host that knew of one of its allocations was fenced, or belongs to the cluster before a restore.
+    Last,
+    /// It is deleted, and its space counts as free. The row stays until no other space is left.
+    Retired,
+}
+
+/// The placements of one domain that one host may use for one attempt. It outlives the attempt, until the host has
+/// released it or is fenced.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Grant {
+    /// Also the token of the order that releases it.
+    pub id: Token,
+    pub attempt: Token,
+    pub worker: WorkerId,
+    /// It may have left the catalog.
+    pub domain: DomainId,
+    pub location: Location,
+    pub placements: Vec<PlacementId>,
+    /// The one of them whose volumes may get more extents.
+    pub written: Option<PlacementId>,
+    /// Why the attempt lacks extents.
+    pub shortage: Option<Box<Refusal>>,
+    /// Set if the attempt holds a storage lease while it writes.
+    pub lease: Option<Lease>,
+    /// When, on the cluster's clock.
+    pub since_ms: u64,
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub failed_releases: u32,
+    /// No release is sent before this time; 0 if one may be.
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub retry_at_ms: u64,
+    /// Set if the grant is for an attachment, and not for an attempt. `attempt` is then the grant's first id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest: Option<GuestUse>,
+    /// The attempt sends what it reads to a client or a worker. A reservation stops only writes, so it does not end this grant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_sent: bool,
+}
+
+/// A host's right to map one placement of a disk, or to extend one of its volumes (docs/adr/0031).
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct GuestUse {
+    pub disk: DiskId,
+    pub is_open: bool,
+    pub growth: Option<Growth>,
+}
+
+/// A thin volume that one host extends. The grant ends when a worker has sealed the volume.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Growth {
+    pub allocation: Token,
+    /// Whose reserve the extents come from. After it is fenced, the grant goes to another worker.
+    pub host: WorkerId,
+    pub min_extents: u32,
+    pub fence: Fence,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fence {
+    /// The host seals the volume itself.
+    NotFenced,
+    /// The grant's worker is fenced, and no other one reaches the domain yet.
+    NeedsWorker,
+    /// The grant's worker seals it for the fenced host.
+    Inherited,
+}
+
+/// The extents that one host may give to its thin volumes in one domain. It exists while a `Growth` names the host.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Reserve {
+    pub domain: DomainId,
+    pub worker: WorkerId,
+    pub extents: ExtentSet,
+    /// The entry that last changed `extents`.
+    pub revision: Token,
+    /// The extents that it should have while the domain has enough. 0 if no volume grows.
+    pub target: u32,
+    /// The extents that its volumes lack of their minimum, which it gets in addition.
+    pub owed: u32,
+    /// The host was fenced, so a write of it may still arrive.
+    pub is_reused_last: bool,
+}
+
+impl Grant {
+    #[must_use]
+    pub fn growth(&self) -> Option<Growth> {
+        self.guest?.growth
+    }
+
+    #[must_use]
+    pub fn is_open_for_guest(&self) -> bool {
+        self.guest.is_some_and(|guest| guest.is_open)
+    }
+}
+
+impl BlockDomain {
+    /// A domain that was created or attached just now.
+    pub(crate) fn new(layout: BlockLayout) -> Self {
+        Self { layout, is_mapped: true, reservation: None }
+    }
+}

@@ -1,0 +1,11 @@
+//! Tests of disks and their chains.
+
+pub mod attachments;
+pub mod chains;
+pub mod exports;
+pub mod guest_data;
+pub mod guest_sizes;
+pub mod labels;
+pub mod measuring;
+pub mod merging;
+pub mod sharing;

@@ -1,0 +1,9 @@
+//! Tests of file domains.
+
+pub mod adoption;
+pub mod cost;
+pub mod forget;
+pub mod lifecycle;
+pub mod mounts;
+pub mod ownership;
+pub mod sections;

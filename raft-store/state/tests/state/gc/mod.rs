@@ -1,0 +1,4 @@
+//! Tests of garbage collection.
+
+pub mod garbage;
+pub mod unconfirmed;

@@ -1,0 +1,6 @@
+//! Tests of transactions on running VMs.
+
+pub mod fixture;
+pub mod histories;
+pub mod merges;
+pub mod operations;

@@ -1,0 +1,172 @@
+//! The text forms of a replica and its points.
+
+use sdm_proto::wire::v1;
+use serde::Serialize;
+
+use crate::output::Report;
+use crate::output::Table;
+use crate::output::age_text;
+use crate::output::bytes_text;
+use crate::output::or_dash;
+use crate::views::cells::limit_text;
+use crate::views::cells::time_text;
+use crate::views::list::Row;
+use crate::views::list::fields_text;
+use crate::views::list::unless_empty;
+
+pub fn schedule_text(replica: &v1::Replica) -> String {
+    let (Some(settings), Some(next_ms)) = (&replica.settings, replica.next_sync_in_ms) else {
+        return "none".to_owned();
+    };
+    let every = age_text(settings.every_seconds() * 1000);
+    let hour = settings.at_seconds() / 3600;
+    let minute = settings.at_seconds() / 60 % 60;
+    let zone = settings.time_zone();
+    format!("every {every} from {hour:02}:{minute:02} {zone}; the next sync is in {}", age_text(next_ms))
+}
+
+impl Row for v1::Replica {
+    const HEADINGS: &'static [&'static str] =
+        &["NAME", "STATE", "DOMAIN", ">POINTS", ">AGE", ">NEXT", ">ALLOCATED", "DISKS"];
+    const EMPTY_TEXT: &'static str =
+        "No replicas found. Create one with: sdm replica create NAME --disks DISK --to DOMAIN";
+
+    fn cells(&self) -> Vec<String> {
+        let [age, next] = [self.age_ms, self.next_sync_in_ms].map(|ms| or_dash(&ms.map(age_text).unwrap_or_default()));
+        let disks: Vec<&str> =
+            self.disks.iter().filter(|disk| disk.standing != "dropped").map(|disk| disk.source.as_str()).collect();
+        vec![
+            self.name.clone(),
+            self.state.clone(),
+            self.domain.clone(),
+            self.points.len().to_string(),
+            age,
+            next,
+            bytes_text(self.allocated_bytes),
+            disks.join(","),
+        ]
+    }
+}
+
+/// The state of a point's own files: the worst result, and the oldest check.
+fn check_text(replica: &v1::Replica, point: &v1::ReplicaPoint) -> String {
+    if point.damaged {
+        return "damaged".to_owned();
+    }
+    let files = replica.files.iter().filter(|file| file.point == point.name);
+    // `None` is the minimum, so one unchecked file makes the point unchecked.
+    match files.map(|file| file.checked_unix_ms).min().flatten() {
+        Some(checked_ms) => time_text(checked_ms),
+        None => "not yet".to_owned(),
+    }
+}
+
+fn point_notes(replica: &v1::Replica, point: &v1::ReplicaPoint) -> String {
+    let mut notes = Vec::new();
+    if point.held {
+        notes.push("held".to_owned());
+    }
+    if point.expired {
+        notes.push("expired".to_owned());
+    }
+    if !point.disks.is_empty() && point.disks.len() < replica.disks.len() {
+        notes.push(format!("only {}", point.disks.join(",")));
+    }
+    if !point.missing.is_empty() {
+        notes.push(format!("lacks {}", point.missing.join(",")));
+    }
+    or_dash(&notes.join("; "))
+}
+
+fn points_table(replica: &v1::Replica) -> String {
+    let mut table = Table::new(&["POINT", "CREATED", ">ALLOCATED", "FROZEN", "VERIFIED", "NOTES", "METHOD"]);
+    for point in &replica.points {
+        let frozen = point.frozen.map_or("-", |frozen| if frozen { "yes" } else { "no" });
+        let why = if point.method_reason.is_empty() { String::new() } else { format!(": {}", point.method_reason) };
+        table.row([
+            point.name.clone(),
+            time_text(point.created_unix_ms),
+            bytes_text(point.allocated_bytes),
+            frozen.to_owned(),
+            check_text(replica, point),
+            point_notes(replica, point),
+            format!("{}{why}", point.method),
+        ]);
+    }
+    table.render()
+}
+
+fn disk_text(disk: &v1::ReplicaDisk) -> String {
+    let note = match disk.standing.as_str() {
+        "dropped" => "; no longer synced",
+        "missing" => "; not in the cluster",
+        _ => "",
+    };
+    format!("{} ({}), stored in {}{note}", disk.source, disk.format, or_dash(&disk.disk))
+}
+
+fn interval_text(seconds: u64, otherwise: &str) -> String {
+    if seconds == 0 { otherwise.to_owned() } else { age_text(seconds * 1000) }
+}
+
+/// The fields that say what needs attention.
+fn problems(replica: &v1::Replica) -> Vec<(&'static str, String)> {
+    let last = replica.last_task.clone().unwrap_or_default();
+    let sync_error = replica.sync_error.clone().or(last.error);
+    let mut fields = Vec::new();
+    for (label, error) in
+        [("damage", &replica.damage), ("last error", &sync_error), ("cleanup error", &last.cleanup_error)]
+    {
+        let Some(error) = error else { continue };
+        fields.push((label, format!("{} [{}]", error.message, error.reason)));
+        fields.extend(unless_empty("hint", &error.hint));
+    }
+    for file in replica.files.iter().filter(|file| file.result == "damaged") {
+        fields.push(("damaged file", format!("volume {} of {}: {}", file.volume_id, file.disk, file.message)));
+    }
+    for omission in &replica.omissions {
+        fields.extend([("left out", omission.text.clone()), ("hint", omission.hint.clone())]);
+    }
+    for id in &replica.held_garbage {
+        fields.push((
+            "held garbage",
+            format!("has the points that a repair has dropped; to delete it: sdm gc unhold {id}"),
+        ));
+    }
+    if replica.diverged {
+        fields.push(("diverged", "points before the last comparison may have wrong data".to_owned()));
+    }
+    fields
+}
+
+#[derive(Serialize)]
+#[serde(transparent)]
+pub struct ReplicaDetail(pub v1::Replica);
+
+impl Report for ReplicaDetail {
+    fn text(&self) -> String {
+        let replica = &self.0;
+        let settings = replica.settings.clone().unwrap_or_default();
+        let mut fields =
+            vec![("name", replica.name.clone()), ("state", replica.state.clone()), ("domain", replica.domain.clone())];
+        fields.extend(unless_empty("directory", &replica.directory));
+        fields.extend(replica.disks.iter().map(|disk| ("disk", disk_text(disk))));
+        fields.extend(unless_empty("excluded", &replica.excluded.join(", ")));
+        fields.extend([
+            ("schedule", schedule_text(replica)),
+            ("keep", settings.keep().to_owned()),
+            ("verify every", interval_text(settings.verify_every_seconds(), "never")),
+            ("keep replaced", interval_text(settings.keep_replaced_seconds(), "none")),
+            ("limit", limit_text(settings.limit_bytes_per_second())),
+            ("anchor", if settings.anchor() { "yes" } else { "no" }.to_owned()),
+            ("newest point", replica.age_ms.map_or("none".to_owned(), |ms| format!("{} old", age_text(ms)))),
+            ("allocated", bytes_text(replica.allocated_bytes)),
+        ]);
+        if let Some(task) = &replica.task {
+            fields.extend(unless_empty("transaction", &task.transaction_id));
+        }
+        fields.extend(problems(replica));
+        let points = if replica.points.is_empty() { String::new() } else { format!("\n{}", points_table(replica)) };
+        fields_text(&fields) + &points
+    }
+}
