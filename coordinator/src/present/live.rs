@@ -129,7 +129,8 @@ pub(super) fn adjust(state: &State, txn: &Txn, (status, commands): &mut NextActi
 pub(super) fn abort_effect(txn: &Txn) -> Option<&'static str> {
     Some(match txn.live_stage().filter(|stage| stage.needs_result())? {
         Stage::Commit if txn.live().is_some_and(|live| live.operation == Operation::SnapshotByCommit) => {
-            "the worker cancels the block jobs, and the sync ends without a point; the guest keeps its data"
+            "the worker cancels the block jobs, and the sync ends without a point; the guest keeps its data, and a job \
+             that is ready may still be completed"
         }
         Stage::Commit => {
             "the worker cancels the block job, and the guest keeps its data, but the snapshot is already gone; a merge \

@@ -11,6 +11,7 @@ use crate::cluster::items;
 use crate::cluster::names;
 use crate::cluster::split_arguments;
 use crate::cluster::text_of;
+use crate::cluster::txn_history;
 use crate::host::run;
 use crate::host::text;
 use crate::host::until;
@@ -97,7 +98,7 @@ fn a_point_has_the_unflushed_writes_that_a_killed_commit_has_left_in_the_anchor(
     });
     host.kill_qemu(&vm);
     gate.open();
-    sync.finish();
+    _ = sync.finish();
     rig.await_run_ended(&vm);
     rig.sync_and_compare(&["data"]);
 }
@@ -118,6 +119,48 @@ fn a_sync_fails_without_a_commit_if_another_program_has_changed_a_later_disk() {
     assert_ne!(sync.finish().code, 0);
     assert_eq!(renewals(&rig), ["aborted"]);
     assert_eq!(rig.sdm.done(&["disk", "show", "root"])["snapshots"].as_array().map(Vec::len), Some(1));
+}
+
+#[test]
+fn an_abort_or_a_pause_at_a_ready_commit_leaves_no_anchor_locked() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host) = (rig.running_vm("web", &["root", "data"]), rig.host(HOST_1));
+    rig.sdm.done(&["vm", "snapshot", "web", "base"]);
+    rig.sdm.done(&["replica", "create", "r", "--disks", "root,data", "--to", DOMAIN_2]);
+    rig.sdm.done(&["replica", "sync", "r"]);
+    let open_renewal = || items(&rig.sdm.done(&["txn", "list", "--open", "--kind", "replica-snapshot"])).pop();
+    for is_abort in [true, false] {
+        let gate = host.gate("live.commit.ready");
+        let sync = rig.sdm.start(&["replica", "sync", "r"]);
+        gate.await_reached();
+        let id = text_of(&open_renewal().expect("a renewal"), "id").to_owned();
+        if is_abort {
+            let abort = rig.sdm.start(&["txn", "abort", &id, "--reason", "test"]);
+            await_history(&rig, &id, "abort deferred");
+            gate.open();
+            _ = abort.finish();
+        } else {
+            host.virsh(&["suspend", "web"]);
+            gate.open();
+            until("the renewal has ended, or waits for the guest", || match open_renewal() {
+                Some(txn) if !txn_history(&rig.sdm, &id).1.join("\n").contains("is paused") => Err(txn.to_string()),
+                Some(_) | None => Ok(()),
+            });
+            host.virsh(&["resume", "web"]);
+        }
+        _ = sync.finish();
+        rig.await_transactions();
+        rig.sync_and_compare(&["root", "data"]);
+    }
+    rig.sdm.done(&["replica", "delete", "r", "--yes"]);
+    rig.verify(&[&vm]);
+}
+
+fn await_history(rig: &Rig, id: &str, expected: &str) {
+    until(&format!("the transaction's history says {expected:?}"), || {
+        let history = txn_history(&rig.sdm, id).1.join("\n");
+        if history.contains(expected) { Ok(()) } else { Err(history) }
+    });
 }
 
 #[test]

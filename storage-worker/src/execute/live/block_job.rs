@@ -57,7 +57,7 @@ impl Live<'_> {
                 return Ok(View { job: None, mirror: None, ..view });
             }
             if self.order.cancel {
-                return self.cancel_job(disk, view).await;
+                return if view.must_pivot() { Ok(view) } else { self.cancel_job(disk, view).await };
             }
             self.copied_bytes.store(job.done_bytes, Ordering::Relaxed);
             (self.context.progress)(Progress { done_bytes: job.done_bytes, total_bytes: job.total_bytes });

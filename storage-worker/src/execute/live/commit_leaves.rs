@@ -86,12 +86,8 @@ impl Live<'_> {
         if let Some(outcome) = outcome {
             return outcome;
         }
-        self.cancel_commits(std::slice::from_ref(disk), self.guest_too_fast()).await
-    }
-
-    pub(super) fn guest_too_fast(&self) -> Refusal {
-        let message = format!("VM {} writes faster than QEMU commits its leaves", self.order.vm_name);
-        cause(Reason::BlockJobFailed, message, "")
+        let message = format!("VM {} writes faster than QEMU commits its leaf", self.order.vm_name);
+        self.cancel_commits(std::slice::from_ref(disk), cause(Reason::BlockJobFailed, message, "")).await
     }
 
     /// Completes when somebody has pivoted one of these disks, whose jobs are ready.
@@ -121,16 +117,21 @@ impl Live<'_> {
         }
     }
 
+    /// The outcome is `Ready` if a disk cannot keep its old chain, because only the switch can give it the new one.
     async fn cancel_commits(&self, disks: &[LiveDisk], refusal: Refusal) -> Result<LiveOutcome, OrderError> {
         let mut outcome = LiveOutcome::Unchanged(refusal);
         for disk in disks {
             let mut view = self.view(disk).await?;
             if view.side == Side::Old && view.mirrors_to_new(disk) {
+                if view.must_pivot() {
+                    outcome = LiveOutcome::Ready;
+                    continue;
+                }
                 view = self.cancel_job(disk, view).await?;
             }
             match view.side {
                 Side::Old => {}
-                // Somebody has pivoted by hand. Only the switch can give some of the disks their new chains.
+                // Somebody has pivoted by hand.
                 Side::New => outcome = LiveOutcome::Ready,
                 Side::Unknown => return Ok(LiveOutcome::Unknown(self.unknown_chain(disk))),
             }

@@ -9,11 +9,14 @@
 //! A pivot is never undone, because the old leaf would hide what the guest may have written since. So a failure can
 //! leave some disks with the new chain and the others with the old one.
 
+use std::time::Duration;
+
 use sdm_proto::ids::DiskId;
 use sdm_proto::report::SwitchedLeaves;
 use tokio::time::Instant;
 
 use super::Live;
+use super::block_job::POLL_MIN;
 use super::commit_leaves::committed;
 use super::guest::Suspension;
 use super::new_chain;
@@ -30,8 +33,9 @@ use crate::order::LiveOutcome;
 use crate::order::LiveReport;
 use crate::order::Refusal;
 
-/// The most that the pivots may have to copy while the guest is suspended.
+/// The pivots copy the backlog while the guest is suspended, so the switch waits this long for a smaller one.
 const BACKLOG_BYTES_MAX: u64 = 128 << 20;
+const BACKLOG_WAIT: Duration = Duration::from_secs(20);
 
 /// How far QEMU has come with a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,10 +70,8 @@ impl Leaf<'_> {
     }
 }
 
-/// Whether pivots are left to do, and all disks can then get their new leaves together.
 fn can_pivot(leaves: &[Leaf<'_>]) -> bool {
     leaves.iter().any(|leaf| leaf.position() == Position::Ready)
-        && leaves.iter().all(|leaf| matches!(leaf.position(), Position::Ready | Position::Pivoted))
 }
 
 impl Live<'_> {
@@ -78,16 +80,24 @@ impl Live<'_> {
         if self.order.run_ended {
             return self.decide_leaves().await;
         }
-        let lock = self.lock_guest().await?;
-        let mut leaves = self.leaves(&self.order.disks).await?;
-        if let Some(uncertainty) = self.uncertainty(&leaves).await? {
-            return Ok(LiveOutcome::Unknown(uncertainty).into());
-        }
+        let begun = Instant::now();
         let mut report = LiveReport { switched: Some(SwitchedLeaves::default()), ..LiveOutcome::Applied.into() };
         let mut refusal = None;
-        if can_pivot(&leaves) && self.is_running().await? {
-            refusal = self.switch_running_leaves(&mut leaves, &mut report).await?;
-        }
+        let (lock, mut leaves) = loop {
+            let lock = self.lock_guest().await?;
+            let mut leaves = self.leaves(&self.order.disks).await?;
+            if let Some(uncertainty) = self.uncertainty(&leaves).await? {
+                return Ok(LiveOutcome::Unknown(uncertainty).into());
+            }
+            if can_pivot(&leaves) && self.is_running().await? {
+                refusal = self.switch_running_leaves(&mut leaves, &mut report).await?;
+            }
+            if refusal.is_some() || !can_pivot(&leaves) {
+                break (lock, leaves);
+            }
+            drop(lock);
+            self.wait_for_guest(begun).await?;
+        };
         let uncertainty = self.finish_leaves(&mut leaves).await?;
         drop(lock);
         if let Some(uncertainty) = uncertainty {
@@ -186,22 +196,23 @@ impl Live<'_> {
                 }
             }
         }
-        if let Some(refusal) = self.catch_up_all(leaves).await? {
-            return Ok(Some(refusal));
+        let begun = Instant::now();
+        while self.catch_up_all(leaves).await? > BACKLOG_BYTES_MAX && begun.elapsed() < BACKLOG_WAIT {
+            self.wait(POLL_MIN).await?;
         }
         let has_agent = leaves.iter().any(|leaf| leaf.view.vm.has_agent);
         let mut has_no_gap = false;
         let switch = async {
             // A freeze makes the guest write its cache.
-            if has_agent && let Some(refusal) = self.catch_up_all(leaves).await? {
-                return Ok(Some(refusal));
+            if has_agent {
+                self.catch_up_all(leaves).await?;
             }
             if can_pivot(leaves) && self.is_running().await? {
                 let note =
                     Suspension::SwitchLeaves { disks: self.order.disks.clone(), attempt: self.order.attempt.clone() };
                 self.note_suspension(&note)?;
                 step("live.leaves.noted")?;
-                has_no_gap = self.switch_noted_leaves(leaves).await?;
+                has_no_gap = self.switch_noted_leaves(leaves, &self.order.attempt).await?;
             }
             Ok(None)
         };
@@ -216,8 +227,8 @@ impl Live<'_> {
         Ok(refusal)
     }
 
-    /// Lets the jobs copy what the guest has written lately. Returns a refusal if too much is left for a short pause.
-    async fn catch_up_all(&self, leaves: &mut [Leaf<'_>]) -> Result<Option<Refusal>, OrderError> {
+    /// Lets the jobs copy what the guest has written lately. Returns the bytes that are left.
+    async fn catch_up_all(&self, leaves: &mut [Leaf<'_>]) -> Result<u64, OrderError> {
         let begun = Instant::now();
         let mut backlog_bytes: u64 = 0;
         for leaf in leaves {
@@ -226,7 +237,7 @@ impl Live<'_> {
             let left = leaf.view.job.map_or(0, |job| job.total_bytes.saturating_sub(job.done_bytes));
             backlog_bytes = backlog_bytes.saturating_add(left);
         }
-        Ok((backlog_bytes > BACKLOG_BYTES_MAX).then(|| self.guest_too_fast()))
+        Ok(backlog_bytes)
     }
 
     /// The pivot flushes the target, and the suspend flushes the source. Both then have little left to do.
@@ -238,7 +249,7 @@ impl Live<'_> {
     }
 
     /// The steps after the note. Returns whether the guest was suspended from the first pivot to the snapshot.
-    async fn switch_noted_leaves(&self, leaves: &mut [Leaf<'_>]) -> Result<bool, OrderError> {
+    async fn switch_noted_leaves(&self, leaves: &mut [Leaf<'_>], attempt: &str) -> Result<bool, OrderError> {
         if !self.suspend().await? {
             return Ok(false);
         }
@@ -248,22 +259,25 @@ impl Live<'_> {
             let refusal = self.try_call(Call::Pivot { device: leaf.view.device.clone() }).await?;
             step("live.leaves.pivoted")?;
             self.look_again(leaf).await?;
-            if refusal.is_some() || leaf.position() != Position::Pivoted {
-                break;
+            if refusal.is_none() && leaf.position() == Position::Pivoted {
+                pivots += 1;
             }
-            pivots += 1;
         }
-        let is_taken_suspended = self.end_suspension(leaves, &self.order.attempt).await?;
+        let is_taken_suspended = self.end_suspension(leaves, attempt).await?;
         Ok(is_taken_suspended && pivots == leaves.len())
     }
 
-    /// Ends the suspension that an interrupted attempt has noted. It starts no further pivot.
+    /// Finishes the switch that an interrupted attempt has noted.
     pub(super) async fn resume_switch_of_leaves(&self, disks: &[LiveDisk], attempt: &str) -> Result<(), OrderError> {
         let mut leaves = self.leaves(disks).await?;
         if self.uncertainty(&leaves).await?.is_some() {
             return self.leave_paused();
         }
-        self.end_suspension(&mut leaves, attempt).await.map(drop)
+        if can_pivot(&leaves) {
+            self.switch_noted_leaves(&mut leaves, attempt).await.map(drop)
+        } else {
+            self.end_suspension(&mut leaves, attempt).await.map(drop)
+        }
     }
 
     /// The steps after the pivots. The note stays unless this succeeds. Returns whether the snapshot was taken while the

@@ -8,6 +8,7 @@ use super::cause;
 
 use crate::execute::classify_error::OrderError;
 use crate::hypervisor::BlockJob;
+use crate::hypervisor::JobKind;
 use crate::hypervisor::Mirror;
 use crate::hypervisor::Vm;
 use crate::hypervisor::VmDisk;
@@ -45,6 +46,14 @@ impl View {
     pub fn has_chain(&self, chain: &LiveChain) -> bool {
         let mut own = self.vm.disks.iter().filter(|found| found.device == self.device);
         own.any(|found| found.chain == chain.layers && !found.has_foreign_layer)
+    }
+
+    /// Whether the job must be pivoted instead of cancelled. After the cancel of a ready commit, QEMU keeps a qcow2 base
+    /// open for writing, and its lock then keeps every reader of the chain out.
+    pub fn must_pivot(&self) -> bool {
+        let is_commit = self.job.is_some_and(|job| job.kind == JobKind::ActiveCommit);
+        let has_qcow2_base = self.mirror.and_then(|mirror| mirror.target).is_some_and(|base| base.qcow2);
+        is_commit && has_qcow2_base && self.is_ready()
     }
 
     pub fn is_ready(&self) -> bool {

@@ -293,6 +293,10 @@ fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut Task, txn: &
         return;
     }
     if !frees_space(state, replica, task, refusal) {
+        // QEMU may still lock what a cancelled commit has left of an anchor. Without its record, the cleanup deletes it.
+        for disk in &mut replica.disks {
+            disk.committed_leaf = None;
+        }
         fail_sync(task, &with_space_hint(replica, txn, refusal.clone()));
     }
 }

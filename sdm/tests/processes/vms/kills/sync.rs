@@ -33,6 +33,8 @@ pub const STEPS: &[&str] = &[
 /// Returns the VM, which runs, and the method of the interrupted sync's point.
 pub fn run(rig: &mut Rig, step: &str, case: &Case) -> (Vm, String) {
     let vm = rig.running_vm("vm", DISKS);
+    // One anchor is then raw, and the other qcow2.
+    rig.sdm.done(&["snapshot", "create", "data", "base"]);
     rig.sdm.done(&["replica", "create", "r", "--vm", "vm", "--to", DOMAIN_2]);
     rig.sdm.done(&["replica", "sync", "r"]);
     vm.await_writes(WRITES);
@@ -69,8 +71,8 @@ pub fn run(rig: &mut Rig, step: &str, case: &Case) -> (Vm, String) {
     }
     let next = rig.sync_and_compare(DISKS);
     assert!(point.is_null() || next["method"] == "increment", "{next}");
-    for disk in DISKS {
-        assert_eq!(rig.sdm.done(&["disk", "show", disk])["volumes"].as_array().map(Vec::len), Some(2));
+    for (disk, volumes) in [("root", 2), ("data", 3)] {
+        assert_eq!(rig.sdm.done(&["disk", "show", disk])["volumes"].as_array().map(Vec::len), Some(volumes));
     }
     rig.sdm.done(&["replica", "delete", "r", "--yes"]);
     (vm, point["method"].as_str().unwrap_or("no point").to_owned())
