@@ -8,7 +8,7 @@ use super::reservations::Reservations;
 use crate::sim::invariants::fencing::OrderLabel;
 use rustix::io::Errno;
 use sdm_proto::order::ChangeKeys;
-use sdm_storage_worker::domain::block::sealed::unseal;
+use sdm_storage_worker::domain::block::checksummed::unseal;
 use sdm_storage_worker::driver::Lun;
 use sdm_storage_worker::driver::LunProperties;
 use sdm_storage_worker::driver::StorageError;

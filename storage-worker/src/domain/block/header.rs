@@ -13,9 +13,9 @@ use uuid::Uuid;
 
 use super::Area;
 use super::LunError;
+use super::checksummed::seal;
+use super::checksummed::unseal;
 use super::layout::Layout;
-use super::sealed::seal;
-use super::sealed::unseal;
 use crate::domain::DomainError;
 use crate::driver::Lun;
 use crate::driver::StorageError;

@@ -11,10 +11,10 @@ use uuid::Uuid;
 
 use super::Area;
 use super::LunError;
+use super::checksummed::Sealed;
+use super::checksummed::seal;
+use super::checksummed::unseal;
 use super::layout::Layout;
-use super::sealed::Sealed;
-use super::sealed::seal;
-use super::sealed::unseal;
 use crate::domain::DomainError;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Lun;

@@ -9,7 +9,7 @@
 //! Each LUN's label locates the header in `sdm_state`, and the header locates everything else. An attached
 //! domain keeps the places that its volume group had.
 //!
-//! - `sealed`: the checksummed form of everything that sdm stores on a LUN.
+//! - `checksummed`: the checksummed form of everything that sdm stores on a LUN.
 //! - `area`, `label`, `layout`, `header`: a range of a LUN; what identifies a LUN; where the areas are; owner and name.
 //! - `luns`, `missing_lun`: opens and verifies the LUNs of a domain; stands in for a lost one.
 //! - `lifecycle`: creates, extends, repairs, renames, takes over and deletes a domain.
@@ -18,6 +18,7 @@
 //! - `error`: what can be wrong with a LUN.
 
 mod area;
+pub mod checksummed;
 mod disks;
 mod error;
 mod header;
@@ -27,7 +28,6 @@ mod lifecycle;
 mod luns;
 mod lvm;
 mod missing_lun;
-pub mod sealed;
 
 pub use area::Area;
 pub use disks::BlockDomains;

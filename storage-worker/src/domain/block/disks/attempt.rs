@@ -27,7 +27,7 @@ use super::slot::write_metadata;
 use crate::domain::Attempt;
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
-use crate::domain::block::sealed::Sealed;
+use crate::domain::block::checksummed::Sealed;
 use crate::domain::file::VolumeMetadata;
 use crate::driver::DomainFile;
 use crate::driver::StorageErrorKind;

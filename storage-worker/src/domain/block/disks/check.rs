@@ -11,7 +11,7 @@ use super::mark::MarkSlot;
 use super::records::Claim;
 use super::records::Records;
 use crate::domain::DomainError;
-use crate::domain::block::sealed::Sealed;
+use crate::domain::block::checksummed::Sealed;
 use crate::domain::check::Check;
 use crate::domain::check::PlacementCheck;
 use crate::order::ExpectedPlacement;

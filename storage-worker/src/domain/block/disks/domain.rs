@@ -29,7 +29,6 @@ use super::attempt::BlockAttempt;
 use super::delete::delete_placement;
 use super::extent_file::Access;
 use super::extent_file::ExtentFile;
-use super::hooks::Hooks;
 use super::lease::ensure_lease;
 use super::listing::inspection_page;
 use super::listing::record_page;
@@ -39,6 +38,7 @@ use super::projection::project_placement;
 use super::scan::Scan;
 use super::slot::Slot;
 use super::slot::write_metadata;
+use super::volume_context::VolumeContext;
 use crate::domain::Attempt;
 use crate::domain::Domain;
 use crate::domain::DomainError;
@@ -49,9 +49,9 @@ use crate::domain::SwitchMark;
 use crate::domain::Winner;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
+use crate::domain::block::checksummed::Sealed;
 use crate::domain::block::lifecycle::probe::find_faults;
 use crate::domain::block::lifecycle::repair::find_damage;
-use crate::domain::block::sealed::Sealed;
 use crate::domain::check::check_placements;
 use crate::domain::measure::leaf_sizes;
 use crate::driver::DomainFile;
@@ -82,23 +82,23 @@ type OpenFiles = Arc<Mutex<BTreeMap<(Uuid, Token), Arc<ExtentFile>>>>;
 /// The block domains of one order.
 pub struct BlockDomains<'s, S> {
     pub(super) storage: &'s S,
-    pub(super) hooks: Hooks,
+    pub(super) volume_context: VolumeContext,
     files: OpenFiles,
 }
 
 impl<'s, S: Storage> BlockDomains<'s, S> {
     pub fn new(storage: &'s S, context: &mut OrderContext) -> Self {
-        Self { storage, hooks: Hooks::new(context), files: OpenFiles::default() }
+        Self { storage, volume_context: VolumeContext::new(context), files: OpenFiles::default() }
     }
 
     pub async fn seal(&self, order: &SealVolume) -> Result<SealedVolume, DomainError> {
-        super::seal::seal_volume(&Luns::open(self.storage, &order.domain).await?, &self.hooks, order)
+        super::seal::seal_volume(&Luns::open(self.storage, &order.domain).await?, &self.volume_context, order)
     }
 
     /// Reads one page of the marks and owner records. The domain need not belong to this cluster.
     pub async fn scan(&self, order: &ScanRecords) -> Result<RecordPage, DomainError> {
         let luns = Luns::open_in_pool(self.storage, &order.domain).await?;
-        Ok(record_page(&Scan::read(luns, &self.hooks)?, order.after))
+        Ok(record_page(&Scan::read(luns, &self.volume_context)?, order.after))
     }
 }
 
@@ -106,19 +106,24 @@ impl<'s, S: Storage> BlockDomains<'s, S> {
 impl<S: Storage> DomainKind for BlockDomains<'_, S> {
     async fn open(&self, root: &DomainRoot) -> Result<Box<dyn Domain>, DomainError> {
         let luns = Luns::open(self.storage, root).await?;
-        Ok(Box::new(BlockDomain { luns, root: root.clone(), hooks: self.hooks.clone(), files: self.files.clone() }))
+        Ok(Box::new(BlockDomain {
+            luns,
+            root: root.clone(),
+            volume_context: self.volume_context.clone(),
+            files: self.files.clone(),
+        }))
     }
 
     async fn list(&self, order: &InspectDomain) -> Result<InspectionPage, DomainError> {
         let luns = Luns::open_in_pool(self.storage, &order.domain).await?;
-        inspection_page(&Scan::read(luns, &self.hooks)?, order)
+        inspection_page(&Scan::read(luns, &self.volume_context)?, order)
     }
 }
 
 pub(super) struct BlockDomain {
     pub luns: Luns,
     pub root: DomainRoot,
-    pub hooks: Hooks,
+    pub volume_context: VolumeContext,
     files: OpenFiles,
 }
 
@@ -143,13 +148,13 @@ impl BlockDomain {
         if let Some(file) = files.get(&key) {
             return Ok(file.clone());
         }
-        let file = Arc::new(ExtentFile::open(&self.luns, &self.hooks, mapped)?);
+        let file = Arc::new(ExtentFile::open(&self.luns, &self.volume_context, mapped)?);
         files.insert(key, file.clone());
         Ok(file)
     }
 
     pub fn create_file(&self, mapped: &MappedVolume, creator: Creator) -> Result<Arc<ExtentFile>, DomainError> {
-        let file = Arc::new(ExtentFile::create(&self.luns, &self.hooks, mapped, creator)?);
+        let file = Arc::new(ExtentFile::create(&self.luns, &self.volume_context, mapped, creator)?);
         let key = (self.root.domain, mapped.allocation.id);
         self.files.lock().unwrap_or_else(PoisonError::into_inner).insert(key, file.clone());
         Ok(file)
@@ -194,7 +199,7 @@ impl Domain for BlockDomain {
         let Space { file_system, block_bytes, .. } = self.space().await?;
         // Only the cluster knows how much of it is in use.
         let total_bytes = self.luns.layout().bytes_of(self.luns.layout().extents);
-        let lun_faults = find_faults(&self.luns, self.hooks.run_dir.is_some())?;
+        let lun_faults = find_faults(&self.luns, self.volume_context.run_dir.is_some())?;
         // The cluster prefers other hosts to one that can only read.
         let is_read_only = lun_faults.iter().any(|fault| fault.kind == LunFaultKind::ReadOnly);
         Ok(DomainReport {
@@ -262,7 +267,7 @@ impl Domain for BlockDomain {
     /// QEMU's image locks hold only for one device node, and libvirt gives each VM its own.
     async fn is_written(&self, placement: Uuid, volume: Uuid) -> Result<bool, DomainError> {
         let name = device_name(self.root.domain, self.mapped(placement, volume)?.allocation.id);
-        let devices = ask(self.hooks.run_dir.as_deref(), &Request::List { prefix: name.clone() })?;
+        let devices = ask(self.volume_context.run_dir.as_deref(), &Request::List { prefix: name.clone() })?;
         Ok(devices.iter().any(|device| device.name == name && device.is_open))
     }
 
@@ -275,7 +280,7 @@ impl Domain for BlockDomain {
         let record = Records::read(&self.luns, &mapped.allocation)?.verified()?;
         let Some(bytes) = record.before_guest else { return Ok(None) };
         let file: Arc<dyn DomainFile> =
-            Arc::new(ExtentFile::new(&self.luns, &self.hooks, mapped, record.with_length(bytes)));
+            Arc::new(ExtentFile::new(&self.luns, &self.volume_context, mapped, record.with_length(bytes)));
         Ok(Some(file))
     }
 
@@ -283,7 +288,7 @@ impl Domain for BlockDomain {
         let (bytes, allocation) = self.file(self.mapped(placement, volume)?)?.bytes_and_allocation()?;
         let name = device_name(self.root.domain, allocation.id);
         let table = table_of(&self.luns, &allocation, bytes);
-        Ok(ask(self.hooks.run_dir.as_deref(), &Request::Load { name, table }).map(drop)?)
+        Ok(ask(self.volume_context.run_dir.as_deref(), &Request::Load { name, table }).map(drop)?)
     }
 
     /// A device exists only while the cluster has a grant for it, and the supervisor sees whether it is open.

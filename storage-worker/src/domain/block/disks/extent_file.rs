@@ -23,7 +23,6 @@ use sdm_proto::failpoint;
 
 use super::BLOCK_BYTES;
 use super::VolumeError;
-use super::hooks::Hooks;
 use super::owner_record::Creator;
 use super::owner_record::record_areas;
 use super::owner_record::runs_at;
@@ -33,11 +32,12 @@ use super::records::Records;
 use super::records::read_claims;
 use super::records::require_no_stray;
 use super::slot::VolumeRecord;
+use super::volume_context::VolumeContext;
 use crate::copy::is_zero;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
-use crate::domain::block::sealed::Sealed;
+use crate::domain::block::checksummed::Sealed;
 use crate::driver::DomainFile;
 use crate::driver::EntryKind;
 use crate::driver::EntryStat;
@@ -71,7 +71,7 @@ pub(super) enum Access {
 pub(super) struct ExtentFile {
     entry: String,
     luns: Luns,
-    hooks: Hooks,
+    volume_context: VolumeContext,
     users: u32,
     /// Held exclusively to zero gaps and to change part of a block, and shared for all other I/O. Taken before `state`.
     io: RwLock<()>,
@@ -104,7 +104,7 @@ type Parts = Vec<(u64, Area)>;
 
 impl ExtentFile {
     /// A file for reading. The caller vouches for the map and the record.
-    pub fn new(luns: &Luns, hooks: &Hooks, mapped: &MappedVolume, record: VolumeRecord) -> Self {
+    pub fn new(luns: &Luns, volume_context: &VolumeContext, mapped: &MappedVolume, record: VolumeRecord) -> Self {
         let mut initialized = RangeSet::default();
         initialized.insert(0..record.initialized_bytes);
         let state = State {
@@ -122,17 +122,24 @@ impl ExtentFile {
         };
         let entry = format!("{}/{}", luns.domain(), record.volume);
         let users = mapped.users;
-        Self { entry, luns: luns.clone(), hooks: hooks.clone(), users, io: RwLock::new(()), state: Mutex::new(state) }
+        Self {
+            entry,
+            luns: luns.clone(),
+            volume_context: volume_context.clone(),
+            users,
+            io: RwLock::new(()),
+            state: Mutex::new(state),
+        }
     }
 
     /// Opens a volume for reading, after verifying all of its records.
-    pub fn open(luns: &Luns, hooks: &Hooks, mapped: &MappedVolume) -> Result<Self, DomainError> {
+    pub fn open(luns: &Luns, volume_context: &VolumeContext, mapped: &MappedVolume) -> Result<Self, DomainError> {
         let records = Records::read(luns, &mapped.allocation)?;
         if records.is_empty() {
             let volume = mapped.allocation.volume.to_string();
             return Err(StorageError::of_kind("open", volume, StorageErrorKind::NotFound).into());
         }
-        let file = Self::new(luns, hooks, mapped, records.verified()?);
+        let file = Self::new(luns, volume_context, mapped, records.verified()?);
         let mut state = file.state()?;
         state.recorded = records.recorded();
         state.unverified_bytes = Some(0);
@@ -141,10 +148,15 @@ impl ExtentFile {
     }
 
     /// Makes an allocation an empty file, whatever an earlier attempt wrote to it.
-    pub fn create(luns: &Luns, hooks: &Hooks, mapped: &MappedVolume, creator: Creator) -> Result<Self, DomainError> {
+    pub fn create(
+        luns: &Luns,
+        volume_context: &VolumeContext,
+        mapped: &MappedVolume,
+        creator: Creator,
+    ) -> Result<Self, DomainError> {
         let records = Records::read(luns, &mapped.allocation)?;
         require_no_stray(&mapped.allocation, 0, &records.claims)?;
-        let file = Self::new(luns, hooks, mapped, VolumeRecord::new(&mapped.allocation, 0, creator));
+        let file = Self::new(luns, volume_context, mapped, VolumeRecord::new(&mapped.allocation, 0, creator));
         let mut state = file.state()?;
         state.access = Access::Unpublished;
         state.stored = None;
@@ -212,7 +224,7 @@ impl ExtentFile {
             let start = at - at % BLOCK;
             let end = range.end.min(start + ERASE_BYTES);
             let mut blocks = vec![0; (end.next_multiple_of(BLOCK) - start) as usize];
-            self.hooks.check_in()?;
+            self.volume_context.check_in()?;
             self.count_io(&mut state, blocks.len() as u64)?;
             let parts = self.locate(&state, start..start + blocks.len() as u64)?;
             read_parts(&parts, &mut blocks, start)?;
@@ -266,7 +278,7 @@ impl ExtentFile {
     /// Requests that the allocation grows to `count` extents. The grant must begin with the extents that it already has.
     fn request_extents(&self, current: &Allocation, count: u32) -> Result<Allocation, DomainError> {
         let wanted = WantedExtents { allocation: current.id, bytes: self.luns.layout().bytes_of(count) };
-        let granted = match (self.hooks.extents)(wanted) {
+        let granted = match (self.volume_context.extents)(wanted) {
             Ok(granted) => granted,
             Err(Some(shortage)) => return Err(VolumeError::NoExtents(shortage).into()),
             Err(None) => return Err(VolumeError::Cancelled.into()),
@@ -443,9 +455,9 @@ impl ExtentFile {
         let mut unreported = 0;
         while let Some(gap) = state.initialized.first_gap(end) {
             if unreported >= ZERO_BYTES {
-                (self.hooks.heartbeat)(Progress { done_bytes: gap.start, total_bytes: end });
+                (self.volume_context.heartbeat)(Progress { done_bytes: gap.start, total_bytes: end });
                 unreported = 0;
-                if self.hooks.cancel.is_set() {
+                if self.volume_context.cancel.is_set() {
                     return Err(VolumeError::Cancelled.into());
                 }
             }

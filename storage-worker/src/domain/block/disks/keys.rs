@@ -42,7 +42,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         if luns.owner().epoch > order.domain.epoch {
             Luns::open(self.storage, &order.domain).await?;
         }
-        let run_dir = self.hooks.run_dir.as_deref();
+        let run_dir = self.volume_context.run_dir.as_deref();
         let prefix = device_prefix(luns.domain());
         let failure =
             |reason, message| LunError::refused(reason, message, "see \"Fencing by the storage\" in docs/block-vms.md");

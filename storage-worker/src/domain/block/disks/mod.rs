@@ -10,7 +10,7 @@
 //!
 //! - `owner_record`, `slot`, `mark`: the stored formats.
 //! - `records`: what the LUN says about one allocation.
-//! - `extent_file`, `hooks`: a volume as a file; what it needs from its order.
+//! - `extent_file`, `volume_context`: a volume as a file; what it needs from its order.
 //! - `domain`, `attempt`: implement the traits through which orders work on disks.
 //! - `lease`, `projection`, `check`, `delete`: implement the longer operations of those traits.
 //! - `devices`, `seal`, `switch_mark`: give volumes to guests; take thin ones back; record a guest's switch.
@@ -27,7 +27,6 @@ mod domain;
 mod error;
 mod extent_file;
 mod handover;
-mod hooks;
 mod keys;
 mod lease;
 mod listing;
@@ -40,6 +39,7 @@ mod scan;
 mod seal;
 mod slot;
 mod switch_mark;
+mod volume_context;
 
 pub use devices::map_volumes;
 pub use domain::BlockDomains;

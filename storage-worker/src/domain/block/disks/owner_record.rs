@@ -15,9 +15,9 @@ use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::RECORD_BYTES;
-use crate::domain::block::sealed::Sealed;
-use crate::domain::block::sealed::seal;
-use crate::domain::block::sealed::unseal;
+use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::seal;
+use crate::domain::block::checksummed::unseal;
 
 const KIND: &[u8; 8] = b"SDM_EXTN";
 

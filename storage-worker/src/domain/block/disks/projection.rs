@@ -26,7 +26,7 @@ use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
-use crate::domain::block::sealed::Sealed;
+use crate::domain::block::checksummed::Sealed;
 use crate::domain::file::VolumeMetadata;
 use crate::order::ProjectPlacement;
 use crate::order::VolumeFormat;
@@ -154,10 +154,10 @@ fn rebuilt_record(
         return Err(lost("its extents have no owner records, or its size is unknown").into());
     }
     if spec.format == VolumeFormat::Qcow2 {
-        let file = ExtentFile::new(&domain.luns, &domain.hooks, mapped, record);
+        let file = ExtentFile::new(&domain.luns, &domain.volume_context, mapped, record);
         let image = FileImage::new(&file)?;
         let parent = spec.parent.map(|parent| parent.to_string());
-        match qcow2::check_layer_for_reading(&image, Backing::of(parent.as_deref()), &domain.hooks.cancel) {
+        match qcow2::check_layer_for_reading(&image, Backing::of(parent.as_deref()), &domain.volume_context.cancel) {
             Ok(_) => {}
             Err(Qcow2Error::Storage(error)) => return Err(error.into()),
             Err(Qcow2Error::Cancelled) => return Err(VolumeError::Cancelled.into()),

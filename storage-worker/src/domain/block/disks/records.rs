@@ -15,7 +15,7 @@ use super::slot::VolumeRecord;
 use crate::domain::DomainError;
 use crate::domain::block::Luns;
 use crate::domain::block::RECORD_BYTES;
-use crate::domain::block::sealed::Sealed;
+use crate::domain::block::checksummed::Sealed;
 
 /// What an owner record means for the allocation that has its extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use sdm_proto::human::one_line;
 use uuid::Uuid;
 
-use super::hooks::Hooks;
 use super::scan::Publication;
 use super::scan::Scan;
 use super::scan::ScannedPlacement;
+use super::volume_context::VolumeContext;
 use crate::copy::CopyContext;
 use crate::copy::CopyError;
 use crate::copy::CopyOptions;
@@ -105,7 +105,7 @@ impl OfflineDomain {
     /// Reads all records. `devices` must include the domain's first LUN.
     pub async fn open<S: Storage>(storage: &S, devices: &[PathBuf], allow_missing: bool) -> Result<Self, DomainError> {
         let luns = Luns::open_given(storage, devices, allow_missing).await?;
-        Ok(Self { scan: Scan::read(luns, &Hooks::new(&mut OrderContext::silent()))? })
+        Ok(Self { scan: Scan::read(luns, &VolumeContext::new(&mut OrderContext::silent()))? })
     }
 
     pub fn id(&self) -> Uuid {

@@ -11,7 +11,6 @@ use sdm_proto::token::Token;
 use uuid::Uuid;
 
 use super::extent_file::ExtentFile;
-use super::hooks::Hooks;
 use super::mark::DiskProperties;
 use super::mark::Mark;
 use super::mark::MarkSlot;
@@ -20,13 +19,14 @@ use super::owner_record::OwnerRecord;
 use super::owner_record::chunks;
 use super::slot::Slot;
 use super::slot::VolumeRecord;
+use super::volume_context::VolumeContext;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::MARK_BYTES;
 use crate::domain::block::METADATA_BYTES;
 use crate::domain::block::RECORD_BYTES;
-use crate::domain::block::sealed::Sealed;
+use crate::domain::block::checksummed::Sealed;
 use crate::domain::file::VolumeMetadata;
 use crate::order::FoundMetadata;
 
@@ -34,7 +34,7 @@ use crate::order::VolumeRole;
 
 pub(super) struct Scan {
     pub luns: Luns,
-    hooks: Hooks,
+    volume_context: VolumeContext,
     pub placements: BTreeMap<Uuid, ScannedPlacement>,
     volumes: BTreeMap<Token, ScannedVolume>,
     /// The extents whose owner record is neither empty nor valid.
@@ -75,10 +75,10 @@ impl ScannedVolume {
 }
 
 impl Scan {
-    pub fn read(luns: Luns, hooks: &Hooks) -> Result<Self, DomainError> {
+    pub fn read(luns: Luns, volume_context: &VolumeContext) -> Result<Self, DomainError> {
         let mut scan = Self {
             luns,
-            hooks: hooks.clone(),
+            volume_context: volume_context.clone(),
             placements: BTreeMap::new(),
             volumes: BTreeMap::new(),
             damaged: Vec::new(),
@@ -95,7 +95,7 @@ impl Scan {
 
     /// Reads `count` adjacent entries, of which the first is at the start of `first`.
     pub fn read_table(
-        hooks: &Hooks,
+        volume_context: &VolumeContext,
         first: Option<Area>,
         (count, entry_bytes): (u32, u64),
         mut each: impl FnMut(u32, &[u8]),
@@ -104,7 +104,7 @@ impl Scan {
         let table = Area { bytes: u64::from(count) * entry_bytes, ..first };
         let mut indexes = 0..;
         for chunk in chunks(table) {
-            hooks.check_in()?;
+            volume_context.check_in()?;
             let bytes = chunk.read()?;
             for (entry, index) in bytes.chunks(entry_bytes as usize).zip(&mut indexes) {
                 each(index, entry);
@@ -117,7 +117,7 @@ impl Scan {
     fn read_marks(&mut self) -> Result<Vec<(u32, Option<Uuid>)>, DomainError> {
         let mut damaged = Vec::new();
         Self::read_table(
-            &self.hooks,
+            &self.volume_context,
             self.luns.mark(0),
             (self.luns.layout().mark_slots, MARK_BYTES),
             |slot, bytes| {
@@ -146,7 +146,7 @@ impl Scan {
         let mut owned = Vec::new();
         let domain = self.luns.domain();
         for (run, table) in self.luns.records(ExtentRange { first: 0, count: self.luns.layout().extents }) {
-            Self::read_table(&self.hooks, Some(table), (run.count, RECORD_BYTES), |index, block| {
+            Self::read_table(&self.volume_context, Some(table), (run.count, RECORD_BYTES), |index, block| {
                 let extent = run.first + index;
                 let record = OwnerRecord::decode(block);
                 owned.push(matches!(record, Sealed::Valid(record) if record.domain == domain));
@@ -171,7 +171,7 @@ impl Scan {
     fn read_slots(&mut self, mut owned: Vec<bool>) -> Result<(), DomainError> {
         let mut unrecorded = BTreeMap::new();
         let entries = (self.luns.layout().volume_slots, METADATA_BYTES);
-        Self::read_table(&self.hooks, self.luns.metadata(0), entries, |index, bytes| {
+        Self::read_table(&self.volume_context, self.luns.metadata(0), entries, |index, bytes| {
             let Slot { metadata, record, runs } = Slot::decode(bytes);
             let Sealed::Valid(record) = record else {
                 if let Some(metadata) = metadata {
@@ -269,7 +269,7 @@ impl Scan {
         match volume.record {
             None => Err("its volume record is damaged"),
             Some(_) if volume.is_broken => Err("the owner records of its extents are incomplete"),
-            Some(record) => Ok(ExtentFile::new(&self.luns, &self.hooks, &volume.mapped, record)),
+            Some(record) => Ok(ExtentFile::new(&self.luns, &self.volume_context, &volume.mapped, record)),
         }
     }
 

@@ -3,11 +3,11 @@
 use super::BLOCK_BYTES;
 use super::VolumeError;
 use super::extent_file::ExtentFile;
-use super::hooks::Hooks;
 use super::owner_record::OwnerRecord;
 use super::owner_record::chunks;
 use super::owner_record::record_areas;
 use super::records::Records;
+use super::volume_context::VolumeContext;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
@@ -24,7 +24,11 @@ use sdm_proto::order::SealVolume;
 /// A crash leaks a few clusters. One lost sector of a table leaks this many, and an expert can still save their data.
 const LOST_TABLE_CLUSTERS: u64 = 32;
 
-pub(super) fn seal_volume(luns: &Luns, hooks: &Hooks, order: &SealVolume) -> Result<SealedVolume, DomainError> {
+pub(super) fn seal_volume(
+    luns: &Luns,
+    volume_context: &VolumeContext,
+    order: &SealVolume,
+) -> Result<SealedVolume, DomainError> {
     let mut allocation = order.allocation.clone();
     let known = order.allocation.extent_count();
     let unreported = find_extensions(luns, order)?;
@@ -37,7 +41,7 @@ pub(super) fn seal_volume(luns: &Luns, hooks: &Hooks, order: &SealVolume) -> Res
     let bytes = if order.is_in_use {
         None
     } else {
-        match shorten(luns, hooks, &allocation, order.kept_bytes) {
+        match shorten(luns, volume_context, &allocation, order.kept_bytes) {
             // The seal must finish, so that `volume repair` or the collector can run. They need the whole map.
             Err(DomainError::Volume(error)) if !matches!(error, VolumeError::Cancelled) => {
                 tracing::warn!(volume = %allocation.volume, %error, "a volume keeps its spare extents");
@@ -78,11 +82,17 @@ fn find_extensions(luns: &Luns, order: &SealVolume) -> Result<Vec<(u32, u32)>, D
 }
 
 /// Returns the volume's length. An image that cannot be checked keeps all of its bytes.
-fn shorten(luns: &Luns, hooks: &Hooks, allocation: &Allocation, kept_bytes: u64) -> Result<u64, DomainError> {
+fn shorten(
+    luns: &Luns,
+    volume_context: &VolumeContext,
+    allocation: &Allocation,
+    kept_bytes: u64,
+) -> Result<u64, DomainError> {
     let record = Records::read(luns, allocation)?.verified()?;
     let Some(former_bytes) = record.before_guest else { return Ok(record.bytes) };
-    let file = ExtentFile::new(luns, hooks, &MappedVolume { allocation: allocation.clone(), users: 1 }, record);
-    let Some((used, end)) = unless_damaged(&file, qcow2::used_ranges(&file, &hooks.cancel))? else {
+    let file =
+        ExtentFile::new(luns, volume_context, &MappedVolume { allocation: allocation.clone(), users: 1 }, record);
+    let Some((used, end)) = unless_damaged(&file, qcow2::used_ranges(&file, &volume_context.cancel))? else {
         return Ok(record.bytes);
     };
     // A volume that QEMU has not written must keep its length, because its checksum covers that.
@@ -96,13 +106,17 @@ fn shorten(luns: &Luns, hooks: &Hooks, allocation: &Allocation, kept_bytes: u64)
 }
 
 /// Zeroes the bytes of a qcow2 volume that are no part of its image, because another program wrote it. The caller flushes.
-pub(super) fn erase_unused(file: &ExtentFile, hooks: &Hooks) -> Result<(), DomainError> {
-    let Some(leaked) = unless_damaged(file, qcow2::leaked_clusters(file, &hooks.cancel))? else { return Ok(()) };
+pub(super) fn erase_unused(file: &ExtentFile, volume_context: &VolumeContext) -> Result<(), DomainError> {
+    let Some(leaked) = unless_damaged(file, qcow2::leaked_clusters(file, &volume_context.cancel))? else {
+        return Ok(());
+    };
     if leaked >= LOST_TABLE_CLUSTERS {
         tracing::warn!(volume = file.entry(), leaked, "an image that may have lost a table keeps all of its bytes");
         return Ok(());
     }
-    let Some((used, _)) = unless_damaged(file, qcow2::used_ranges(file, &hooks.cancel))? else { return Ok(()) };
+    let Some((used, _)) = unless_damaged(file, qcow2::used_ranges(file, &volume_context.cancel))? else {
+        return Ok(());
+    };
     let (bytes, _) = file.bytes_and_allocation()?;
     used.gaps(0..bytes).into_iter().try_for_each(|gap| file.erase(gap))
 }

@@ -25,9 +25,9 @@ use super::owner_record::seal_within;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
-use crate::domain::block::sealed::Sealed;
-use crate::domain::block::sealed::seal;
-use crate::domain::block::sealed::unseal;
+use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::seal;
+use crate::domain::block::checksummed::unseal;
 use crate::domain::file::VolumeMetadata;
 use crate::volume::VOLUME_BYTES_MAX;
 

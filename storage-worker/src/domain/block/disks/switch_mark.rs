@@ -9,7 +9,7 @@ use super::mark::USED_BYTES;
 use super::owner_record::seal_within;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
-use crate::domain::block::sealed::unseal;
+use crate::domain::block::checksummed::unseal;
 use crate::domain::interface::SwitchMark;
 use crate::domain::interface::Winner;
 use tonic::async_trait;

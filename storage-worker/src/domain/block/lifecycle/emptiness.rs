@@ -5,8 +5,8 @@
 
 use std::ops::Range;
 
+use crate::domain::block::checksummed::is_filled_with;
 use crate::domain::block::layout::MIB;
-use crate::domain::block::sealed::is_filled_with;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Lun;
 use crate::driver::StorageError;

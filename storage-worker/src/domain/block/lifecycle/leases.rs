@@ -3,8 +3,8 @@
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
+use crate::domain::block::checksummed::is_filled_with;
 use crate::domain::block::layout::MIB;
-use crate::domain::block::sealed::is_filled_with;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Storage;
 use crate::driver::StorageError;

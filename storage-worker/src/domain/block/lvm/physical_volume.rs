@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use crate::domain::block::Area;
+use crate::domain::block::checksummed::read_sealed;
+use crate::domain::block::checksummed::write_sealed;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::layout::Part;
-use crate::domain::block::sealed::read_sealed;
-use crate::domain::block::sealed::write_sealed;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Lun;
 use crate::driver::StorageError;

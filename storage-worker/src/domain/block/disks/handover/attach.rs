@@ -16,6 +16,7 @@ use crate::domain::block::LunError;
 use crate::domain::block::Luns;
 use crate::domain::block::MARK_BYTES;
 use crate::domain::block::Owner;
+use crate::domain::block::checksummed::Sealed;
 use crate::domain::block::disks::BLOCK_BYTES;
 use crate::domain::block::disks::slot::slot_area;
 use crate::domain::block::header::Header;
@@ -27,7 +28,6 @@ use crate::domain::block::lifecycle::new_luns::open_new;
 use crate::domain::block::luns::require_owner;
 use crate::domain::block::lvm::GroupWriter;
 use crate::domain::block::lvm::VolumeGroup;
-use crate::domain::block::sealed::Sealed;
 use crate::domain::file::Catalog;
 use crate::domain::file::DomainMetadata;
 use crate::domain::file::PAGE_BYTES;
@@ -249,7 +249,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         let candidate = Candidate::open(self.storage, &inspect.domain, devices, inspect.from_pool).await?;
         let luns = &candidate.luns;
         let catalog = Store::of(&candidate.luns).catalog()?;
-        let survey = Inventory::read(luns, &self.hooks, &candidate.original, &catalog)?;
+        let survey = Inventory::read(luns, &self.volume_context, &candidate.original, &catalog)?;
         let head = if inspect.survey { String::new() } else { catalog.texts.first().cloned().unwrap_or_default() };
         if inspect.after.is_empty() {
             candidate.require_unused(inspect.survey).await?;
@@ -293,7 +293,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         let store = Store::of(luns);
         let writer = GroupWriter::new(luns)?;
         let catalog = store.catalog()?;
-        let survey = Inventory::read(luns, &self.hooks, original, &catalog)?;
+        let survey = Inventory::read(luns, &self.volume_context, original, &catalog)?;
         // The watch may have taken minutes, in which oVirt may have attached the domain.
         let require_unchanged = || -> Result<(), DomainError> {
             if VolumeGroup::read(&luns.all)?.seqno != *seqno {
@@ -350,7 +350,7 @@ impl<S: Storage> BlockDomains<'_, S> {
             .texts
             .get(order.section as usize)
             .ok_or_else(|| LunError::damaged(luns.all[0].path(), "catalog"))?;
-        let survey = Inventory::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?;
+        let survey = Inventory::read(&luns, &self.volume_context, &original_group(&luns)?, &catalog)?;
         Ok((text.clone(), findings(&survey, text)?))
     }
 
@@ -358,7 +358,7 @@ impl<S: Storage> BlockDomains<'_, S> {
     pub async fn adopt_images(&self, order: &AdoptImages) -> Result<ImagePage, DomainError> {
         let luns = Luns::open(self.storage, &order.domain).await?;
         let catalog = Store::of(&luns).catalog()?;
-        let survey = Inventory::read(&luns, &self.hooks, &original_group(&luns)?, &catalog)?;
+        let survey = Inventory::read(&luns, &self.volume_context, &original_group(&luns)?, &catalog)?;
         let mut entries =
             EntryWriter::new(&survey, &catalog, &order.domain, &order.transaction).replacing(&order.replaced_ids);
         let page = page_after(&survey, &order.after, |page, key| {

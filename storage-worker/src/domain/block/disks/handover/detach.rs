@@ -85,14 +85,14 @@ impl<S: Storage> BlockDomains<'_, S> {
         if catalog.texts.is_empty() {
             return Err(LunError::damaged(luns.all[0].path(), "catalog").into());
         }
-        let scan = Scan::read(luns.clone(), &self.hooks)?;
+        let scan = Scan::read(luns.clone(), &self.volume_context)?;
         require_catalog(&scan, &catalog.contents.disks().map(|(_, disk)| disk.placement()).collect())?;
         group.release(luns)?;
         let volumes = tagged_volumes(&scan)?;
         let used = volumes.values().flat_map(|(_, volume)| volume.mapped.allocation.extents()).collect();
-        add_ovirt_volumes(luns, &self.hooks, &mut group, &used)?;
+        add_ovirt_volumes(luns, &self.volume_context, &mut group, &used)?;
         for (placement, volume) in volumes.into_values() {
-            self.hooks.check_in()?;
+            self.volume_context.check_in()?;
             add_volume(&scan, &mut group, placement, volume)?;
         }
         require_accepted(luns, &writer, &group)?;
@@ -110,7 +110,7 @@ impl<S: Storage> BlockDomains<'_, S> {
             store.expect_commit(group)?;
         }
         if !luns.owner().is_released {
-            let survey = Inventory::read(luns, &self.hooks, &original, &catalog)?;
+            let survey = Inventory::read(luns, &self.volume_context, &original, &catalog)?;
             let mut entries = EntryWriter::new(&survey, &catalog, root, "");
             for key in survey.keys().into_values() {
                 let entry = survey.entry(key)?;

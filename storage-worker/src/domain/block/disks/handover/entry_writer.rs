@@ -204,8 +204,8 @@ impl<'s> EntryWriter<'s> {
             if self.survey.keeps_checksum(layer) || !self.erased.insert(layer.id) {
                 continue;
             }
-            let file = ExtentFile::open(&self.survey.luns, &self.survey.hooks, &self.mapped(layer.id))?;
-            erase_unused(&file, &self.survey.hooks)?;
+            let file = ExtentFile::open(&self.survey.luns, &self.survey.volume_context, &self.mapped(layer.id))?;
+            erase_unused(&file, &self.survey.volume_context)?;
         }
         Ok(())
     }
@@ -225,7 +225,7 @@ impl<'s> EntryWriter<'s> {
             let parent = layer.named_parent.and(layer.parent).map(|parent| self.id(parent));
             let needs_rename = has_old_name || parent != layer.named_parent;
             if needs_rename && let Some(parent) = parent {
-                let file = ExtentFile::open(luns, &self.survey.hooks, &mapped)?;
+                let file = ExtentFile::open(luns, &self.survey.volume_context, &mapped)?;
                 file.allow(Access::Published)?;
                 qcow2::rename_backing(&file, &parent.to_string()).map_err(|error| match error {
                     Qcow2Error::Storage(error) => error.into(),

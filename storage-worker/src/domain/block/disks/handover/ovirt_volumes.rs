@@ -4,10 +4,10 @@ use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
-use crate::domain::block::disks::hooks::Hooks;
+use crate::domain::block::checksummed::is_filled_with;
+use crate::domain::block::disks::volume_context::VolumeContext;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::lvm::VolumeGroup;
-use crate::domain::block::sealed::is_filled_with;
 use crate::driver::StorageError;
 use crate::driver::ext3_image;
 use crate::lease::format;
@@ -25,7 +25,7 @@ const VOLUMES: [(&str, u64); 4] =
 /// Adds those that the group lacks, unless oVirt could not use the LUNs anyway. The caller flushes.
 pub(super) fn add_ovirt_volumes(
     luns: &Luns,
-    hooks: &Hooks,
+    volume_context: &VolumeContext,
     group: &mut VolumeGroup,
     used: &BTreeSet<u32>,
 ) -> Result<(), DomainError> {
@@ -48,7 +48,7 @@ pub(super) fn add_ovirt_volumes(
         let extents: Vec<u32> = free.by_ref().take(layout.extents_for(bytes) as usize).collect();
         let areas: Vec<Area> = extents.iter().filter_map(|extent| luns.extent(*extent)).collect();
         for area in &areas {
-            hooks.check_in()?;
+            volume_context.check_in()?;
             area.zero()?;
         }
         // No extent is smaller than these chunks.

@@ -6,15 +6,15 @@ use super::store::KeptCatalog;
 use crate::domain::DomainError;
 use crate::domain::block::Luns;
 use crate::domain::block::METADATA_BYTES;
+use crate::domain::block::checksummed::Sealed;
 use crate::domain::block::disks::extent_file::ExtentFile;
-use crate::domain::block::disks::hooks::Hooks;
 use crate::domain::block::disks::owner_record::Creator;
 use crate::domain::block::disks::scan::Scan;
 use crate::domain::block::disks::slot::Slot;
 use crate::domain::block::disks::slot::VolumeRecord;
+use crate::domain::block::disks::volume_context::VolumeContext;
 use crate::domain::block::lvm::LogicalVolume;
 use crate::domain::block::lvm::VolumeGroup;
-use crate::domain::block::sealed::Sealed;
 use crate::domain::file::ListedDisk;
 use crate::domain::file::VolumeMetadata;
 use crate::domain::file::is_plain_uuid;
@@ -53,7 +53,7 @@ const UNFINISHED_TAG: &str = "OVIRT_VOL_INITIALIZING";
 /// All ids are those of the tags, even where an attach has replaced them on the LUN.
 pub(super) struct Inventory<'c> {
     pub luns: Luns,
-    pub hooks: Hooks,
+    pub volume_context: VolumeContext,
     catalog: &'c KeptCatalog,
     listed: BTreeMap<String, ListedDisk<'c>>,
     /// No program has changed the volume group since sdm detached it.
@@ -147,14 +147,14 @@ impl<'c> Inventory<'c> {
     /// The domain holds a hosted engine, or exceeds a limit.
     pub fn read(
         luns: &Luns,
-        hooks: &Hooks,
+        volume_context: &VolumeContext,
         group: &VolumeGroup,
         catalog: &'c KeptCatalog,
     ) -> Result<Self, DomainError> {
         let domain = DomainId::from_uuid(luns.domain());
         let mut slots = Vec::new();
         let entries = (luns.layout().volume_slots, METADATA_BYTES);
-        Scan::read_table(hooks, luns.metadata(0), entries, |_, bytes| slots.push(Slot::decode(bytes)))?;
+        Scan::read_table(volume_context, luns.metadata(0), entries, |_, bytes| slots.push(Slot::decode(bytes)))?;
         let named = group.logical_volumes.iter().filter(|(name, _)| is_plain_uuid(name));
         let named: BTreeMap<Uuid, _> = named.filter_map(|(name, volume)| Some((name.parse().ok()?, volume))).collect();
         let ids = named.keys().copied().chain(named.values().filter_map(|volume| volume.tag(IMAGE_TAG)?.parse().ok()));
@@ -171,7 +171,7 @@ impl<'c> Inventory<'c> {
         let mut free_slots = (0..).zip(&users).filter(|(_, count)| **count == 0).map(|(slot, _)| slot);
         let mut survey = Self {
             luns: luns.clone(),
-            hooks: hooks.clone(),
+            volume_context: volume_context.clone(),
             catalog,
             listed: catalog.contents.disks().collect(),
             is_untouched: catalog.is_current(group),
@@ -257,7 +257,7 @@ impl<'c> Inventory<'c> {
     }
 
     pub fn entry(&self, key: Key) -> Result<Entry, DomainError> {
-        self.hooks.check_in()?;
+        self.volume_context.check_in()?;
         let id = match key {
             Key::Image(id, _) => id,
             Key::Volume(id) => {
@@ -349,7 +349,7 @@ impl<'c> Inventory<'c> {
     fn file(&self, allocation: &Allocation, bytes: u64) -> ExtentFile {
         let creator = Creator { placement: Uuid::nil(), token: Token::default(), cluster: Uuid::nil() };
         let mapped = MappedVolume { allocation: allocation.clone(), users: 1 };
-        ExtentFile::new(&self.luns, &self.hooks, &mapped, VolumeRecord::new(allocation, bytes, creator))
+        ExtentFile::new(&self.luns, &self.volume_context, &mapped, VolumeRecord::new(allocation, bytes, creator))
     }
 
     /// A logical volume has no length. A volume keeps the catalog's if nothing can have been written beyond that.

@@ -1,5 +1,5 @@
 //! Holds the parts of an order's context that a volume uses: the cancel flag, the supply of extents, the run directory
-//! and the heartbeat. It is unrelated to libvirt's hook.
+//! and the heartbeat.
 
 use super::VolumeError;
 use crate::runs::RunDir;
@@ -13,7 +13,7 @@ use crate::order::OrderContext;
 use crate::order::Progress;
 
 #[derive(Clone)]
-pub(super) struct Hooks {
+pub(super) struct VolumeContext {
     pub cancel: CancelFlag,
     pub extents: ExtentSupply,
     pub run_dir: Option<Arc<dyn RunDir>>,
@@ -21,7 +21,7 @@ pub(super) struct Hooks {
     pub heartbeat: Arc<dyn Fn(Progress) + Send + Sync>,
 }
 
-impl Hooks {
+impl VolumeContext {
     /// Shows that the order is alive, and fails if it is cancelled.
     pub fn check_in(&self) -> Result<(), VolumeError> {
         (self.heartbeat)(Progress { done_bytes: 0, total_bytes: 0 });
