@@ -1,5 +1,6 @@
 //! What operators see as a job, and how fast each one may run. Rates are derived from the rows and never stored, so
 //! every member computes the same ones, and they follow each job that starts, pauses or ends.
+//! The assignment carries the speed limit, so a change never restarts an attempt.
 
 use crate::state::State;
 use crate::tables::throttle::Rate;

@@ -2,6 +2,7 @@
 //! and QEMU can grow it, so a leaf is measured while its disk is attached for writing and once more afterwards.
 //!
 //! A measurement changes nothing on the storage, so it needs no attempt: any member asks a worker and proposes the result.
+//! `apply` drops it if the attachment or the leaf has changed since it began, or while a transaction holds the disk.
 
 use crate::command::Leaf;
 use crate::command::Measurement;

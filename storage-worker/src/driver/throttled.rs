@@ -1,5 +1,7 @@
-//! Storage that holds an order to its speed limit. Every kind of job reads and writes through it, and holes are never read or
-//! written, so only real I/O counts.
+//! Storage that holds an order to its speed limit. Every kind of job reads and writes through it, and holes are
+//! never read or written, so only real I/O counts. A new method of `DomainFile` that moves data must be limited here too.
+//!
+//! Input chunks are acknowledged one by one, so that a paused order never blocks the frame that resumes it.
 
 use super::DomainDriver;
 use super::DomainFile;
