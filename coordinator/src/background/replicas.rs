@@ -5,6 +5,7 @@ use crate::services::volume::check::require_no_hidden_writer;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use sdm_proto::ids::DomainId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
@@ -26,6 +27,8 @@ use crate::services::replica::start_sync;
 const PAUSE: Duration = Duration::from_secs(1);
 /// Replicas per round. A step may first wait for a worker to measure its disks.
 const REPLICAS_AT_ONCE: usize = 16;
+/// How long a task waits for a worker that has just started to probe the replica's domain.
+const PROBE_WAIT_MS: u64 = 30_000;
 
 /// Runs until the member closes.
 pub(crate) async fn run(core: Core) {
@@ -54,7 +57,7 @@ async fn round(core: &Core) -> bool {
         return true;
     }
     let needs_entry = |replica: &&Replica| match &replica.task {
-        Some(task) => task.step.is_none() && !awaits_collection(state, replica),
+        Some(task) => task.step.is_none() && !awaits_collection(state, replica) && !awaits_probe(state, replica.domain),
         None => replica.policy.every_s > 0 && is_due(state, replica, local_seconds(&replica.policy)),
     };
     let steps: Vec<_> = state
@@ -69,6 +72,19 @@ async fn round(core: &Core) -> bool {
         tracing::warn!(%refusal, "cannot advance a replica; trying again");
     }
     failures.is_empty()
+}
+
+/// Whether the domain is unreachable only until a new worker has probed it. A copy would be refused meanwhile, so the
+/// restart of a worker would fail a running sync.
+fn awaits_probe(state: &State, domain: DomainId) -> bool {
+    let Some(row) = state.domains.get(&domain) else { return false };
+    if state.workers_reaching(domain).next().is_some() {
+        return false;
+    }
+    state.workers.values().any(|worker| {
+        let is_new = worker.is_live() && state.meta.clock_ms < worker.since_ms.saturating_add(PROBE_WAIT_MS);
+        is_new && worker.owns(&row.location) && !worker.domains.contains_key(&domain)
+    })
 }
 
 /// Starts a scheduled sync if the replica has no task, and otherwise proposes the task's next step.
@@ -89,4 +105,22 @@ async fn advance(core: &Core, state: &State, replica: &Replica) -> Result<(), Re
         .propose(Command::AdvanceReplica { name: replica.name.clone(), unix_ms: unix_ms(), refusal })
         .await
         .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_state::Sample;
+
+    #[test]
+    fn a_task_waits_only_for_the_first_probe_of_a_new_worker() {
+        let mut sample = Sample::new();
+        let domain = sample.state.domains.values().find(|row| row.name.as_str() == "nfs2").unwrap().id;
+        sample.arrive("b");
+        assert!(!awaits_probe(&sample.state, domain), "worker a reaches it");
+        sample.see("a", "nfs2", Some("not mounted"));
+        assert!(awaits_probe(&sample.state, domain));
+        sample.see("b", "nfs2", Some("not mounted"));
+        assert!(!awaits_probe(&sample.state, domain));
+    }
 }
