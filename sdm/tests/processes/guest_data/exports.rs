@@ -108,9 +108,10 @@ fn any_disk_exports_in_either_format() {
 #[test]
 fn files_and_standard_output_get_the_same_bytes_with_any_compression() {
     let tools = ["gzip", "xz", "zstd"];
-    let Some(fixture) = Fixture::start().filter(|_| ready("compressed exports", &tools.map(Need::Tool))) else {
+    if !ready("compressed exports", &tools.map(Need::Tool)) {
         return;
-    };
+    }
+    let Some(fixture) = Fixture::start() else { return };
     let content = odd_image(&fixture.cluster.path("odd"));
     fixture.import_raw("vm", &fixture.cluster.path("odd"));
     let (bytes, finished) = finish(fixture.export_to_pipe("vm -"));

@@ -18,9 +18,10 @@ use std::path::Path;
 
 #[test]
 fn clients_read_a_snapshot_and_its_maps() {
-    let Some(fixture) = Fixture::start().filter(|_| ready("NBD", &["nbdcopy", "nbdinfo"].map(Need::Tool))) else {
+    if !ready("NBD", &["nbdcopy", "nbdinfo"].map(Need::Tool)) {
         return;
-    };
+    }
+    let Some(fixture) = Fixture::start() else { return };
     fixture.with_week();
     let (socket, copy, tue) = (fixture.cluster.path("nbd"), fixture.cluster.path("copy"), fixture.snapshot_path("tue"));
     let serve = ["disk", "nbd", "web", "--snapshot", "tue", "--since", "mon"];

@@ -84,7 +84,10 @@ fn a_sync_finds_damage_in_the_files_that_are_due_and_in_those_that_it_links() {
 #[test]
 fn a_prune_frees_a_domain_that_has_no_space_for_a_merged_copy() {
     let needs = [Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")];
-    let Some(fixture) = Fixture::start().filter(|_| ready("a prune of a full domain", &needs)) else { return };
+    if !ready("a prune of a full domain", &needs) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
     let mount = fixture.cluster.path("small");
     let _mount = Mount::small_ext4(&mount, 48 << 20);
     fixture.cluster.make_domain_at("small", &mount);

@@ -44,7 +44,10 @@ impl Fixture {
 
 /// `mirror` copies the first directory to the second, as the guide says.
 fn mirror_nights(tool: &'static str, mirror: impl Fn(&str, &str) -> std::process::Output + Sync) {
-    let Some(fixture) = Fixture::start().filter(|_| ready(tool, &[Need::Tool(tool)])) else { return };
+    if !ready(tool, &[Need::Tool(tool)]) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
     let (source, copy) = (fixture.with_mirrored_replica(), fixture.cluster.scratch().dir("mirror"));
     let update = || {
         let before = files(&copy, "");

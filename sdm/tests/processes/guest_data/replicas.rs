@@ -230,7 +230,10 @@ fn a_new_cluster_restores_from_the_directory_and_a_flipped_byte_fails_every_rest
 #[test]
 fn a_full_target_fails_the_sync_and_keeps_the_points() {
     let needs = [Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")];
-    let Some(fixture) = Fixture::start().filter(|_| ready("a full replica", &needs)) else { return };
+    if !ready("a full replica", &needs) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
     let mount = fixture.cluster.path("small");
     let _mount = Mount::small_ext4(&mount, 32 << 20);
     fixture.cluster.make_domain_at("small", &mount);

@@ -201,8 +201,9 @@ impl Hosts {
             let is_fenced = row.identity.boot_id != assigned.boot_id
                 || row.confirmed_down.as_ref().is_some_and(|down| down.session >= assigned.session)
                 || (assigned.is_leased && !row.is_live());
-            let key = row.keys.get(&DomainId::from_uuid(*domain)).filter(|_| !assigned.is_sender);
-            let is_revoked = key.is_some_and(|key| key.fenced_attempts.is_some() && key.state != KeyState::Revoking);
+            let key = row.keys.get(&DomainId::from_uuid(*domain));
+            let is_revoked = !assigned.is_sender
+                && key.is_some_and(|key| key.fenced_attempts.is_some() && key.state != KeyState::Revoking);
             let is_active = state.domains.get(&DomainId::from_uuid(*domain)).is_some_and(|row| !row.state.is_hidden());
             is_active && !has_let_go && !is_fenced && !is_revoked
         });
