@@ -6,8 +6,6 @@ use crate::harness::loop_fs::FsKind;
 use crate::harness::process::Program;
 use crate::harness::requirements;
 use crate::harness::run_dir::RunDir;
-use crate::history::Target;
-use crate::history::write_event;
 use crate::scenarios::disk_full::DiskFull;
 use crate::scenarios::flipped_byte::FlippedByte;
 use crate::scenarios::lab;
@@ -15,20 +13,14 @@ use crate::scenarios::power_cut::PowerCut;
 use crate::scenarios::power_cut::Victims;
 use crate::scenarios::real::Fault;
 use crate::scenarios::real::Real;
-use crate::scenarios::stale_writes::Service;
-use crate::scenarios::stale_writes::StaleWrites;
 use crate::scenarios::sync_race::SyncRace;
 use crate::sim;
-use anyhow::Context;
 use anyhow::Result;
 use anyhow::bail;
 use clap::Args;
 use clap::Parser;
 use clap::Subcommand;
 use clap::ValueEnum;
-use std::fs::File;
-use std::io::BufReader;
-use std::io::BufWriter;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -131,27 +123,6 @@ enum Scenario {
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
-    /// Pause lock holders beyond their lease and count their stale writes (needs no privileges)
-    StaleWrites {
-        /// Member addresses of a running sdm cluster without a secret
-        #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required_unless_present = "etcd")]
-        endpoints: Vec<String>,
-        /// Use the locks of a running etcd instead, which have no fencing tokens
-        #[arg(long, value_name = "HOST:PORT", conflicts_with = "endpoints")]
-        etcd: Option<String>,
-        /// Do not present fencing tokens to the resource
-        #[arg(long)]
-        without_tokens: bool,
-        /// Number of clients
-        #[arg(long, default_value_t = 8)]
-        clients: usize,
-        /// Duration in seconds
-        #[arg(long, default_value_t = 30)]
-        seconds: u64,
-        /// Seed for all random choices [default: random]
-        #[arg(long)]
-        seed: Option<u64>,
-    },
     /// Check whether this host can run the power-cut scenarios
     Probe {
         #[command(flatten)]
@@ -204,26 +175,6 @@ enum Scenario {
         /// Search steps per lock or disk before the result is undecided
         #[arg(long, default_value_t = checkers::STEPS_MAX)]
         steps: u64,
-    },
-    /// Convert a history for another checker and write it to standard output
-    Convert {
-        /// History file with one JSON event per line
-        file: PathBuf,
-        /// Output format
-        #[arg(long, value_enum)]
-        to: Target,
-    },
-    /// Generate a random, correct history of lock operations
-    #[command(hide = true)]
-    SampleHistory {
-        #[arg(long, default_value_t = 10_000)]
-        operations: usize,
-        #[arg(long, default_value_t = 20)]
-        processes: usize,
-        #[arg(long, default_value_t = 20)]
-        keys: usize,
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
     },
     /// Corrupt single bytes in the files of a stopped member
     FlippedByte {
@@ -318,13 +269,7 @@ pub fn run() -> ExitCode {
     let cli = Cli::parse();
     let mounts = !matches!(
         cli.scenario,
-        Scenario::Sim { .. }
-            | Scenario::SimSeed { .. }
-            | Scenario::Check { .. }
-            | Scenario::Convert { .. }
-            | Scenario::SampleHistory { .. }
-            | Scenario::StaleWrites { .. }
-            | Scenario::Lab { .. }
+        Scenario::Sim { .. } | Scenario::SimSeed { .. } | Scenario::Check { .. } | Scenario::Lab { .. }
     );
     if mounts
         && rustix::process::geteuid().is_root()
@@ -372,11 +317,6 @@ impl Scenario {
                 let seed = seed.unwrap_or_else(drawn_seed);
                 SyncRace { rounds, kinds: fs.kinds(), bare, seed, base: base_of(dir.as_ref())? }.run()
             }
-            Scenario::StaleWrites { endpoints, etcd, without_tokens, clients, seconds, seed } => {
-                let service = etcd.map_or(Service::Sdm(endpoints), Service::Etcd);
-                let (time, seed) = (Duration::from_secs(seconds), seed.unwrap_or_else(drawn_seed));
-                StaleWrites { service, without_tokens, clients, time, seed }.run()
-            }
             Scenario::Probe { common } => {
                 let run = RunDir::make(&common.base()?)?;
                 Ok(match requirements::missing(&run, &Fs::Both.kinds()) {
@@ -399,18 +339,6 @@ impl Scenario {
                 sim::SeedRun { seed, workload, planted, trace, log }.run()
             }
             Scenario::Check { file, steps } => Ok(checkers::check_file(&file, steps)),
-            Scenario::Convert { file, to } => {
-                let from = File::open(&file).with_context(|| format!("opening the history {}", file.display()))?;
-                to.convert(BufReader::new(from), &mut BufWriter::new(std::io::stdout().lock()))?;
-                Ok(ExitCode::SUCCESS)
-            }
-            Scenario::SampleHistory { operations, processes, keys, seed } => {
-                let mut to = BufWriter::new(std::io::stdout().lock());
-                for event in (checkers::Sample { seed, operations, processes, keys }).events() {
-                    write_event(&mut to, &event)?;
-                }
-                Ok(ExitCode::SUCCESS)
-            }
             Scenario::FlippedByte { flips, common } => {
                 let (program, seed, base) = (common.program(None)?, common.seed(), common.base()?);
                 FlippedByte { flips, seed, program, base }.run()

@@ -5,7 +5,7 @@
 //! - `lock_model`, `lock_history`, `leases`: its model and input for locks
 //! - `catalog_model`, `catalog_history`: its model and input for disks
 //! - `judge`, `command`: run all checks, in memory or on a file
-//! - `sample`: generates correct histories
+//! - `sample`: generates correct histories, for the tests
 
 mod catalog_history;
 mod catalog_model;
@@ -16,7 +16,6 @@ mod leases;
 mod lock_history;
 mod lock_model;
 mod oracles;
-mod sample;
 mod verdict;
 mod wgl;
 
@@ -26,10 +25,11 @@ mod brute_force;
 mod literature;
 #[cfg(test)]
 mod random_histories;
+#[cfg(test)]
+mod sample;
 
 pub use command::check_file;
 pub use judge::check_chunk;
 pub use judge::is_decided;
 pub use judge::judge;
-pub use sample::Sample;
 pub use verdict::STEPS_MAX;

@@ -4,25 +4,17 @@
 //! - `event`, `operation`: events, and their pairing into operations
 //! - `chunk`: splits a long history for checking
 //! - `lines`: the JSON lines file format
-//! - `export`, `edn`, `elle`, `knossos`, `porcupine`: formats of other checkers
 
 mod chunk;
-mod edn;
-mod elle;
 mod event;
-mod export;
-mod knossos;
 mod lines;
 mod operation;
-mod porcupine;
 mod record;
 
 pub use event::Event;
 pub use event::Kind;
 pub use event::Process;
-pub use export::Target;
 pub use lines::Lines;
-pub use lines::write_event;
 pub use operation::Operation;
 pub use operation::Outcome;
 pub use operation::pair;

@@ -5,12 +5,10 @@
 //! - `lab`: real NFS and sanlock, with emulated hosts
 //! - `disk_full`, `flipped_byte`: a member's disk is full or corrupt
 //! - `sync_race`: whether the kernel's fdatasync can be trusted during a cut
-//! - `stale_writes`: fencing tokens against paused clients, compared with etcd
 
 pub(crate) mod disk_full;
 pub(crate) mod flipped_byte;
 pub(crate) mod lab;
 pub(crate) mod power_cut;
 pub(crate) mod real;
-pub(crate) mod stale_writes;
 pub(crate) mod sync_race;
