@@ -1,6 +1,6 @@
 //! The `check` subcommand, which checks a history file.
 
-use super::judge::judge;
+use super::suite::check_history;
 use crate::history::Event;
 use crate::history::Lines;
 use anyhow::Result;
@@ -31,7 +31,7 @@ pub fn check_file(path: &Path, steps_max: u64) -> ExitCode {
         }
     };
     let begun = Instant::now();
-    let check_outcome = judge(&events, steps_max);
+    let check_outcome = check_history(&events, steps_max);
     for (guarantee, what) in check_outcome.broken.iter().take(SHOWN) {
         println!("violation: {guarantee:?}: {what}");
     }

@@ -5,8 +5,8 @@ use super::brute_force::is_linearizable;
 use super::intervals::Ends;
 use super::intervals::Interval;
 use super::intervals::Model;
-use super::judge::CheckOutcome;
-use super::judge::judge;
+use super::suite::CheckOutcome;
+use super::suite::check_history;
 use super::verdict::Verdict;
 use super::wgl::search;
 use crate::history::Event;
@@ -192,7 +192,7 @@ fn check_events(lines: &[(u64, &str, &str, &str, &str, Value)]) -> CheckOutcome 
             value: value.clone(),
         })
         .collect();
-    judge(&events, 100_000)
+    check_history(&events, 100_000)
 }
 
 fn guarantees(check_outcome: &CheckOutcome) -> Vec<Guarantee> {
@@ -371,7 +371,7 @@ fn history_without_its_start_is_not_checked() {
         key: "r".into(),
         value: Value::Null,
     };
-    let check_outcome = judge(&[first], 10);
+    let check_outcome = check_history(&[first], 10);
     assert_eq!((check_outcome.broken.len(), check_outcome.unknown.len()), (0, 1));
 }
 

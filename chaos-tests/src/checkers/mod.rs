@@ -4,18 +4,18 @@
 //! - `wgl`, `intervals`, `verdict`: the linearizability search
 //! - `lock_model`, `lock_history`, `leases`: its model and input for locks
 //! - `catalog_model`, `catalog_history`: its model and input for disks
-//! - `judge`, `command`: run all checks, in memory or on a file
+//! - `suite`, `command`: run all checks, in memory or on a file
 //! - `sample`: generates correct histories, for the tests
 
 mod catalog_history;
 mod catalog_model;
 mod command;
 mod intervals;
-mod judge;
 mod leases;
 mod lock_history;
 mod lock_model;
 mod oracles;
+mod suite;
 mod verdict;
 mod wgl;
 
@@ -29,7 +29,7 @@ mod random_histories;
 mod sample;
 
 pub use command::check_file;
-pub use judge::check_chunk;
-pub use judge::is_decided;
-pub use judge::judge;
+pub use suite::check_chunk;
+pub use suite::check_history;
+pub use suite::is_decided;
 pub use verdict::STEPS_MAX;

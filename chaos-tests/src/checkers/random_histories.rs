@@ -8,13 +8,13 @@ use super::catalog_model::Disk;
 use super::intervals::Ends;
 use super::intervals::Interval;
 use super::intervals::Model;
-use super::judge::judge;
 use super::literature::Register;
 use super::literature::RegisterOp;
 use super::lock_model::Holder;
 use super::lock_model::LockModel;
 use super::lock_model::LockOp;
 use super::sample::Sample;
+use super::suite::check_history;
 use super::verdict::Verdict;
 use super::wgl::search;
 use crate::history::Event;
@@ -66,7 +66,7 @@ fn compare<M: Model>(model: &M, mut op: impl FnMut(&mut StdRng) -> M::Op) -> u64
 /// The history up to `place` must not be linearizable, and every shorter prefix must be.
 fn the_prefix_is_the_shortest<M: Model>(model: &M, ops: &[Interval<M::Op>], place: u64) {
     let cut = |last: u64| -> Vec<usize> { (0..ops.len()).filter(|op| ops[*op].begins <= last).collect() };
-    let judged = |last: u64| {
+    let is_valid_until = |last: u64| {
         let kept: Vec<Interval<&M::Op>> = cut(last)
             .into_iter()
             .map(|op| Interval {
@@ -81,8 +81,8 @@ fn the_prefix_is_the_shortest<M: Model>(model: &M, ops: &[Interval<M::Op>], plac
             .collect();
         is_linearizable(&Borrowed(model), &kept)
     };
-    assert!(!judged(place));
-    assert!(place == 0 || judged(place - 1));
+    assert!(!is_valid_until(place));
+    assert!(place == 0 || is_valid_until(place - 1));
 }
 
 struct Borrowed<'a, M>(&'a M);
@@ -169,7 +169,7 @@ fn correct_histories_are_accepted() {
     for seed in 0..150 {
         let events = sample(seed);
         unknown += events.iter().filter(|event| event.kind == Kind::Info).count();
-        let check_outcome = judge(&events, 1_000_000);
+        let check_outcome = check_history(&events, 1_000_000);
         assert_eq!((check_outcome.broken, check_outcome.unknown), (vec![], vec![]), "seed {seed}");
         ordered += check_outcome.ordered;
     }
@@ -191,7 +191,7 @@ fn one_wrong_answer_in_a_history_is_found() {
         let broken = |change: fn(&mut Event), f: &str, kind: Kind| {
             let mut events = sample(seed);
             change(choose(&mut events, seed, f, kind).expect("there are some"));
-            judge(&events, 1_000_000).broken.into_iter().map(|(guarantee, _)| guarantee).collect::<Vec<_>>()
+            check_history(&events, 1_000_000).broken.into_iter().map(|(guarantee, _)| guarantee).collect::<Vec<_>>()
         };
         let old_token = |event: &mut Event| event.value["token"] = json!("1-1-0");
         assert!(broken(old_token, "acquire", Kind::Ok).contains(&Guarantee::Linearizable), "seed {seed}: an old token");

@@ -123,7 +123,7 @@ impl SeedRun {
         register(&mut sim, &shared, &expectations);
         shared.history.event("info", "nemesis", "plan", &self.seed.to_string(), json!(plan.describe()));
         drive(&mut sim, &shared);
-        judge(&shared);
+        check_history(&shared);
         // Destructors are not part of the run.
         drop(simulated);
         if let Some(dir) = &self.trace {
@@ -216,8 +216,8 @@ fn register(sim: &mut Sim<'static>, shared: &Arc<Shared>, expectations: &Expecta
 }
 
 /// Runs the history checkers.
-fn judge(shared: &Shared) {
-    let check_outcome = checkers::judge(&shared.history.recorded(), ORDER_STEPS);
+fn check_history(shared: &Shared) {
+    let check_outcome = checkers::check_history(&shared.history.recorded(), ORDER_STEPS);
     for (guarantee, what) in check_outcome.broken {
         shared.violated(guarantee, what);
     }
@@ -269,8 +269,8 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
             shared.violated(Guarantee::Fenced, broken);
         }
         observer::look(shared);
-        deletions::judge(shared);
-        lun_writes::judge(shared);
+        deletions::check(shared);
+        lun_writes::check(shared);
         for panic in PANICS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             shared.violated(Guarantee::Serves, format!("a panic: {panic}"));
         }

@@ -58,7 +58,7 @@ fn await_all<T>(
     runtime: &Runtime,
     history: &History,
     opened: &mut [bool],
-    judge: impl Fn(&[Answered]) -> Result<T, Disagreement>,
+    check: impl Fn(&[Answered]) -> Result<T, Disagreement>,
 ) -> Option<T> {
     // Channels must be created inside a runtime.
     let _context = runtime.enter();
@@ -82,7 +82,7 @@ fn await_all<T>(
         for (opened, answer) in opened.iter_mut().zip(&answers) {
             *opened |= answer.is_ok();
         }
-        match judge(&answers) {
+        match check(&answers) {
             Ok(state) => return Some(state),
             Err(Disagreement::Final(what)) => {
                 history.violated(Guarantee::EqualStates, what);

@@ -1,4 +1,4 @@
-//! Measures how long three durable members and one worker take to survey, adopt and detach an oVirt domain on a local disk.
+//! Measures how long three durable members and one worker take to scan, adopt and detach an oVirt domain on a local disk.
 //!
 //! ```sh
 //! cargo bench -p sdm -- adoption     # SDM_BENCH_VOLUMES=10000, SDM_BENCH_LAYERS=1,4
@@ -50,7 +50,7 @@ fn measure(cluster: &Cluster, attach: &str, disks: u32, layers: u32) {
         let began = Instant::now();
         (cluster.sdm().done(&split_arguments(line)), began.elapsed().as_secs_f64())
     };
-    let (plan, survey_s) = timed(&format!("{attach} --dry-run"));
+    let (plan, dry_run_s) = timed(&format!("{attach} --dry-run"));
     assert_eq!(plan["images"].as_array().map(Vec::len), Some(disks as usize));
     let (attached, attach_s) = timed(attach);
     let txn = &attached["transaction"];
@@ -59,7 +59,7 @@ fn measure(cluster: &Cluster, attach: &str, disks: u32, layers: u32) {
     timed("domain maintenance data");
     let (_, detach_s) = timed("domain detach data --yes");
     println!(
-        "{disks:>6} disks of {layers} volumes: dry run {survey_s:.1} s, attach {attach_s:.1} s, {entries} log entries, \
+        "{disks:>6} disks of {layers} volumes: dry run {dry_run_s:.1} s, attach {attach_s:.1} s, {entries} log entries, \
          detach {detach_s:.1} s"
     );
 }

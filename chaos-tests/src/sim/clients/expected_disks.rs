@@ -54,7 +54,7 @@ impl ExpectedDisks {
         let known = self.known(op.disk());
         let mut disks = self.disks();
         if is_common(op.disk()) {
-            // Other clients change it concurrently, so only the linearizability check can judge it.
+            // Other clients change it concurrently, so only the linearizability check can verify it.
             for name in op.names() {
                 disks.insert(name.to_owned(), ExpectedState::Anything);
             }

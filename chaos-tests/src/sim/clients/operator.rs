@@ -82,9 +82,9 @@ pub async fn host(shared: Arc<Shared>, expected_disks: Arc<ExpectedDisks>) -> En
             if shared.plan.workload.has_vms() {
                 vm_checks::finish(&mut Client::new(&shared, members.clone())).await;
             }
-            final_checks::judge(&shared, &mut members, &expected_disks).await;
+            final_checks::check(&shared, &mut members, &expected_disks).await;
             if shared.plan.restores {
-                restore::judge(&shared, &mut members, &expected_disks).await;
+                restore::check(&shared, &mut members, &expected_disks).await;
             }
         }
         Err(_) => {

@@ -144,7 +144,7 @@ pub fn lose_members(sim: &mut Sim<'_>, shared: &Shared) {
 }
 
 /// Loses all members, restores the backup if there is one, and checks the new cluster.
-pub async fn judge(shared: &Shared, old: &mut Endpoints, expected_disks: &ExpectedDisks) {
+pub async fn check(shared: &Shared, old: &mut Endpoints, expected_disks: &ExpectedDisks) {
     if shared.restoration.backup.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
         return;
     }

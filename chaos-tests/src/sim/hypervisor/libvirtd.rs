@@ -255,7 +255,7 @@ impl Libvirtd {
         }
         let wanted = self.with_process(vm, pid, |qemu| qemu.leases_for(call)).ok_or(HypervisorError::NotRunning)?;
         let mut leases = self.acquire(wanted).await.map_err(refused)?;
-        self.judge(vm, pid, caller, call, sent)?;
+        self.check_call(vm, pid, caller, call, sent)?;
         if *call == Call::Destroy {
             self.exit(vm, pid, "destroyed");
             return Ok(());
@@ -295,7 +295,14 @@ impl Libvirtd {
     }
 
     /// Reports a worker that stops or resumes a guest against the operator's will, or resumes a fenced one.
-    fn judge(&self, vm: Uuid, pid: u64, caller: Caller, call: &Call, sent: Duration) -> Result<(), HypervisorError> {
+    fn check_call(
+        &self,
+        vm: Uuid,
+        pid: u64,
+        caller: Caller,
+        call: &Call,
+        sent: Duration,
+    ) -> Result<(), HypervisorError> {
         // libvirt has no conditional resume, so a call that is on its way also ends a later pause.
         let is_operators = |qemu: &mut Qemu| {
             qemu.state == VmState::Suspended

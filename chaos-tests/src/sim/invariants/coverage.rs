@@ -76,7 +76,7 @@ const DISKS_MUST_COVER: [&str; 69] = [
     "nfs-late-calls",
     "nfs-outdated-paths",
     "garbage-collected",
-    "deletions-judged",
+    "deletions-checked",
     "pulled-between-workers",
     "storage-torn",
     "nfs-late-writes",
@@ -178,7 +178,7 @@ const VMS_MUST_COVER: [&str; 57] = [
     "restarted-after-sanlock",
     "aborts-asked-for",
     "jobs-paused",
-    "deletions-judged",
+    "deletions-checked",
     "domains-checked",
 ];
 
@@ -197,7 +197,7 @@ const BLOCKS_MUST_COVER: [&str; 50] = [
     "refused-without-space",
     "domain-extended",
     "domain-repaired",
-    "extent-writes-judged",
+    "extent-writes-checked",
     "collection-stalled",
     "stalled-with-a-lease",
     "dead-host-confirmed",

@@ -7,12 +7,12 @@ use crate::sim::shared::Shared;
 use sdm_raft_store::StateView;
 
 /// Checks the deletions of the last step. `restore` checks those of a restored cluster.
-pub fn judge(shared: &Shared) {
+pub fn check(shared: &Shared) {
     if *shared.phase.borrow() >= Phase::Lost {
         return;
     }
     for dir in shared.storage.journal.take_deleted() {
-        shared.coverage().count("deletions-judged");
+        shared.coverage().count("deletions-checked");
         if let Some(why) = shared.applied.newest().and_then(|view| why_needed(&view, &dir)) {
             shared.violated(Guarantee::Fenced, format!("directory {dir} was deleted although {why}"));
         }

@@ -61,7 +61,7 @@ pub struct OrderLabel {
     /// The reserve in which a seal may write, whichever host has it.
     pub sealed_reserve: ExtentSet,
     /// Whether this module knows the rules for this kind of order.
-    judged: bool,
+    has_rules: bool,
 }
 
 impl OrderLabel {
@@ -69,7 +69,7 @@ impl OrderLabel {
         let granted = order.domain().extents.iter().flat_map(|granted| &granted.maps);
         let is_written = |map: &&PlacementMap| order.new_placement().is_none_or(|new| new.placement == map.placement);
         let maps = granted.filter(is_written).cloned().collect();
-        let base = Self { worker: worker.to_owned(), maps, judged: true, ..Self::default() };
+        let base = Self { worker: worker.to_owned(), maps, has_rules: true, ..Self::default() };
         let building = |kind, placement: &NewPlacement| Self {
             kind,
             dots: vec![placement.temporary_name()],
@@ -143,9 +143,14 @@ impl OrderLabel {
             },
             Order::Live(_) => {
                 let granted = order.domains().into_iter().flat_map(|root| root.extents.clone());
-                Self { kind: "other", judged: false, maps: granted.flat_map(|granted| granted.maps).collect(), ..base }
+                Self {
+                    kind: "other",
+                    has_rules: false,
+                    maps: granted.flat_map(|granted| granted.maps).collect(),
+                    ..base
+                }
             }
-            _ => Self { kind: "other", judged: false, ..base },
+            _ => Self { kind: "other", has_rules: false, ..base },
         }
     }
 
@@ -286,7 +291,7 @@ impl Journal {
         note_dir(&mut entries, by, &change);
         let line =
             format!("{} ms {} {} {change:?}", self.now_ns.load(Ordering::Relaxed) / 1_000_000, by.worker, by.kind);
-        if let Some(why) = judge(&mut entries, by, &change) {
+        if let Some(why) = check_change(&mut entries, by, &change) {
             entries.broken.push(format!("{why}: {line} (allowed: {by:?})"));
         }
         if entries.lines.len() < CHANGES_MAX {
@@ -357,7 +362,7 @@ fn note_dir(entries: &mut Entries, by: &OrderLabel, change: &Change) {
     }
 }
 
-fn judge(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Option<&'static str> {
+fn check_change(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Option<&'static str> {
     if let Change::Write(path) = change
         && by.writes_in_place(path)
         && let (Some(volume), Some(attempt)) = (&by.in_place, by.attempt)
@@ -400,7 +405,7 @@ fn judge(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Option<&'st
 }
 
 fn check_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> {
-    if !by.judged || by.dots.iter().any(|dot| dot == dir) {
+    if !by.has_rules || by.dots.iter().any(|dot| dot == dir) {
         return None;
     }
     if dir.starts_with(DOT) {
@@ -424,19 +429,19 @@ fn check_dir(entries: &mut Entries, by: &OrderLabel, from: &str, to: &str) -> Op
             entries.late += 1;
         }
         let before = entries.published.insert(to.to_owned(), by.worker.clone());
-        if by.judged && (!own(from) || by.publishes.as_deref() != Some(to)) {
+        if by.has_rules && (!own(from) || by.publishes.as_deref() != Some(to)) {
             return Some("an attempt published a directory or placement that it does not own");
         }
         return before.is_some().then_some("a name was published twice");
     }
     if !from.starts_with(DOT) {
         entries.taken.insert(from.to_owned());
-        if by.judged && (by.deletes.as_deref() != Some(from) || !own(to)) {
+        if by.has_rules && (by.deletes.as_deref() != Some(from) || !own(to)) {
             return Some("a published placement was deleted by an order that may not delete it");
         }
         return None;
     }
-    (by.judged && !(own(from) && own(to))).then_some("another attempt's directory was renamed")
+    (by.has_rules && !(own(from) && own(to))).then_some("another attempt's directory was renamed")
 }
 
 #[cfg(test)]
@@ -447,7 +452,7 @@ mod tests {
         OrderLabel {
             dots: vec![dot.to_owned()],
             publishes: Some(placement.to_owned()),
-            judged: true,
+            has_rules: true,
             ..OrderLabel::default()
         }
     }
@@ -523,7 +528,7 @@ mod tests {
         let attempt = |index| OrderLabel {
             in_place: Some(("p1".into(), "v".into())),
             attempt: Some(Token { epoch: 1, index, ordinal: 0 }),
-            judged: true,
+            has_rules: true,
             ..OrderLabel::default()
         };
         let journal = Journal::new(Arc::default());
@@ -541,7 +546,7 @@ mod tests {
 
     #[test]
     fn in_place_merge_writes_one_volume_and_its_chain_order_only_that_header() {
-        let merge = OrderLabel { in_place: Some(("p1".into(), "v".into())), judged: true, ..OrderLabel::default() };
+        let merge = OrderLabel { in_place: Some(("p1".into(), "v".into())), has_rules: true, ..OrderLabel::default() };
         assert_eq!(broken(&merge, &[Change::Write(path("p1/v"))]), 0);
         for change in [
             Change::Write(path("p1/w")),

@@ -37,7 +37,7 @@ const PROJECTED_EVERY: Duration = Duration::from_secs(5);
 /// How long sessions may outlive their clients: the lease, a new leader's grace period, and a margin.
 const LEASES_TIME: Duration = Duration::from_secs(30);
 
-pub async fn judge(shared: &Shared, members: &mut Endpoints, expected_disks: &ExpectedDisks) {
+pub async fn check(shared: &Shared, members: &mut Endpoints, expected_disks: &ExpectedDisks) {
     let disks = shared.plan.workload != Workload::Locks;
     // A restarted worker reaches no domain until its old session has expired, and a watchdog can reset its host late.
     let workers_return = shared.roster().worker_started + LEASES_TIME;

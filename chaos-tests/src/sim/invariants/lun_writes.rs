@@ -92,7 +92,7 @@ fn places_of(luns: &Luns, layout: &BlockLayout) -> Vec<(Place, Area)> {
 }
 
 /// Checks the writes of the last step.
-pub fn judge(shared: &Shared) {
+pub fn check(shared: &Shared) {
     let arrived = shared.storage.lun_writes.take_arrived();
     let Some(view) = (!arrived.is_empty()).then(|| shared.applied.newest()).flatten() else { return };
     for write in arrived {
@@ -105,14 +105,14 @@ pub fn judge(shared: &Shared) {
             .any(|grant| Some(grant.attempt) == by.attempt && block::is_closed(&view.state, grant));
         shared.coverage().add("lun-writes-of-closed-attempts", u64::from(is_closed));
         shared.coverage().add("late-lun-writes", u64::from(*is_late));
-        if let Err(why) = shared.lun_writers().judge(shared, &view.state, &write) {
+        if let Err(why) = shared.lun_writers().check_write(shared, &view.state, &write) {
             shared.violated(Guarantee::Fenced, format!("{why}: {write:?}"));
         }
     }
 }
 
 impl LunWriters {
-    fn judge(&mut self, shared: &Shared, state: &State, write: &ArrivedWrite) -> Result<(), String> {
+    fn check_write(&mut self, shared: &Shared, state: &State, write: &ArrivedWrite) -> Result<(), String> {
         let has_lun = |id: DomainId| {
             let layout = block::layout(state, id)?;
             layout.luns.iter().any(|lun| lun.path == write.lun).then_some((id, layout))
@@ -170,7 +170,7 @@ impl LunWriters {
             return Err(format!("{place:?} was written while its owner was {owner:?}"));
         };
         let Place::Extent(extent) = place else { return Ok(()) };
-        shared.coverage().count("extent-writes-judged");
+        shared.coverage().count("extent-writes-checked");
         let blocks = self.blocks.entry((domain, extent)).or_default();
         let is_reused = !blocks.is_empty() && !blocks.values().any(|last| *last == allocation);
         shared.coverage().add("extents-reused", u64::from(is_reused));

@@ -5,7 +5,7 @@
 //! - `detached_domains`: oVirt uses a detached domain.
 //! - `digests`: checksums skip holes and follow each operation.
 //! - `exports`: formats, compression, block devices and standard output.
-//! - `increments`, `nbd`, `replicas`: backups of disks. `replica_care` has damage, a full domain and changing disks, and
+//! - `increments`, `nbd`, `replicas`: backups of disks. `replica_repairs` has damage, a full domain and changing disks, and
 //!   `replica_mirrors` copies of a replica's directory.
 //! - `ovirt_return`: a detached domain has the form that oVirt expects.
 //! - `properties`: bitmaps, preallocation, format and size across changes of a chain.
@@ -24,8 +24,8 @@ mod increments;
 mod nbd;
 mod ovirt_return;
 mod properties;
-mod replica_care;
 mod replica_mirrors;
+mod replica_repairs;
 mod replicas;
 mod restored_clusters;
 mod running_guests;

@@ -1,14 +1,14 @@
 //! Growing the disks of running VMs.
 
-use super::rig::DOMAIN_1;
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
 use crate::host::send;
 use crate::host::until;
+use crate::vms::rig::DOMAIN_1;
+use crate::vms::rig::HOST_1;
+use crate::vms::rig::Layout;
+use crate::vms::rig::Rig;
+use crate::vms::rig::Vm;
 use rustix::process::Signal;
 use std::os::unix::fs::MetadataExt;
 

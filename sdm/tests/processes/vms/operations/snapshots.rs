@@ -1,9 +1,5 @@
 //! Snapshots of running VMs.
 
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::done_unless_late;
 use crate::cluster::list;
 use crate::cluster::names;
 use crate::cluster::request_id;
@@ -11,6 +7,10 @@ use crate::cluster::text_of;
 use crate::cluster::txn_history;
 use crate::host::send;
 use crate::host::until;
+use crate::vms::rig::HOST_1;
+use crate::vms::rig::Layout;
+use crate::vms::rig::Rig;
+use crate::vms::rig::done_unless_late;
 use rustix::process::Signal;
 
 fn snapshots(rig: &Rig, disk: &str) -> Vec<String> {

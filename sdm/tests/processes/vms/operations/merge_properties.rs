@@ -1,14 +1,14 @@
 //! Tests that a live merge keeps, or refuses for, what a merge of a detached disk does: bitmaps, internal snapshots,
 //! checksums and holes.
 
-use super::rig::DISK_BYTES;
-use super::rig::DOMAIN_1;
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
 use crate::cluster::text_of;
 use crate::host::run;
 use crate::host::text;
+use crate::vms::rig::DISK_BYTES;
+use crate::vms::rig::DOMAIN_1;
+use crate::vms::rig::HOST_1;
+use crate::vms::rig::Layout;
+use crate::vms::rig::Rig;
 use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 

@@ -3,14 +3,14 @@
 //! The writing guest has no operating system, so no real agent can run in it. The test plays the agent on the channel's
 //! socket, and the real libvirt talks to it.
 
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
 use crate::cluster::request_id;
 use crate::cluster::txn_history;
 use crate::host::text;
 use crate::host::until;
+use crate::vms::rig::HOST_1;
+use crate::vms::rig::Layout;
+use crate::vms::rig::Rig;
+use crate::vms::rig::Vm;
 use serde_json::Value;
 use serde_json::json;
 use std::io::BufRead;
@@ -117,7 +117,7 @@ fn assert_says(history: &str, expected: &str) {
 fn a_sync_renews_its_anchor_while_the_guest_is_frozen() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let (vm, agent) = running_vm_with_agent(&rig);
-    rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", super::rig::DOMAIN_2]);
+    rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", crate::vms::rig::DOMAIN_2]);
     rig.sdm.done(&["replica", "sync", "r"]);
     agent.take_calls();
     let gate = rig.host(HOST_1).gate("live.leaves.snapshot");
@@ -150,7 +150,7 @@ fn a_snapshot_is_taken_whether_or_not_the_guest_can_be_frozen() {
     assert_eq!(agent.take_calls(), ["freeze", "thaw"]);
     let exported = rig.cluster.path("exported");
     rig.sdm.done(&["disk", "export", "root", text(&exported), "--snapshot", "frozen", "--collapse"]);
-    assert_eq!(super::rig::guest::missing_writes(&exported, &before).expect("it is readable"), []);
+    assert_eq!(crate::vms::rig::guest::missing_writes(&exported, &before).expect("it is readable"), []);
 
     agent.state().refuses = Some("-freeze");
     assert_says(&snapshot(&rig, "busy"), "a file system is busy");

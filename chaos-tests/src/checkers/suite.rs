@@ -57,7 +57,7 @@ pub fn check_chunk(history: &History, steps_max: u64) {
 }
 
 /// Checks a history, with at most `steps_max` search steps per lock or disk group.
-pub fn judge(events: &[Event], steps_max: u64) -> CheckOutcome {
+pub fn check_history(events: &[Event], steps_max: u64) -> CheckOutcome {
     if let Some(first) = events.first().filter(|first| first.index != 0) {
         let unknown = vec![format!("the history starts at event {}, so earlier events are missing", first.index)];
         return CheckOutcome { unknown, ..CheckOutcome::default() };

@@ -1,14 +1,5 @@
 //! Tests the deletion of snapshots under a running guest, and the backup cycle.
 
-use super::rig::DISK_BYTES;
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
-use super::rig::done_unless_late;
-use super::rig::guest::missing_writes;
 use crate::cluster::Started;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
@@ -17,6 +8,15 @@ use crate::host::run;
 use crate::host::text;
 use crate::host::until;
 use crate::membership::backup::restore;
+use crate::vms::rig::DISK_BYTES;
+use crate::vms::rig::DOMAIN_1;
+use crate::vms::rig::DOMAIN_2;
+use crate::vms::rig::HOST_1;
+use crate::vms::rig::Layout;
+use crate::vms::rig::Rig;
+use crate::vms::rig::Vm;
+use crate::vms::rig::done_unless_late;
+use crate::vms::rig::guest::missing_writes;
 use serde_json::Value;
 use serde_json::json;
 use std::os::unix::fs::FileExt;

@@ -1,14 +1,6 @@
 //! Tests moves of disks under a writing guest. A move that starts at `SLOW` would take hours, so it is certain to be
 //! mirroring until the test lifts the limit.
 
-use super::rig::DISK_BYTES;
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
-use super::rig::done_unless_late;
 use crate::cluster::Started;
 use crate::cluster::request_id;
 use crate::cluster::text_of;
@@ -17,6 +9,14 @@ use crate::host::run;
 use crate::host::text;
 use crate::host::until;
 use crate::images::noise;
+use crate::vms::rig::DISK_BYTES;
+use crate::vms::rig::DOMAIN_1;
+use crate::vms::rig::DOMAIN_2;
+use crate::vms::rig::HOST_1;
+use crate::vms::rig::Layout;
+use crate::vms::rig::Rig;
+use crate::vms::rig::Vm;
+use crate::vms::rig::done_unless_late;
 use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
