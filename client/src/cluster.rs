@@ -3,8 +3,10 @@
 
 use crate::Error;
 use crate::ErrorKind;
+use crate::Link;
 use crate::initiator;
-use crate::lock::LockStream;
+use crate::link::link;
+use crate::lock_stream::LockStream;
 use crate::new_request_id;
 use crate::retry::Skipped;
 use crate::retry::Verdict;
@@ -14,7 +16,6 @@ use crate::retry::was_not_applied;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::ExpectedCluster;
 use sdm_proto::limits;
@@ -24,13 +25,11 @@ use sdm_proto::net::channel;
 use sdm_proto::net::worker_channel;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::stale::StaleReads;
 use sdm_proto::tls::Tls;
 use sdm_proto::wire::v1;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -40,11 +39,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Response;
 use tonic::Status;
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
-
-/// A gRPC channel that sends the cluster's credentials. Pass it to a constructor in [`services`](crate::services).
-pub type Link = InterceptedService<Channel, CallCredentials>;
 
 /// How long a call repeats its rounds while an endpoint is alive but cannot serve. Longer than an election.
 pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(5);
@@ -453,18 +447,4 @@ fn with_outcome(mut error: Error, unconfirmed: &AtomicUsize) -> Error {
     error.outcome_unknown = unconfirmed.load(Ordering::Relaxed) > 0
         || matches!(error.refusal.class, Class::Timeout | Class::Internal | Class::Aborted);
     error
-}
-
-fn link(
-    channel: io::Result<Channel>,
-    secret: &ClusterSecret,
-    pinned: &ExpectedCluster,
-    stale: &StaleReads,
-    address: &str,
-) -> Result<Link, Error> {
-    let channel = channel.map_err(|error| {
-        Refusal::new(Class::Invalid, Reason::BadAddress, format!("{address}: {error}")).hint("use the form HOST:PORT")
-    })?;
-    let credentials = CallCredentials::public(secret.clone()).expect_cluster(pinned.clone());
-    Ok(InterceptedService::new(channel, credentials.with_stale_reads(stale.clone())))
 }

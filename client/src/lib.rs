@@ -24,13 +24,21 @@
 //!
 //! # Layout
 //!
-//! - [`Cluster`] and [`services`] make calls with failover; `retry` decides which responses are final.
-//! - [`Error`] says what failed, and whether the request may have been applied.
-//! - [`Cluster::new_header`] and [`MutationResponse`] are the parts that all mutations share.
-//! - [`wait_for_outcome`], [`TransactionWatch`] and [`EventWatch`] follow streams across member failures.
-//! - [`all_pages`] reads a paged list.
-//! - [`LockSession`] holds locks under a lease that is renewed in the background.
-//! - [`transfer`] streams disk images to and from workers.
+//! A module imports only the modules that are listed before it.
+//!
+//! - `error`: [`Error`] says what failed, and whether the request may have been applied.
+//! - `retry`: decides which responses are final.
+//! - `link`, `services`: a connection with credentials, and the gRPC clients on it.
+//! - `mutation`: request ids and [`MutationResponse`], the parts that all mutations share.
+//! - `pages`: [`all_pages`] reads a paged list.
+//! - `lock_stream`: batches concurrent lock requests to one member.
+//! - `cluster`: [`Cluster`] makes calls with failover.
+//! - `diagnosis`: [`diagnose`] finds out why no member serves a call.
+//! - `lock_session`: [`LockSession`] holds locks under a lease that is renewed in the background.
+//! - `subscription`: follows a stream across member failures.
+//! - `events`, `transaction`: [`EventWatch`], [`TransactionWatch`] and [`wait_for_outcome`].
+//! - `transfer`: streams disk images to and from workers.
+//! - `tests`: the crate's unit tests.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -39,7 +47,9 @@ mod cluster;
 mod diagnosis;
 mod error;
 mod events;
-mod lock;
+mod link;
+mod lock_session;
+mod lock_stream;
 mod mutation;
 mod pages;
 mod retry;
@@ -51,14 +61,14 @@ mod transaction;
 pub mod transfer;
 
 pub use cluster::Cluster;
-pub use cluster::Link;
 pub use diagnosis::DIAGNOSIS_TIMEOUT;
 pub use diagnosis::diagnose;
 pub use diagnosis::foreign_endpoints;
 pub use error::Error;
 pub use error::ErrorKind;
 pub use events::EventWatch;
-pub use lock::LockSession;
+pub use link::Link;
+pub use lock_session::LockSession;
 pub use mutation::MutationResponse;
 pub use mutation::initiator;
 pub use mutation::new_request_id;
