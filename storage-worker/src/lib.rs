@@ -1,15 +1,16 @@
 //! The storage worker: the process on each host that does the storage I/O that the cluster assigns.
 //!
-//! A module imports only modules on earlier lines:
+//! A module imports only the modules that are listed before it.
 //!
-//! - [`hypervisor`]: stable paths, libvirt's XML, and the client of its daemon.
-//! - [`mapper`]: the privileged service that gives guests the volumes of block domains as devices.
-//! - [`runs`]: `/run/sdm`, with the links of attached disks and the socket for libvirt's hook.
-//! - [`order`], [`driver`]: a running order's context and outcome; file system calls.
-//! - [`lease`], [`volume`], [`copy`]: sanlock's files and daemon; the raw and qcow2 formats; the copy engine.
-//! - [`domain`], [`flatten`], [`merge`]: domains and their file layout; chain rewriting.
-//! - [`execute`]: runs one order inside an I/O process.
-//! - [`data_dir`], [`process`], `gateway`: the worker's data directory; I/O processes; the connection to a member.
+//! - `hypervisor`: the client of libvirt's daemon.
+//! - `programs`: runs `lvm` and other programs of the host.
+//! - `mapper`: the privileged service that gives guests the volumes of block domains as devices.
+//! - `runs`: `/run/sdm`, with the links of attached disks and the socket for libvirt's hook.
+//! - `order`, `driver`: a running order's context and outcome; calls to file systems and LUNs.
+//! - `lease`, `copy`, `volume`: sanlock's files and daemon; the copy engine; the raw and qcow2 formats.
+//! - `domain`, `flatten`, `merge`: file and block domains; chain rewriting.
+//! - `execute`: runs one order inside an I/O process.
+//! - `data_dir`, `process`, `gateway`: the worker's data directory; I/O processes; the connection to a member.
 //! - `assignment`: validates an assignment, and turns the outcome of its order into a report.
 //! - `transfer`: byte streams and the worker's gRPC port.
 //! - `metrics`, `http`: Prometheus metrics; the HTTP routes for them and for health probes.
@@ -31,6 +32,7 @@ pub mod merge;
 mod metrics;
 pub mod order;
 pub mod process;
+pub mod programs;
 pub mod runs;
 mod supervisor;
 mod transfer;

@@ -5,7 +5,7 @@ use std::io;
 
 use rustix::fs::MemfdFlags;
 
-use super::program;
+use crate::programs::program;
 
 /// Returns the file system as a sparse file of this size.
 pub fn ext3_image(bytes: u64) -> io::Result<File> {

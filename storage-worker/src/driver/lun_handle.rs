@@ -32,7 +32,7 @@ use super::file::kind_of;
 use super::holders_text;
 use super::is_open_as_image;
 use super::ownership::Denial;
-use super::program;
+use crate::programs::program;
 
 /// The size limit of a temporary buffer.
 const COPY_BYTES: usize = 1 << 20;

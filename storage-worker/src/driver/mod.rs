@@ -8,7 +8,6 @@
 //! - `ownership`, `access`, `user`: the owner, group and mode of new entries; the user that accesses the storage.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
 //! - `lun`, `lun_handle`, `block_device`: the LUNs of block domains; the real ones; their WWIDs and users.
-//! - `lvm`, `program`: writes a volume group; runs a program of the host.
 //! - `throttled`: pauses and limits the I/O of another driver.
 //! - `entry_path`, `error`: shared types.
 //!
@@ -38,11 +37,9 @@ mod image_lock;
 mod lock_holders;
 mod lun;
 mod lun_handle;
-mod lvm;
 mod mount;
 mod mount_check;
 mod ownership;
-mod program;
 mod shared_sync;
 mod throttled;
 mod user;
@@ -74,10 +71,6 @@ pub use lun::Lun;
 pub use lun::LunAccess;
 pub use lun::LunProperties;
 pub use lun::check_lun_range;
-pub use lvm::LvmAction;
-pub use lvm::LvmCall;
-pub use lvm::LvmCaller;
-pub use lvm::LvmError;
 pub use ownership::DomainOwnership;
 pub use ownership::RepairSite;
 pub use sdm_proto::storage::Mount;

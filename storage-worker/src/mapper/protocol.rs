@@ -1,7 +1,7 @@
 //! The mapper's socket. A caller sends one request as JSON and closes its side; the mapper replies and closes.
 
-use crate::driver::LvmCall;
-use crate::driver::LvmError;
+use crate::programs::LvmCall;
+use crate::programs::LvmError;
 use rustix::net::SendAncillaryBuffer;
 use rustix::net::SendAncillaryMessage;
 use rustix::net::SendFlags;

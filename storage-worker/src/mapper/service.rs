@@ -5,7 +5,7 @@ use super::KeyAction;
 use super::Request;
 use super::Table;
 use super::protocol::LunRequest;
-use crate::driver::LvmCaller;
+use crate::programs::LvmCaller;
 use rustix::event::PollFd;
 use rustix::event::PollFlags;
 use rustix::event::Timespec;

@@ -76,7 +76,7 @@ pub struct OrderContext {
     /// Monotonic time in milliseconds, used to schedule checkpoints.
     pub now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
     pub cancel: CancelFlag,
-    /// The storage obeys it if it is wrapped in [`crate::driver::Throttled`].
+    /// The storage obeys it if it is wrapped in `driver::Throttled`.
     pub throttle: Throttle,
     /// Chunks for `Source::Pull` and `Source::Import`. Closed before the last volume's `End`: the sender is gone.
     pub incoming: Option<mpsc::Receiver<Chunk>>,

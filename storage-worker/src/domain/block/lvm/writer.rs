@@ -8,11 +8,11 @@ use super::volume_group::system_id;
 use crate::domain::DomainError;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
-use crate::driver::LvmAction;
-use crate::driver::LvmCall;
-use crate::driver::LvmCaller;
-use crate::driver::LvmError;
 use crate::mapper;
+use crate::programs::LvmAction;
+use crate::programs::LvmCall;
+use crate::programs::LvmCaller;
+use crate::programs::LvmError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Method {

@@ -11,14 +11,14 @@ use rustix::process::Signal;
 /// The `PATH` of an unprivileged user lacks these.
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/usr/sbin", "/sbin"];
 
-pub(super) fn find(name: &str) -> Option<PathBuf> {
+pub(crate) fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from));
     directories.map(|directory| directory.join(name)).find(|file| file.is_absolute() && file.is_file())
 }
 
 /// A command that is killed when the calling thread ends, so that thread must wait for it.
-pub(super) fn command(program: &Path) -> Command {
+pub(crate) fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("LC_ALL", "C");
     let parent = rustix::process::getpid();
