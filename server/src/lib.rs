@@ -1,5 +1,7 @@
 //! What members and workers share as servers. A client compiles none of it.
 //!
+//! A module imports only the modules that are listed before it.
+//!
 //! - `metrics`: Prometheus metrics.
 //! - `grpc`: the builder of gRPC servers.
 //! - `reflection`: the services of members and of workers, for health checks and server reflection.

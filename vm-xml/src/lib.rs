@@ -1,5 +1,7 @@
 //! Reads, checks and edits libvirt's XML.
 //!
+//! A module imports only the modules that are listed before it.
+//!
 //! - `document`: parses text within limits, and reports errors with their position.
 //! - `definition`: reads a VM's definition.
 //! - `elements`: writes disks, leases and the arguments of calls.
