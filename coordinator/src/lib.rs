@@ -12,15 +12,18 @@
 //!
 //! # Layout
 //!
-//! Each line imports only the lines above it.
+//! A module imports only the modules that are listed before it.
 //!
 //! - `config`, `error`: settings and exit errors.
+//! - `test_state`: sample states for unit tests.
+//! - `local_archive`: this member's history archive.
 //! - `consensus`: [`Core`], the handle for proposals, reads and session leases.
 //! - `raft`, `membership`: Raft RPCs and membership changes.
-//! - `background`: periodic tasks. As an exception, `leaf_sizes` imports `request`, and `archiver` imports `history`.
+//! - `deleters`: which garbage the workers can delete.
 //! - `present`: converts state rows to API messages.
-//! - `history`: searches transactions and events in the state and in the archives. `Core` holds its handle.
-//! - `request`: helpers that the request handlers share.
+//! - `history`: searches transactions and events in the state and in the archives.
+//! - `request`: deadlines, idempotency, name lookup, paging and calls to workers.
+//! - `background`: periodic tasks.
 //! - `gateway`: the streams to workers.
 //! - `services`: the gRPC services.
 //! - `server`: routes, readiness, peer checks and health.
@@ -33,11 +36,13 @@
 mod background;
 mod config;
 pub mod consensus;
+mod deleters;
 mod error;
 mod gateway;
 mod history;
 mod http;
 mod lifecycle;
+mod local_archive;
 mod membership;
 mod metrics;
 mod present;

@@ -38,7 +38,7 @@ pub struct Opened {
     /// The applied state.
     pub view: ViewHandle,
     pub snapshots: SnapshotDirectory,
-    /// Decides when to take a snapshot; see `snapshot::drive_snapshots`.
+    /// Decides when to take a snapshot; see `raft::drive_snapshots`.
     pub snapshot_trigger: SnapshotTrigger,
     /// The first disk failure. The member must stop when it fires.
     pub fatal: Fatal,

@@ -36,7 +36,6 @@ openraft::declare_raft_types!(
         LeaderId = openraft::impls::leader_id_adv::LeaderId<Self::Term, Self::NodeId>,
 );
 
-pub type Raft = openraft::Raft<TypeConfig, crate::raft::StateMachine>;
 /// Term and node of a leader.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 /// Leader and index of a log entry.
@@ -50,7 +49,5 @@ pub type Membership = openraft::Membership<NodeId, MemberNode>;
 /// A membership and the id of the log entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
-/// A snapshot as openraft passes it around.
-pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, crate::snapshot::SnapshotFile>;
 /// Called by the log once a write is durable.
 pub type IoFlushed = openraft::storage::IOFlushed<TypeConfig>;

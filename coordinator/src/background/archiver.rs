@@ -3,10 +3,10 @@
 
 use crate::consensus::core::Core;
 use crate::consensus::reachability::others;
-use crate::history::History;
-use crate::history::Unobtainable;
 use crate::history::peers;
 use crate::history::recent::Recent;
+use crate::local_archive::LocalArchive;
+use crate::local_archive::Unobtainable;
 use sdm_proto::wire::internal::v1::FetchArchiveRequest;
 use sdm_proto::wire::v1::ClusterEvent;
 use sdm_proto::wire::v1::Transaction;
@@ -102,7 +102,7 @@ fn is_due(state: &State, pending: &Pending, captured_ms: Option<u64>) -> bool {
     pending.events > allowed(settings.events_max) || pending.txns > allowed(settings.finished_txns_max)
 }
 
-async fn write(history: &History, mut queued: mpsc::Receiver<Arc<StateView>>) {
+async fn write(history: &LocalArchive, mut queued: mpsc::Receiver<Arc<StateView>>) {
     loop {
         let mut views = Vec::new();
         queued.recv_many(&mut views, QUEUED_MAX).await;
@@ -147,7 +147,7 @@ fn copy<'a, R: Recent>(
     _ = archive.append(&runs, clock_ms);
 }
 
-async fn maintain(core: &Core, history: &History) {
+async fn maintain(core: &Core, history: &LocalArchive) {
     loop {
         let last = history.written.borrow().unwrap_or_default();
         let clock_ms = core.display_clock_ms(&core.view().state);
@@ -162,7 +162,7 @@ async fn maintain(core: &Core, history: &History) {
 }
 
 /// Fills the holes up to entry `last` from peers, and then from the state.
-async fn repair<R: Recent>(core: &Core, history: &History, last: u64) {
+async fn repair<R: Recent>(core: &Core, history: &LocalArchive, last: u64) {
     let series = R::SERIES;
     let archive = &history.archive;
     let mut offered = Spans::default();

@@ -2,8 +2,8 @@
 //! sees, and renews its certificate.
 
 use crate::consensus::core::Core;
-use crate::services::certificate::facts_of;
-use crate::services::certificate::propose;
+use crate::request::certificates::facts_of;
+use crate::request::certificates::propose;
 use sdm_proto::refusal::Class;
 use sdm_proto::tls::Tls;
 use sdm_proto::wire::internal::v1::Revocations;

@@ -1,7 +1,6 @@
 //! On the leader, starts the syncs that are due and advances the tasks of replicas. The state has all progress, so a
 //! new leader continues, and `apply` ignores what two leaders propose twice.
 
-use crate::services::volume::check::require_no_hidden_writer;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -20,8 +19,9 @@ use sdm_state::tables::replicas::Replica;
 use crate::consensus::core::Core;
 use crate::present::local_seconds;
 use crate::request::call::Call;
+use crate::request::disk_files::require_no_hidden_writer;
 use crate::request::measure;
-use crate::services::replica::start_sync;
+use crate::request::replicas::start_sync;
 
 /// How often the schedules are checked. This is also the shortest interval, and the pause after a failure.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -16,8 +16,8 @@ use crate::consensus::reachability::Reachability;
 use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
-use crate::history::History;
-use crate::services::cluster::host_checks::WorkerHosts;
+use crate::consensus::worker_hosts::WorkerHosts;
+use crate::local_archive::LocalArchive;
 use futures_util::future::BoxFuture;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
@@ -126,7 +126,7 @@ pub(crate) struct Inner {
     pub observations: Observations,
     pub worker_hosts: WorkerHosts,
     /// `None` if this member has no history archive.
-    pub history: Option<History>,
+    pub history: Option<LocalArchive>,
     pub local: LocalIdentity,
     pub membership: tokio::sync::Mutex<()>,
     pub stop_reason: StopReason,

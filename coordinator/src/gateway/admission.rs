@@ -5,7 +5,7 @@ use super::clones::Newcomers;
 use super::hello::CheckedHello;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
-use crate::server::peer_auth::check_name;
+use crate::request::ownership::check_name;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;

@@ -1,11 +1,11 @@
 //! The calls with which members search and fetch each other's archives.
 
-use super::History;
-use super::READ_TIME;
 use super::recent::Recent;
 use crate::consensus::core::Core;
 use crate::consensus::peers::within;
 use crate::consensus::reachability::others;
+use crate::local_archive::LocalArchive;
+use crate::local_archive::READ_TIME;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use sdm_proto::reason::Reason;
@@ -78,7 +78,7 @@ pub(crate) async fn serve_search(
 
 async fn search_here<R: Recent>(
     core: &Core,
-    history: &History,
+    history: &LocalArchive,
     request: wire::SearchArchiveRequest,
 ) -> Result<wire::SearchArchiveResponse, Refusal> {
     let wanted = Spans::from_iter(request.wanted);

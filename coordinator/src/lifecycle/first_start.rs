@@ -6,7 +6,7 @@ use crate::lifecycle::bootstrap::random_uuid;
 use crate::lifecycle::run::wait_released;
 use crate::lifecycle::setup_marker::SetupMarker;
 use crate::lifecycle::setup_marker::SetupStep;
-use crate::services::certificate::facts_of;
+use crate::request::certificates::facts_of;
 use sdm_proto::tls::CertificateInfo;
 use sdm_raft_store::IdentityFile;
 use sdm_raft_store::MemberDisk;

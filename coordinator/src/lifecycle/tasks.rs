@@ -37,7 +37,7 @@ use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
 use crate::error::MemberError;
-use crate::history::History;
+use crate::local_archive::LocalArchive;
 use crate::membership;
 use crate::raft::PeerNetwork;
 use crate::server;
@@ -49,8 +49,8 @@ use sdm_raft_store::Opened;
 use sdm_raft_store::Payload;
 use sdm_raft_store::Raft;
 use sdm_raft_store::archive::Archive;
+use sdm_raft_store::raft::drive_snapshots;
 use sdm_raft_store::raft_config;
-use sdm_raft_store::snapshot::drive_snapshots;
 use sdm_state::Command;
 use std::collections::BTreeMap;
 use std::io;
@@ -104,7 +104,7 @@ impl Tasks {
         let (reads, readers) = Coalescer::new();
         let (renewals, renewers) = Coalescer::new();
         let archive = |settings| Archive::new(&config.data_dir, opened.identity.cluster_id, settings);
-        let history = config.archive.clone().map(archive).map(History::new);
+        let history = config.archive.clone().map(archive).map(LocalArchive::new);
         let core = Core {
             inner: Handle::new(Inner {
                 name: config.name.clone(),

@@ -5,7 +5,7 @@ use super::block::cause;
 use super::domain_label;
 use super::domain_type;
 use super::seconds_until;
-use crate::background::collector::deleter_exists;
+use crate::deleters::deleter_exists;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::is_read_by_sync;

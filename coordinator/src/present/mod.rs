@@ -8,6 +8,7 @@
 //! - `leases`: sanlock's lockspaces and leases.
 //! - `live`: the stages of transactions on running VMs.
 //! - `storage`: a domain's probe and mounts, and the warnings about them.
+//! - `findings`: what a check has found in a disk's files.
 //! - `dry_run`: the plan of an operation that was not started.
 //! - `phase_text`: one sentence on what a transaction is doing.
 //! - `next_action`: who must act next on an open transaction, and the commands that help.
@@ -18,6 +19,7 @@ mod disk;
 mod domain;
 mod dry_run;
 mod event;
+pub(crate) mod findings;
 mod garbage;
 mod job;
 pub(crate) mod leases;

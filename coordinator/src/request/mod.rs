@@ -1,4 +1,4 @@
-//! Helpers that the request handlers share.
+//! Helpers that the request handlers and the background tasks share.
 //!
 //! - `call`: the deadline, reads and proposals of one unary call.
 //! - `mutation`: request ids, idempotent retries and dry runs.
@@ -7,14 +7,22 @@
 //! - `page`: pagination.
 //! - `stale`: reads without a quorum, on request.
 //! - `measure`, `progress`, `worker_call`: direct calls to workers.
+//! - `disk_files`, `expected_files`: ask a worker whether a disk's files are intact and not in use.
+//! - `replica_files`: records what such a check has found in the files of replicas.
+//! - `certificates`, `replicas`: the changes that both clients and background tasks propose.
 
 pub(crate) mod call;
+pub(crate) mod certificates;
+pub(crate) mod disk_files;
+pub(crate) mod expected_files;
 pub(crate) mod job_lookup;
 pub(crate) mod measure;
 pub(crate) mod mutation;
 pub(crate) mod ownership;
 pub(crate) mod page;
 pub(crate) mod progress;
+pub(crate) mod replica_files;
+pub(crate) mod replicas;
 pub(crate) mod resolve;
 pub(crate) mod stale;
 pub(crate) mod worker_call;

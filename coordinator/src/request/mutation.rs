@@ -4,10 +4,10 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::disk_files::require_no_hidden_writer;
 use crate::request::measure;
 use crate::request::ownership;
 use crate::request::resolve;
-use crate::services::volume::check::require_no_hidden_writer;
 use futures_util::future::BoxFuture;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;

@@ -1,10 +1,12 @@
 //! Reserves sessions, request ids and transfer tickets for the principal that created them, and for admins. Ids and
-//! fencing tokens are not secret, so knowing one proves nothing.
+//! fencing tokens are not secret, so knowing one proves nothing. The name of a member or worker is only its own.
 
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
 use sdm_proto::ids::TxnId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls;
 use sdm_proto::tls::CertificateInfo;
@@ -14,6 +16,14 @@ use sdm_state::State;
 use sdm_state::command::SessionRef;
 use sdm_state::tables::sessions::Holder;
 use sdm_state::tables::txn::Txn;
+
+/// Refuses a caller that acts as another member or worker than its certificate names.
+pub(crate) fn check_name(role: Role, name: &str) -> Result<(), Refusal> {
+    let Some(caller) = tls::caller().filter(|caller| caller.principal.name != name) else { return Ok(()) };
+    let message = format!("{} may not act as {role} {name:.128}", caller.principal);
+    Err(Refusal::new(Class::Denied, Reason::WrongPrincipal, message)
+        .hint(format!("use the --name, --data-dir and --tls-dir of one and the same {role}")))
+}
 
 /// Refuses another principal's client session. The caller's command refuses an unknown one.
 pub(crate) fn check_session(state: &State, caller: Option<&CertificateInfo>, id: u64) -> Result<(), Refusal> {

@@ -6,15 +6,13 @@ use crate::consensus::core::Core;
 use crate::consensus::peers::MEMBER_PREFIX;
 use crate::consensus::peers::node_id_of;
 use crate::consensus::second_cluster;
+use crate::request::ownership::check_name;
 use sdm_proto::auth::Caller;
 use sdm_proto::auth::Guard;
 use sdm_proto::auth::addressee;
 use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::status::refusal_in;
 use sdm_proto::status::to_status;
-use sdm_proto::tls;
 use sdm_proto::tls::Role;
 use tonic::Request;
 use tonic::Status;
@@ -31,14 +29,6 @@ impl PeerAuth {
     pub fn new(guard: Guard, core: &Core) -> Self {
         Self { guard, core: core.clone() }
     }
-}
-
-/// Refuses a caller that acts as another member or worker than its certificate names.
-pub(crate) fn check_name(role: Role, name: &str) -> Result<(), Refusal> {
-    let Some(caller) = tls::caller().filter(|caller| caller.principal.name != name) else { return Ok(()) };
-    let message = format!("{} may not act as {role} {name:.128}", caller.principal);
-    Err(Refusal::new(Class::Denied, Reason::WrongPrincipal, message)
-        .hint(format!("use the --name, --data-dir and --tls-dir of one and the same {role}")))
 }
 
 impl Interceptor for PeerAuth {

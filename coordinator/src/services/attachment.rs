@@ -3,6 +3,7 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::disk_files;
 use crate::request::measure;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
@@ -10,7 +11,6 @@ use crate::request::mutation::RequestHash;
 use crate::request::ownership::check_session;
 use crate::request::page::Page;
 use crate::request::resolve;
-use crate::services::volume::check;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -57,7 +57,7 @@ pub(crate) async fn attach_disk(
         // A request that is refused anyway reports that refusal, not the result of this check.
         && view.state.dry_run(&spec, None).is_ok()
     {
-        check::require_attachable(core, &view.state, &spec, disk, worker).await?;
+        disk_files::require_attachable(core, &view.state, &spec, disk, worker).await?;
     }
     let begun = mutation.begin(core, |state| Ok(Spec::Attachment(meant(state)?)));
     let MutationResult { transaction, plan } = begun.await?;
@@ -101,7 +101,7 @@ pub(crate) async fn detach_disk(
         && !mutation.is_known(&view.state)
     {
         for writer in ending_writers(&view.state, disk, worker) {
-            let test = check::require_no_writer(core, &view.state, &spec, writer.disk, Some(writer.worker));
+            let test = disk_files::require_no_writer(core, &view.state, &spec, writer.disk, Some(writer.worker));
             let is_tested = test.await?;
             warning = detach_warning(&view.state, writer, is_tested);
             // A host that does not answer for one disk would delay the request for each of the others.

@@ -11,7 +11,7 @@ use crate::consensus::read;
 use crate::history;
 use crate::membership;
 use crate::membership::admission;
-use crate::server::peer_auth::check_name;
+use crate::request::ownership::check_name;
 use crate::services::certificate::checks::tls_status;
 use crate::services::cluster::host_checks;
 use openraft::Instant as _;

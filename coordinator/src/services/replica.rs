@@ -1,5 +1,7 @@
 //! `ReplicaService`: incremental backups of disks.
 
+use crate::request::replicas::begin;
+use crate::request::replicas::start_sync;
 use jiff::tz::TimeZone;
 use sdm_proto::names::Name;
 use sdm_proto::ovirt::Uuid;
@@ -8,7 +10,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::feature_level::LEVEL_10;
 use sdm_state::replicas::coverage::foreign_devices;
 use sdm_state::replicas::coverage::vm_disks;
 use sdm_state::replicas::known_replica;
@@ -20,18 +21,16 @@ use sdm_state::tables::replicas::PolicyChange;
 use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::replicas::ReplicaChange;
 use sdm_state::tables::replicas::ReplicaDisk;
-use sdm_state::tables::txn::Spec;
 
 use crate::consensus::core::Core;
 use crate::present;
 use crate::present::local_seconds;
 use crate::request::call::Call;
-use crate::request::mutation::Mutation;
+use crate::request::disk_files::require_files;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
-use crate::services::volume::check::require_files;
 
 pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaRequest) -> Result<MutationResult, Refusal> {
     let policy = policy_change(request.settings.unwrap_or_default())?;
@@ -85,26 +84,6 @@ pub(crate) async fn set_replica(core: &Core, request: v1::SetReplicaRequest) -> 
 
 pub(crate) async fn sync_replica(core: &Core, request: v1::SyncReplicaRequest) -> Result<MutationResult, Refusal> {
     start_sync(core, request, false).await
-}
-
-pub(crate) async fn start_sync(
-    core: &Core,
-    request: v1::SyncReplicaRequest,
-    is_scheduled: bool,
-) -> Result<MutationResult, Refusal> {
-    let v1::SyncReplicaRequest { header, replica, compare } = request;
-    let hash = RequestHash::of("replica-sync").text("replica", &replica).flag("compare", compare);
-    let lock_wait_ms = match &header {
-        Some(header) if header.no_wait_lock && !is_scheduled => Some(0),
-        Some(header) if header.lock_wait_ms > 0 => Some(header.lock_wait_ms),
-        Some(_) | None => None,
-    };
-    let change = |state: &State, name: &Name| {
-        let local_s = local_seconds(&known_replica(state, name)?.policy);
-        let lock_wait_ms = if state.meta.feature_level >= LEVEL_10 { lock_wait_ms } else { None };
-        Ok(ReplicaChange::Sync { compare, is_scheduled, local_s, lock_wait_ms })
-    };
-    begin(core, header, hash, &replica, change).await
 }
 
 pub(crate) async fn promote_replica(
@@ -166,17 +145,6 @@ pub(crate) async fn list_replicas(
 
 /// The largest replica takes about 100 KiB, and a page must fit in a message.
 const PAGE_REPLICAS_MAX: usize = 32;
-
-async fn begin(
-    core: &Core,
-    header: Option<v1::MutationHeader>,
-    hash: RequestHash,
-    name: &str,
-    change: impl FnOnce(&State, &Name) -> Result<ReplicaChange, Refusal> + Send,
-) -> Result<MutationResult, Refusal> {
-    let name = resolve::new_name(name)?;
-    Mutation::parse(header, hash)?.begin(core, |state| Ok(Spec::Replica { change: change(state, &name)?, name })).await
-}
 
 fn hash_of(kind: &str, name: &str, policy: &PolicyChange) -> RequestHash {
     RequestHash::of(kind).text("replica", name).text("policy", &serde_json::to_string(policy).unwrap_or_default())

@@ -8,12 +8,12 @@
 //! ```
 
 use super::record::RecordError;
-use super::record::get_log_id;
-use super::record::get_u64;
 use super::record::named;
-use super::record::put_log_id;
 use super::record::seal;
 use super::record::unseal;
+use crate::encoding::get_log_id;
+use crate::encoding::get_u64;
+use crate::encoding::put_log_id;
 use crate::types::LeaderId;
 use crate::types::LogId;
 use crate::types::Vote;

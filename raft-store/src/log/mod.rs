@@ -43,10 +43,6 @@ pub use store::FirstEntry;
 pub use store::LogStore;
 
 pub(crate) use fresh::empty_log_after;
-pub(crate) use record::decode_membership;
-pub(crate) use record::encode_membership;
-pub(crate) use record::get_log_id;
-pub(crate) use record::put_log_id;
 pub(crate) use recovery::Recovered;
 pub(crate) use recovery::recover;
 pub(crate) use witness::Witness;

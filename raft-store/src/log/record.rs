@@ -12,23 +12,19 @@
 //! truncation breaks the chain. The frame checksum likewise detects a stale chunk within an entry.
 
 use super::keys;
+use crate::encoding::decode_membership;
+use crate::encoding::encode_membership;
+use crate::encoding::get_u64;
 use crate::entry::EncodedEntry;
 use crate::fatal::OLD_BUILD;
 use crate::types::LeaderId;
 use crate::types::LogEntry;
 use crate::types::LogId;
-use crate::types::MemberNode;
-use crate::types::Membership;
-use crate::types::NodeId;
 use crate::types::Payload;
 use sdm_state::encoding::envelope;
 use sdm_state::encoding::envelope::EnvelopeError;
-use serde::Deserialize;
-use serde::Serialize;
 use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::io;
 
 /// Largest encoded entry. Commands are refused at 256 KiB before they are proposed; the rest is
@@ -132,48 +128,6 @@ pub(crate) fn unseal<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], Record
         return Err(RecordError::Checksum(named(key)));
     }
     Ok(body)
-}
-
-/// Appends a log id.
-pub(crate) fn put_log_id(to: &mut Vec<u8>, id: &LogId) {
-    to.extend_from_slice(&id.leader_id.term.to_le_bytes());
-    to.extend_from_slice(&id.leader_id.node_id.to_le_bytes());
-    to.extend_from_slice(&id.index.to_le_bytes());
-}
-
-/// Consumes a log id.
-pub(crate) fn get_log_id(from: &mut &[u8]) -> Option<LogId> {
-    let leader_id = LeaderId { term: get_u64(from)?, node_id: get_u64(from)? };
-    Some(LogId { leader_id, index: get_u64(from)? })
-}
-
-pub(super) fn get_u64(from: &mut &[u8]) -> Option<u64> {
-    let (bytes, rest) = from.split_first_chunk::<8>()?;
-    *from = rest;
-    Some(u64::from_le_bytes(*bytes))
-}
-
-/// The stored form of a membership.
-#[derive(Serialize, Deserialize)]
-struct Members {
-    configs: Vec<BTreeSet<NodeId>>,
-    nodes: BTreeMap<NodeId, MemberNode>,
-}
-
-pub(crate) fn encode_membership(membership: &Membership) -> io::Result<Vec<u8>> {
-    let members = Members {
-        configs: membership.get_joint_config().clone(),
-        nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
-    };
-    rmp_serde::to_vec_named(&members).map_err(io::Error::other)
-}
-
-pub(crate) fn decode_membership(bytes: &[u8]) -> Option<Membership> {
-    let members: Members = sdm_proto::msgpack::decode(bytes).ok()?;
-    if members.configs.is_empty() && members.nodes.is_empty() {
-        return Some(Membership::default());
-    }
-    Membership::new(members.configs, members.nodes).ok()
 }
 
 /// Encodes the frame of an entry that follows `before`. Fails with `InvalidInput` above `ENTRY_BYTES_MAX`.
@@ -343,6 +297,10 @@ impl Assembly {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::MemberNode;
+    use crate::types::Membership;
+    use std::collections::BTreeMap;
+    use std::collections::BTreeSet;
 
     fn id(term: u64, node_id: u64, index: u64) -> LogId {
         LogId { leader_id: LeaderId { term, node_id }, index }

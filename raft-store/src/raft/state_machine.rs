@@ -4,11 +4,11 @@
 use crate::fatal::Fatal;
 use crate::snapshot::Loaded;
 use crate::snapshot::NotPublished;
+use crate::snapshot::Snapshot;
 use crate::snapshot::SnapshotDirectory;
 use crate::snapshot::SnapshotFile;
 use crate::snapshot::SnapshotTrigger;
 use crate::types::LogId;
-use crate::types::Snapshot;
 use crate::types::SnapshotMeta;
 use crate::types::StoredMembership;
 use crate::types::TypeConfig;

@@ -13,14 +13,17 @@ use super::transfers::Transfers;
 use crate::disk::FileReader;
 use crate::disk::Files;
 use crate::disk::MemberDisk;
-use crate::types::Snapshot;
 use crate::types::SnapshotMeta;
+use crate::types::TypeConfig;
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::stream;
 use sdm_state::State;
 use std::io;
 use std::sync::Arc;
+
+/// A snapshot as openraft passes it around.
+pub type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
 /// A snapshot in its file. Clones share it.
 #[derive(Clone, Debug)]

@@ -15,11 +15,11 @@ mod transfers;
 mod trigger;
 
 pub use directory::SnapshotDirectory;
+pub use file::Snapshot;
 pub use file::SnapshotFile;
 pub use format::SnapshotError;
 pub use receiver::SnapshotReceiver;
 pub use trigger::SnapshotTrigger;
-pub use trigger::drive_snapshots;
 
 pub(crate) use contents::Contents;
 pub(crate) use contents::read_contents;

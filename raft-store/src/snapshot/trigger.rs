@@ -2,7 +2,6 @@
 //! loads, and snapshots cost about as much I/O as the log.
 
 use super::transfers::Transfers;
-use crate::types::Raft;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -96,6 +95,12 @@ impl SnapshotTrigger {
         self.0.borrow().due()
     }
 
+    pub(crate) fn watch(&self) -> TriggerWatch {
+        let growth = self.0.subscribe();
+        let transfers = growth.borrow().transfers.clone();
+        TriggerWatch { growth, transfers }
+    }
+
     pub(crate) fn appended(&self, bytes: u64) {
         self.0.send_if_modified(|growth| {
             growth.appended += bytes;
@@ -129,20 +134,22 @@ impl SnapshotTrigger {
     }
 }
 
-/// Takes a snapshot whenever the trigger fires, until Raft stops.
-pub async fn drive_snapshots(raft: Raft, trigger: SnapshotTrigger) {
-    let mut growth = trigger.0.subscribe();
-    let transfers = growth.borrow().transfers.clone();
-    loop {
-        if growth.borrow_and_update().due() && raft.trigger().snapshot().await.is_err() {
-            return;
-        }
-        // Check again after the next append or build, because Raft may have had nothing to snapshot.
+/// Follows a trigger, for the task that takes the snapshots.
+pub(crate) struct TriggerWatch {
+    growth: watch::Receiver<Growth>,
+    transfers: Transfers,
+}
+
+impl TriggerWatch {
+    pub(crate) fn is_due(&mut self) -> bool {
+        self.growth.borrow_and_update().due()
+    }
+
+    /// Waits until a snapshot may have become due since `is_due`. Returns false if the trigger is gone.
+    pub(crate) async fn changed(&mut self) -> bool {
         tokio::select! {
-            changed = growth.changed() => if changed.is_err() {
-                return;
-            },
-            () = transfers.damage() => {}
+            changed = self.growth.changed() => changed.is_ok(),
+            () = self.transfers.damage() => true,
         }
     }
 }

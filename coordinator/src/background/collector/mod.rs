@@ -7,5 +7,4 @@
 mod plan;
 mod run;
 
-pub(crate) use plan::deleter_exists;
 pub(crate) use run::Collector;

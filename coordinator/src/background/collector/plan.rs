@@ -1,12 +1,12 @@
 //! Selects the garbage to delete now and the time of the next check. A pure function of the state and the clock.
 
+use crate::deleters::deleter_exists;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::token::Token;
 use sdm_state::State;
 use sdm_state::tables::cluster::workers::Worker;
-use sdm_state::tables::gc::garbage::Garbage;
 use sdm_state::tables::work::Owner;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -101,15 +101,6 @@ pub fn plan(state: &State, clock_ms: u64) -> Plan {
 /// Whether the worker reaches the domain. A directory outside a domain is checked by its path at assignment.
 fn reaches(state: &State, place: Option<DomainId>, worker: WorkerId) -> bool {
     place.is_none_or(|domain| state.workers.get(&worker).is_some_and(|worker| worker.reaches(domain)))
-}
-
-/// Whether a live worker could delete the garbage.
-pub(crate) fn deleter_exists(state: &State, garbage: &Garbage) -> bool {
-    let place = &garbage.place;
-    state.workers.values().any(|worker| {
-        worker.takes_work()
-            && if place.whole_domain { worker.owns(&place.location) } else { worker.reaches(place.domain) }
-    })
 }
 
 #[cfg(test)]

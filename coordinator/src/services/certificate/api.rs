@@ -3,11 +3,11 @@
 use super::actor;
 use super::addresses_of;
 use super::authority;
-use super::facts_of;
 use super::present;
-use super::propose;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::request::certificates::facts_of;
+use crate::request::certificates::propose;
 use crate::request::page::Page;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;

@@ -1,12 +1,12 @@
 //! Revokes certificates. It refuses to lock out the caller, and disconnects a member only on request.
 
 use super::actor;
-use super::facts_of;
 use super::is_valid;
 use super::present;
-use super::propose;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::request::certificates::facts_of;
+use crate::request::certificates::propose;
 use crate::request::mutation::REASON_BYTES_MAX;
 use crate::request::mutation::check_length;
 use sdm_proto::reason::Reason;

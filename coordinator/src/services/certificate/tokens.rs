@@ -3,10 +3,10 @@
 use super::actor;
 use super::api::needs_tls;
 use super::authority;
-use super::facts_of;
-use super::propose;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::request::certificates::facts_of;
+use crate::request::certificates::propose;
 use crate::request::page::Page;
 use sdm_proto::net::Peer;
 use sdm_proto::reason::Reason;

@@ -5,34 +5,15 @@ use super::status_checks::push_warnings;
 use crate::consensus::core::Core;
 use crate::consensus::reachability::Ping;
 use sdm_proto::human::age_text;
-use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
-use sdm_proto::runtime::unix_ms;
 use sdm_proto::tls::Role;
 use sdm_proto::wire::internal::v1::CaNames;
 use sdm_proto::wire::internal::v1::HostStatus;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::sync::PoisonError;
 
 /// The limit is above the delay of a report on a working connection, and far below what certificates tolerate.
 const SKEW_MAX_MS: u64 = 30_000;
-
-/// The last report of each connected worker, and the time at which it arrived.
-#[derive(Debug, Default)]
-pub(crate) struct WorkerHosts(Mutex<BTreeMap<WorkerId, (HostStatus, u64)>>);
-
-impl WorkerHosts {
-    pub fn set(&self, worker: WorkerId, report: Option<HostStatus>) {
-        let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match report {
-            Some(report) => reports.insert(worker, (report, unix_ms())),
-            None => reports.remove(&worker),
-        };
-    }
-}
 
 struct Process<'a> {
     role: Role,
@@ -54,7 +35,7 @@ pub(crate) fn of_workers(core: &Core, state: &State) -> Vec<v1::HealthCheck> {
     let own = HostStatus::now(&**core.transport());
     let name = core.member_name();
     let member = Process::new(Role::Member, name.as_str(), &own, own.unix_ms);
-    let reports = core.inner.worker_hosts.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let reports = core.inner.worker_hosts.reports();
     let workers = reports.iter().filter_map(|(id, (report, at_unix_ms))| {
         let worker = state.workers.get(id).filter(|worker| worker.is_live())?;
         Some(Process::new(Role::Worker, worker.identity.name.as_str(), report, *at_unix_ms))

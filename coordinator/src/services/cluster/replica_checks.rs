@@ -45,7 +45,7 @@ fn damaged(state: &State, replica: &Replica) -> Warnings {
 }
 
 /// Warns that a repair has dropped points, for as long as their remaining data is held as garbage. One scheduled sync
-/// can both find and repair damage, so without this warning nobody would learn of the loss.
+/// can both find and repair damage, so this warning may be the only report of the loss.
 fn repaired(state: &State, replica: &Replica) -> Warnings {
     let replaced = replica.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
     let mut warnings = Vec::new();

@@ -8,11 +8,11 @@ use super::validate::format_of;
 use super::validate::rounded;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use crate::request::disk_files;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
-use crate::services::volume::check;
 use sdm_proto::order::Increment;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -181,7 +181,7 @@ pub(in crate::services) async fn begin_deletion(
     if let Ok(disk) = which(&view.state)
         && !mutation.is_known(&view.state)
     {
-        check::require_no_writer(core, &view.state, &Spec::DeleteDisk { disk }, disk, None).await?;
+        disk_files::require_no_writer(core, &view.state, &Spec::DeleteDisk { disk }, disk, None).await?;
     }
     mutation.begin(core, |state| Ok(Spec::DeleteDisk { disk: which(state)? })).await
 }

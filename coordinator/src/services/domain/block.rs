@@ -2,12 +2,12 @@
 
 use crate::consensus::core::Core;
 use crate::gateway::is_bounded;
+use crate::request::expected_files::check_request;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::request::worker_call;
-use crate::services::domain::check::check_request;
 use crate::services::domain::sanlock;
 use futures_util::future::join_all;
 use sdm_proto::block::BlockOptions;

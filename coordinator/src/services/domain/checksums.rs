@@ -1,5 +1,7 @@
 //! Interprets a worker's check of one disk's checksums: what it proves about each volume, and which digests it adds.
 
+use crate::present::findings::is_damage;
+use crate::present::findings::keeps_checksums;
 use sdm_proto::ids::DiskId;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1 as wire;
@@ -9,27 +11,6 @@ use sdm_state::State;
 use sdm_state::command::VerifiedVolume;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Volume;
-
-/// Findings that mean that a volume's data is wrong or could not be read.
-const DAMAGE: [Reason; 7] = [
-    Reason::PlacementMissing,
-    Reason::VolumeMissing,
-    Reason::Unreadable,
-    Reason::FormatWrong,
-    Reason::SizeWrong,
-    Reason::HashWrong,
-    Reason::RecordWrong,
-];
-
-pub(super) fn is_damage(reason: &str) -> bool {
-    reason.parse().is_ok_and(|reason| DAMAGE.contains(&reason))
-}
-
-/// Whether the checksums that a check began with still apply. A digest may have been added to a BLAKE3.
-pub(super) fn keeps_checksums(row: &Volume, after: &State) -> bool {
-    let is_same = |now: &Volume| now.blake3 == row.blake3 && (row.digest.is_none() || now.digest == row.digest);
-    after.volumes.get(&row.id).is_some_and(is_same)
-}
 
 fn volumes(state: &State, disk: DiskId) -> impl Iterator<Item = &Volume> {
     state.disks.get(&disk).into_iter().flat_map(|disk| &disk.volumes).filter_map(|id| state.volumes.get(id))

@@ -7,7 +7,6 @@
 //! - `survey`: what an attach would do with the disks that oVirt created.
 //! - `check`: compares the catalog with the files in a domain; `checksums` interprets the result for each volume.
 //! - `records`: scans the owner records of a block domain, for a check, an audit or a reconcile.
-//! - `replica_files`: records what a check has found in the files of replicas.
 //! - `probe`: tests the features of a domain's storage.
 
 mod api;
@@ -17,7 +16,6 @@ mod checksums;
 pub(crate) mod lifecycle;
 mod probe;
 pub(crate) mod records;
-pub(crate) mod replica_files;
 pub(crate) mod sanlock;
 mod survey;
 

@@ -1,9 +1,9 @@
 //! Has a worker probe a domain's storage, and records the result.
 
-use super::check::check_request;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::expected_files::check_request;
 use crate::request::worker_call;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::storage::StorageProbe;

@@ -103,13 +103,3 @@ pub(crate) fn layout_difference(domain: &Domain, found: &BlockLayout) -> (String
     };
     (message, hint)
 }
-
-/// The hint for a volume that cannot be read from its LUN as it was written.
-pub(crate) fn damage_hint(disk: &str) -> String {
-    format!("check the storage; import the disk again from a backup, and delete this one: sdm disk delete {disk}")
-}
-
-/// The hint for a volume whose mark or owner records are wrong.
-pub(crate) fn repair_hint(disk: &str) -> String {
-    format!("rewrite the records: sdm volume repair {disk}; if the finding remains, {}", damage_hint(disk))
-}

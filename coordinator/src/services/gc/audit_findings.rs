@@ -1,8 +1,8 @@
 //! Compares two listings of a domain with the catalog, and classifies each difference as `orphan`, `unknown`, `later`
 //! (cannot be judged yet) or `lost`. The result is only a proposal: `apply` checks each orphan again.
 
+use crate::present::findings::repair_hint;
 use crate::services::domain::records::layout_difference;
-use crate::services::domain::records::repair_hint;
 use sdm_proto::block::RecordedPlacement;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;

@@ -12,8 +12,8 @@ use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::replicas::CheckResult;
 use std::collections::BTreeSet;
 
-use super::checksums::is_damage;
 use crate::consensus::core::Core;
+use crate::present::findings::is_damage;
 use crate::request::call::Call;
 
 /// The volumes that the check has found damaged or sound. An unreadable file is not damaged, because it may be intact.

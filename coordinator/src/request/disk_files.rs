@@ -2,12 +2,12 @@
 //! them. The catalog cannot know either.
 
 use crate::consensus::core::Core;
+use crate::present::findings::present_finding;
 use crate::request::call::Call;
+use crate::request::expected_files::check_request;
+use crate::request::expected_files::expected;
+use crate::request::replica_files;
 use crate::request::worker_call;
-use crate::services::domain::check::check_request;
-use crate::services::domain::check::expected;
-use crate::services::domain::check::present_finding;
-use crate::services::domain::replica_files;
 use futures_util::future::join_all;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;

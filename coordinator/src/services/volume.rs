@@ -1,14 +1,13 @@
-//! The `VolumeService` handlers: show a volume, set its legality, accept a change to its file, and rewrite a disk's
-//! `.meta` files.
+//! `VolumeService`: single layers of a disk.
 
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
+use crate::request::disk_files;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
-use crate::services::volume::check;
 use sdm_proto::ids::DiskId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -48,11 +47,11 @@ pub(crate) async fn set_volume_legality(
     {
         warnings.extend(set_legal_warning(&view.state, volume));
         let consequence = "the volume stays illegal";
-        let checked = check::require_files(core, &view.state, disk, Some(volume), consequence).await;
+        let checked = disk_files::require_files(core, &view.state, disk, Some(volume), consequence).await;
         // A shared volume is intact if another disk still has its link.
         match view.state.users_of(volume).find(|other| *other != disk) {
             Some(other) if checked.is_err() => {
-                check::require_files(core, &view.state, other, Some(volume), consequence).await?
+                disk_files::require_files(core, &view.state, other, Some(volume), consequence).await?
             }
             _ => checked?,
         }
