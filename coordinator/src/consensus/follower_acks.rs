@@ -103,7 +103,7 @@ impl Acknowledgements {
         self.followers().get(&id)?.lost.map(|lost| lost.index)
     }
 
-    fn judge(&self, id: NodeId, vote: Vote, at: LogId) -> Result<(), RPCError<TypeConfig>> {
+    fn check_conflict(&self, id: NodeId, vote: Vote, at: LogId) -> Result<(), RPCError<TypeConfig>> {
         match self.lacks(id, vote, at) {
             None => Ok(()),
             Some(had) => Err(RPCError::Unreachable(unreachable(format!(
@@ -124,7 +124,7 @@ impl Acknowledgements {
         let Some(vote) = vote else { return answer };
         match &answer {
             Ok(Ok(matching)) => self.acknowledge(id, vote, *matching),
-            Ok(Err(AppendError::Conflict { log_id, .. })) => self.judge(id, vote, *log_id)?,
+            Ok(Err(AppendError::Conflict { log_id, .. })) => self.check_conflict(id, vote, *log_id)?,
             _ => return answer,
         }
         if let Some(sent) = sent {

@@ -66,7 +66,7 @@ impl Reachability {
         self.lost_alone.load(Ordering::Relaxed)
     }
 
-    fn judged(&self, lost: bool, waited: Duration, now: Instant) {
+    fn record_result(&self, lost: bool, waited: Duration, now: Instant) {
         let mut known = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         let confirmed = known.is_some_and(|at| is_lately(at, now));
         if !lost || waited >= LOST_AFTER || confirmed {
@@ -172,7 +172,7 @@ pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refus
         waited.as_secs_f64(),
         named(core.member_name().as_str(), core.node_id()),
     );
-    core.inner.reachability.judged(reached < needed, waited, Instant::now());
+    core.inner.reachability.record_result(reached < needed, waited, Instant::now());
     // Another process may be listening at the leader's address, which starting a member would not fix.
     let other = last.filter(|last| last.class == Class::Denied && !last.hint.is_empty());
     let other = other.map_or_else(String::new, |last| format!("{}; ", last.hint));
@@ -201,18 +201,18 @@ mod tests {
         let reachability = Reachability::default();
         let now = Instant::now();
         let deadline = now + Duration::from_secs(60);
-        reachability.judged(true, Duration::from_secs(3), now);
+        reachability.record_result(true, Duration::from_secs(3), now);
         assert_eq!(reachability.held_until(deadline, now), deadline, "an election may take as long");
-        reachability.judged(true, LOST_AFTER, now);
+        reachability.record_result(true, LOST_AFTER, now);
         assert_eq!(reachability.held_until(deadline, now), now + HELD_WHEN_LOST);
         assert_eq!(reachability.held_until(now, now), now);
         let later = now + LOST_LATELY / 2;
-        reachability.judged(true, HELD_WHEN_LOST, later);
+        reachability.record_result(true, HELD_WHEN_LOST, later);
         assert_eq!(reachability.held_until(deadline, now + LOST_LATELY), now + LOST_LATELY + HELD_WHEN_LOST);
         let later = later + LOST_LATELY;
         assert_eq!(reachability.held_until(deadline, later), deadline);
-        reachability.judged(true, LOST_AFTER, later);
-        reachability.judged(false, LOST_AFTER, later);
+        reachability.record_result(true, LOST_AFTER, later);
+        reachability.record_result(false, LOST_AFTER, later);
         assert_eq!(reachability.held_until(deadline, later), deadline, "a majority is reached again");
     }
 }

@@ -2,23 +2,23 @@
 //! and the copy is opened. Snapshots are only read, and are symlinked instead of copied.
 //!
 //! - `data_dir`: locking and copying.
-//! - `survey`, `tables`: summaries, log entries and rows.
+//! - `inventory`, `tables`: summaries, log entries and rows.
 //! - `verify`: checks everything in the directory.
 //! - `replay`: rebuilds the state at a given index.
 
 mod data_dir;
+mod inventory;
 mod replay;
-mod survey;
 mod tables;
 mod verify;
 
 pub use data_dir::StoppedDataDir;
 pub use data_dir::StoppedError;
+pub use inventory::Inventory;
+pub use inventory::LogRange;
+pub use inventory::SnapshotInventory;
 pub use replay::ReplayError;
 pub use replay::Replayed;
-pub use survey::Inventory;
-pub use survey::LogRange;
-pub use survey::SnapshotInventory;
 pub use tables::TABLES;
 pub use tables::rows_of;
 pub use tables::table_counts;

@@ -2,8 +2,8 @@
 
 use super::data_dir::StoppedDataDir;
 use super::data_dir::StoppedError;
-use super::survey::each_entry;
-use super::survey::log_range;
+use super::inventory::each_entry;
+use super::inventory::log_range;
 use crate::StateView;
 use crate::backup::Survivor;
 use crate::snapshot::SnapshotError;

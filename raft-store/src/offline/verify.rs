@@ -2,9 +2,9 @@
 
 use super::data_dir::StoppedDataDir;
 use super::data_dir::StoppedError;
+use super::inventory::each_entry;
+use super::inventory::log_range;
 use super::replay::snapshot_names;
-use super::survey::each_entry;
-use super::survey::log_range;
 use crate::snapshot::read_contents;
 use crate::types::Payload;
 use std::io;

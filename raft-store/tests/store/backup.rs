@@ -204,8 +204,8 @@ async fn restored_directory_has_one_member_and_inspection_is_read_only() {
     let scratch = place.path("scratch");
     std::fs::create_dir(&scratch).expect("made");
     let stopped = StoppedDataDir::open(&dir, &scratch).await.expect("stopped");
-    let survey = stopped.survey().await.expect("whole");
-    assert_eq!((survey.snapshot.map(|snapshot| snapshot.index), survey.voters), (Some(7), vec![8]));
+    let inventory = stopped.survey().await.expect("whole");
+    assert_eq!((inventory.snapshot.map(|snapshot| snapshot.index), inventory.voters), (Some(7), vec![8]));
     let verdict = stopped.verify().await.expect("listed");
     assert_eq!((verdict.problems, verdict.snapshots), (Vec::<String>::new(), vec![7]));
     let replayed = stopped.replay(Some(7)).await.expect("replayed");

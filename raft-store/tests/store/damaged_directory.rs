@@ -90,10 +90,10 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Collects the relative paths of all non-empty files.
-fn files(dir: &Path, beneath: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(dir.join(beneath)).expect("listed") {
+fn files(dir: &Path, relative: &Path, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(dir.join(relative)).expect("listed") {
         let entry = entry.expect("listed");
-        let path = beneath.join(entry.file_name());
+        let path = relative.join(entry.file_name());
         if entry.file_type().expect("known").is_dir() {
             files(dir, &path, found);
         } else if path != Path::new("lock") {

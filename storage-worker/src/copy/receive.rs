@@ -65,7 +65,7 @@ impl<'g> Head<'g> {
     }
 
     /// Returns whether to continue, or `None` until enough bytes have arrived.
-    fn judge(&mut self, received: u64, volume_bytes: u64) -> Option<bool> {
+    fn check(&mut self, received: u64, volume_bytes: u64) -> Option<bool> {
         if received < self.wanted as u64 {
             return None;
         }
@@ -242,7 +242,7 @@ impl UnitWriter<'_> {
     fn look_at_head(&mut self, offset: u64, part: &[u8]) -> Result<(), CopyError> {
         let Some(head) = &mut self.head else { return Ok(()) };
         head.add(offset, part);
-        match head.judge(self.received, self.bytes) {
+        match head.check(self.received, self.bytes) {
             None => Ok(()),
             Some(true) => {
                 self.head = None;

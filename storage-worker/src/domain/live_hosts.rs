@@ -14,7 +14,7 @@ use crate::lease::format::hosts;
 /// How long a lockspace is usually watched, in I/O timeouts. A host renews every two, and one write may take another.
 pub(super) const TIMEOUTS_WATCHED: u64 = 3;
 
-/// A member waits 120 s for a survey. This covers eight default timeouts.
+/// A member waits 120 s for an inspection. This covers eight default timeouts.
 const WATCH_MAX_S: u64 = 100;
 
 /// Hosts that a refusal names.

@@ -1,4 +1,4 @@
-//! Judges whether the volumes of an image that oVirt created are a complete disk.
+//! Decides whether the volumes of an image that oVirt created are a complete disk.
 //!
 //! The qcow2 headers decide the chain and the sizes, because they are what a guest sees. A `.meta` text gives the
 //! format, which is never probed.
@@ -127,7 +127,7 @@ impl Layer {
 }
 
 /// `chain` is that of `layers`, and `is_shared` says whether its top volume is a template's.
-pub(crate) fn judge(
+pub(crate) fn assess(
     image: Uuid,
     layers: &[Layer],
     chain: &[&Layer],

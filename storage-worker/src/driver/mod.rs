@@ -112,7 +112,7 @@ pub trait DomainDriver: Send + Sync + 'static {
     /// Opens or creates a regular file.
     fn open(&self, path: &EntryPath, how: OpenHow) -> impl Future<Output = Result<Self::File, StorageError>> + Send;
 
-    /// Opens a directory beneath as a root of its own.
+    /// Opens a subdirectory as a root of its own.
     fn subdirectory(&self, path: &EntryPath) -> impl Future<Output = Result<Self, StorageError>> + Send
     where
         Self: Sized;
@@ -144,7 +144,7 @@ pub trait DomainDriver: Send + Sync + 'static {
     /// The capacity and identity of the root's file system.
     fn space(&self) -> impl Future<Output = Result<Space, StorageError>> + Send;
 
-    /// Whether the root is a mount point, or is beneath a mount point for storage.
+    /// Whether the root is a mount point, or is below a mount point for storage.
     fn is_mounted(&self) -> impl Future<Output = Result<bool, StorageError>> + Send;
 
     /// How this host has mounted the root's file system.

@@ -1,4 +1,4 @@
-//! Decides whether a directory beneath a mount point is on mounted storage, or on a file system that shows through a
+//! Decides whether a directory below a mount point is on mounted storage, or on a file system that shows through a
 //! missing mount.
 
 use std::io;

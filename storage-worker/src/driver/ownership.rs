@@ -104,7 +104,7 @@ pub(super) fn ownership_of(stat: &Stat) -> Ownership {
     Ownership { uid: stat.st_uid, gid: stat.st_gid, mode: stat.st_mode & 0o777 }
 }
 
-/// Gives a new entry the wanted ownership, as far as the worker may. It judges the result, because an NFS server may map
+/// Gives a new entry the wanted ownership, as far as the worker may. It checks the result, because an NFS server may map
 /// the worker to any user.
 ///
 /// # Errors

@@ -28,7 +28,7 @@ use super::FlattenError;
 pub enum LayerFormat<'n> {
     /// The guest's bytes. Only the lowest layer can be raw.
     Raw,
-    /// qcow2, whose header must name the layer beneath it like this, or nothing when it is the lowest.
+    /// qcow2, whose header must name its backing layer like this, or nothing when it is the lowest.
     Qcow2 { backing: Option<&'n str> },
 }
 
@@ -83,22 +83,22 @@ pub struct ChainBuilder {
     bytes: Vec<LayerBytes>,
 }
 
-/// Whether a layer is to be flattened, or is beneath those that are.
+/// Whether a layer is to be flattened, or is below those that are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
-    Beneath,
+    Backing,
     Flattened,
 }
 
 impl ChainBuilder {
-    /// Adds a layer whose file is kept: it stays beneath the target, or another disk goes on using it.
+    /// Adds a layer whose file is kept: it stays below the target, or another disk goes on using it.
     pub fn read_only_layer(
         &mut self,
         file: Arc<dyn DomainFile>,
         format: LayerFormat<'_>,
         cancel: &CancelFlag,
     ) -> Result<(), FlattenError> {
-        self.add(file, format, Part::Beneath, cancel)
+        self.add(file, format, Part::Backing, cancel)
     }
 
     /// Adds a layer to flatten. Refuses an invalid image, and one with internal snapshots, which the result would
@@ -162,7 +162,7 @@ impl ChainBuilder {
         Chain {
             layers: self.layers,
             bytes: Arc::new(self.bytes),
-            beneath: lower_layers,
+            backing_layers: lower_layers,
             blake3: true,
             may_share_blocks: true,
             baseline: None,
@@ -195,8 +195,8 @@ fn checked_header(
 pub struct Chain {
     layers: Vec<Layer>,
     bytes: Arc<Vec<LayerBytes>>,
-    /// How many of them stay beneath the target.
-    beneath: usize,
+    /// How many of them stay below the target.
+    backing_layers: usize,
     /// Whether the BLAKE3 of the result is computed, in addition to its digest.
     pub blake3: bool,
     /// A preallocated target must not share blocks, because a write to a shared block needs new space.
@@ -212,7 +212,7 @@ impl Chain {
 
     /// Whether any layer stays below the target.
     pub(super) fn has_backing(&self) -> bool {
-        self.beneath > 0
+        self.backing_layers > 0
     }
 
     /// The virtual size of the top layer.
@@ -223,7 +223,7 @@ impl Chain {
 
     /// The contents of the flattened layers at `offset`, and the length of that run.
     pub(super) fn content_at(&mut self, offset: u64, limit: u64) -> Result<(Content, u64), FlattenError> {
-        self.look(self.beneath, offset, limit)
+        self.look(self.backing_layers, offset, limit)
     }
 
     /// The contents of the entire chain at `offset`, and the length of that run.

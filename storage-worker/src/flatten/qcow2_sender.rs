@@ -61,7 +61,7 @@ pub struct Overlay {
     pub extension: Vec<u8>,
 }
 
-/// Sends the flattened layers as the only file of a stream. It is an `overlay` if layers stay beneath them.
+/// Sends the flattened layers as the only file of a stream. It is an `overlay` if layers stay below them.
 ///
 /// # Errors
 /// See [`FlattenError`]. No thread touches any of the files after it returned.

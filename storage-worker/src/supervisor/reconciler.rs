@@ -260,7 +260,7 @@ impl Supervisor {
         });
     }
 
-    /// Probes the domains that the set names, beneath this worker's prefixes.
+    /// Probes the domains that the set names, under this worker's prefixes.
     fn reconcile_domains(&mut self, identity: PoolIdentity, targets: &[wire::DomainTarget]) {
         let mut probed = BTreeSet::new();
         for target in targets {

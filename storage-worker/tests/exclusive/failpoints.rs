@@ -333,10 +333,10 @@ async fn domain_is_not_created_under_a_vanished_mount() {
     // The attempt writes to the directory that it opened, even if the path now leads elsewhere.
     drop(late.join().expect("it ends"));
     assert!(unmounted.success());
-    assert_eq!(std::fs::read_dir(&path).expect("the directory beneath").count(), 0);
+    assert_eq!(std::fs::read_dir(&path).expect("the underlying directory").count(), 0);
     let refusal = fixture::refusal(run(create(&domain), OrderContext::silent()).await);
     assert_eq!(refusal.code.as_ref(), "DOMAIN_MISSING", "{refusal}");
-    assert_eq!(std::fs::read_dir(&path).expect("the directory beneath").count(), 0);
+    assert_eq!(std::fs::read_dir(&path).expect("the underlying directory").count(), 0);
 }
 
 /// A projection of the first placement by this attempt.

@@ -160,9 +160,9 @@ fn plant(directory: &Path, layers: &[Layer], random: &mut Random) {
                 let options = format!("cluster_size={cluster}");
                 qemu_img(&["create", "-q", "-f", "qcow2", "-o", &options, text(&image), &size]);
             }
-            (VolumeFormat::Qcow2, Some((beneath, format))) => {
+            (VolumeFormat::Qcow2, Some((parent, format))) => {
                 let format = if format == VolumeFormat::Raw { "raw" } else { "qcow2" };
-                let options = format!("cluster_size={cluster},backing_file={},backing_fmt={format}", volume(beneath));
+                let options = format!("cluster_size={cluster},backing_file={},backing_fmt={format}", volume(parent));
                 qemu_img(&["create", "-q", "-u", "-f", "qcow2", "-o", &options, text(&image), &size]);
             }
         }
@@ -259,7 +259,7 @@ async fn merge_preserves_guest_content_for_any_layers() {
             let second = placement_path(&domain, 2);
             assert!(!image(&second, 2).exists());
             qemu_img(&["check", "-q", "-f", "qcow2", text(&image(&second, 3))]);
-            assert!(seen(&second, 3) == before, "round {round}: another content over the volume beneath");
+            assert!(seen(&second, 3) == before, "round {round}: another content over the backing volume");
         }
         done(execute(Order::DeletePlacement(fixture::delete_order(&domain, 1))).await);
         assert!(seen(&placement_path(&domain, 2), 3) == before, "round {round}: it needed what is gone");
@@ -284,14 +284,13 @@ async fn header_that_names_the_new_parent_does_not_prove_a_merge() {
         let domain = new_domain(&FileStorage, directory.path()).await;
         placed(execute(fresh(&domain, layers, SIZE)).await);
         let first = placement_path(&domain, 1);
-        let [beneath @ .., (_, gone), _] = layers else { panic!("a chain of one volume") };
+        let [lower @ .., (_, gone), _] = layers else { panic!("a chain of one volume") };
         let word = |format: &VolumeFormat| if *format == VolumeFormat::Raw { "raw" } else { "qcow2" };
         tool("qemu-io", &["-f", word(gone), "-c", "write -P 7 64k 300k", text(&image(&first, 2))]);
         let before = seen(&first, 3);
         // QEMU leaves this behind if it dies between the end of a pull and its next flush.
-        let (name, format) = beneath
-            .last()
-            .map_or((String::new(), "raw"), |(number, format)| (volume(*number).to_string(), word(format)));
+        let (name, format) =
+            lower.last().map_or((String::new(), "raw"), |(number, format)| (volume(*number).to_string(), word(format)));
         qemu_img(&["rebase", "-u", "-f", "qcow2", "-b", &name, "-F", format, text(&image(&first, 3))]);
         assert!(seen(&first, 3) != before);
         done(execute(Order::MergeInPlace(merge(&domain, layers))).await);
@@ -419,7 +418,7 @@ fn small_clusters() -> Vec<(u128, Vec<u8>)> {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let make = |number: u128, cluster: &str, backing: Option<u128>, commands: &[&str]| {
         let file = image(directory.path(), number);
-        let over = backing.map(|beneath| format!(",backing_file={},backing_fmt=qcow2", volume(beneath)));
+        let over = backing.map(|parent| format!(",backing_file={},backing_fmt=qcow2", volume(parent)));
         let options = format!("cluster_size={cluster}{}", over.unwrap_or_default());
         qemu_img(&["create", "-q", "-u", "-f", "qcow2", "-o", &options, text(&file), &SIZE.to_string()]);
         let mut words = vec!["-f", "qcow2"];
@@ -434,8 +433,8 @@ fn small_clusters() -> Vec<(u128, Vec<u8>)> {
     vec![read(1), read(2), read(3)]
 }
 
-fn sound_over(bytes: &[u8], beneath: u128) -> bool {
-    let name = volume(beneath).to_string();
+fn sound_over(bytes: &[u8], parent: u128) -> bool {
+    let name = volume(parent).to_string();
     check_layer(bytes, Backing::Named(&name), &CancelFlag::new()).is_ok()
 }
 
@@ -577,7 +576,7 @@ async fn zero_clusters_are_batched() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let make = |number: u128, backing: Option<u128>, command: &str| {
         let file = image(directory.path(), number);
-        let over = backing.map(|beneath| format!(",backing_file={},backing_fmt=qcow2", volume(beneath)));
+        let over = backing.map(|parent| format!(",backing_file={},backing_fmt=qcow2", volume(parent)));
         let options = format!("cluster_size=512{}", over.unwrap_or_default());
         qemu_img(&["create", "-q", "-u", "-f", "qcow2", "-o", &options, text(&file), &LARGE.to_string()]);
         tool("qemu-io", &["-f", "qcow2", "-c", command, text(&file)]);

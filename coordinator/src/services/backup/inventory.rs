@@ -77,7 +77,7 @@ pub(crate) struct DomainInventory {
 struct Counts {
     unknown: u64,
     garbage: u64,
-    dot_names: u64,
+    staging_names: u64,
     others: u64,
 }
 
@@ -145,7 +145,7 @@ impl DomainInventory {
                 );
             }
             Kind::DotName => {
-                self.counts.dot_names += 1;
+                self.counts.staging_names += 1;
                 let words = if self.is_block {
                     "an unfinished creation or deletion; the takeover makes that of an old cluster held garbage (sdm gc list)"
                 } else {
@@ -299,7 +299,7 @@ impl DomainInventory {
             missing: self.missing.len() as u64,
             unknown: self.counts.unknown,
             garbage: self.counts.garbage,
-            dot_names: self.counts.dot_names,
+            dot_names: self.counts.staging_names,
             others: self.counts.others,
             items: self.items.clone(),
             items_left_out: self.items_left_out,

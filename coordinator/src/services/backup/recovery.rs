@@ -146,7 +146,7 @@ impl Recovery {
         let (Self { mut disks, domains, unknown }, chosen) = (self, &choices.adopt);
         let mut reports = Vec::new();
         for (placement, bytes) in choices.discard.iter().filter_map(|id| unknown.get(id)) {
-            // The disk's other candidates were judged together with this one, so they wait for the next reading.
+            // The disk's other candidates were assessed together with this one, so they wait for the next reading.
             disks.retain(|_, candidates| candidates.iter().all(|found| found.placement.id != placement.id));
             reports.push(discard(core, placement, *bytes, dry_run).await?);
         }

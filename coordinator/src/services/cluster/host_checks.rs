@@ -92,7 +92,7 @@ fn clock_skew(process: &Process<'_>, member: &Process<'_>) -> Option<(String, St
     })
 }
 
-/// The first step of "Replacing the CA" that the process lacks, judged by this member's files.
+/// The first step of "Replacing the CA" that the process lacks, according to this member's files.
 fn ca_mismatch(process: &Process<'_>, member: &Process<'_>) -> Option<(String, String)> {
     let own = process.cas?;
     let theirs = member.cas?;

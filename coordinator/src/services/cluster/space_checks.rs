@@ -1,4 +1,4 @@
-//! The status warning for low space, and the notice of overcommit. Domains that share a file system are judged together.
+//! The status warning for low space, and the notice of overcommit. Domains that share a file system count together.
 
 use super::status_checks::push_warnings;
 use crate::present;
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn domains_on_one_file_system_are_judged_together() {
+    fn domains_on_one_file_system_are_assessed_together() {
         assert_eq!(checks(11, ["one", "two"]), [""; 0]);
         assert_eq!(checks(12, ["one", "one"]), [""; 0]);
         let together = "DOMAIN_OVERCOMMITTED the file system of domains nfs1, nfs2 is overcommitted: guests can write \
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_domain_is_judged_by_its_extents() {
+    fn a_block_domain_is_assessed_by_its_extents() {
         let mut sample = Sample::with_block_domain();
         let (name, domain, format) = ("db-01".parse().unwrap(), sample.domain("san1").id, Format::Raw);
         let (size, description) = (380 << 20, String::new());

@@ -1,5 +1,5 @@
 //! Compares two listings of a domain with the catalog, and classifies each difference as `orphan`, `unknown`, `later`
-//! (cannot be judged yet) or `lost`. The result is only a proposal: `apply` checks each orphan again.
+//! (cannot be assessed yet) or `lost`. The result is only a proposal: `apply` checks each orphan again.
 
 use crate::present::findings::repair_hint;
 use crate::services::domain::records::layout_difference;

@@ -56,10 +56,10 @@ pub use lifecycle::probe::probe_storage;
 pub use lifecycle::rename::rename_domain;
 pub use open::FileDomain;
 pub(super) use ovirt::checks::TIMEOUTS_WATCHED_IN_POOL;
-pub(super) use ovirt::survey::PAGE_BYTES;
-pub use ovirt::survey::adopt_images;
-pub(super) use ovirt::survey::cost as image_cost;
-pub(super) use ovirt::survey::mark as adopted_mark;
+pub(super) use ovirt::scan::PAGE_BYTES;
+pub use ovirt::scan::adopt_images;
+pub(super) use ovirt::scan::cost as image_cost;
+pub(super) use ovirt::scan::mark as adopted_mark;
 pub use small_files::lease_files::ensure_domain_leases;
 
 /// The default mode of files, as vdsm makes them. The driver applies the domain's own mode instead.

@@ -71,7 +71,7 @@ impl Live<'_> {
         Ok(LiveOutcome::Ready)
     }
 
-    /// Runs the order that would delete the snapshot beneath the disk's leaf.
+    /// Runs the order that would delete the snapshot below the disk's leaf.
     async fn commit_leaf(&self, disk: &LiveDisk) -> Result<LiveOutcome, OrderError> {
         let volume = Some(new_chain(disk)?.leaf().volume);
         let order = LiveOrder { action: LiveAction::Commit, disks: vec![disk.clone()], volume, ..self.order.clone() };

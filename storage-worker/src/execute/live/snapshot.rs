@@ -87,7 +87,7 @@ impl Live<'_> {
 
     /// Whether QEMU's locks prove that it has put the leaf of `new` on the chain `old`.
     pub(super) async fn writes_new_leaf(&self, old: &LiveChain, new: &LiveChain) -> Result<bool, OrderError> {
-        // A device does not tell a reader from a writer, and the old leaf stays open beneath the new one.
+        // A device does not tell a reader from a writer, and the old leaf stays open below the new one.
         Ok(self.has_writer(new).await? && (old.leaf().block || !self.has_writer(old).await?))
     }
 
@@ -158,10 +158,10 @@ impl Live<'_> {
 
     /// QEMU may have died before it closed the old leaf, and no guest opens a frozen layer for writing again.
     pub(super) async fn clean_frozen_layer(&self, chain: &LiveChain) -> Result<(), OrderError> {
-        let Some((leaf, beneath)) = chain.layers.split_last().filter(|(leaf, _)| leaf.qcow2) else { return Ok(()) };
+        let Some((leaf, backing)) = chain.layers.split_last().filter(|(leaf, _)| leaf.qcow2) else { return Ok(()) };
         let domain = self.domains.open(&chain.domain).await?;
         let repaired = match open_to_change(&*domain, chain.placement, leaf.volume).await {
-            Ok(file) => repair_if_dirty(&*file, beneath.last().map(|parent| parent.volume), self.context).map(drop),
+            Ok(file) => repair_if_dirty(&*file, backing.last().map(|parent| parent.volume), self.context).map(drop),
             Err(error) => Err(error),
         };
         match repaired {

@@ -4,7 +4,7 @@
 //!  freeze ──► note ──► suspend ──► pivot each ──► mark each ──► one snapshot ──► resume ──► thaw
 //! ```
 //! Each disk follows the rule of `switch`: its old chain is complete until its mark exists, and the new one from then on.
-//! The new chain also reads correctly while QEMU still writes beneath its empty leaf.
+//! The new chain also reads correctly while QEMU still writes below its empty leaf.
 //!
 //! A pivot is never undone, because the old leaf would hide what the guest may have written since. So a failure can
 //! leave some disks with the new chain and the others with the old one.

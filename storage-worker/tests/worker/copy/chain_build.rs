@@ -370,7 +370,7 @@ async fn several_ranges_of_a_chain_merge_at_once() {
 
 /// Replaces a placement's files with a chain of differing images that QEMU created.
 fn planted(domain: &DomainRoot, placement: u128, layers: &[(u128, u64, &[&str])]) -> Vec<Layer> {
-    let mut beneath: Option<String> = None;
+    let mut backing: Option<String> = None;
     let mut chain = Vec::new();
     for (number, bytes, options) in layers {
         let path = file(domain, placement, *number);
@@ -381,12 +381,12 @@ fn planted(domain: &DomainRoot, placement: u128, layers: &[(u128, u64, &[&str])]
             arguments.push("-o");
             arguments.extend(*options);
         }
-        if let Some(beneath) = &beneath {
-            arguments.extend(["-u", "-b", beneath, "-F", "qcow2"]);
+        if let Some(backing) = &backing {
+            arguments.extend(["-u", "-b", backing, "-F", "qcow2"]);
         }
         arguments.extend([text(&path), &size]);
         qemu_img(&arguments);
-        beneath = Some(volume(*number).to_string());
+        backing = Some(volume(*number).to_string());
         chain.push((*number, VolumeFormat::Qcow2, *bytes, LayerSource::Link));
     }
     chain
@@ -472,7 +472,7 @@ async fn compressed_clusters_of_both_kinds_are_read() {
 
 #[tokio::test]
 async fn explicit_zeros_mask_backing_data_and_stay_holes_without_a_parent() {
-    if !has_qemu_img("explicit_zeros_hide_what_lies_beneath") {
+    if !has_qemu_img("explicit_zeros_hide_the_backing_data") {
         return;
     }
     let directory = tempfile::tempdir().expect("a temporary directory");

@@ -116,7 +116,7 @@ fn image_accepted_after_bit_flip_is_not_corrupt_for_qemu() {
     }
     let directory = tempfile::tempdir().expect("a temporary directory");
     let path = directory.path().join("image.qcow2");
-    let mut judged = 0;
+    let mut compared = 0;
     for (which, good) in IMAGES.iter().enumerate() {
         for round in 0..60_u64 {
             let random = noise(16, round * 7919 + which as u64);
@@ -141,8 +141,8 @@ fn image_accepted_after_bit_flip_is_not_corrupt_for_qemu() {
                 "image {which}, byte {at}: taken, but qemu-img says {report} {}",
                 String::from_utf8_lossy(&output.stderr)
             );
-            judged += 1;
+            compared += 1;
         }
     }
-    assert!(judged > 20, "only {judged} spoilt images were taken: the test compares nothing");
+    assert!(compared > 20, "only {compared} spoilt images were taken: the test compares nothing");
 }

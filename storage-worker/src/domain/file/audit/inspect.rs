@@ -35,9 +35,9 @@ use crate::domain::file::open::open_path;
 use crate::domain::file::open::require_mounting;
 use crate::domain::file::ovirt::checks::require_no_hosts;
 use crate::domain::file::ovirt::checks::require_supported;
-use crate::domain::file::ovirt::survey::has_images;
-use crate::domain::file::ovirt::survey::not_an_image;
-use crate::domain::file::ovirt::survey::survey;
+use crate::domain::file::ovirt::scan::has_images;
+use crate::domain::file::ovirt::scan::not_an_image;
+use crate::domain::file::ovirt::scan::scan_images;
 use crate::domain::file::placement::attempt::read_mark;
 use crate::domain::file::placement::switch_mark::has_switched;
 use crate::domain::file::placement::write_meta::read_metadata;
@@ -99,7 +99,7 @@ pub async fn inspect_domain<S: Storage>(storage: &S, order: &InspectDomain) -> R
         if order.after.is_empty() && state != DomainState::Ours {
             require_no_hosts(&domain, in_pool).await?;
         }
-        let survey = Some(Box::new(survey(&domain, &owner, &order.after, order.include_changed).await?));
+        let survey = Some(Box::new(scan_images(&domain, &owner, &order.after, order.include_changed).await?));
         return Ok(InspectionPage { survey, catalog: String::new(), ..page });
     }
     if order.compare_catalog {

@@ -8,7 +8,7 @@ use crate::driver::DomainFile;
 use crate::driver::EntryPath;
 use crate::driver::OpenHow;
 
-use super::survey::survey;
+use super::scan::scan_images;
 use crate::domain::DomainError;
 use crate::domain::file::formats::metadata::value;
 use crate::domain::file::open::FileDomain;
@@ -32,7 +32,7 @@ pub(crate) async fn require_attachable<D: DomainDriver>(
     require_no_hosts(domain, in_pool).await?;
     let mut after = Some(String::new());
     while let Some(name) = after {
-        after = match survey(domain, &owner, &name, false).await {
+        after = match scan_images(domain, &owner, &name, false).await {
             // The attach reads the catalog itself, and reports what is wrong with it.
             Err(DomainError::Corrupt { .. }) => None,
             page => page?.next_after,

@@ -3,8 +3,8 @@
 use crate::domain::ovirt_image::Layer;
 use crate::domain::ovirt_image::ReadImage;
 use crate::domain::ovirt_image::VOLUMES_MAX;
+use crate::domain::ovirt_image::assess;
 use crate::domain::ovirt_image::chain_of;
-use crate::domain::ovirt_image::judge;
 use crate::domain::ovirt_image::skipped;
 use std::collections::BTreeMap;
 
@@ -96,7 +96,7 @@ impl<'d, D: DomainDriver> ImageReader<'d, D> {
                 return Ok(skipped(&name, &format!("it is a half-made clone of template {}", top.metadata.image)));
             }
         }
-        Ok(judge(image, &layers, &chain, is_shared, problems, notes))
+        Ok(assess(image, &layers, &chain, is_shared, problems, notes))
     }
 
     /// Reads a volume, or says why its format is unknown.

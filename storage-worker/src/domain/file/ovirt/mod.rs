@@ -4,4 +4,4 @@ pub(super) mod checks;
 pub(super) mod handback;
 pub(super) mod id_replacement;
 pub(super) mod image;
-pub(super) mod survey;
+pub(super) mod scan;

@@ -5,10 +5,10 @@ use super::adopted_layout::first_part;
 use super::adopted_layout::layout_of;
 use super::adopted_layout::unsupported;
 use super::entry_writer::EntryWriter;
+use super::inventory::Entry;
+use super::inventory::Inventory;
+use super::inventory::Key;
 use super::store::Store;
-use super::survey::Entry;
-use super::survey::Inventory;
-use super::survey::Key;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::BlockDomains;
@@ -206,31 +206,31 @@ pub(super) fn original_group(luns: &Luns) -> Result<VolumeGroup, DomainError> {
 }
 
 /// How the disks of one section of the catalog differ from the volume group.
-fn findings(survey: &Inventory<'_>, section: &str) -> Result<Vec<Finding>, DomainError> {
+fn findings(inventory: &Inventory<'_>, section: &str) -> Result<Vec<Finding>, DomainError> {
     let Ok(Catalog { contents, .. }) = serde_json::from_str(section) else { return Ok(Vec::new()) };
     let mut findings = Vec::new();
     for (_, disk) in contents.disks() {
-        let entry = survey.entry(Key::Image(disk.placement(), 0))?;
+        let entry = inventory.entry(Key::Image(disk.placement(), 0))?;
         findings.extend(entry.finding);
     }
     Ok(findings)
 }
 
 /// Whether a page reports the entry's image. It leaves out the disks that are as the catalog lists them.
-fn is_reported(survey: &Inventory<'_>, entry: &Entry) -> bool {
-    survey.listed(entry.id).is_none() || entry.finding.is_some()
+fn is_reported(inventory: &Inventory<'_>, entry: &Entry) -> bool {
+    inventory.listed(entry.id).is_none() || entry.finding.is_some()
 }
 
 /// Fills a page with the entries after a name. `add` returns the size of what it has added.
 fn page_after(
-    survey: &Inventory<'_>,
+    inventory: &Inventory<'_>,
     after: &str,
     mut add: impl FnMut(&mut ImagePage, Key) -> Result<usize, DomainError>,
 ) -> Result<ImagePage, DomainError> {
     let mut page = ImagePage::default();
     let mut bytes = 0;
     let mut last = None;
-    for (name, key) in survey.keys().into_iter().filter(|(name, _)| name.as_str() > after) {
+    for (name, key) in inventory.keys().into_iter().filter(|(name, _)| name.as_str() > after) {
         if bytes >= PAGE_BYTES {
             return Ok(ImagePage { next_after: last, ..page });
         }
@@ -249,16 +249,16 @@ impl<S: Storage> BlockDomains<'_, S> {
         let candidate = Candidate::open(self.storage, &inspect.domain, devices, inspect.from_pool).await?;
         let luns = &candidate.luns;
         let catalog = Store::of(&candidate.luns).catalog()?;
-        let survey = Inventory::read(luns, &self.volume_context, &candidate.original, &catalog)?;
+        let inventory = Inventory::read(luns, &self.volume_context, &candidate.original, &catalog)?;
         let head = if inspect.survey { String::new() } else { catalog.texts.first().cloned().unwrap_or_default() };
         if inspect.after.is_empty() {
             candidate.require_unused(inspect.survey).await?;
             GroupWriter::new(luns)?;
         }
         let add = |page: &mut ImagePage, key| {
-            let entry = survey.entry(key)?;
+            let entry = inventory.entry(key)?;
             let bytes = image_cost(&entry.image);
-            if is_reported(&survey, &entry) {
+            if is_reported(&inventory, &entry) {
                 page.images.push(entry.image);
             }
             Ok(bytes)
@@ -272,10 +272,10 @@ impl<S: Storage> BlockDomains<'_, S> {
             next_after: None,
             state: if candidate.owner.is_some() { DomainState::Ours } else { DomainState::Free },
             description: metadata_value(&candidate.original.metadata(), "DESCRIPTION"),
-            catalog_findings: findings(&survey, &head)?,
+            catalog_findings: findings(&inventory, &head)?,
             catalog: head,
             needs_adoption: true,
-            survey: inspect.survey.then(|| page_after(&survey, &inspect.after, add).map(Box::new)).transpose()?,
+            survey: inspect.survey.then(|| page_after(&inventory, &inspect.after, add).map(Box::new)).transpose()?,
             layout: Some(Box::new(LayoutResult { layout: luns.layout().clone(), has_sanlock: false })),
         })
     }
@@ -293,7 +293,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         let store = Store::of(luns);
         let writer = GroupWriter::new(luns)?;
         let catalog = store.catalog()?;
-        let survey = Inventory::read(luns, &self.volume_context, original, &catalog)?;
+        let inventory = Inventory::read(luns, &self.volume_context, original, &catalog)?;
         // The watch may have taken minutes, in which oVirt may have attached the domain.
         let require_unchanged = || -> Result<(), DomainError> {
             if VolumeGroup::read(&luns.all)?.seqno != *seqno {
@@ -324,10 +324,10 @@ impl<S: Storage> BlockDomains<'_, S> {
         }
         Header::area(&luns.all[0], luns.layout.header_offset).zero()?;
         luns.flush()?;
-        clear_tables(&survey)?;
-        let mut entries = EntryWriter::new(&survey, &catalog, root, &order.transaction);
-        for key in survey.keys().into_values() {
-            entries.write_records(key, &survey.entry(key)?)?;
+        clear_tables(&inventory)?;
+        let mut entries = EntryWriter::new(&inventory, &catalog, root, &order.transaction);
+        for key in inventory.keys().into_values() {
+            entries.write_records(key, &inventory.entry(key)?)?;
         }
         luns.flush()?;
         let header = luns.header()?;
@@ -350,19 +350,19 @@ impl<S: Storage> BlockDomains<'_, S> {
             .texts
             .get(order.section as usize)
             .ok_or_else(|| LunError::damaged(luns.all[0].path(), "catalog"))?;
-        let survey = Inventory::read(&luns, &self.volume_context, &original_group(&luns)?, &catalog)?;
-        Ok((text.clone(), findings(&survey, text)?))
+        let inventory = Inventory::read(&luns, &self.volume_context, &original_group(&luns)?, &catalog)?;
+        Ok((text.clone(), findings(&inventory, text)?))
     }
 
     /// Reports one page of the disks, with the maps of all its entries. Idempotent.
     pub async fn adopt_images(&self, order: &AdoptImages) -> Result<ImagePage, DomainError> {
         let luns = Luns::open(self.storage, &order.domain).await?;
         let catalog = Store::of(&luns).catalog()?;
-        let survey = Inventory::read(&luns, &self.volume_context, &original_group(&luns)?, &catalog)?;
+        let inventory = Inventory::read(&luns, &self.volume_context, &original_group(&luns)?, &catalog)?;
         let mut entries =
-            EntryWriter::new(&survey, &catalog, &order.domain, &order.transaction).replacing(&order.replaced_ids);
-        let page = page_after(&survey, &order.after, |page, key| {
-            let entry = survey.entry(key)?;
+            EntryWriter::new(&inventory, &catalog, &order.domain, &order.transaction).replacing(&order.replaced_ids);
+        let page = page_after(&inventory, &order.after, |page, key| {
+            let entry = inventory.entry(key)?;
             if entries.replaces(&entry) {
                 entries.write_records(key, &entry)?;
             }
@@ -373,7 +373,7 @@ impl<S: Storage> BlockDomains<'_, S> {
             let volumes = maps.iter().flat_map(|found| &found.map.volumes);
             let bytes = image_cost(&image)
                 + volumes.map(|volume| MAP_BYTES + RUN_BYTES * volume.allocation.runs.len()).sum::<usize>();
-            if is_reported(&survey, &entry) {
+            if is_reported(&inventory, &entry) {
                 page.images.push(image);
             }
             page.maps.extend(maps);
@@ -385,14 +385,14 @@ impl<S: Storage> BlockDomains<'_, S> {
 }
 
 /// Clears the marks and the owner records, and the volume records that an earlier attach has left.
-fn clear_tables(survey: &Inventory<'_>) -> Result<(), DomainError> {
-    let luns = &survey.luns;
+fn clear_tables(inventory: &Inventory<'_>) -> Result<(), DomainError> {
+    let luns = &inventory.luns;
     clear_records(luns, 0)?;
     if let Some(first) = luns.mark(0) {
         let marks = Area { bytes: u64::from(luns.layout().mark_slots) * MARK_BYTES, ..first };
         marks.zero()?;
     }
-    for (slot, _) in (0..).zip(&survey.slots).filter(|(_, slot)| slot.record != Sealed::Empty) {
+    for (slot, _) in (0..).zip(&inventory.slots).filter(|(_, slot)| slot.record != Sealed::Empty) {
         let area = slot_area(luns, slot)?;
         Area::new(&area.lun, area.offset + BLOCK_BYTES as u64, BLOCK_BYTES as u64).write(&[0])?;
     }

@@ -2,12 +2,12 @@
 
 use super::attach::original_group;
 use super::entry_writer::EntryWriter;
+use super::inventory::IMAGE_TAG;
+use super::inventory::Inventory;
+use super::inventory::PARENT_TAG;
+use super::inventory::SLOT_TAG;
 use super::ovirt_volumes::add_ovirt_volumes;
 use super::store::Store;
-use super::survey::IMAGE_TAG;
-use super::survey::Inventory;
-use super::survey::PARENT_TAG;
-use super::survey::SLOT_TAG;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::BlockDomains;
@@ -110,10 +110,10 @@ impl<S: Storage> BlockDomains<'_, S> {
             store.expect_commit(group)?;
         }
         if !luns.owner().is_released {
-            let survey = Inventory::read(luns, &self.volume_context, &original, &catalog)?;
-            let mut entries = EntryWriter::new(&survey, &catalog, root, "");
-            for key in survey.keys().into_values() {
-                let entry = survey.entry(key)?;
+            let inventory = Inventory::read(luns, &self.volume_context, &original, &catalog)?;
+            let mut entries = EntryWriter::new(&inventory, &catalog, root, "");
+            for key in inventory.keys().into_values() {
+                let entry = inventory.entry(key)?;
                 entries.write_records(key, &entry)?;
                 entries.write_names(&entry)?;
             }

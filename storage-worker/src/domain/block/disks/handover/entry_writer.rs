@@ -1,9 +1,9 @@
-//! Derives the maps, records and marks of a survey's entries, and replaces the ids that the cluster has elsewhere.
+//! Derives the maps, records and marks of an inventory's entries, and replaces the ids that the cluster has elsewhere.
 
+use super::inventory::Entry;
+use super::inventory::Inventory;
+use super::inventory::Key;
 use super::store::KeptCatalog;
-use super::survey::Entry;
-use super::survey::Inventory;
-use super::survey::Key;
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::block::disks::extent_file::Access;
@@ -39,7 +39,7 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 pub(super) struct EntryWriter<'s> {
-    survey: &'s Inventory<'s>,
+    inventory: &'s Inventory<'s>,
     root: &'s DomainRoot,
     transaction: &'s str,
     replaced: BTreeSet<Uuid>,
@@ -53,12 +53,17 @@ pub(super) struct EntryWriter<'s> {
 }
 
 impl<'s> EntryWriter<'s> {
-    pub fn new(survey: &'s Inventory<'s>, catalog: &KeptCatalog, root: &'s DomainRoot, transaction: &'s str) -> Self {
+    pub fn new(
+        inventory: &'s Inventory<'s>,
+        catalog: &KeptCatalog,
+        root: &'s DomainRoot,
+        transaction: &'s str,
+    ) -> Self {
         let marks =
             catalog.texts.iter().filter_map(|text| StoredCatalog::parse(text)).flat_map(|section| section.marks(root));
         let marks = marks.map(|mark| (mark.placement, mark)).collect();
         Self {
-            survey,
+            inventory,
             root,
             transaction,
             replaced: BTreeSet::new(),
@@ -71,8 +76,8 @@ impl<'s> EntryWriter<'s> {
 
     /// Also finishes the replacements that have begun, because a template and its clones can be on different pages.
     pub fn replacing(self, ids: &[Uuid]) -> Self {
-        let candidates = self.survey.replaced.iter().chain(ids).copied();
-        let replaced = candidates.filter(|id| self.survey.can_replace(*id)).collect();
+        let candidates = self.inventory.replaced.iter().chain(ids).copied();
+        let replaced = candidates.filter(|id| self.inventory.can_replace(*id)).collect();
         Self { replaced, ..self }
     }
 
@@ -93,7 +98,7 @@ impl<'s> EntryWriter<'s> {
     }
 
     fn mapped(&self, volume: Uuid) -> MappedVolume {
-        let allocation = Allocation { volume: self.id(volume), ..self.survey.volumes[&volume].allocation.clone() };
+        let allocation = Allocation { volume: self.id(volume), ..self.inventory.volumes[&volume].allocation.clone() };
         MappedVolume { allocation, users: 1 }
     }
 
@@ -140,11 +145,11 @@ impl<'s> EntryWriter<'s> {
     /// Writes the records, the leases and the mark. The caller flushes.
     pub fn write_records(&mut self, key: Key, entry: &Entry) -> Result<(), DomainError> {
         for volume in &entry.others {
-            let bytes = self.survey.luns.layout().bytes_of(self.mapped(*volume).allocation.extent_count());
+            let bytes = self.inventory.luns.layout().bytes_of(self.mapped(*volume).allocation.extent_count());
             self.write_volume(*volume, bytes, self.creator_of_other(*volume))?;
         }
         let Some(map) = self.chain_map(key, entry) else { return Ok(()) };
-        let listed = self.survey.listed(entry.id);
+        let listed = self.inventory.listed(entry.id);
         let mut volumes = Vec::new();
         let mut flags = Vec::new();
         for (index, (layer, found)) in entry.chain.iter().zip(&entry.image.chain).enumerate() {
@@ -174,14 +179,14 @@ impl<'s> EntryWriter<'s> {
         let name = listed.map_or(entry.image.alias.as_str(), |listed| listed.stored_name());
         let mark =
             Mark { origin: self.origin(entry), volumes }.encode(&DiskProperties::of(map.placement, name, &flags))?;
-        Ok(mark_area(&self.survey.luns, &map)?.write(&mark)?)
+        Ok(mark_area(&self.inventory.luns, &map)?.write(&mark)?)
     }
 
     fn write_volume(&mut self, volume: Uuid, bytes: u64, creator: Creator) -> Result<(), DomainError> {
         if !self.written.insert(volume) {
             return Ok(());
         }
-        let luns = &self.survey.luns;
+        let luns = &self.inventory.luns;
         let allocation = self.mapped(volume).allocation;
         write_records(luns, &allocation, 0..allocation.extent_count(), creator)?;
         VolumeRecord::new(&allocation, bytes, creator).write(luns, &allocation)?;
@@ -201,31 +206,31 @@ impl<'s> EntryWriter<'s> {
             return Ok(());
         }
         for layer in entry.chain.iter().filter(|layer| layer.metadata.format == VolumeFormat::Qcow2) {
-            if self.survey.keeps_checksum(layer) || !self.erased.insert(layer.id) {
+            if self.inventory.keeps_checksum(layer) || !self.erased.insert(layer.id) {
                 continue;
             }
-            let file = ExtentFile::open(&self.survey.luns, &self.survey.volume_context, &self.mapped(layer.id))?;
-            erase_unused(&file, &self.survey.volume_context)?;
+            let file = ExtentFile::open(&self.inventory.luns, &self.inventory.volume_context, &self.mapped(layer.id))?;
+            erase_unused(&file, &self.inventory.volume_context)?;
         }
         Ok(())
     }
 
     /// Makes the `.meta` texts and the backing file names agree with the ids. The domain must have its owner.
     pub fn write_names(&self, entry: &Entry) -> Result<(), DomainError> {
-        let luns = &self.survey.luns;
+        let luns = &self.inventory.luns;
         for layer in &entry.chain {
             let mapped = self.mapped(layer.id);
             let image = self.id(layer.metadata.image);
             let parent = layer.metadata.parent.map(|parent| self.id(parent));
             let metadata = VolumeMetadata { image, parent, ..layer.metadata.clone() };
-            if self.survey.slots[mapped.allocation.slot as usize].metadata.as_ref() != Some(&metadata) {
+            if self.inventory.slots[mapped.allocation.slot as usize].metadata.as_ref() != Some(&metadata) {
                 write_metadata(luns, mapped.allocation.slot, &metadata)?;
             }
             let has_old_name = entry.old_backing_names.iter().any(|(volume, _)| *volume == layer.id);
             let parent = layer.named_parent.and(layer.parent).map(|parent| self.id(parent));
             let needs_rename = has_old_name || parent != layer.named_parent;
             if needs_rename && let Some(parent) = parent {
-                let file = ExtentFile::open(luns, &self.survey.volume_context, &mapped)?;
+                let file = ExtentFile::open(luns, &self.inventory.volume_context, &mapped)?;
                 file.allow(Access::Published)?;
                 qcow2::rename_backing(&file, &parent.to_string()).map_err(|error| match error {
                     Qcow2Error::Storage(error) => error.into(),

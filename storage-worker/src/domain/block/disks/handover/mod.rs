@@ -10,15 +10,15 @@
 //!
 //! - `store`: the catalog and the kept text.
 //! - `adopted_layout`: the layout of a volume group.
-//! - `survey`, `entry_writer`: read the disks of a volume group; write their records.
+//! - `inventory`, `entry_writer`: read the disks of a volume group; write their records.
 //! - `attach`, `detach`, `ovirt_volumes`: the orders; the logical volumes that only oVirt uses.
 
 mod adopted_layout;
 mod attach;
 mod detach;
 mod entry_writer;
+mod inventory;
 mod ovirt_volumes;
 mod store;
-mod survey;
 
 pub use store::former_group;

@@ -21,8 +21,8 @@ use crate::domain::file::is_plain_uuid;
 use crate::domain::ovirt_image::Layer;
 use crate::domain::ovirt_image::ReadImage;
 use crate::domain::ovirt_image::VOLUMES_MAX;
+use crate::domain::ovirt_image::assess;
 use crate::domain::ovirt_image::chain_of;
-use crate::domain::ovirt_image::judge;
 use crate::domain::ovirt_image::skipped;
 use crate::order::Finding;
 use crate::order::FindingReason;
@@ -169,7 +169,7 @@ impl<'c> Inventory<'c> {
             *users.get_mut(slot as usize).ok_or_else(|| unsupported(group, &why(), hint))? += 1;
         }
         let mut free_slots = (0..).zip(&users).filter(|(_, count)| **count == 0).map(|(slot, _)| slot);
-        let mut survey = Self {
+        let mut inventory = Self {
             luns: luns.clone(),
             volume_context: volume_context.clone(),
             catalog,
@@ -187,23 +187,23 @@ impl<'c> Inventory<'c> {
             let slot = own_slot.or_else(|| free_slots.next());
             let slot = slot.ok_or_else(|| unsupported(group, "it has more volumes than slots for them", MOVE_DISKS))?;
             let allocation = allocation_of(luns, group, id, volume, slot)?;
-            let role = survey.role_of(volume, own_slot);
+            let role = inventory.role_of(volume, own_slot);
             if let Ok((image, metadata)) = &role {
                 if DiskType::from_code(&metadata.disk_type).is_hosted_engine() {
                     let why = format!("it holds a hosted engine (image {image} has DISKTYPE={})", metadata.disk_type);
                     return Err(DomainError::NotSupported { domain: domain.uuid(), why });
                 }
-                survey.images.entry(*image).or_default().push(id);
+                inventory.images.entry(*image).or_default().push(id);
                 if let Some(parent) = metadata.parent {
-                    let smallest = survey.child_bytes.entry(parent).or_insert(u64::MAX);
+                    let smallest = inventory.child_bytes.entry(parent).or_insert(u64::MAX);
                     *smallest = metadata.virtual_bytes.min(*smallest);
                 }
             }
             let tagged_parent =
                 volume.tag(PARENT_TAG).and_then(|tag| tag.parse().ok()).filter(|id: &Uuid| !id.is_nil());
-            survey.volumes.insert(id, Volume { allocation, role, tagged_parent });
+            inventory.volumes.insert(id, Volume { allocation, role, tagged_parent });
         }
-        Ok(survey)
+        Ok(inventory)
     }
 
     fn role_of(&mut self, volume: &LogicalVolume, slot: Option<u32>) -> Result<(Uuid, VolumeMetadata), String> {
@@ -274,7 +274,7 @@ impl<'c> Inventory<'c> {
         };
         let ReadImage { mut image, old_backing_names } = match chain.as_deref() {
             Ok(chain @ [.., top]) => {
-                judge(id, &layers, chain, top.metadata.role == VolumeRole::Shared, problems, Vec::new())
+                assess(id, &layers, chain, top.metadata.role == VolumeRole::Shared, problems, Vec::new())
             }
             Ok([]) | Err(_) => {
                 let why = problems.first().or(chain.as_ref().err());

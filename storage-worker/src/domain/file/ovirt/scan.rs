@@ -1,4 +1,4 @@
-//! Goes through the entries of `images/` that the catalog of the last detach does not list, page by page. A survey only
+//! Goes through the entries of `images/` that the catalog of the last detach does not list, page by page. A scan only
 //! reads them. An adoption also makes them placements: it gives each disk a mark, and removes the directory from old
 //! backing file names, because the next change of the chain renames that directory.
 //! On request, both also report the directories that differ from that catalog.
@@ -46,7 +46,7 @@ pub(crate) const PAGE_BYTES: usize = 96 << 10;
 const IMAGE_BYTES: usize = 200;
 const VOLUME_BYTES: usize = 260;
 
-/// Why an entry of `images/` cannot be an image, judging by its name and type.
+/// Why an entry of `images/` cannot be an image, given its name and type.
 pub(crate) fn not_an_image(entry: &Entry) -> Option<String> {
     if entry.kind != EntryKind::Directory {
         Some(entry.kind.to_string())
@@ -118,7 +118,7 @@ pub(crate) async fn has_images<D: DomainDriver>(domain: &FileDomain<D>, owner: &
 ///
 /// # Errors
 /// A disk belongs to a hosted engine, a process writes a volume, or the storage fails.
-pub(crate) async fn survey<D: DomainDriver>(
+pub(crate) async fn scan_images<D: DomainDriver>(
     domain: &FileDomain<D>,
     owner: &Owner,
     after: &str,
