@@ -1,5 +1,5 @@
 //! Tests of replicas and increments.
 
 pub mod anchors;
-pub mod care;
+pub mod maintenance;
 pub mod syncs;

@@ -372,15 +372,15 @@ impl Naive {
             worker.reaches.push(domain);
         }
         self.workers_changed = true;
-        self.judge(&name);
+        self.check_reach(&name);
         Ok(())
     }
 
     /// Whether the attempts of a worker still reach what they need.
-    fn judge(&mut self, name: &str) {
+    fn check_reach(&mut self, name: &str) {
         let now = self.now.max(1);
         let all = self.clone();
-        let judge = |work: &mut Work, source: Option<DomainId>, target: Option<DomainId>| {
+        let check = |work: &mut Work, source: Option<DomainId>, target: Option<DomainId>| {
             let Some(attempt) = work.attempt.as_mut() else { return };
             if attempt.worker != name && attempt.source.as_deref() != Some(name) {
                 return;
@@ -397,12 +397,12 @@ impl Naive {
         for txn in &mut self.txns {
             let (source, target) = all.ends_of(&txn.spec);
             if let Some(work) = &mut txn.work {
-                judge(work, source, target);
+                check(work, source, target);
             }
         }
         for row in &mut self.garbage {
             let domain = row.domain;
-            judge(&mut row.work, None, Some(domain));
+            check(&mut row.work, None, Some(domain));
         }
     }
 }
