@@ -12,7 +12,6 @@ mod domain;
 mod envelope;
 mod gc;
 mod golden;
-mod golden_vms;
 mod histories;
 mod layers;
 mod live;

@@ -1,7 +1,7 @@
 //! `apply` is total: no command makes it panic, whatever its numbers and whenever it arrives. The commands are those of
 //! the golden log, which has every kind.
 
-use crate::golden::recorded_entries;
+use crate::golden::recordings::recorded_entries;
 use crate::histories;
 use proptest::prelude::*;
 use proptest::sample::Index;
