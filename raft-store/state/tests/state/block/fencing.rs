@@ -10,7 +10,6 @@ use crate::world::block::lun;
 use crate::world::name;
 use crate::world::request;
 use crate::world::worker_id;
-use proptest::prelude::*;
 use sdm_proto::block::LunFaultKind;
 use sdm_proto::ids::TxnId;
 use sdm_proto::order::Assignment;
@@ -47,7 +46,7 @@ impl BlockFixture {
         fixture
     }
 
-    fn fenced(has_sanlock: bool) -> Self {
+    pub fn fenced(has_sanlock: bool) -> Self {
         let mut fixture = Self::with_leases(has_sanlock);
         fixture.commit(fixture.fencing(true));
         fixture.settle();
@@ -55,11 +54,11 @@ impl BlockFixture {
         fixture
     }
 
-    fn fencing(&self, is_on: bool) -> Spec {
+    pub fn fencing(&self, is_on: bool) -> Spec {
         Spec::Domain(DomainChange::SetFencing { domain: self.fixture.domains[0], is_on })
     }
 
-    fn fencing_state(&self) -> &'static str {
+    pub fn fencing_state(&self) -> &'static str {
         reservations::of(&self.fixture.world.state, self.fixture.domains[0]).map_or("off", |row| row.state())
     }
 
@@ -69,7 +68,7 @@ impl BlockFixture {
     }
 
     /// The orders on keys that the live hosts have.
-    fn key_orders(&self) -> Vec<(&'static str, Assignment, KeyChange)> {
+    pub fn key_orders(&self) -> Vec<(&'static str, Assignment, KeyChange)> {
         let live = HOSTS.into_iter().filter(|host| self.fixture.world.worker(host).is_live());
         let all = live.flat_map(|host| self.fixture.world.assignments(host).into_iter().map(move |at| (host, at)));
         all.filter_map(|(host, at)| match at.order.clone() {
@@ -140,7 +139,7 @@ impl BlockFixture {
             .sum()
     }
 
-    fn reaches(&self, host: &str) -> bool {
+    pub fn reaches(&self, host: &str) -> bool {
         self.fixture.world.worker(host).reaches(self.fixture.domains[0])
     }
 
@@ -546,52 +545,4 @@ fn fencing_needs_a_block_domain_and_level_9_and_prevents_a_detach() {
     fixture.commit(fixture.fencing(false));
     fixture.settle();
     fixture.commit(Spec::Domain(DomainChange::Detach { domain }));
-}
-
-/// Adds the steps of fencing to those of thin guests.
-fn take(fixture: &mut BlockFixture, step @ (action, host, disk, which): (u8, usize, usize, usize)) {
-    let (host, orders) = (HOSTS[host], fixture.key_orders());
-    let lost = HOSTS.into_iter().find(|host| !fixture.fixture.world.worker(host).is_live());
-    let is_observer = fixture.fixture.world.worker(host).joined(fixture.fixture.domains[0]).is_some();
-    match (action, which.checked_rem(orders.len()).map(|at| &orders[at])) {
-        (..36, _) => crate::block::guests::take(fixture, step),
-        (36, _) => _ = fixture.fixture.world.begin(fixture.fencing(which % 3 > 0)),
-        (37..39, _) if fixture.fixture.world.worker(host).is_live() => fixture.fixture.world.lose(host),
-        (39..42, _) if is_observer => {
-            let seen = [HostState::Live, HostState::Silent, HostState::Silent][which % 3];
-            if let Some(lost) = lost {
-                fixture.fixture.see(host, 0, lost, seen);
-            }
-        }
-        // The order fails, before or after it has changed the array.
-        (42, Some((host, assignment, _))) => {
-            if let (Order::ChangeKeys(order), 0) = (&assignment.order, disk) {
-                fixture.array.execute(host, order);
-            }
-            let session = fixture.fixture.world.session_of(host);
-            fixture.fixture.world.report(session, assignment.token, failure(Reason::ReservationFailed));
-        }
-        (_, Some((host, assignment, _))) => fixture.answer(host, assignment),
-        (_, None) => {}
-    }
-}
-
-proptest! {
-    #![proptest_config(crate::histories::config(crate::histories::count(6, 200)))]
-
-    #[test]
-    fn no_fenced_host_can_write_and_no_other_guest_is_cut_off(
-        has_sanlock in any::<bool>(),
-        steps in prop::collection::vec((0u8..52, 0usize..3, 0usize..2, 0usize..60), 80..160),
-    ) {
-        let mut fixture = BlockFixture::fenced(has_sanlock);
-        for step in steps {
-            take(&mut fixture, step);
-            fixture.check();
-        }
-        fixture.heal();
-        prop_assert!(["on", "off"].contains(&fixture.fencing_state()), "{:?}", fixture.fixture.world.state.workers);
-        prop_assert!(HOSTS.iter().all(|host| fixture.reaches(host) && fixture.array.accepts_writes(host)));
-        prop_assert_eq!(fixture.array.is_reserved, fixture.fencing_state() == "on");
-    }
 }

@@ -9,13 +9,11 @@ use crate::world::block::EXTENT;
 use crate::world::block::wanted;
 use crate::world::name;
 use crate::world::worker_id;
-use proptest::prelude::*;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::guests::MapMode;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
-use sdm_state::Command;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::cluster::workers::WorkerChange;
 use sdm_state::tables::runs::BeginKind;
@@ -32,7 +30,7 @@ fn extended() -> BlockFixture {
     fixture
 }
 
-fn snapshot(fixture: &BlockFixture, disk: usize) -> Spec {
+pub fn snapshot(fixture: &BlockFixture, disk: usize) -> Spec {
     let name = name(&format!("s{}", fixture.fixture.world.index));
     Spec::CreateSnapshot { disk: fixture.fixture.disks[disk], name, description: String::new() }
 }
@@ -308,65 +306,4 @@ fn nearly_full_domain_moves_a_reserve_to_the_host_that_needs_it() {
     fixture.fixture.end("w1", 0, false);
     fixture.settle();
     assert!(fixture.reserve("w2") > 0);
-}
-
-/// Each disk has its own VM.
-pub fn take(fixture: &mut BlockFixture, (action, host, disk, which): (u8, usize, usize, usize)) {
-    let (vm, id) = (u8::try_from(disk).unwrap(), fixture.fixture.disks[disk]);
-    let sides = fixture.fixture.hosts(vm);
-    let (other, host) = (HOSTS[host], sides.get(which % 2).or(sides.first()).map_or(HOSTS[host], String::as_str));
-    if let Some(lost) = [host, other].into_iter().find(|host| !fixture.fixture.world.worker(host).is_live()) {
-        let boot_id = fixture.fixture.world.worker(lost).identity.boot_id.clone();
-        match which % 3 {
-            0 => return fixture.fixture.connect(lost, &boot_id),
-            1 => fixture.fixture.confirm_down(lost),
-            _ => {}
-        }
-        return fixture.reboot(lost);
-    }
-    let state = &fixture.fixture.world.state;
-    match action {
-        0..5 => {
-            let kind = if sides.is_empty() { BeginKind::Start } else { BeginKind::Incoming };
-            fixture.fixture.begin(other, fixture.fixture.definition(vm, &[disk], kind));
-        }
-        5..7 if !sides.is_empty() => fixture.fixture.end(host, vm, false),
-        7..13 => _ = fixture.extend(host, disk, 2),
-        13..15 => fixture.report(host),
-        15 => fixture.fixture.world.lose(host),
-        16 | 17 => _ = fixture.fixture.world.begin(snapshot(fixture, disk)),
-        18 | 19 => {
-            let volumes: Vec<_> = state.chain(id).map(|row| row.id).collect();
-            let volume = volumes[which % volumes.len()];
-            fixture.fixture.world.begin(Spec::DeleteSnapshot { disk: id, volume, in_place: action == 18 });
-        }
-        20 => _ = fixture.fixture.world.begin(Spec::MoveDisk { disk: id, to: fixture.fixture.domains[which % 2] }),
-        21 => {
-            let garbage = state.garbage.values().map(|row| row.id).collect();
-            fixture.fixture.world.apply(Command::Collect { garbage });
-        }
-        22 => fixture.fixture.world.pass(2_000),
-        _ => {
-            let assignments = fixture.fixture.world.assignments(host);
-            if let Some(at) = which.checked_rem(assignments.len()) {
-                fixture.answer(host, &assignments[at]);
-            }
-        }
-    }
-}
-
-proptest! {
-    #![proptest_config(crate::histories::config(crate::histories::count(6, 200)))]
-
-    #[test]
-    fn no_extension_is_lost_and_no_disk_stays_locked(
-        steps in prop::collection::vec((0u8..36, 0usize..3, 0usize..2, 0usize..60), 80..160),
-    ) {
-        let mut fixture = BlockFixture::new(96);
-        for step in steps {
-            take(&mut fixture, step);
-            fixture.check();
-        }
-        fixture.heal();
-    }
 }

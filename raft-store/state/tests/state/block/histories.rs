@@ -1,20 +1,31 @@
 //! Random histories in a cluster with one file domain and two small block domains. `World` checks the invariants and
 //! its model of the hosts after each entry. In the end, all extents must be free and no row may be left.
 
+use crate::histories;
+use crate::histories::Coverage;
+use crate::histories::Driver;
+use crate::histories::Garbage;
+use crate::histories::History;
+use crate::histories::InvariantChecks;
+use crate::histories::Rng;
+use crate::histories::Step;
+use crate::histories::Step::Own;
+use crate::histories::Target;
+use crate::histories::Weights;
 use crate::live::fixture::failure;
-use crate::models::random_histories::History;
-use crate::models::random_histories::Step;
+use crate::models::actions;
+use crate::models::actions::DiskOperation;
+use crate::models::actions::Maintenance;
+use crate::models::operations::OperationHistory;
 use crate::world::World;
 use crate::world::block::EXTENT;
 use crate::world::block::lun;
 use crate::world::block::maps;
 use crate::world::block::wanted;
-use proptest::prelude::*;
 use sdm_proto::ids::DiskId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_state::Command;
 use sdm_state::shared_storage::block;
 use sdm_state::tables::cluster::settings::Settings;
 use sdm_state::tables::shared_storage::extents::Reuse;
@@ -23,59 +34,82 @@ use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::work::Report;
 
-#[derive(Clone, Debug)]
-enum BlockStep {
-    Common(Step),
-    /// One of all assignments gets one of many reports.
-    Answer {
-        which: usize,
-        outcome: u8,
-    },
-    Abort(usize),
-    Retry(usize),
-    Restore(usize),
-    MergeInPlace(usize),
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Operation(actions::Action),
+    /// One of the assignments of all workers gets this answer.
+    Answer(Answer),
+    Restore,
+    MergeInPlace,
     Extend,
     Repair,
-    SetFencing(bool),
+    SetFencing,
 }
 
-fn step() -> impl Strategy<Value = BlockStep> {
-    let common = prop_oneof![
-        3 => (0u8..5, 0u8..3, any::<bool>()).prop_map(|(disk, domain, import)| Step::Create { disk, domain, import }),
-        16 => (0u8..3, 0u8..5, 0u8..17, any::<u8>(), any::<bool>())
-            .prop_map(|(disk, other, what, which, flag)| Step::Chain { disk, other, what, which, flag }),
-        4 => (0u8..4, 0u8..3).prop_map(|(disk, to)| Step::Move { disk, to }),
-        1 => (0u8..4).prop_map(|disk| Step::Export { disk }),
-        1 => (0u8..5).prop_map(|disk| Step::Delete { disk }),
-        10 => (0u8..3).prop_map(|worker| Step::Work { worker }),
-        5 => any::<u8>().prop_map(|which| Step::Collect { which }),
-        5 => prop_oneof![4 => 1_000u16..3_000, 1 => any::<u16>()].prop_map(Step::Pass),
-        2 => (0u8..3).prop_map(|worker| Step::Lose { worker }),
-        3 => (0u8..3, prop::bool::weighted(0.3)).prop_map(|(worker, rebooted)| Step::Return { worker, rebooted }),
-        // Rename a domain, confirm a worker down, or remove it.
-        2 => (prop::sample::select(vec![5u8, 7, 7, 8]), 0u8..3)
-            .prop_map(|(what, worker)| Step::Care { what, disk: 0, worker, flag: false }),
-    ];
-    prop_oneof![
-        52 => common.prop_map(BlockStep::Common),
-        22 => (any::<usize>(), 0u8..14).prop_map(|(which, outcome)| BlockStep::Answer { which, outcome }),
-        2 => any::<usize>().prop_map(BlockStep::Abort),
-        2 => any::<usize>().prop_map(BlockStep::Retry),
-        1 => any::<usize>().prop_map(BlockStep::Restore),
-        2 => any::<usize>().prop_map(BlockStep::MergeInPlace),
-        1 => Just(BlockStep::Extend),
-        1 => Just(BlockStep::Repair),
-        2 => prop::bool::weighted(0.7).prop_map(BlockStep::SetFencing),
-    ]
+#[derive(Clone, Copy, Debug)]
+enum Answer {
+    Done,
+    Failed,
+    Stopped,
+    Refused(Reason),
+    Checkpoint,
+    CheckpointAndDie,
+    WantExtents,
+    WantExtentsAndDie,
 }
 
-fn pick<T>(items: impl Iterator<Item = T>, which: usize) -> Option<T> {
-    let mut items: Vec<T> = items.collect();
-    which.checked_rem(items.len()).map(|at| items.swap_remove(at))
+fn operations() -> Weights<actions::Action> {
+    let new_disks = Weights::of(&[(1, DiskOperation::Create), (1, DiskOperation::Import)]);
+    let maintenance =
+        Weights::of(&[(1, Maintenance::RenameDomain), (2, Maintenance::ConfirmDown), (1, Maintenance::RemoveWorker)]);
+    Weights::of(&[
+        (4, actions::Action::Disk(DiskOperation::Move, 4)),
+        (1, actions::Action::Disk(DiskOperation::Export, 4)),
+        (1, actions::Action::Disk(DiskOperation::Delete, 5)),
+        (10, actions::Action::Work),
+        (2, actions::Action::RestartWorker),
+        (1, actions::Action::RebootHost),
+    ])
+    .with(3, new_disks.map(|operation| actions::Action::Disk(operation, 5)))
+    .with(16, actions::chain_operations_with_copies(3))
+    .with(2, maintenance.map(actions::Action::Maintenance))
 }
 
-fn start() -> History {
+fn weights() -> Weights<Step<Action>> {
+    let answers = Weights::of(&[
+        (5, Answer::Done),
+        (1, Answer::Failed),
+        (1, Answer::Stopped),
+        (1, Answer::Refused(Reason::Qcow2Dirty)),
+        (1, Answer::Refused(Reason::Qcow2Unsupported)),
+        (1, Answer::Checkpoint),
+        (2, Answer::CheckpointAndDie),
+        (1, Answer::WantExtents),
+        (1, Answer::WantExtentsAndDie),
+    ]);
+    Weights::of(&[
+        (1, Own(Action::Restore)),
+        (2, Own(Action::MergeInPlace)),
+        (1, Own(Action::Extend)),
+        (1, Own(Action::Repair)),
+        (2, Own(Action::SetFencing)),
+        (2, Step::Pass(1_000)),
+        (2, Step::Pass(3_000)),
+        (1, Step::PassUpTo(65_536)),
+        (2, Step::LoseWorker),
+        (5, Step::Collect(Garbage::Newest)),
+        (2, Step::Abort(Target::Open)),
+        (2, Step::Retry(Target::Open)),
+    ])
+    .with(40, operations().map(|action| Own(Action::Operation(action))))
+    .with(22, answers.map(|answer| Own(Action::Answer(answer))))
+}
+
+struct BlockHistory {
+    operations: OperationHistory,
+}
+
+fn start() -> BlockHistory {
     // Few events keep the check of each entry quick. Metadata with a late writer must be rechecked while the test waits.
     let settings = Settings {
         retention_ms: 5_000,
@@ -90,18 +124,18 @@ fn start() -> History {
     for (disk, domain) in [("disk0", 1), ("disk1", 1), ("disk2", 2)] {
         world.add_disk("w1", first, disk, domains[domain]);
     }
-    let mut history = History::of(world, domains);
+    let mut operations = OperationHistory::of(world, domains);
     for worker in 0..3 {
-        history.take(Step::Return { worker, rebooted: false });
+        operations.bring_back(worker, false);
     }
-    history
+    BlockHistory { operations }
 }
 
-fn answer(world: &mut World, which: usize, outcome: u8) {
+fn answer(world: &mut World, answer: Answer, rng: &mut Rng) {
     let workers = world.state.workers.values().filter(|row| row.is_live()).map(|row| row.identity.name.as_str());
-    let all = workers.flat_map(|name| world.assignments(name).into_iter().map(move |at| (name, at)));
-    let Some((session, assignment)) = pick(all, which).map(|(name, at)| (world.session_of(name), at)) else { return };
-    let refused = |reason| Some(Report::Refused(Refusal::new(Class::Invalid, reason, "no")));
+    let all: Vec<_> = workers.flat_map(|name| world.assignments(name).into_iter().map(move |at| (name, at))).collect();
+    let Some((worker, assignment)) = rng.pick(&all) else { return };
+    let session = world.session_of(worker);
     let checkpoint = Report::Checkpoint {
         durable_bytes: world.index,
         resume_point: vec![7],
@@ -110,63 +144,71 @@ fn answer(world: &mut World, which: usize, outcome: u8) {
     };
     let top = maps(&assignment.order).first().and_then(|map| map.volumes.last()).map(|top| &top.allocation);
     let more = top.map(|top| wanted(top.id, (u64::from(top.extent_count()) + 2) * EXTENT));
-    let reports = match outcome {
-        0 => vec![Some(failure(Reason::IoFailed))],
-        1 => vec![Some(Report::Stopped)],
-        2 => vec![refused(Reason::Qcow2Dirty)],
-        3 => vec![refused(Reason::Qcow2Unsupported)],
-        4 => vec![Some(checkpoint)],
-        5 | 6 => vec![Some(checkpoint), Some(failure(Reason::ProcessDied))],
-        7 => vec![more],
-        8 => vec![more, Some(failure(Reason::ProcessDied))],
-        _ => vec![world.answer(&assignment)],
+    let reports = match answer {
+        Answer::Done => vec![world.answer(&assignment)],
+        Answer::Failed => vec![Some(failure(Reason::IoFailed))],
+        Answer::Stopped => vec![Some(Report::Stopped)],
+        Answer::Refused(reason) => vec![Some(Report::Refused(Refusal::new(Class::Invalid, reason, "no")))],
+        Answer::Checkpoint => vec![Some(checkpoint)],
+        Answer::CheckpointAndDie => vec![Some(checkpoint), Some(failure(Reason::ProcessDied))],
+        Answer::WantExtents => vec![more],
+        Answer::WantExtentsAndDie => vec![more, Some(failure(Reason::ProcessDied))],
     };
     for report in reports.into_iter().flatten() {
         world.report(session, assignment.token, report);
     }
 }
 
-fn take(history: &mut History, step: BlockStep) {
-    let world = &mut history.world;
-    let open = |world: &World, which| pick(world.state.open_txns_from(0).map(|txn| txn.id), which).unwrap_or_default();
-    match step {
-        BlockStep::Common(step) => history.take(step),
-        BlockStep::Answer { which, outcome } => answer(world, which, outcome),
-        BlockStep::Abort(which) => _ = world.apply(Command::Abort { txn: open(world, which), reason: String::new() }),
-        BlockStep::Retry(which) => _ = world.apply(Command::RetryTxn { txn: open(world, which), by: String::new() }),
-        BlockStep::Restore(which) => {
-            let trash = world.state.garbage.values().filter(|row| row.trash.is_some());
-            if let Some(garbage) = pick(trash.map(|row| row.id), which) {
-                history.begin(Spec::Garbage(GarbageOrder::RestoreDisk { garbage, name: None }));
+fn set_fencing(history: &mut OperationHistory, is_on: bool) {
+    history.begin(Spec::Domain(DomainChange::SetFencing { domain: history.domains[1], is_on }));
+}
+
+impl History for BlockHistory {
+    type Action = Action;
+
+    const INVARIANT_CHECKS: InvariantChecks = InvariantChecks::EachEntry;
+
+    fn world(&mut self) -> &mut World {
+        &mut self.operations.world
+    }
+
+    fn act(&mut self, action: Action, rng: &mut Rng) {
+        let history = &mut self.operations;
+        let state = &history.world.state;
+        match action {
+            Action::Operation(action) => history.act(action, rng),
+            Action::Answer(kind) => answer(&mut history.world, kind, rng),
+            Action::Restore => {
+                let trash: Vec<_> = state.garbage.values().filter(|row| row.trash.is_some()).collect();
+                if let Some(row) = rng.pick(&trash) {
+                    history.begin(Spec::Garbage(GarbageOrder::RestoreDisk { garbage: row.id, name: None }));
+                }
+            }
+            Action::MergeInPlace => {
+                let snapshots: Vec<_> = state.volumes.values().filter(|row| row.snapshot.is_some()).collect();
+                if let Some(row) = rng.pick(&snapshots) {
+                    history.begin(Spec::DeleteSnapshot { disk: row.disk, volume: row.id, in_place: true });
+                }
+            }
+            Action::SetFencing => set_fencing(history, rng.chance(70)),
+            Action::Repair => history.begin(Spec::Domain(DomainChange::Repair { domain: history.domains[1] })),
+            Action::Extend => {
+                let devices = vec![lun(&format!("added{}", history.world.index), 2)];
+                history.begin(Spec::Domain(DomainChange::Extend { domain: history.domains[2], devices }));
             }
         }
-        BlockStep::MergeInPlace(which) => {
-            let snapshots = world.state.volumes.values().filter(|row| row.snapshot.is_some());
-            if let Some((disk, volume)) = pick(snapshots.map(|row| (row.disk, row.id)), which) {
-                history.begin(Spec::DeleteSnapshot { disk, volume, in_place: true });
-            }
-        }
-        BlockStep::SetFencing(is_on) => {
-            history.begin(Spec::Domain(DomainChange::SetFencing { domain: history.domains[1], is_on }));
-        }
-        BlockStep::Repair => {
-            history.begin(Spec::Domain(DomainChange::Repair { domain: history.domains[1] }));
-        }
-        BlockStep::Extend => {
-            let devices = vec![lun(&format!("added{}", world.index), 2)];
-            history.begin(Spec::Domain(DomainChange::Extend { domain: history.domains[2], devices }));
-        }
+    }
+
+    fn finish(&mut self) -> Coverage {
+        self.operations.heal();
+        self.operations.finish_work();
+        delete_everything(&mut self.operations);
+        Coverage::default()
     }
 }
 
-fn run_and_delete_everything(steps: Vec<BlockStep>) {
-    let mut history = start();
-    for step in steps {
-        take(&mut history, step);
-    }
-    history.heal();
-    history.finish_work();
-    take(&mut history, BlockStep::SetFencing(false));
+fn delete_everything(history: &mut OperationHistory) {
+    set_fencing(history, false);
     // A template can be deleted only after its clones have left the trash.
     for _ in 0..2 {
         let disks: Vec<DiskId> = history.world.state.disks.values().map(|disk| disk.id).collect();
@@ -192,11 +234,7 @@ fn run_and_delete_everything(steps: Vec<BlockStep>) {
     assert!(state.extent_maps.is_empty() && state.allocations.is_empty() && state.grants.is_empty());
 }
 
-proptest! {
-    #![proptest_config(crate::histories::config(crate::histories::count(8, 200)))]
-
-    #[test]
-    fn no_extent_is_freed_early_or_never(steps in prop::collection::vec(step(), 60..140)) {
-        run_and_delete_everything(steps);
-    }
+#[test]
+fn no_extent_is_freed_early_or_never() {
+    Driver { histories: histories::count(8, 200), steps: 60..140, weights: vec![weights()] }.run(|_| start());
 }

@@ -2,6 +2,16 @@
 //! effect after their attempt has failed. A model knows which placements have all of the guest's writes. The catalog must
 //! name one of them, and one must survive garbage collection at all times.
 
+use crate::histories;
+use crate::histories::Coverage;
+use crate::histories::Driver;
+use crate::histories::History;
+use crate::histories::InvariantChecks;
+use crate::histories::Rng;
+use crate::histories::Step;
+use crate::histories::Step::Own;
+use crate::histories::Target;
+use crate::histories::Weights;
 use crate::live::fixture::LiveFixture;
 use crate::live::fixture::VM;
 use crate::live::fixture::assignment_of;
@@ -10,8 +20,8 @@ use crate::live::fixture::failure;
 use crate::live::fixture::refusal;
 use crate::live::fixture::result;
 use crate::live::fixture::snapshot_vm;
-use crate::models::cluster_model::Rng;
 use crate::world;
+use crate::world::World;
 use crate::world::name;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::Id;
@@ -29,13 +39,58 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::live::LiveOutcome;
 use sdm_state::tables::work::Report;
 use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 
-const WORKERS: [&str; 2] = ["w1", "w2"];
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    /// Runs an order of an open transaction, or else begins one.
+    Work,
+    Begin,
+    BreakLock,
+    QemuDies,
+    ConfirmDown,
+    Connect,
+    /// QEMU executes a call whose attempt has failed.
+    LateCall,
+    DeleteGarbage,
+    FollowVm,
+}
 
-struct History {
+const WEIGHTS: &[(u64, Step<Action>)] = &[
+    (20, Own(Action::Work)),
+    (1, Own(Action::Begin)),
+    (1, Own(Action::BreakLock)),
+    (1, Own(Action::QemuDies)),
+    (1, Own(Action::ConfirmDown)),
+    (4, Own(Action::Connect)),
+    (1, Own(Action::LateCall)),
+    (1, Own(Action::DeleteGarbage)),
+    (4, Own(Action::FollowVm)),
+    (1, Step::Abort(Target::Open)),
+    (1, Step::LoseWorker),
+    (1, Step::Pass(2_000)),
+    (2, Step::Pass(60_000)),
+    (1, Step::Pass(660_000)),
+];
+
+#[derive(Clone, Copy)]
+enum Operation {
+    SnapshotVm,
+    SnapshotDisk,
+    Resize,
+    DeleteSnapshot,
+    Move,
+}
+
+const OPERATIONS: &[(u64, Operation)] = &[
+    (1, Operation::SnapshotVm),
+    (1, Operation::SnapshotDisk),
+    (1, Operation::Resize),
+    (1, Operation::DeleteSnapshot),
+    (2, Operation::Move),
+];
+
+struct LiveHistory {
     fixture: LiveFixture,
-    rng: Rng,
     /// Whether QEMU runs. The cluster learns of its death later.
     is_running: bool,
     /// For each disk whose guest has left its old chain, the only placement that has all writes.
@@ -44,16 +99,20 @@ struct History {
     sizes: BTreeMap<DiskId, u64>,
     /// A call whose attempt has failed, and that QEMU has yet to execute.
     late_call: Option<LiveOrder>,
-    /// Each stage that was run, with whether the run had ended.
-    seen: BTreeSet<String>,
+    /// Each stage that was run, and whether the run had ended.
+    coverage: Coverage,
 }
 
-impl History {
-    fn new(seed: u64) -> Self {
-        let mut fixture = LiveFixture::new();
-        fixture.world.checks_each_entry = false;
-        let (switched, sizes, seen) = Default::default();
-        Self { fixture, rng: Rng(seed), is_running: true, switched, sizes, late_call: None, seen }
+impl LiveHistory {
+    fn new() -> Self {
+        Self {
+            fixture: LiveFixture::new(),
+            is_running: true,
+            switched: BTreeMap::new(),
+            sizes: BTreeMap::new(),
+            late_call: None,
+            coverage: Coverage::default(),
+        }
     }
 
     fn open_txns(&self) -> Vec<TxnId> {
@@ -69,20 +128,18 @@ impl History {
         state.runs.get(&VM).map(|run| state.worker_label(run.worker()))
     }
 
-    fn begin(&mut self) {
-        let (state, disk) = (&self.fixture.world.state, self.rng.pick(&self.fixture.disks).unwrap());
+    fn begin(&mut self, rng: &mut Rng) {
+        let (state, disk) = (&self.fixture.world.state, rng.pick(&self.fixture.disks).unwrap());
         let (row, label) = (state.disks.get(&disk).unwrap(), format!("s{}", self.fixture.world.index));
         let size = state.volumes.get(row.volumes.last().unwrap()).unwrap().virtual_size + (1 << 20);
-        let spec = match self.rng.below(6) {
-            0 => snapshot_vm(&label),
-            1 => Spec::CreateSnapshot { disk, name: name(&label), description: String::new() },
-            2 => Spec::ResizeDisk { disk, size },
-            3 => Spec::DeleteSnapshot {
-                disk,
-                volume: self.rng.pick(&row.volumes).unwrap(),
-                in_place: self.rng.chance(30),
-            },
-            _ => Spec::MoveDisk {
+        let spec = match rng.weighted(OPERATIONS) {
+            Operation::SnapshotVm => snapshot_vm(&label),
+            Operation::SnapshotDisk => Spec::CreateSnapshot { disk, name: name(&label), description: String::new() },
+            Operation::Resize => Spec::ResizeDisk { disk, size },
+            Operation::DeleteSnapshot => {
+                Spec::DeleteSnapshot { disk, volume: rng.pick(&row.volumes).unwrap(), in_place: rng.chance(30) }
+            }
+            Operation::Move => Spec::MoveDisk {
                 disk,
                 to: self.fixture.domains[usize::from(state.domain_of(row).unwrap().id == self.fixture.domains[0])],
             },
@@ -121,7 +178,7 @@ impl History {
     }
 
     /// Runs an order as a worker does. With `faults`, the attempt may fail before or after its call.
-    fn run(&mut self, order: &LiveOrder, faults: bool) -> Report {
+    fn run(&mut self, order: &LiveOrder, faults: bool, rng: &mut Rng) -> Report {
         self.barrier();
         let unchanged = LiveOutcome::Unchanged(refusal(Reason::LibvirtRefused));
         if order.run_ended {
@@ -136,9 +193,9 @@ impl History {
         if !self.is_running {
             return failure(Reason::VmNotRunning);
         }
-        let is_cut = faults && self.rng.chance(35);
-        let calls = !(order.cancel || (faults && self.rng.chance(15)));
-        if calls && is_cut && self.rng.chance(50) {
+        let is_cut = faults && rng.chance(35);
+        let calls = !(order.cancel || (faults && rng.chance(15)));
+        if calls && is_cut && rng.chance(50) {
             self.late_call = Some(order.clone());
         } else if calls {
             self.call(order);
@@ -151,7 +208,7 @@ impl History {
                 Report::Stopped,
                 result(&self.fixture.world.state, order, LiveOutcome::Unknown(refusal(Reason::ChainUnknown))),
             ];
-            return self.rng.pick(&reports).unwrap();
+            return rng.pick(&reports).unwrap();
         }
         let disk = &order.disks[0];
         let has_new_leaf = disk.new.as_ref().is_some_and(|new| new.leaf().volume != disk.old.leaf().volume);
@@ -167,7 +224,7 @@ impl History {
         result(&self.fixture.world.state, order, outcome)
     }
 
-    fn work(&mut self, txn: TxnId, faults: bool) {
+    fn work(&mut self, txn: TxnId, faults: bool, rng: &mut Rng) {
         let Some((worker, at)) = assignment_of(&self.fixture.world, txn).filter(|(worker, _)| self.is_live(worker))
         else {
             return;
@@ -175,10 +232,12 @@ impl History {
         let report = match &at.order {
             _ if at.stop => Report::Stopped,
             Order::Live(order) => {
-                self.seen.insert(format!("{:?} {}", self.fixture.txn(txn).live().unwrap().stage, order.run_ended));
-                self.run(order, faults)
+                let stage = self.fixture.txn(txn).live().unwrap().stage;
+                let suffix = if order.run_ended { " after the run" } else { "" };
+                self.coverage.reach(format!("{stage:?}{suffix}"));
+                self.run(order, faults, rng)
             }
-            _ if faults && self.rng.chance(15) => failure(Reason::IoFailed),
+            _ if faults && rng.chance(15) => failure(Reason::IoFailed),
             // A resize that reads the size finds what QEMU has left.
             Order::ResizeVolume(order) => {
                 let mut order = order.clone();
@@ -203,39 +262,55 @@ impl History {
         }
     }
 
-    fn step(&mut self) {
-        let (worker, open) = (self.rng.pick(&WORKERS).unwrap(), self.open_txns());
-        let txn = self.rng.pick(&open);
-        match (self.rng.below(40), txn) {
-            (0..=19, Some(txn)) => self.work(txn, true),
-            (0..=20, _) if self.is_running => self.begin(),
-            (21, Some(txn)) => _ = self.fixture.world.apply(Command::Abort { txn, reason: "enough".into() }),
-            // After the run, a break gives up on purpose.
-            (22, Some(txn)) if self.fixture.txn(txn).live().is_some_and(|live| live.run_ended.is_none()) => {
+    /// After the run, a break gives up on purpose.
+    fn may_break(&self, txn: TxnId) -> bool {
+        self.fixture.txn(txn).live().is_some_and(|live| live.run_ended.is_none())
+    }
+
+    fn check_with_invariants(&mut self) {
+        world::check_after(self.fixture.world.index, &self.fixture.world.state).unwrap();
+        self.check();
+    }
+}
+
+impl History for LiveHistory {
+    type Action = Action;
+
+    const INVARIANT_CHECKS: InvariantChecks = InvariantChecks::EachStep;
+    const WORKERS: &'static [&'static str] = &["w1", "w2"];
+
+    fn world(&mut self) -> &mut World {
+        &mut self.fixture.world
+    }
+
+    fn act(&mut self, action: Action, rng: &mut Rng) {
+        let worker = rng.one_of(Self::WORKERS);
+        let txn = rng.pick(&self.open_txns());
+        match (action, txn) {
+            (Action::Work, Some(txn)) => self.work(txn, true, rng),
+            (Action::Work | Action::Begin, _) if self.is_running => self.begin(rng),
+            (Action::BreakLock, Some(txn)) if self.may_break(txn) => {
                 let lock = self.fixture.txn(txn).lock.unwrap();
-                self.fixture.world.apply(Command::BreakLock(BreakLock {
-                    lock,
-                    reason: "why".into(),
-                    by: String::new(),
-                }));
+                self.apply(Command::BreakLock(BreakLock { lock, reason: "why".into(), by: String::new() }));
             }
-            (23, _) => self.is_running = false,
-            (24, _) if self.is_live(worker) => self.fixture.world.lose(worker),
-            (25, _) if !self.is_live(worker) => {
+            (Action::QemuDies, _) => self.is_running = false,
+            (Action::ConfirmDown, _) if !self.is_live(worker) => {
                 self.is_running &= self.host().is_some_and(|host| host != worker);
                 self.fixture.confirm_down(worker);
             }
-            (26..=29, _) if !self.is_live(worker) => self.fixture.connect(worker),
-            (30, _) => self.barrier(),
-            (31, _) => self.fixture.collect(),
-            (32..=35, _) => self.fixture.world.pass(self.rng.pick(&[2_000, 60_000, 60_000, 660_000]).unwrap()),
-            _ => self.follow_vm(worker),
+            (Action::Connect, _) if !self.is_live(worker) => self.fixture.connect(worker),
+            (Action::LateCall, _) => self.barrier(),
+            (Action::DeleteGarbage, _) => self.fixture.collect(),
+            (Action::FollowVm, _) => self.follow_vm(worker),
+            // These are not possible now.
+            (Action::Work | Action::Begin | Action::BreakLock | Action::ConfirmDown | Action::Connect, _) => {
+                self.follow_vm(worker);
+            }
         }
     }
 
     fn check(&mut self) {
         let state = &self.fixture.world.state;
-        world::check_after(self.fixture.world.index, state).unwrap();
         for disk in state.disks.values() {
             let txn = live::txn_of_disk(state, disk.id);
             if let Some(used) = self.switched.get(&disk.id).copied() {
@@ -257,22 +332,22 @@ impl History {
     }
 
     /// Without further faults, every transaction ends.
-    fn heal(&mut self) {
+    fn finish(&mut self) -> Coverage {
         for _ in 0..40 {
-            for worker in WORKERS {
+            for worker in Self::WORKERS {
                 if !self.is_live(worker) {
                     self.fixture.connect(worker);
                 }
             }
             self.follow_vm("w1");
-            self.check();
+            self.check_with_invariants();
             // Check after each report, because the next transaction may link another placement.
             for txn in self.open_txns() {
-                self.work(txn, false);
-                self.check();
+                self.work(txn, false, &mut Rng(0));
+                self.check_with_invariants();
             }
             if self.open_txns().is_empty() {
-                return;
+                return std::mem::take(&mut self.coverage);
             }
             self.fixture.world.pass(60_000);
         }
@@ -282,21 +357,8 @@ impl History {
 
 #[test]
 fn the_catalog_names_a_chain_with_all_writes_whatever_dies() {
-    let cases = crate::histories::count(60, 240);
-    let mut seen = BTreeSet::new();
-    for seed in 0..cases {
-        println!("seed {seed}");
-        let mut history = History::new(seed.into());
-        for _ in 0..150 {
-            history.step();
-            history.check();
-        }
-        history.heal();
-        seen.append(&mut history.seen);
-    }
-    let living =
-        ["Snapshot", "Rollback", "Grow", "Mirror", "Switch", "Commit", "Relink"].map(|stage| format!("{stage} false"));
-    for stage in living.into_iter().chain(["Snapshot", "Mirror", "Switch"].map(|stage| format!("{stage} true"))) {
-        assert!(seen.contains(&stage), "no history has reached {stage}: {seen:?}");
-    }
+    let driver = Driver { histories: histories::count(60, 240), steps: 150..151, weights: vec![Weights::of(WEIGHTS)] };
+    let coverage = driver.run(|_| LiveHistory::new());
+    coverage.assert_reached(&["Snapshot", "Rollback", "Grow", "Mirror", "Switch", "Commit", "Relink"]);
+    coverage.assert_reached(&["Snapshot after the run", "Mirror after the run", "Switch after the run"]);
 }

@@ -2,17 +2,23 @@
 //! broken, in random order. After every entry, the table and the model must have the same locks and owners. The model
 //! compares every pair of locks and has no queues or indexes.
 //!
-//! The long form is `SDM_HISTORIES=100000 cargo test --workspace --test state lock_model`.
+//! The long form is `SDM_HISTORIES=100000 cargo test --workspace --test state locks::model`.
 
+use crate::histories;
+use crate::histories::Coverage;
+use crate::histories::Driver;
+use crate::histories::History;
+use crate::histories::InvariantChecks;
+use crate::histories::Rng;
+use crate::histories::Step;
+use crate::histories::Step::Own;
+use crate::histories::Target;
+use crate::histories::Weights;
 use crate::world;
-use proptest::prelude::*;
-use proptest::test_runner::TestRunner;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 use sdm_state::Command;
-use sdm_state::Entry;
 use sdm_state::Reply;
-use sdm_state::State;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::Begin;
 use sdm_state::command::BreakLock;
@@ -33,34 +39,32 @@ use world::worker_id;
 
 const MODES: [Mode; 4] = [Mode::IntentShared, Mode::IntentExclusive, Mode::Shared, Mode::Exclusive];
 
-#[derive(Clone, Debug)]
-enum Step {
-    Pass(u16),
-    Ask { client: u8, first: (u8, u8), second: (u8, u8), wait: bool },
-    Release { client: u8, which: u8 },
-    End { client: u8 },
-    Break { which: u8 },
-    Noop { name: u8, wait: bool },
-    NoopUnder { client: u8, name: u8 },
-    Done { which: u8 },
-    Abort { which: u8 },
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Acquire,
+    Release,
+    EndClient,
+    Break,
+    Noop,
+    /// A transaction that runs under a client's lock.
+    NoopUnder,
+    Done,
 }
 
-fn step() -> impl Strategy<Value = Step> {
-    let one = || (0u8..4, 0u8..4);
-    prop_oneof![
-        2 => (0u16..9_000).prop_map(Step::Pass),
-        9 => (0u8..4, one(), one(), any::<bool>())
-            .prop_map(|(client, first, second, wait)| Step::Ask { client, first, second, wait }),
-        4 => (0u8..4, any::<u8>()).prop_map(|(client, which)| Step::Release { client, which }),
-        1 => (0u8..4).prop_map(|client| Step::End { client }),
-        1 => any::<u8>().prop_map(|which| Step::Break { which }),
-        3 => (0u8..4, any::<bool>()).prop_map(|(name, wait)| Step::Noop { name, wait }),
-        3 => (0u8..4, 0u8..4).prop_map(|(client, name)| Step::NoopUnder { client, name }),
-        4 => any::<u8>().prop_map(|which| Step::Done { which }),
-        1 => any::<u8>().prop_map(|which| Step::Abort { which }),
-    ]
-}
+const WEIGHTS: &[(u64, Step<Action>)] = &[
+    (9, Own(Action::Acquire)),
+    (4, Own(Action::Release)),
+    (1, Own(Action::EndClient)),
+    (1, Own(Action::Break)),
+    (3, Own(Action::Noop)),
+    (3, Own(Action::NoopUnder)),
+    (4, Own(Action::Done)),
+    (2, Step::PassUpTo(9_000)),
+    (1, Step::Abort(Target::Open)),
+];
+
+const CLIENTS: [u8; 4] = [0, 1, 2, 3];
+const NAMES: [u8; 4] = [0, 1, 2, 3];
 
 type Set = BTreeMap<Resource, Mode>;
 
@@ -179,37 +183,20 @@ impl Model {
     }
 }
 
-struct Run {
-    state: State,
+struct LockHistory {
+    world: World,
     model: Model,
-    index: u64,
-    now_ms: u64,
     sessions: BTreeMap<u8, (SessionRef, u64)>,
     opened: u64,
     begun: u64,
     worker: SessionRef,
 }
 
-impl Run {
+impl LockHistory {
     fn new() -> Self {
         let mut world = World::founded_with(Settings { step_max_ms: u64::MAX / 2, ..Settings::default() });
         let worker = world.open_worker("w", "p");
-        Self {
-            state: world.state.clone(),
-            model: Model::default(),
-            index: world.index,
-            now_ms: world.now_ms,
-            sessions: BTreeMap::new(),
-            opened: 0,
-            begun: 0,
-            worker,
-        }
-    }
-
-    fn apply(&mut self, command: Command) -> Reply {
-        self.index += 1;
-        let entry = Entry { stamp_ms: self.now_ms, unix_ms: 0, entropy: [0; 16], command };
-        self.state.apply(self.index, &entry)
+        Self { world, model: Model::default(), sessions: BTreeMap::new(), opened: 0, begun: 0, worker }
     }
 
     fn client(&mut self, client: u8) -> (SessionRef, u64) {
@@ -225,74 +212,8 @@ impl Run {
         *known
     }
 
-    fn take(&mut self, step: Step) {
-        match step {
-            Step::Pass(ms) => {
-                self.now_ms += u64::from(ms);
-                self.apply(Command::Tick);
-                self.model.pass(self.now_ms);
-            }
-            Step::Ask { client, first, second, wait } => {
-                let (session, sequence) = self.client(client);
-                let resources: Vec<(Resource, Mode)> =
-                    [first, second].map(|(name, mode)| (resource(name), MODES[usize::from(mode)])).to_vec();
-                let mut set = Set::new();
-                for (resource, mode) in &resources {
-                    // IX and S together are X: the only pair that no mode of the four stands for.
-                    let joined = set.get(resource).map_or(*mode, |have| join(*have, *mode));
-                    set.insert(resource.clone(), joined);
-                }
-                let wait_ms = if wait { 20_000 } else { 0 };
-                let ask = AcquireLocks { session, sequence, resources, wait_ms, why: String::new() };
-                let reply = self.apply(Command::AcquireLocks(ask));
-                let expected = self.model.ask(self.index, Owner::Session(session.id), set, self.now_ms, wait_ms);
-                match (&reply, expected) {
-                    (Reply::Lock { token, .. }, Some(held)) => assert_eq!(token.is_some(), held),
-                    (Reply::Refused(_), None) => {}
-                    other => panic!("{other:?}"),
-                }
-            }
-            Step::Release { client, which } => {
-                let (session, sequence) = self.client(client);
-                let owner = Owner::Session(session.id);
-                let own: Vec<u64> =
-                    self.model.locks.iter().filter(|lock| lock.owner == owner).map(|lock| lock.id).collect();
-                let Some(lock) = own.get(usize::from(which) % own.len().max(1)).copied() else { return };
-                self.apply(Command::ReleaseLocks { session, sequence, lock });
-                self.model.give_back(lock);
-            }
-            Step::End { client } => {
-                let Some((session, _)) = self.sessions.remove(&client) else { return };
-                self.apply(Command::ExpireSessions { sessions: vec![session] });
-                let owner = Owner::Session(session.id);
-                let own: Vec<u64> =
-                    self.model.locks.iter().filter(|lock| lock.owner == owner).map(|lock| lock.id).collect();
-                for id in own {
-                    self.model.give_back(id);
-                }
-            }
-            Step::Break { which } => self.break_one(which),
-            Step::Noop { name, wait } => self.noop(name, if wait { 20_000 } else { 0 }, None),
-            Step::NoopUnder { client, name } => {
-                let Some((session, _)) = self.sessions.get(&client).copied() else { return };
-                let owner = Owner::Session(session.id);
-                let Some(lock) = self.model.locks.iter().find(|lock| lock.owner == owner && lock.held) else { return };
-                let token = self.state.locks.get(&lock.id).and_then(|lock| lock.granted).expect("held").token;
-                self.noop(name, 20_000, Some((session, token, lock.id)));
-            }
-            Step::Done { which } => self.done(which),
-            Step::Abort { which } => {
-                let open: Vec<TxnId> =
-                    self.state.txns.values().filter(|txn| !txn.phase.is_final()).map(|txn| txn.id).collect();
-                let Some(txn) = open.get(usize::from(which) % open.len().max(1)).copied() else { return };
-                self.apply(Command::Abort { txn, reason: String::new() });
-                self.model.end_txn(txn);
-            }
-        }
-    }
-
-    fn break_one(&mut self, which: u8) {
-        let Some(known) = self.model.locks.get(usize::from(which) % self.model.locks.len().max(1)).cloned() else {
+    fn break_one(&mut self, rng: &mut Rng) {
+        let Some(known) = rng.pick(&self.model.locks) else {
             return;
         };
         let order = BreakLock { lock: known.id, reason: "x".into(), by: String::new() };
@@ -311,7 +232,7 @@ impl Run {
             id,
             request_hash: [0; 32],
             not_after_ms: u64::MAX,
-            looked_up_ms: self.now_ms,
+            looked_up_ms: self.world.now_ms,
             unix_ms: 0,
             initiator: String::new(),
             reason: String::new(),
@@ -321,7 +242,7 @@ impl Run {
             limit: None,
             labels: Default::default(),
         }));
-        let refused = matches!(self.state.txns.get(&id).map(|txn| &txn.phase), Some(Phase::Refused(_)));
+        let refused = matches!(self.world.state.txns.get(&id).map(|txn| &txn.phase), Some(Phase::Refused(_)));
         let wanted = Set::from([(resource(name), Mode::Exclusive)]);
         if let Some((_, _, lock)) = under {
             let known = self.model.locks.iter_mut().find(|known| known.id == lock).expect("the session's");
@@ -335,23 +256,109 @@ impl Run {
                 None => drop(self.model.vouched.insert(id, lock)),
             }
         }
-        let expected = self.model.ask(self.index, Owner::Txn(id), wanted, self.now_ms, lock_wait_ms);
+        let expected = self.model.ask(self.world.index, Owner::Txn(id), wanted, self.world.now_ms, lock_wait_ms);
         assert_eq!(expected.is_none(), refused);
     }
 
-    fn done(&mut self, which: u8) {
-        let attempts: Vec<_> = self.state.attempts_of(worker_id("w")).collect();
-        let Some((token, owner)) = attempts.get(usize::from(which) % attempts.len().max(1)).copied() else { return };
+    fn done(&mut self, rng: &mut Rng) {
+        let attempts: Vec<_> = self.world.state.attempts_of(worker_id("w")).collect();
+        let Some((token, owner)) = rng.pick(&attempts) else { return };
         let sdm_state::tables::work::Owner::Step(txn) = owner else { panic!("{owner:?}") };
         let report = Report::Done { volumes: Vec::new(), bytes: 0 };
         self.apply(Command::ReportAttempt { session: self.worker, token, report });
         self.model.end_txn(txn);
     }
+}
 
-    fn compare(&mut self, after: &Step) {
+impl History for LockHistory {
+    type Action = Action;
+
+    const INVARIANT_CHECKS: InvariantChecks = InvariantChecks::BySubject;
+
+    fn world(&mut self) -> &mut World {
+        &mut self.world
+    }
+
+    fn act(&mut self, action: Action, rng: &mut Rng) {
+        let client = rng.one_of(&CLIENTS);
+        let name = rng.one_of(&NAMES);
+        let wait_ms = rng.one_of(&[0, 20_000]);
+        match action {
+            Action::Acquire => {
+                let (session, sequence) = self.client(client);
+                let names = [name, rng.one_of(&NAMES)];
+                let resources = names.map(|name| (resource(name), rng.one_of(&MODES))).to_vec();
+                let mut set = Set::new();
+                for (resource, mode) in &resources {
+                    // IX and S together are X: the only pair that no mode of the four stands for.
+                    let joined = set.get(resource).map_or(*mode, |have| join(*have, *mode));
+                    set.insert(resource.clone(), joined);
+                }
+                let ask = AcquireLocks { session, sequence, resources, wait_ms, why: String::new() };
+                let reply = self.apply(Command::AcquireLocks(ask));
+                let expected =
+                    self.model.ask(self.world.index, Owner::Session(session.id), set, self.world.now_ms, wait_ms);
+                match (&reply, expected) {
+                    (Reply::Lock { token, .. }, Some(held)) => assert_eq!(token.is_some(), held),
+                    (Reply::Refused(_), None) => {}
+                    other => panic!("{other:?}"),
+                }
+            }
+            Action::Release => {
+                let (session, sequence) = self.client(client);
+                let owner = Owner::Session(session.id);
+                let own: Vec<u64> =
+                    self.model.locks.iter().filter(|lock| lock.owner == owner).map(|lock| lock.id).collect();
+                let Some(lock) = rng.pick(&own) else { return };
+                self.apply(Command::ReleaseLocks { session, sequence, lock });
+                self.model.give_back(lock);
+            }
+            Action::EndClient => {
+                let Some((session, _)) = self.sessions.remove(&client) else { return };
+                self.apply(Command::ExpireSessions { sessions: vec![session] });
+                let owner = Owner::Session(session.id);
+                let own: Vec<u64> =
+                    self.model.locks.iter().filter(|lock| lock.owner == owner).map(|lock| lock.id).collect();
+                for id in own {
+                    self.model.give_back(id);
+                }
+            }
+            Action::Break => self.break_one(rng),
+            Action::Noop => self.noop(name, wait_ms, None),
+            Action::NoopUnder => {
+                let Some((session, _)) = self.sessions.get(&client).copied() else { return };
+                let owner = Owner::Session(session.id);
+                let Some(lock) = self.model.locks.iter().find(|lock| lock.owner == owner && lock.held) else { return };
+                let token = self.world.state.locks.get(&lock.id).and_then(|lock| lock.granted).expect("held").token;
+                self.noop(name, 20_000, Some((session, token, lock.id)));
+            }
+            Action::Done => self.done(rng),
+        }
+    }
+
+    fn apply(&mut self, command: Command) -> Reply {
+        if let Command::Abort { txn, .. } = command {
+            self.model.end_txn(txn);
+        }
+        self.world.apply(command)
+    }
+
+    fn pass(&mut self, ms: u64) {
+        self.world.now_ms += ms;
+        self.world.apply(Command::Tick);
+        self.model.pass(self.world.now_ms);
+    }
+
+    /// Nothing has failed, so nothing needs to recover.
+    fn finish(&mut self) -> Coverage {
+        Coverage::default()
+    }
+
+    fn check(&mut self) {
         self.model.settle();
         let mut last = Token::default();
         let found: Vec<Known> = self
+            .world
             .state
             .locks
             .values()
@@ -364,16 +371,16 @@ impl Run {
                 under: lock.txn,
             })
             .collect();
-        assert_eq!(found, self.model.locks, "after {after:?}");
+        assert_eq!(found, self.model.locks);
         let mut tokens: Vec<Token> =
-            self.state.locks.values().filter_map(|lock| lock.granted).map(|granted| granted.token).collect();
+            self.world.state.locks.values().filter_map(|lock| lock.granted).map(|granted| granted.token).collect();
         tokens.sort_unstable();
         for token in tokens {
             assert!(token > last, "a token was given twice");
             last = token;
         }
         let held = self.model.locks.iter().filter(|lock| lock.held).count();
-        assert_eq!(self.state.locks_held(), held);
+        assert_eq!(self.world.state.locks_held(), held);
     }
 }
 
@@ -386,22 +393,8 @@ fn join(a: Mode, b: Mode) -> Mode {
     }
 }
 
-fn histories() -> u32 {
-    crate::histories::count(80, 400)
-}
-
 #[test]
 fn lock_table_matches_naive_model() {
-    let config = crate::histories::config(histories());
-    let outcome = TestRunner::new(config).run(&prop::collection::vec(step(), 1..60), |steps| {
-        let mut run = Run::new();
-        for step in steps {
-            run.take(step.clone());
-            run.compare(&step);
-        }
-        Ok(())
-    });
-    if let Err(error) = outcome {
-        panic!("{error}");
-    }
+    let driver = Driver { histories: histories::count(80, 400), steps: 1..60, weights: vec![Weights::of(WEIGHTS)] };
+    driver.run(|_| LockHistory::new());
 }

@@ -3,9 +3,20 @@
 //!
 //! The quick form runs with all tests. The long form takes about 25 minutes on one core:
 //! `SDM_HISTORIES=100000 cargo test --release --workspace --test state naive_model`.
-//! A failure prints its seed; `SDM_SEED=… SDM_HISTORIES=1` reproduces it.
 
-use crate::models::cluster_model::Rng;
+use crate::histories;
+use crate::histories::Coverage;
+use crate::histories::Driver;
+use crate::histories::Garbage;
+use crate::histories::History;
+use crate::histories::InvariantChecks;
+use crate::histories::Outcome;
+use crate::histories::Rng;
+use crate::histories::Step;
+use crate::histories::Step::Own;
+use crate::histories::Target;
+use crate::histories::Weights;
+use crate::models::actions::GarbageOperation;
 use crate::models::naive;
 use crate::world;
 use crate::world::done_with;
@@ -13,11 +24,6 @@ use naive::Naive;
 use naive::Phase;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
-use sdm_proto::order::Assignment;
-use sdm_proto::order::Order;
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Entry;
@@ -34,7 +40,7 @@ use sdm_state::tables::cluster::workers::DomainReport;
 use sdm_state::tables::gc::garbage::Kind;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
-use sdm_state::tables::work::Report;
+use sdm_state::tables::work::Owner;
 use world::World;
 use world::name;
 use world::request;
@@ -42,15 +48,70 @@ use world::request;
 /// The number of histories that reaches every case of interest.
 const COVERING: u32 = 300;
 
-/// Longest line of a failed history's trace.
-const TRACE_LINE_MAX: usize = 400;
-
-/// Steps of a history.
-const STEPS: u64 = 45;
-
 const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
 
-struct History {
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Begin,
+    /// A copy of an earlier request arrives.
+    Repeat,
+    StartWorker,
+    /// A worker reaches a domain, or fails to.
+    Probe,
+}
+
+const WEIGHTS: &[(u64, Step<Action>)] = &[
+    (30, Own(Action::Begin)),
+    (5, Own(Action::Repeat)),
+    (10, Own(Action::StartWorker)),
+    (3, Own(Action::Probe)),
+    (3, Step::Abort(Target::Requested)),
+    (21, Step::Report(Outcome::Done)),
+    (3, Step::Report(Outcome::Failed)),
+    (3, Step::Report(Outcome::Refused)),
+    (3, Step::Report(Outcome::Stopped)),
+    (3, Step::Report(Outcome::Checkpoint)),
+    (4, Step::LateReport),
+    (10, Step::Collect(Garbage::Oldest)),
+    (2, Step::LoseWorker),
+    (2, Step::StopWorker),
+    (6, Step::PassUpTo(50)),
+    (6, Step::PassUpTo(900)),
+    (6, Step::PassUpTo(4_000)),
+    (6, Step::PassUpTo(30_000)),
+    (6, Step::PassUpTo(110_000)),
+];
+
+#[derive(Clone, Copy)]
+enum Operation {
+    Create,
+    Move,
+    Delete,
+    Rename,
+    Noop,
+    Garbage,
+}
+
+const OPERATIONS: &[(u64, Operation)] = &[
+    (6, Operation::Create),
+    (3, Operation::Move),
+    (4, Operation::Delete),
+    (1, Operation::Rename),
+    (1, Operation::Noop),
+    (9, Operation::Garbage),
+];
+
+const GARBAGE_OPERATIONS: &[(u64, GarbageOperation)] = &[
+    (4, GarbageOperation::Restore),
+    (1, GarbageOperation::Purge),
+    (2, GarbageOperation::Hold),
+    (1, GarbageOperation::Unhold),
+    (2, GarbageOperation::Plan),
+    (2, GarbageOperation::ApplyPlan),
+    (2, GarbageOperation::SetRetention),
+];
+
+struct NaiveHistory {
     world: World,
     model: Naive,
     rng: Rng,
@@ -59,10 +120,6 @@ struct History {
     requests: u8,
     /// Requests as they were sent: copies of them may come late.
     sent: Vec<Begin>,
-    /// Past assignments.
-    past_assignments: Vec<(SessionRef, Assignment)>,
-    /// A readable log of the steps.
-    trace: Vec<String>,
 }
 
 /// Returns a new cluster with three domains and no live workers.
@@ -84,11 +141,9 @@ fn founded() -> (World, Vec<DomainId>) {
     (world, domains)
 }
 
-impl History {
-    fn new(base: &(World, Vec<DomainId>), seed: u64) -> Self {
-        let (from, domains) = base;
-        let mut world = World::empty();
-        (world.state, world.index, world.now_ms) = (from.state.clone(), from.index, from.now_ms);
+impl NaiveHistory {
+    fn new(base: &World, domains: &[DomainId]) -> Self {
+        let world = base.fork();
         // The setup's own transactions are history to the model.
         let mut model = Naive::of(&world.state);
         for txn in world.state.txns.values() {
@@ -102,31 +157,24 @@ impl History {
                 ended: (txn.changed_index, txn.finished_ms),
             });
         }
-        Self {
-            world,
-            model,
-            rng: Rng(seed),
-            domains: domains.clone(),
-            processes: 0,
-            requests: 50,
-            sent: Vec::new(),
-            past_assignments: Vec::new(),
-            trace: Vec::new(),
-        }
+        Self { world, model, rng: Rng(0), domains: domains.to_vec(), processes: 0, requests: 50, sent: Vec::new() }
     }
 
     /// Applies one entry to the state and the model. An error describes the difference.
-    fn apply(&mut self, command: Command) -> Result<Reply, String> {
-        self.trace.push(format!("{:>7} ms  {command:?}", self.world.now_ms));
-        self.world.index += 1;
-        let entry = Entry { stamp_ms: self.world.now_ms, unix_ms: 0, entropy: [7; 16], command };
-        let reply = self.world.state.apply(self.world.index, &entry);
+    fn apply_and_compare(&mut self, command: Command) -> Result<Reply, String> {
+        if let Command::ReportAttempt { token, .. } = &command
+            && let Some((Owner::Projection(_), _)) = self.world.state.attempt(*token)
+        {
+            self.model.projections.insert(*token);
+        }
+        let reply = self.world.apply(command);
+        let entry = self.world.entries.last().expect("just applied");
         let state = &self.world.state;
         world::check_after(self.world.index, state)?;
         let model = &mut self.model;
         model.index = self.world.index;
         model.workers_changed = false;
-        let expected = step(model, &entry, &reply, state);
+        let expected = step(model, entry, &reply, state);
         if model.lock_freed {
             model.lock_freed = false;
             model.settle();
@@ -147,9 +195,9 @@ impl History {
         Ok(reply)
     }
 
-    fn begin(&mut self, spec: Spec) -> Result<(), String> {
+    fn begin(&mut self, spec: Spec) {
         self.requests = self.requests.wrapping_add(1);
-        let wait = [0, 5_000, 60_000][usize::try_from(self.rng.below(3)).unwrap_or(0)];
+        let wait = self.rng.one_of(&[0, 5_000, 60_000]);
         let begin = Begin {
             id: request(self.requests),
             request_hash: *world::blake3_of(&spec),
@@ -165,7 +213,7 @@ impl History {
             labels: Default::default(),
         };
         self.sent.push(begin.clone());
-        self.apply(Command::Begin(begin)).map(drop)
+        self.apply(Command::Begin(begin));
     }
 
     fn disk(&mut self) -> DiskId {
@@ -195,8 +243,8 @@ impl History {
     }
 
     fn spec(&mut self) -> Spec {
-        match self.rng.below(24) {
-            0..=5 => Spec::CreateDisk {
+        match self.rng.weighted(OPERATIONS) {
+            Operation::Create => Spec::CreateDisk {
                 name: self.new_name(),
                 domain: self.domain(),
                 size: 1 << 20,
@@ -204,121 +252,62 @@ impl History {
                 preallocated: false,
                 description: String::new(),
             },
-            6..=8 => Spec::MoveDisk { disk: self.disk(), to: self.domain() },
-            9..=12 => Spec::DeleteDisk { disk: self.disk() },
-            13 => Spec::RenameDisk { disk: self.disk(), name: self.new_name() },
-            14 => Spec::Noop { resource: format!("bench/{}", self.rng.below(2)) },
-            _ => Spec::Garbage(self.order()),
+            Operation::Move => Spec::MoveDisk { disk: self.disk(), to: self.domain() },
+            Operation::Delete => Spec::DeleteDisk { disk: self.disk() },
+            Operation::Rename => Spec::RenameDisk { disk: self.disk(), name: self.new_name() },
+            Operation::Noop => Spec::Noop { resource: format!("bench/{}", self.rng.below(2)) },
+            Operation::Garbage => Spec::Garbage(self.order()),
         }
     }
 
     fn order(&mut self) -> GarbageOrder {
-        match self.rng.below(14) {
-            0..=3 => {
+        match self.rng.weighted(GARBAGE_OPERATIONS) {
+            GarbageOperation::Restore => {
                 let name = self.rng.chance(40).then(|| self.new_name());
                 GarbageOrder::RestoreDisk { garbage: self.trash(), name }
             }
-            4 => GarbageOrder::PurgeTrash { garbage: vec![self.trash()] },
-            5..=6 => {
+            GarbageOperation::Purge => GarbageOrder::PurgeTrash { garbage: vec![self.trash()] },
+            GarbageOperation::Hold => {
                 let reason = if self.rng.chance(5) { "" } else { "look at it" };
                 GarbageOrder::Hold { garbage: self.garbage(), reason: reason.to_owned() }
             }
-            7 => GarbageOrder::Unhold { garbage: self.garbage() },
-            8..=9 => {
+            GarbageOperation::Unhold => GarbageOrder::Unhold { garbage: self.garbage() },
+            GarbageOperation::Plan => {
                 let domain = self.rng.chance(30).then(|| self.domain());
                 let kind = self.rng.chance(20).then_some(Kind::Deleted);
                 GarbageOrder::PlanCollection { domain, kind, trash: self.rng.chance(70) }
             }
-            10..=11 => {
+            GarbageOperation::ApplyPlan => {
                 let plans: Vec<u64> = self.model.plans.iter().map(|plan| plan.id).collect();
                 let plan = self.rng.pick(&plans).unwrap_or(1);
                 GarbageOrder::ApplyPlan { plan, skip_changed: self.rng.chance(30) }
             }
-            _ => {
-                let retention_ms =
-                    [None, Some(0), Some(20_000), Some(200_000)][usize::try_from(self.rng.below(4)).unwrap_or(0)];
+            GarbageOperation::SetRetention => {
+                let retention_ms = self.rng.one_of(&[None, Some(0), Some(20_000), Some(200_000)]);
                 GarbageOrder::SetRetention { domain: self.domain(), retention_ms }
             }
         }
     }
 
-    /// Sets up a worker and some disks, one of them deleted. These entries are checked like all later ones.
-    fn prelude(&mut self) -> Result<(), String> {
+    fn repeat(&mut self) {
+        let Some(mut begin) = self.rng.pick(&self.sent) else { return };
         if self.rng.chance(10) {
-            return Ok(());
+            begin.request_hash = [3; 32];
         }
-        self.arrive()?;
-        for disk in 0..3 {
-            let (name, domain) = (name(&format!("disk{disk}")), self.domain());
-            let description = String::new();
-            let (size, format, preallocated) = (1 << 20, Format::Raw, false);
-            self.begin(Spec::CreateDisk { name, domain, size, format, preallocated, description })?;
-            for worker in WORKERS {
-                let Some(session) = self.model.worker(worker).and_then(|worker| worker.session) else { continue };
-                for assignment in self.world.assignments(worker) {
-                    let Some(report) = done_with(&assignment.order, &assignment.stream) else { continue };
-                    self.apply(Command::ReportAttempt { session, token: assignment.token, report })?;
-                }
-            }
-        }
-        let disk = self.disk();
-        self.begin(Spec::DeleteDisk { disk })
+        self.apply(Command::Begin(begin));
     }
 
-    fn take(&mut self) -> Result<(), String> {
-        // Time advances in a separate entry, so that its assignments are seen before the next command.
-        if self.rng.chance(30) {
-            let ms = [50, 900, 4_000, 30_000, 110_000][usize::try_from(self.rng.below(5)).unwrap_or(0)];
-            self.world.now_ms += self.rng.below(ms);
-            self.apply(Command::Tick)?;
-        }
-        match self.rng.below(100) {
-            0..=29 => {
-                let spec = self.spec();
-                self.begin(spec)
-            }
-            30..=34 => {
-                let Some(mut begin) = self.rng.pick(&self.sent.clone()) else { return Ok(()) };
-                if self.rng.chance(10) {
-                    begin.request_hash = [3; 32];
-                }
-                self.apply(Command::Begin(begin)).map(drop)
-            }
-            35..=37 => {
-                let txn = self.rng.pick(&self.sent.clone()).map_or_else(|| request(1), |begin| begin.id);
-                self.apply(Command::Abort { txn, reason: "changed my mind".into() }).map(drop)
-            }
-            38..=69 => self.report(),
-            70..=73 => {
-                let Some((session, assignment)) = self.rng.pick(&self.past_assignments.clone()) else { return Ok(()) };
-                let Some(report) = done_with(&assignment.order, &assignment.stream) else { return Ok(()) };
-                self.apply(Command::ReportAttempt { session, token: assignment.token, report }).map(drop)
-            }
-            74..=83 => {
-                let mut garbage: Vec<Token> = self.model.garbage.iter().map(|row| row.id).collect();
-                garbage.truncate(usize::try_from(self.rng.below(6)).unwrap_or(0) + 1);
-                self.apply(Command::Collect { garbage }).map(drop)
-            }
-            84..=93 => self.arrive(),
-            94..=96 => {
-                let live: Vec<SessionRef> = self.model.workers.iter().filter_map(|worker| worker.session).collect();
-                let Some(session) = self.rng.pick(&live) else { return Ok(()) };
-                let closed = self.rng.chance(50);
-                let command = if closed { Command::CloseSession(session) } else { expire(session) };
-                self.apply(command).map(drop)
-            }
-            _ => {
-                let live: Vec<SessionRef> = self.model.workers.iter().filter_map(|worker| worker.session).collect();
-                let (Some(session), domain) = (self.rng.pick(&live), self.domain()) else { return Ok(()) };
-                let well = self.rng.chance(50);
-                self.see(session, domain, well)
-            }
-        }
+    fn probe(&mut self) {
+        let live: Vec<SessionRef> = self.model.workers.iter().filter_map(|worker| worker.session).collect();
+        let Some(session) = self.rng.pick(&live) else { return };
+        let domain = self.domain();
+        let well = self.rng.chance(50);
+        self.see(session, domain, well);
     }
 
     /// A worker's process starts, or is replaced, and reaches two of the three domains.
-    fn arrive(&mut self) -> Result<(), String> {
-        let worker = WORKERS[usize::try_from(self.rng.below(3)).unwrap_or(0)];
+    fn arrive(&mut self) {
+        let worker = self.rng.one_of(&WORKERS);
         self.processes += 1;
         let process = format!("p{}", self.processes);
         let open = OpenSession {
@@ -326,19 +315,18 @@ impl History {
             ttl_ms: 10_000,
             nonce: format!("{worker} {process}"),
         };
-        let Reply::Session { session, .. } = self.apply(Command::OpenSession(open))? else {
-            return Err("a worker got no session".to_owned());
+        let Reply::Session { session, .. } = self.apply(Command::OpenSession(open)) else {
+            panic!("a worker got no session");
         };
         let beyond = self.rng.below(6);
         for (at, domain) in self.domains.clone().into_iter().enumerate() {
             if at as u64 != beyond {
-                self.see(session, domain, true)?;
+                self.see(session, domain, true);
             }
         }
-        Ok(())
     }
 
-    fn see(&mut self, session: SessionRef, domain: DomainId, well: bool) -> Result<(), String> {
+    fn see(&mut self, session: SessionRef, domain: DomainId, well: bool) {
         let probe = DomainProbe {
             error: (!well).then(|| "the mount hangs".to_owned()),
             total_bytes: 1 << 40,
@@ -350,39 +338,83 @@ impl History {
             mount: None,
             lun_faults: Vec::new(),
         };
-        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] }).map(drop)
-    }
-
-    fn report(&mut self) -> Result<(), String> {
-        let worker = WORKERS[usize::try_from(self.rng.below(3)).unwrap_or(0)];
-        let Some(session) = self.model.worker(worker).and_then(|worker| worker.session) else { return Ok(()) };
-        let assignments = self.world.assignments(worker);
-        let Some(assignment) = self.rng.pick(&assignments) else { return Ok(()) };
-        self.past_assignments.push((session, assignment.clone()));
-        if matches!(assignment.order, Order::ProjectPlacement(_)) {
-            self.model.projections.insert(assignment.token);
-        }
-        let report = match self.rng.below(12) {
-            0 => Report::Failed { reason: "IO".into(), message: "no".into(), hint: String::new() },
-            1 => Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no")),
-            2 => Report::Stopped,
-            3 => Report::Checkpoint {
-                durable_bytes: 4096,
-                resume_point: Vec::new(),
-                allocated_bytes: None,
-                wanted: Vec::new(),
-            },
-            _ => match done_with(&assignment.order, &assignment.stream) {
-                Some(report) => report,
-                None => return Ok(()),
-            },
-        };
-        self.apply(Command::ReportAttempt { session, token: assignment.token, report }).map(drop)
+        self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }
 }
 
-fn expire(session: SessionRef) -> Command {
-    Command::ExpireSessions { sessions: vec![session] }
+impl History for NaiveHistory {
+    type Action = Action;
+
+    const INVARIANT_CHECKS: InvariantChecks = InvariantChecks::BySubject;
+
+    fn world(&mut self) -> &mut World {
+        &mut self.world
+    }
+
+    /// Sets up a worker and some disks, one of them deleted. These entries are checked like all later ones.
+    fn prepare(&mut self, rng: &mut Rng) {
+        self.rng = Rng(rng.next());
+        if self.rng.chance(10) {
+            return;
+        }
+        self.arrive();
+        for disk in 0..3 {
+            let (name, domain) = (name(&format!("disk{disk}")), self.domain());
+            let description = String::new();
+            let (size, format, preallocated) = (1 << 20, Format::Raw, false);
+            self.begin(Spec::CreateDisk { name, domain, size, format, preallocated, description });
+            for worker in WORKERS {
+                let Some(session) = self.model.worker(worker).and_then(|worker| worker.session) else { continue };
+                for assignment in self.world.assignments(worker) {
+                    let Some(report) = done_with(&assignment.order, &assignment.stream) else { continue };
+                    self.apply(Command::ReportAttempt { session, token: assignment.token, report });
+                }
+            }
+        }
+        let disk = self.disk();
+        self.begin(Spec::DeleteDisk { disk });
+    }
+
+    fn act(&mut self, action: Action, rng: &mut Rng) {
+        self.rng = Rng(rng.next());
+        match action {
+            Action::Begin => {
+                let spec = self.spec();
+                self.begin(spec);
+            }
+            Action::Repeat => self.repeat(),
+            Action::StartWorker => self.arrive(),
+            Action::Probe => self.probe(),
+        }
+    }
+
+    fn finish(&mut self) -> Coverage {
+        invariants::check(&self.world.state).expect("the invariants at the end");
+        let mut coverage = Coverage::default();
+        for txn in &self.model.txns {
+            let is_restore = matches!(txn.spec, Spec::Garbage(GarbageOrder::RestoreDisk { .. }));
+            if is_restore && txn.phase == Phase::Committed {
+                coverage.reach("restored");
+            }
+            if !is_restore && txn.phase == Phase::Aborted("ATTEMPTS_USED_UP".into()) {
+                coverage.reach("attempts used up");
+            }
+        }
+        if self.model.forgotten.is_some() {
+            coverage.reach("result forgotten");
+        }
+        coverage
+    }
+
+    fn apply(&mut self, command: Command) -> Reply {
+        self.apply_and_compare(command).unwrap_or_else(|wrong| panic!("{wrong}"))
+    }
+
+    /// Time advances in one entry of its own, so that its effects are seen before the next command.
+    fn pass(&mut self, ms: u64) {
+        self.world.now_ms += ms;
+        self.apply(Command::Tick);
+    }
 }
 
 /// Returns the model's reply to one entry, or its refusal reason.
@@ -431,42 +463,13 @@ fn step(model: &mut Naive, entry: &Entry, reply: &Reply, state: &sdm_state::Stat
     answer.map(|()| Vec::new())
 }
 
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok()?.parse().ok()
-}
-
 #[test]
 fn apply_matches_naive_model() {
-    let base = founded();
-    let histories = u64::from(crate::histories::count(COVERING, 4 * COVERING));
-    let first = number("SDM_SEED").unwrap_or(1);
-    let (mut entries, mut restored, mut aborted, mut forgotten) = (0, 0, 0, 0);
-    for seed in first..first + histories {
-        let mut history = History::new(&base, seed);
-        for step in 0..=STEPS {
-            if let Err(wrong) = if step == 0 { history.prelude() } else { history.take() } {
-                let trace = history.trace.iter().map(|line| line.chars().take(TRACE_LINE_MAX).collect::<String>());
-                panic!("seed {seed}:\n{}\n\n{wrong}", trace.collect::<Vec<_>>().join("\n"));
-            }
-        }
-        invariants::check(&history.world.state).expect("the invariants at the end");
-        entries += history.trace.len();
-        let of = |txn: &naive::Txn, restores: bool| {
-            matches!(&txn.spec, Spec::Garbage(GarbageOrder::RestoreDisk { .. })) == restores
-        };
-        let ended = |phase: Phase, restores: bool| {
-            history.model.txns.iter().filter(|txn| of(txn, restores) && txn.phase == phase).count()
-        };
-        restored += ended(Phase::Committed, true);
-        aborted += ended(Phase::Aborted("ATTEMPTS_USED_UP".into()), false);
-        forgotten += usize::from(history.model.forgotten.is_some());
+    let (base, domains) = founded();
+    let histories = histories::count(COVERING, 4 * COVERING);
+    let driver = Driver { histories, steps: 58..60, weights: vec![Weights::of(WEIGHTS)] };
+    let coverage = driver.run(|_| NaiveHistory::new(&base, &domains));
+    if histories >= COVERING {
+        coverage.assert_reached(&["restored", "attempts used up", "result forgotten"]);
     }
-    println!(
-        "{histories} histories, {entries} entries; {restored} restores, {aborted} used up, {forgotten} forgot results"
-    );
-    // Histories in which nothing of interest happens would prove nothing.
-    assert!(
-        histories < COVERING.into() || (restored > 0 && aborted > 0 && forgotten > 0),
-        "{restored} restores, {aborted} used up, {forgotten} forgetful histories"
-    );
 }

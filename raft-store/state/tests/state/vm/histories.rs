@@ -2,21 +2,27 @@
 //! power, with late copies of earlier requests. A model knows what each QEMU really has open. The state must always
 //! have a side and an attachment for that, and must release everything in the end.
 
+use crate::histories;
+use crate::histories::Coverage;
+use crate::histories::Driver;
+use crate::histories::History;
+use crate::histories::InvariantChecks;
+use crate::histories::Rng;
+use crate::histories::Step;
+use crate::histories::Step::Own;
+use crate::histories::Weights;
 use crate::live::fixture::refusal;
 use crate::live::fixture::result;
 use crate::vm::fixture::Fixture;
 use crate::vm::fixture::HOSTS;
 use crate::vm::fixture::vm;
 use crate::world;
-use proptest::prelude::*;
-use proptest::strategy::ValueTree;
 use sdm_proto::ids::DiskId;
 use sdm_proto::order::LiveAction;
 use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
-use sdm_state::tables::events::Kind;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::runs::RunRequest;
 use sdm_state::tables::runs::VmChange;
@@ -25,72 +31,96 @@ use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::live::LiveOutcome;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use world::World;
 use world::worker_id;
 
 const VMS: u8 = 3;
 
-struct History {
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Start,
+    Migrate,
+    /// A QEMU dies, and nobody reports it yet.
+    Crash,
+    /// A host reports the end of its dead QEMUs.
+    EndRuns,
+    PowerOff,
+    Connect,
+    ConfirmDown,
+    /// A host reports what sanlock sees of the others.
+    Observe,
+    /// A copy of one of the last requests of the hosts arrives.
+    LateRequest,
+    Plug,
+    Unplug,
+    Stop,
+    Work(Delivery),
+}
+
+/// What becomes of a host's orders.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Delivery {
+    Reported,
+    IgnoredByGuest,
+    ResultLost,
+}
+
+const WEIGHTS: &[(u64, Step<Action>)] = &[
+    (24, Own(Action::Start)),
+    (16, Own(Action::Migrate)),
+    (8, Own(Action::Crash)),
+    (8, Own(Action::EndRuns)),
+    (4, Own(Action::PowerOff)),
+    (16, Own(Action::Connect)),
+    (4, Own(Action::ConfirmDown)),
+    (16, Own(Action::Observe)),
+    (8, Own(Action::LateRequest)),
+    (9, Own(Action::Plug)),
+    (9, Own(Action::Unplug)),
+    (6, Own(Action::Stop)),
+    (18, Own(Action::Work(Delivery::Reported))),
+    (3, Own(Action::Work(Delivery::IgnoredByGuest))),
+    (3, Own(Action::Work(Delivery::ResultLost))),
+    (8, Step::LoseWorker),
+    (16, Step::Pass(20_000)),
+];
+
+struct RunHistory {
     fixture: Fixture,
     /// The disks that each QEMU has open, by host and VM.
     qemus: BTreeMap<(&'static str, u8), BTreeSet<DiskId>>,
     powered_off: BTreeSet<&'static str>,
-    /// How often each kind of step had an effect.
-    effects: BTreeMap<String, usize>,
+    /// The kinds of steps that had an effect.
+    coverage: Coverage,
 }
 
-impl History {
+impl RunHistory {
+    fn new() -> Self {
+        let fixture = Fixture::with_sanlock(1);
+        Self { fixture, qemus: BTreeMap::new(), powered_off: BTreeSet::new(), coverage: Coverage::default() }
+    }
+
     fn is_live(&self, host: &str) -> bool {
         self.fixture.world.worker(host).is_live()
     }
 
-    fn count(&mut self, effect: impl std::fmt::Debug) {
-        *self.effects.entry(format!("{effect:?}")).or_default() += 1;
+    fn observe(&mut self, host: &str) {
+        for other in HOSTS.into_iter().filter(|other| *other != host) {
+            let state = if self.powered_off.contains(other) { HostState::Dead } else { HostState::Live };
+            self.fixture.see(host, 0, other, state);
+        }
     }
 
-    fn take(&mut self, (action, host, n, pick): (u8, usize, u8, usize)) {
-        let (host, disk) = (HOSTS[host], self.fixture.disks[pick % 3]);
-        let is_live = self.is_live(host);
-        match action {
-            0..=2 if is_live => self.start(host, n, &[usize::from(n), pick % 3], BeginKind::Start),
-            3..=4 if is_live => self.migrate(host, n),
-            5 => _ = self.qemus.remove(&(host, n)),
-            6 if is_live => self.end_runs(host),
-            7 if is_live => self.fixture.world.lose(host),
-            8 if pick < 4 => self.power_off(host),
-            9..=10 => self.connect(host),
-            11 if self.powered_off.contains(host) && pick < 4 => self.fixture.confirm_down(host),
-            12..=13 if is_live => {
-                for other in HOSTS.into_iter().filter(|other| *other != host) {
-                    let state = if self.powered_off.contains(other) { HostState::Dead } else { HostState::Live };
-                    self.fixture.see(host, 0, other, state);
-                }
-            }
-            14 => {
-                let commands = self.fixture.world.entries.iter().map(|entry| &entry.command);
-                let late = commands.filter(|command| matches!(command, Command::Run { .. })).nth_back(pick).cloned();
-                if let Some(command) = late {
-                    _ = self.fixture.world.apply(command);
-                }
-            }
-            15..=17 => {
-                let change = match pick / 3 {
-                    0 => VmChange::Plug {
-                        vm: vm(n),
-                        disk,
-                        read_only: false,
-                        device: "".into(),
-                        bus: "".into(),
-                        cdrom: false,
-                        persistent: false,
-                    },
-                    1 => VmChange::Unplug { vm: vm(n), disk, persistent: false },
-                    _ => VmChange::Stop { vm: vm(n), force: pick == 6 },
-                };
-                self.fixture.world.begin(Spec::Vm(change));
-            }
-            18..=20 if is_live => self.work(host, pick),
-            _ => self.fixture.world.pass(20_000),
+    fn repeat_request(&mut self, age: usize) {
+        let commands = self.fixture.world.entries.iter().map(|entry| &entry.command);
+        let late = commands.filter(|command| matches!(command, Command::Run { .. })).nth_back(age).cloned();
+        if let Some(command) = late {
+            self.fixture.world.apply(command);
         }
+    }
+
+    fn change(&mut self, change: VmChange) {
+        self.fixture.world.begin(Spec::Vm(change));
     }
 
     /// libvirt runs the hook only for a VM that does not run on its host.
@@ -106,7 +136,7 @@ impl History {
         assert_eq!(copies, usize::from(kind == BeginKind::Incoming), "VM {n} runs twice");
         self.qemus.insert((host, n), opened);
         self.fixture.request(host, RunRequest::ConfirmLeases(token));
-        self.count(kind);
+        self.coverage.reach(format!("{kind:?}"));
     }
 
     fn migrate(&mut self, host: &'static str, n: u8) {
@@ -136,32 +166,84 @@ impl History {
         self.fixture.connect(host, &format!("{}{reboot}", self.fixture.world.worker(host).identity.boot_id));
     }
 
-    /// Runs the host's orders. The guest sometimes ignores one, and a result is sometimes lost.
-    fn work(&mut self, host: &'static str, pick: usize) {
+    /// Runs the host's orders.
+    fn work(&mut self, host: &'static str, delivery: Delivery) {
+        let obeys = delivery != Delivery::IgnoredByGuest;
         for assignment in self.fixture.world.assignments(host) {
             let Order::Live(order) = &assignment.order else { continue };
+            assert!(matches!(order.action, LiveAction::Plug | LiveAction::Unplug | LiveAction::Stop), "{order:?}");
             let key = (host, (0..VMS).find(|n| vm(*n) == order.vm).unwrap());
             let disk = order.disks.first().map(|used| sdm_proto::ids::DiskId::from_uuid(used.disk)).unwrap_or_default();
             let is_applied = match (order.action, self.qemus.get_mut(&key)) {
-                (LiveAction::Plug, Some(opened)) => (pick > 0 && opened.insert(disk)) || opened.contains(&disk),
-                (LiveAction::Unplug, Some(opened)) => (pick > 0 && opened.remove(&disk)) || !opened.contains(&disk),
-                (_, Some(_)) => pick > 0 && self.qemus.remove(&key).is_some(),
+                (LiveAction::Plug, Some(opened)) => (obeys && opened.insert(disk)) || opened.contains(&disk),
+                (LiveAction::Unplug, Some(opened)) => (obeys && opened.remove(&disk)) || !opened.contains(&disk),
+                (_, Some(_)) => obeys && self.qemus.remove(&key).is_some(),
                 (_, None) => false,
             };
             if is_applied {
-                self.count(order.action);
+                self.coverage.reach(format!("{:?}", order.action));
             }
             let ignored = || LiveOutcome::Unchanged(refusal(Reason::GuestUnresponsive));
             let report =
                 result(&self.fixture.world.state, order, if is_applied { LiveOutcome::Applied } else { ignored() });
-            if pick != 1 {
+            if delivery != Delivery::ResultLost {
                 self.fixture.world.report(self.fixture.world.session_of(host), assignment.token, report);
+            }
+        }
+    }
+}
+
+impl History for RunHistory {
+    type Action = Action;
+
+    const INVARIANT_CHECKS: InvariantChecks = InvariantChecks::EachStep;
+
+    fn world(&mut self) -> &mut World {
+        &mut self.fixture.world
+    }
+
+    fn act(&mut self, action: Action, rng: &mut Rng) {
+        let host = rng.one_of(&HOSTS);
+        let n = rng.below(VMS.into()) as u8;
+        let disk_number = rng.index(self.fixture.disks.len());
+        let disk = self.fixture.disks[disk_number];
+        let is_live = self.is_live(host);
+        match action {
+            Action::Start if is_live => self.start(host, n, &[usize::from(n), disk_number], BeginKind::Start),
+            Action::Migrate if is_live => self.migrate(host, n),
+            Action::Crash => _ = self.qemus.remove(&(host, n)),
+            Action::EndRuns if is_live => self.end_runs(host),
+            Action::PowerOff => self.power_off(host),
+            Action::Connect => self.connect(host),
+            Action::ConfirmDown if self.powered_off.contains(host) => self.fixture.confirm_down(host),
+            Action::Observe if is_live => self.observe(host),
+            Action::LateRequest => self.repeat_request(rng.index(8)),
+            Action::Plug => self.change(VmChange::Plug {
+                vm: vm(n),
+                disk,
+                read_only: false,
+                device: "".into(),
+                bus: "".into(),
+                cdrom: false,
+                persistent: false,
+            }),
+            Action::Unplug => self.change(VmChange::Unplug { vm: vm(n), disk, persistent: false }),
+            Action::Stop => self.change(VmChange::Stop { vm: vm(n), force: rng.chance(50) }),
+            Action::Work(delivery) if is_live => self.work(host, delivery),
+            // Time passes while the host cannot act.
+            Action::Start
+            | Action::Migrate
+            | Action::EndRuns
+            | Action::ConfirmDown
+            | Action::Observe
+            | Action::Work(_) => {
+                self.pass(20_000);
             }
         }
     }
 
     /// The invariants of the state say that attachments exclude each other.
-    fn check(&self) {
+    fn check(&mut self) {
         for ((host, n), opened) in &self.qemus {
             assert!(self.fixture.side(host, *n).is_some(), "VM {n} runs on {host} without a side");
             for disk in opened {
@@ -171,41 +253,23 @@ impl History {
         }
     }
 
-    fn heal(&mut self) {
+    fn finish(&mut self) -> Coverage {
         self.qemus.clear();
         for host in HOSTS {
             self.connect(host);
             self.end_runs(host);
         }
         for host in HOSTS {
-            self.work(host, 2);
+            self.work(host, Delivery::Reported);
         }
         let state = &self.fixture.world.state;
         assert_eq!((state.runs.len(), state.attachments.len(), state.open_txns()), (0, 0, 0));
-        let fences = state.events.values().filter(|event| event.kind == Kind::WorkerFenced).count();
-        for _ in 0..fences {
-            self.count(Kind::WorkerFenced);
-        }
+        std::mem::take(&mut self.coverage)
     }
 }
 
 #[test]
 fn no_qemu_ever_has_a_disk_without_its_attachment() {
-    let cases = crate::histories::count(24, 100);
-    let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let steps = prop::collection::vec((0u8..22, 0..HOSTS.len(), 0..VMS, 0usize..8), 120..160);
-    let mut effects = BTreeMap::new();
-    for _ in 0..cases {
-        let mut fixture = Fixture::with_sanlock(1);
-        fixture.world.checks_each_entry = false;
-        let mut history = History { fixture, qemus: BTreeMap::new(), powered_off: BTreeSet::new(), effects };
-        for step in steps.new_tree(&mut runner).expect("steps").current() {
-            history.take(step);
-            history.check();
-            world::check_after(history.fixture.world.index, &history.fixture.world.state).unwrap();
-        }
-        history.heal();
-        effects = history.effects;
-    }
-    assert!(effects.keys().eq(["Incoming", "Plug", "Start", "Stop", "Unplug", "WorkerFenced"]), "{effects:?}");
+    let driver = Driver { histories: histories::count(24, 100), steps: 120..160, weights: vec![Weights::of(WEIGHTS)] };
+    driver.run(|_| RunHistory::new()).assert_reached(&["Incoming", "Plug", "Start", "Stop", "Unplug", "WorkerFenced"]);
 }

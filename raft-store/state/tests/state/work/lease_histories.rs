@@ -2,20 +2,27 @@
 //! which hosts can really write, and observers report old views of it. No attempt may be closed
 //! while it can still write.
 
+use crate::histories;
+use crate::histories::Coverage;
+use crate::histories::Driver;
+use crate::histories::History;
+use crate::histories::InvariantChecks;
+use crate::histories::Rng;
+use crate::histories::Step;
+use crate::histories::Step::Own;
+use crate::histories::Target;
+use crate::histories::Weights;
 use crate::world;
 use crate::world::done_with;
-use proptest::prelude::*;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::order::Assignment;
 use sdm_proto::order::Order;
 use sdm_proto::token::Token;
 use sdm_state::Command;
-use sdm_state::State;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::tables::cluster::workers::WorkerIdentity;
-use sdm_state::tables::events::Kind;
 use sdm_state::tables::shared_storage::leases::HostState;
 use sdm_state::tables::shared_storage::leases::HostView;
 use sdm_state::tables::txn::Spec;
@@ -26,36 +33,35 @@ use world::World;
 
 const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug)]
 enum Action {
-    Begin,
+    Resize,
+    /// Makes a snapshot, or merges it in place.
+    ChangeChain,
     Work,
     /// Like `Work`, but a running attempt stops without finishing.
     StopWork,
-    PassTime,
-    /// The host is cut off from the members.
-    Disconnect,
     PowerOff,
     Restart,
     /// sanlock kills the holder, and the host joins again.
     LoseLockspace,
     /// Another worker reports a view of the host, which may be old.
     Observe,
-    AbortOrReload,
 }
 
-/// Each action, and how often it is chosen.
-const WEIGHTS: [(Action, usize); 10] = [
-    (Action::Begin, 3),
-    (Action::Work, 3),
-    (Action::StopWork, 1),
-    (Action::PassTime, 1),
-    (Action::Disconnect, 1),
-    (Action::PowerOff, 1),
-    (Action::Restart, 1),
-    (Action::LoseLockspace, 1),
-    (Action::Observe, 4),
-    (Action::AbortOrReload, 1),
+const WEIGHTS: &[(u64, Step<Action>)] = &[
+    (3, Own(Action::Resize)),
+    (3, Own(Action::ChangeChain)),
+    (6, Own(Action::Work)),
+    (2, Own(Action::StopWork)),
+    (2, Own(Action::PowerOff)),
+    (2, Own(Action::Restart)),
+    (2, Own(Action::LoseLockspace)),
+    (8, Own(Action::Observe)),
+    (2, Step::Pass(20_000)),
+    (2, Step::LoseWorker),
+    (1, Step::Abort(Target::Open)),
+    (1, Step::Reload),
 ];
 
 #[derive(Default)]
@@ -81,18 +87,19 @@ impl Host {
     }
 }
 
-struct History {
+struct LeaseHistory {
     world: World,
     domain: DomainId,
     disk: DiskId,
     hosts: [Host; 3],
+    coverage: Coverage,
 }
 
-impl History {
+impl LeaseHistory {
     fn new() -> Self {
         let Fixture { mut world, domain, disk, .. } = Fixture::new();
         world.with_sanlock(domain, &["w1"]);
-        let mut history = Self { world, domain, disk, hosts: Default::default() };
+        let mut history = Self { world, domain, disk, hosts: Default::default(), coverage: Coverage::default() };
         for at in 0..WORKERS.len() {
             history.hosts[at].next_generation();
             history.connect(at);
@@ -143,63 +150,51 @@ impl History {
         }
     }
 
-    fn begin(&mut self, pick: usize) {
-        let (disk, state) = (self.disk, &self.world.state);
-        let chain = &state.disks.get(&disk).expect("the disk").volumes;
-        let spec = match chain.len() {
-            _ if pick.is_multiple_of(2) => Spec::ResizeDisk { disk, size: self.world.index << 20 },
-            1 => Spec::CreateSnapshot { disk, name: world::name("s"), description: String::new() },
-            _ => Spec::DeleteSnapshot { disk, volume: chain[0], in_place: true },
-        };
-        if state.open_txns() == 0 {
+    fn begin_if_idle(&mut self, spec: Spec) {
+        if self.world.state.open_txns() == 0 {
             self.world.begin(spec);
         }
     }
 
-    fn take(&mut self, (action, at, pick): (Action, usize, usize)) {
-        let other = pick % WORKERS.len();
-        match action {
-            Action::Begin => self.begin(pick),
-            Action::Work | Action::StopWork if self.is_live(at) => self.work(at, action == Action::StopWork),
-            Action::PassTime => self.world.pass(20_000),
-            Action::Disconnect | Action::PowerOff => {
-                if self.world.worker(WORKERS[at]).is_live() {
-                    self.world.lose(WORKERS[at]);
-                }
-                if action == Action::PowerOff {
-                    (self.hosts[at].is_off, self.hosts[at].writes) = (true, None);
-                    self.hosts[at].show(HostState::Silent);
-                    self.hosts[at].show(HostState::Dead);
-                }
-            }
-            Action::Restart if !self.is_live(at) => self.restart(at),
-            Action::LoseLockspace if !self.hosts[at].is_off => {
-                self.hosts[at].writes = None;
-                self.hosts[at].next_generation();
-                if self.is_live(at) {
-                    self.join(at);
-                }
-            }
-            Action::Observe if self.is_live(other) && other != at => {
-                let views = &self.hosts[at].views;
-                let view = views[views.len() - 1 - (pick / 3 % 3).min(views.len() - 1)];
-                self.world.see(WORKERS[other], self.domain, WORKERS[at], view);
-            }
-            Action::AbortOrReload if pick.is_multiple_of(2) => {
-                let open = self.world.state.open_txns_from(0).next().map(|txn| txn.id);
-                if let Some(txn) = open {
-                    _ = self.world.apply(Command::Abort { txn, reason: "no".into() });
-                }
-            }
-            Action::AbortOrReload => {
-                self.world.state = State::from_rows(self.world.state.to_rows()).expect("rows decode")
-            }
-            Action::Work | Action::StopWork | Action::Restart | Action::LoseLockspace | Action::Observe => {}
+    fn change_chain(&mut self) {
+        let disk = self.disk;
+        let chain = &self.world.state.disks.get(&disk).expect("the disk").volumes;
+        let spec = if chain.len() == 1 {
+            Spec::CreateSnapshot { disk, name: world::name("s"), description: String::new() }
+        } else {
+            Spec::DeleteSnapshot { disk, volume: chain[0], in_place: true }
+        };
+        self.begin_if_idle(spec);
+    }
+
+    fn power_off(&mut self, at: usize) {
+        if self.world.worker(WORKERS[at]).is_live() {
+            self.world.lose(WORKERS[at]);
         }
-        for (name, host) in WORKERS.iter().zip(&self.hosts) {
-            let is_open = host.writes.is_none_or(|token| self.world.state.attempt(token).is_some());
-            assert!(is_open, "the attempt of {name} was closed while it could write");
+        let host = &mut self.hosts[at];
+        host.is_off = true;
+        host.writes = None;
+        host.show(HostState::Silent);
+        host.show(HostState::Dead);
+    }
+
+    fn lose_lockspace(&mut self, at: usize) {
+        self.hosts[at].writes = None;
+        self.hosts[at].next_generation();
+        if self.is_live(at) {
+            self.join(at);
         }
+    }
+
+    fn observe(&mut self, at: usize, rng: &mut Rng) {
+        let observer = rng.index(WORKERS.len());
+        if observer == at || !self.is_live(observer) {
+            return;
+        }
+        let views = &self.hosts[at].views;
+        let age = rng.index(3).min(views.len() - 1);
+        let view = views[views.len() - 1 - age];
+        self.world.see(WORKERS[observer], self.domain, WORKERS[at], view);
     }
 
     fn restart(&mut self, at: usize) {
@@ -209,9 +204,44 @@ impl History {
         }
         self.connect(at);
     }
+}
+
+impl History for LeaseHistory {
+    type Action = Action;
+
+    const INVARIANT_CHECKS: InvariantChecks = InvariantChecks::EachEntry;
+
+    fn world(&mut self) -> &mut World {
+        &mut self.world
+    }
+
+    fn act(&mut self, action: Action, rng: &mut Rng) {
+        let at = rng.index(WORKERS.len());
+        match action {
+            Action::Resize => self.begin_if_idle(Spec::ResizeDisk { disk: self.disk, size: self.world.index << 20 }),
+            Action::ChangeChain => self.change_chain(),
+            Action::Work if self.is_live(at) => self.work(at, false),
+            Action::StopWork if self.is_live(at) => self.work(at, true),
+            Action::PowerOff => self.power_off(at),
+            Action::Restart if !self.is_live(at) => self.restart(at),
+            Action::LoseLockspace if !self.hosts[at].is_off => self.lose_lockspace(at),
+            Action::Observe => self.observe(at, rng),
+            Action::Work | Action::StopWork | Action::Restart | Action::LoseLockspace => {}
+        }
+    }
+
+    fn check(&mut self) {
+        for (at, name) in WORKERS.into_iter().enumerate() {
+            let is_open = self.hosts[at].writes.is_none_or(|token| self.world.state.attempt(token).is_some());
+            assert!(is_open, "the attempt of {name} was closed while it could write");
+            if self.in_place(at).is_some_and(|assignment| matches!(assignment.order, Order::MergeInPlace(_))) {
+                self.coverage.reach("merge in place");
+            }
+        }
+    }
 
     /// With all hosts back, all work ends and SANLock can be turned off.
-    fn heal(&mut self) {
+    fn finish(&mut self) -> Coverage {
         for _ in 0..20 {
             for at in 0..WORKERS.len() {
                 if self.is_live(at) { self.work(at, false) } else { self.restart(at) }
@@ -221,29 +251,12 @@ impl History {
         assert_eq!(self.world.state.open_txns(), 0);
         let disable = self.world.begin(Spec::Domain(DomainChange::DisableSanlock { domain: self.domain }));
         assert_eq!(self.world.phase(disable).as_str(), "committed");
+        std::mem::take(&mut self.coverage)
     }
 }
 
 #[test]
 fn no_attempt_is_fenced_while_it_can_write() {
-    let cases = crate::histories::count(48, 200);
-    let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let actions: Vec<_> =
-        WEIGHTS.into_iter().flat_map(|(action, weight)| std::iter::repeat_n(action, weight)).collect();
-    let action = (0u8..17).prop_map(move |index| actions[usize::from(index)]);
-    let steps = prop::collection::vec((action, 0..WORKERS.len(), 0usize..18), 100..140);
-    let (mut fences, mut merges) = (0, 0);
-    for _ in 0..cases {
-        let mut history = History::new();
-        for step in proptest::strategy::ValueTree::current(&steps.new_tree(&mut runner).expect("steps")) {
-            history.take(step);
-            merges += (0..WORKERS.len())
-                .filter_map(|at| history.in_place(at))
-                .filter(|at| matches!(at.order, Order::MergeInPlace(_)))
-                .count();
-        }
-        history.heal();
-        fences += history.world.state.events.values().filter(|event| event.kind == Kind::WorkerFenced).count();
-    }
-    assert!(fences > 0 && merges > 0, "{fences} fences, {merges} steps with a merge");
+    let driver = Driver { histories: histories::count(48, 200), steps: 100..140, weights: vec![Weights::of(WEIGHTS)] };
+    driver.run(|_| LeaseHistory::new()).assert_reached(&["WorkerFenced", "merge in place"]);
 }

@@ -112,6 +112,11 @@ impl World {
         }
     }
 
+    /// A copy of the state and the clock, without the past entries.
+    pub fn fork(&self) -> Self {
+        Self { state: self.state.clone(), index: self.index, now_ms: self.now_ms, ..Self::empty() }
+    }
+
     /// Founded, with its first member.
     pub fn founded() -> Self {
         Self::founded_with(Settings::default())

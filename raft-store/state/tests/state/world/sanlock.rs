@@ -32,9 +32,13 @@ impl World {
         self.state.workers.get(&worker_id(worker)).expect("a worker")
     }
 
+    pub fn live_session(&self, worker: &str) -> Option<SessionRef> {
+        let id = self.state.workers.get(&worker_id(worker))?.session?;
+        Some(SessionRef { id, epoch: id })
+    }
+
     pub fn session_of(&self, worker: &str) -> SessionRef {
-        let id = self.worker(worker).session.expect("a live worker");
-        SessionRef { id, epoch: id }
+        self.live_session(worker).expect("a live worker")
     }
 
     pub fn lose(&mut self, worker: &str) {

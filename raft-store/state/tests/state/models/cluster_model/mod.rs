@@ -1,6 +1,7 @@
 //! Runs the metadata plane against a simulated storage and a model of user expectations. Work orders run fully, partly,
 //! twice, late or never. After each entry, the catalog and the storage together must match the model.
 
+pub mod actions;
 mod compare;
 mod effects;
 mod executor;
@@ -9,6 +10,12 @@ mod rules;
 mod steps;
 mod storage;
 
+use crate::histories::Coverage;
+use crate::histories::History;
+use crate::histories::InvariantChecks;
+use crate::histories::Rng;
+use crate::world::World;
+use actions::Action;
 use effects::Moment;
 use effects::host_of;
 use executor::Reach;
@@ -20,7 +27,6 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::order::Assignment;
 use sdm_proto::token::Token;
 use sdm_state::Command;
-use sdm_state::Entry;
 use sdm_state::Reply;
 use sdm_state::State;
 use sdm_state::command::Begin;
@@ -42,32 +48,6 @@ use storage::Directory;
 use storage::Storage;
 
 pub const WORKERS: [&str; 3] = ["w1", "w2", "w3"];
-
-/// SplitMix64: a few lines, the same on every machine.
-pub struct Rng(pub u64);
-
-impl Rng {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, n: u64) -> u64 {
-        self.next() % n.max(1)
-    }
-
-    pub fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-
-    pub fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
-        let at = usize::try_from(self.below(from.len() as u64)).ok()?;
-        from.get(at).cloned()
-    }
-}
 
 /// The actual state of a host, regardless of what the cluster knows.
 #[derive(Clone, Debug, Default)]
@@ -92,9 +72,7 @@ const FINISHED_TXNS_MAX: usize = 30;
 
 /// A new cluster with two domains and no live workers.
 pub struct Founded {
-    state: State,
-    index: u64,
-    now_ms: u64,
+    world: World,
     storage: Storage,
     model: Model,
 }
@@ -112,7 +90,7 @@ impl Founded {
             state_hash_every: 0,
             ..Settings::default()
         };
-        let mut world = crate::world::World::founded_with(settings);
+        let mut world = World::founded_with(settings);
         let session = world.open_worker("w0", "p0");
         let (mut storage, mut model) = (Storage::default(), Model::default());
         for name in ["d0", "d1"] {
@@ -122,17 +100,12 @@ impl Founded {
             model.domains.insert(id, ModelDomain { name, path, active: true, retention_ms: None });
         }
         world.apply(Command::CloseSession(session));
-        Self { state: world.state, index: world.index, now_ms: world.now_ms, storage, model }
+        Self { world, storage, model }
     }
 }
 
-/// Counts the cases that histories reached, to show that the test is meaningful.
-pub type Coverage = BTreeMap<String, u64>;
-
-pub struct History {
-    state: State,
-    index: u64,
-    now_ms: u64,
+pub struct ContentsHistory {
+    world: World,
     storage: Storage,
     model: Model,
     machines: [Machine; 3],
@@ -144,18 +117,16 @@ pub struct History {
     writes: u64,
     drawn: u64,
     rng: Rng,
-    pub trace: Vec<String>,
-    pub coverage: Coverage,
+    trace: Vec<String>,
+    coverage: Coverage,
 }
 
 type Checked<T = ()> = Result<T, String>;
 
-impl History {
+impl ContentsHistory {
     pub fn new(base: &Founded) -> Self {
         Self {
-            state: base.state.clone(),
-            index: base.index,
-            now_ms: base.now_ms,
+            world: base.world.fork(),
             storage: base.storage.clone(),
             model: base.model.clone(),
             machines: Default::default(),
@@ -167,38 +138,20 @@ impl History {
             drawn: 0,
             rng: Rng(0),
             trace: Vec::new(),
-            coverage: Coverage::new(),
+            coverage: Coverage::default(),
         }
-    }
-
-    /// Runs the steps, each seeded by its own number, and then heals everything.
-    pub fn take_all(&mut self, steps: &[u64]) -> Checked {
-        self.rng = Rng(steps.first().copied().unwrap_or_default());
-        self.prelude()?;
-        for step in steps {
-            self.rng = Rng(*step);
-            self.take()?;
-        }
-        self.heal()
-    }
-
-    fn count(&mut self, what: impl Into<String>) {
-        *self.coverage.entry(what.into()).or_default() += 1;
     }
 
     /// Applies one entry and checks the result.
-    fn apply(&mut self, command: Command) -> Checked<Reply> {
-        self.trace.push(format!("{:>7} ms  {command:?}", self.now_ms));
-        self.index += 1;
-        let entropy = [u8::try_from(self.index % 251).unwrap_or_default(); 16];
-        let entry = Entry { stamp_ms: self.now_ms, unix_ms: 0, entropy, command };
-        let before = self.state.clone();
-        let reply = self.state.apply(self.index, &entry);
-        crate::world::check_after(self.index, &self.state)?;
-        self.sessions_changed(&before, &entry.command, &reply);
+    fn apply_checked(&mut self, command: Command) -> Checked<Reply> {
+        self.trace.push(format!("{:>7} ms  {command:?}", self.world.now_ms));
+        let before = self.world.state.clone();
+        let reply = self.world.apply(command.clone());
+        crate::world::check_after(self.world.index, &self.world.state)?;
+        self.sessions_changed(&before, &command, &reply);
         self.outcomes(&before)?;
         self.guests_follow();
-        self.model.check(&self.state, &self.storage)?;
+        self.model.check(&self.world.state, &self.storage)?;
         Ok(reply)
     }
 
@@ -244,7 +197,7 @@ impl History {
 
     /// Processes the transactions that ended with this entry, in request order.
     fn outcomes(&mut self, before: &State) -> Checked {
-        let after = self.state.clone();
+        let after = self.world.state.clone();
         let mut rows: Vec<_> = after.txns.values().collect();
         rows.sort_by_key(|txn| txn.began_index);
         for row in rows {
@@ -262,7 +215,7 @@ impl History {
             if let Some(requested) = self.model.requested.get_mut(&row.id) {
                 requested.ended = ended;
             }
-            self.count(format!("{} {}", requested.begin.spec.kind(), row.phase.as_str()));
+            self.coverage.reach(format!("{} {}", requested.begin.spec.kind(), row.phase.as_str()));
             match &row.phase {
                 Phase::Committed(outcome) => {
                     let moment = Moment { before, after: &after, storage: &self.storage, sent: requested.sent };
@@ -309,8 +262,8 @@ impl History {
             if self.guests.contains_key(&guest) {
                 continue;
             }
-            let file = self.state.disks.get(&guest.0).and_then(|disk| {
-                let placement = self.state.placements.get(&disk.placement)?;
+            let file = self.world.state.disks.get(&guest.0).and_then(|disk| {
+                let placement = self.world.state.placements.get(&disk.placement)?;
                 let dir = self.storage.dir(placement.domain, &placement.id.to_string())?;
                 dir.files.get(disk.volumes.last()?).copied()
             });
@@ -328,16 +281,16 @@ impl History {
     fn begin(&mut self, spec: Spec) -> Checked<TxnId> {
         // If more transactions ended in one millisecond than are kept, the newest could be pruned at once. Prevent
         // that.
-        let ended_now = self.state.txns.values().filter(|txn| txn.finished_ms == self.now_ms).count();
-        self.now_ms += u64::from(ended_now * 2 >= FINISHED_TXNS_MAX);
+        let ended_now = self.world.state.txns.values().filter(|txn| txn.finished_ms == self.world.now_ms).count();
+        self.world.now_ms += u64::from(ended_now * 2 >= FINISHED_TXNS_MAX);
         self.drawn += 1;
         let id = TxnId::derive("plane request", &[&self.drawn.to_be_bytes()]);
-        let wait = [0, 5_000, 60_000][usize::try_from(self.rng.below(3)).unwrap_or(0)];
+        let wait = self.rng.one_of(&[0, 5_000, 60_000]);
         let begin = Begin {
             id,
             request_hash: *crate::world::blake3_of(&spec),
-            not_after_ms: self.now_ms + 400_000,
-            looked_up_ms: self.now_ms,
+            not_after_ms: self.world.now_ms + 400_000,
+            looked_up_ms: self.world.now_ms,
             unix_ms: 0,
             initiator: "test".into(),
             reason: "history".into(),
@@ -357,7 +310,7 @@ impl History {
         let reasons = self.model.reasons(&spec);
         self.model.requested.insert(id, Requested { begin: begin.clone(), ended: None, sent });
         let known_reason = |reason: &str| rules::KNOWN.contains(&reason);
-        match self.apply(Command::Begin(begin))? {
+        match self.apply_checked(Command::Begin(begin))? {
             Reply::Txn(_) => {}
             Reply::Refused(_) => {
                 self.model.requested.remove(&id);
@@ -365,7 +318,7 @@ impl History {
             }
             other => return Err(format!("a request was answered with {other}")),
         }
-        match self.state.txns.get(&id).map(|txn| &txn.phase) {
+        match self.world.state.txns.get(&id).map(|txn| &txn.phase) {
             Some(Phase::Refused(refusal)) => {
                 let reason = refusal.reason.as_str();
                 if known_reason(reason) && !reasons.must.contains(reason) && !reasons.may.contains(reason) {
@@ -390,7 +343,7 @@ impl History {
             ttl_ms: 10_000,
             nonce: format!("{name} {process}"),
         };
-        let Reply::Session { session, .. } = self.apply(Command::OpenSession(open))? else {
+        let Reply::Session { session, .. } = self.apply_checked(Command::OpenSession(open))? else {
             return Err("a worker got no session".to_owned());
         };
         self.look_around(at, session)
@@ -407,7 +360,7 @@ impl History {
     /// the catalog exactly.
     fn heal(&mut self) -> Checked {
         for client in self.clients.clone() {
-            self.apply(Command::CloseSession(client))?;
+            self.apply_checked(Command::CloseSession(client))?;
         }
         self.hanging.clear();
         for (at, name) in WORKERS.iter().enumerate() {
@@ -429,9 +382,9 @@ impl History {
             for at in 0..WORKERS.len() {
                 self.do_all(at)?;
             }
-            let garbage = self.state.garbage.values().map(|garbage| garbage.id).collect();
-            self.apply(Command::Collect { garbage })?;
-            let state = &self.state;
+            let garbage = self.world.state.garbage.values().map(|garbage| garbage.id).collect();
+            self.apply_checked(Command::Collect { garbage })?;
+            let state = &self.world.state;
             let quiet = state.open_txns() == 0 && state.garbage.is_empty() && state.projections.is_empty();
             if quiet && round > 0 {
                 if audited {
@@ -443,19 +396,19 @@ impl History {
                     self.audit_of(domain, true)?;
                 }
             }
-            self.now_ms += 5_000;
-            self.apply(Command::Tick)?;
+            self.world.now_ms += 5_000;
+            self.apply_checked(Command::Tick)?;
         }
-        let open: Vec<_> = self.state.txns.values().filter(|txn| !txn.phase.is_final()).collect();
-        Err(format!("it does not end: {open:?}; garbage {:?}", self.state.garbage.values().collect::<Vec<_>>()))
+        let open: Vec<_> = self.world.state.txns.values().filter(|txn| !txn.phase.is_final()).collect();
+        Err(format!("it does not end: {open:?}; garbage {:?}", self.world.state.garbage.values().collect::<Vec<_>>()))
     }
 
     fn do_all(&mut self, at: usize) -> Checked {
         let Some(session) = self.machines[at].session else { return Ok(()) };
         self.look_around(at, session)?;
-        for assignment in self.state.assignments(crate::world::worker_id(WORKERS[at]), 256) {
+        for assignment in self.world.state.assignments(crate::world::worker_id(WORKERS[at]), 256) {
             let Some(report) = self.carry_out(at, &assignment, Reach::End) else { continue };
-            self.apply(Command::ReportAttempt { session, token: assignment.token, report })?;
+            self.apply_checked(Command::ReportAttempt { session, token: assignment.token, report })?;
         }
         Ok(())
     }
@@ -463,14 +416,14 @@ impl History {
     /// Whether it is no longer known if the attempt that made this directory committed. Such a directory is reported
     /// but never deleted.
     fn may_have_won(&self, dir: &Directory) -> bool {
-        match self.state.txns.get(&dir.txn) {
+        match self.world.state.txns.get(&dir.txn) {
             None => true,
             Some(txn) => matches!(txn.spec, Spec::CloneLinked { snapshot: None, .. }),
         }
     }
 
     fn nothing_is_left(&self) -> Checked {
-        let state = &self.state;
+        let state = &self.world.state;
         invariants::check(state).map_err(|wrong| wrong.join("; "))?;
         if !state.locks.is_empty() || !state.jobs.is_empty() {
             return Err(format!("locks or jobs are left: {:?}", state.locks));
@@ -512,31 +465,45 @@ impl History {
     }
 }
 
-/// The steps of a history.
-pub fn steps_of(seed: u64, steps: usize) -> Vec<u64> {
-    let mut rng = Rng(seed);
-    (0..steps).map(|_| rng.next()).collect()
+fn or_panic<T>(checked: Checked<T>) -> T {
+    checked.unwrap_or_else(|wrong| panic!("{wrong}"))
 }
 
-/// Shrinks a failing history. Returns its length, its log and the failure.
-pub fn shrunk(base: &Founded, mut steps: Vec<u64>) -> (usize, Vec<String>, String) {
-    let fails = |steps: &[u64]| {
-        let mut history = History::new(base);
-        history.take_all(steps).err().map(|wrong| (history.trace, wrong))
-    };
-    let mut last = fails(&steps).unwrap_or_default();
-    let mut size = steps.len() / 2;
-    while size > 0 {
-        let mut at = 0;
-        while at < steps.len() {
-            let mut fewer = steps.clone();
-            fewer.drain(at..(at + size).min(steps.len()));
-            match fails(&fewer).filter(|_| !fewer.is_empty()) {
-                Some(failed) => (steps, last) = (fewer, failed),
-                None => at += size,
-            }
-        }
-        size /= 2;
+impl History for ContentsHistory {
+    type Action = Action;
+
+    const INVARIANT_CHECKS: InvariantChecks = InvariantChecks::BySubject;
+
+    fn world(&mut self) -> &mut World {
+        &mut self.world
     }
-    (steps.len(), last.0, last.1)
+
+    fn prepare(&mut self, rng: &mut Rng) {
+        self.rng = Rng(rng.next());
+        or_panic(self.prelude());
+    }
+
+    fn act(&mut self, action: Action, rng: &mut Rng) {
+        self.rng = Rng(rng.next());
+        or_panic(self.take(action));
+    }
+
+    fn finish(&mut self) -> Coverage {
+        or_panic(self.heal());
+        std::mem::take(&mut self.coverage)
+    }
+
+    fn apply(&mut self, command: Command) -> Reply {
+        or_panic(self.apply_checked(command))
+    }
+
+    /// Time advances in one entry of its own, so that its effects are seen before the next command.
+    fn pass(&mut self, ms: u64) {
+        self.world.now_ms += ms;
+        self.apply(Command::Tick);
+    }
+
+    fn trace(&mut self) -> Vec<String> {
+        self.trace.clone()
+    }
 }

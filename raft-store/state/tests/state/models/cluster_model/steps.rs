@@ -1,9 +1,20 @@
-//! Generates the random steps of a history, both valid and invalid, from each step's seed.
+//! Draws the arguments of a history's actions, both valid and invalid, and performs them.
 
 use super::Checked;
+use super::ContentsHistory;
 use super::Hanging;
-use super::History;
 use super::WORKERS;
+use super::actions::Action;
+use super::actions::DISK_OPERATIONS;
+use super::actions::DOMAIN_OPERATIONS;
+use super::actions::DomainOperation;
+use super::actions::EXECUTIONS;
+use super::actions::Execution;
+use super::actions::GARBAGE_OPERATIONS;
+use super::actions::MAINTENANCE;
+use super::actions::Maintenance;
+use super::actions::WORKER_OPERATIONS;
+use super::actions::WorkerOperation;
 use super::executor::Reach;
 use super::executor::failed;
 use super::executor::guest_writes;
@@ -11,6 +22,8 @@ use super::executor::hash_of;
 use super::model::Away;
 use super::storage::BLOCK;
 use super::storage::Directory;
+use crate::models::actions::DiskOperation;
+use crate::models::actions::GarbageOperation;
 use crate::world;
 use crate::world::name;
 use sdm_proto::ids::DiskId;
@@ -47,7 +60,7 @@ const HANGING_MAX: usize = 12;
 /// The largest disk, in blocks.
 const BLOCKS_MAX: u64 = 7;
 
-impl History {
+impl ContentsHistory {
     /// Sets up the workers and disks that most histories begin with.
     pub(super) fn prelude(&mut self) -> Checked {
         self.arrive(0, false)?;
@@ -62,48 +75,37 @@ impl History {
     }
 
     fn at(&mut self) -> usize {
-        usize::try_from(self.rng.below(3)).unwrap_or_default()
+        self.rng.index(WORKERS.len())
     }
 
-    pub(super) fn take(&mut self) -> Checked {
-        // Time advances in a separate entry, so that its effects are seen before the next command.
-        if self.rng.chance(25) {
-            let most = [50, 900, 4_000, 30_000, 110_000][usize::try_from(self.rng.below(5)).unwrap_or(0)];
-            self.now_ms += self.rng.below(most);
-            self.apply(Command::Tick)?;
-        }
-        match self.rng.below(100) {
-            0..=29 => {
+    pub(super) fn take(&mut self, action: Action) -> Checked {
+        match action {
+            Action::ChangeDisk => {
                 let spec = self.disk_spec();
                 self.begin(spec)?;
                 self.often_done()
             }
-            30..=41 => {
-                let spec = self.care_spec();
+            Action::Maintain => {
+                let spec = self.maintenance_spec();
                 self.begin(spec)?;
                 self.often_done()
             }
-            42..=58 => self.work(),
-            59..=67 => self.guest_writes(),
-            68..=72 => {
-                let (at, rebooted) = (self.at(), self.rng.chance(30));
+            Action::Work => self.work(),
+            Action::GuestWrites => self.guest_writes(),
+            Action::StartWorker => {
+                let at = self.at();
+                let rebooted = self.rng.chance(30);
                 self.machine_starts(at, rebooted)
             }
-            73..=76 => self.lose_session(),
-            77..=79 => self.late_execution(),
-            80..=82 => {
-                let Some((session, token, report)) = self.rng.pick(&self.reported.clone()) else { return Ok(()) };
-                self.apply(Command::ReportAttempt { session, token, report }).map(drop)
+            Action::LoseSession => self.lose_session(),
+            Action::LateExecution => self.late_execution(),
+            Action::RepeatReport => {
+                let Some((session, token, report)) = self.rng.pick(&self.reported) else { return Ok(()) };
+                self.apply_checked(Command::ReportAttempt { session, token, report }).map(drop)
             }
-            83..=89 => {
-                let mut garbage: Vec<Token> = self.state.garbage.values().map(|row| row.id).collect();
-                garbage.truncate(usize::try_from(self.rng.below(6)).unwrap_or(0) + 1);
-                self.apply(Command::Collect { garbage }).map(drop)
-            }
-            90..=92 => self.copy_of_a_request(),
-            93..=95 => self.operator_meddles(),
-            96 => self.audit(),
-            _ => self.client_opens(),
+            Action::RepeatRequest => self.copy_of_a_request(),
+            Action::Audit => self.audit(),
+            Action::OpenClient => self.client_opens(),
         }
     }
 
@@ -130,13 +132,13 @@ impl History {
     /// All domains but one are reached, another one each time.
     pub(super) fn look_around(&mut self, _at: usize, session: SessionRef) -> Checked {
         let beyond = self.rng.below(8);
-        let domains: Vec<DomainId> = self.state.domains.values().map(|domain| domain.id).collect();
+        let domains: Vec<DomainId> = self.world.state.domains.values().map(|domain| domain.id).collect();
         let probe = |domain: &DomainId| DomainProbe {
             error: None,
             total_bytes: 1 << 40,
             free_bytes: 1 << 39,
             file_system: format!("fs of {domain}"),
-            sequence: self.index,
+            sequence: self.world.index,
             seen_ms: 0,
             ownership: None,
             mount: None,
@@ -147,7 +149,7 @@ impl History {
             .filter(|(at, _)| *at != beyond)
             .map(|(_, domain)| DomainReport { domain: *domain, probe: probe(domain) })
             .collect();
-        self.apply(Command::ReportDomains { session, items }).map(drop)
+        self.apply_checked(Command::ReportDomains { session, items }).map(drop)
     }
 
     fn disk(&mut self) -> DiskId {
@@ -174,7 +176,7 @@ impl History {
     fn volume(&mut self, disk: DiskId) -> VolumeId {
         let shots: Vec<VolumeId> =
             self.model.disks.get(&disk).into_iter().flat_map(|row| row.shots.iter().map(|shot| shot.volume)).collect();
-        let chain = self.state.disks.get(&disk).map(|row| row.volumes.clone()).unwrap_or_default();
+        let chain = self.world.state.disks.get(&disk).map(|row| row.volumes.clone()).unwrap_or_default();
         let from = if self.rng.chance(80) && !shots.is_empty() { shots } else { chain };
         self.rng.pick(&from).unwrap_or_default()
     }
@@ -182,11 +184,8 @@ impl History {
     fn create(&mut self, number: u64) -> Spec {
         let (domain, description) = (self.domain(), self.words());
         let size = (1 + self.rng.below(BLOCKS_MAX)) * BLOCK;
-        let (format, preallocated) = match self.rng.below(4) {
-            0 => (Format::Qcow2, false),
-            1 => (Format::Raw, true),
-            _ => (Format::Raw, false),
-        };
+        let layouts = [(1, (Format::Qcow2, false)), (1, (Format::Raw, true)), (2, (Format::Raw, false))];
+        let (format, preallocated) = self.rng.weighted(&layouts);
         Spec::CreateDisk { name: name(&format!("disk{number}")), domain, size, format, preallocated, description }
     }
 
@@ -194,59 +193,60 @@ impl History {
         let disk = self.disk();
         let volume = self.volume(disk);
         let snapshot = self.rng.chance(50).then_some(volume);
-        match self.rng.below(30) {
-            0..=3 => {
+        match self.rng.weighted(DISK_OPERATIONS) {
+            DiskOperation::Create => {
                 let number = self.rng.below(7);
                 self.create(number)
             }
-            4 => Spec::ImportDisk {
+            DiskOperation::Import => Spec::ImportDisk {
                 name: self.new_name(),
                 domain: self.domain(),
                 format: if self.rng.chance(50) { Format::Raw } else { Format::Qcow2 },
                 file_size: (1 + self.rng.below(BLOCKS_MAX)) * BLOCK,
                 allocated_bytes: BLOCK,
             },
-            5 => Spec::ExportDisk { disk },
-            6..=7 => Spec::MoveDisk { disk, to: self.domain() },
-            8..=9 => Spec::DeleteDisk { disk },
-            10 => Spec::RenameDisk { disk, name: self.new_name() },
-            11 => Spec::DescribeDisk { disk, description: self.words() },
-            12..=13 => {
+            DiskOperation::Export => Spec::ExportDisk { disk },
+            DiskOperation::Move => Spec::MoveDisk { disk, to: self.domain() },
+            DiskOperation::Delete => Spec::DeleteDisk { disk },
+            DiskOperation::Rename => Spec::RenameDisk { disk, name: self.new_name() },
+            DiskOperation::Describe => Spec::DescribeDisk { disk, description: self.words() },
+            DiskOperation::Resize => {
                 let size = self.model.disks.get(&disk).map_or(BLOCK, |row| row.size);
                 let more = self.rng.below(3) * BLOCK;
                 Spec::ResizeDisk { disk, size: size + more }
             }
-            14..=15 => Spec::CopyDisk {
+            DiskOperation::Copy => Spec::CopyDisk {
                 disk,
                 snapshot,
                 name: self.new_name(),
                 description: self.words(),
                 to: self.domain(),
-                format: [None, Some(Format::Raw), Some(Format::Qcow2)]
-                    [usize::try_from(self.rng.below(3)).unwrap_or_default()],
+                format: self.rng.one_of(&[None, Some(Format::Raw), Some(Format::Qcow2)]),
                 preallocated: self.rng.chance(10),
                 collapse: self.rng.chance(80),
                 template: self.rng.chance(40),
             },
-            16..=18 => Spec::CloneLinked { disk, snapshot, name: self.new_name(), description: self.words() },
-            19 => {
+            DiskOperation::Clone => {
+                Spec::CloneLinked { disk, snapshot, name: self.new_name(), description: self.words() }
+            }
+            DiskOperation::Convert => {
                 let format = if self.rng.chance(50) { Format::Raw } else { Format::Qcow2 };
                 Spec::ConvertDisk { disk, format, preallocated: false }
             }
-            20..=23 => {
+            DiskOperation::CreateSnapshot => {
                 let name = name(&format!("s{}", self.rng.below(4)));
                 Spec::CreateSnapshot { disk, name, description: self.words() }
             }
-            24..=25 => Spec::DeleteSnapshot { disk, volume, in_place: self.rng.chance(30) },
-            26 => Spec::FlattenDisk { disk },
-            27 => Spec::RevertSnapshot { disk, volume, discard_newer: self.rng.chance(60) },
-            28 => {
+            DiskOperation::DeleteSnapshot => Spec::DeleteSnapshot { disk, volume, in_place: self.rng.chance(30) },
+            DiskOperation::Flatten => Spec::FlattenDisk { disk },
+            DiskOperation::RevertSnapshot => Spec::RevertSnapshot { disk, volume, discard_newer: self.rng.chance(60) },
+            DiskOperation::SetLegality => {
                 // Mostly back again, or nothing could be done with it.
                 let legal = self.model.illegal.contains(&volume) || self.rng.chance(60);
                 Spec::SetVolumeLegality { disk, volume, legal }
             }
-            _ if self.rng.chance(50) => Spec::AcceptVolume { disk, volume },
-            _ => Spec::RepairProjection { disk },
+            DiskOperation::AcceptVolume => Spec::AcceptVolume { disk, volume },
+            DiskOperation::RepairProjection => Spec::RepairProjection { disk },
         }
     }
 
@@ -254,23 +254,23 @@ impl History {
         world::worker_id(WORKERS[self.at()])
     }
 
-    fn care_spec(&mut self) -> Spec {
-        match self.rng.below(40) {
-            0..=8 => {
+    fn maintenance_spec(&mut self) -> Spec {
+        match self.rng.weighted(MAINTENANCE) {
+            Maintenance::Attach => {
                 let access = if self.rng.chance(60) { Access::Write } else { Access::Read };
                 let session = if self.rng.chance(60) { self.rng.pick(&self.clients.clone()) } else { None };
                 Spec::Attachment(AttachmentChange::Attach { disk: self.disk(), worker: self.worker(), access, session })
             }
-            9..=18 => {
+            Maintenance::Detach => {
                 let attached: Vec<DiskId> = self.model.attached.iter().map(|at| at.disk).collect();
                 let disk = self.rng.pick(&attached).unwrap_or_default();
                 let disk = if self.rng.chance(10) { self.disk() } else { disk };
                 let worker = if self.rng.chance(40) { Some(self.worker()) } else { None };
                 Spec::Attachment(AttachmentChange::Detach { disk, worker, stopped: self.rng.chance(40) })
             }
-            19..=28 => self.domain_spec(),
-            29..=33 => self.worker_spec(),
-            _ => Spec::Garbage(self.order()),
+            Maintenance::Domain => self.domain_spec(),
+            Maintenance::Worker => self.worker_spec(),
+            Maintenance::Garbage => Spec::Garbage(self.order()),
         }
     }
 
@@ -285,14 +285,16 @@ impl History {
         let number = self.rng.below(4);
         let (name, path) = (name(&format!("d{number}")), format!("/srv/d{number}"));
         let idle: Vec<DomainId> = self.model.domains.iter().filter(|(_, row)| !row.active).map(|(id, _)| *id).collect();
-        let change = match self.rng.below(16) {
-            0..=1 => return Spec::CreateDomain { name, path, local: true, ownership: Default::default() },
-            2..=3 => DomainChange::Maintenance { domain },
-            4..=6 => DomainChange::Activate { domain: self.rng.pick(&idle).unwrap_or(domain) },
-            7 => DomainChange::Rename { domain, name },
-            8..=10 => DomainChange::Detach { domain: self.rng.pick(&idle).unwrap_or(domain) },
-            11 => DomainChange::Delete { domain: self.rng.pick(&idle).unwrap_or(domain) },
-            _ => match self.attach_spec(name) {
+        let change = match self.rng.weighted(DOMAIN_OPERATIONS) {
+            DomainOperation::Create => {
+                return Spec::CreateDomain { name, path, local: true, ownership: Default::default() };
+            }
+            DomainOperation::Deactivate => DomainChange::Maintenance { domain },
+            DomainOperation::Activate => DomainChange::Activate { domain: self.rng.pick(&idle).unwrap_or(domain) },
+            DomainOperation::Rename => DomainChange::Rename { domain, name },
+            DomainOperation::Detach => DomainChange::Detach { domain: self.rng.pick(&idle).unwrap_or(domain) },
+            DomainOperation::Delete => DomainChange::Delete { domain: self.rng.pick(&idle).unwrap_or(domain) },
+            DomainOperation::Attach => match self.attach_spec(name) {
                 Some(attach) => DomainChange::Attach(Box::new(attach)),
                 None => DomainChange::Maintenance { domain },
             },
@@ -333,11 +335,11 @@ impl History {
     fn worker_spec(&mut self) -> Spec {
         let at = self.at();
         let worker = world::worker_id(WORKERS[at]);
-        Spec::Worker(match self.rng.below(10) {
-            0 => WorkerChange::Drain { worker },
-            1..=3 => WorkerChange::Undrain { worker },
-            4 => WorkerChange::Remove { worker },
-            _ => {
+        Spec::Worker(match self.rng.weighted(WORKER_OPERATIONS) {
+            WorkerOperation::Drain => WorkerChange::Drain { worker },
+            WorkerOperation::Undrain => WorkerChange::Undrain { worker },
+            WorkerOperation::Remove => WorkerChange::Remove { worker },
+            WorkerOperation::ConfirmDown => {
                 let session = self.model.hosts[at].last_session;
                 let session = if self.rng.chance(10) { session.saturating_sub(1) } else { session };
                 // The operator confirms a host down only when it really is.
@@ -351,27 +353,29 @@ impl History {
     }
 
     fn order(&mut self) -> GarbageOrder {
-        let all: Vec<Token> = self.state.garbage.values().map(|row| row.id).collect();
+        let all: Vec<Token> = self.world.state.garbage.values().map(|row| row.id).collect();
         let trash: Vec<Token> = self.model.trash.keys().copied().collect();
         let from = if self.rng.chance(80) { &trash } else { &all };
         let garbage = self.rng.pick(from).unwrap_or(Token { epoch: 9, index: 9, ordinal: 9 });
-        match self.rng.below(14) {
-            0..=4 => {
+        match self.rng.weighted(GARBAGE_OPERATIONS) {
+            GarbageOperation::Restore => {
                 let name = self.rng.chance(40).then(|| self.new_name());
                 GarbageOrder::RestoreDisk { garbage, name }
             }
-            5 => GarbageOrder::PurgeTrash { garbage: vec![garbage] },
-            6 => GarbageOrder::Hold { garbage, reason: "look at it".into() },
-            7..=8 => GarbageOrder::Unhold { garbage },
-            9..=10 => GarbageOrder::PlanCollection { domain: None, kind: None, trash: self.rng.chance(50) },
-            11..=12 => {
-                let plans: Vec<u64> = self.state.gc_plans.values().map(|plan| plan.id).collect();
+            GarbageOperation::Purge => GarbageOrder::PurgeTrash { garbage: vec![garbage] },
+            GarbageOperation::Hold => GarbageOrder::Hold { garbage, reason: "look at it".into() },
+            GarbageOperation::Unhold => GarbageOrder::Unhold { garbage },
+            GarbageOperation::Plan => {
+                GarbageOrder::PlanCollection { domain: None, kind: None, trash: self.rng.chance(50) }
+            }
+            GarbageOperation::ApplyPlan => {
+                let plans: Vec<u64> = self.world.state.gc_plans.values().map(|plan| plan.id).collect();
                 let plan = self.rng.pick(&plans).unwrap_or(1);
                 GarbageOrder::ApplyPlan { plan, skip_changed: self.rng.chance(30) }
             }
-            _ => {
+            GarbageOperation::SetRetention => {
                 let kept = [None, Some(0), Some(20_000), Some(200_000)];
-                let retention_ms = kept[usize::try_from(self.rng.below(4)).unwrap_or_default()];
+                let retention_ms = self.rng.one_of(&kept);
                 GarbageOrder::SetRetention { domain: self.domain(), retention_ms }
             }
         }
@@ -381,44 +385,46 @@ impl History {
     fn work(&mut self) -> Checked {
         let at = self.at();
         let Some(session) = self.machines[at].session else { return Ok(()) };
-        let Some(assignment) = self.rng.pick(&self.state.assignments(world::worker_id(WORKERS[at]), 256)) else {
+        let Some(assignment) = self.rng.pick(&self.world.state.assignments(world::worker_id(WORKERS[at]), 256)) else {
             return Ok(());
         };
         let token = assignment.token;
         let in_place = writes_in_place(&assignment.order);
-        let report = match self.rng.below(24) {
-            0 => {
+        let report = match self.rng.weighted(EXECUTIONS) {
+            Execution::BreakOff => {
                 self.carry_out(at, &assignment, Reach::Unpublished);
                 Some(failed("it broke off"))
             }
-            1 => {
+            Execution::LoseReport => {
                 // Done, and the report is lost with its process, or comes after all.
                 let Some(report) = self.carry_out(at, &assignment, Reach::End) else { return Ok(()) };
                 self.remember_report(session, token, report);
                 return Ok(());
             }
-            2 => Some(Report::Stopped),
-            3 if !in_place => Some(Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no"))),
-            4 => {
+            Execution::Stop => Some(Report::Stopped),
+            Execution::Refuse if !in_place => {
+                Some(Report::Refused(Refusal::new(Class::Invalid, Reason::InvalidOrder, "no")))
+            }
+            Execution::Checkpoint => {
                 let report = Report::Checkpoint {
                     durable_bytes: 4096,
                     resume_point: vec![7],
                     allocated_bytes: None,
                     wanted: Vec::new(),
                 };
-                return self.apply(Command::ReportAttempt { session, token, report }).map(drop);
+                return self.apply_checked(Command::ReportAttempt { session, token, report }).map(drop);
             }
-            5..=6 => {
+            Execution::Hang => {
                 self.hang(at, &assignment, in_place);
                 return Ok(());
             }
-            _ => self.carry_out(at, &assignment, Reach::End),
+            Execution::Complete | Execution::Refuse => self.carry_out(at, &assignment, Reach::End),
         };
         let Some(report) = report else { return Ok(()) };
         // A worker reports an end only after reaping the I/O process.
         self.hanging.retain(|hanging| hanging.assignment.token != token);
         self.remember_report(session, token, report.clone());
-        self.apply(Command::ReportAttempt { session, token, report }).map(drop)
+        self.apply_checked(Command::ReportAttempt { session, token, report }).map(drop)
     }
 
     fn remember_report(&mut self, session: SessionRef, token: Token, report: Report) {
@@ -448,12 +454,12 @@ impl History {
             return Ok(());
         }
         self.trace.push(format!("late at {}: {:?}", WORKERS[late.host], late.assignment));
-        self.count("late execution");
+        self.coverage.reach("late execution");
         let report = self.carry_out(late.host, &late.assignment, Reach::End);
-        self.model.check(&self.state, &self.storage)?;
+        self.model.check(&self.world.state, &self.storage)?;
         let token = late.assignment.token;
         if let (Some(session), Some(report)) = (self.machines[late.host].session, report) {
-            self.apply(Command::ReportAttempt { session, token, report })?;
+            self.apply_checked(Command::ReportAttempt { session, token, report })?;
         }
         Ok(())
     }
@@ -486,8 +492,8 @@ impl History {
             row.blocks.insert(block, write);
         }
         self.trace.push(format!("guest at {} writes block {block} of {} as {write}", WORKERS[at], row.name));
-        self.count("guest writes");
-        self.model.check(&self.state, &self.storage)
+        self.coverage.reach("guest writes");
+        self.model.check(&self.world.state, &self.storage)
     }
 
     fn lose_session(&mut self) -> Checked {
@@ -497,14 +503,15 @@ impl History {
         let Some(session) = self.rng.pick(&live) else { return Ok(()) };
         let closed = self.rng.chance(40);
         let sessions = vec![session];
-        self.apply(if closed { Command::CloseSession(session) } else { Command::ExpireSessions { sessions } }).map(drop)
+        self.apply_checked(if closed { Command::CloseSession(session) } else { Command::ExpireSessions { sessions } })
+            .map(drop)
     }
 
     /// Opens a session for a new client, or for one that reconnects with its nonce.
     fn client_opens(&mut self) -> Checked {
         let nonce = format!("client {}", self.rng.below(3));
         let open = OpenSession { owner: SessionOwner::Client("guest".into()), ttl_ms: 10_000, nonce };
-        self.apply(Command::OpenSession(open)).map(drop)
+        self.apply_checked(Command::OpenSession(open)).map(drop)
     }
 
     fn copy_of_a_request(&mut self) -> Checked {
@@ -513,18 +520,7 @@ impl History {
         if self.rng.chance(10) {
             begin.request_hash = [3; 32];
         }
-        self.apply(Command::Begin(begin)).map(drop)
-    }
-
-    fn operator_meddles(&mut self) -> Checked {
-        let open: Vec<_> = self.state.txns.values().filter(|txn| !txn.phase.is_final()).map(|txn| txn.id).collect();
-        let all: Vec<_> = self.model.requested.keys().copied().collect();
-        let from = if self.rng.chance(70) { open } else { all };
-        let Some(txn) = self.rng.pick(&from) else { return Ok(()) };
-        let abort = Command::Abort { txn, reason: "changed my mind".into() };
-        let retry = Command::RetryTxn { txn, by: "test".into() };
-        let command = if self.rng.chance(50) { abort } else { retry };
-        self.apply(command).map(drop)
+        self.apply_checked(Command::Begin(begin)).map(drop)
     }
 
     /// Reports every directory of a domain as an orphan, including live ones, and sometimes omits the mark. Only
