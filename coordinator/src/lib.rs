@@ -17,6 +17,7 @@
 //! - `config`, `error`: settings and exit errors.
 //! - `test_state`: sample states for unit tests.
 //! - `local_archive`: this member's history archive.
+//! - `worker_hosts`: the clocks and CAs of the connected workers.
 //! - `consensus`: [`Core`], the handle for proposals, reads and session leases.
 //! - `raft`, `membership`: Raft RPCs and membership changes.
 //! - `deleters`: which garbage the workers can delete.
@@ -52,6 +53,7 @@ mod server;
 mod services;
 #[cfg(test)]
 mod test_state;
+mod worker_hosts;
 
 pub use config::BackupSchedule;
 pub use config::MemberConfig;

@@ -8,7 +8,6 @@
 //! - `stopwatch`, `display_clock`: the cluster clock, for log entries and for display.
 //! - `divergence`, `identity_check`, `follower_acks`, `second_cluster`: detect a member that must stop.
 //! - `observations`: problems that only this member sees, for `sdm status`.
-//! - `worker_hosts`: the clocks and CAs of the connected workers.
 //! - `proposal_metrics`: counts and times proposals.
 //! - `stop_reason`: records why it must stop.
 
@@ -32,6 +31,5 @@ pub(crate) mod second_cluster;
 pub(crate) mod staleness;
 pub(crate) mod stop_reason;
 pub(crate) mod stopwatch;
-pub(crate) mod worker_hosts;
 
 pub(crate) use follower_acks::Acknowledgements;

@@ -1,6 +1,6 @@
 //! Converts a lock set to its API message, with its holder and the locks that it waits for.
 
-use super::transaction::current_work;
+use super::work::transaction::current_work;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::locks::LockSet;

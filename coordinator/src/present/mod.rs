@@ -1,39 +1,31 @@
 //! Pure functions that convert rows of the state to API messages. They omit secrets, except for the transfer ticket
 //! that an import or export needs.
 //!
-//! - `attachment`, `disk`, `domain`, `event`, `garbage`, `job`, `lock`, `transaction`, `vm`, `volume`, `worker`: one kind of row each.
+//! - `attachment`, `disk`, `domain`, `event`, `garbage`, `lock`, `vm`, `volume`, `worker`: one kind of row each.
 //! - `block`: the LUNs, volume slots and blocked space of block domains. `lun_faults`: the warnings of their probes.
 //! - `replica`: a replica, with the ages and times that need the member's wall clock.
 //! - `space`: a domain's size and free space.
 //! - `leases`: sanlock's lockspaces and leases.
-//! - `live`: the stages of transactions on running VMs.
 //! - `storage`: a domain's probe and mounts, and the warnings about them.
 //! - `findings`: what a check has found in a disk's files.
-//! - `dry_run`: the plan of an operation that was not started.
-//! - `phase_text`: one sentence on what a transaction is doing.
-//! - `next_action`: who must act next on an open transaction, and the commands that help.
+//! - `work`: transactions and their jobs.
 
 mod attachment;
 pub(crate) mod block;
 mod disk;
 mod domain;
-mod dry_run;
 mod event;
 pub(crate) mod findings;
 mod garbage;
-mod job;
 pub(crate) mod leases;
-mod live;
 mod lock;
 mod lun_faults;
-mod next_action;
-mod phase_text;
 mod replica;
 mod space;
 mod storage;
-mod transaction;
 mod vm;
 mod volume;
+mod work;
 mod worker;
 
 pub(crate) use attachment::attachment;
@@ -41,21 +33,14 @@ pub(crate) use disk::disk;
 pub(crate) use domain::domain;
 pub(crate) use domain::state_name as domain_state;
 pub(crate) use domain::why_unreachable as domain_unreachable_reason;
-pub(crate) use dry_run::dry_run;
 pub(crate) use event::event;
 pub(crate) use garbage::blocked_by as garbage_blocker;
 pub(crate) use garbage::collection_plan;
 pub(crate) use garbage::garbage;
 pub(crate) use garbage::state_name as garbage_state;
-pub(crate) use job::job;
-pub(crate) use job::state_name as job_state;
-pub(crate) use live::whole_progress;
 pub(crate) use lock::holder;
 pub(crate) use lock::lock;
 pub(crate) use lock::state_name as lock_state;
-pub(crate) use next_action::abort_deferral;
-pub(crate) use next_action::next_action;
-pub(crate) use next_action::next_commands;
 pub(crate) use replica::is_overdue;
 pub(crate) use replica::local_seconds;
 pub(crate) use replica::replica;
@@ -67,9 +52,6 @@ pub(crate) use space::space;
 pub(crate) use storage::detach_warning;
 pub(crate) use storage::storage;
 pub(crate) use storage::unsafe_mounts;
-pub(crate) use transaction::current_work;
-pub(crate) use transaction::transaction;
-pub(crate) use transaction::without_history;
 pub(crate) use vm::any_vm;
 pub(crate) use vm::vm_disk;
 pub(crate) use vm::whole_vm;
@@ -77,6 +59,16 @@ pub(crate) use volume::places;
 pub(crate) use volume::snapshot;
 pub(crate) use volume::snapshots;
 pub(crate) use volume::volume;
+pub(crate) use work::dry_run::dry_run;
+pub(crate) use work::job::job;
+pub(crate) use work::job::state_name as job_state;
+pub(crate) use work::live::whole_progress;
+pub(crate) use work::next_action::abort_deferral;
+pub(crate) use work::next_action::next_action;
+pub(crate) use work::next_action::next_commands;
+pub(crate) use work::transaction::current_work;
+pub(crate) use work::transaction::transaction;
+pub(crate) use work::transaction::without_history;
 pub(crate) use worker::state_name as worker_state;
 pub(crate) use worker::worker;
 

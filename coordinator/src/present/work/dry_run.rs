@@ -1,6 +1,6 @@
 //! Converts the plan of a dry run to its API message.
 
-use super::domain_label;
+use crate::present::domain_label;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::dry_run::PlacementShown;

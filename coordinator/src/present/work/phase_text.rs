@@ -1,11 +1,11 @@
 //! Describes a transaction's phase in one sentence: what it is doing or waiting for, on which worker, and what comes
 //! next.
 
-use super::domain_label;
 use super::live;
-use super::seconds_until;
 use super::transaction::current_job;
 use super::transaction::current_work;
+use crate::present::domain_label;
+use crate::present::seconds_until;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 use sdm_state::State;
@@ -29,7 +29,7 @@ use sdm_state::tables::work::Work;
 /// The most lock holders that a sentence names.
 const HOLDERS_MAX: usize = 3;
 
-pub(super) fn of(state: &State, txn: &Txn) -> String {
+pub(in crate::present) fn of(state: &State, txn: &Txn) -> String {
     match &txn.phase {
         Phase::Waiting { deadline_ms } => waiting(state, txn, *deadline_ms),
         Phase::Running if txn.fencing.is_some() => fencing(state, txn),
@@ -58,7 +58,7 @@ fn fencing(state: &State, txn: &Txn) -> String {
     } else {
         ""
     };
-    let forecast = super::leases::forecast_suffix(state, txn);
+    let forecast = crate::present::leases::forecast_suffix(state, txn);
     format!(
         "worker {worker} was lost {seconds} s ago and may still be writing in place: waiting until it \
              returns, its host reboots, or it is confirmed down (sdm worker confirm-down {worker} --session {} \
@@ -169,7 +169,7 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
         } else if let Some(error) = join_error(state, txn, pin.worker) {
             format!("that worker cannot join the sanlock lockspace: {}", error.message)
         } else {
-            format!("waiting for that worker{}", super::leases::forecast_suffix(state, txn))
+            format!("waiting for that worker{}", crate::present::leases::forecast_suffix(state, txn))
         };
         return format!(
             "attempt {} was interrupted during an in-place write: pinned to worker {worker}; {next}",

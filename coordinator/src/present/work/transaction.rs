@@ -1,8 +1,8 @@
 //! Converts a transaction to its API message: phase, current attempt, outcome, and the transfer endpoint of an import
 //! or export.
 
-use super::hex;
 use super::phase_text;
+use crate::present::hex;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::SpeedLimits;
@@ -65,8 +65,8 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         revision: txn.changed_index,
         summary: txn.summary.to_string(),
         job_id: job_work(state, txn).and(txn.job_id()).map(|id| id.to_string()).unwrap_or_default(),
-        standing: super::next_action(state, txn),
-        lease: super::leases::lease_of(state, txn),
+        standing: crate::present::next_action(state, txn),
+        lease: crate::present::leases::lease_of(state, txn),
         under_token: txn.client_lock.map(|token| token.to_string()).unwrap_or_default(),
         throttle,
     }
@@ -94,7 +94,7 @@ fn present_outcome(txn: &Txn, outcome: &Outcome) -> v1::Outcome {
     v1::Outcome {
         frozen: snapshot.map(|live| live.frozen),
         warning: snapshot.and_then(|live| live.warning.clone()).unwrap_or_default().into(),
-        attachment: outcome.attachment.map(super::attachment::token),
+        attachment: outcome.attachment.map(crate::present::attachment::token),
         worker_id: outcome.worker.map(|id| id.to_string()).unwrap_or_default(),
         domain_id: outcome.domain.map(|id| id.to_string()).unwrap_or_default(),
         disk_id: outcome.disk.map(|id| id.to_string()).unwrap_or_default(),

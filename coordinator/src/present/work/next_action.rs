@@ -1,9 +1,9 @@
 //! Describes what must happen next for an open transaction: who must act, by when, what happens at that deadline, and
 //! which commands an operator can run instead of waiting.
 
-use super::leases::forecast_suffix;
 use super::live;
 use super::transaction::current_work;
+use crate::present::leases::forecast_suffix;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::SpeedLimit;
@@ -30,20 +30,20 @@ pub(crate) fn next_commands(state: &State, txn: &Txn) -> Option<Vec<v1::WayOut>>
     describe(state, txn).map(|(_, commands)| commands)
 }
 
-pub(super) fn suggest(purpose: &str, command: String) -> v1::WayOut {
+pub(in crate::present) fn suggest(purpose: &str, command: String) -> v1::WayOut {
     v1::WayOut { text: purpose.to_owned(), command }
 }
 
-pub(super) fn retry(txn: &Txn) -> v1::WayOut {
+pub(in crate::present) fn retry(txn: &Txn) -> v1::WayOut {
     suggest("retry now", format!("sdm txn retry {}", txn.id))
 }
 
-pub(super) fn confirm_down(worker: &str, session: u64) -> v1::WayOut {
+pub(in crate::present) fn confirm_down(worker: &str, session: u64) -> v1::WayOut {
     let command = format!("sdm worker confirm-down {worker} --session {session} --reason WHY");
     suggest("if the host is really down, confirm it", command)
 }
 
-pub(super) type NextAction = (v1::Standing, Vec<v1::WayOut>);
+pub(in crate::present) type NextAction = (v1::Standing, Vec<v1::WayOut>);
 
 fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
     let settings = &state.meta.settings;
@@ -198,7 +198,11 @@ fn waiting(state: &State, txn: &Txn, deadline_ms: u64) -> NextAction {
         .map(|other| v1::Blocker {
             kind: "lock".to_owned(),
             id: other.id.to_string(),
-            description: format!("{} on {}", super::holder(state, other), state.describe_lock_resources(other)),
+            description: format!(
+                "{} on {}",
+                crate::present::holder(state, other),
+                state.describe_lock_resources(other)
+            ),
         })
         .collect();
     let explain = |id| suggest("see what blocks the transaction", format!("sdm lock explain {id}"));

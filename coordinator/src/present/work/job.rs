@@ -1,7 +1,7 @@
 //! Converts a job, and its pause or rate limit, to API messages.
 
-use super::domain_label;
 use super::live;
+use crate::present::domain_label;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::Scope;
@@ -71,7 +71,7 @@ pub(crate) fn state_name(state: &State, txn: &Txn, speed_limit: SpeedLimit) -> &
     }
 }
 
-pub(super) fn throttle(state: &State, txn: &Txn, speed_limit: SpeedLimit) -> Option<v1::Throttle> {
+pub(in crate::present) fn throttle(state: &State, txn: &Txn, speed_limit: SpeedLimit) -> Option<v1::Throttle> {
     let own = v1::Throttle { limit_bytes_per_second: Rate::to_wire(txn.limit), ..Default::default() };
     Some(match speed_limit {
         SpeedLimit::Full => return None,

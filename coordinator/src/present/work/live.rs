@@ -4,9 +4,9 @@
 use super::next_action::NextAction;
 use super::next_action::retry;
 use super::next_action::suggest;
-use super::seconds_until;
 use super::transaction::current_job;
 use super::transaction::current_work;
+use crate::present::seconds_until;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;
@@ -19,7 +19,7 @@ use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Work;
 
 /// What an attempt of the current stage does.
-pub(super) fn activity(state: &State, txn: &Txn, live: &Live, attempt: &Attempt) -> String {
+pub(in crate::present) fn activity(state: &State, txn: &Txn, live: &Live, attempt: &Attempt) -> String {
     let vm = live.label();
     let worker = state.worker_label(attempt.worker);
     if live.is_after_run(attempt) {
@@ -64,7 +64,7 @@ fn obstacle(state: &State, live: &Live, work: &Work) -> Option<String> {
 }
 
 /// The phase of a stage that needs a result and has no attempt.
-pub(super) fn idle_text(state: &State, live: &Live, work: &Work) -> String {
+pub(in crate::present) fn idle_text(state: &State, live: &Live, work: &Work) -> String {
     match obstacle(state, live, work) {
         Some(obstacle) => format!("waiting for {obstacle}; no timeout"),
         None => {
@@ -75,7 +75,7 @@ pub(super) fn idle_text(state: &State, live: &Live, work: &Work) -> String {
 }
 
 /// Corrects the next action of a stage that needs a result: it has no deadline, and other commands end it.
-pub(super) fn adjust(state: &State, txn: &Txn, (status, commands): &mut NextAction) {
+pub(in crate::present) fn adjust(state: &State, txn: &Txn, (status, commands): &mut NextAction) {
     if !txn.needs_result() {
         return;
     }
@@ -126,7 +126,7 @@ pub(super) fn adjust(state: &State, txn: &Txn, (status, commands): &mut NextActi
 }
 
 /// What an abort does in a stage that needs a result.
-pub(super) fn abort_effect(txn: &Txn) -> Option<&'static str> {
+pub(in crate::present) fn abort_effect(txn: &Txn) -> Option<&'static str> {
     Some(match txn.live_stage().filter(|stage| stage.needs_result())? {
         Stage::Commit if txn.live().is_some_and(|live| live.operation == Operation::SnapshotByCommit) => {
             "the worker cancels the block jobs, and the sync ends without a point; the guest keeps its data, and a job \
@@ -145,7 +145,7 @@ pub(super) fn abort_effect(txn: &Txn) -> Option<&'static str> {
 }
 
 /// The bytes that the earlier job of a live move has copied.
-pub(super) fn copied_bytes(txn: &Txn) -> u64 {
+pub(in crate::present) fn copied_bytes(txn: &Txn) -> u64 {
     txn.live().map_or(0, |live| live.done_bytes)
 }
 
