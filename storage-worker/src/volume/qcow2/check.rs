@@ -3,7 +3,7 @@
 use super::Backing;
 use super::Header;
 use super::Qcow2Error;
-use super::bitmaps::each_structure;
+use super::bitmaps::directory::each_structure;
 use super::cluster_usage::ClusterUsage;
 use super::image::Image;
 use super::refcounts::RefcountBlock;

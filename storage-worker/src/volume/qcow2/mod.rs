@@ -1,12 +1,12 @@
 //! Validates, creates and changes qcow2 images.
 //!
 //! - `header`, `extensions`: the header checks.
-//! - `check`: the full check, with `tables`, `refcounts`, `snapshots`, `bitmaps` and `cluster_usage`.
+//! - `check`: the full check, with `tables`, `refcounts`, `snapshots` and `cluster_usage`.
 //! - `used_bytes`: which bytes of a file belong to its image.
 //! - `map`, `decompress`: locate and decode guest data.
 //! - `create`, `new_image`, `encode`: write new images.
 //! - `in_place`: changes an existing image.
-//! - `bitmap_set`, `bitmap_writer`: choose and write the dirty bitmaps of a new, merged or grown layer.
+//! - `bitmaps`: checks, chooses and writes dirty bitmaps.
 //! - `image`, `be`, `error`: shared helpers.
 //!
 //! ```text
@@ -19,8 +19,6 @@
 
 mod backing_name;
 mod be;
-mod bitmap_set;
-mod bitmap_writer;
 mod bitmaps;
 mod check;
 mod cluster_usage;
@@ -42,8 +40,8 @@ mod used_bytes;
 pub use backing_name::read_backing_format;
 pub use backing_name::read_foreign_header;
 pub use backing_name::rename_backing;
-pub use bitmap_set::BitmapSet;
-pub use bitmap_set::LayerBitmaps;
+pub use bitmaps::set::BitmapSet;
+pub use bitmaps::set::LayerBitmaps;
 pub use check::check;
 pub use check::check_layer;
 pub use check::check_layer_for_reading;

@@ -1,13 +1,13 @@
 //! Parses and checks persistent bitmaps: their directory, tables and data clusters.
 
-use super::Header;
-use super::Qcow2Error;
-use super::be::u16_at;
-use super::be::u32_at;
-use super::be::u64_at;
-use super::image::Image;
-use super::image::each_entry;
-use super::image::read_bytes;
+use crate::volume::qcow2::Header;
+use crate::volume::qcow2::Qcow2Error;
+use crate::volume::qcow2::be::u16_at;
+use crate::volume::qcow2::be::u32_at;
+use crate::volume::qcow2::be::u64_at;
+use crate::volume::qcow2::image::Image;
+use crate::volume::qcow2::image::each_entry;
+use crate::volume::qcow2::image::read_bytes;
 
 const ENTRY_BYTES: usize = 24;
 /// QEMU's limits.
@@ -15,18 +15,18 @@ const BITMAPS_MAX: u32 = 65535;
 const DIRECTORY_BYTES_MAX: u64 = 64 << 20;
 const TABLE_ENTRIES_MAX: u32 = 0x800_0000;
 
-pub(super) const OFFSET_MASK: u64 = 0x00FF_FFFF_FFFF_FE00;
-pub(super) const ALL_ONES: u64 = 1;
+pub(in crate::volume::qcow2) const OFFSET_MASK: u64 = 0x00FF_FFFF_FFFF_FE00;
+pub(in crate::volume::qcow2) const ALL_ONES: u64 = 1;
 
-pub(super) const IN_USE: u32 = 1;
+pub(in crate::volume::qcow2) const IN_USE: u32 = 1;
 /// QEMU calls this flag `auto`.
-pub(super) const ENABLED: u32 = 1 << 1;
+pub(in crate::volume::qcow2) const ENABLED: u32 = 1 << 1;
 /// The only type of bitmap.
-pub(super) const DIRTY_TRACKING: u8 = 1;
+pub(in crate::volume::qcow2) const DIRTY_TRACKING: u8 = 1;
 
 /// An entry of the bitmap directory.
 #[derive(Debug)]
-pub(super) struct Bitmap {
+pub(in crate::volume::qcow2) struct Bitmap {
     pub name: Vec<u8>,
     pub is_enabled: bool,
     /// Whether the bits can be trusted: QEMU saved them, and the entry has a form that QEMU would load.
@@ -37,14 +37,17 @@ pub(super) struct Bitmap {
     entries: u32,
 }
 
-pub(super) fn require_limits(count: u32, directory_bytes: u64) -> Result<(), Qcow2Error> {
+pub(in crate::volume::qcow2) fn require_limits(count: u32, directory_bytes: u64) -> Result<(), Qcow2Error> {
     if count > BITMAPS_MAX || directory_bytes > DIRECTORY_BYTES_MAX {
         return Err(Qcow2Error::Unsupported(format!("a directory of {count} bitmaps")));
     }
     Ok(())
 }
 
-pub(super) fn read_directory<I: Image + ?Sized>(image: &I, header: &Header) -> Result<Vec<Bitmap>, Qcow2Error> {
+pub(in crate::volume::qcow2) fn read_directory<I: Image + ?Sized>(
+    image: &I,
+    header: &Header,
+) -> Result<Vec<Bitmap>, Qcow2Error> {
     let Some(bitmaps) = &header.bitmaps else { return Ok(Vec::new()) };
     let offset = bitmaps.directory_offset;
     let length = bitmaps.directory_bytes;
@@ -77,7 +80,7 @@ fn take_entry(rest: &mut &[u8], header: &Header) -> Option<Bitmap> {
 }
 
 /// Calls `each` with the name, offset and length of everything that the image's bitmaps use.
-pub(super) fn each_structure<I: Image + ?Sized>(
+pub(in crate::volume::qcow2) fn each_structure<I: Image + ?Sized>(
     image: &I,
     header: &Header,
     each: &mut impl FnMut(&'static str, u64, u64) -> Result<(), Qcow2Error>,

@@ -9,23 +9,23 @@
 
 use std::ops::Range;
 
-use super::Backing;
-use super::FileImage;
-use super::Header;
-use super::Qcow2Error;
-use super::be::u64_at;
-use super::bitmap_set::BitSource;
-use super::bitmap_set::BitmapSet;
-use super::bitmap_set::PlannedBitmap;
-use super::bitmaps;
-use super::check::count_layer;
-use super::extensions::BitmapsExtension;
-use super::image::read_bytes;
-use super::in_place::rebase::check_replace_header;
-use super::in_place::rebase::replace_header;
-use super::in_place::refcount_growth::RefcountGrowth;
+use super::directory;
+use super::set::BitSource;
+use super::set::BitmapSet;
+use super::set::PlannedBitmap;
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::FileImage;
+use crate::volume::qcow2::Header;
+use crate::volume::qcow2::Qcow2Error;
+use crate::volume::qcow2::be::u64_at;
+use crate::volume::qcow2::check::count_layer;
+use crate::volume::qcow2::extensions::BitmapsExtension;
+use crate::volume::qcow2::image::read_bytes;
+use crate::volume::qcow2::in_place::rebase::check_replace_header;
+use crate::volume::qcow2::in_place::rebase::replace_header;
+use crate::volume::qcow2::in_place::refcount_growth::RefcountGrowth;
 
 /// QEMU's limit for the bits of one bitmap.
 const BITS_BYTES_MAX: u64 = 512 << 20;
@@ -50,7 +50,7 @@ impl BitmapSet<'_> {
 
     /// Writes the bitmaps for a disk of `virtual_bytes` from cluster `first` on. Nothing refers to them yet. `header`
     /// follows the refcount table if that has to move.
-    pub(super) fn append(
+    pub(in crate::volume::qcow2) fn append(
         &self,
         file: &dyn DomainFile,
         header: &mut Header,
@@ -111,12 +111,12 @@ impl BitmapSet<'_> {
                 let bits = united_bits(bitmap, start..virtual_bytes.min(start + covers))?;
                 table.extend(if bits.is_empty() { 0 } else { put(bits)? }.to_be_bytes());
             }
-            let enabled = if bitmap.is_enabled { bitmaps::ENABLED } else { 0 };
-            let in_use = if bitmap.is_consistent { 0 } else { bitmaps::IN_USE };
+            let enabled = if bitmap.is_enabled { directory::ENABLED } else { 0 };
+            let in_use = if bitmap.is_consistent { 0 } else { directory::IN_USE };
             directory.extend(put(table)?.to_be_bytes());
             directory.extend(u32::try_from(entries).unwrap_or(u32::MAX).to_be_bytes());
             directory.extend((enabled | in_use).to_be_bytes());
-            directory.extend([bitmaps::DIRTY_TRACKING, bitmap.granularity_bits]);
+            directory.extend([directory::DIRTY_TRACKING, bitmap.granularity_bits]);
             directory.extend(u16::try_from(bitmap.name.len()).unwrap_or(u16::MAX).to_be_bytes());
             directory.extend([0; 4]); // no extra data
             directory.extend(&bitmap.name);
@@ -124,16 +124,20 @@ impl BitmapSet<'_> {
         }
         let count = u32::try_from(self.planned.len()).unwrap_or(u32::MAX);
         let directory_bytes = directory.len() as u64;
-        bitmaps::require_limits(count, directory_bytes)?;
+        directory::require_limits(count, directory_bytes)?;
         Ok(BitmapsExtension { count, directory_bytes, directory_offset: put(directory)? })
     }
 }
 
 /// Frees the clusters of the bitmaps that `old` named. `new` is the header on the storage.
-pub(super) fn free_bitmaps(file: &dyn DomainFile, old: &Header, new: &Header) -> Result<(), Qcow2Error> {
+pub(in crate::volume::qcow2) fn free_bitmaps(
+    file: &dyn DomainFile,
+    old: &Header,
+    new: &Header,
+) -> Result<(), Qcow2Error> {
     let refcounts = RefcountGrowth::of(file, new.clone())?;
     let cluster_bytes = new.cluster_bytes();
-    bitmaps::each_structure(&FileImage::new(file)?, old, &mut |_, offset, length| {
+    directory::each_structure(&FileImage::new(file)?, old, &mut |_, offset, length| {
         refcounts.set(file, offset / cluster_bytes..(offset + length).div_ceil(cluster_bytes), 0)
     })
 }
@@ -179,10 +183,10 @@ fn each_dirty_range(
     while from < end {
         let to = end.min((from / per_cluster + 1) * per_cluster);
         let entry = u64_at(&read_bytes(&image, source.table_offset + from / per_cluster * 8, 8)?, 0).unwrap_or(0);
-        if entry == bitmaps::ALL_ONES {
+        if entry == directory::ALL_ONES {
             each(from * grain..to * grain);
         } else if entry != 0 {
-            let offset = (entry & bitmaps::OFFSET_MASK) + from % per_cluster / 8;
+            let offset = (entry & directory::OFFSET_MASK) + from % per_cluster / 8;
             let bytes = read_bytes(&image, offset, index(to.div_ceil(8) - from / 8))?;
             for (number, byte) in (from / 8..).zip(bytes).filter(|(_, byte)| *byte != 0) {
                 let bits = from.max(number * 8)..to.min(number * 8 + 8);

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-use super::Backing;
-use super::FileImage;
-use super::Header;
-use super::Qcow2Error;
-use super::bitmaps::Bitmap;
-use super::bitmaps::read_directory;
+use super::directory::Bitmap;
+use super::directory::read_directory;
 use crate::driver::DomainFile;
+use crate::volume::qcow2::Backing;
+use crate::volume::qcow2::FileImage;
+use crate::volume::qcow2::Header;
+use crate::volume::qcow2::Qcow2Error;
 
 /// The bitmaps that one image holds.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl<'f> LayerBitmaps<'f> {
         match self.by_name.values().filter(|bitmap| !(keeps_enabled && bitmap.is_enabled)).count() {
             0 => Ok(()),
             lost => Err(Qcow2Error::WouldBeLost {
-                what: super::counted(u32::try_from(lost).unwrap_or(u32::MAX), "dirty bitmap"),
+                what: crate::volume::qcow2::counted(u32::try_from(lost).unwrap_or(u32::MAX), "dirty bitmap"),
                 hint: "stop the VM first, which lets sdm keep them; or delete the checkpoints if no backup needs them",
             }),
         }
@@ -44,7 +44,7 @@ impl<'f> LayerBitmaps<'f> {
 
 /// A stored bitmap whose bits go into a planned one.
 #[derive(Debug)]
-pub(super) struct BitSource<'f> {
+pub(in crate::volume::qcow2) struct BitSource<'f> {
     pub file: &'f dyn DomainFile,
     pub header: Header,
     pub table_offset: u64,
@@ -53,7 +53,7 @@ pub(super) struct BitSource<'f> {
 
 /// A bitmap to write. Its bits are the union of its sources.
 #[derive(Debug)]
-pub(super) struct PlannedBitmap<'f> {
+pub(in crate::volume::qcow2) struct PlannedBitmap<'f> {
     pub name: Vec<u8>,
     pub is_enabled: bool,
     pub is_consistent: bool,
@@ -76,7 +76,7 @@ impl PlannedBitmap<'_> {
 /// The bitmaps that an image is to get.
 #[derive(Debug)]
 pub struct BitmapSet<'f> {
-    pub(super) planned: Vec<PlannedBitmap<'f>>,
+    pub(in crate::volume::qcow2) planned: Vec<PlannedBitmap<'f>>,
 }
 
 impl<'f> BitmapSet<'f> {
@@ -105,7 +105,7 @@ impl<'f> BitmapSet<'f> {
             return Ok(());
         }
         Err(Qcow2Error::WouldBeLost {
-            what: super::counted(u32::try_from(self.planned.len()).unwrap_or(u32::MAX), "dirty bitmap"),
+            what: crate::volume::qcow2::counted(u32::try_from(self.planned.len()).unwrap_or(u32::MAX), "dirty bitmap"),
             hint: "remove them with `qemu-img bitmap --remove FILE NAME` if no backup needs them",
         })
     }
