@@ -104,8 +104,8 @@ pub(super) fn ownership_of(stat: &Stat) -> Ownership {
     Ownership { uid: stat.st_uid, gid: stat.st_gid, mode: stat.st_mode & 0o777 }
 }
 
-/// Gives a new entry the wanted ownership, as far as the worker may. It checks the result, because an NFS server may map
-/// the worker to any user.
+/// Gives a new entry the wanted ownership, as far as the worker may. It checks the result, because an NFS server may
+/// map the worker to any user.
 ///
 /// # Errors
 /// `AccessDenied` if the wanted owner or group could not use the entry.

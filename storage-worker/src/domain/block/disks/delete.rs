@@ -5,13 +5,13 @@
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
 
+use super::formats::mark::MarkSlot;
+use super::formats::mark::mark_area;
+use super::formats::owner_record::record_areas;
+use super::formats::slot::slot_area;
 use super::lease::first_block;
-use super::mark::MarkSlot;
-use super::mark::mark_area;
-use super::owner_record::record_areas;
 use super::records::Records;
 use super::records::require_no_other_volume;
-use super::slot::slot_area;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;

@@ -1,10 +1,10 @@
 //! Implements the operations on disks for a block domain, within the maps that the order carries.
 
-use super::devices::ask;
-use super::devices::table_of;
-use super::mark::mark_area;
+use super::formats::mark::mark_area;
+use super::guests::devices::ask;
+use super::guests::devices::table_of;
+use super::guests::switch_mark::BlockSwitchMark;
 use super::records::Records;
-use super::switch_mark::BlockSwitchMark;
 use crate::mapper::Request;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::guests::device_name;
@@ -29,15 +29,15 @@ use super::attempt::BlockAttempt;
 use super::delete::delete_placement;
 use super::extent_file::Access;
 use super::extent_file::ExtentFile;
+use super::formats::mark::MarkSlot;
+use super::formats::owner_record::Creator;
+use super::formats::slot::Slot;
+use super::formats::slot::write_metadata;
 use super::lease::ensure_lease;
 use super::listing::inspection_page;
 use super::listing::record_page;
-use super::mark::MarkSlot;
-use super::owner_record::Creator;
 use super::projection::project_placement;
 use super::scan::Scan;
-use super::slot::Slot;
-use super::slot::write_metadata;
 use super::volume_context::VolumeContext;
 use crate::domain::Attempt;
 use crate::domain::Domain;
@@ -92,7 +92,7 @@ impl<'s, S: Storage> BlockDomains<'s, S> {
     }
 
     pub async fn seal(&self, order: &SealVolume) -> Result<SealedVolume, DomainError> {
-        super::seal::seal_volume(&Luns::open(self.storage, &order.domain).await?, &self.volume_context, order)
+        super::guests::seal::seal_volume(&Luns::open(self.storage, &order.domain).await?, &self.volume_context, order)
     }
 
     /// Reads one page of the marks and owner records. The domain need not belong to this cluster.

@@ -1,7 +1,7 @@
 //! Checks and changes the SCSI reservations of a domain's LUNs, and frees the sanlock leases of the hosts that this has fenced.
 
 use super::BLOCK_BYTES;
-use super::devices::ask;
+use super::guests::devices::ask;
 use super::lease::first_block;
 use super::lease::initialize_lease;
 use crate::domain::DomainError;

@@ -1,6 +1,6 @@
 //! Reports a scan in pages: as maps for a restore, and as named entries for an audit.
 
-use super::switch_mark::has_switched;
+use super::guests::switch_mark::has_switched;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RecordPage;
 use sdm_proto::block::RecordedPlacement;

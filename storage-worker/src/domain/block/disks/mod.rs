@@ -8,12 +8,12 @@
 //! An order lists which extents it may use. The records repeat that on the LUN, so that a wrong map is noticed before
 //! it does harm, and so that the disks can be found without the cluster.
 //!
-//! - `owner_record`, `slot`, `mark`: the stored formats.
+//! - `formats`: the stored formats.
 //! - `records`: what the LUN says about one allocation.
 //! - `extent_file`, `volume_context`: a volume as a file; what it needs from its order.
 //! - `domain`, `attempt`: implement the traits through which orders work on disks.
 //! - `lease`, `projection`, `check`, `delete`: implement the longer operations of those traits.
-//! - `devices`, `seal`, `switch_mark`: give volumes to guests; take thin ones back; record a guest's switch.
+//! - `guests`: gives volumes to guests, and takes them back.
 //! - `scan`, `listing`, `recovery`: read all records; report them in pages; copy disks out without a cluster.
 //! - `keys`: the SCSI reservations.
 //! - `handover`: attaches and detaches a volume group.
@@ -22,28 +22,24 @@
 mod attempt;
 mod check;
 mod delete;
-mod devices;
 mod domain;
 mod error;
 mod extent_file;
+mod formats;
+mod guests;
 mod handover;
 mod keys;
 mod lease;
 mod listing;
-mod mark;
-mod owner_record;
 mod projection;
 mod records;
 mod recovery;
 mod scan;
-mod seal;
-mod slot;
-mod switch_mark;
 mod volume_context;
 
-pub use devices::map_volumes;
 pub use domain::BlockDomains;
 pub use error::VolumeError;
+pub use guests::devices::map_volumes;
 pub(super) use handover::former_group;
 pub use recovery::OfflineDomain;
 pub use recovery::RecoveryError;

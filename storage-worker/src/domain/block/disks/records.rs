@@ -6,12 +6,12 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::NO_SLOT;
 
 use super::VolumeError;
-use super::owner_record::Creator;
-use super::owner_record::OwnerRecord;
-use super::owner_record::count_records;
-use super::owner_record::record_areas;
-use super::slot::Slot;
-use super::slot::VolumeRecord;
+use super::formats::owner_record::Creator;
+use super::formats::owner_record::OwnerRecord;
+use super::formats::owner_record::count_records;
+use super::formats::owner_record::record_areas;
+use super::formats::slot::Slot;
+use super::formats::slot::VolumeRecord;
 use crate::domain::DomainError;
 use crate::domain::block::Luns;
 use crate::domain::block::RECORD_BYTES;

@@ -18,7 +18,7 @@ use crate::domain::block::MARK_BYTES;
 use crate::domain::block::Owner;
 use crate::domain::block::checksummed::Sealed;
 use crate::domain::block::disks::BLOCK_BYTES;
-use crate::domain::block::disks::slot::slot_area;
+use crate::domain::block::disks::formats::slot::slot_area;
 use crate::domain::block::header::Header;
 use crate::domain::block::label::Label;
 use crate::domain::block::layout::MIB;

@@ -5,17 +5,17 @@
 //! ```
 //! A guest therefore writes no extent that the LUN does not attribute to its volume.
 
-use super::BLOCK_BYTES;
-use super::VolumeError;
-use super::owner_record::runs_at;
-use super::owner_record::write_records;
-use super::records::Records;
-use super::records::read_claims;
-use super::records::require_no_stray;
-use super::slot::Slot;
-use super::slot::VolumeRecord;
 use crate::domain::DomainError;
 use crate::domain::block::Luns;
+use crate::domain::block::disks::BLOCK_BYTES;
+use crate::domain::block::disks::VolumeError;
+use crate::domain::block::disks::formats::owner_record::runs_at;
+use crate::domain::block::disks::formats::owner_record::write_records;
+use crate::domain::block::disks::formats::slot::Slot;
+use crate::domain::block::disks::formats::slot::VolumeRecord;
+use crate::domain::block::disks::records::Records;
+use crate::domain::block::disks::records::read_claims;
+use crate::domain::block::disks::records::require_no_stray;
 use crate::driver::Storage;
 use crate::mapper::Device;
 use crate::mapper::Request;
@@ -35,7 +35,10 @@ use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-pub(super) fn ask(run_dir: Option<&dyn RunDir>, request: &Request) -> Result<Vec<Device>, VolumeError> {
+pub(in crate::domain::block::disks) fn ask(
+    run_dir: Option<&dyn RunDir>,
+    request: &Request,
+) -> Result<Vec<Device>, VolumeError> {
     let run_dir = run_dir.ok_or_else(|| VolumeError::Mapper("the worker lacks the option `vms`".to_owned()))?;
     run_dir.mapper(request).map_err(|error| VolumeError::Mapper(error.to_string()))
 }
@@ -156,7 +159,7 @@ fn load(luns: &Luns, run_dir: Option<&dyn RunDir>, volume: &HostVolume, bytes: u
 }
 
 /// A writable table for the first `bytes` of an allocation. The size of a raw disk is that of its device.
-pub(super) fn table_of(luns: &Luns, allocation: &Allocation, bytes: u64) -> Table {
+pub(in crate::domain::block::disks) fn table_of(luns: &Luns, allocation: &Allocation, bytes: u64) -> Table {
     let mut segments = Vec::<Segment>::new();
     let mut left = bytes.next_multiple_of(BLOCK_BYTES as u64);
     let runs = runs_at(allocation, 0..luns.layout().extents_for(bytes));

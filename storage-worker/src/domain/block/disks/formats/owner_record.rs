@@ -9,8 +9,6 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::SECTOR_BYTES;
-use super::VolumeError;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
@@ -18,6 +16,8 @@ use crate::domain::block::RECORD_BYTES;
 use crate::domain::block::checksummed::Sealed;
 use crate::domain::block::checksummed::seal;
 use crate::domain::block::checksummed::unseal;
+use crate::domain::block::disks::SECTOR_BYTES;
+use crate::domain::block::disks::VolumeError;
 
 const KIND: &[u8; 8] = b"SDM_EXTN";
 
@@ -26,7 +26,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The attempt that wrote something, and the placement that it was to become.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Creator {
+pub(in crate::domain::block::disks) struct Creator {
     pub placement: Uuid,
     pub token: Token,
     pub cluster: Uuid,
@@ -34,7 +34,7 @@ pub(super) struct Creator {
 
 /// LUNs store this type, so never rename a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OwnerRecord {
+pub(in crate::domain::block::disks) struct OwnerRecord {
     pub domain: Uuid,
     pub allocation: Token,
     pub volume: Uuid,
@@ -51,13 +51,13 @@ impl OwnerRecord {
 }
 
 /// Splits a table into areas that are small enough to read at once.
-pub(super) fn chunks(table: Area) -> impl Iterator<Item = Area> {
+pub(in crate::domain::block::disks) fn chunks(table: Area) -> impl Iterator<Item = Area> {
     let starts = (0..table.bytes).step_by(CHUNK_BYTES as usize);
     starts.map(move |start| Area::new(&table.lun, table.offset + start, CHUNK_BYTES.min(table.bytes - start)))
 }
 
 /// The number of extents that claim the same position of the same allocation. It reads all records of the domain.
-pub(super) fn count_records(luns: &Luns, record: &OwnerRecord) -> Result<usize, DomainError> {
+pub(in crate::domain::block::disks) fn count_records(luns: &Luns, record: &OwnerRecord) -> Result<usize, DomainError> {
     let is_same = |other: OwnerRecord| (other.allocation, other.position) == (record.allocation, record.position);
     let mut count = 0;
     for (_, table) in luns.records(ExtentRange { first: 0, count: luns.layout().extents }) {
@@ -71,7 +71,7 @@ pub(super) fn count_records(luns: &Luns, record: &OwnerRecord) -> Result<usize, 
 }
 
 /// The extents at these positions of an allocation.
-pub(super) fn runs_at(allocation: &Allocation, positions: Range<u32>) -> Vec<ExtentRange> {
+pub(in crate::domain::block::disks) fn runs_at(allocation: &Allocation, positions: Range<u32>) -> Vec<ExtentRange> {
     let mut runs = Vec::new();
     let mut next = 0_u32;
     for run in &allocation.runs {
@@ -87,7 +87,7 @@ pub(super) fn runs_at(allocation: &Allocation, positions: Range<u32>) -> Vec<Ext
 }
 
 /// The records at these positions of an allocation, in that order.
-pub(super) fn record_areas(
+pub(in crate::domain::block::disks) fn record_areas(
     luns: &Luns,
     allocation: &Allocation,
     positions: Range<u32>,
@@ -101,7 +101,7 @@ pub(super) fn record_areas(
 }
 
 /// The caller has checked that these records are not foreign.
-pub(super) fn write_records(
+pub(in crate::domain::block::disks) fn write_records(
     luns: &Luns,
     allocation: &Allocation,
     mut positions: Range<u32>,
@@ -120,7 +120,11 @@ pub(super) fn write_records(
     Ok(())
 }
 
-pub(super) fn seal_within(kind: &[u8; 8], value: &impl Serialize, bytes_max: usize) -> Result<Vec<u8>, VolumeError> {
+pub(in crate::domain::block::disks) fn seal_within(
+    kind: &[u8; 8],
+    value: &impl Serialize,
+    bytes_max: usize,
+) -> Result<Vec<u8>, VolumeError> {
     let too_large = || VolumeError::BadOrder(format!("a record needs more than {bytes_max} bytes"));
     seal(kind, value, bytes_max).ok_or_else(too_large)
 }

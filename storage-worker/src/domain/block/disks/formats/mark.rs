@@ -12,9 +12,6 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::BLOCK_BYTES;
-use super::SECTOR_BYTES;
-use super::VolumeError;
 use super::owner_record::seal_within;
 use crate::copy::is_zero;
 use crate::domain::DomainError;
@@ -24,6 +21,9 @@ use crate::domain::block::Luns;
 use crate::domain::block::MARK_BYTES;
 use crate::domain::block::checksummed::Sealed;
 use crate::domain::block::checksummed::unseal;
+use crate::domain::block::disks::BLOCK_BYTES;
+use crate::domain::block::disks::SECTOR_BYTES;
+use crate::domain::block::disks::VolumeError;
 use crate::order::VolumeFormat;
 use crate::order::VolumeRole;
 use crate::order::VolumeSpec;
@@ -31,21 +31,21 @@ use crate::order::VolumeSpec;
 const MARK_KIND: &[u8; 8] = b"SDM_MARK";
 const PROPERTIES_KIND: &[u8; 8] = b"SDM_DISK";
 
-pub(super) const USED_BYTES: usize = MARK_BYTES as usize - BLOCK_BYTES;
+pub(in crate::domain::block::disks) const USED_BYTES: usize = MARK_BYTES as usize - BLOCK_BYTES;
 
 /// More than sdm's own names have. Only a name from oVirt is cut.
 const NAME_BYTES_MAX: usize = 256;
 
 /// LUNs store this type and the next two, so never rename a field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Mark {
+pub(in crate::domain::block::disks) struct Mark {
     pub origin: PlacementMark,
     /// One for each volume of `origin`.
     pub volumes: Vec<MarkedVolume>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct MarkedVolume {
+pub(in crate::domain::block::disks) struct MarkedVolume {
     pub allocation: Token,
     pub slot: u32,
     pub format: VolumeFormat,
@@ -54,7 +54,7 @@ pub(super) struct MarkedVolume {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DiskProperties {
+pub(in crate::domain::block::disks) struct DiskProperties {
     pub placement: Uuid,
     pub name: String,
     /// One bit for each volume, from the base up.
@@ -115,7 +115,7 @@ impl Mark {
 }
 
 #[derive(Debug)]
-pub(super) struct MarkSlot {
+pub(in crate::domain::block::disks) struct MarkSlot {
     pub mark: Sealed<Mark>,
     pub properties: Option<DiskProperties>,
 }
@@ -154,7 +154,7 @@ impl MarkSlot {
     }
 }
 
-pub(super) fn mark_area(luns: &Luns, map: &PlacementMap) -> Result<Area, VolumeError> {
+pub(in crate::domain::block::disks) fn mark_area(luns: &Luns, map: &PlacementMap) -> Result<Area, VolumeError> {
     let missing = || VolumeError::BadOrder(format!("placement {} has no slot for its mark", map.placement));
     map.slot.and_then(|slot| luns.mark(slot)).ok_or_else(missing)
 }

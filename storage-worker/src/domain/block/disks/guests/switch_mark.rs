@@ -3,13 +3,13 @@
 //! A LUN has no exclusive write. The cluster accepts one reading after QEMU has ended, and a mark that lands later
 //! changes nothing, because that guest never resumed.
 
-use super::BLOCK_BYTES;
-use super::SECTOR_BYTES;
-use super::mark::USED_BYTES;
-use super::owner_record::seal_within;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::checksummed::unseal;
+use crate::domain::block::disks::BLOCK_BYTES;
+use crate::domain::block::disks::SECTOR_BYTES;
+use crate::domain::block::disks::formats::mark::USED_BYTES;
+use crate::domain::block::disks::formats::owner_record::seal_within;
 use crate::domain::interface::SwitchMark;
 use crate::domain::interface::Winner;
 use tonic::async_trait;
@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 const KIND: &[u8; 8] = b"SDM_SWCH";
 
-pub(super) struct BlockSwitchMark {
+pub(in crate::domain::block::disks) struct BlockSwitchMark {
     pub slot: Area,
     pub placement: Uuid,
     pub wanted: Winner,
@@ -28,7 +28,7 @@ fn block_of(slot: &Area) -> Area {
 }
 
 /// `None` if the placement has no switch mark.
-pub(super) fn has_switched(slot: &Area, placement: Uuid) -> Result<Option<bool>, DomainError> {
+pub(in crate::domain::block::disks) fn has_switched(slot: &Area, placement: Uuid) -> Result<Option<bool>, DomainError> {
     let found = unseal::<(Uuid, bool)>(KIND, &block_of(slot).read()?).valid();
     Ok(found.filter(|(of, _)| *of == placement).map(|(_, has_switched)| has_switched))
 }

@@ -16,9 +16,6 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::BLOCK_BYTES;
-use super::SECTOR_BYTES;
-use super::VolumeError;
 use super::owner_record::Creator;
 use super::owner_record::runs_at;
 use super::owner_record::seal_within;
@@ -28,6 +25,9 @@ use crate::domain::block::Luns;
 use crate::domain::block::checksummed::Sealed;
 use crate::domain::block::checksummed::seal;
 use crate::domain::block::checksummed::unseal;
+use crate::domain::block::disks::BLOCK_BYTES;
+use crate::domain::block::disks::SECTOR_BYTES;
+use crate::domain::block::disks::VolumeError;
 use crate::domain::file::VolumeMetadata;
 use crate::volume::VOLUME_BYTES_MAX;
 
@@ -36,7 +36,7 @@ const RUNS_KIND: &[u8; 8] = b"SDM_RUNS";
 
 /// Describes a volume as an inode describes a file. LUNs store this type, so never rename a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct VolumeRecord {
+pub(in crate::domain::block::disks) struct VolumeRecord {
     pub allocation: Token,
     pub volume: Uuid,
     pub bytes: u64,
@@ -95,7 +95,7 @@ impl VolumeRecord {
 }
 
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(in crate::domain::block::disks) struct Slot {
     pub metadata: Option<VolumeMetadata>,
     pub record: Sealed<VolumeRecord>,
     /// Empty if they are not stored.
@@ -125,10 +125,14 @@ impl Slot {
     }
 }
 
-pub(super) fn slot_area(luns: &Luns, slot: u32) -> Result<Area, VolumeError> {
+pub(in crate::domain::block::disks) fn slot_area(luns: &Luns, slot: u32) -> Result<Area, VolumeError> {
     luns.metadata(slot).ok_or_else(|| VolumeError::BadOrder(format!("the volume slot {slot} does not exist")))
 }
 
-pub(super) fn write_metadata(luns: &Luns, slot: u32, metadata: &VolumeMetadata) -> Result<(), DomainError> {
+pub(in crate::domain::block::disks) fn write_metadata(
+    luns: &Luns,
+    slot: u32,
+    metadata: &VolumeMetadata,
+) -> Result<(), DomainError> {
     Ok(slot_area(luns, slot)?.write(metadata.encode().as_bytes())?)
 }

@@ -1,17 +1,17 @@
 //! Ends the growth of a thin volume. The same code runs after a guest's shutdown and after the death of its host.
 
-use super::BLOCK_BYTES;
-use super::VolumeError;
-use super::extent_file::ExtentFile;
-use super::owner_record::OwnerRecord;
-use super::owner_record::chunks;
-use super::owner_record::record_areas;
-use super::records::Records;
-use super::volume_context::VolumeContext;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::RECORD_BYTES;
+use crate::domain::block::disks::BLOCK_BYTES;
+use crate::domain::block::disks::VolumeError;
+use crate::domain::block::disks::extent_file::ExtentFile;
+use crate::domain::block::disks::formats::owner_record::OwnerRecord;
+use crate::domain::block::disks::formats::owner_record::chunks;
+use crate::domain::block::disks::formats::owner_record::record_areas;
+use crate::domain::block::disks::records::Records;
+use crate::domain::block::disks::volume_context::VolumeContext;
 use crate::driver::DomainFile;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Qcow2Error;
@@ -24,7 +24,7 @@ use sdm_proto::order::SealVolume;
 /// A crash leaks a few clusters. One lost sector of a table leaks this many, and an expert can still save their data.
 const LOST_TABLE_CLUSTERS: u64 = 32;
 
-pub(super) fn seal_volume(
+pub(in crate::domain::block::disks) fn seal_volume(
     luns: &Luns,
     volume_context: &VolumeContext,
     order: &SealVolume,
@@ -58,7 +58,10 @@ pub(super) fn seal_volume(
     luns.verify_owner()?;
     areas.iter().try_for_each(Area::zero)?;
     luns.flush()?;
-    Ok(SealedVolume { added: super::owner_record::runs_at(&allocation, known..used), bytes })
+    Ok(SealedVolume {
+        added: crate::domain::block::disks::formats::owner_record::runs_at(&allocation, known..used),
+        bytes,
+    })
 }
 
 /// The positions and extents of the volume whose records are in the reserve, by rising position.
@@ -106,7 +109,10 @@ fn shorten(
 }
 
 /// Zeroes the bytes of a qcow2 volume that are no part of its image, because another program wrote it. The caller flushes.
-pub(super) fn erase_unused(file: &ExtentFile, volume_context: &VolumeContext) -> Result<(), DomainError> {
+pub(in crate::domain::block::disks) fn erase_unused(
+    file: &ExtentFile,
+    volume_context: &VolumeContext,
+) -> Result<(), DomainError> {
     let Some(leaked) = unless_damaged(file, qcow2::leaked_clusters(file, &volume_context.cancel))? else {
         return Ok(());
     };
