@@ -1,13 +1,16 @@
 //! The worker's tests that must run one at a time: see [`ALONE`].
 //!
-//! - `merge`, `properties`, `repair`, `resize`: changes in place, verified with QEMU's tools.
+//! - `merge`, `merge_faults`, `properties`, `repair`, `resize`: changes in place, verified with QEMU's tools.
 //! - `crashes`, `failpoints`: crashes and storage errors at chosen calls.
+//! - `chains`: the chains that the tests of merges and properties share.
 
+mod chains;
 mod crashes;
 mod failpoints;
 #[path = "../worker/fixture/mod.rs"]
 mod fixture;
 mod merge;
+mod merge_faults;
 mod properties;
 mod repair;
 mod resize;

@@ -3,6 +3,11 @@
 use std::path::Path;
 
 use crate::ALONE;
+use crate::chains::file_of;
+use crate::chains::merge;
+use crate::chains::new_domain;
+use crate::chains::stage;
+use crate::chains::volume;
 use crate::fixture::VOLUME;
 use crate::fixture::create_disk;
 use crate::fixture::done;
@@ -11,11 +16,6 @@ use crate::fixture::placed;
 use crate::fixture::qemu_img;
 use crate::fixture::text;
 use crate::fixture::tool;
-use crate::merge::file_of;
-use crate::merge::merge;
-use crate::merge::new_domain;
-use crate::merge::stage;
-use crate::merge::volume;
 use crate::resize::resize;
 use crate::resize::resized;
 use sdm_storage_worker::domain::Domain;
