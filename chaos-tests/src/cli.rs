@@ -1,11 +1,11 @@
 //! The command line, with one subcommand per scenario or tool.
 
 use crate::checkers;
-use crate::harness::janitor;
+use crate::harness::RUN_NAME;
 use crate::harness::loop_fs::FsKind;
-use crate::harness::process::Program;
+use crate::harness::namespaces;
+use crate::harness::program::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunDir;
 use crate::scenarios::disk_full::DiskFull;
 use crate::scenarios::flipped_byte::FlippedByte;
 use crate::scenarios::lab;
@@ -21,6 +21,7 @@ use clap::Args;
 use clap::Parser;
 use clap::Subcommand;
 use clap::ValueEnum;
+use sdm_test_processes::Scratch;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -273,13 +274,13 @@ pub fn run() -> ExitCode {
     );
     if mounts
         && rustix::process::geteuid().is_root()
-        && let Err(error) = janitor::own_mounts()
+        && let Err(error) = namespaces::own_mounts()
     {
         eprintln!("chaos-tests: cannot create a mount namespace, so mounts will be visible to the host: {error:#}");
     }
     if matches!(cli.scenario, Scenario::Real { .. })
         && rustix::process::geteuid().is_root()
-        && let Err(error) = janitor::own_network()
+        && let Err(error) = namespaces::own_network()
     {
         return requirements::skipped("real", &format!("cannot create a network namespace: {error:#}"));
     }
@@ -318,7 +319,7 @@ impl Scenario {
                 SyncRace { rounds, kinds: fs.kinds(), bare, seed, base: base_of(dir.as_ref())? }.run()
             }
             Scenario::Probe { common } => {
-                let run = RunDir::make(&common.base()?)?;
+                let run = Scratch::create_in(&common.base()?, RUN_NAME)?;
                 Ok(match requirements::missing(&run, &Fs::Both.kinds()) {
                     Some(why) => {
                         println!("probe: unsupported: {why}");

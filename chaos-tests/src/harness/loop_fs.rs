@@ -5,23 +5,20 @@
 
 use anyhow::Context;
 use anyhow::Result;
-use anyhow::bail;
+use sdm_test_processes::format_image;
+use sdm_test_processes::mount_image;
+use sdm_test_processes::run_tool;
+use sdm_test_processes::unmount;
 use std::fmt;
 use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
-use std::process::Command;
-use std::time::Duration;
-use std::time::Instant;
 
 /// EXT4_IOC_SHUTDOWN and XFS_IOC_GOINGDOWN, which are the same number: _IOR('X', 125, __u32).
 const SHUTDOWN: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(b'X', 125);
 
 /// The shutdown flag that flushes neither data nor the journal.
 const NO_LOG_FLUSH: u32 = 2;
-
-/// How long a file system may stay busy after its last process is killed.
-const UNMOUNT_TIME: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FsKind {
@@ -34,13 +31,6 @@ impl FsKind {
         match self {
             FsKind::Ext4 => 16 << 20,
             FsKind::Xfs => 300 << 20,
-        }
-    }
-
-    pub const fn creator(self) -> &'static str {
-        match self {
-            FsKind::Ext4 => "mkfs.ext4",
-            FsKind::Xfs => "mkfs.xfs",
         }
     }
 }
@@ -67,11 +57,7 @@ impl LoopFs {
     pub fn make(dir: &Path, name: &str, kind: FsKind, bytes: u64) -> Result<Self> {
         let image = dir.join(format!("{name}.img"));
         let mount_point = dir.join(name);
-        let file = File::create_new(&image).with_context(|| format!("creating {}", image.display()))?;
-        file.set_len(bytes.max(kind.bytes_min()))?;
-        drop(file);
-        std::fs::create_dir(&mount_point)?;
-        tool(kind.creator(), &["-q".as_ref(), image.as_os_str()])?;
+        format_image(&image, &kind.to_string(), bytes.max(kind.bytes_min()), &[])?;
         let mut fs = Self { image, mount_point, mounted: false };
         fs.mount()?;
         Ok(fs)
@@ -94,8 +80,7 @@ impl LoopFs {
     /// Mounts it, which replays its journal.
     pub fn mount(&mut self) -> Result<()> {
         if !self.mounted {
-            let arguments = ["-o".as_ref(), "loop".as_ref(), self.image.as_os_str(), self.mount_point.as_os_str()];
-            tool("mount", &arguments)?;
+            mount_image(&self.image, &self.mount_point)?;
             self.mounted = true;
         }
         Ok(())
@@ -112,7 +97,7 @@ impl LoopFs {
     /// Copies the image sparsely. It must not be mounted.
     pub fn copy_image(&self, target: &Path) -> Result<()> {
         let arguments = ["--sparse=always".as_ref(), self.image.as_os_str(), target.as_os_str()];
-        tool("cp", &arguments)
+        run_tool("cp", &arguments)
     }
 }
 
@@ -138,35 +123,6 @@ impl PowerSwitch {
         // SAFETY: as above; the descriptor is open for the whole call.
         unsafe { rustix::ioctl::ioctl(&self.root, request) }.context("shutting the file system down")
     }
-}
-
-/// Unmounts a file system, retrying while it is busy.
-pub fn unmount(mount_point: &Path) -> Result<()> {
-    let begun = Instant::now();
-    loop {
-        match tool("umount", &[mount_point.as_os_str()]) {
-            Err(_) if begun.elapsed() < UNMOUNT_TIME => std::thread::sleep(Duration::from_millis(20)),
-            result => return result,
-        }
-    }
-}
-
-/// Runs a host tool. The error includes its stderr.
-pub fn tool(name: &str, arguments: &[&std::ffi::OsStr]) -> Result<()> {
-    let program = find(name).with_context(|| format!("{name} is not installed"))?;
-    let output = Command::new(program).args(arguments).env("LC_ALL", "C").output();
-    let output = output.with_context(|| format!("running {name}"))?;
-    if !output.status.success() {
-        bail!("{name} {arguments:?}: {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
-    }
-    Ok(())
-}
-
-/// Finds a program in PATH or in the sbin directories, where Debian keeps mkfs.
-pub fn find(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let admin = ["/usr/sbin", "/sbin"].map(PathBuf::from);
-    std::env::split_paths(&path).chain(admin).map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
 #[cfg(test)]

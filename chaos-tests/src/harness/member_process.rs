@@ -2,8 +2,8 @@
 //! processes under test therefore come from this build, and planted bugs are compiled into this program only.
 
 use crate::harness;
-use crate::harness::process::CLOCK_VARIABLE;
-use crate::harness::process::SECRET_VARIABLE;
+use crate::harness::program::CLOCK_VARIABLE;
+use crate::harness::program::SECRET_VARIABLE;
 use anyhow::Result;
 use clap::Parser;
 use rustix::process::Signal;

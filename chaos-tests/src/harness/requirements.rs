@@ -3,7 +3,7 @@
 
 use crate::harness::loop_fs::FsKind;
 use crate::harness::loop_fs::LoopFs;
-use crate::harness::run_dir::RunDir;
+use sdm_test_processes::Scratch;
 use std::process::ExitCode;
 
 const REQUIRE: &str = "CHAOS_REQUIRE";
@@ -12,7 +12,7 @@ const REQUIRE: &str = "CHAOS_REQUIRE";
 const PROBE_BYTES: u64 = 16 << 20;
 
 /// Why this host cannot test these file systems, or `None` if it can.
-pub fn missing(run: &RunDir, kinds: &[FsKind]) -> Option<String> {
+pub fn missing(run: &Scratch, kinds: &[FsKind]) -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("mounting file systems requires root".to_owned());
     }

@@ -12,7 +12,9 @@ mod operation;
 mod record;
 
 pub use event::Event;
+#[cfg(test)]
 pub use event::Kind;
+#[cfg(test)]
 pub use event::Process;
 pub use lines::Lines;
 pub use operation::Operation;

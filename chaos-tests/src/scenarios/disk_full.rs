@@ -3,13 +3,13 @@
 //! there is space.
 
 use crate::checkers;
+use crate::harness::RUN_NAME;
 use crate::harness::cluster::Cluster;
 use crate::harness::cluster::ClusterConfig;
 use crate::harness::cluster::Node;
 use crate::harness::loop_fs::FsKind;
-use crate::harness::process::Program;
+use crate::harness::program::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunDir;
 use crate::history::Guarantee;
 use crate::history::History;
 use crate::verify;
@@ -17,6 +17,7 @@ use crate::verify::evidence;
 use crate::workload::load::Load;
 use crate::workload::load::LoadConfig;
 use anyhow::Result;
+use sdm_test_processes::Scratch;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -49,7 +50,7 @@ pub struct DiskFull {
 
 impl DiskFull {
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunDir::make(&self.base)?;
+        let run = Scratch::create_in(&self.base, RUN_NAME)?;
         if let Some(why) = requirements::missing(&run, &self.kinds) {
             return Ok(requirements::skipped("disk-full", &why));
         }
@@ -130,7 +131,7 @@ impl Run<'_> {
         let Some(node) = self.cluster.nodes.get_mut(1) else { return Ok(()) };
         // On a full disk it may exit again or serve from its existing data, but it must not panic.
         node.start()?;
-        let ended = node.process().and_then(|process| process.ends_within(Duration::from_secs(5)));
+        let ended = node.process().and_then(|process| process.wait_for_exit(Duration::from_secs(5)));
         if let Some(output) = node.panicked() {
             history.violated(Guarantee::Opens, format!("started on a full disk: {output}"));
         }
@@ -160,7 +161,7 @@ impl Run<'_> {
         let mut stopped = 0;
         while stopped < 2 && begun.elapsed() < STOP_TIME {
             std::thread::sleep(Duration::from_millis(50));
-            let ended = |node: &mut Node| node.process().is_some_and(|process| process.ended().is_some());
+            let ended = |node: &mut Node| node.process().is_some_and(|process| process.exit_status().is_some());
             stopped = self.cluster.nodes.iter_mut().filter_map(|node| ended(node).then_some(())).count();
         }
         println!("{}: {stopped} members stopped within {:.1} s", self.kind, begun.elapsed().as_secs_f64());
@@ -169,7 +170,7 @@ impl Run<'_> {
         }
         let mut restarted = Vec::new();
         for (number, node) in self.cluster.nodes.iter_mut().enumerate() {
-            if node.process().is_some_and(|process| process.ended().is_some()) {
+            if node.process().is_some_and(|process| process.exit_status().is_some()) {
                 exits_with_advice(node, &history);
                 restarted.push(number);
             }
@@ -221,7 +222,7 @@ pub fn exits_with_advice(node: &mut Node, history: &History) -> bool {
     let name = node.name().to_owned();
     let panicked = node.panicked();
     let Some(process) = node.process() else { return false };
-    let Some(status) = process.ends_within(STOP_TIME) else {
+    let Some(status) = process.wait_for_exit(STOP_TIME) else {
         history.violated(Guarantee::Opens, format!("{name} kept running although its disk is full"));
         return false;
     };

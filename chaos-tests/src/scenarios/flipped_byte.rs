@@ -3,14 +3,13 @@
 //!
 //! The cluster has one member, so that no peer can repair it. Every flip starts from the same copy of the directory.
 
+use crate::harness::RUN_NAME;
 use crate::harness::cluster::Cluster;
 use crate::harness::cluster::ClusterConfig;
 use crate::harness::cluster::Node;
 use crate::harness::loop_fs::FsKind;
-use crate::harness::loop_fs::tool;
-use crate::harness::process::Program;
+use crate::harness::program::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunDir;
 use crate::history::History;
 use crate::verify;
 use crate::workload::load::Load;
@@ -20,6 +19,8 @@ use anyhow::Result;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::run_tool;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -67,7 +68,7 @@ enum Outcome {
 
 impl FlippedByte {
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunDir::make(&self.base)?;
+        let run = Scratch::create_in(&self.base, RUN_NAME)?;
         if let Some(why) = requirements::missing(&run, &[FsKind::Ext4]) {
             return Ok(requirements::skipped("flipped-byte", &why));
         }
@@ -198,7 +199,7 @@ fn try_flip(
     if data.exists() {
         std::fs::remove_dir_all(&data)?;
     }
-    tool("cp", &["-a".as_ref(), pristine.as_os_str(), data.as_os_str()])?;
+    run_tool("cp", &["-a".as_ref(), pristine.as_os_str(), data.as_os_str()])?;
     flip(&data.join(file), offset)?;
     node.start()?;
     let what = format!("{} at {offset}", file.display());
@@ -225,17 +226,14 @@ fn try_flip(
 }
 
 /// Waits until the member exits or logs that its store is open. Returns its exit status if it exited.
-fn ended_or_open(
-    process: &mut crate::harness::process::Process,
-    timeout: Duration,
-) -> Option<std::process::ExitStatus> {
+fn ended_or_open(process: &mut crate::harness::daemon::Daemon, timeout: Duration) -> Option<std::process::ExitStatus> {
     let begun = Instant::now();
     while begun.elapsed() < timeout {
-        if let Some(status) = process.ends_within(Duration::from_millis(20)) {
+        if let Some(status) = process.wait_for_exit(Duration::from_millis(20)) {
             return Some(status);
         }
         if process.output().contains("store_opened") {
-            return process.ends_within(Duration::from_millis(300));
+            return process.wait_for_exit(Duration::from_millis(300));
         }
     }
     None

@@ -4,16 +4,17 @@
 //! This tests the kernel's sync at the moment of a cut, without a member. With `--bare` the writers trust fdatasync
 //! alone. Otherwise they call `sdm_raft_store::disk::sync_data`, as members do.
 
+use crate::harness::RUN_NAME;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::loop_fs::LoopFs;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunDir;
 use crate::scenarios::power_cut;
 use anyhow::Context;
 use anyhow::Result;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_test_processes::Scratch;
 use std::fmt;
 use std::fs::File;
 use std::io;
@@ -59,7 +60,7 @@ struct Tally {
 
 impl SyncRace {
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunDir::make(&self.base)?;
+        let run = Scratch::create_in(&self.base, RUN_NAME)?;
         if let Some(why) = requirements::missing(&run, &self.kinds) {
             return Ok(requirements::skipped("sync-race", &why));
         }
@@ -76,8 +77,8 @@ impl SyncRace {
         Ok(if expected { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    fn race(&self, run: &RunDir, kind: FsKind, random: &mut StdRng) -> Result<Tally> {
-        let dir = run.dir(&kind.to_string())?;
+    fn race(&self, run: &Scratch, kind: FsKind, random: &mut StdRng) -> Result<Tally> {
+        let dir = run.dir(&kind.to_string());
         let make = |number| LoopFs::make(&dir, &format!("disk-{number}"), kind, kind.bytes_min());
         let mut disks = (1..=TOGETHER).map(make).collect::<Result<Vec<_>>>()?;
         let mut tally = Tally::default();

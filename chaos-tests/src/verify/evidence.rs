@@ -2,14 +2,13 @@
 //! history, and the command that reproduces the run.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::run_dir::RunDir;
 use crate::history::History;
 use anyhow::Context;
 use anyhow::Result;
+use sdm_test_processes::Scratch;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// The janitor does not remove directories with this prefix.
 const PREFIX: &str = "evidence-";
 
 /// The subdirectory of a run that holds the images as a power cut left them, before journal replay.
@@ -26,14 +25,14 @@ pub fn command_line(planted: bool) -> String {
 }
 
 /// Creates the directory for this run's evidence, a sibling of the run directory.
-pub fn directory(run: &RunDir) -> Result<PathBuf> {
+pub fn directory(run: &Scratch) -> Result<PathBuf> {
     let target = run.path().with_file_name(format!("{PREFIX}{}", std::process::id()));
     std::fs::create_dir_all(&target).with_context(|| format!("creating {}", target.display()))?;
     Ok(target)
 }
 
 /// Stops all processes and moves the evidence out of the run directory.
-pub fn keep(run: &RunDir, cluster: &mut Cluster, history: &History, report: &str) -> Result<PathBuf> {
+pub fn keep(run: &Scratch, cluster: &mut Cluster, history: &History, report: &str) -> Result<PathBuf> {
     let target = directory(run)?;
     for node in &mut cluster.nodes {
         node.power_off()?;

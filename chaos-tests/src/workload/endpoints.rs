@@ -1,7 +1,7 @@
 //! Adapts `sdm_client::Cluster` for the workloads. It classifies each result for the history, and repeats a call across
 //! outages that last longer than the client's own retry window.
 
-use crate::harness::process::cluster_secret;
+use crate::harness::program::cluster_secret;
 use anyhow::Result;
 use sdm_client::Cluster;
 use sdm_client::ErrorKind;

@@ -5,17 +5,18 @@
 //! cargo bench -p sdm -- ovirt-lvm    # SDM_BENCH_VOLUMES=1900; a volume group, which needs root and lvm2
 //! ```
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
-use crate::host;
-use crate::ovirt_domain::OvirtDomain;
 use crate::settings::list;
 use crate::settings::setting;
-use crate::volume_group::EXTENT;
-use crate::volume_group::NEEDS_LVM;
-use crate::volume_group::VolumeGroup;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::ovirt_domain::OvirtDomain;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::volume_group::EXTENT;
+use sdm_test_cluster::volume_group::NEEDS_LVM;
+use sdm_test_cluster::volume_group::VolumeGroup;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
 use std::time::Instant;
 
 pub fn run() {
@@ -24,12 +25,12 @@ pub fn run() {
         let (cluster, disks) = (Cluster::start(&Topology::three_members()), volumes / layers);
         let domain = OvirtDomain::new(&cluster.scratch().dir("data"), 1, "data", 5);
         domain.fill(disks, layers);
-        measure(&cluster, &format!("domain attach {} --local", host::text(&domain.root)), disks, layers);
+        measure(&cluster, &format!("domain attach {} --local", text(&domain.root)), disks, layers);
     }
 }
 
 pub fn run_block() {
-    if !host::ready("the benchmark of a volume group", NEEDS_LVM) {
+    if !ready("the benchmark of a volume group", NEEDS_LVM) {
         return;
     }
     let volumes = setting("SDM_BENCH_VOLUMES", 1900_u32);
@@ -45,7 +46,7 @@ pub fn run_block() {
 
 fn measure(cluster: &Cluster, attach: &str, disks: u32, layers: u32) {
     // The adoption's syncs must not pay for building the domain.
-    host::run("sync", &["-f", host::text(cluster.scratch().path())]);
+    sdm_test_processes::run("sync", &["-f", text(cluster.scratch().path())]);
     let timed = |line: &str| {
         let began = Instant::now();
         (cluster.sdm().done(&split_arguments(line)), began.elapsed().as_secs_f64())

@@ -5,24 +5,23 @@
 //! cargo bench -p sdm -- backup     # SDM_BENCH_ROUNDS=5, SDM_BENCH_MIB=1024, SDM_BENCH_POINTS=30
 //! ```
 
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
 use crate::data::qemu_img;
-use crate::host;
-use crate::host::text;
-use crate::host::until;
 use crate::live::GUEST_MIB;
 use crate::live::timed;
 use crate::live::write_image;
-use crate::rig;
-use crate::rig::DOMAIN_1;
-use crate::rig::DOMAIN_2;
-use crate::rig::HOST_1;
-use crate::rig::Layout;
-use crate::rig::Rig;
-use crate::rig::Vm;
 use crate::settings::setting;
 use crate::statistics::median;
+use sdm_demo_support::guest;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -48,7 +47,7 @@ struct Bench {
 
 /// Returns the milliseconds that `work` takes when nothing else waits to be written.
 fn timed_after_sync(work: impl FnOnce()) -> f64 {
-    host::run("sync", &[]);
+    sdm_test_processes::run("sync", &[]);
     timed(work)
 }
 
@@ -82,7 +81,7 @@ impl Bench {
 
     /// Returns the milliseconds until a sync's point is durable, those until its cleanup has ended too, and the point.
     fn sync(&self, replica: &str) -> (f64, f64, Value) {
-        host::run("sync", &[]);
+        sdm_test_processes::run("sync", &[]);
         let (begun, mut durable) = (Instant::now(), None);
         let id = self.sdm(&format!("replica sync {replica} --no-wait"))["transaction"]["id"].take();
         loop {
@@ -192,7 +191,7 @@ impl Bench {
                 qemu_img("qcow2")("qcow2", text_of(top, "path"), text(&target));
                 sync_file(&target);
             });
-            host::run(
+            sdm_test_processes::run(
                 "qemu-img",
                 &[
                     "compare",
@@ -249,10 +248,7 @@ pub fn run() {
         text(&file)
     );
     host.start_vm(&ours);
-    host.virsh(&[
-        "create",
-        &by_hand.write_file("plain.xml", &by_hand.guest.xml_with(&rig::guest::data_disk(0, &element))),
-    ]);
+    host.virsh(&["create", &by_hand.write_file("plain.xml", &by_hand.guest.xml_with(&guest::data_disk(0, &element)))]);
     by_hand.await_writes(3);
     for vm in [&ours, &by_hand] {
         host.make_idle(vm);

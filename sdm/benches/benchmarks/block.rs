@@ -4,19 +4,20 @@
 //! cargo bench -p sdm -- block    # SDM_BENCH_VOLUMES=100,1000,10000, SDM_BENCH_BYTES, SDM_BENCH_ROUNDS
 //! ```
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
 use crate::data::Bench;
 use crate::data::Image;
-use crate::host;
-use crate::host::Need;
-use crate::host::text;
 use crate::settings::list;
 use crate::settings::setting;
 use crate::statistics::median;
 use futures_util::StreamExt;
 use sdm_client::services;
 use sdm_proto::wire::v1;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
 use std::fs::File;
 use std::ops::Range;
 use std::time::Instant;
@@ -39,7 +40,7 @@ struct LoopDevice(String);
 
 impl Drop for LoopDevice {
     fn drop(&mut self) {
-        host::try_run("losetup", &["--detach", &self.0]);
+        try_run("losetup", &["--detach", &self.0]);
     }
 }
 
@@ -56,7 +57,7 @@ fn median_ms(mut work: impl FnMut(u32)) -> f64 {
 fn lvcreate_ms(bench: &Bench, device: &str) -> f64 {
     let config = "global{activation=0} backup{backup=0 archive=0} devices{obtain_device_list_from_udev=0}";
     let lvm = |line: &str| {
-        host::run(
+        sdm_test_processes::run(
             "lvm",
             &[&line.split(' ').collect::<Vec<_>>()[..], &["--devices", device, "--config", config]].concat(),
         )
@@ -78,7 +79,7 @@ fn lvcreate_ms(bench: &Bench, device: &str) -> f64 {
         .expect("written");
     lvm(&format!("vgcfgrestore -f {file} sdmbench"));
     let milliseconds = median_ms(|round| drop(lvm(&format!("lvcreate -an -Zn -L128m -n new{round} sdmbench"))));
-    host::run("blkdiscard", &["--force", device]);
+    sdm_test_processes::run("blkdiscard", &["--force", device]);
     milliseconds
 }
 
@@ -137,7 +138,7 @@ fn copies(bench: &Bench, device: &str) {
         format!("driver=raw,offset={},size={bytes},file.driver=host_device,file.filename={device}", LUN_BYTES / 8 * 7);
     let peer = |from: &str, source: &str, _: &str| {
         let options = ["-W", "-m", "16", "-t", "none", "-T", "none", "-n", "--target-image-opts"];
-        host::run("qemu-img", &[&["convert", "-f", from][..], &options, &[source, &target]].concat());
+        sdm_test_processes::run("qemu-img", &[&["convert", "-f", from][..], &options, &[source, &target]].concat());
     };
     println!("\n| operation | sdm | peer | median ratio | target | memory |\n|---|---|---|---|---|---|");
     for (row, run) in [("raw, all data, to a LUN", 32 * MIB), ("raw, half holes, to a LUN", 16 * MIB)] {
@@ -147,14 +148,15 @@ fn copies(bench: &Bench, device: &str) {
 }
 
 pub fn run() {
-    if !host::ready("the benchmark of block domains", &[Need::Root, Need::Tool("lvm"), Need::Tool("qemu-img")]) {
+    if !ready("the benchmark of block domains", &[Need::Root, Need::Tool("lvm"), Need::Tool("qemu-img")]) {
         return;
     }
     let bench = Bench { cluster: Cluster::start(&Topology::three_members()) };
     let file = bench.cluster.path("lun");
     File::create(&file).and_then(|file| file.set_len(LUN_BYTES)).expect("a sparse file");
-    let device =
-        LoopDevice(host::run("losetup", &["--find", "--show", "--direct-io=on", text(&file)]).trim().to_owned());
+    let device = LoopDevice(
+        sdm_test_processes::run("losetup", &["--find", "--show", "--direct-io=on", text(&file)]).trim().to_owned(),
+    );
     let lvcreate_ms = lvcreate_ms(&bench, &device.0);
     bench.cluster.make_domain("files");
     bench.sdm(&format!("domain create san --device {} --volumes 11000", device.0));

@@ -5,16 +5,15 @@
 //! cargo bench -p sdm -- data    # SDM_BENCH_BYTES, SDM_BENCH_ROUNDS; SDM_BENCH_SHAPES=import,move selects rows
 //! ```
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::text_of;
-use crate::host;
-use crate::host::children_of;
-use crate::host::text;
 use crate::settings::setting;
 use crate::statistics::median;
 use crate::usage::memory_mib;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::children_of;
+use sdm_test_processes::text;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -31,7 +30,7 @@ fn is_selected(row: &str) -> bool {
 
 /// Returns the seconds that `work` takes with cold caches.
 fn time(work: impl FnOnce()) -> f64 {
-    host::run("sync", &[]);
+    sdm_test_processes::run("sync", &[]);
     // Without root, the caches stay warm for both sides.
     let _ = std::fs::write("/proc/sys/vm/drop_caches", "3");
     let begun = Instant::now();
@@ -107,7 +106,10 @@ impl Bench {
         let (raw, converted) = (self.path("image"), self.path("image.qcow2"));
         image.write(raw.as_ref());
         if let Some(options) = qcow2 {
-            host::run("qemu-img", &[&["convert", "-f", "raw", "-O", "qcow2"], options, &[&raw, &converted]].concat());
+            sdm_test_processes::run(
+                "qemu-img",
+                &[&["convert", "-f", "raw", "-O", "qcow2"], options, &[&raw, &converted]].concat(),
+            );
             std::fs::rename(&converted, &raw).expect("renamed");
         }
         let format = if qcow2.is_some() { "qcow2" } else { "raw" };
@@ -178,13 +180,13 @@ impl Bench {
         let rounds: u64 = setting("SDM_BENCH_ROUNDS", 7);
         let (seconds, used) = (median((0..rounds).map(clone).collect()), before.saturating_sub(free()) / rounds);
         println!("| full clone on XFS | {seconds:.2} s, {} KiB used | | | under 1 s | |", used >> 10);
-        host::run("umount", &["--lazy", text(&mount)]);
+        sdm_test_processes::run("umount", &["--lazy", text(&mount)]);
     }
 }
 
 pub fn qemu_img(to: &'static str) -> impl Fn(&str, &str, &str) {
     move |from, source, target| {
-        host::run(
+        sdm_test_processes::run(
             "qemu-img",
             &["convert", "-f", from, "-O", to, "-W", "-m", "16", "-t", "none", "-T", "none", source, target],
         );
@@ -192,7 +194,7 @@ pub fn qemu_img(to: &'static str) -> impl Fn(&str, &str, &str) {
 }
 
 fn nbdcopy(from: &str, source: &str, target: &str) {
-    host::run(
+    sdm_test_processes::run(
         "nbdcopy",
         &["--flush", "--", "[", "qemu-nbd", "-r", "-e", "8", "--cache=none", "-f", from, source, "]", target],
     );

@@ -1,13 +1,15 @@
 //! Runs etcd for comparison: three members on the loopback network that use the same disk as sdm, and clients that lock
 //! through etcd's gRPC API. The few required messages are defined by hand.
 
-use crate::host::Process;
-use crate::host::Scratch;
-use crate::host::text;
-use crate::host::until;
+use sdm_demo_support::Process;
+use sdm_demo_support::free_addresses;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::Transport;
 use sdm_proto::tls::Tls;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
@@ -100,12 +102,6 @@ pub struct Etcd {
     _scratch: Scratch,
 }
 
-fn free_port() -> u16 {
-    // The port stays free, because nothing else runs during a benchmark.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
-    listener.local_addr().expect("it has an address").port()
-}
-
 impl Etcd {
     /// Starts the members with etcd's defaults and waits until they serve.
     pub fn start() -> Self {
@@ -116,13 +112,14 @@ impl Etcd {
     pub fn start_with(identities: Option<(PathBuf, PathBuf)>) -> Self {
         let scheme = if identities.is_some() { "https" } else { "http" };
         let scratch = Scratch::new("etcd");
-        let ports: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
+        let mut endpoints = free_addresses(6).expect("ports are free");
+        let peer_addresses = endpoints.split_off(3);
         let peers: Vec<String> =
-            ports.iter().enumerate().map(|(n, (_, peer))| format!("m{n}={scheme}://127.0.0.1:{peer}")).collect();
-        let members = ports.iter().enumerate().map(|(n, (client, peer))| {
+            peer_addresses.iter().enumerate().map(|(n, peer)| format!("m{n}={scheme}://{peer}")).collect();
+        let members = endpoints.iter().zip(&peer_addresses).enumerate().map(|(n, (client, peer))| {
             let mut command = Command::new("etcd");
-            let client = format!("{scheme}://127.0.0.1:{client}");
-            let peer = format!("{scheme}://127.0.0.1:{peer}");
+            let client = format!("{scheme}://{client}");
+            let peer = format!("{scheme}://{peer}");
             command.args(["--name", &format!("m{n}"), "--data-dir", text(&scratch.dir(&format!("m{n}")))]);
             command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
             command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
@@ -136,10 +133,9 @@ impl Etcd {
                     command.arg(format!("--peer-{flag}")).arg(member.join(file));
                 }
             }
-            Process::start(&format!("m{n}"), command, &scratch.join(&format!("m{n}.log")))
+            start_process(command, &scratch.join(&format!("m{n}.log")))
         });
         let members = members.collect();
-        let endpoints = ports.iter().map(|(client, _)| format!("127.0.0.1:{client}")).collect();
         let tls =
             identities.map(|(_, client)| Tls::open(&client).expect("an identity").transport(&ClusterSecret::default()));
         let etcd = Self { members, endpoints, tls, _scratch: scratch };

@@ -6,14 +6,14 @@
 //! cargo bench -p sdm -- failover     # SDM_BENCH_ROUNDS; SDM_BENCH_CLIENTS=64 for load meanwhile
 //! ```
 
-use crate::cluster::Cluster;
-use crate::cluster::Started;
-use crate::cluster::Topology;
 use crate::etcd::Etcd;
-use crate::host::Stopped;
 use crate::settings::setting;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::lock_service_client::LockServiceClient;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Started;
+use sdm_test_cluster::Topology;
+use sdm_test_processes::Stopped;
 use std::time::Duration;
 use std::time::Instant;
 use tokio::runtime::Runtime;

@@ -5,14 +5,14 @@
 //! cargo bench -p sdm -- history     # SDM_BENCH_TRANSACTIONS, SDM_BENCH_SECONDS, SDM_BENCH_ROUNDS
 //! ```
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::host;
-use crate::seed;
-use crate::seed::Synthetic;
 use crate::settings::setting;
 use crate::statistics::median;
 use crate::usage::memory_mib;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::synthetic_history;
+use sdm_test_cluster::synthetic_history::Synthetic;
+use sdm_test_processes::children_of;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -25,7 +25,7 @@ fn print_idle_memory(cluster: &Cluster, when: &str) {
     let mut used_at = Instant::now();
     // The verification after a start pauses for five seconds between databases.
     while used_at.elapsed() < Duration::from_secs(7) {
-        for child in host::children_of(pid) {
+        for child in children_of(pid) {
             (sled_mib, used_at) = (sled_mib.max(memory_mib(child, "VmRSS")), Instant::now());
         }
         std::thread::sleep(Duration::from_millis(50));
@@ -38,7 +38,7 @@ fn queries(history: Synthetic) {
     let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]));
     let begun = Instant::now();
     history.seed(&cluster);
-    let bytes = seed::open_archive(&cluster.path("node-a")).condition(0).bytes;
+    let bytes = synthetic_history::open_archive(&cluster.path("node-a")).condition(0).bytes;
     let (count, seconds) = (history.transactions, begun.elapsed().as_secs_f64());
     println!("{count} transactions and {} events: {} MiB, written in {seconds:.0} s", 5 * count, bytes >> 20);
     cluster.start_node("node-a");
@@ -47,7 +47,7 @@ fn queries(history: Synthetic) {
     // Each run asks for other records, so that sled has not cached them.
     let line = |template: &str, run: u64| {
         let number = (2 * run + 1) * count / (2 * RUNS);
-        let (id, month) = (seed::id("txn", number).to_string(), format!("2020-{:02}", run + 1));
+        let (id, month) = (synthetic_history::id("txn", number).to_string(), format!("2020-{:02}", run + 1));
         template.replace("DISK", &format!("vm-{}", number / 2)).replace("ID", &id).replace("MONTH", &month)
     };
     println!("whole commands, in ms:   first  median  longest  items");

@@ -4,11 +4,11 @@
 //! cargo bench -p sdm -- idle            # SDM_BENCH_SECONDS to change it
 //! ```
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
 use crate::settings::setting;
 use crate::usage::cpu_seconds;
 use crate::usage::memory_mib;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
 use std::time::Duration;
 
 /// Time that passes before the measurement, so that start-up is not part of it.

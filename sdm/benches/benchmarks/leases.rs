@@ -5,11 +5,11 @@
 //! cargo bench -p sdm -- leases     # SDM_BENCH_SECONDS, SDM_BENCH_ROUNDS, SDM_BENCH_CLIENTS=1,64
 //! ```
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::host::Sanlock;
 use crate::settings::list;
 use crate::settings::setting;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_processes::Sanlock;
 
 pub fn run() {
     let seconds = setting("SDM_BENCH_SECONDS", 10_u32).to_string();

@@ -5,17 +5,17 @@
 //! cargo bench -p sdm -- live     # SDM_BENCH_ROUNDS=5, SDM_BENCH_MIB=2048, SDM_BENCH_SANLOCK=0
 //! ```
 
-use crate::host;
-use crate::host::text;
-use crate::rig;
-use crate::rig::DOMAIN_1;
-use crate::rig::DOMAIN_2;
-use crate::rig::HOST_1;
-use crate::rig::Layout;
-use crate::rig::Rig;
-use crate::rig::Vm;
 use crate::settings::setting;
 use crate::statistics::median;
+use sdm_demo_support::guest;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::PermissionsExt;
@@ -91,7 +91,7 @@ impl Bench {
             let to = [DOMAIN_2, DOMAIN_1][round as usize % 2];
             let ours = timed(|| drop(self.rig.sdm.done(&["disk", "move", "root", "--to", to])));
             self.rig.sdm.done(&["gc", "run"]);
-            host::run("sync", &[]);
+            sdm_test_processes::run("sync", &[]);
             let target = file.with_file_name(format!("plain-{round}.raw"));
             let script = format!(
                 "blockcopy by-hand vda {} --format raw --wait; suspend by-hand; blockjob by-hand vda --pivot; resume by-hand",
@@ -99,11 +99,11 @@ impl Bench {
             );
             let by_hand = timed(|| drop(host.virsh(&[&script])));
             std::fs::remove_file(std::mem::replace(&mut file, target)).expect("the old file is removed");
-            host::run("sync", &[]);
+            sdm_test_processes::run("sync", &[]);
             (ours, by_hand)
         };
         report("move", (0..self.rounds).map(pair).collect());
-        host::send(events.pid(), rustix::process::Signal::INT);
+        send(events.pid(), rustix::process::Signal::INT);
         let events = events.finish().stdout;
         report("pause", pauses(&events, "ours").zip(pauses(&events, "by-hand")).collect());
     }
@@ -140,7 +140,7 @@ pub fn run() {
         "<disk type='file'><driver type='raw' cache='none'/><source file='{}'/><target dev='vda' bus='virtio'/></disk>",
         text(&file)
     );
-    let plain_xml = by_hand.write_file("plain.xml", &by_hand.guest.xml_with(&rig::guest::data_disk(0, &element)));
+    let plain_xml = by_hand.write_file("plain.xml", &by_hand.guest.xml_with(&guest::data_disk(0, &element)));
     let bench = Bench { rig, ours, by_hand, plain_xml, rounds: setting("SDM_BENCH_ROUNDS", 5) };
     bench.starts();
     let host = bench.rig.host(HOST_1);

@@ -18,23 +18,6 @@ mod statistics;
 mod thin;
 mod usage;
 
-// The helpers of the process tests.
-#[path = "../../tests/processes/cluster/mod.rs"]
-mod cluster;
-#[path = "../../tests/processes/host/mod.rs"]
-mod host;
-#[allow(dead_code, unused_imports, reason = "only the rig uses it")]
-#[path = "../../tests/processes/ovirt/mod.rs"]
-mod ovirt;
-#[path = "../../tests/processes/adoption/ovirt_domain.rs"]
-mod ovirt_domain;
-#[path = "../../tests/processes/vms/rig/mod.rs"]
-mod rig;
-#[path = "../../tests/processes/history/seed.rs"]
-mod seed;
-#[path = "../../tests/processes/adoption/volume_group.rs"]
-mod volume_group;
-
 use sdm_test_support::benchmark::Benchmark;
 use std::process::ExitCode;
 

@@ -13,11 +13,7 @@
 //! | `SDM_BENCH_DOMAINS` | 1 | The numbers of domains that get disks. Empty measures only locks. |
 //! | `SDM_BENCH_TLS` | 0 | 1: both systems use mutual TLS 1.3, with certificates from the same CA. |
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
 use crate::etcd::Etcd;
-use crate::host;
-use crate::host::Need;
 use crate::settings::list;
 use crate::settings::setting;
 use crate::statistics::median;
@@ -25,6 +21,10 @@ use crate::statistics::quantile;
 use crate::usage::cpu_seconds;
 use crate::usage::tree_cpu_seconds;
 use sdm_proto::tls::Role;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -184,7 +184,7 @@ pub fn run() {
         cluster.await_reach(&name, &[WORKER]);
     }
     let identities = tls.then(|| (cluster.identity(Role::Member, "etcd"), cluster.identity(Role::Operator, "etcd")));
-    let has_etcd = host::ready("the comparison with etcd (Debian package etcd-server)", &[Need::Tool("etcd")]);
+    let has_etcd = ready("the comparison with etcd (Debian package etcd-server)", &[Need::Tool("etcd")]);
     let etcd = has_etcd.then(|| Etcd::start_with(identities));
     println!("{}, medians of {rounds} rounds of {seconds} s", if tls { "mutual TLS" } else { "plain text" });
     println!("CPU time is per operation, and includes the deletion of a disk");

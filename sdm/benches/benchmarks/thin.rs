@@ -5,17 +5,19 @@
 //! cargo bench -p sdm -- thin  # SDM_BENCH_MIB=8192, SDM_BENCH_CASES=1,32,leader,host, SDM_BENCH_EXTENT_MIB=128 (16 for several disks)
 //! ```
 
-use crate::cluster::split_arguments;
-use crate::host;
-use crate::host::Need;
-use crate::host::text;
-use crate::rig::HOST_1;
-use crate::rig::HOST_2;
-use crate::rig::Layout;
-use crate::rig::Rig;
 use crate::settings::list;
 use crate::settings::setting;
 use crate::statistics::quantile;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::split_arguments;
+use sdm_test_processes::Need;
+use sdm_test_processes::linux_guest_dir;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::within;
 use sdm_test_worker::LoopDevice;
 use std::time::Duration;
 use std::time::Instant;
@@ -59,15 +61,15 @@ fn measure(mut rig: Rig, case: &str) {
     for disk in &disks {
         done(&rig, &format!("disk create {disk} --domain san --size 64G --format qcow2"));
     }
-    let (guest, console, file) = (host::linux_guest_dir(), rig.cluster.path("console"), rig.cluster.path("linux.xml"));
+    let (guest, console, file) = (linux_guest_dir(), rig.cluster.path("console"), rig.cluster.path("linux.xml"));
     let mut arguments = vec![SCRIPT, "xml", text(&guest), "linux", text(&console)];
     arguments.extend(disks.iter().map(String::as_str));
-    let xml = host::run("bash", &arguments).replace("</cmdline>", &format!(" fill={}</cmdline>", mib / count));
+    let xml =
+        sdm_test_processes::run("bash", &arguments).replace("</cmdline>", &format!(" fill={}</cmdline>", mib / count));
     std::fs::write(&file, xml).expect("the definition is written");
     let output = || std::fs::read_to_string(&console).unwrap_or_default();
-    let await_line = |line: &str| {
-        host::within(TIMEOUT, line, || if output().contains(line) { Ok(Instant::now()) } else { Err(output()) })
-    };
+    let await_line =
+        |line: &str| within(TIMEOUT, line, || if output().contains(line) { Ok(Instant::now()) } else { Err(output()) });
 
     let events = rig.cluster.path("events");
     let watch = ["-c", r#"exec virsh event --event lifecycle --loop >"$0""#, text(&events)];
@@ -86,7 +88,7 @@ fn measure(mut rig: Rig, case: &str) {
     let events = std::fs::read_to_string(events).expect("virsh has run");
     assert!(events.contains("Started"), "virsh has missed events: {events}");
 
-    let log = rig.cluster.process(HOST_1).expect("the worker runs").read_log();
+    let log = rig.cluster.process(HOST_1).expect("the worker runs").output();
     let extensions = log.lines().filter(|line| line.contains("extended a thin volume"));
     let mut times: Vec<u64> =
         extensions.filter_map(|line| line.split_once(" ms=")?.1.split(' ').next()?.parse().ok()).collect();
@@ -102,7 +104,7 @@ fn measure(mut rig: Rig, case: &str) {
 }
 
 pub fn run() {
-    if !host::ready("thin", &[Need::LinuxGuest]) {
+    if !ready("thin", &[Need::LinuxGuest]) {
         return;
     }
     for case in list::<String>("SDM_BENCH_CASES", "1,32,leader,host") {

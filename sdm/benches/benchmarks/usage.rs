@@ -1,6 +1,6 @@
 //! Reads the CPU time and the memory of a process from `/proc`. A process that has ended uses none.
 
-use crate::host::children_of;
+use sdm_test_processes::children_of;
 
 /// Clock ticks a second in /proc/PID/stat; fixed at 100 on every Linux that Rust's std supports.
 const TICKS_PER_SECOND: f64 = 100.0;

@@ -1,18 +1,18 @@
 //! Tests that import, move and export preserve raw files of many sizes and all qcow2 variants, and that qemu-img
 //! accepts the images that sdm creates.
 
-use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::nothing_is_open;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
 use crate::images::differing_bytes;
-use crate::ovirt;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::ovirt;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
@@ -196,7 +196,7 @@ fn unaligned_import_reports_both_hashes_and_repeat_reports_file_not_read() {
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let (first, second) =
         (file(files.path(), "first", 5000, &[(0, 5000)]), file(files.path(), "second", 5000, &[(0, 5000)]));
-    let id = cluster::request_id(&sdm);
+    let id = request_id(&sdm);
     let line = |file| {
         ["disk", "import", text(file), "--name", "odd", "--domain", "share-1", "--format", "raw", "--request-id", &id]
     };

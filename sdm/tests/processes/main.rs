@@ -1,10 +1,11 @@
 //! End-to-end tests: clusters of real processes on the loopback network, driven by `sdm` commands. `cargo test --workspace
 //! --test processes garbage` runs one module.
 //!
-//! - `cluster`: starts clusters and runs commands.
-//! - `host`: processes, mounts, tools and temporary directories.
+//! `sdm-test-cluster` starts the clusters and runs the commands. `sdm-test-processes` has processes, mounts, tools and
+//! temporary directories.
+//!
 //! - `images`: generates valid and invalid disk images.
-//! - `ovirt`, `luns`: independent readers of file domains and of block domains.
+//! - `luns`: an independent reader of block domains.
 //! - Each other module tests one feature.
 
 // A test that ignores the result of a command passes if the command never arrives.
@@ -14,13 +15,11 @@ mod adoption;
 mod bad_input;
 mod block_domains;
 mod bytes;
-mod cluster;
 mod commands;
 #[path = "../../../fuzz/src/cli/mod.rs"]
 mod fuzz_targets;
 mod guest_data;
 mod history;
-mod host;
 mod images;
 mod imports;
 mod locking;
@@ -31,7 +30,6 @@ mod operations;
 mod operations_each;
 mod operations_killed;
 mod operations_refused;
-mod ovirt;
 mod release;
 mod status_page;
 mod storage;

@@ -1,20 +1,20 @@
 //! Runs every operation end to end: as a dry run, aborted, normally, repeated, and sent to several members at once.
 //! The operations on stopped disks also run in block domains, and between both kinds of domain.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::nothing_is_open;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host;
-use crate::host::Need;
-use crate::host::Stopped;
-use crate::host::ready;
 use crate::luns::Kind;
 use crate::operations::OPERATIONS;
 use crate::operations::Operation;
 use crate::operations::World;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::ready;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::PathBuf;
 
@@ -156,7 +156,7 @@ fn abort(cluster: &Cluster, world: &World, operation: &Operation, disk: &str) ->
     if operation.name == "replica restore" {
         // This command has no --no-wait.
         waiting = Some(world.sdm.start(&with(&line, &["--request-id", &id])));
-        host::until("the transaction runs", || {
+        until("the transaction runs", || {
             let shown = world.sdm.run(&["txn", "show", &id]);
             let is_running = shown.code == 0 && shown.result()["phase"] == "running";
             if is_running { Ok(()) } else { Err("it does not".to_owned()) }
@@ -176,7 +176,7 @@ fn abort(cluster: &Cluster, world: &World, operation: &Operation, disk: &str) ->
     }
     // An abort waits for an in-place writer, which may complete the operation.
     aborted.refusal().says(5, "ABORT_RECORDED", &[&id]);
-    host::until("the transaction has ended", || {
+    until("the transaction has ended", || {
         let txn = world.sdm.done(&["txn", "show", &id]);
         match text_of(&txn, "phase") {
             "aborted" => Ok(Ending::Aborted),

@@ -13,10 +13,6 @@
 //!
 //! A case in which the kill never landed between the intended entries is reported and not counted.
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::host::Need;
-use crate::host::ready;
 use crate::luns::Kind;
 use crate::operations::Case;
 use crate::operations::Kills;
@@ -30,6 +26,10 @@ use crate::operations::operation;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
 
 /// Tools that verify the results.
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("sha1sum")];

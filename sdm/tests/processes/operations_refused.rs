@@ -1,23 +1,23 @@
 //! Checks the reason code, the blockers and the hint of refused disk operations. Requests come from the command line,
 //! and from raw API calls that skip client-side validation.
 
-use crate::cluster::Cluster;
-use crate::cluster::Refused;
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Stopped;
-use crate::host::ready;
-use crate::host::until;
 use crate::operations::World;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 use sdm_proto::wire::v1::snapshot_service_client::SnapshotServiceClient;
 use sdm_proto::wire::v1::volume_service_client::VolumeServiceClient;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Refused;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::ready;
+use sdm_test_processes::until;
 use tonic::Status;
 use tonic::transport::Channel;
 

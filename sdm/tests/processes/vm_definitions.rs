@@ -1,15 +1,15 @@
 //! Definitions and OVA files without a hypervisor: translation, bad input and secrets.
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
 use sdm_proto::tls::Role;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 
 /// The elements that VMware and oVirt write, with the attributes of the first disk and the settings of the VM left open.
 fn descriptor(disk: &str, settings: &str) -> String {

@@ -1,22 +1,20 @@
 //! One cgroup per host, so that all its processes can be frozen or killed at once. A run holds a lock on its cgroups,
 //! and the next run removes any whose lock is free.
 
-use crate::harness::loop_fs::tool;
-use crate::harness::run_dir::PREFIX;
+use crate::harness::RUN_NAME;
 use anyhow::Context;
 use anyhow::Result;
 use rustix::fs::FlockOperation;
 use rustix::fs::flock;
+use sdm_test_processes::poll;
+use sdm_test_processes::run_tool;
 use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
-use std::time::Instant;
 
 /// How long a cgroup may take to freeze or to become empty.
 const CHANGES_WITHIN: Duration = Duration::from_secs(10);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The cgroups of one run. Dropping this kills their processes and removes them.
 #[derive(Debug)]
@@ -30,9 +28,9 @@ impl Cgroups {
     pub fn make(run: &Path) -> Result<Self> {
         let tree = run.join("cgroups");
         std::fs::create_dir(&tree)?;
-        tool("mount", &["-t".as_ref(), "cgroup2".as_ref(), "none".as_ref(), tree.as_os_str()])?;
+        run_tool("mount", &["-t".as_ref(), "cgroup2".as_ref(), "none".as_ref(), tree.as_os_str()])?;
         for entry in std::fs::read_dir(&tree)?.flatten() {
-            if entry.file_name().to_string_lossy().starts_with(PREFIX) && is_dead(&entry.path()) {
+            if entry.file_name().to_string_lossy().starts_with(RUN_NAME) && is_dead(&entry.path()) {
                 remove(&entry.path());
             }
         }
@@ -112,11 +110,11 @@ impl Cgroup {
     }
 
     fn until(&self, event: &str) -> Result<()> {
-        let (path, begun) = (self.path.join("cgroup.events"), Instant::now());
-        while !std::fs::read_to_string(&path)?.lines().any(|line| line == event) {
-            anyhow::ensure!(begun.elapsed() < CHANGES_WITHIN, "{}: timed out waiting for {event:?}", path.display());
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
+        let path = self.path.join("cgroup.events");
+        poll(CHANGES_WITHIN, || {
+            let has_happened = std::fs::read_to_string(&path)?.lines().any(|line| line == event);
+            anyhow::ensure!(has_happened, "{}: timed out waiting for {event:?}", path.display());
+            Ok(())
+        })
     }
 }

@@ -1,17 +1,17 @@
 //! A network of hosts on one bridge, with packet filters for partitions and loss. Each host has its own network
 //! namespace and cgroup.
 //!
-//! Everything is inside this process's network namespace (`janitor::own_network`), so the machine's network is
+//! Everything is inside this process's network namespace (`namespaces::own_network`), so the machine's network is
 //! untouched and the kernel cleans up after the last process.
 
 use super::cgroups::Cgroups;
 use super::late_links::LateLinks;
 use super::network::Host;
-use super::network::PORT;
 use super::network::Place;
-use crate::harness::loop_fs::tool;
 use anyhow::Context;
 use anyhow::Result;
+use sdm_test_processes::PORT;
+use sdm_test_processes::run_tool;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::path::Path;
@@ -57,22 +57,22 @@ impl Lan {
             let group = lan.cgroups.add(number)?;
             lan.hosts.push(Host { namespace, group });
         }
-        tool("nft", &[FILTER.as_ref()])?;
+        run_tool("nft", &[FILTER.as_ref()])?;
         Ok(lan)
     }
 
     fn plug_in(&self, number: usize, namespace: &Path) -> Result<()> {
         let held = format!("--net={}", namespace.display());
-        tool("unshare", &[held.as_ref(), "true".as_ref()])?;
+        run_tool("unshare", &[held.as_ref(), "true".as_ref()])?;
         let (port, own) = (format!("port{number}"), format!("own{number}"));
         run("ip", &format!("link add {port} type veth peer name {own}"))?;
-        tool("ip", &["link".as_ref(), "set".as_ref(), own.as_ref(), "netns".as_ref(), namespace.as_os_str()])?;
+        run_tool("ip", &["link".as_ref(), "set".as_ref(), own.as_ref(), "netns".as_ref(), namespace.as_os_str()])?;
         run("ip", &format!("link set {port} master {BRIDGE} up"))?;
         let address = address(number);
         for line in ["link set lo up", &format!("address add {address}/24 dev {own}"), &format!("link set {own} up")] {
             let mut argv: Vec<&OsStr> = vec![held.as_ref(), "ip".as_ref()];
             argv.extend(line.split(' ').map(OsStr::new));
-            tool("nsenter", &argv)?;
+            run_tool("nsenter", &argv)?;
         }
         Ok(())
     }
@@ -104,11 +104,11 @@ impl Lan {
             "add chain bridge chaos lossy {{ type filter hook forward priority 1; }}
              add rule bridge chaos lossy numgen random mod 100 < {LOST_PERCENT} drop"
         );
-        tool("nft", &[rules.as_ref()])
+        run_tool("nft", &[rules.as_ref()])
     }
 
     pub fn lose_no_packets(&self) -> Result<()> {
-        tool("nft", &["flush chain bridge chaos lossy; delete chain bridge chaos lossy".as_ref()])
+        run_tool("nft", &["flush chain bridge chaos lossy; delete chain bridge chaos lossy".as_ref()])
     }
 
     /// Silently drops packets larger than `NARROW_BYTES` between hosts.
@@ -117,11 +117,11 @@ impl Lan {
             "add chain bridge chaos narrow {{ type filter hook forward priority 2; }}
              add rule bridge chaos narrow meta length > {NARROW_BYTES} drop"
         );
-        tool("nft", &[rules.as_ref()])
+        run_tool("nft", &[rules.as_ref()])
     }
 
     pub fn lose_no_large_packets(&self) -> Result<()> {
-        tool("nft", &["flush chain bridge chaos narrow; delete chain bridge chaos narrow".as_ref()])
+        run_tool("nft", &["flush chain bridge chaos narrow; delete chain bridge chaos narrow".as_ref()])
     }
 
     /// Limits the bandwidth to each host.
@@ -153,7 +153,7 @@ impl Lan {
 fn lose(pairs: impl Iterator<Item = (usize, usize)>) -> Result<()> {
     let lost: Vec<String> = pairs.map(|(from, to)| format!("{} . {}", address(from), address(to))).collect();
     let rules = format!("flush set bridge chaos lost; add element bridge chaos lost {{ {} }}", lost.join(", "));
-    tool("nft", &[rules.as_ref()])
+    run_tool("nft", &[rules.as_ref()])
 }
 
 fn address(number: usize) -> String {
@@ -162,5 +162,5 @@ fn address(number: usize) -> String {
 
 fn run(program: &str, line: &str) -> Result<()> {
     let argv: Vec<&OsStr> = line.split(' ').map(OsStr::new).collect();
-    tool(program, &argv)
+    run_tool(program, &argv)
 }

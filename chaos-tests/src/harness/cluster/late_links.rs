@@ -1,12 +1,12 @@
 //! Delays traffic between hosts without loss or reordering. Test kernels often lack netem, so a transparent proxy on
 //! each host delays that host's outgoing connections.
 
-use super::network::PORT;
-use crate::harness::loop_fs::tool;
 use anyhow::Context;
 use anyhow::Result;
 use rustix::thread::LinkNameSpaceType;
 use rustix::thread::move_into_link_name_space;
+use sdm_test_processes::PORT;
+use sdm_test_processes::run_tool;
 use socket2::SockRef;
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -89,7 +89,7 @@ fn rules() -> String {
 
 fn nft(namespace: &Path, rules: &str) -> Result<()> {
     let held = format!("--net={}", namespace.display());
-    tool("nsenter", &[held.as_ref(), "nft".as_ref(), rules.as_ref()])
+    run_tool("nsenter", &[held.as_ref(), "nft".as_ref(), rules.as_ref()])
 }
 
 impl Host {

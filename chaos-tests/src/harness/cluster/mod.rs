@@ -13,15 +13,15 @@ mod node;
 pub use cgroups::Cgroup;
 pub use lan::Lan;
 pub use network::Host;
-pub use network::Network;
 pub use network::Place;
 pub use node::Node;
 
+use crate::harness::daemon::Daemon;
 use crate::harness::loop_fs::FsKind;
-use crate::harness::process::Process;
-use crate::harness::process::Program;
-use crate::harness::run_dir::RunDir;
+use crate::harness::program::Program;
 use anyhow::Result;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::free_network;
 
 /// The worker's address number, above those of all members.
 const WORKER_NUMBER: usize = 100;
@@ -41,20 +41,25 @@ pub struct ClusterConfig {
 pub struct Cluster {
     /// Its members, the founder first.
     pub nodes: Vec<Node>,
-    pub workers: Vec<Process>,
+    pub workers: Vec<Daemon>,
 }
 
 impl Cluster {
     /// Creates the file systems and starts all members, without waiting for service. The calling thread must outlive
     /// the cluster.
-    pub fn start(run: &RunDir, label: &str, config: &ClusterConfig) -> Result<Self> {
-        let network = Network::free()?;
-        Self::start_at(run, label, config, |number| network.place(number))
+    pub fn start(run: &Scratch, label: &str, config: &ClusterConfig) -> Result<Self> {
+        let network = free_network();
+        Self::start_at(run, label, config, |number| Place::on_loopback(network, number))
     }
 
     /// Like `start`, with each process at `place(number)`. Members count from 0, and the worker is `WORKER_NUMBER`.
-    pub fn start_at(run: &RunDir, label: &str, config: &ClusterConfig, place: impl Fn(usize) -> Place) -> Result<Self> {
-        let dir = run.dir(label)?;
+    pub fn start_at(
+        run: &Scratch,
+        label: &str,
+        config: &ClusterConfig,
+        place: impl Fn(usize) -> Place,
+    ) -> Result<Self> {
+        let dir = run.dir(label);
         let founder = place(0).address;
         let mut cluster = Self { nodes: Vec::new(), workers: Vec::new() };
         for number in 0..config.members {

@@ -2,26 +2,25 @@
 
 use super::ClusterConfig;
 use super::Place;
+use crate::harness::daemon::Daemon;
 use crate::harness::loop_fs::LoopFs;
 use crate::harness::loop_fs::PowerSwitch;
 use crate::harness::member_process::CLOCK_JUMPED;
-use crate::harness::process::Process;
-use crate::harness::process::Program;
-use crate::harness::process::clock_file;
+use crate::harness::program::Program;
+use crate::harness::program::clock_file;
 use anyhow::Context;
 use anyhow::Result;
 use rustix::fs::FallocateFlags;
+use rustix::process::Signal;
+use sdm_test_processes::poll;
 use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
-use std::time::Instant;
 use std::time::SystemTime;
 use std::time::UNIX_EPOCH;
 
 const CLOCK_JUMP_TIMEOUT: Duration = Duration::from_secs(10);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub struct Node {
@@ -31,7 +30,7 @@ pub struct Node {
     program: Program,
     log: PathBuf,
     // Declared before `fs`, so that the process exits before the unmount.
-    process: Option<Process>,
+    process: Option<Daemon>,
     fs: LoopFs,
 }
 
@@ -100,21 +99,19 @@ impl Node {
         let new = file.with_extension("clock-new");
         std::fs::write(&new, (seconds * 1_000).to_string())?;
         std::fs::rename(new, file)?;
-        let begun = Instant::now();
         let process = self.process.as_ref().context("the member is not running")?;
-        loop {
+        poll(CLOCK_JUMP_TIMEOUT, || {
             let now = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())?;
             let output = process.output();
             let shown = output.rsplit(CLOCK_JUMPED).next().and_then(|rest| rest.lines().next()?.parse::<i64>().ok());
-            if shown.is_some_and(|shown| (shown - now - seconds).abs() <= CLOCK_JUMP_TIMEOUT.as_secs().cast_signed()) {
-                return Ok(());
-            }
-            anyhow::ensure!(begun.elapsed() < CLOCK_JUMP_TIMEOUT, "the clock of {} did not jump: {shown:?}", self.name);
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            let tolerance = CLOCK_JUMP_TIMEOUT.as_secs().cast_signed();
+            let has_jumped = shown.is_some_and(|shown| (shown - now - seconds).abs() <= tolerance);
+            anyhow::ensure!(has_jumped, "the clock of {} did not jump: {shown:?}", self.name);
+            Ok(())
+        })
     }
 
-    pub fn process(&mut self) -> Option<&mut Process> {
+    pub fn process(&mut self) -> Option<&mut Daemon> {
         self.process.as_mut()
     }
 
@@ -159,8 +156,8 @@ impl Node {
     /// Sends SIGTERM, and returns whether the member exited cleanly in time.
     pub fn stop(&mut self, timeout: Duration) -> bool {
         let Some(process) = &mut self.process else { return true };
-        process.terminate();
-        let ended = process.ends_within(timeout).is_some_and(|status| status.success());
+        _ = process.signal(Signal::TERM);
+        let ended = process.wait_for_exit(timeout).is_some_and(|status| status.success());
         self.process = None;
         ended
     }
@@ -175,7 +172,7 @@ impl Node {
     /// Why the process is not running, with its last output. `None` while it runs.
     pub fn death(&mut self) -> Option<String> {
         let Some(process) = &mut self.process else { return Some(format!("{} is not started", self.name)) };
-        let status = process.ended()?;
+        let status = process.exit_status()?;
         Some(format!("{} exited unexpectedly ({status}):\n{}", self.name, process.log_tail(12)))
     }
 }

@@ -3,8 +3,8 @@
 use super::Guest;
 use super::Lab;
 use super::Output;
-use crate::harness::process::Program;
-use crate::harness::process::SECRET_VARIABLE;
+use crate::harness::program::Program;
+use crate::harness::program::SECRET_VARIABLE;
 use anyhow::Context;
 use anyhow::Result;
 use anyhow::bail;

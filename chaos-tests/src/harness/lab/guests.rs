@@ -4,14 +4,15 @@ use super::Lab;
 use super::Output;
 use super::POLL;
 use super::TIMEOUT;
-use super::child::Child;
+use super::child::die_with_thread;
 use anyhow::Context;
 use anyhow::Result;
 use anyhow::bail;
 use anyhow::ensure;
 use rustix::process::Signal;
+use sdm_demo_support::Process;
+use std::cell::RefCell;
 use std::fmt;
-use std::fs::File;
 use std::io::ErrorKind;
 use std::io::Read;
 use std::io::Write;
@@ -61,10 +62,12 @@ pub enum Link {
 impl Lab {
     pub(super) fn boot(&mut self, guests: &[Guest]) -> Result<()> {
         for guest in guests {
-            let log = File::options().create(true).append(true).open(self.dir.join(format!("{guest}.console")))?;
             let mut command = self.equipment.script();
-            command.arg("boot").arg(&self.dir).arg(guest.to_string()).stdout(log.try_clone()?).stderr(log);
-            self.guests.insert(*guest, Child::start(&mut command)?);
+            command.arg("boot").arg(&self.dir).arg(guest.to_string());
+            die_with_thread(&mut command);
+            let qemu = Process::start(&mut command, &self.dir.join(format!("{guest}.console")));
+            let qemu = qemu.with_context(|| format!("booting {guest}"))?;
+            self.guests.insert(*guest, RefCell::new(qemu));
         }
         guests.iter().try_for_each(|guest| self.run(*guest, "true").map(drop))
     }
@@ -90,17 +93,22 @@ impl Lab {
     /// Stops the guest's processor. Its clock goes on.
     pub fn freeze(&self, guest: Guest) -> Result<()> {
         self.step(&format!("{guest} freezes"));
-        self.guests.get(&guest).context("it has no power")?.signal(Signal::STOP)
+        self.signal(guest, Signal::STOP)
     }
 
     pub fn thaw(&self, guest: Guest) -> Result<()> {
         self.step(&format!("{guest} thaws"));
-        self.guests.get(&guest).context("it has no power")?.signal(Signal::CONT)
+        self.signal(guest, Signal::CONT)
+    }
+
+    fn signal(&self, guest: Guest, signal: Signal) -> Result<()> {
+        ensure!(self.is_running(guest), "it has no power");
+        Ok(self.guests[&guest].borrow_mut().signal(signal)?)
     }
 
     /// False after a power cut, and after a reset by the guest's watchdog.
     pub fn is_running(&self, guest: Guest) -> bool {
-        self.guests.get(&guest).is_some_and(|qemu| qemu.ended().is_none())
+        self.guests.get(&guest).is_some_and(|qemu| qemu.borrow_mut().exit_status().is_none())
     }
 
     /// Drops all packets on the link. The guest sees no loss of carrier.

@@ -6,7 +6,7 @@
 //! - `exports`: the NFS server and the hosts' mounts
 //! - `cluster`: the member, the workers and `sdm` commands
 //! - `libvirt`: libvirt and QEMU in the hosts
-//! - `child`: processes on this machine
+//! - `child`: ties processes on this machine to the harness
 //!
 //! Every process of the lab dies with the thread that started it, and the networks go with the last process. A killed
 //! run therefore leaves only its directory, which the janitor removes.
@@ -24,14 +24,17 @@ pub use exports::Version;
 pub use guests::Guest;
 pub use guests::Link;
 
-use crate::harness::janitor;
-use crate::harness::loop_fs;
-use crate::harness::process::Process;
+use crate::harness::daemon::Daemon;
+use crate::harness::namespaces;
 use anyhow::Context;
 use anyhow::Result;
 use anyhow::bail;
 use anyhow::ensure;
-use child::Child;
+use child::die_with_thread;
+use sdm_demo_support::Process;
+use sdm_test_processes::find_tool;
+use sdm_test_processes::run_tool;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -39,6 +42,7 @@ use std::io::Write;
 use std::path::Path;
 use std::path::PathBuf;
 use std::process::Command;
+use std::process::Stdio;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -60,11 +64,11 @@ pub fn missing() -> Option<String> {
         return Some("the guests are built from the packages of Debian 12 on amd64".to_owned());
     }
     let tools = [("ip", "iproute2"), ("mkfs.ext4", "e2fsprogs"), ("qemu-img", "qemu-utils"), ("xz", "xz-utils")];
-    if let Some((tool, package)) = tools.iter().find(|(tool, _)| loop_fs::find(tool).is_none()) {
+    if let Some((tool, package)) = tools.iter().find(|(tool, _)| find_tool(tool).is_none()) {
         return Some(format!("{tool} is not installed (package {package})"));
     }
     let probe = "PATH=$PATH:/usr/sbin; ip link add net0 type bridge && ip tuntap add tap0 mode tap";
-    let probed = loop_fs::tool("unshare", &["--net".as_ref(), "sh".as_ref(), "-c".as_ref(), probe.as_ref()]);
+    let probed = run_tool("unshare", &["--net".as_ref(), "sh".as_ref(), "-c".as_ref(), probe.as_ref()]);
     probed.err().map(|error| format!("cannot create a network namespace with a bridge and a tap device: {error:#}"))
 }
 
@@ -118,10 +122,10 @@ impl Output {
 pub struct Lab {
     equipment: Equipment,
     dir: PathBuf,
-    guests: BTreeMap<Guest, Child>,
+    guests: BTreeMap<Guest, RefCell<Process>>,
     exports: Vec<Export>,
     libvirt_hosts: BTreeSet<Guest>,
-    member: Option<Process>,
+    member: Option<Daemon>,
     transcript: File,
     begun: Instant,
 }
@@ -130,7 +134,7 @@ impl Lab {
     /// Boots the guests and starts the member, with no exports and no workers. This thread moves to a new network
     /// namespace.
     pub fn start(equipment: &Equipment, dir: &Path) -> Result<Self> {
-        janitor::own_network().context("creating a network namespace")?;
+        namespaces::own_network().context("creating a network namespace")?;
         let mut lab = Self {
             equipment: equipment.clone(),
             dir: dir.to_owned(),
@@ -196,8 +200,13 @@ impl Lab {
         let program = Path::new(command.get_program()).file_name().unwrap_or_default();
         let line = format!("{} {}", program.display(), argv.join(" "));
         self.record(&format!("$ {line}"));
-        let child = Child::start(command.stdout(File::create(&stdout)?).stderr(File::create(&stderr)?))?;
-        let code = child.wait(TIMEOUT).with_context(|| format!("`{line}` did not end within {TIMEOUT:?}"))?;
+        command.stdin(Stdio::null()).stdout(File::create(&stdout)?).stderr(File::create(&stderr)?);
+        die_with_thread(command);
+        let child = command.spawn().with_context(|| format!("starting `{line}`"))?;
+        let status = Process::without_log(child).wait_for_exit(TIMEOUT);
+        let status = status.with_context(|| format!("`{line}` did not end within {TIMEOUT:?}"))?;
+        // A process that a signal ended has no code.
+        let code = status.code().unwrap_or(-1);
         let read = |path| std::fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         let (stdout, stderr) = (read(&stdout)?, read(&stderr)?);
         self.record(&format!("exit {code}: {stderr}{stdout}"));

@@ -27,6 +27,7 @@ mod thin_guests;
 mod turns;
 mod vms;
 
+use crate::harness::RUN_NAME;
 use crate::harness::lab;
 use crate::harness::lab::Equipment;
 use crate::harness::lab::Export;
@@ -34,11 +35,11 @@ use crate::harness::lab::Lab;
 use crate::harness::lab::User;
 use crate::harness::lab::Version;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunDir;
 use crate::verify::evidence;
 use anyhow::Result;
 use clap::builder::PossibleValue;
 use clap::builder::PossibleValuesParser;
+use sdm_test_processes::Scratch;
 use std::path::Path;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -112,7 +113,7 @@ impl LabRun {
             return Ok(requirements::skipped("lab", &why));
         }
         let begun = Instant::now();
-        let run = RunDir::make(&self.base)?;
+        let run = Scratch::create_in(&self.base, RUN_NAME)?;
         let packages = std::env::var_os("LAB_DIR").map_or_else(|| self.base.join("lab"), PathBuf::from);
         let libvirt =
             std::env::var_os("LIBVIRT_DIR").map_or_else(|| self.base.with_file_name("libvirt"), PathBuf::from);
@@ -120,7 +121,7 @@ impl LabRun {
         let (mut passed, mut failed) = (0, Vec::new());
         for Scenario { name, run: scenario, .. } in SCENARIOS.iter().filter(|scenario| self.selects(scenario)) {
             println!("{name}");
-            let (at, dir) = (Instant::now(), run.dir(name)?);
+            let (at, dir) = (Instant::now(), run.dir(name));
             match self.run_in_lab(&equipment, &dir, *scenario) {
                 Ok(()) => {
                     println!("{name}: passed in {} s", at.elapsed().as_secs());

@@ -1,9 +1,5 @@
 //! A running VM with its disk on NFS. Every write that its guest saw acknowledged must be in the catalog's chain.
 
-#[allow(dead_code, reason = "the demo and the process tests use the rest")]
-#[path = "../../../../sdm/cli/src/commands/demo/guest.rs"]
-mod guest;
-
 use super::DOMAINS;
 use super::disk::Disk;
 use super::disk::check_storage;
@@ -20,7 +16,8 @@ use crate::harness::lab::Version;
 use crate::harness::lab::text;
 use anyhow::Result;
 use anyhow::ensure;
-use guest::Stamp;
+use sdm_demo_support::guest;
+use sdm_demo_support::guest::Stamp;
 use serde_json::Value;
 
 /// Room for 8,192 writes. The nested guest makes a few a second.

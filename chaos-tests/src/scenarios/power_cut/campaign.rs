@@ -7,7 +7,6 @@ use super::summary::Summary;
 use crate::harness::cluster::Cluster;
 use crate::harness::cluster::ClusterConfig;
 use crate::harness::loop_fs::FsKind;
-use crate::harness::run_dir::RunDir;
 use crate::history::Guarantee;
 use crate::history::History;
 use crate::history::Violation;
@@ -21,6 +20,7 @@ use anyhow::Result;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_test_processes::Scratch;
 use serde_json::json;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -68,7 +68,7 @@ pub struct Campaign<'a> {
 impl<'a> Campaign<'a> {
     pub fn start(
         plan: &'a PowerCut,
-        run: &RunDir,
+        run: &Scratch,
         runtime: &'a Runtime,
         kind: FsKind,
         seed: u64,
@@ -215,7 +215,7 @@ impl<'a> Campaign<'a> {
     }
 
     /// Ends the load and the members, and keeps what they leave.
-    pub fn keep_evidence(&mut self, run: &RunDir, report: &str) -> Result<PathBuf> {
+    pub fn keep_evidence(&mut self, run: &Scratch, report: &str) -> Result<PathBuf> {
         self.load = None;
         evidence::keep(run, &mut self.cluster, &self.history, report)
     }

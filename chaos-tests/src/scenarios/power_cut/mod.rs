@@ -11,13 +11,14 @@ mod campaign;
 mod cut;
 mod summary;
 
+use crate::harness::RUN_NAME;
 use crate::harness::loop_fs::FsKind;
-use crate::harness::process::Program;
+use crate::harness::program::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunDir;
 use crate::verify::evidence;
 use anyhow::Result;
 use campaign::Campaign;
+use sdm_test_processes::Scratch;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use summary::Summary;
@@ -52,7 +53,7 @@ pub struct PowerCut {
 impl PowerCut {
     /// Runs the scenario. With a planted bug, success means that the bug was found.
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunDir::make(&self.base)?;
+        let run = Scratch::create_in(&self.base, RUN_NAME)?;
         if let Some(why) = requirements::missing(&run, &self.kinds) {
             return Ok(requirements::skipped("power-cut", &why));
         }
@@ -83,7 +84,7 @@ impl PowerCut {
         (0..).zip(&self.kinds).map(|(number, kind)| (*kind, share(number))).filter(|(_, cuts)| *cuts > 0).collect()
     }
 
-    fn report_violations(&self, run: &RunDir, campaign: &mut Campaign<'_>, summary: &mut Summary) {
+    fn report_violations(&self, run: &Scratch, campaign: &mut Campaign<'_>, summary: &mut Summary) {
         let mut report = format!("{summary}\n\nReproduce: {}\n\n", self.command());
         for violation in campaign.violations() {
             eprintln!("BROKEN {violation}");

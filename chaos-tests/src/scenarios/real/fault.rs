@@ -5,8 +5,7 @@ use super::testbed::DOMAINS;
 use super::testbed::MEMBERS;
 use super::testbed::Testbed;
 use super::testbed::worker_name;
-use crate::harness::process::Program;
-use crate::harness::run_dir::RunDir;
+use crate::harness::program::Program;
 use crate::history::Guarantee;
 use crate::verify;
 use crate::workload::Endpoints;
@@ -19,6 +18,7 @@ use clap::ValueEnum;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use sdm_proto::wire::v1;
+use sdm_test_processes::Scratch;
 use serde_json::json;
 use std::fmt;
 use std::ops::Range;
@@ -127,7 +127,7 @@ impl fmt::Display for Fault {
 
 impl Testbed<'_> {
     /// Moves the disk to the other domain under this fault. Returns whether the fault affected the move.
-    pub fn move_through(&mut self, fault: Fault, run: &RunDir, random: &mut StdRng) -> Result<bool> {
+    pub fn move_through(&mut self, fault: Fault, run: &Scratch, random: &mut StdRng) -> Result<bool> {
         if fault != Fault::SeparatedWorkers {
             return self.move_once(fault, run, random);
         }
@@ -137,7 +137,7 @@ impl Testbed<'_> {
         Ok(hit)
     }
 
-    fn move_once(&mut self, fault: Fault, run: &RunDir, random: &mut StdRng) -> Result<bool> {
+    fn move_once(&mut self, fault: Fault, run: &Scratch, random: &mut StdRng) -> Result<bool> {
         let to = if self.disk.domain == DOMAINS[0] { DOMAINS[1] } else { DOMAINS[0] };
         let mut members = self.members(random.random_range(0..MEMBERS))?;
         let begun = self.runtime.block_on(async {

@@ -15,18 +15,19 @@ mod testbed;
 pub use fault::Fault;
 
 use crate::checkers;
+use crate::harness::RUN_NAME;
 use crate::harness::cluster::Lan;
 use crate::harness::loop_fs::FsKind;
-use crate::harness::loop_fs::find;
-use crate::harness::process::Program;
+use crate::harness::program::Program;
 use crate::harness::requirements;
-use crate::harness::run_dir::RunDir;
 use crate::history::Guarantee;
 use crate::verify::evidence;
 use anyhow::Result;
 use clap::ValueEnum;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::find_tool;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -54,8 +55,8 @@ pub struct Real {
 
 impl Real {
     pub fn run(&self) -> Result<ExitCode> {
-        let run = RunDir::make(&self.base)?;
-        if let Some(tool) = TOOLS.iter().find(|tool| find(tool).is_none()) {
+        let run = Scratch::create_in(&self.base, RUN_NAME)?;
+        if let Some(tool) = TOOLS.iter().find(|tool| find_tool(tool).is_none()) {
             return Ok(requirements::skipped(
                 "real",
                 &format!("{tool} is not installed (packages iproute2, nftables)"),
@@ -126,7 +127,7 @@ impl Real {
     }
 
     /// Runs the rounds, and returns how often each fault affected a move.
-    fn rounds(&self, testbed: &mut Testbed<'_>, run: &RunDir) -> Result<BTreeMap<Fault, u32>> {
+    fn rounds(&self, testbed: &mut Testbed<'_>, run: &Scratch) -> Result<BTreeMap<Fault, u32>> {
         let (begun, mut random) = (Instant::now(), StdRng::seed_from_u64(self.seed));
         let mut shown = BTreeMap::new();
         let rounds = self.faults.iter().cycle().flat_map(|fault| [*fault; TRIES]);

@@ -2,7 +2,6 @@
 
 use super::testbed::Testbed;
 use super::testbed::until_live;
-use crate::harness::run_dir::RunDir;
 use crate::history::Guarantee;
 use crate::scenarios::disk_full::exits_with_advice;
 use crate::scenarios::power_cut::cut_power;
@@ -14,6 +13,7 @@ use anyhow::Result;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use sdm_proto::wire::v1;
+use sdm_test_processes::Scratch;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl Testbed<'_> {
         &mut self,
         members: &mut Endpoints,
         id: &str,
-        run: &RunDir,
+        run: &Scratch,
         random: &mut StdRng,
     ) -> Result<bool> {
         let open = self.is_open(members, id);

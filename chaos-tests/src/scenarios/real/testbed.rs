@@ -8,11 +8,10 @@ use super::moved_disk::MovedDisk;
 use crate::harness::cluster::Cluster;
 use crate::harness::cluster::ClusterConfig;
 use crate::harness::cluster::Lan;
+use crate::harness::daemon::Daemon;
 use crate::harness::loop_fs::FsKind;
 use crate::harness::loop_fs::LoopFs;
-use crate::harness::process::Process;
-use crate::harness::process::Program;
-use crate::harness::run_dir::RunDir;
+use crate::harness::program::Program;
 use crate::history::Guarantee;
 use crate::history::History;
 use crate::verify;
@@ -31,6 +30,7 @@ use sdm_client::services::domains;
 use sdm_client::services::workers;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::FileStorage;
+use sdm_test_processes::Scratch;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,7 +78,7 @@ struct WorkerHosts {
 }
 
 impl WorkerHosts {
-    fn start(&self, number: usize, lan: &Lan, members: &[String], shares: &[LoopFs]) -> Result<Process> {
+    fn start(&self, number: usize, lan: &Lan, members: &[String], shares: &[LoopFs]) -> Result<Daemon> {
         let place = lan.place(MEMBERS + number);
         let own = shares.iter().enumerate().filter(|(share, _)| !self.apart || *share == number);
         let reach: Vec<_> = own.map(|(_, share)| share.mount_point()).collect();
@@ -88,8 +88,8 @@ impl WorkerHosts {
 }
 
 impl<'a> Testbed<'a> {
-    pub fn start(lan: Lan, run: &RunDir, runtime: &'a Runtime, program: &Program, seed: u64) -> Result<Self> {
-        let dir = run.dir("hosts")?;
+    pub fn start(lan: Lan, run: &Scratch, runtime: &'a Runtime, program: &Program, seed: u64) -> Result<Self> {
+        let dir = run.dir("hosts");
         let mut shares = Vec::new();
         for name in DOMAINS {
             // A move leaves garbage for a while, so a domain may hold the disk twice.
@@ -182,7 +182,7 @@ impl<'a> Testbed<'a> {
             self.history.violated(Guarantee::Opens, output);
         }
         for worker in &mut self.cluster.workers {
-            if worker.ended().is_some() || worker.output().contains("panicked at") {
+            if worker.exit_status().is_some() || worker.output().contains("panicked at") {
                 self.history
                     .violated(Guarantee::Serves, format!("a worker panicked or exited:\n{}", worker.log_tail(12)));
             }
@@ -226,7 +226,7 @@ impl<'a> Testbed<'a> {
     }
 
     /// Stops everything and saves the evidence, including the domains.
-    pub fn keep_evidence(mut self, run: &RunDir, report: &str) -> Result<PathBuf> {
+    pub fn keep_evidence(mut self, run: &Scratch, report: &str) -> Result<PathBuf> {
         drop(self.load);
         let target = evidence::keep(run, &mut self.cluster, &self.history, report)?;
         for share in &mut self.shares {

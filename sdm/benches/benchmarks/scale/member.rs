@@ -1,13 +1,14 @@
 //! Creates a populated data directory, starts a member on it and measures the process.
 
-use crate::cluster::program;
-use crate::host::Process;
-use crate::host::Scratch;
-use crate::host::text;
 use crate::usage::cpu_seconds;
 use crate::usage::memory_mib;
+use sdm_demo_support::Process;
+use sdm_demo_support::free_addresses;
 use sdm_proto::wire::v1;
-use std::net::TcpListener;
+use sdm_test_cluster::program;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
 use std::path::PathBuf;
 use std::time::Duration;
 use std::time::Instant;
@@ -35,8 +36,7 @@ pub struct Snapshot {
 }
 
 fn free_address() -> String {
-    let port = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port").port();
-    format!("127.0.0.1:{port}")
+    free_addresses(1).expect("a port is free").remove(0)
 }
 
 impl Filled {
@@ -88,7 +88,7 @@ impl Filled {
         let http_address = free_address();
         command.args(["--http-listen", &http_address]);
         let begun = Instant::now();
-        let process = Process::start(name, command, &self.scratch.join(&format!("{name}.log")));
+        let process = start_process(command, &self.scratch.join(&format!("{name}.log")));
         let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
         let mut client = v1::disk_service_client::DiskServiceClient::new(channel.clone());
         loop {

@@ -2,19 +2,19 @@
 
 use super::Fixture;
 use super::attach_line;
-use super::ovirt_domain::OvirtDomain;
-use super::ovirt_domain::alias;
-use super::ovirt_domain::assert_blocks;
-use super::ovirt_domain::id;
-use super::ovirt_domain::write_block;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::nothing_is_open;
-use crate::cluster::request_id;
-use crate::cluster::split_arguments;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::ovirt_domain::OvirtDomain;
+use sdm_test_cluster::ovirt_domain::alias;
+use sdm_test_cluster::ovirt_domain::assert_blocks;
+use sdm_test_cluster::ovirt_domain::id;
+use sdm_test_cluster::ovirt_domain::write_block;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::split_arguments;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::collections::BTreeSet;
 
 fn marks(domain: &OvirtDomain) -> usize {

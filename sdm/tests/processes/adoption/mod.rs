@@ -1,6 +1,5 @@
 //! Tests that `sdm domain attach` adopts oVirt's domains in place.
 //!
-//! - `ovirt_domain`, `volume_group`: build such domains in a directory, and on LUNs.
 //! - `disks`: what becomes of each kind of image, and the operations on adopted disks.
 //! - `changes`: disks of sdm that oVirt changed while the domain was detached.
 //! - `refusals`: domains that must not be attached.
@@ -11,23 +10,21 @@ mod block;
 mod changes;
 mod disks;
 mod interruptions;
-mod ovirt_domain;
 mod refusals;
-mod volume_group;
 
-use crate::cluster::Cluster;
-use crate::cluster::Refused;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::program;
-use crate::cluster::request_id;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::text;
-use crate::host::until;
-use ovirt_domain::OvirtDomain;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Refused;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::ovirt_domain::OvirtDomain;
+use sdm_test_cluster::program;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;

@@ -2,22 +2,22 @@
 
 use super::Fixture;
 use super::attach_line;
-use super::ovirt_domain::OvirtDomain;
-use super::ovirt_domain::alias;
-use super::ovirt_domain::id;
-use super::ovirt_domain::keys_of;
-use super::ovirt_domain::set_meta;
-use crate::cluster::Refused;
-use crate::cluster::Topology;
-use crate::cluster::split_arguments;
-use crate::host::NEEDS_SANLOCK;
-use crate::host::Sanlock;
-use crate::host::open_in_qemu;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
 use rustix::fs::FlockOperation;
+use sdm_test_cluster::Refused;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::ovirt_domain::OvirtDomain;
+use sdm_test_cluster::ovirt_domain::alias;
+use sdm_test_cluster::ovirt_domain::id;
+use sdm_test_cluster::ovirt_domain::keys_of;
+use sdm_test_cluster::ovirt_domain::set_meta;
+use sdm_test_cluster::split_arguments;
+use sdm_test_processes::NEEDS_SANLOCK;
+use sdm_test_processes::Sanlock;
+use sdm_test_processes::open_in_qemu;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 
 #[track_caller]
 fn assert_refused(fixture: &Fixture, domain: &OvirtDomain, reason: &str, mention: &str) -> Refused {

@@ -1,19 +1,19 @@
 //! Tests processes and commands with a wrong secret, a duplicate name or a wrong address, and members that have not
 //! joined yet.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::host::Scratch;
-use crate::host::TIMEOUT;
-use crate::host::text;
-use crate::host::until;
 use sdm_proto::wire::internal::v1 as internal;
 use sdm_proto::wire::internal::v1::member_service_client::MemberServiceClient;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transfer_service_client::TransferServiceClient;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use sdm_test_support::TIMEOUT;
 use serde_json::Value;
 
 #[test]
@@ -23,7 +23,8 @@ fn duplicate_live_worker_name_is_refused() {
     let before = list(&cluster.sdm(), "worker");
     cluster.add_worker_named("other-directory", "host-1", &[]);
     cluster.start_node("other-directory");
-    let status = cluster.process("other-directory").expect("it was started").ended(TIMEOUT);
+    let status =
+        cluster.process("other-directory").expect("it was started").wait_for_exit(TIMEOUT).expect("it exits by itself");
     assert_eq!(status.code(), Some(4), "{}", cluster.read_log("other-directory"));
     let log = cluster.read_log("other-directory");
     for part in ["WORKER_NAME_IN_USE", "host-1", cluster.address_of("host-1"), "hint"] {
@@ -137,7 +138,11 @@ fn joining_at_a_worker_is_refused_and_leaves_no_member() {
     cluster.add_joining("node-x", "host-1");
     cluster.start_node("node-x");
     let address = cluster.address_of("host-1").to_owned();
-    let ended = cluster.process("node-x").expect("it was started").ended(std::time::Duration::from_secs(60));
+    let ended = cluster
+        .process("node-x")
+        .expect("it was started")
+        .wait_for_exit(std::time::Duration::from_secs(60))
+        .expect("it exits by itself");
     let log = cluster.read_log("node-x");
     assert_eq!(ended.code(), Some(2), "{log}");
     assert!(log.contains("NOT_A_MEMBER") && log.contains(&format!("a worker is listening at {address}")), "{log}");

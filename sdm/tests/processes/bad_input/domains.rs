@@ -1,22 +1,22 @@
 //! Tests invalid domain paths and unexpected entries in domains. The refusal names the cause, changes nothing and does
 //! not block other operations.
 
-use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::Refused;
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::text_of;
-use crate::host::Mount;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Refused;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::dot_names;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Mount;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -181,7 +181,7 @@ fn entry_planted_as_a_volume_is_not_followed_or_opened() {
         sdm.done(&["disk", "move", &name, "--to", "planted-to"]);
     }
     until("nothing is left aside", || {
-        let left = cluster::dot_names(&to);
+        let left = dot_names(&to);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
     assert_eq!(std::fs::read_to_string(&secret).unwrap(), "not to be read, not to be changed");

@@ -1,16 +1,16 @@
 //! Tests invalid, unknown and conflicting names, sizes and request ids. Each refusal names the value and changes
 //! nothing.
 
-use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::request_id;
-use crate::cluster::txn_history;
-use crate::host::text;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::dot_names;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::text;
 
 /// A user-generated id.
 const PLAIN: &str = "0f0f0f0f-1111-4222-8333-555555555555";
@@ -135,7 +135,7 @@ fn move_to_the_current_domain_is_refused() {
     let before = sdm.done(&["disk", "show", "stays"]);
     sdm.refused(&["disk", "move", "stays", "--to", "here"]).says(5, "ALREADY_THERE", &["stays", "here"]);
     assert_eq!(sdm.done(&["disk", "show", "stays"]), before);
-    assert_eq!(cluster::dot_names(&dir).len(), 0);
+    assert_eq!(dot_names(&dir).len(), 0);
 }
 
 #[test]

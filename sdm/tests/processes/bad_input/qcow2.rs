@@ -1,22 +1,22 @@
 //! Tests the import of qcow2 files that are corrupt or refer to other files. The import is refused before a disk
 //! becomes visible, and its temporary files are collected.
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::dot_names;
-use crate::cluster::list;
-use crate::cluster::nothing_is_open;
-use crate::cluster::request_id;
-use crate::cluster::txn_history;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::ready;
-use crate::host::text;
-use crate::host::until;
 use crate::images::Spoilt;
 use crate::images::differing_bytes;
 use crate::images::spoilt_images;
-use crate::ovirt;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::dot_names;
+use sdm_test_cluster::list;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::ovirt;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 
 #[test]

@@ -1,17 +1,17 @@
 //! Tests input as people type and save it: sizes, durations, letter case, addresses, secret files and paths. User text
 //! must stay text in the output.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
-use crate::host::Mount;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::text;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Mount;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 

@@ -1,16 +1,16 @@
 //! Replaces, removes and shrinks LUNs, and damages their records. Each gives a clear error, and no disk is lost.
 
 use super::Fixture;
-use crate::cluster::list;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
 use crate::commands::hints::follow;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::luns::MARKER;
 use crate::luns::MIB;
+use sdm_test_cluster::list;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::fs::File;
 use std::fs::rename;

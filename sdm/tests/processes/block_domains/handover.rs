@@ -1,11 +1,11 @@
 //! Detaches and attaches a domain on plain files, which needs neither LVM nor root.
 
 use super::Fixture;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::host::text;
 use crate::luns;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_processes::text;
 use serde_json::Value;
 
 #[test]

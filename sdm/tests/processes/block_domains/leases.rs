@@ -1,16 +1,16 @@
 //! Tests SANLock on a LUN, with a real daemon for each worker.
 
 use super::Fixture;
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::NEEDS_SANLOCK;
-use crate::host::Sanlock;
-use crate::host::ready;
-use crate::host::text;
-use crate::host::until;
 use crate::luns;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::NEEDS_SANLOCK;
+use sdm_test_processes::Sanlock;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 
 const HOSTS: [&str; 2] = ["host-1", "host-2"];
 

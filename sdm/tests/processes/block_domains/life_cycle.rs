@@ -1,19 +1,19 @@
 //! Creates, extends and deletes block domains, and offers them devices that they must refuse.
 
 use super::Fixture;
-use crate::cluster::Sdm;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::nothing_is_open;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
 use crate::images::noise;
 use crate::luns;
 use crate::luns::MIB;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::fs::symlink;

@@ -14,20 +14,20 @@ mod life_cycle;
 mod recovery;
 mod space;
 
-use crate::cluster::Cluster;
-use crate::cluster::Refused;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::split_arguments;
-use crate::host::text;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
 use crate::luns;
 use crate::luns::FoundDomain;
 use crate::luns::Kind;
 use crate::luns::MIB;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Refused;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::split_arguments;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::PathBuf;
 

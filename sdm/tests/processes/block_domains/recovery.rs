@@ -1,19 +1,19 @@
 //! Loses the cluster, and gets the disks back from the records on the LUNs.
 
 use super::Fixture;
-use crate::cluster::Sdm;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
 use crate::membership::backup::await_reach;
 use crate::membership::backup::await_worker;
 use crate::membership::backup::restore;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 
 #[test]
 fn restore_from_an_old_backup_reads_the_maps_from_the_luns() {

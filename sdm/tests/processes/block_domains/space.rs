@@ -1,18 +1,18 @@
 //! Fills a block domain, and has lost hosts block a part of it.
 
 use super::Fixture;
-use crate::cluster::Finished;
-use crate::cluster::Topology;
-use crate::cluster::nothing_is_open;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
 use crate::commands::hints::follow;
-use crate::host::Stopped;
-use crate::host::children_of;
-use crate::host::until;
 use crate::images::noise;
 use crate::luns::MIB;
 use crate::membership::scheduled_backups::await_check;
+use sdm_test_cluster::Finished;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::children_of;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::fs::File;
 

@@ -1,12 +1,12 @@
 //! Tests the report of `sdm bench`, and its cleanup after completion, interruption or timeout.
 
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::list;
-use crate::cluster::text_of;
-use crate::host;
-use crate::host::until;
 use rustix::process::Signal;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::list;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::send;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -77,7 +77,7 @@ fn interrupted_load_reports_results_and_closes_its_sessions() {
         seen.extend(list(&sdm, "lock").iter().map(|lock| text_of(lock, "id").to_owned()));
         if seen.len() > 3 { Ok(()) } else { Err(format!("{seen:?}")) }
     });
-    host::send(load.pid(), Signal::INT);
+    send(load.pid(), Signal::INT);
     let ended = load.finish();
     assert_eq!(ended.code, 130, "{ended:?}");
     check(&serde_json::from_str(&ended.stdout).expect("figures"), 3);

@@ -1,16 +1,16 @@
 //! Tests the output that scripts rely on: the JSON format of results, complete lists and API pagination.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::request_id;
-use crate::host::text;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::request_id;
+use sdm_test_processes::text;
 use serde_json::Value;
 use std::collections::BTreeSet;
 

@@ -1,12 +1,13 @@
 //! Tests the command line without a cluster: usage errors, invalid values, local files, unreachable endpoints,
 //! interrupts, and listen addresses that require a secret.
 
-use crate::cluster::Sdm;
-use crate::cluster::program;
-use crate::host::Scratch;
-use crate::host::run;
-use crate::host::send;
-use crate::host::text;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::program;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::run;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
+use sdm_test_support::skip;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::fs::symlink;
@@ -142,7 +143,7 @@ fn unusable_files_are_refused_before_any_request() {
 fn worker_permissions_do_not_grant_file_access() {
     const NOBODY: u32 = 65_534;
     if !rustix::process::geteuid().is_root() {
-        crate::host::skip::notice("switching users needs root");
+        skip::notice("switching users needs root");
         return;
     }
     // Other users may have no access to the build directory.

@@ -1,14 +1,14 @@
 //! Tests the configuration file: mistakes, precedence, the forms in which editors save it, and when it applies.
 
-use crate::cluster::Finished;
-use crate::cluster::Sdm;
-use crate::cluster::items;
-use crate::cluster::program;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::ready;
-use crate::host::text;
+use sdm_test_cluster::Finished;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::items;
+use sdm_test_cluster::program;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
 use std::collections::BTreeMap;
 use std::process::Command;
 

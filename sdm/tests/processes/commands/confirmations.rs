@@ -1,19 +1,19 @@
 //! Commands that delete data permanently ask at a terminal, and only there. `script` provides a real pseudo-terminal.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::ready;
-use crate::host::spawn;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::spawn;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::io::Write;
 use std::process::Command;

@@ -1,12 +1,13 @@
 //! Tests `sdm events`: every member reports each event once and in order, and a stream resumes on another member when
 //! its member is killed.
 
-use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::Shared;
-use crate::cluster::Topology;
-use crate::cluster::text_of;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::program;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::io::BufRead;
 use std::io::BufReader;
@@ -22,7 +23,7 @@ fn key(event: &Value) -> (u64, u64) {
 
 /// Follows events at these members, in the background.
 fn follow(endpoints: &str, since: u64) -> (std::process::Child, ReceivedEvents) {
-    let mut command = cluster::program();
+    let mut command = program();
     command.args(["-o", "jsonl", "--endpoints", endpoints, "events", "--follow", "--since", &since.to_string()]);
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("the program starts");
     let (received, pipe) = (ReceivedEvents::default(), child.stdout.take().expect("a pipe"));
@@ -47,7 +48,7 @@ fn events_arrive_once_and_in_order_across_member_failure() {
     // The stream starts at the first endpoint, which is killed midway.
     let (mut child, received) = follow(&endpoints.join(","), since);
     let make = |n: u32| {
-        let others = cluster::Sdm { endpoints: endpoints[1..].to_vec(), ..cluster.sdm() };
+        let others = Sdm { endpoints: endpoints[1..].to_vec(), ..cluster.sdm() };
         others.done(&["disk", "create", &format!("disk-{n}"), "--domain", "share-1", "--size", "1MiB"]);
     };
     for n in 0..4 {
@@ -58,7 +59,7 @@ fn events_arrive_once_and_in_order_across_member_failure() {
         if count >= 4 { Ok(()) } else { Err(format!("{count} events")) }
     });
     cluster.kill(&names[0]);
-    let others = cluster::Sdm { endpoints: endpoints[1..].to_vec(), ..cluster.sdm() };
+    let others = Sdm { endpoints: endpoints[1..].to_vec(), ..cluster.sdm() };
     for n in 4..8 {
         others.done(&["disk", "create", &format!("disk-{n}"), "--domain", "share-1", "--size", "1MiB"]);
     }

@@ -1,10 +1,10 @@
 //! Tests `sdm explain`: it describes every object that has an id or a name, and the commands that it suggests work.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
 use serde_json::Value;
 
 #[test]

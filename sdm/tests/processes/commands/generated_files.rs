@@ -1,8 +1,8 @@
 //! Manual pages and the descriptor set. `packaging/check` also renders the pages and loads the completions in each shell.
 
-use crate::cluster::Sdm;
-use crate::host::Scratch;
-use crate::host::text;
+use sdm_test_cluster::Sdm;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::text;
 
 #[test]
 fn the_descriptor_set_is_complete_and_has_only_the_public_api() {

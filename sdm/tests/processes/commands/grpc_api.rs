@@ -1,14 +1,14 @@
 //! Tests what a program in another language relies on: health checks, reflection and the `.proto` files.
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::host::until;
 use prost_reflect::DescriptorPool;
 use prost_reflect::FieldDescriptor;
 use sdm_proto::wire::DESCRIPTORS;
 use sdm_state::tables::events;
 use sdm_state::tables::gc::garbage;
 use sdm_state::tables::txn::Spec;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_processes::until;
 use tonic::Code;
 use tonic::transport::Channel;
 use tonic_health::pb::HealthCheckRequest;

@@ -1,18 +1,18 @@
 //! Follows the hints of refusals and results as an operator would, and checks that they work.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::program;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Process;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::program;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 
 /// A directory name that a shell would split and expand.
@@ -56,10 +56,10 @@ fn member_add_leads_to_a_replacement() {
         .replace("OLD", "node-c");
     let mut command = program();
     command.args(arguments(&hint, "sdm coordinator")).arg("--die-with-parent");
-    let learner = Process::start("node-l", command, &cluster.path("node-l.log"));
+    let learner = start_process(command, &cluster.path("node-l.log"));
     until("it has joined", || {
         let has_joined = list(&sdm, "member").iter().any(|member| member["role"] == "learner");
-        if has_joined { Ok(()) } else { Err(learner.read_log()) }
+        if has_joined { Ok(()) } else { Err(learner.output()) }
     });
     let replaced = follow(&sdm, &hint, "sdm member replace");
     assert_eq!(replaced["voters"], serde_json::json!(["node-a", "node-b", "node-l"]));

@@ -1,14 +1,15 @@
 //! Disk labels: setting them, filtering by them, and what other operations do with them.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::names;
-use crate::cluster::request_id;
-use crate::cluster::split_arguments;
-use crate::host::text;
 use crate::membership::backup::restore;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::names;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::split_arguments;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use serde_json::json;
 
@@ -97,7 +98,7 @@ fn a_disk_keeps_its_labels_through_changes_the_trash_a_detach_and_a_backup() {
     for line in ["gc trash restore a", "gc run", "domain maintenance to"] {
         done(&sdm, line);
     }
-    crate::host::until("the domain is detached", || {
+    until("the domain is detached", || {
         // The detach is refused while the metadata of the restored disk is being rewritten.
         let detach = sdm.run(&split_arguments("domain detach to --yes"));
         if detach.code == 0 { Ok(()) } else { Err(detach.stderr) }

@@ -1,9 +1,9 @@
 //! Tests that `sdm offline` inspects the data directories of killed members without modifying them.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::host::text;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_processes::text;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,15 +1,15 @@
 //! Runs the Python example of the API guide against a cluster with mutual TLS.
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::program;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Process;
-use crate::host::python;
-use crate::host::ready;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::program;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::python;
+use sdm_test_processes::ready;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::path::Path;
 
 #[test]
@@ -30,7 +30,7 @@ fn the_python_example_fails_over_creates_a_disk_and_locks_it() {
         let mut command = program();
         command.args(first).args(["--name", name, "--listen", cluster.address_of(name), "--die-with-parent"]);
         command.arg("--data-dir").arg(cluster.path(name)).arg("--tls-dir").arg(issue(name, role));
-        Process::start(name, command, &cluster.path(&format!("logs/{name}.log")))
+        start_process(command, &cluster.path(&format!("logs/{name}.log")))
     };
     let endpoints = sdm.endpoints.join(",");
     let mut first = start("node-a", "member", &["coordinator", "--bootstrap"]);

@@ -1,12 +1,12 @@
 //! Tests `sdm settings` against a cluster.
 
-use crate::cluster::Cluster;
-use crate::cluster::Shared;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
 
 #[test]
 fn a_change_takes_effect_once_and_is_recorded() {

@@ -1,10 +1,10 @@
 //! A volume that was changed outside sdm no longer matches its hash until an operator accepts it.
 
 use super::Fixture;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::run;
-use crate::host::text;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use serde_json::Value;
 
 fn overwrite(volume: &Value) {

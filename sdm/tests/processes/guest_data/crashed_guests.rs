@@ -2,10 +2,10 @@
 
 use super::Fixture;
 use super::path_of;
-use crate::cluster::Topology;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use serde_json::Value;
 
 const FLUSHED: &str = "7 8M 2M";

@@ -1,12 +1,12 @@
 //! oVirt uses a domain while it is detached. It ignores sdm's marks and does not update sdm's catalog.
 
 use super::Fixture;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::path::Path;
 use std::path::PathBuf;
 

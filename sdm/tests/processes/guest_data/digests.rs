@@ -2,13 +2,13 @@
 
 use super::Fixture;
 use super::path_of;
-use crate::cluster::Topology;
-use crate::cluster::text_of;
-use crate::host::open_in_qemu;
-use crate::host::run;
-use crate::host::text;
 use sdm_proto::digest::Digester;
 use sdm_proto::digest::digest;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::open_in_qemu;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,21 +1,21 @@
 //! Exports in each format, to files, block devices and standard output.
 
 use super::Fixture;
-use crate::cluster::Finished;
-use crate::cluster::nothing_is_open;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::Need;
-use crate::host::open_in_qemu;
-use crate::host::qemu_name;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::spawn;
-use crate::host::text;
-use crate::host::try_run;
 use crate::images::noise;
 use sdm_proto::digest::digest;
+use sdm_test_cluster::Finished;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::Need;
+use sdm_test_processes::open_in_qemu;
+use sdm_test_processes::qemu_name;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::spawn;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
 use serde_json::Value;
 use std::fs::File;
 use std::io::Read;

@@ -1,12 +1,12 @@
 //! The catalog follows the size and the allocation of a leaf that a guest writes.
 
 use super::Fixture;
-use crate::cluster::text_of;
-use crate::host::Stopped;
-use crate::host::open_in_qemu;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::open_in_qemu;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 
 const MIB: u64 = 1 << 20;
@@ -122,7 +122,7 @@ fn a_running_guest_and_a_disk_from_a_lost_host_are_measured_in_the_background() 
         let text = std::fs::read_to_string(&meta).expect("the .meta file is there");
         if text.contains(&format!("CAP={}", 128 * MIB)) { Ok(()) } else { Err(text) }
     });
-    assert!(qemu.has_ended().is_none(), "{}", qemu.read_log());
+    assert!(qemu.exit_status().is_none(), "{}", qemu.output());
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! `disk export --since` and `disk import --onto`, in files and through a pipe to another cluster.
 
 use super::Fixture;
-use crate::host::run;
-use crate::host::spawn;
-use crate::host::text;
+use sdm_test_processes::run;
+use sdm_test_processes::spawn;
+use sdm_test_processes::text;
 use serde_json::Value;
 use std::process::Stdio;
 

@@ -31,15 +31,16 @@ mod restored_clusters;
 mod running_guests;
 mod storage_features;
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::try_run;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Refused;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
 use serde_json::Value;
 use std::path::PathBuf;
 
@@ -75,7 +76,7 @@ impl Fixture {
     }
 
     #[track_caller]
-    fn refused(&self, line: &str) -> crate::cluster::Refused {
+    fn refused(&self, line: &str) -> Refused {
         self.sdm.refused(&line.split(' ').collect::<Vec<_>>())
     }
 

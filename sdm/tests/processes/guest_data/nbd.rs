@@ -1,15 +1,15 @@
 //! `sdm disk nbd` against the clients of libnbd and QEMU.
 
 use super::Fixture;
-use crate::cluster::nothing_is_open;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::send;
-use crate::host::text;
-use crate::host::try_run;
-use crate::host::until;
 use rustix::process::Signal;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::io::Read;
 use std::io::Write;

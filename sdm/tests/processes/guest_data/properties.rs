@@ -2,10 +2,10 @@
 
 use super::Fixture;
 use super::path_of;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
-use crate::host::try_run;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
 use serde_json::Value;
 use serde_json::json;
 use std::os::unix::fs::MetadataExt;

@@ -1,13 +1,13 @@
 //! Mirrors of a replica's directory, made by rsync and rclone, and restores from them.
 
 use super::Fixture;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::try_run;
-use crate::host::until;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -3,16 +3,16 @@
 use super::Fixture;
 use super::path_of;
 use super::replicas::flip_byte;
-use crate::cluster::nothing_is_open;
-use crate::cluster::text_of;
-use crate::host::Mount;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::send;
-use crate::host::text;
-use crate::host::until;
 use rustix::process::Signal;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Mount;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::json;
 use std::collections::BTreeSet;
 

@@ -2,17 +2,18 @@
 
 use super::Fixture;
 use super::path_of;
-use crate::cluster::text_of;
-use crate::host::Mount;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
 use crate::luns::Kind;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Mount;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
@@ -30,7 +31,7 @@ impl Fixture {
     }
 
     pub(super) fn points(&self) -> Vec<String> {
-        crate::cluster::names(self.done("replica show r")["points"].as_array().unwrap())
+        names(self.done("replica show r")["points"].as_array().unwrap())
     }
 
     /// Compares a snapshot with its model. A file domain is read without sdm.

@@ -1,14 +1,14 @@
 //! A restored cluster adopts the disks that were changed or created after its backup.
 
 use super::Fixture;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
 use crate::membership::backup::await_reach;
 use crate::membership::backup::await_worker;
 use crate::membership::backup::restore;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use serde_json::Value;
 
 fn back_up(fixture: &Fixture) {

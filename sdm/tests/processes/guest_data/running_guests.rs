@@ -1,10 +1,10 @@
 //! Nothing supersedes or deletes a volume that a QEMU has open.
 
 use super::Fixture;
-use crate::cluster::list;
-use crate::host::open_in_qemu;
-use crate::host::qemu_name;
-use crate::host::until;
+use sdm_test_cluster::list;
+use sdm_test_processes::open_in_qemu;
+use sdm_test_processes::qemu_name;
+use sdm_test_processes::until;
 
 const WRITER: &[&str] = &["-f", "qcow2"];
 const READER: &[&str] = &["-r", "-f", "qcow2"];

@@ -1,17 +1,19 @@
 //! The storage probe, and operations on storage that is small, read-only, or lacks a feature.
 
 use super::Fixture;
-use crate::cluster::Topology;
-use crate::cluster::dot_names;
-use crate::cluster::program;
-use crate::cluster::text_of;
-use crate::host::Mount;
-use crate::host::Need;
-use crate::host::Process;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_demo_support::Process;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::dot_names;
+use sdm_test_cluster::program;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Mount;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use sdm_test_support::skip;
 use serde_json::Value;
 use serde_json::json;
 use std::fs::File;
@@ -60,7 +62,7 @@ fn add_host(fixture: &mut Fixture) -> Vec<String> {
 fn start_on(fixture: &Fixture, host: &[String], name: &str, line: &[&str]) -> Process {
     let mut command = Command::new("nsenter");
     command.args(host).args(["setpriv", "--pdeathsig", "KILL"]).args(line);
-    Process::start(name, command, &fixture.cluster.path(&format!("{name}.log")))
+    start_process(command, &fixture.cluster.path(&format!("{name}.log")))
 }
 
 fn await_mount(fixture: &Fixture, is_expected: impl Fn(&Value) -> bool) -> Value {
@@ -147,7 +149,7 @@ fn without_a_hole_map_an_empty_disk_is_not_read_and_a_copy_stays_sparse() {
     let _mount = Mount::served(&fixture.cluster.path("behind"), &path, &fixture.cluster.path("bindfs.log"));
     let made = fixture.done(&format!("domain create plain --path {}", text(&path)));
     if made["domain"]["storage"]["probe"]["hole_map"] == true {
-        crate::host::skip::notice("this version of bindfs has a hole map");
+        skip::notice("this version of bindfs has a hole map");
         return;
     }
     assert!(codes(&made["domain"]["storage"]["warnings"]).contains(&"NO_HOLE_MAP"), "{made}");
@@ -208,7 +210,7 @@ fn a_qemu_is_found_on_a_host_whose_locks_no_other_host_sees() {
     await_mount(&fixture, |mount| mount["file_system"].as_str().is_some_and(|name| name.starts_with("fuse")));
     let line = ["stdbuf", "-oL", "qemu-io", "-f", "qcow2", "-c", "read 0 512", "-c", "sleep 300000", text(&leaf)];
     let qemu = start_on(&fixture, &host, "qemu-io", &line);
-    until("QEMU runs", || if qemu.read_log().contains("read 512") { Ok(()) } else { Err(qemu.read_log()) });
+    until("QEMU runs", || if qemu.output().contains("read 512") { Ok(()) } else { Err(qemu.output()) });
     fixture.assert_holds("vm", "1 0 1M");
 
     fixture.done("worker drain host-2");

@@ -1,13 +1,6 @@
 //! A member keeps serving while its archive is damaged or full, repairs it from a peer, and reports what is gone.
 
 use super::*;
-use crate::host::Mount;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::Stopped;
-use crate::host::children_of;
-use crate::host::ready;
-use crate::host::send;
 use rustix::process::Signal;
 use sdm_proto::wire::v1::Transaction;
 use sdm_raft_store::archive::Query;
@@ -17,6 +10,13 @@ use sdm_raft_store::archive::Series;
 use sdm_raft_store::archive::Span;
 use sdm_raft_store::archive::Spans;
 use sdm_state::tables::cluster::settings::Settings;
+use sdm_test_processes::Mount;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::children_of;
+use sdm_test_processes::ready;
+use sdm_test_processes::send;
 use serde_json::json;
 use std::path::Path;
 
@@ -53,7 +53,8 @@ fn answers_completely(sdm: &Sdm) {
 #[track_caller]
 fn has_everything(cluster: &mut Cluster, member: &str) {
     cluster.kill(member);
-    let (archive, all) = (seed::open_archive(&cluster.path(member)), Spans::between(0, SHORT.last_entry()));
+    let (archive, all) =
+        (synthetic_history::open_archive(&cluster.path(member)), Spans::between(0, SHORT.last_entry()));
     let mut selection =
         Selection::<Transaction>::new(Query { count: u32::MAX, with_history: true, ..Query::default() });
     assert_eq!(archive.search(&all, &mut selection), all);
@@ -132,7 +133,7 @@ fn archive_stops_before_it_fills_the_file_system_and_catches_up() {
 fn range_that_no_member_has_is_reported() {
     let mut cluster = members(1);
     HISTORY.seed_state(&cluster, Settings::default());
-    let archive = seed::open_archive(&cluster.path("node-a"));
+    let archive = synthetic_history::open_archive(&cluster.path("node-a"));
     HISTORY.write(&archive, 0..100);
     HISTORY.write(&archive, 1_100..1_200);
     drop(archive);
@@ -210,7 +211,8 @@ fn retention_deletes_old_history_and_a_new_member_does_not_miss_it() {
 #[test]
 fn transaction_that_ran_for_longer_than_the_retention_expires_nothing() {
     let (scratch, history) = (Scratch::new("history-long"), Synthetic { transactions: 100, days: 400 });
-    let (archive, now_ms, last) = (seed::open_archive(&scratch.dir("member")), 400 * seed::DAY_MS, 202);
+    let (archive, now_ms, last) =
+        (synthetic_history::open_archive(&scratch.dir("member")), 400 * synthetic_history::DAY_MS, 202);
     history.write(&archive, 99..100);
     let long = Transaction { revision: last, finished_ms: now_ms, ..history.transaction(0) };
     let run = Run { entries: Span { first: last, last }, records: vec![long] };
@@ -218,7 +220,7 @@ fn transaction_that_ran_for_longer_than_the_retention_expires_nothing() {
     archive.maintain(now_ms, last);
     let series = Series::Transactions;
     assert_eq!((archive.expired(series), archive.coverage(series)), (0, Spans::between(199, last)));
-    archive.maintain(now_ms + 366 * seed::DAY_MS, last);
+    archive.maintain(now_ms + 366 * synthetic_history::DAY_MS, last);
     assert_eq!((archive.expired(series), archive.coverage(series)), (last, Spans::default()));
 }
 

@@ -1,6 +1,5 @@
 //! Tests the history archive.
 //!
-//! - `seed`: data directories with a synthetic history.
 //! - `queries`: filters, limits and paging.
 //! - `faults`: damage, a full file system, gaps and the limits of the archive.
 //! - `model`: random histories, compared with a simple model.
@@ -8,15 +7,15 @@
 mod faults;
 mod model;
 mod queries;
-mod seed;
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::text_of;
-use crate::host::until;
-use seed::Synthetic;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::synthetic_history;
+use sdm_test_cluster::synthetic_history::Synthetic;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::PathBuf;
 
@@ -48,11 +47,11 @@ fn column(sdm: &Sdm, line: &str, key: &str) -> Vec<String> {
 }
 
 fn ids(numbers: impl IntoIterator<Item = u64>) -> Vec<String> {
-    numbers.into_iter().map(|number| seed::id("txn", number).to_string()).collect()
+    numbers.into_iter().map(|number| synthetic_history::id("txn", number).to_string()).collect()
 }
 
 fn archive_dir(cluster: &Cluster, member: &str) -> PathBuf {
-    cluster.path(member).join("archive").join(seed::cluster_id().to_string())
+    cluster.path(member).join("archive").join(synthetic_history::cluster_id().to_string())
 }
 
 /// Waits until the status has exactly these checks and notices about the history.

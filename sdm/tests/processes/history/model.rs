@@ -2,8 +2,6 @@
 
 use super::faults::edit;
 use super::faults::files_below;
-use super::seed::open_archive;
-use crate::host::Scratch;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -14,6 +12,8 @@ use sdm_raft_store::archive::Selection;
 use sdm_raft_store::archive::Series;
 use sdm_raft_store::archive::Span;
 use sdm_raft_store::archive::Spans;
+use sdm_test_cluster::synthetic_history::open_archive;
+use sdm_test_processes::Scratch;
 use std::collections::BTreeSet;
 
 const ENTRIES: u64 = 60;

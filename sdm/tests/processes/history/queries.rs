@@ -1,10 +1,10 @@
 //! Every member answers the same from its archive, with all filters.
 
 use super::*;
-use crate::host::run;
-use crate::host::text;
 use sdm_proto::runtime::unix_ms;
 use sdm_state::tables::cluster::settings::Settings;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use serde_json::json;
 
 #[test]
@@ -73,7 +73,7 @@ fn every_member_tells_who_deleted_a_disk_after_the_state_has_pruned_it() {
             ..Default::default()
         });
     let all = sdm_raft_store::archive::Spans::between(0, u64::MAX);
-    assert!(!seed::open_archive(&cluster.path("node-c")).search(&all, &mut noops).is_empty());
+    assert!(!synthetic_history::open_archive(&cluster.path("node-c")).search(&all, &mut noops).is_empty());
     assert_eq!(noops.into_records(), []);
 }
 

@@ -1,11 +1,11 @@
 //! Builds one file system in each image format, and verifies that an exported copy is identical.
 
 use super::tree;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::run;
-use crate::host::text;
-use crate::host::try_run;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
 use serde_json::Value;
 use std::fs::File;
 use std::io;

@@ -1,6 +1,6 @@
 //! Generates incompressible files quickly.
 
-use crate::host::text;
+use sdm_test_processes::text;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! Builds qcow2 files that an import must refuse because they are corrupt, encrypted or refer to other files.
 
-use crate::host::run;
-use crate::host::text;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use std::path::Path;
 use std::path::PathBuf;
 

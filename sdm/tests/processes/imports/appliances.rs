@@ -4,9 +4,9 @@ use super::Fixture;
 use super::read;
 use super::server::chunked;
 use super::server::serve;
-use crate::host::Need;
-use crate::host::ready;
 use crate::images::noise;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
 use std::io::Write;
 
 const TOOLS: &[Need] = &[Need::Tool("tar"), Need::Tool("gzip"), Need::Tool("qemu-img")];

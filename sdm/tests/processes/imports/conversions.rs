@@ -2,19 +2,19 @@
 
 use super::Fixture;
 use super::read;
-use crate::cluster::dot_names;
-use crate::cluster::request_id;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::send;
-use crate::host::text;
-use crate::host::until;
 use crate::images::noise;
 use crate::images::noise_with_holes;
 use rustix::process::Resource;
 use rustix::process::Rlimit;
 use rustix::process::Signal;
+use sdm_test_cluster::dot_names;
+use sdm_test_cluster::request_id;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 

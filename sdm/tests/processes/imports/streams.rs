@@ -2,23 +2,23 @@
 
 use super::Fixture;
 use super::read;
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::dot_names;
-use crate::cluster::request_id;
-use crate::host::Mount;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::open_in_qemu;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::send;
-use crate::host::text;
-use crate::host::try_run;
-use crate::host::until;
 use crate::images::noise;
 use crate::images::noise_with_holes;
 use rustix::process::Signal;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::dot_names;
+use sdm_test_cluster::request_id;
+use sdm_test_processes::Mount;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::open_in_qemu;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
+use sdm_test_processes::until;
 use std::fs::File;
 use std::io::Write;
 

@@ -1,14 +1,14 @@
 //! Compares the lease files that sdm writes with those of sanlock, and has a real daemon use them.
 
-use crate::host::NEEDS_SANLOCK;
-use crate::host::Sanlock;
-use crate::host::Scratch;
-use crate::host::ready;
-use crate::host::text;
 use sdm_storage_worker::lease::format;
 use sdm_storage_worker::lease::format::Geometry;
 use sdm_storage_worker::lease::format::InvalidHostRecord;
 use sdm_storage_worker::lease::format::LeaseFile;
+use sdm_test_processes::NEEDS_SANLOCK;
+use sdm_test_processes::Sanlock;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
 
 const DOMAIN: &str = "5b1c7e0a-93d4-4f6e-8a21-0c9d3e7f4b65";
 const VOLUME: &str = "7c1e0b52-6a5f-4d0e-9a51-3b1f0a5d2c11";

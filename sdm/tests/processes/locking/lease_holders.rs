@@ -1,23 +1,23 @@
 //! Tests the worker's side of sanlock against real daemons, one for each worker. They have no watchdog, so automatic
 //! fencing is tested in the lab.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::NEEDS_SANLOCK;
-use crate::host::Sanlock;
-use crate::host::Stopped;
-use crate::host::TIMEOUT;
-use crate::host::children_of;
-use crate::host::ready;
-use crate::host::send;
-use crate::host::text;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
 use rustix::process::Signal;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::NEEDS_SANLOCK;
+use sdm_test_processes::Sanlock;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::children_of;
+use sdm_test_processes::ready;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use sdm_test_support::TIMEOUT;
 use serde_json::Value;
 use std::path::PathBuf;
 
@@ -145,7 +145,9 @@ impl World {
 
     fn stop(&mut self, host: &str) {
         send(self.cluster.pid(host), Signal::TERM);
-        assert!(self.cluster.process(host).expect("it runs").ended(TIMEOUT).success());
+        assert!(
+            self.cluster.process(host).expect("it runs").wait_for_exit(TIMEOUT).expect("it exits by itself").success()
+        );
         self.cluster.kill(host);
     }
 }

@@ -1,23 +1,23 @@
 //! Tests `sdm lock acquire` with real child commands: contention, signals, and members or lock holders that are killed
 //! or suspended.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::Started;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::program;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::Stopped;
-use crate::host::children_of;
-use crate::host::ready;
-use crate::host::send;
-use crate::host::text;
-use crate::host::until;
 use rustix::process::Signal;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Started;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::program;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::children_of;
+use sdm_test_processes::ready;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::io::Write;
 use std::path::Path;

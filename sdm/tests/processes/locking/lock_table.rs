@@ -1,22 +1,22 @@
 //! Tests the `sdm lock` commands with real processes: disks locked by a script, commands that run under a lock token,
 //! and explaining, releasing and breaking locks.
 
-use crate::cluster::Cluster;
-use crate::cluster::Place;
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::Started;
-use crate::cluster::Topology;
-use crate::cluster::hold_move;
-use crate::cluster::list;
-use crate::cluster::program;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::Scratch;
-use crate::host::text;
-use crate::host::until;
 use crate::images::noise;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Place;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Started;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::hold_move;
+use sdm_test_cluster::list;
+use sdm_test_cluster::program;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::Path;
 use std::sync::LazyLock;

@@ -1,16 +1,16 @@
 //! Tests the commands that turn SANLock on and off, and what the CLI, the status page and the metrics show of it.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::text_of;
-use crate::host::NEEDS_SANLOCK;
-use crate::host::Sanlock;
-use crate::host::ready;
-use crate::host::text;
-use crate::host::until;
 use crate::images::noise;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::NEEDS_SANLOCK;
+use sdm_test_processes::Sanlock;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 
 #[track_caller]

@@ -2,12 +2,12 @@
 
 use super::FoundDomain;
 use super::MIB;
-use crate::cluster::Sdm;
-use crate::cluster::items;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::items;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::Path;

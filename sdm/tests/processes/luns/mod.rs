@@ -12,9 +12,9 @@ pub use catalog::extract_disk;
 pub use format::Extent;
 pub use format::FoundDomain;
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::host::text;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_processes::text;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;

@@ -1,14 +1,14 @@
 //! Tests backup under load, then restore, reconcile and release after the loss of all members. If two clusters are
 //! restored from one backup, only one of them can own the storage.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::text_of;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use serde_json::json;
 use std::path::PathBuf;

@@ -1,12 +1,12 @@
 //! Tests `sdm member` with real processes: adding, removing and replacing members. A removed member, or one started on
 //! an old copy of its data directory, must exit.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::host::send;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_processes::send;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
@@ -34,7 +34,11 @@ fn done_twice(sdm: &Sdm, arguments: &[&str]) -> Value {
 
 #[track_caller]
 fn ends_with(cluster: &mut Cluster, name: &str, reason: &str) {
-    let ended = cluster.process(name).expect("it was started").ended(Duration::from_secs(60));
+    let ended = cluster
+        .process(name)
+        .expect("it was started")
+        .wait_for_exit(Duration::from_secs(60))
+        .expect("it exits by itself");
     assert_eq!(ended.code(), Some(PRECONDITION), "{name}: {}", cluster.read_log(name));
     assert!(cluster.read_log(name).contains(reason), "{name}: {}", cluster.read_log(name));
     cluster.kill(name);
@@ -103,7 +107,7 @@ fn copy(from: &Path, to: &Path) {
 #[track_caller]
 fn end(cluster: &mut Cluster, name: &str) {
     send(cluster.pid(name), rustix::process::Signal::TERM);
-    cluster.process(name).expect("it runs").ended(Duration::from_secs(30));
+    cluster.process(name).expect("it runs").wait_for_exit(Duration::from_secs(30)).expect("it exits by itself");
     cluster.kill(name);
 }
 

@@ -1,14 +1,15 @@
 //! Tests the members of a real cluster: startup, shutdown, leader failover and loss of quorum.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::request_id;
-use crate::host::Stopped;
-use crate::host::send;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::request_id;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::listening_addresses;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::net::SocketAddrV4;
 use std::time::Duration;
@@ -163,7 +164,11 @@ fn members_shut_down_promptly_and_cleanly() {
     cluster.make_domain("share-1");
     for name in ["host-1".to_owned(), cluster.leader()] {
         send(cluster.pid(&name), rustix::process::Signal::TERM);
-        let status = cluster.process(&name).expect("it runs").ended(Duration::from_secs(30));
+        let status = cluster
+            .process(&name)
+            .expect("it runs")
+            .wait_for_exit(Duration::from_secs(30))
+            .expect("it exits by itself");
         assert_eq!(status.code(), Some(0), "{name}: {}", cluster.read_log(&name));
         cluster.kill(&name);
         cluster.leader_other_than(&name);
@@ -189,7 +194,7 @@ fn process_opens_only_its_port_and_accepts_lost_and_found() {
         let address: SocketAddrV4 = cluster.address_of(name).parse().unwrap();
         let bytes = u32::from_ne_bytes(address.ip().octets());
         let expected = format!("{bytes:08X}:{:04X}", address.port());
-        assert_eq!(cluster.process(name).expect("it runs").listens_at(), [expected], "{name}");
+        assert_eq!(listening_addresses(cluster.pid(name)), [expected], "{name}");
     }
 }
 

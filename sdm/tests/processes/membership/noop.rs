@@ -1,12 +1,12 @@
 //! Tests the no-op transaction with real processes: each member starts one, a worker runs it, and the response reports
 //! the commit.
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::text_of;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transaction_service_client::TransactionServiceClient;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::text_of;
 
 #[test]
 fn noop_via_any_member_runs_on_a_worker() {

@@ -1,12 +1,12 @@
 //! Kills members and workers, and restarts them with the same data directories and arguments.
 
-use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::host;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
@@ -48,7 +48,7 @@ fn acknowledged_changes_survive_simultaneous_crash_of_all_members() {
                 scope.spawn(move || make_disks(&sdm, round * OPERATORS + operator, acknowledged, stop));
             }
             let enough = (round + 1) * ACKNOWLEDGED;
-            host::until("enough disks are acknowledged", || {
+            until("enough disks are acknowledged", || {
                 let count = acknowledged.lock().expect("no thread panics").len();
                 if count >= enough { Ok(()) } else { Err(format!("{count} of {enough}")) }
             });
@@ -63,7 +63,7 @@ fn acknowledged_changes_survive_simultaneous_crash_of_all_members() {
         let lost: Vec<_> = acknowledged.lock().expect("no thread panics").difference(&there).cloned().collect();
         assert!(lost.is_empty(), "acknowledged and lost in round {round}: {lost:?}");
         for disk in list(&sdm, "disk") {
-            let path = cluster::text_of(&disk, "path").to_owned();
+            let path = text_of(&disk, "path").to_owned();
             assert!(std::path::Path::new(&path).starts_with(&dir) && std::path::Path::new(&path).is_dir(), "{disk}");
         }
         cluster.await_worker("host-1");
@@ -87,7 +87,7 @@ fn member_and_worker_restart_from_their_data_directories() {
     let identity = list(&sdm, "worker")[0]["id"].clone();
     cluster.kill("host-1");
     cluster.start_node("host-1");
-    host::until("the worker has a new session", || {
+    until("the worker has a new session", || {
         let worker = list(&sdm, "worker")[0].clone();
         let again = cluster.read_log("host-1").matches("listening").count() == 2;
         if again && worker["state"] == "live" { Ok(()) } else { Err(worker.to_string()) }

@@ -1,21 +1,22 @@
 //! Rolling restarts and upgrades under load. No command may fail, whichever member receives it.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Started;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
-use crate::host;
-use crate::host::Stopped;
-use crate::host::send;
-use crate::host::text;
 use crate::images::differing_bytes;
 use crate::images::noise;
 use crate::luns::Kind;
 use sdm_proto::tls::Role;
 use sdm_state::feature_level::LEVEL_9;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Started;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use sdm_test_support::skip;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::AtomicBool;
@@ -59,7 +60,7 @@ impl Load {
     /// Waits until so many more were done: the members that run serve.
     fn resume(&self, count: usize) {
         let begin = self.done.load(Ordering::Relaxed);
-        host::until("the clients go on", || {
+        until("the clients go on", || {
             let done = self.done.load(Ordering::Relaxed) - begin;
             let failed = self.failed.lock().expect("no thread panicked").len();
             if done >= count || failed > 0 { Ok(()) } else { Err(format!("{done} of {count} commands")) }
@@ -79,7 +80,7 @@ impl Drop for Ends<'_> {
 /// Interrupts `sdm bench locks` and checks that none of its requests failed.
 pub fn finish_bench(mut locks: Started) {
     send(locks.pid(), rustix::process::Signal::INT);
-    host::until("the lock clients have ended", || if locks.is_running() { Err("not yet".to_owned()) } else { Ok(()) });
+    until("the lock clients have ended", || if locks.is_running() { Err("not yet".to_owned()) } else { Ok(()) });
     let locked: serde_json::Value = serde_json::from_str(&locks.finish().stdout).expect("figures");
     assert!(locked["ops"].as_u64() > Some(0) && locked["errors"] == 0, "{locked}");
 }
@@ -105,7 +106,7 @@ pub fn pass_hash_points(sdm: &Sdm, count: u64) {
     let target = seen + count * sdm_state::tables::cluster::settings::Settings::default().state_hash_every;
     // The deadline is for progress, because an unoptimized release on a busy machine commits few entries per second.
     while seen < target {
-        seen = host::until("the log grows", || match index() {
+        seen = until("the log grows", || match index() {
             now if now >= target.min(seen + 100) => Ok(now),
             now => Err(format!("it is at {now} of {target}")),
         });
@@ -114,7 +115,8 @@ pub fn pass_hash_points(sdm: &Sdm, count: u64) {
 
 pub fn stop(cluster: &mut Cluster, name: &str) {
     send(cluster.pid(name), rustix::process::Signal::TERM);
-    let status = cluster.process(name).expect("it runs").ended(Duration::from_secs(30));
+    let status =
+        cluster.process(name).expect("it runs").wait_for_exit(Duration::from_secs(30)).expect("it exits by itself");
     assert_eq!(status.code(), Some(0), "{name}: {}", cluster.read_log(name));
     cluster.kill(name);
 }
@@ -128,7 +130,7 @@ pub fn start(cluster: &mut Cluster, name: &str, binary: Option<&PathBuf>) {
 pub fn older_binary() -> Option<PathBuf> {
     let older = std::env::var_os(OLDER_BINARY).map(PathBuf::from);
     if older.is_none() {
-        host::skip::missing(&format!("{OLDER_BINARY} names no binary of an earlier release"));
+        skip::missing(&format!("{OLDER_BINARY} names no binary of an earlier release"));
     }
     older
 }
@@ -221,7 +223,7 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
         stop(&mut cluster, "node-b");
         pass_hash_points(sdm, 12);
         start(&mut cluster, "node-b", Some(&older));
-        host::until("the released member installs a snapshot", || {
+        until("the released member installs a snapshot", || {
             let log = cluster.read_log("node-b");
             if log.contains("snapshot installed") { Ok(()) } else { Err(log) }
         });
@@ -232,7 +234,7 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
             stop(&mut cluster, name);
             start(&mut cluster, name, None);
         }
-        host::until("the level rises", || match (level(sdm), supported(sdm)) {
+        until("the level rises", || match (level(sdm), supported(sdm)) {
             (now, known) if now == known && now > before => Ok(()),
             (now, known) => Err(format!("it is {now} of {known}")),
         });
@@ -248,7 +250,7 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
         check_replicated_block_disk(&cluster);
     }
     finish_bench(locks);
-    host::until("all members have the same state hash", || {
+    until("all members have the same state hash", || {
         let hashes: Vec<_> = list(&sdm, "member").iter().map(|member| member["state_hash"].to_string()).collect();
         let agree = hashes.len() == 3 && hashes.iter().all(|hash| hash.len() > 64 && *hash == hashes[0]);
         if agree { Ok(()) } else { Err(format!("{hashes:?}")) }

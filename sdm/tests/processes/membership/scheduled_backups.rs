@@ -1,16 +1,16 @@
 //! Tests the backups that members take by themselves: rotation, restarts, and directories that fail, fill or hang.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::text_of;
-use crate::host::Mount;
-use crate::host::Need;
-use crate::host::Stopped;
-use crate::host::ready;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Mount;
+use sdm_test_processes::Need;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -1,17 +1,18 @@
 //! Tests `sdm serve`: without a configuration, and with a file that an operator wrote.
 
-use crate::cluster::Sdm;
-use crate::cluster::free_network;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::program;
-use crate::host::Process;
-use crate::host::Scratch;
-use crate::host::TIMEOUT;
-use crate::host::send;
-use crate::host::text;
-use crate::host::until;
 use rustix::process::Signal;
+use sdm_demo_support::Process;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::program;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::free_network;
+use sdm_test_processes::send;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use sdm_test_support::TIMEOUT;
 
 /// Starts `sdm serve` with its data below `scratch`, and an empty log.
 pub fn start(scratch: &Scratch, name: &str, arguments: &[&str]) -> Process {
@@ -19,14 +20,14 @@ pub fn start(scratch: &Scratch, name: &str, arguments: &[&str]) -> Process {
     _ = std::fs::remove_file(&log);
     let mut command = program();
     command.args(["serve", "--die-with-parent"]).args(arguments).env("XDG_DATA_HOME", scratch.path());
-    Process::start(name, command, &log)
+    start_process(command, &log)
 }
 
 #[track_caller]
 pub fn ready(mut process: Process) -> Process {
     until("the host is ready", || {
-        assert!(process.has_ended().is_none(), "{}", process.read_log());
-        Some(process.read_log()).filter(|log| log.contains("this host is ready")).ok_or_else(|| process.read_log())
+        assert!(process.exit_status().is_none(), "{}", process.output());
+        Some(process.output()).filter(|log| log.contains("this host is ready")).ok_or_else(|| process.output())
     });
     process
 }
@@ -34,12 +35,12 @@ pub fn ready(mut process: Process) -> Process {
 #[track_caller]
 pub fn stop(mut process: Process) {
     send(process.pid(), Signal::TERM);
-    assert_eq!(process.ended(TIMEOUT).code(), Some(0), "{}", process.read_log());
+    assert_eq!(process.wait_for_exit(TIMEOUT).expect("it exits by itself").code(), Some(0), "{}", process.output());
 }
 
 #[track_caller]
 pub fn fails(mut process: Process, code: i32, mentions: &[&str]) {
-    let (status, log) = (process.ended(TIMEOUT), process.read_log());
+    let (status, log) = (process.wait_for_exit(TIMEOUT).expect("it exits by itself"), process.output());
     assert_eq!(status.code(), Some(code), "{log}");
     assert!(mentions.iter().all(|mention| log.contains(mention)), "{mentions:?} in {log}");
 }
@@ -58,14 +59,14 @@ fn without_a_configuration_a_disk_can_be_created_at_once_and_after_restarts() {
     let sdm = Sdm { endpoints: vec![format!("{host}:7400")], ..Sdm::default() };
 
     let first = ready(start());
-    let log = first.read_log();
+    let log = first.output();
     assert!(log.contains("created a single-node cluster"), "{log}");
     let next = log.lines().find_map(|line| line.strip_prefix("next, in another terminal: sdm ")).expect(&log);
     Sdm::default().done(&next.split(' ').collect::<Vec<_>>());
     stop(first);
 
     let mut second = ready(start());
-    assert!(second.read_log().contains("resumed a single-node cluster"));
+    assert!(second.output().contains("resumed a single-node cluster"));
     sdm.done(&["disk", "create", "web-02", "--size", "1G"]);
     second.kill();
 

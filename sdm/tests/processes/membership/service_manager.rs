@@ -1,15 +1,17 @@
 //! Notifications for systemd, received on a real datagram socket.
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::program;
-use crate::host::Process;
-use crate::host::Scratch;
-use crate::host::TIMEOUT;
-use crate::host::send;
-use crate::host::text;
-use crate::host::until;
 use rustix::process::Signal;
+use sdm_demo_support::Process;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::program;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::children_of;
+use sdm_test_processes::send;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use sdm_test_support::TIMEOUT;
 use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
@@ -30,14 +32,14 @@ impl Service {
         let mut command = program();
         command.args(line.split(' ')).args(["--data-dir", text(data_dir), "--die-with-parent"]);
         command.env("NOTIFY_SOCKET", scratch.path().join("socket")).env("WATCHDOG_USEC", "800000");
-        Self { process: Process::start("service", command, &scratch.path().join("log")), socket, _scratch: scratch }
+        Self { process: start_process(command, &scratch.path().join("log")), socket, _scratch: scratch }
     }
 
     #[track_caller]
     fn next(&self) -> String {
         let mut message = [0; 256];
         let length =
-            self.socket.recv(&mut message).unwrap_or_else(|error| panic!("{error}: {}", self.process.read_log()));
+            self.socket.recv(&mut message).unwrap_or_else(|error| panic!("{error}: {}", self.process.output()));
         String::from_utf8_lossy(&message[..length]).trim().to_owned()
     }
 
@@ -50,8 +52,12 @@ impl Service {
     fn stops(mut self) {
         send(self.process.pid(), Signal::TERM);
         assert_eq!(std::iter::repeat_with(|| self.next()).find(|next| next != "WATCHDOG=1").unwrap(), "STOPPING=1");
-        assert!(self.process.ended(TIMEOUT).success(), "{}", self.process.read_log());
-        assert!(!self.process.read_log().contains("still in use"), "{}", self.process.read_log());
+        assert!(
+            self.process.wait_for_exit(TIMEOUT).expect("it exits by itself").success(),
+            "{}",
+            self.process.output()
+        );
+        assert!(!self.process.output().contains("still in use"), "{}", self.process.output());
     }
 }
 
@@ -77,7 +83,7 @@ fn a_process_that_cannot_start_is_never_ready() {
     let address = taken.local_addr().unwrap();
     for (role, option) in [("coordinator", "--bootstrap".to_owned()), ("worker", format!("--coordinators {address}"))] {
         let mut service = Service::start(&format!("{role} --name a --listen {address} {option}"), &scratch.join(role));
-        assert_eq!(service.process.ended(TIMEOUT).code(), Some(5));
+        assert_eq!(service.process.wait_for_exit(TIMEOUT).expect("it exits by itself").code(), Some(5));
         service.socket.set_nonblocking(true).unwrap();
         assert_eq!(service.socket.recv(&mut [0; 256]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
     }
@@ -95,7 +101,7 @@ fn io_processes_do_not_inherit_the_socket() {
     cluster.await_worker("w");
     cluster.make_domain("d");
     let environment = until("an I/O process runs", || {
-        let child = *service.process.children().first().ok_or("no child")?;
+        let child = *children_of(service.process.pid()).first().ok_or("no child")?;
         let read = |name: &str| std::fs::read_to_string(format!("/proc/{child}/{name}")).unwrap_or_default();
         let has_started = read("cmdline").contains("io-process");
         Some(read("environ")).filter(|found| has_started && !found.is_empty()).ok_or("not started".to_owned())

@@ -1,22 +1,23 @@
 //! Tests `sdm init` and `sdm join`, with each host in its own directory and on its own loopback address.
 
-use crate::cluster::Finished;
-use crate::cluster::Sdm;
-use crate::cluster::free_network;
-use crate::cluster::items;
-use crate::cluster::names;
-use crate::cluster::program;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Process;
-use crate::host::Scratch;
-use crate::host::text;
-use crate::host::until;
 use crate::membership::serve;
 use crate::workers::worker_hosts::await_check;
+use sdm_demo_support::Process;
 use sdm_proto::tls::Authority;
 use sdm_proto::tls::CertificateInfo;
 use sdm_proto::tls::unix_now;
+use sdm_test_cluster::Finished;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::items;
+use sdm_test_cluster::names;
+use sdm_test_cluster::program;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::free_network;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -199,7 +200,7 @@ fn restored_host_and_its_commands_ignore_an_old_member() {
     let only = |role| serve::start(&fixture.scratch, role, &["--config", &fixture.file("b"), "--only", role]);
     let worker = only("worker");
     until("the worker skips the old member", || {
-        let log = worker.read_log();
+        let log = worker.output();
         if log.contains("skipping a member of another cluster") { Ok(()) } else { Err(log) }
     });
     let member = serve::ready(only("member"));
@@ -207,7 +208,7 @@ fn restored_host_and_its_commands_ignore_an_old_member() {
     for code in ["WRONG_CLUSTER", "SECOND_CLUSTER"] {
         await_check(|| fixture.on("b", "status").result(), code);
     }
-    assert_eq!(member.read_log().matches("another cluster expects").count(), 1);
+    assert_eq!(member.output().matches("another cluster expects").count(), 1);
 }
 
 /// Follows the steps of docs/members.md.
@@ -418,7 +419,7 @@ XDG_DATA_HOME=/var/lib timeout 60 sdm serve --set "member.listen=$2:7400" --set 
 
 #[test]
 fn root_sets_up_the_system_places_for_the_service_user() {
-    if !crate::host::ready("setup as root", &[Need::Root, Need::Tool("unshare"), Need::Tool("setpriv")]) {
+    if !ready("setup as root", &[Need::Root, Need::Tool("unshare"), Need::Tool("setpriv")]) {
         return;
     }
     let mut command = std::process::Command::new("unshare");

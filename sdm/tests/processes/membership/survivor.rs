@@ -1,15 +1,6 @@
 //! Tests what works after two of three members are lost: stale reads, and backups of the running or stopped survivor.
 
-use crate::cluster::Cluster;
-use crate::cluster::Finished;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::text_of;
 use crate::commands::offline::fingerprint;
-use crate::host::text;
-use crate::host::until;
 use crate::membership::backup::await_reach;
 use crate::membership::backup::await_worker;
 use crate::membership::backup::image;
@@ -20,6 +11,15 @@ use sdm_proto::stale::Staleness;
 use sdm_proto::status::from_status;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Finished;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 
 /// Kills a follower, runs `last` on the other two members, and kills the leader. Returns the survivor, which has

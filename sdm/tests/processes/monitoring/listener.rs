@@ -1,18 +1,18 @@
 //! Tests the access rules and limits of the HTTP listener, and its answers during startup and shutdown.
 
 use super::await_readyz;
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::http_get;
-use crate::cluster::program;
-use crate::host::Process;
-use crate::host::Scratch;
-use crate::host::TIMEOUT;
-use crate::host::send;
-use crate::host::text;
-use crate::host::until;
 use rustix::process::Signal;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::http_get;
+use sdm_test_cluster::program;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::send;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use sdm_test_support::TIMEOUT;
 use std::io::Read;
 use std::io::Write;
 use std::net::TcpStream;
@@ -69,7 +69,7 @@ fn unfinished_requests_block_neither_probes_nor_shutdown() {
         assert_eq!(cluster.get(node, "/healthz"), "ok\n");
         assert!(descriptors() < before + 80, "{node} had {before} descriptors, and has {}", descriptors());
         send(cluster.pid(node), Signal::TERM);
-        assert_eq!(cluster.process(node).unwrap().ended(TIMEOUT).code(), Some(0));
+        assert_eq!(cluster.process(node).unwrap().wait_for_exit(TIMEOUT).expect("it exits by itself").code(), Some(0));
         assert!(!cluster.read_log(node).contains("still in use"), "{}", cluster.read_log(node));
     }
 }
@@ -80,9 +80,9 @@ fn port_zero_is_logged_and_an_unusable_address_is_refused() {
     let mut command = program();
     command.args(["coordinator", "--name", "a", "--listen", "127.0.0.1:0", "--bootstrap", "--die-with-parent"]);
     command.args(["--data-dir", text(&dir.join("a")), "--http-listen", "127.0.0.1:0"]);
-    let member = Process::start("a", command, &dir.join("a.log"));
+    let member = start_process(command, &dir.join("a.log"));
     let address = until("the URL is logged", || {
-        let log = member.read_log();
+        let log = member.output();
         let url = log.split_once("serving HTTP url=\"http://").and_then(|(_, rest)| rest.split_once('"'));
         url.map(|(address, _)| address.to_owned()).ok_or(log.clone())
     });

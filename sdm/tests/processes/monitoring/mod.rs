@@ -10,9 +10,9 @@ mod rules;
 mod tls;
 mod values;
 
-use crate::cluster::Cluster;
-use crate::cluster::http_get;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::http_get;
+use sdm_test_processes::until;
 
 /// Waits until a node's `/readyz` has this status and its body contains `text`.
 #[track_caller]

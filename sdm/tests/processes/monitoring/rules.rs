@@ -2,12 +2,12 @@
 //! same metrics.
 
 use super::await_value;
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::path::PathBuf;

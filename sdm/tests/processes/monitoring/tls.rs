@@ -4,20 +4,20 @@ use super::rules::MANUAL;
 use super::rules::RULES;
 use super::rules::in_repository;
 use super::rules::read;
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::http_get;
-use crate::host::Need;
-use crate::host::Process;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::try_run;
-use crate::host::until;
 use sdm_proto::tls::Authority;
 use sdm_proto::tls::LIFETIME_DEFAULT;
 use sdm_proto::tls::Principal;
 use sdm_proto::tls::Role;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::http_get;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::io::Write;
 use std::net::TcpStream;
@@ -148,7 +148,7 @@ fn prometheus_scrapes_with_the_configuration_of_the_manual() {
     let mut command = Command::new("prometheus");
     command.current_dir(cluster.scratch().path());
     command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", &format!("--web.listen-address={web}")]);
-    let prometheus = Process::start("prometheus", command, &cluster.path("prometheus.log"));
+    let prometheus = start_process(command, &cluster.path("prometheus.log"));
 
     // A cluster with one voter has a health warning.
     let queries =
@@ -158,7 +158,7 @@ fn prometheus_scrapes_with_the_configuration_of_the_manual() {
             let (_, body) = http_get(&format!("http://{web}/api/v1/query?query={query}"))?;
             let answer: Value = serde_json::from_str(&body).map_err(|_| body.clone())?;
             let found = &answer["data"]["result"][0]["value"][1];
-            if found == expected { Ok(()) } else { Err(format!("{body}\n{}", prometheus.read_log())) }
+            if found == expected { Ok(()) } else { Err(format!("{body}\n{}", prometheus.output())) }
         });
     }
 }

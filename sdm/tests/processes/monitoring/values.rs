@@ -3,17 +3,17 @@
 use super::await_readyz;
 use super::await_value;
 use super::value;
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host::children_of;
-use crate::host::send;
-use crate::host::text;
 use crate::images::noise;
 use rustix::process::Signal;
 use sdm_proto::net::TcpTransport;
 use sdm_proto::net::Transport;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::children_of;
+use sdm_test_processes::send;
+use sdm_test_processes::text;
 use std::sync::Arc;
 
 const MIB: f64 = 1_048_576.0;

@@ -4,14 +4,15 @@
 use super::World;
 use super::replica::MANIFEST;
 use super::replica::check_manifest;
-use crate::cluster::list;
-use crate::cluster::text_of;
-use crate::host::text;
-use crate::host::until;
 use crate::luns;
 use crate::luns::FoundDomain;
 use crate::luns::Kind;
-use crate::ovirt;
+use sdm_test_cluster::list;
+use sdm_test_cluster::ovirt;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -186,7 +187,7 @@ impl World {
         if self.compared.borrow().contains(&requested) {
             return;
         }
-        let compared = crate::host::try_run("qemu-img", &["compare", "-f", format, "-F", "raw", path, text(content)]);
+        let compared = try_run("qemu-img", &["compare", "-f", format, "-F", "raw", path, text(content)]);
         let output =
             String::from_utf8_lossy(&compared.stdout).into_owned() + &String::from_utf8_lossy(&compared.stderr);
         assert!(compared.status.success(), "{what} is not what was written: {output}");

@@ -1,13 +1,13 @@
 //! Models a block domain that is the target of a domain operation. Its LUNs are plain files.
 
 use super::World;
-use crate::cluster::names;
-use crate::cluster::text_of;
-use crate::host::text;
-use crate::host::until;
 use crate::luns;
 use crate::luns::FoundDomain;
 use crate::luns::MIB;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::PathBuf;
 

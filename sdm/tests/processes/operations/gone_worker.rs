@@ -1,8 +1,8 @@
 //! Provides a killed worker for operations on lost workers. The worker that runs the jobs stays alive.
 
 use super::World;
-use crate::cluster::text_of;
-use crate::host::until;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 use serde_json::Value;
 
 /// A worker whose session has expired.

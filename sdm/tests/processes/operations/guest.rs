@@ -2,10 +2,10 @@
 
 use super::World;
 use super::world::DISK_BYTES;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
 use crate::luns::Kind;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -4,15 +4,15 @@
 
 use super::Operation;
 use super::World;
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::nothing_is_open;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host::Stopped;
-use crate::host::until;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::event_service_client::EventServiceClient;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::until;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use std::time::Instant;

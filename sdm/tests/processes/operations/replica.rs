@@ -1,11 +1,11 @@
 //! Models the replica of one disk of the first domain. Its points are in the second domain.
 
 use super::World;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::text_of;
-use crate::host::until;
 use crate::luns::Kind;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::Path;
 

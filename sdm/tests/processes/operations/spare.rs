@@ -2,10 +2,10 @@
 
 use super::Expected;
 use super::World;
-use crate::cluster::items;
-use crate::cluster::text_of;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::items;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,10 +1,10 @@
 //! Models the stored definition of one stopped VM.
 
 use super::World;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::text_of;
-use crate::host::text;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
 use std::path::PathBuf;
 
 pub struct ExpectedVm {

@@ -3,9 +3,9 @@
 use super::fixture::Fixture;
 use super::fixture::RELEASE_0_1;
 use super::fixture::root;
-use crate::cluster::Sdm;
-use crate::cluster::text_of;
-use crate::host::Stopped;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Stopped;
 use serde_json::Value;
 use serde_json::json;
 

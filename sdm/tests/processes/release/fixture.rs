@@ -1,12 +1,12 @@
 //! Unpacks the recorded member, worker and domains into a test cluster.
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::program;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::program;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::fs::File;
 use std::os::unix::fs::symlink;
 

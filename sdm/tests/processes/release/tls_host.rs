@@ -4,17 +4,17 @@ use super::answers::Comparison;
 use super::answers::replay;
 use super::fixture::Fixture;
 use super::fixture::root;
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::program;
-use crate::cluster::text_of;
-use crate::host::Process;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::program;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::json;
 
 const ARCHIVE: &str = "host.tar.gz";
@@ -24,7 +24,7 @@ fn the_host_starts_with_its_identities_history_settings_and_run(release: &str) {
     let configuration = format!("{}/host/sdm.toml", root(release));
     let mut serve = program();
     serve.args(["serve", "--config", &configuration, "--only", "member", "--set", "member.http_listen="]);
-    let member = Process::start("kvm1", serve, &fixture.cluster.path("logs/kvm1.log"));
+    let member = start_process(serve, &fixture.cluster.path("logs/kvm1.log"));
     let with_identity = |directory: &str| Sdm {
         endpoints: vec!["127.1.0.3:7400".to_owned()],
         tls: Some(fixture.cluster.path(directory)),
@@ -33,12 +33,12 @@ fn the_host_starts_with_its_identities_history_settings_and_run(release: &str) {
     let sdm = with_identity("eve");
     until("the feature level is raised", || {
         let status = sdm.run(&["status"]);
-        let status = if status.code == 0 { status.result() } else { return Err(status.stderr + &member.read_log()) };
+        let status = if status.code == 0 { status.result() } else { return Err(status.stderr + &member.output()) };
         let raised = status["feature_level"] == status["members"][0]["feature_level_max"];
         if raised { Ok(()) } else { Err(status.to_string()) }
     });
     replay(release, &sdm, "host", Comparison::RecordedObjects);
-    assert!(!member.read_log().contains("damaged"), "{}", member.read_log());
+    assert!(!member.output().contains("damaged"), "{}", member.output());
 
     with_identity("ann").done(&["disk", "label", "db", "tier=1"]);
     assert_eq!(with_identity("bob").refused(&["disk", "list"]).reason(), "CERTIFICATE_REVOKED");

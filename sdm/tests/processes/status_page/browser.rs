@@ -1,11 +1,12 @@
 //! Drives headless Chromium through chromedriver, with the W3C WebDriver protocol.
 
-use crate::host::Need;
-use crate::host::Process;
-use crate::host::Scratch;
-use crate::host::TIMEOUT;
-use crate::host::text;
-use crate::host::until;
+use sdm_demo_support::Process;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use sdm_test_support::TIMEOUT;
 use serde_json::Value;
 use serde_json::json;
 use std::process::Command;
@@ -26,9 +27,9 @@ impl Browser {
         let profile = Scratch::new("browser");
         let mut command = Command::new("chromedriver");
         command.arg("--port=0").env("HOME", profile.path());
-        let driver = Process::start("chromedriver", command, &profile.join("driver.log"));
+        let driver = start_process(command, &profile.join("driver.log"));
         let port: u16 = until("chromedriver listens", || {
-            let log = driver.read_log();
+            let log = driver.output();
             let port = log.split_once("successfully on port ").and_then(|(_, rest)| rest.split_once('.'));
             port.and_then(|(port, _)| port.parse().ok()).ok_or(log)
         });

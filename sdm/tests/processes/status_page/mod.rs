@@ -2,15 +2,15 @@
 
 mod browser;
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::http_get;
-use crate::cluster::text_of;
-use crate::host::ready;
-use crate::host::text;
-use crate::host::until;
 use crate::images::noise;
 use browser::Browser;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::http_get;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::json;
 use std::collections::BTreeSet;
 

@@ -1,13 +1,13 @@
 //! Tests disk attachments: an attachment blocks conflicting operations, and stays unfenced after its session ends until
 //! an operator confirms that the host has stopped writing.
 
-use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::text_of;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::Path;
 
@@ -95,7 +95,7 @@ fn a_dry_run_of_an_attach_attaches_nothing() {
 #[test]
 fn attach_repeated_at_another_member_attaches_once() {
     let (cluster, sdm) = fixture();
-    let id = cluster::request_id(&sdm);
+    let id = request_id(&sdm);
     let line = ["disk", "attach", "web-01", "--host", "host-1", "--request-id", &id];
     let first = cluster.sdm_at(&["node-a"]).done(&line);
     let again = cluster.sdm_at(&["node-b"]).done(&line);

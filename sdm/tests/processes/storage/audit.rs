@@ -1,14 +1,6 @@
 //! Tests `sdm gc audit`: only this cluster's orphans become garbage and unknown entries are kept, even if a process is
 //! killed during the audit. Also tests the scheduled audits.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host;
 use crate::membership::scheduled_backups::await_check;
 use crate::operations::Cast;
 use crate::operations::Entries;
@@ -16,6 +8,14 @@ use crate::operations::Victim;
 use crate::storage::garbage::collected;
 use crate::storage::garbage::create;
 use crate::storage::garbage::dir_of;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Scratch;
 use serde_json::Value;
 use std::path::Path;
 use std::path::PathBuf;
@@ -49,7 +49,7 @@ fn found(audit: &Value) -> Vec<(String, String)> {
 fn audit_distinguishes_orphaned_foreign_and_missing_entries() {
     let cluster = Cluster::start(&Topology::standard());
     let domain_dir = cluster.make_domain("share");
-    let (sdm, aside) = (cluster.sdm(), host::Scratch::new("aside"));
+    let (sdm, aside) = (cluster.sdm(), Scratch::new("aside"));
     create(&sdm, "there", "share");
     let missing = create(&sdm, "missing", "share");
     let lost = create(&sdm, "lost", "share");

@@ -1,24 +1,24 @@
 //! Tests local files that QEMU has open: sdm does not import a file that is open for writing, and does not replace an
 //! open file.
 
-use crate::cluster::Place;
-use crate::cluster::Shared;
-use crate::cluster::hold_import;
-use crate::cluster::import_line;
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::Process;
-use crate::host::Scratch;
-use crate::host::qemu_name;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::try_run;
 use crate::images::differing_bytes;
 use crate::images::noise;
+use sdm_demo_support::Process;
+use sdm_test_cluster::Place;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::hold_import;
+use sdm_test_cluster::import_line;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::qemu_name;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
@@ -26,7 +26,7 @@ use std::process::Command;
 const TOOLS: &[Need] = &[Need::Tool("qemu-img"), Need::Tool("qemu-io"), Need::Tool("stdbuf")];
 
 fn open_in_qemu(image: &Path, options: &[&str]) -> Process {
-    crate::host::open_in_qemu(image, options, &image.with_extension("log"))
+    sdm_test_processes::open_in_qemu(image, options, &image.with_extension("log"))
 }
 
 #[test]

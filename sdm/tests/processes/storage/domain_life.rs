@@ -1,23 +1,23 @@
 //! Tests the domain lifecycle: maintenance, rename, check, detach, attach, delete and forget, also during a move and
 //! after a leader or worker crash.
 
-use crate::cluster::Cluster;
-use crate::cluster::Place;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::hold_move;
-use crate::cluster::list;
-use crate::cluster::nothing_is_open;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host::Scratch;
-use crate::host::Stopped;
-use crate::host::children_of;
-use crate::host::text;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
-use crate::ovirt;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Place;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::hold_move;
+use sdm_test_cluster::list;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::ovirt;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::children_of;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::Path;
 

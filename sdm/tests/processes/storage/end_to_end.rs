@@ -1,23 +1,23 @@
 //! Imports, moves and exports real images while the leader or a worker is killed, and verifies that their content is
 //! unchanged.
 
-use crate::cluster::Cluster;
-use crate::cluster::Held;
-use crate::cluster::Place;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::hold_move;
-use crate::cluster::list;
-use crate::cluster::nothing_is_open;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::ready;
-use crate::host::text;
 use crate::images::Form;
 use crate::images::Images;
 use crate::images::TOOLS;
 use crate::images::check_export;
-use crate::ovirt;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Held;
+use sdm_test_cluster::Place;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::hold_move;
+use sdm_test_cluster::list;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::ovirt;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
 use serde_json::Value;
 use std::path::Path;
 use std::path::PathBuf;

@@ -1,22 +1,22 @@
 //! Tests garbage collection: disks are restored from the trash unchanged, a plan deletes exactly what it lists, and
 //! crashes or hung workers neither lose data nor leave files behind.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::nothing_is_open;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host;
-use crate::host::Stopped;
-use crate::host::children_of;
-use crate::host::text;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
-use crate::ovirt;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::ovirt;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::children_of;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::Path;
 use std::path::PathBuf;
@@ -61,7 +61,7 @@ pub fn collected(sdm: &Sdm, dirs: &[&Path]) {
 fn trash_is_restorable_until_its_deletion_is_assigned() {
     let cluster = Cluster::start(&Topology::standard());
     let domain_dir = cluster.make_domain("share");
-    let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
+    let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "kept", 4);
     sdm.done(&["domain", "set", "share", "--retention", "1h"]);
     sdm.done(&["disk", "import", text(&file), "--name", "kept", "--domain", "share", "--format", "raw"]);
@@ -169,7 +169,7 @@ fn plan_deletes_exactly_its_items_and_keeps_held_ones() {
 fn deleting_a_clone_preserves_its_template() {
     let cluster = Cluster::start(&Topology::standard());
     let domain_dir = cluster.make_domain("share");
-    let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
+    let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "base", 4);
     sdm.done(&["disk", "import", text(&file), "--name", "base", "--domain", "share", "--format", "raw"]);
     sdm.done(&["template", "make", "base", "golden"]);
@@ -240,7 +240,7 @@ fn is_being_deleted(sdm: &Sdm, id: &str) {
 fn restored_disk_is_untouched_by_a_hung_deletion() {
     let mut cluster = Cluster::start(&Topology::standard());
     let (a, b) = (cluster.make_domain("share-1"), cluster.make_domain("share-2"));
-    let (sdm, files) = (cluster.sdm(), host::Scratch::new("files"));
+    let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "there-and-back", 4);
     sdm.done(&["disk", "import", text(&file), "--name", "web", "--domain", "share-1", "--format", "raw"]);
     let garbage = move_and_hold(&cluster, &sdm, "web", "share-2");

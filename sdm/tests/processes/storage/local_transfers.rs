@@ -1,21 +1,21 @@
 //! Tests the transfers that bypass a socket: the files that a command passes to a worker on its host, and the buffers that a
 //! supervisor shares with an I/O process.
 
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::request_id;
-use crate::cluster::split_arguments;
-use crate::host::Mount;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::children_of;
-use crate::host::ready;
-use crate::host::skip;
-use crate::host::text;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
 use crate::images::noise_with_holes;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::split_arguments;
+use sdm_test_processes::Mount;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::children_of;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use sdm_test_support::skip;
 use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

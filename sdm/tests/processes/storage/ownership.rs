@@ -1,16 +1,19 @@
 //! The owner, group and mode of a domain's files, with workers that run as different users.
 
-use crate::cluster::Cluster;
-use crate::cluster::Finished;
-use crate::cluster::Refused;
-use crate::cluster::Topology;
-use crate::cluster::program;
-use crate::host::Need;
-use crate::host::Process;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_demo_support::Process;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Finished;
+use sdm_test_cluster::Refused;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::program;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::send;
+use sdm_test_processes::start_process;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
+use sdm_test_processes::until;
 use serde_json::Value;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -51,7 +54,7 @@ impl Fixture {
     /// Replaces the worker with one that runs as `user`, with a umask that must have no effect.
     fn switch_worker(&mut self, user: &[&str]) {
         if let Some((name, process)) = self.worker.take() {
-            crate::host::send(process.pid(), rustix::process::Signal::TERM);
+            send(process.pid(), rustix::process::Signal::TERM);
             self.cluster.await_worker_state(&name, "lost");
         }
         self.started += 1;
@@ -65,7 +68,7 @@ impl Fixture {
         command.args(["-c", "umask 077; exec setpriv \"$@\"", "sh"]).args(user);
         command.arg(Path::new(".").join(binary.file_name().expect("a name"))).args(arguments.iter());
         command.current_dir(binary.parent().expect("a directory")).env("SDM_CONFIG", "none");
-        let process = Process::start(&name, command, &self.cluster.path(&format!("logs/{name}.log")));
+        let process = start_process(command, &self.cluster.path(&format!("logs/{name}.log")));
         self.cluster.await_worker(&name);
         self.worker = Some((name, process));
     }
@@ -134,7 +137,7 @@ impl Fixture {
     #[track_caller]
     fn await_entries(&self, directory: &Path, expected: &[&str]) {
         until("all entries have the domain's ownership", || {
-            let found = crate::host::try_run("find", &[text(directory), "-printf", "%y %U:%G %m\n"]);
+            let found = try_run("find", &[text(directory), "-printf", "%y %U:%G %m\n"]);
             let found = String::from_utf8_lossy(&found.stdout).into_owned();
             let kinds: BTreeSet<&str> = found.lines().collect();
             if kinds.iter().eq(expected) { Ok(()) } else { Err(format!("{kinds:?}")) }

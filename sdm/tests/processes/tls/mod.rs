@@ -14,14 +14,14 @@ mod roles;
 mod tokens;
 mod transfers;
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::items;
-use crate::host::until;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net;
 use sdm_proto::tls::CertificateInfo;
 use sdm_proto::tls::Tls;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::items;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::Path;
 use tonic::transport::Channel;

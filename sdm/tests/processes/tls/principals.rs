@@ -2,10 +2,6 @@
 
 use super::channel;
 use super::runtime;
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::host::until;
 use sdm_client::Tls;
 use sdm_client::services;
 use sdm_client::v1;
@@ -13,6 +9,10 @@ use sdm_client::v1::lock_call::Call;
 use sdm_proto::status::from_status;
 use sdm_proto::tls::Role;
 use sdm_proto::wire::v1::transfer_service_client::TransferServiceClient;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_processes::until;
 
 fn connect(cluster: &Cluster, role: Role, name: &str) -> sdm_client::Cluster {
     let identity = Tls::open(&cluster.identity(role, name)).expect("an identity");

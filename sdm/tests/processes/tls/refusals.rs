@@ -7,18 +7,19 @@ use super::certificate_in;
 use super::channel;
 use super::listed;
 use super::runtime;
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::text_of;
-use crate::host::TIMEOUT;
-use crate::host::text;
-use crate::host::until;
 use sdm_proto::status::from_status;
 use sdm_proto::tls::Role;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::transfer_service_client::TransferServiceClient;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
+use sdm_test_processes::try_run;
+use sdm_test_processes::until;
+use sdm_test_support::TIMEOUT;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -116,7 +117,10 @@ fn revocation_ends_open_streams_at_members_and_workers() {
     admin.refused(&["cert", "revoke", "root"]).says(5, "REVOKES_ITSELF", &["admin/root"]);
     admin.refused(&["cert", "revoke", "node-c"]).says(5, "CERTIFICATE_IN_USE", &["member node-c"]);
     admin.done(&["cert", "revoke", "worker/host-1"]);
-    assert_eq!(cluster.process("host-1").expect("it runs").ended(TIMEOUT).code(), Some(DENIED));
+    assert_eq!(
+        cluster.process("host-1").expect("it runs").wait_for_exit(TIMEOUT).expect("it exits by itself").code(),
+        Some(DENIED)
+    );
     assert!(cluster.read_log("host-1").contains("the certificate of worker/host-1 was revoked"));
 
     cluster.sdm_at(&["node-a"]).done(&["cert", "revoke", "node-c", "--force"]);
@@ -144,8 +148,7 @@ fn revocations_survive_a_restart_and_a_restore_and_no_key_is_stored() {
     let key_line = key.lines().nth(2).expect("a line of the key");
     for secret in [key_line, &token] {
         let paths = [cluster.path("node-a"), cluster.path("logs"), backup.clone()];
-        let found =
-            crate::host::try_run("grep", &["-rlF", "--", secret, text(&paths[0]), text(&paths[1]), text(&paths[2])]);
+        let found = try_run("grep", &["-rlF", "--", secret, text(&paths[0]), text(&paths[1]), text(&paths[2])]);
         assert_eq!(found.status.code(), Some(1), "{found:?}");
     }
 

@@ -3,17 +3,18 @@
 use super::certificate_in;
 use super::listed;
 use super::warnings;
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::host;
-use crate::host::Need;
-use crate::host::text;
-use crate::host::until;
 use sdm_proto::tls;
 use sdm_proto::tls::Authority;
 use sdm_proto::tls::CertificateInfo;
 use sdm_proto::tls::Role;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -86,14 +87,14 @@ fn a_member_that_was_down_at_expiry_starts_and_status_warns_of_other_certificate
 
 #[test]
 fn an_operators_ca_works_and_replaced_files_are_reloaded() {
-    if !host::ready("an_operators_ca_works_and_replaced_files_are_reloaded", &[Need::Tool("openssl")]) {
+    if !ready("an_operators_ca_works_and_replaced_files_are_reloaded", &[Need::Tool("openssl")]) {
         return;
     }
     let mut cluster = Cluster::prepare(&Topology::standard().hosts(&[]).tls());
     let [ca, ca_key] = ["own-ca.pem", "own-ca-key.pem"].map(|file| cluster.path(file));
     let openssl = |subject: &str, key: &Path, out: &Path, more: &[&str]| {
         let fixed = ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "90", "-subj", subject];
-        host::run("openssl", &[&fixed[..], &["-keyout", text(key), "-out", text(out)], more].concat());
+        run("openssl", &[&fixed[..], &["-keyout", text(key), "-out", text(out)], more].concat());
     };
     openssl("/CN=Example CA", &ca_key, &ca, &[]);
     let issue = |subject: &str, dir: &Path| {

@@ -4,14 +4,6 @@ use super::DENIED;
 use super::UNAVAILABLE;
 use super::channel;
 use super::runtime;
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::text_of;
-use crate::host;
-use crate::host::Need;
-use crate::host::text;
 use prost::Message;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
@@ -25,6 +17,15 @@ use sdm_proto::wire;
 use sdm_proto::wire::internal::v1 as internal;
 use sdm_proto::wire::internal::v1::member_service_client::MemberServiceClient;
 use sdm_proto::wire::internal::v1::worker_gateway_service_client::WorkerGatewayServiceClient;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use tokio_stream::StreamExt;
 use tonic::Request;
 use tonic::transport::Channel;
@@ -116,7 +117,7 @@ fn servers_enforce_the_table_for_every_rpc_and_role() {
 /// curl also verifies the server's address, as other standard clients do.
 #[test]
 fn only_enrollment_works_without_a_certificate() {
-    if !host::ready("only_enrollment_works_without_a_certificate", &[Need::Tool("curl")]) {
+    if !ready("only_enrollment_works_without_a_certificate", &[Need::Tool("curl")]) {
         return;
     }
     let cluster = Cluster::start(&Topology::standard().tls());
@@ -125,7 +126,7 @@ fn only_enrollment_works_without_a_certificate() {
     let mut arguments = vec!["-sS", "--noproxy", "*", "--http2", "--cacert", text(&ca), "-X", "POST"];
     arguments.extend(["-H", "content-type: application/grpc", "-w", "%header{grpc-message}\n"]);
     arguments.extend(urls.iter().map(String::as_str));
-    let answers = host::run("curl", &arguments).replace("%20", " ");
+    let answers = run("curl", &arguments).replace("%20", " ");
     assert_eq!(answers.lines().count(), rpcs.len(), "{answers}");
     for ((path, _), answer) in rpcs.iter().zip(answers.lines()) {
         let expected = if path.ends_with("/Enroll") { "Missing request message" } else { "presented no certificate" };

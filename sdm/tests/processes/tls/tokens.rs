@@ -3,15 +3,16 @@
 use super::DENIED;
 use super::UNAVAILABLE;
 use super::await_refusal;
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::text_of;
-use crate::host::text;
 use sdm_proto::tls::Authority;
 use sdm_proto::tls::JoinToken;
 use sdm_proto::tls::Role;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::fs;
 
 fn create(sdm: &Sdm, options: &[&str]) -> String {
@@ -40,7 +41,7 @@ fn a_host_enrolls_once_and_its_member_can_sign() {
     cluster.start_node("kvm");
     cluster.await_members(2);
     let ann = cluster.path("ann");
-    crate::host::until("the new member issues a certificate", || {
+    until("the new member issues a certificate", || {
         let issued = cluster.sdm_at(&["kvm"]).run(&["cert", "issue", "ann", "--role", "viewer", "--dir", text(&ann)]);
         if issued.code == 0 { Ok(()) } else { Err(issued.stderr) }
     });

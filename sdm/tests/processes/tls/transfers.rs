@@ -1,21 +1,21 @@
 //! Disk data crosses TLS unchanged, and the audit log names the authenticated principal.
 
 use super::runtime;
-use crate::cluster::Cluster;
-use crate::cluster::Topology;
-use crate::cluster::import_line;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::program;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::text;
 use crate::images::noise;
 use sdm_client::Tls;
 use sdm_client::services;
 use sdm_client::v1;
 use sdm_proto::tls::Role;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::import_line;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::program;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::text;
 
 #[test]
 fn an_operator_imports_moves_and_exports_a_disk() {

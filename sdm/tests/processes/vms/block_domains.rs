@@ -1,24 +1,24 @@
 //! Tests guests on a block domain: thin growth, the live operations, and the loss of members, a mapper or a host.
 
 use super::hook::assert_refused;
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::EXTENT_BYTES;
-use super::rig::HEADROOM_EXTENTS;
-use super::rig::HOST_1;
-use super::rig::HOST_2;
-use super::rig::Layout;
-use super::rig::LibvirtHost;
-use super::rig::RESERVE_EXTENTS;
-use super::rig::Rig;
-use super::rig::Vm;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
 use crate::luns;
 use crate::luns::MIB;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::EXTENT_BYTES;
+use sdm_test_cluster::rig::HEADROOM_EXTENTS;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::LibvirtHost;
+use sdm_test_cluster::rig::RESERVE_EXTENTS;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::ops::Range;
 

@@ -1,10 +1,11 @@
 //! `sdm vm start`, `list` and `show`, their bad input, and `sdm demo --vm`.
 
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use crate::cluster::program;
-use crate::host::text;
+use sdm_test_cluster::program;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_processes::text;
+use sdm_test_support::skip;
 
 #[test]
 fn bad_definitions_are_refused_and_leave_a_running_guest_alone() {
@@ -96,7 +97,7 @@ fn the_demo_verifies_a_guests_writes() {
 fn without_libvirt_the_demo_says_what_to_install() {
     // The demo also searches /usr/sbin, which some systems link to /usr/bin.
     if std::path::Path::new("/usr/sbin/unshare").exists() {
-        crate::host::skip::notice("/usr/sbin has all programs");
+        skip::notice("/usr/sbin has all programs");
         return;
     }
     let output = program().args(["demo", "--vm"]).env("PATH", "/absent").output().unwrap();
@@ -113,7 +114,7 @@ fn a_vm_whose_files_libvirt_does_not_relabel_starts_and_changes() {
     rig.sdm.done(&["vm", "start", &vm.write_file("label.xml", &vm.xml().replace("</domain>", label))]);
     vm.await_writes(3);
     rig.sdm.done(&["vm", "snapshot", "web", "live"]);
-    rig.sdm.done(&["disk", "move", "root", "--to", super::rig::DOMAIN_2]);
+    rig.sdm.done(&["disk", "move", "root", "--to", sdm_test_cluster::rig::DOMAIN_2]);
     rig.create_vm("unused", &["extra"]);
     rig.sdm.done(&["vm", "attach", "web", "extra"]);
     rig.verify(&[&vm]);

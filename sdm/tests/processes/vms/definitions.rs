@@ -1,18 +1,18 @@
 //! Stored definitions with real libvirt, OVMF and swtpm: what follows a VM to other hosts, and the commands for a whole VM.
 
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::HOST_2;
-use super::rig::Layout;
-use super::rig::LibvirtHost;
-use super::rig::Rig;
-use crate::cluster::names;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::names;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::LibvirtHost;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use serde_json::json;
 use std::collections::BTreeSet;

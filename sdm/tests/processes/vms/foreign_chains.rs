@@ -1,12 +1,13 @@
 //! Tests disks whose chain another program changes under a running guest.
 
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
-use crate::host::until;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_processes::run;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::path::Path;
 
@@ -66,7 +67,7 @@ fn overlays_block_the_disk_until_they_are_committed() {
     std::fs::create_dir(&former).unwrap();
     std::fs::rename(overlay, former.join(overlay.file_name().unwrap())).unwrap();
     let refused = rig.sdm.refused(&["disk", "resolve", "root", "--commit"]);
-    crate::host::run("sh", &["-c", refused.hint().split_once(": ").expect("a command").1]);
+    run("sh", &["-c", refused.hint().split_once(": ").expect("a command").1]);
     std::fs::remove_dir(former).unwrap();
     rig.sdm.done(&["disk", "resolve", "root", "--commit"]);
     host.start_vm(&vm);

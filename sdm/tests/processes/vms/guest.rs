@@ -1,17 +1,17 @@
 //! Tests the writing guest itself, on which every other test of VMs relies.
 
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::guest::BOOT_SECTOR;
-use super::rig::guest::data_disk;
-use super::rig::guest::missing_writes;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_demo_support::guest::BOOT_SECTOR;
+use sdm_demo_support::guest::data_disk;
+use sdm_demo_support::guest::missing_writes;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::os::unix::fs::FileExt;
 
 #[test]
@@ -20,7 +20,7 @@ fn the_boot_sector_is_the_assembled_source() {
     if !ready("the_boot_sector_is_the_assembled_source", &[Need::Tool("as"), Need::Tool("ld")]) {
         return;
     }
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/cli/src/commands/demo/guest");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/demo-support/src/guest");
     let scratch = Scratch::new("guest");
     let (object, sector) = (scratch.join("guest.o"), scratch.join("guest.bin"));
     run("as", &["--32", "--fatal-warnings", &format!("{source}.S"), "-o", text(&object)]);

@@ -1,17 +1,17 @@
 //! Tests libvirt's hook, the stable paths, and the worker's comparison of its runs with libvirt's VMs.
 
-use super::rig::HOST_1;
-use super::rig::HOST_2;
-use super::rig::Layout;
-use super::rig::LibvirtHost;
-use super::rig::Rig;
-use super::rig::Vm;
-use super::rig::guest::data_disk;
-use crate::cluster::Finished;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_demo_support::guest::data_disk;
+use sdm_test_cluster::Finished;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::LibvirtHost;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 

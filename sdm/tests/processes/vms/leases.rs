@@ -2,19 +2,19 @@
 
 use super::hook::await_log;
 use super::replicas::renewals;
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::HOST_2;
-use super::rig::Layout;
-use super::rig::LibvirtHost;
-use super::rig::Rig;
-use super::rig::Vm;
-use crate::cluster::text_of;
-use crate::host::send;
-use crate::host::until;
 use rustix::process::Signal;
 use sdm_proto::limits::VM_LEASES_MAX;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::LibvirtHost;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::send;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -117,7 +117,7 @@ fn qemu_holds_the_lease_of_the_leaf_through_snapshot_merge_move_and_sync() {
     assert_eq!(refused.reason(), "GUEST_PAUSED", "{}", refused.message());
     // The worker must stay in the lockspace, although no lease is held now.
     send(rig.cluster.pid(HOST_1), Signal::TERM);
-    until("the worker has stopped", || match rig.cluster.process(HOST_1).and_then(|worker| worker.has_ended()) {
+    until("the worker has stopped", || match rig.cluster.process(HOST_1).and_then(|worker| worker.exit_status()) {
         Some(_) => Ok(()),
         None => Err("it runs".to_owned()),
     });

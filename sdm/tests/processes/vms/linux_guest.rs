@@ -1,14 +1,14 @@
 //! Tests a snapshot of a real Linux guest, with ext4 and qemu-guest-agent.
 
-use super::rig::DOMAIN_1;
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use crate::host::Need;
-use crate::host::linux_guest_dir;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_processes::Need;
+use sdm_test_processes::linux_guest_dir;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use std::time::Duration;
 use std::time::Instant;
 

@@ -4,14 +4,14 @@ use super::hook::assert_refused;
 use super::hook::await_no_link;
 use super::hook::link_of;
 use super::hook::with_failing_start;
-use super::rig::Gate;
-use super::rig::HOST_1;
-use super::rig::HOST_2;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
-use crate::cluster::Started;
-use crate::cluster::items;
+use sdm_test_cluster::Started;
+use sdm_test_cluster::items;
+use sdm_test_cluster::rig::Gate;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
 
 #[track_caller]
 fn assert_only_holder(rig: &Rig, vm: &Vm, holder: &str) {

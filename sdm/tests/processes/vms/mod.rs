@@ -1,8 +1,6 @@
 //! Tests of running VMs, with real libvirt and QEMU. They need root and `chaos-tests/lab/libvirt.sh prepare`, and those
 //! that use failpoints need a debug build.
-//!
-//! - `rig`: a cluster with libvirt hosts, and the writing guest.
-//! - Each other module tests one feature.
+//! Each module tests one feature, on a `Rig`.
 
 mod block_domains;
 mod commands;
@@ -19,6 +17,5 @@ mod pacemaker;
 mod pauses;
 mod replicas;
 mod restores;
-mod rig;
 mod runs;
 mod upgrade;

@@ -1,16 +1,16 @@
 //! The package's agents under Debian's Pacemaker and Corosync.
 
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::HOST_2;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
-use crate::cluster::Started;
-use crate::cluster::split_arguments;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
+use sdm_test_cluster::Started;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::split_arguments;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::process::Command;
 use std::time::Instant;
 

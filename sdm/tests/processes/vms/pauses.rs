@@ -1,16 +1,17 @@
 //! Tests guests that are paused, above all by a full domain.
 
-use super::rig::DISK_BYTES;
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
-use crate::cluster::text_of;
 use rustix::fs::IFlags;
 use rustix::fs::ioctl_getflags;
 use rustix::fs::ioctl_setflags;
+use sdm_test_cluster::rig::DISK_BYTES;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 use std::path::PathBuf;
 
 fn small_domain() -> Layout {
@@ -114,7 +115,7 @@ fn a_guest_resumes_when_its_storage_works_again() {
     rig.await_shown(&vm, "paused", Some("io-error"));
     // libvirt loses the reason of a pause whose error follows another one within a second.
     let host = rig.host(HOST_1);
-    crate::host::until("libvirt has lost the reason", || {
+    until("libvirt has lost the reason", || {
         let state = host.virsh(&["domstate", "--reason", "web"]);
         if state.contains("unknown") { Ok(()) } else { Err(format!("{:?}", host.try_virsh(&["resume", "web"]))) }
     });

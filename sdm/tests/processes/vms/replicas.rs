@@ -1,23 +1,23 @@
 //! Replicas of a running VM.
 
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::HOST_2;
-use super::rig::Layout;
-use super::rig::LibvirtHost;
-use super::rig::Rig;
-use crate::cluster::items;
-use crate::cluster::names;
-use crate::cluster::split_arguments;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_test_cluster::items;
+use sdm_test_cluster::names;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::LibvirtHost;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::os::unix::fs::MetadataExt;
 
 /// The phases of the transactions that have renewed anchors by active commits.

@@ -1,16 +1,16 @@
 //! Tests guests that run while the cluster is restored from a backup, or while their worker loses its data directory.
 
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::Layout;
-use super::rig::Rig;
-use crate::cluster::Sdm;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
 use crate::membership::backup::await_worker;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::path::Path;
 use std::path::PathBuf;
 

@@ -1,16 +1,16 @@
 //! Tests hot-plugging, stopping, and the restart of a VM after its host has failed.
 
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::HOST_2;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
-use crate::cluster::items;
-use crate::cluster::text_of;
 use crate::commands::hints::follow;
-use crate::host::until;
+use sdm_test_cluster::items;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 use serde_json::Value;
 
 /// Makes the worker wait 3 s for a guest instead of minutes.

@@ -2,22 +2,22 @@
 
 use std::path::Path;
 
-use super::rig::DOMAIN_1;
-use super::rig::DOMAIN_2;
-use super::rig::HOST_1;
-use super::rig::HOST_2;
-use super::rig::Layout;
-use super::rig::Rig;
-use super::rig::Vm;
-use crate::cluster::list;
-use crate::cluster::program;
-use crate::host::until;
 use crate::membership::rolling_restart::finish_bench;
 use crate::membership::rolling_restart::level;
 use crate::membership::rolling_restart::older_binary;
 use crate::membership::rolling_restart::pass_hash_points;
 use crate::membership::rolling_restart::start;
 use crate::membership::rolling_restart::stop;
+use sdm_test_cluster::list;
+use sdm_test_cluster::program;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_processes::until;
 
 /// Runs a command with the binary that the first host has installed.
 #[track_caller]

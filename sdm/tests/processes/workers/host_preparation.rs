@@ -1,16 +1,17 @@
 //! Tests `sdm host` with real accounts, files and a worker, and with a script in place of systemd.
 //! `chaos-tests/lab/stock-host.sh test` runs it on a real host.
 
-use crate::cluster::program;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::text;
 use crate::membership::serve;
+use sdm_test_cluster::program;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
 
 #[test]
 fn a_host_is_checked_prepared_once_and_keeps_its_own_settings() {
     let needs = [Need::Root, Need::Tool("unshare"), Need::Tool("setpriv")];
-    if !crate::host::ready("preparing a host", &needs) {
+    if !ready("preparing a host", &needs) {
         return;
     }
     let scratch = Scratch::new("host-preparation");

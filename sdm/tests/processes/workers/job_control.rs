@@ -1,25 +1,25 @@
 //! Tests pausing, limiting and cancelling jobs. A job that starts at `SLOW` would take hours, so it is certain to be
 //! running until the test lifts the limit.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Shared;
-use crate::cluster::Started;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::nothing_is_open;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
 use crate::luns::Kind;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Shared;
+use sdm_test_cluster::Started;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use serde_json::json;
 use std::path::Path;

@@ -1,27 +1,27 @@
 //! Tests workers that die, hang or return late during a transfer. Another worker restarts the job, and late writes do
 //! no damage.
 
-use crate::cluster::Cluster;
-use crate::cluster::Place;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::dot_names;
-use crate::cluster::hold_export;
-use crate::cluster::hold_import;
-use crate::cluster::hold_move;
-use crate::cluster::list;
-use crate::cluster::nothing_is_open;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::cluster::writes_to;
-use crate::host::Scratch;
-use crate::host::Stopped;
-use crate::host::children_of;
-use crate::host::text;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
-use crate::ovirt;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Place;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::dot_names;
+use sdm_test_cluster::hold_export;
+use sdm_test_cluster::hold_import;
+use sdm_test_cluster::hold_move;
+use sdm_test_cluster::list;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::ovirt;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_cluster::writes_to;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::children_of;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::path::Path;
 
 /// Size of the files in MiB.

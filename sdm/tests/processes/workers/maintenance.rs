@@ -1,18 +1,18 @@
 //! Drains workers, removes them and confirms them down. An in-place write of a lost worker waits for fencing, and a
 //! worker that resumes after a false confirmation must not truncate a disk.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::items;
-use crate::cluster::list;
-use crate::cluster::nothing_is_open;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::Stopped;
-use crate::host::children_of;
-use crate::host::until;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
+use sdm_test_cluster::list;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::Stopped;
+use sdm_test_processes::children_of;
+use sdm_test_processes::until;
 use std::path::Path;
 
 fn create<'a>(disk: &'a str, domain: &'a str) -> [&'a str; 9] {

@@ -1,18 +1,19 @@
 //! Tests workers whose hosts are cloned or behind a firewall, and the space that their running jobs reserve.
 
-use crate::cluster::Cluster;
-use crate::cluster::Sdm;
-use crate::cluster::Topology;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::Need;
-use crate::host::Scratch;
-use crate::host::children_of;
-use crate::host::ready;
-use crate::host::text;
-use crate::host::until;
 use crate::images::differing_bytes;
 use crate::images::noise;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::Sdm;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::Need;
+use sdm_test_processes::Scratch;
+use sdm_test_processes::children_of;
+use sdm_test_processes::ready;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 
 /// Waits until `sdm status` has a check with this code, and returns it.
@@ -44,7 +45,7 @@ fn transfers_leave_a_worker_whose_port_is_blocked_and_status_names_it() {
     let import = ["disk", "import", text(&file), "--name", "a", "--domain", "share-1", "--format", "raw"];
     for line in [&import[..], &["disk", "export", "a", text(&exported)]] {
         sdm.done(&["worker", "drain", "host-1"]);
-        let id = crate::cluster::request_id(&sdm);
+        let id = request_id(&sdm);
         let command = sdm.start(&[line, &["--request-id", &id]].concat());
         until("host-2 has the transfer", || {
             let shown = sdm.run(&["txn", "show", &id]).stdout;

@@ -1,13 +1,13 @@
 //! The demo's local cluster: its directory, processes and client, with helpers to print steps and poll for conditions.
 
 use super::directory::DemoDirectory;
-use super::ports::free_addresses;
 use super::processes::Processes;
 use crate::context::Context;
 use crate::output::Failure;
 use crate::output::Format;
 use crate::output::Printer;
 use crate::shutdown::Shutdown;
+use sdm_demo_support::free_addresses;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::TcpTransport;
 use sdm_proto::reason::Reason;
@@ -46,7 +46,9 @@ pub struct DemoCluster {
 
 impl DemoCluster {
     pub fn new(directory: DemoDirectory, keep: bool) -> Result<Self, Failure> {
-        let mut members = free_addresses(2 * MEMBERS.len() + WORKERS.len())?;
+        let mut members = free_addresses(2 * MEMBERS.len() + WORKERS.len()).map_err(|error| {
+            Failure::new(Class::Unavailable, Reason::NoPort, format!("cannot listen on any port of 127.0.0.1: {error}"))
+        })?;
         let workers = members.split_off(2 * MEMBERS.len());
         let pages = members.split_off(MEMBERS.len());
         let context = context_of(&members)?;
@@ -117,9 +119,9 @@ impl DemoCluster {
     }
 
     /// Stops the cluster, or with `keep` leaves it running and prints how to connect.
-    pub async fn close(mut self, keep: bool) -> Result<(), Failure> {
+    pub fn close(mut self, keep: bool) -> Result<(), Failure> {
         if !keep {
-            self.processes.stop().await;
+            self.processes.stop();
             return self.directory.remove();
         }
         let running: Vec<_> = self.processes.list().collect();

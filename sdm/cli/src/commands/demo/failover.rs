@@ -70,7 +70,7 @@ pub async fn move_and_kill(demo: &mut DemoCluster, to: &str, limit: u64) -> Resu
             show(&mut progress, &txn, live.as_ref());
         }
         let Some(live) = live.filter(|live| killed.is_none() && is_in_the_middle(live)) else { continue };
-        let pid = demo.processes.kill(&leader).await?;
+        let pid = demo.processes.kill(&leader)?;
         let caught = format!(
             "at {} ({} of {}): kill -9 {pid} ({leader}, the leader of term {term})",
             percent_text(live.done_bytes, live.total_bytes),

@@ -4,8 +4,8 @@
 //! - `args`: the command's options.
 //! - `steps`: the demo's steps, in order; `failover` is the step that kills the leader.
 //! - `block_steps`: the steps that `--block` adds or replaces.
-//! - `vm_steps`, `vm_host`, `guest`: the steps of `--vm`, its private libvirtd, and its guest.
-//! - `cluster`, `processes`, `ports`, `directory`: the local cluster and its resources.
+//! - `vm_steps`, `vm_host`: the steps of `--vm`, and its private libvirtd.
+//! - `cluster`, `processes`, `directory`: the local cluster and its resources.
 //! - `image`: the generated disk image.
 
 pub(crate) mod args;
@@ -13,9 +13,7 @@ mod block_steps;
 mod cluster;
 mod directory;
 mod failover;
-mod guest;
 mod image;
-mod ports;
 mod processes;
 mod steps;
 mod vm_host;
@@ -56,7 +54,7 @@ pub async fn run(config: DemoConfig, shutdown: Shutdown) -> Result<ExitCode, Fai
         } else {
             steps::run(&mut demo, config.size, config.block).await?;
         }
-        demo.close(config.keep).await
+        demo.close(config.keep)
     };
     let result = tokio::select! {
         result = shown => result,

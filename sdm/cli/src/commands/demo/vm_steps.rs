@@ -3,14 +3,14 @@
 use super::cluster::DemoCluster;
 use super::cluster::Readiness;
 use super::failover;
-use super::guest;
-use super::guest::Guest;
-use super::guest::Stamp;
 use super::steps;
 use super::steps::DISK;
 use super::steps::failed;
 use super::steps::sdm;
 use crate::output::Failure;
+use sdm_demo_support::guest;
+use sdm_demo_support::guest::Guest;
+use sdm_demo_support::guest::Stamp;
 
 const VM: &str = "web";
 

@@ -4,13 +4,13 @@ use super::assert_same_data;
 use super::read_detached;
 use super::write_blocks;
 use crate::adoption::Fixture;
-use crate::adoption::ovirt_domain::alias;
-use crate::adoption::ovirt_domain::keys_of;
-use crate::adoption::ovirt_domain::name_of;
-use crate::adoption::volume_group::GIB;
-use crate::adoption::volume_group::VolumeGroup;
-use crate::cluster::list;
-use crate::cluster::nothing_is_open;
+use sdm_test_cluster::list;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::ovirt_domain::alias;
+use sdm_test_cluster::ovirt_domain::keys_of;
+use sdm_test_cluster::ovirt_domain::name_of;
+use sdm_test_cluster::volume_group::GIB;
+use sdm_test_cluster::volume_group::VolumeGroup;
 use std::path::PathBuf;
 
 fn sync_numbers(first: u32) -> impl Iterator<Item = u32> {

@@ -2,19 +2,19 @@
 
 use super::write_blocks;
 use crate::adoption::Fixture;
-use crate::adoption::ovirt_domain::alias;
-use crate::adoption::ovirt_domain::name_of;
-use crate::adoption::volume_group::EXTENT;
-use crate::adoption::volume_group::GIB;
-use crate::adoption::volume_group::Lun;
-use crate::adoption::volume_group::MIB;
-use crate::adoption::volume_group::VolumeGroup;
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_test_cluster::ovirt_domain::alias;
+use sdm_test_cluster::ovirt_domain::name_of;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::volume_group::EXTENT;
+use sdm_test_cluster::volume_group::GIB;
+use sdm_test_cluster::volume_group::Lun;
+use sdm_test_cluster::volume_group::MIB;
+use sdm_test_cluster::volume_group::VolumeGroup;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 
 /// The limits of a domain.
 const LUNS_MAX: usize = 32;

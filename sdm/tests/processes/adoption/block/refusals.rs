@@ -1,24 +1,24 @@
 //! Volume groups that an attach must refuse, in a dry run too, without changing them.
 
 use crate::adoption::Fixture;
-use crate::adoption::ovirt_domain::alias;
-use crate::adoption::ovirt_domain::id;
-use crate::adoption::ovirt_domain::set_meta;
-use crate::adoption::volume_group::GIB;
-use crate::adoption::volume_group::Lun;
-use crate::adoption::volume_group::VolumeGroup;
-use crate::cluster::Refused;
-use crate::cluster::Topology;
-use crate::cluster::list;
-use crate::cluster::nothing_is_open;
-use crate::cluster::split_arguments;
-use crate::host::NEEDS_SANLOCK;
-use crate::host::Sanlock;
-use crate::host::ready;
-use crate::host::run;
-use crate::host::until;
 use rustix::fs::Mode;
 use rustix::fs::OFlags;
+use sdm_test_cluster::Refused;
+use sdm_test_cluster::Topology;
+use sdm_test_cluster::list;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::ovirt_domain::alias;
+use sdm_test_cluster::ovirt_domain::id;
+use sdm_test_cluster::ovirt_domain::set_meta;
+use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::volume_group::GIB;
+use sdm_test_cluster::volume_group::Lun;
+use sdm_test_cluster::volume_group::VolumeGroup;
+use sdm_test_processes::NEEDS_SANLOCK;
+use sdm_test_processes::Sanlock;
+use sdm_test_processes::ready;
+use sdm_test_processes::run;
+use sdm_test_processes::until;
 
 #[track_caller]
 fn assert_refused(fixture: &Fixture, group: &VolumeGroup, line: &str, reason: &str, mention: &str) -> Refused {

@@ -1,10 +1,10 @@
 //! The block domains, the detached volume group and the SCSI keys that the release wrote still work.
 
 use super::UpgradedCluster;
-use crate::cluster::items;
-use crate::cluster::names;
-use crate::cluster::nothing_is_open;
-use crate::cluster::text_of;
+use sdm_test_cluster::items;
+use sdm_test_cluster::names;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::text_of;
 use serde_json::json;
 use std::path::Path;
 

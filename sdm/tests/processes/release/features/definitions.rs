@@ -1,7 +1,7 @@
 //! The definition of a VM and the firmware states that the release stored come back.
 
 use super::UpgradedCluster;
-use crate::cluster::text_of;
+use sdm_test_cluster::text_of;
 
 #[test]
 fn the_definition_is_kept_and_a_revert_restores_the_earlier_firmware_state() {

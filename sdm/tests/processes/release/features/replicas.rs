@@ -1,12 +1,12 @@
 //! The replica and the increments that the release wrote still work.
 
 use super::UpgradedCluster;
-use crate::cluster::names;
-use crate::cluster::nothing_is_open;
-use crate::cluster::text_of;
-use crate::host::Need;
-use crate::host::ready;
-use crate::host::until;
+use sdm_test_cluster::names;
+use sdm_test_cluster::nothing_is_open;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::Need;
+use sdm_test_processes::ready;
+use sdm_test_processes::until;
 
 /// The source disks of the replica `web`.
 const DISKS: [&str; 2] = ["web-root", "web-data"];

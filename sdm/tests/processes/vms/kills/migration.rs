@@ -4,11 +4,11 @@ use super::Case;
 use super::Victim;
 use super::assert_runs;
 use super::restart;
-use crate::host::until;
-use crate::vms::rig::HOST_1;
-use crate::vms::rig::HOST_2;
-use crate::vms::rig::Rig;
-use crate::vms::rig::Vm;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_processes::until;
 
 pub struct Step {
     pub name: &'static str,

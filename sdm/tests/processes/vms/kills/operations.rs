@@ -4,15 +4,15 @@ use super::Case;
 use super::Victim;
 use super::assert_runs;
 use super::restart;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::until;
-use crate::vms::rig::DISK_BYTES;
-use crate::vms::rig::DOMAIN_2;
-use crate::vms::rig::HOST_1;
-use crate::vms::rig::Rig;
-use crate::vms::rig::Vm;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::rig::DISK_BYTES;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::until;
 use serde_json::Value;
 
 /// More than one qcow2 cluster, so that each layer has clusters that no other layer has.

@@ -4,12 +4,12 @@ use super::Case;
 use super::Victim;
 use super::assert_runs;
 use super::restart;
-use crate::cluster::text_of;
-use crate::host::until;
-use crate::vms::rig::DOMAIN_2;
-use crate::vms::rig::HOST_1;
-use crate::vms::rig::Rig;
-use crate::vms::rig::Vm;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 
 const DISKS: &[&str] = &["root", "data"];
 

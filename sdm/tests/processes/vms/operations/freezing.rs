@@ -3,14 +3,15 @@
 //! The writing guest has no operating system, so no real agent can run in it. The test plays the agent on the channel's
 //! socket, and the real libvirt talks to it.
 
-use crate::cluster::request_id;
-use crate::cluster::txn_history;
-use crate::host::text;
-use crate::host::until;
-use crate::vms::rig::HOST_1;
-use crate::vms::rig::Layout;
-use crate::vms::rig::Rig;
-use crate::vms::rig::Vm;
+use sdm_test_cluster::items;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use serde_json::json;
 use std::io::BufRead;
@@ -117,7 +118,7 @@ fn assert_says(history: &str, expected: &str) {
 fn a_sync_renews_its_anchor_while_the_guest_is_frozen() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let (vm, agent) = running_vm_with_agent(&rig);
-    rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", crate::vms::rig::DOMAIN_2]);
+    rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", sdm_test_cluster::rig::DOMAIN_2]);
     rig.sdm.done(&["replica", "sync", "r"]);
     agent.take_calls();
     let gate = rig.host(HOST_1).gate("live.leaves.snapshot");
@@ -150,7 +151,7 @@ fn a_snapshot_is_taken_whether_or_not_the_guest_can_be_frozen() {
     assert_eq!(agent.take_calls(), ["freeze", "thaw"]);
     let exported = rig.cluster.path("exported");
     rig.sdm.done(&["disk", "export", "root", text(&exported), "--snapshot", "frozen", "--collapse"]);
-    assert_eq!(crate::vms::rig::guest::missing_writes(&exported, &before).expect("it is readable"), []);
+    assert_eq!(sdm_demo_support::guest::missing_writes(&exported, &before).expect("it is readable"), []);
 
     agent.state().refuses = Some("-freeze");
     assert_says(&snapshot(&rig, "busy"), "a file system is busy");
@@ -230,7 +231,7 @@ fn a_failed_or_slow_freeze_is_a_warning_or_on_request_an_error() {
     until("the late freeze is undone", || if agent.state().is_frozen { Err(String::new()) } else { Ok(()) });
     assert_eq!(rig.sdm.refused(&["vm", "snapshot", "web", "x", "--freeze-timeout", "1h"]).reason(), "BAD_REQUEST");
 
-    let listed = crate::cluster::items(&rig.sdm.done(&["snapshot", "list", "root"]));
+    let listed = items(&rig.sdm.done(&["snapshot", "list", "root"]));
     let recorded = Value::from_iter(listed.iter().map(|row| json!([row["name"], row["frozen"]])));
     assert_eq!(recorded, json!([["good", true], ["unasked", false], ["busy", false], ["slow", false]]));
     rig.verify(&[&vm]);

@@ -1,15 +1,15 @@
 //! Growing the disks of running VMs.
 
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::host::send;
-use crate::host::until;
-use crate::vms::rig::DOMAIN_1;
-use crate::vms::rig::HOST_1;
-use crate::vms::rig::Layout;
-use crate::vms::rig::Rig;
-use crate::vms::rig::Vm;
 use rustix::process::Signal;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::send;
+use sdm_test_processes::until;
 use std::os::unix::fs::MetadataExt;
 
 /// Checks that QEMU and the catalog both have this size.

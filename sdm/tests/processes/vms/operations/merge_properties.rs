@@ -1,14 +1,14 @@
 //! Tests that a live merge keeps, or refuses for, what a merge of a detached disk does: bitmaps, internal snapshots,
 //! checksums and holes.
 
-use crate::cluster::text_of;
-use crate::host::run;
-use crate::host::text;
-use crate::vms::rig::DISK_BYTES;
-use crate::vms::rig::DOMAIN_1;
-use crate::vms::rig::HOST_1;
-use crate::vms::rig::Layout;
-use crate::vms::rig::Rig;
+use sdm_test_cluster::rig::DISK_BYTES;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
 use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 

@@ -1,22 +1,22 @@
 //! Tests moves of disks under a writing guest. A move that starts at `SLOW` would take hours, so it is certain to be
 //! mirroring until the test lifts the limit.
 
-use crate::cluster::Started;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::run;
-use crate::host::text;
-use crate::host::until;
 use crate::images::noise;
-use crate::vms::rig::DISK_BYTES;
-use crate::vms::rig::DOMAIN_1;
-use crate::vms::rig::DOMAIN_2;
-use crate::vms::rig::HOST_1;
-use crate::vms::rig::Layout;
-use crate::vms::rig::Rig;
-use crate::vms::rig::Vm;
-use crate::vms::rig::done_unless_late;
+use sdm_test_cluster::Started;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::rig::DISK_BYTES;
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::rig::done_unless_late;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

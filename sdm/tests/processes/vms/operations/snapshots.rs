@@ -1,17 +1,17 @@
 //! Snapshots of running VMs.
 
-use crate::cluster::list;
-use crate::cluster::names;
-use crate::cluster::request_id;
-use crate::cluster::text_of;
-use crate::cluster::txn_history;
-use crate::host::send;
-use crate::host::until;
-use crate::vms::rig::HOST_1;
-use crate::vms::rig::Layout;
-use crate::vms::rig::Rig;
-use crate::vms::rig::done_unless_late;
 use rustix::process::Signal;
+use sdm_test_cluster::list;
+use sdm_test_cluster::names;
+use sdm_test_cluster::request_id;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::rig::done_unless_late;
+use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
+use sdm_test_processes::send;
+use sdm_test_processes::until;
 
 fn snapshots(rig: &Rig, disk: &str) -> Vec<String> {
     names(rig.sdm.done(&["disk", "show", disk])["snapshots"].as_array().expect("a list"))
