@@ -150,6 +150,17 @@ impl LeaseHistory {
         }
     }
 
+    /// Prefers the host that writes or is about to, because only that one can be fenced.
+    fn pick_host(&self, rng: &mut Rng) -> usize {
+        let is_busy = |at: &usize| self.hosts[*at].writes.is_some() || self.in_place(*at).is_some();
+        if let Some(at) = (0..WORKERS.len()).find(is_busy)
+            && rng.chance(50)
+        {
+            return at;
+        }
+        rng.index(WORKERS.len())
+    }
+
     fn begin_if_idle(&mut self, spec: Spec) {
         if self.world.state.open_txns() == 0 {
             self.world.begin(spec);
@@ -216,7 +227,7 @@ impl History for LeaseHistory {
     }
 
     fn act(&mut self, action: Action, rng: &mut Rng) {
-        let at = rng.index(WORKERS.len());
+        let at = self.pick_host(rng);
         match action {
             Action::Resize => self.begin_if_idle(Spec::ResizeDisk { disk: self.disk, size: self.world.index << 20 }),
             Action::ChangeChain => self.change_chain(),
