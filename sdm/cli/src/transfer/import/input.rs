@@ -19,8 +19,8 @@ use super::known_image::known_image;
 use super::known_image::promised_format;
 use super::local_file::LocalFile;
 use super::ova;
+use super::ova::Entry;
 use super::ova::Member;
-use super::ova_file::Entry;
 use super::reader_of;
 use super::url::Url;
 use crate::output::Printer;
@@ -193,7 +193,7 @@ impl Origin {
         Ok((head.clone(), Box::new(io::Cursor::new(head).chain(reader))))
     }
 
-    /// Judges content that has no signature at its start.
+    /// Classifies content that has no signature at its start.
     fn known_without_signature(&self, content: &Content, content_type: &str) -> Result<Option<Known>, Error> {
         let promised = promised_format(content.member.as_ref().unwrap_or(&self.name));
         let is_little_text = content.head.len() < TEXT_BYTES_MAX && is_text(&content.head);
@@ -348,7 +348,7 @@ impl Input {
         if format == ImageFormat::Qcow2 {
             (head, reader) = origin.peek(reader, qcow2::INCREMENT_HEAD_BYTES)?;
         }
-        // Without the option, the cluster judges the sizes that are known in advance.
+        // Without the option, the cluster checks the sizes that are known in advance.
         if origin.options.max_size.is_some() {
             let declared = if format == ImageFormat::Qcow2 { qcow2::virtual_bytes_in(&head) } else { None };
             origin.options.check_size(&origin.name, size.max(declared).unwrap_or(0))?;

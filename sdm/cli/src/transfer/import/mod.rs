@@ -2,7 +2,6 @@
 //!
 //! - `local_file` opens a file or a block device. `download` reads a `url`, through the `proxy` for it.
 //! - `checksum`, `compression`, `ova`: verify, decompress and extract the bytes on the way.
-//! - `ova_file` lists and checks a whole OVA.
 //! - `known_image` recognizes formats, and `input` combines all of these.
 //! - `conversion` turns other formats and chains into one image. `chain` and `vmdk` decide which files it reads, and
 //!   `qemu_img` runs the tool.
@@ -16,7 +15,6 @@ mod input;
 mod known_image;
 mod local_file;
 mod ova;
-mod ova_file;
 mod proxy;
 mod qemu_img;
 mod url;
@@ -29,10 +27,10 @@ pub use input::Input;
 pub use input::InputOptions;
 pub use input::Location;
 pub use known_image::ImageFormat;
+pub use ova::Entry;
+pub use ova::OvaFile;
 pub use ova::attribute;
 pub use ova::disk_file;
-pub use ova_file::Entry;
-pub use ova_file::OvaFile;
 
 use sdm_client::Error;
 use sdm_client::Refusal;

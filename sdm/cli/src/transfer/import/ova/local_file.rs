@@ -1,8 +1,10 @@
 //! Lists and checks a local OVA before anything is imported from it. Its files are read in place, and never extracted.
 
-use super::ova::Member;
-use super::ova::member_of;
-use percent_encoding::percent_decode_str;
+use super::archive::Archive;
+use super::archive::Member;
+use super::archive::Role;
+use super::descriptor::refers_to;
+use super::descriptor::text_of;
 use sdm_client::Error;
 use sdm_client::transfer::Reader;
 use sdm_client::transfer::read_error;
@@ -32,7 +34,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    pub(super) fn reader(&self) -> Result<Reader, Error> {
+    pub fn reader(&self) -> Result<Reader, Error> {
         Ok(Box::new(self.open().map_err(|error| read_error(&self.name, error))?))
     }
 
@@ -48,8 +50,7 @@ impl Entry {
         }
         let mut bytes = Vec::new();
         self.open()?.read_to_end(&mut bytes)?;
-        // oVirt pads the descriptor with zeros.
-        Ok(String::from_utf8_lossy(&bytes).trim_end_matches('\0').to_owned())
+        Ok(text_of(&bytes))
     }
 }
 
@@ -62,18 +63,13 @@ pub struct OvaFile {
 impl OvaFile {
     pub fn open(path: &Path) -> io::Result<Self> {
         let mut entries = list(path)?;
-        // macOS stores the attributes of a file as `._NAME`.
-        let ending = |suffix| {
-            entries.iter().filter(move |entry| {
-                entry.name.to_ascii_lowercase().ends_with(suffix) && !format!("/{}", entry.name).contains("/._")
-            })
-        };
-        let [descriptor] = ending(".ovf").collect::<Vec<_>>()[..] else {
+        let with_role = |role| entries.iter().filter(move |entry| Role::of(&entry.name) == role);
+        let [descriptor] = with_role(Role::Descriptor).collect::<Vec<_>>()[..] else {
             return Err(io::Error::other("it must have exactly one OVF descriptor"));
         };
         let directory = descriptor.name.trim_end_matches(|letter| letter != '/').to_owned();
         let descriptor = descriptor.text()?;
-        let manifest = ending(".mf").next().map(Entry::text).transpose()?;
+        let manifest = with_role(Role::Manifest).next().map(Entry::text).transpose()?;
         for entry in &mut entries {
             entry.name = entry.name.strip_prefix(&directory).unwrap_or(&entry.name).to_owned();
             entry.sha256 = manifest.as_deref().and_then(|manifest| sha256_in(manifest, &entry.name));
@@ -82,9 +78,7 @@ impl OvaFile {
     }
 
     pub fn entry(&self, href: &str) -> Option<&Entry> {
-        self.entries
-            .iter()
-            .find(|entry| entry.name == href || entry.name == percent_decode_str(href).decode_utf8_lossy())
+        self.entries.iter().find(|entry| refers_to(href, &entry.name))
     }
 }
 
@@ -100,17 +94,16 @@ fn list(path: &Path) -> io::Result<Vec<Entry>> {
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    let mut archive = tar::Archive::new(File::open(path)?);
+    let mut archive = Archive::new(&path.to_string_lossy(), File::open(path)?);
     let mut entries = Vec::new();
-    for entry in archive.entries_with_seek()? {
-        let mut entry = entry.map_err(|_| io::Error::other("it is damaged, or is not an uncompressed tar archive"))?;
-        let Member { name, size, is_plain } = member_of(&mut entry)?;
-        let offset = entry.raw_file_position();
+    let unreadable = |_| io::Error::other("it is damaged, or is not an uncompressed tar archive");
+    while let Some(Member { name, size, is_plain, is_directory }) = archive.next_member().map_err(unreadable)? {
+        let offset = archive.offset()?;
         let bad_entry = |fault: &str| io::Error::other(format!("its entry {} {fault}", quoted(&name)));
         if name.starts_with('/') || name.split(['/', '\\']).any(|part| part == "..") {
             return Err(bad_entry("leaves the archive's directory"));
         }
-        if !is_plain && !entry.header().entry_type().is_dir() {
+        if !is_plain && !is_directory {
             return Err(bad_entry("is a link, a device or a sparse file"));
         }
         if offset.saturating_add(size) > metadata.len() {
@@ -120,6 +113,7 @@ fn list(path: &Path) -> io::Result<Vec<Entry>> {
             return Err(bad_entry(&format!("exceeds the limit of {ENTRIES_MAX} entries")));
         }
         entries.push(Entry { archive: path.to_owned(), name, size, offset, sha256: None });
+        archive.skip_member()?;
     }
     Ok(entries)
 }
