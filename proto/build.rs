@@ -56,12 +56,13 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn with_unary_calls_as_bytes(code: &str) -> Result<String, Box<dyn Error>> {
     const CODEC: &str = "let codec = tonic_prost::ProstCodec::default();";
     const CALL: &str = "self.inner.unary(req, path, codec).await";
-    const NEW_CALL: &str = "crate::unary::decode(self.inner.unary(crate::unary::encode(req), path, codec).await)";
+    const NEW_CALL: &str =
+        "crate::wire::unary::decode(self.inner.unary(crate::wire::unary::encode(req), path, codec).await)";
     let mut changed = String::new();
     let mut rest = code;
     while let Some((before, after)) = rest.split_once(CALL) {
         let (start, middle) = before.rsplit_once(CODEC).ok_or("a generated unary call has no codec")?;
-        changed.extend([start, "let codec = crate::unary::BytesCodec;", middle, NEW_CALL]);
+        changed.extend([start, "let codec = crate::wire::unary::BytesCodec;", middle, NEW_CALL]);
         rest = after;
     }
     if changed.is_empty() {

@@ -154,9 +154,9 @@ impl Form {
         match self {
             Self::Omitted => "#[serde(skip)]".to_owned(),
             Self::Renamed(key) => format!(r#"#[serde(rename = "{key}")]"#),
-            Self::Value(function) => format!(r#"#[serde(serialize_with = "crate::grpc::json::{function}")]"#),
+            Self::Value(function) => format!(r#"#[serde(serialize_with = "crate::wire::json::{function}")]"#),
             Self::Entries(function) => {
-                format!(r#"#[serde(flatten, serialize_with = "crate::grpc::json::{function}")]"#)
+                format!(r#"#[serde(flatten, serialize_with = "crate::wire::json::{function}")]"#)
             }
         }
     }

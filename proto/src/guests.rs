@@ -7,7 +7,7 @@ use crate::block::ExtentRange;
 use crate::block::ExtentSet;
 use crate::ids::DomainId;
 
-use crate::order::DomainRoot;
+use crate::location::DomainRoot;
 use crate::token::Token;
 use serde::Deserialize;
 use serde::Serialize;

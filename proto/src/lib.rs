@@ -1,68 +1,62 @@
-//! Types and protocols shared by members, workers and clients. The rules of the cluster are in `sdm-state`.
+//! Types and protocols shared by members, workers and clients. The rules of the cluster are in `sdm-state`, which uses
+//! only the modules that need no feature `grpc`. A module imports only those that are listed before it.
 //!
-//! Plain values, which are all that the state crate may use:
-//! - `ids`, `names`, `token`, `request_id`: identifiers and fencing tokens.
-//! - `principal`: the roles and names in certificates.
-//! - `ownership`: the owner, group and mode of a domain's files.
-//! - `refusal`, `reason`, `text`: errors, their stable codes, and display text.
-//! - `human`: sizes, durations and times as people read them.
+//! - `text`, `human`: display text; sizes, durations and times as people read them.
+//! - `reason`, `refusal`: errors and their stable codes.
+//! - `identifiers`: ids, names, fencing tokens and principals.
+//! - `feature_level`: the levels that select the behaviour of the state machine.
 //! - `limits`, `batches`: sizes and timeouts that several crates must agree on, and batches that keep to a size.
-//! - `msgpack`: the decoder of stored values and orders.
-//! - `digest`: the checksum of volumes.
-//! - `ovirt`: disk types, and the images that an attach adopts.
-//! - `location`: where a domain is, and so its kind.
-//! - `order`, `report`: the work that a worker is given, and what it reports about it.
-//! - `storage`: mounts, and the features of storage.
-//! - `vm`: stable paths, stored definitions and firmware state.
-//! - `failpoint`: fault injection for tests.
-//!
-//! With the feature `grpc`:
+//! - `values`: labels, rates, units and retention rules.
+//! - `msgpack`, `digest`: the decoder of stored values and orders; the checksum of volumes.
+//! - `failpoint`, `runtime`: fault injection for tests; the clock, the blocking pool and the check after fsync.
 //! - `wire`: the generated messages and services.
-//! - `unary`: the code that all unary calls of the generated clients share.
+//! - `block`, `location`: the extents of block domains; where a domain is, and so its kind.
+//! - `ownership`, `storage`: the owner, group and mode of a domain's files; mounts, and the features of storage.
+//! - `ovirt`: disk types, and the images that an attach adopts.
+//! - `guests`, `vm`: the volumes that a host maps for guests; stable paths, stored definitions and firmware state.
+//! - `report`, `order`: what a worker reports, and the work that it is given.
+//! - `certificates`, `net`: identities; connections, channels and listeners.
+//! - `grpc`: authentication, statuses, stale reads, and the conclusions that the CLI and the status page share.
+//! - `tls`: the TLS transport, roles and enrollment.
 //! - `legacy`: orders and reports as the protobuf messages of releases 0.1 and 0.2.
-//! - `summary`: conclusions from messages, which the CLI and the status page share.
-//! - `status`: conversion between refusals and gRPC statuses.
-//! - `auth`: the cluster secret and peer identity checks.
-//! - `stale`: the request header and the response metadata of stale reads.
-//! - `tls`: certificates, roles and join tokens.
-//! - `net`: connections, channels and listeners.
-//! - `runtime`: the clock, the blocking pool and the check after fsync.
 
 #![forbid(unsafe_code)]
 
 pub mod batches;
 pub mod block;
+#[cfg(feature = "grpc")]
+mod certificates;
 pub mod digest;
 pub mod failpoint;
+pub mod feature_level;
 #[cfg(feature = "grpc")]
 mod grpc;
 pub mod guests;
 pub mod human;
-pub mod ids;
+mod identifiers;
 #[cfg(feature = "grpc")]
 pub mod legacy;
 pub mod limits;
 pub mod location;
 pub mod msgpack;
-pub mod names;
 #[cfg(feature = "grpc")]
 pub mod net;
 pub mod order;
 pub mod ovirt;
 pub mod ownership;
-pub mod principal;
 pub mod reason;
 pub mod refusal;
 pub mod report;
-pub mod request_id;
 #[cfg(feature = "grpc")]
 pub mod runtime;
 pub mod storage;
 pub mod text;
 #[cfg(feature = "grpc")]
 pub mod tls;
-pub mod token;
+pub mod values;
 pub mod vm;
+#[cfg(feature = "grpc")]
+pub mod wire;
 
 #[cfg(feature = "grpc")]
 pub use grpc::auth;
@@ -72,7 +66,8 @@ pub use grpc::stale;
 pub use grpc::status;
 #[cfg(feature = "grpc")]
 pub use grpc::summary;
-#[cfg(feature = "grpc")]
-pub use grpc::unary;
-#[cfg(feature = "grpc")]
-pub use grpc::wire;
+pub use identifiers::ids;
+pub use identifiers::names;
+pub use identifiers::principal;
+pub use identifiers::request_id;
+pub use identifiers::token;

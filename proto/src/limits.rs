@@ -1,4 +1,5 @@
-//! Sizes and timeouts that several crates must agree on. Limits that affect `apply` are in the replicated state.
+//! Sizes and timeouts that several crates must agree on. Limits that affect `apply` are in the replicated state,
+//! except for the last three here, which change only with a feature level.
 
 use std::time::Duration;
 
@@ -76,3 +77,13 @@ pub const FREEZE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The freeze is part of a step, and must end within the default `step_timeout`.
 pub const FREEZE_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+
+/// With the longest chains, a request for this many disks of one VM still fits into one log entry.
+pub const RUN_DISKS_MAX: usize = 64;
+
+/// The disks of a replica: the largest VM's, and as many that it no longer has.
+pub const REPLICA_DISKS_MAX: usize = 128;
+
+/// The longest I/O timeout of SANLock. A host is dead after nine minutes at this timeout, which is still less than the time
+/// that work waits for a lease.
+pub const IO_TIMEOUT_MAX_S: u32 = 60;

@@ -131,3 +131,9 @@ pub struct OvirtVolume {
 pub fn replacement_id(domain: DomainId, id: Uuid) -> Uuid {
     DomainId::derive("replacement", &[domain.bytes(), id.as_bytes()]).uuid()
 }
+
+/// How to import a disk from a domain that cannot be attached. A lower layer imports without an error but lacks all
+/// later writes, so the chain has to be collapsed from its top.
+pub const IMPORT_CHAIN_HINT: &str = "find the disk's volume whose .meta file says VOLTYPE=LEAF, collapse its \
+    chain with `qemu-img convert -f FORMAT -O qcow2 VOLUME FILE`, then run: sdm disk import FILE --name NAME --domain \
+    DOMAIN --format qcow2";

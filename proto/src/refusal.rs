@@ -106,3 +106,25 @@ impl fmt::Display for Refusal {
         Ok(())
     }
 }
+
+/// The reasons for which a worker refuses a file that has changed or is gone.
+const DAMAGE: [Reason; 11] = [
+    Reason::HashMismatch,
+    Reason::VolumeMissing,
+    Reason::PlacementMissing,
+    Reason::Qcow2Invalid,
+    Reason::Qcow2Corrupt,
+    Reason::Qcow2Truncated,
+    Reason::Qcow2BackingFile,
+    Reason::Qcow2DataFile,
+    Reason::Qcow2Encrypted,
+    Reason::Qcow2Unsupported,
+    Reason::Qcow2Dirty,
+];
+
+/// Whether this refusal of a replica's file means that the file is damaged. A sync writes only plain, clean images.
+/// `apply` decides by it, so a change needs a feature level.
+#[must_use]
+pub fn means_damage(refusal: &Refusal) -> bool {
+    refusal.is_any(&DAMAGE)
+}

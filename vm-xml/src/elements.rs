@@ -1,7 +1,7 @@
 //! Writes disks, leases and the XML arguments of libvirt's calls.
 
 use quick_xml::escape::escape;
-use sdm_proto::order::StableVolume;
+use sdm_proto::vm::StableVolume;
 use sdm_proto::vm::Vm;
 use sdm_proto::vm::VmDisk;
 use sdm_proto::vm::paths;

@@ -22,11 +22,11 @@ use crate::template::Template;
 use quick_xml::escape::escape;
 use roxmltree::Node;
 use sdm_proto::ids::DiskId;
-use sdm_proto::order::StableVolume;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Drive;
 use sdm_proto::vm::STORED_BYTES_MAX;
+use sdm_proto::vm::StableVolume;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 

@@ -19,7 +19,7 @@ use crate::elements;
 use crate::identity;
 use roxmltree::Node;
 use sdm_proto::limits::VM_LEASES_MAX;
-use sdm_proto::order::StableVolume;
+use sdm_proto::vm::StableVolume;
 use sdm_proto::vm::paths;
 use std::collections::BTreeSet;
 use uuid::Uuid;

@@ -4,13 +4,13 @@
 use crate::consensus::core::Core;
 use crate::request::certificates::facts_of;
 use crate::request::certificates::propose;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::refusal::Class;
 use sdm_proto::tls::Tls;
 use sdm_proto::wire::internal::v1::Revocations;
 use sdm_state::State;
 use sdm_state::certificates::key_of;
-use sdm_state::feature_level::LEVEL_8;
-use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::cluster::certificates::CertificateChange;
 use std::collections::BTreeMap;
 use std::time::Duration;

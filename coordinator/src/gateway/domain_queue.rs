@@ -1,10 +1,10 @@
 //! Holds a worker's latest probe of each domain until it is proposed.
 
 use super::reports;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_state::State;
-use sdm_state::feature_level::LEVEL_8;
 use sdm_state::tables::cluster::workers::DomainProbe;
 use sdm_state::tables::cluster::workers::DomainReport;
 use std::collections::BTreeMap;

@@ -15,7 +15,8 @@ use sdm_proto::wire::internal::v1::host_report::State as WireState;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::command::SessionRef;
-use sdm_state::shared_storage::leases;
+use sdm_state::plan::shared_storage::leases;
+use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::shared_storage::leases::DaemonDetails;
 use sdm_state::tables::shared_storage::leases::Host;
 use sdm_state::tables::shared_storage::leases::HostState;
@@ -49,7 +50,9 @@ impl LockspaceInputs {
     pub(super) fn of(state: &State, worker: WorkerId) -> Self {
         Self {
             host_id: state.workers.get(&worker).map_or(0, |row| row.host_id),
-            being_enabled: leases::new_lockspaces(state).map(|new| (new.domain, new.sanlock.io_timeout_s)).collect(),
+            being_enabled: lockspaces::new_lockspaces(state)
+                .map(|new| (new.domain, new.sanlock.io_timeout_s))
+                .collect(),
             watched: leases::watched_hosts(state),
         }
     }
@@ -60,7 +63,7 @@ impl LockspaceInputs {
             return Vec::new();
         }
         let Some(worker) = state.workers.get(&worker) else { return Vec::new() };
-        let owned = leases::lockspaces(state).into_iter().filter(|lockspace| worker.owns_path(lockspace.path));
+        let owned = lockspaces::lockspaces(state).into_iter().filter(|lockspace| worker.owns_path(lockspace.path));
         let wire = owned.map(|lockspace| {
             let watched = self.watched.range((lockspace.domain, 0)..=(lockspace.domain, u32::MAX));
             v1::Lockspace {

@@ -21,6 +21,7 @@ use sdm_proto::wire::internal::v1::run_request::Request;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::SessionRef;
+use sdm_state::plan::vm::admission;
 use sdm_state::runs;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Format;
@@ -169,13 +170,13 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
     let devices = named.filter_map(|disk| Some((disk.disk_id.parse().ok()?, disk.device))).collect();
     let begin = BeginRun { vm: parse("UUID", &begin.vm_id)?, name: begin.vm_name, kind, disks, devices };
     // An oversized request must not reach the log.
-    runs::check_definition(&begin)?;
+    admission::check_definition(&begin)?;
     Ok(RunRequest::Begin(begin))
 }
 
 fn chain_report(report: v1::ChainReport) -> Result<ChainReport, Refusal> {
     let ids = |ids: &[String]| -> Result<Vec<VolumeId>, Refusal> {
-        ids.iter().take(runs::LAYERS_MAX).map(|id| parse("volume id", id)).collect()
+        ids.iter().take(admission::LAYERS_MAX).map(|id| parse("volume id", id)).collect()
     };
     let fits = report.overlays.iter().map(|path| path.len() + 1).sum::<usize>() <= OVERLAY_BYTES_MAX;
     Ok(ChainReport {

@@ -6,10 +6,11 @@ use sdm_server::metrics::Scrape;
 use sdm_state::State;
 use sdm_state::job_control::SpeedLimits;
 use sdm_state::job_control::has_open_job;
+use sdm_state::plan::shared_storage::leases;
 use sdm_state::replicas::health;
 use sdm_state::runs;
 use sdm_state::runs::Condition;
-use sdm_state::shared_storage::leases;
+use sdm_state::shared_storage::lockspaces;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::txn::Phase;
@@ -84,8 +85,8 @@ fn workers(scrape: &mut Scrape, state: &State) {
 }
 
 fn sanlock(scrape: &mut Scrape, state: &State) {
-    let hosts = leases::lockspaces(state).into_iter().flat_map(|lockspace| {
-        leases::joiners(state, lockspace).map(move |worker| match worker.joined(lockspace.domain) {
+    let hosts = lockspaces::lockspaces(state).into_iter().flat_map(|lockspace| {
+        lockspaces::joiners(state, lockspace).map(move |worker| match worker.joined(lockspace.domain) {
             Some(host) if host.watchdog => (["joined"], 1_u64),
             Some(_) => (["no_watchdog"], 1),
             None if worker.join_error(lockspace.domain).is_some() => (["failed"], 1),

@@ -7,7 +7,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::block::BlockedSpace;
-use sdm_state::shared_storage::block_guests::reserves_in;
+use sdm_state::shared_storage::block::reserves_in;
 use sdm_state::shared_storage::reservations;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::cluster::workers::Worker;

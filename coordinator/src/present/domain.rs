@@ -1,13 +1,13 @@
 //! Converts a storage domain to its API message: state, workers, disk count and space.
 
 use sdm_proto::location::Location;
+use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::shared_storage::leases;
+use sdm_state::shared_storage::lockspaces;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;
-use sdm_state::tables::throttle::Rate;
 
 pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_ms: u64) -> v1::Domain {
     let totals = totals.get(&domain.id).copied().unwrap_or_default();
@@ -43,7 +43,7 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
         limit_bytes_per_second: Rate::to_wire(domain.limit),
         maintenance: maintenance(domain),
         projection_pending: domain.describing.is_some(),
-        sanlock: leases::enabled(state, domain.id).map(|lockspace| super::leases::lockspace(state, lockspace)),
+        sanlock: lockspaces::enabled(state, domain.id).map(|lockspace| super::leases::lockspace(state, lockspace)),
         storage: None,
         block: super::block::storage(state, domain, now_ms),
     }

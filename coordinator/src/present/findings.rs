@@ -1,6 +1,7 @@
 //! Converts what a worker's check has found in a disk's files to API messages, with hints.
 
 use sdm_proto::ids::PlacementId;
+use sdm_proto::ovirt::IMPORT_CHAIN_HINT;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
@@ -11,7 +12,6 @@ use sdm_state::shared_storage::block;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
-use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 
 /// Findings that mean that a volume's data is wrong or could not be read.
 const DAMAGE: [Reason; 7] = [

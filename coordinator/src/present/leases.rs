@@ -6,9 +6,11 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::order::Resource;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::shared_storage::leases;
-use sdm_state::shared_storage::leases::Forecast;
-use sdm_state::shared_storage::leases::Lockspace;
+use sdm_state::plan::shared_storage::leases;
+use sdm_state::shared_storage::forecasts;
+use sdm_state::shared_storage::forecasts::Forecast;
+use sdm_state::shared_storage::lockspaces;
+use sdm_state::shared_storage::lockspaces::Lockspace;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::shared_storage::leases::Lease;
 use sdm_state::tables::txn::Txn;
@@ -40,8 +42,8 @@ fn domain_lease_offset(state: &State, domain: DomainId) -> u64 {
 
 /// The lockspace without its hosts, for lists.
 pub(crate) fn lockspace(state: &State, lockspace: Lockspace<'_>) -> v1::Lockspace {
-    let workers = leases::joiners(state, lockspace).count() as u64;
-    let hosts = || leases::joiners(state, lockspace).filter_map(|row| row.joined(lockspace.domain));
+    let workers = lockspaces::joiners(state, lockspace).count() as u64;
+    let hosts = || lockspaces::joiners(state, lockspace).filter_map(|row| row.joined(lockspace.domain));
     let joined = hosts().count() as u64;
     let armed = hosts().filter(|host| host.watchdog).count() as u64;
     let io_timeout_s = lockspace.sanlock.io_timeout_s;
@@ -67,17 +69,18 @@ pub(crate) fn lockspace(state: &State, lockspace: Lockspace<'_>) -> v1::Lockspac
 }
 
 pub(crate) fn all_lockspaces(state: &State) -> Vec<v1::Lockspace> {
-    leases::lockspaces(state).into_iter().take(SHOWN_MAX).map(|found| lockspace(state, found)).collect()
+    lockspaces::lockspaces(state).into_iter().take(SHOWN_MAX).map(|found| lockspace(state, found)).collect()
 }
 
 /// The live workers' hosts in one lockspace, those with a problem first.
 pub(crate) fn hosts_in(state: &State, lockspace: Lockspace<'_>) -> Vec<v1::LockspaceHost> {
-    first_hosts(leases::joiners(state, lockspace).map(|worker| host(worker, lockspace)).collect())
+    first_hosts(lockspaces::joiners(state, lockspace).map(|worker| host(worker, lockspace)).collect())
 }
 
 /// The worker's host in each of its lockspaces. A lost worker reports nothing, so it has none.
 pub(crate) fn hosts_of(state: &State, worker: &Worker) -> Vec<v1::LockspaceHost> {
-    let own = leases::lockspaces(state).into_iter().filter(|found| worker.is_live() && worker.owns_path(found.path));
+    let own =
+        lockspaces::lockspaces(state).into_iter().filter(|found| worker.is_live() && worker.owns_path(found.path));
     first_hosts(own.map(|lockspace| host(worker, lockspace)).collect())
 }
 
@@ -119,7 +122,7 @@ fn host(worker: &Worker, lockspace: Lockspace<'_>) -> v1::LockspaceHost {
 }
 
 fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Option<v1::StorageLease> {
-    let lockspace = leases::lockspace(state, lease.domain)?;
+    let lockspace = lockspaces::lockspace(state, lease.domain)?;
     let named = leases::named(state, owner, lease)?;
     let resource = match named.resource {
         Resource::Volume { volume, .. } => volume.to_string(),
@@ -137,7 +140,7 @@ fn lease(state: &State, (owner, worker, lease): (Owner, WorkerId, Lease)) -> Opt
     };
     let txn = if let Owner::Step(id) = owner { state.txns.get(&id) } else { None };
     let is_lost = state.workers.get(&worker).is_some_and(|row| !row.is_live());
-    let forecast = is_lost.then(|| leases::forecast(state, lease));
+    let forecast = is_lost.then(|| forecasts::forecast(state, lease));
     let now_ms = state.meta.clock_ms;
     let fence_at_ms = if let Some(Forecast::Due(at_ms)) = forecast { at_ms.max(now_ms + 1) } else { 0 };
     let worker = state.worker_label(worker);
@@ -184,7 +187,7 @@ pub(crate) fn lease_of(state: &State, txn: &Txn) -> Option<v1::StorageLease> {
 
 /// A last clause on whether sanlock fences the transaction's lost worker. It is empty if no lease applies.
 pub(super) fn forecast_suffix(state: &State, txn: &Txn) -> String {
-    let forecast = leases::forecast_of(state, txn);
+    let forecast = forecasts::forecast_of(state, txn);
     forecast.map(|forecast| format!("; {}", forecast.describe(state.meta.clock_ms))).unwrap_or_default()
 }
 

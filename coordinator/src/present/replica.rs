@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::names::Name;
 use sdm_proto::order::DiskProperties;
@@ -11,9 +12,9 @@ use sdm_proto::order::STABLE_DIRECTORY;
 use sdm_proto::order::stable_directory_name;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::unix_ms;
+use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::feature_level::LEVEL_10;
 use sdm_state::replicas::coverage;
 use sdm_state::replicas::coverage::Omission;
 use sdm_state::replicas::expiry;
@@ -29,7 +30,6 @@ use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::replicas::ReplicaDisk;
 use sdm_state::tables::replicas::SourceStatus;
 use sdm_state::tables::replicas::Task;
-use sdm_state::tables::throttle::Rate;
 
 /// A short interval alone must not make a replica overdue.
 const OVERDUE_MIN_MS: u64 = 60_000;

@@ -2,10 +2,10 @@
 
 use super::attachment;
 use super::domain_label;
+use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::cluster::workers::Worker;
-use sdm_state::tables::throttle::Rate;
 
 /// The most attachments and transactions listed per worker, so that a thousand workers fit into one message.
 const SHOWN_MAX: usize = 100;

@@ -2,12 +2,12 @@
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls::CertificateInfo;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
 use sdm_state::certificates::check;
-use sdm_state::feature_level::LEVEL_9;
 use sdm_state::tables::cluster::certificates::CertificateChange;
 use sdm_state::tables::cluster::certificates::CertificateFacts;
 use std::sync::Arc;

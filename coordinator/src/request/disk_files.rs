@@ -19,7 +19,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::storage::Mount;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
-use sdm_state::live;
+use sdm_state::plan::vm::live;
 use sdm_state::runs::run_of_disk;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::cluster::workers::Worker;

@@ -1,12 +1,12 @@
 //! Records what a check has found in the files of replicas, so that damage stays reported after the command has ended.
 
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::feature_level::LEVEL_10;
 use sdm_state::holding_replica;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::replicas::CheckResult;

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
-use sdm_proto::unary::BytesCodec;
+use sdm_proto::wire::unary::BytesCodec;
 use sdm_proto::wire::v1;
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -15,10 +15,10 @@ use crate::services::disk::format_if_any;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::labels::LabelFilter;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
-use sdm_state::tables::labels::LabelFilter;
 
 pub(crate) async fn make_template(core: &Core, request: v1::MakeTemplateRequest) -> Result<MutationResult, Refusal> {
     let copy = CopyRequest {

@@ -26,8 +26,8 @@ use sdm_state::tables::runs::Run;
 use sdm_vm_xml as xml;
 use std::collections::BTreeSet;
 
+use sdm_proto::limits::RUN_DISKS_MAX;
 use sdm_state::runs::find_run;
-use sdm_state::tables::runs::RUN_DISKS_MAX;
 use sdm_state::tables::runs::Uuid;
 use sdm_state::tables::runs::VmChange;
 use sdm_state::tables::txn::Spec;

@@ -13,10 +13,10 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::cluster::workers::WorkerChange;
-use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Spec;
 

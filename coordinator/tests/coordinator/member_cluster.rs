@@ -8,7 +8,7 @@ use cluster::run;
 use futures_util::StreamExt;
 use sdm_coordinator::Start;
 use sdm_proto::refusal::Class;
-use sdm_raft_store::raft::RaftTiming;
+use sdm_proto::values::RaftTiming;
 use sdm_state::Command;
 use sdm_test_member::SimulatedDisk;
 use sdm_test_support::clock::SimulatedClock;

@@ -16,7 +16,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::net::Connection;
 use sdm_proto::net::Incoming;
 use sdm_proto::net::Transport;
-use sdm_raft_store::raft::RaftTiming;
+use sdm_proto::values::RaftTiming;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::SessionRef;

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use sdm_proto::ids::ClusterId;
+use sdm_proto::location::DomainRoot;
 use sdm_proto::token::Token;
 use sdm_storage_worker::domain::file::Checksum;
 use sdm_storage_worker::domain::file::DomainMetadata;
@@ -13,7 +14,6 @@ use sdm_storage_worker::domain::file::rename_domain;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::EntryPath;
 use sdm_storage_worker::driver::Storage;
-use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::FoundKind;
 use sdm_storage_worker::order::InspectDomain;
 use sdm_storage_worker::order::InspectionPage;

@@ -1,6 +1,7 @@
 //! gRPC interceptors for authentication. Without TLS, every call carries the cluster secret. Calls between members and
 //! workers also carry the cluster id, the epoch, the sender and the intended receiver.
 
+use crate::certificates::Credential;
 use crate::net::Peer;
 use crate::principal::Principal;
 use crate::reason::Reason;
@@ -8,7 +9,6 @@ use crate::refusal::Class;
 use crate::refusal::Refusal;
 use crate::stale::StaleReads;
 use crate::status::to_status;
-use crate::tls::Credential;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::PoisonError;

@@ -1,8 +1,8 @@
 //! Builds what a member or worker reports about its host, so that `sdm status` can compare clocks and CAs.
 
+use crate::certificates::Tls;
 use crate::net::Transport;
 use crate::runtime::unix_ms;
-use crate::tls::Tls;
 use crate::wire::internal::v1::HostStatus;
 
 impl HostStatus {

@@ -100,7 +100,7 @@ pub fn refusal_in(status: &Status) -> Option<Refusal> {
 /// errors, and to RPC_FAILED for the rest.
 #[must_use]
 pub fn from_status(status: &Status) -> Refusal {
-    refusal_in(status).or_else(|| crate::tls::handshake_failure(status)).unwrap_or_else(|| {
+    refusal_in(status).or_else(|| crate::certificates::handshake_failure(status)).unwrap_or_else(|| {
         let message = format!("{} ({:?})", status.message(), status.code());
         match status.code() {
             // A connection reset during a call can produce any of these codes.

@@ -2,8 +2,9 @@
 
 use crate::ids::TxnId;
 use crate::ids::VolumeId;
+use crate::location::DomainRoot;
 use crate::location::Location;
-use crate::order::StableVolume;
+use crate::location::PoolIdentity;
 use crate::order::*;
 use crate::ovirt::DiskType;
 use crate::ovirt::ImagePage;
@@ -13,6 +14,7 @@ use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
 use crate::report::*;
+use crate::vm::StableVolume;
 use crate::wire::internal::v1;
 use crate::wire::internal::v1::assignment::Order as WireOrder;
 use crate::wire::internal::v1::report::Outcome;

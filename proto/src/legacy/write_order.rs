@@ -1,11 +1,11 @@
 //! Converts an assignment to the message that an old worker reads.
 
+use crate::location::DomainRoot;
 use crate::order::Assignment;
 use crate::order::BuildChain;
 use crate::order::BuildPlacement;
 use crate::order::CatalogVolume;
 use crate::order::Checksums;
-use crate::order::DomainRoot;
 use crate::order::LayerSource;
 use crate::order::LeaseFiles;
 use crate::order::LiveAction;
@@ -17,12 +17,12 @@ use crate::order::Order;
 use crate::order::PullSource;
 use crate::order::SendPlacement;
 use crate::order::Source;
-use crate::order::StableVolume;
 use crate::order::Stream;
 use crate::order::VolumeRole;
 use crate::order::VolumeSpec;
 use crate::order::wire;
 use crate::order::wire::optional_id;
+use crate::vm::StableVolume;
 use crate::wire::internal::v1;
 use crate::wire::internal::v1::assignment::Order as WireOrder;
 use crate::wire::internal::v1::layer::From as WireFrom;

@@ -40,7 +40,7 @@ pub fn is_connect_failure(status: &tonic::Status) -> bool {
     // tonic does not wrap the expiry of its own connect timeout.
     let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
     causes.any(|error| error.is::<tonic::ConnectError>() || error.downcast_ref().is_some_and(is_timeout))
-        && crate::tls::handshake_failure(status).is_none()
+        && crate::certificates::handshake_failure(status).is_none()
 }
 
 type Connect = dyn Fn(String) -> BoxFuture<'static, io::Result<Connection>> + Send + Sync;

@@ -1,8 +1,8 @@
 //! The `Transport` trait, which provides byte connections, and its TCP implementation.
 
 use super::listener;
-use crate::tls::Credential;
-use crate::tls::Tls;
+use crate::certificates::Credential;
+use crate::certificates::Tls;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use std::io;

@@ -2,82 +2,13 @@
 
 use crate::block::BlockLayout;
 use crate::block::BlockOptions;
-use crate::block::GrantedExtents;
-use crate::ids::ClusterId;
-use crate::ids::PoolId;
-use crate::location::Location;
+use crate::location::DomainRoot;
 use crate::ownership::OwnershipRequest;
 use crate::token::Token;
 use crate::token::temporary_name;
 use serde::Deserialize;
 use serde::Serialize;
-use std::path::Path;
 use uuid::Uuid;
-
-/// A domain's location, and the identity that must be found there before anything is read or changed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DomainRoot {
-    pub location: Location,
-    /// SDUUID.
-    pub domain: Uuid,
-    /// POOL_UUID.
-    pub pool: Uuid,
-    /// The Raft cluster that owns the domain. A restore from a backup creates a new one.
-    pub cluster: Uuid,
-    /// The cluster's epoch, which a restore from a backup increases.
-    pub epoch: u64,
-    /// Set for a block domain if the order works on volumes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub extents: Option<Box<GrantedExtents>>,
-    /// Where to look for a block domain's header if its first LUN has lost its label.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub header_offsets: Vec<u64>,
-}
-
-impl DomainRoot {
-    /// The directory that holds the domain's directory, or the first LUN.
-    pub fn path(&self) -> &Path {
-        Path::new(self.location.path())
-    }
-
-    /// Whether the path must be at or beneath a mount point: an unmounted NFS share must not fill the root disk.
-    pub fn requires_mount(&self) -> bool {
-        match self.location {
-            Location::File { local, .. } => !local,
-            Location::Block { .. } => false,
-        }
-    }
-
-    pub fn identity(&self) -> PoolIdentity {
-        PoolIdentity {
-            pool: PoolId::from_uuid(self.pool),
-            cluster: ClusterId::from_uuid(self.cluster),
-            epoch: self.epoch,
-        }
-    }
-}
-
-/// What all domains of a cluster carry. A worker's session ends when it changes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PoolIdentity {
-    pub pool: PoolId,
-    pub cluster: ClusterId,
-    pub epoch: u64,
-}
-
-impl PoolIdentity {
-    pub fn root(self, domain: Uuid, location: Location) -> DomainRoot {
-        DomainRoot {
-            location,
-            domain,
-            pool: self.pool.uuid(),
-            cluster: self.cluster.uuid(),
-            epoch: self.epoch,
-            extents: None,
-            header_offsets: Vec::new(),
-        }
-    }
-}
 
 /// Builds a domain's directory under a temporary name and publishes it with one rename.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

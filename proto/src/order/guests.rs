@@ -1,9 +1,9 @@
 //! The parameters of orders on the volumes that guests use in a block domain.
 
-use super::DomainRoot;
 use crate::block::Allocation;
 use crate::block::ExtentSet;
 use crate::guests::HostVolume;
+use crate::location::DomainRoot;
 use serde::Deserialize;
 use serde::Serialize;
 

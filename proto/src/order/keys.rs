@@ -1,7 +1,7 @@
 //! The parameters of the orders that change and check the SCSI reservations of a block domain (docs/adr/0033).
 
-use super::DomainRoot;
 use crate::block::Allocation;
+use crate::location::DomainRoot;
 use crate::token::Token;
 use serde::Deserialize;
 use serde::Serialize;

@@ -1,7 +1,8 @@
 //! The parameters of an order that changes a running VM.
 
 use super::Checksums;
-use super::DomainRoot;
+use crate::location::DomainRoot;
+use crate::vm::StableVolume;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -124,16 +125,4 @@ impl LiveOrder {
     pub fn domains(&self) -> impl Iterator<Item = &DomainRoot> {
         self.disks.iter().flat_map(|disk| std::iter::once(&disk.old).chain(&disk.new)).map(|chain| &chain.domain)
     }
-}
-
-/// A volume under its stable path, `/run/sdm/<domain>/<disk>/<volume>`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StableVolume {
-    pub domain: Uuid,
-    pub disk: Uuid,
-    pub volume: Uuid,
-    pub qcow2: bool,
-    /// Whether the path leads to a block device.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub block: bool,
 }

@@ -38,6 +38,7 @@ pub use placement::*;
 pub use resume_point::*;
 pub use volume::*;
 
+use crate::location::DomainRoot;
 use crate::location::Location;
 use serde::Deserialize;
 use serde::Serialize;

@@ -7,13 +7,13 @@ use uuid::Uuid;
 
 use super::CatalogVolume;
 use super::Changes;
-use super::DomainRoot;
 use super::ExportForm;
 use super::Increment;
 use super::Manifest;
 use super::ResumePoint;
 use super::VolumeFormat;
 use super::VolumeSpec;
+use crate::location::DomainRoot;
 use crate::token::temporary_name;
 
 /// The names and volumes of a placement to create.

@@ -1,10 +1,12 @@
 //! Authorizes each gRPC call by the caller's certificate, and tells the handler who called.
 
-use super::CertificateInfo;
 use super::Principal;
 use super::Role;
 use super::roles::ENROLL;
 use super::roles_of;
+use crate::certificates::CertificateInfo;
+use crate::certificates::Credential;
+use crate::certificates::handshake::no_certificate;
 use crate::net::Peer;
 use crate::reason::Reason;
 use crate::refusal::Class;
@@ -20,19 +22,6 @@ use tokio::task::futures::TaskLocalFuture;
 use tonic::body::Body;
 use tower::Layer;
 use tower::Service;
-
-/// What the client of an accepted connection has proved.
-#[derive(Clone, Debug)]
-pub enum Credential {
-    /// The listener accepts plain text, and the client used it. Only the cluster secret can authenticate it.
-    PlainText,
-    /// TLS without a client certificate.
-    Anonymous,
-    /// An invalid certificate, or plain text where TLS is required.
-    Refused(Arc<Refusal>),
-    /// A verified certificate.
-    Certificate(Arc<CertificateInfo>),
-}
 
 impl Peer {
     /// Returns the client's principal if it has one of these roles, and `None` for [`Credential::PlainText`]. `action`
@@ -83,11 +72,6 @@ impl Peer {
             }
         }
     }
-}
-
-pub(super) fn no_certificate() -> Refusal {
-    Refusal::new(Class::Denied, Reason::CertificateRequired, "the client presented no certificate")
-        .hint("give the client cert.pem and key.pem of an identity; see `sdm cert issue --help`")
 }
 
 tokio::task_local! {

@@ -1,17 +1,17 @@
 //! Obtains the first certificates of a host or user with a join token. The token is sent only to a member whose
 //! certificate comes from the CA that the token pins.
 
-use super::CertificateInfo;
-use super::JoinToken;
-use super::NewIdentity;
 use super::Principal;
 use super::Role;
-use super::authority::failed;
-use super::authority::fingerprint;
-use super::directory;
 use super::transport::handshake;
-use super::verifier;
-use super::verifier::ServerTrust;
+use crate::certificates::CertificateInfo;
+use crate::certificates::JoinToken;
+use crate::certificates::NewIdentity;
+use crate::certificates::authority::failed;
+use crate::certificates::authority::fingerprint;
+use crate::certificates::directory;
+use crate::certificates::verifier;
+use crate::certificates::verifier::ServerTrust;
 use crate::limits;
 use crate::net;
 use crate::net::Connection;
@@ -64,16 +64,6 @@ pub async fn enroll(
         return Err(Refusal::new(Class::Internal, Reason::BadAnswer, "the member returned too few certificates"));
     }
     identities.iter().zip(&signed).map(|(new, signed)| new.install(signed)).collect()
-}
-
-/// The hint for a member or worker that cannot renew its certificate.
-#[must_use]
-pub fn replacement_steps(Principal { role, name }: &Principal, host: &str, dir: &str) -> String {
-    format!(
-        "have an admin run `sdm cert token create --role {role} --name {name}`. On the {role}'s host, move {dir} away, \
-         run `sdm cert enroll TOKEN --host {host} --dir {dir}`, give the new directory the old one's owner, and start \
-         the {role}"
-    )
 }
 
 fn trusts(dir: &Path, token: &JoinToken) -> bool {

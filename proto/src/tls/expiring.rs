@@ -1,8 +1,8 @@
 //! A stream that fails once its peer is no longer trusted. This ends running calls too, and spares each call a check.
 
-use super::CertificateInfo;
-use super::Tls;
-use super::identity::is_revoked;
+use crate::certificates::CertificateInfo;
+use crate::certificates::Tls;
+use crate::certificates::identity::is_revoked;
 use futures_util::future::BoxFuture;
 use std::io;
 use std::pin::Pin;

@@ -32,45 +32,37 @@
 //! [`Connection::peer`](crate::net::Connection::peer), for example with [`VIEWERS`]. A connection is closed when the
 //! peer's certificate expires or is revoked.
 //!
-//! - `certificate`, `authority`, `directory`: reading, signing and storing certificates.
-//! - `identity`: a loaded identity, which follows its files and knows the revocations.
-//! - `verifier`, `transport`, `expiring`: the handshake, and the connections that result.
+//! - `transport`, `expiring`: the handshake, and the connections that result.
 //! - `roles`, `access`: which role may call which RPC, and the check of each call.
-//! - `join_token`, `enrollment`, `renewal`: obtaining certificates from a cluster.
+//! - `enrollment`, `renewal`: obtaining certificates from a cluster.
 
 mod access;
-mod authority;
-mod certificate;
-mod directory;
 mod enrollment;
 mod expiring;
-mod identity;
-mod join_token;
 mod renewal;
 mod roles;
 mod transport;
-mod verifier;
 
+pub use crate::certificates::Authority;
+pub use crate::certificates::CertificateInfo;
+pub use crate::certificates::Credential;
+pub use crate::certificates::JoinToken;
+pub use crate::certificates::LIFETIME_DEFAULT;
+pub use crate::certificates::LIFETIME_MAX;
+pub use crate::certificates::NewIdentity;
+pub use crate::certificates::Tls;
+pub use crate::certificates::date_text;
+pub use crate::certificates::handshake_failure;
+pub use crate::certificates::replacement_steps;
+pub use crate::certificates::requested_key;
+pub use crate::certificates::unix_now;
 pub use crate::principal::Principal;
 pub use crate::principal::Role;
 pub use access::AccessLayer;
-pub use access::Credential;
 pub use access::attributed;
 pub use access::caller;
 pub use access::check_owner;
 pub use access::with_caller;
-pub use authority::Authority;
-pub use authority::LIFETIME_DEFAULT;
-pub use authority::LIFETIME_MAX;
-pub use authority::requested_key;
-pub use certificate::CertificateInfo;
-pub use certificate::date_text;
-pub use certificate::unix_now;
-pub use directory::NewIdentity;
 pub use enrollment::enroll;
-pub use enrollment::replacement_steps;
-pub use identity::Tls;
-pub use join_token::JoinToken;
 pub use roles::VIEWERS;
 pub use roles::roles_of;
-pub use transport::handshake_failure;

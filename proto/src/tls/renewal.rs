@@ -1,13 +1,13 @@
 //! Renews a member's or worker's certificate once a third of its lifetime is left, or for a new address. The key
 //! stays the same, so one atomic rename replaces the identity.
 
-use super::CertificateInfo;
-use super::Tls;
-use super::authority::failed;
-use super::date_text;
 use super::enrollment::ask_members;
-use super::unix_now;
 use crate::auth::ClusterSecret;
+use crate::certificates::CertificateInfo;
+use crate::certificates::Tls;
+use crate::certificates::authority::failed;
+use crate::certificates::date_text;
+use crate::certificates::unix_now;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;

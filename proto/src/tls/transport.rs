@@ -1,15 +1,18 @@
 //! The `Transport` that adds mutual TLS to another. A listener tells TLS from plain text by the first byte, so that it
 //! can serve both during the move from a shared secret, and say why it refuses plain text afterwards.
 
-use super::CertificateInfo;
-use super::Credential;
 use super::Role;
-use super::Tls;
-use super::authority::role_host;
 use super::expiring::Expiring;
-use super::verifier;
+use crate::auth::ClusterSecret;
+use crate::certificates::CertificateInfo;
+use crate::certificates::Credential;
+use crate::certificates::Tls;
+use crate::certificates::authority::role_host;
+use crate::certificates::handshake::refusal_in;
+use crate::certificates::verifier;
 use crate::net::Connection;
 use crate::net::Incoming;
+use crate::net::TcpTransport;
 use crate::net::Transport;
 use crate::reason::Reason;
 use crate::refusal::Class;
@@ -19,7 +22,6 @@ use futures_util::future::BoxFuture;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::ServerName;
-use std::error::Error;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +30,6 @@ use tokio::io::BufReader;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tonic::Status;
 
 /// The first byte of a TLS connection. HTTP starts with a letter.
 const HANDSHAKE_RECORD: u8 = 0x16;
@@ -44,6 +45,14 @@ const REFUSED_TIME: Duration = Duration::from_secs(5);
 
 /// rustls reads 4 KiB at a time. Without this buffer, a disk transfer makes a system call for each.
 const READ_BUFFER_BYTES: usize = 64 << 10;
+
+impl Tls {
+    /// TLS over TCP. If the secret is set, plain text is accepted too, and used with peers that have no TLS yet.
+    #[must_use]
+    pub fn transport(&self, secret: &ClusterSecret) -> Arc<dyn Transport> {
+        Arc::new(TlsTransport { tls: self.clone(), inner: Arc::new(TcpTransport), allows_plain_text: secret.is_set() })
+    }
+}
 
 #[derive(Clone, Debug)]
 pub(super) struct TlsTransport {
@@ -206,15 +215,4 @@ fn is_plain_text(refusal: &Refusal) -> bool {
 /// A server that cannot be trusted counts as unavailable, so callers try another one.
 fn unreachable(refusal: Refusal) -> io::Error {
     io::Error::other(Refusal { class: Class::Unavailable, ..refusal })
-}
-
-fn refusal_in(error: &io::Error) -> Option<&Refusal> {
-    error.get_ref()?.downcast_ref()
-}
-
-/// Why the TLS handshake for a call failed, if it did. The call was not sent then.
-#[must_use]
-pub fn handshake_failure(status: &Status) -> Option<Refusal> {
-    let mut causes = std::iter::successors(status.source(), |&error| error.source());
-    causes.find_map(|error| refusal_in(error.downcast_ref()?)).cloned()
 }

@@ -1,6 +1,5 @@
 //! A VM as libvirt describes it.
 
-use crate::order::StableVolume;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -49,4 +48,16 @@ pub struct Mirror {
     pub target: Option<StableVolume>,
     /// A ready mirror is not durable: a guest's flush reaches only the source.
     pub ready: bool,
+}
+
+/// A volume under its stable path, `/run/sdm/<domain>/<disk>/<volume>`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StableVolume {
+    pub domain: Uuid,
+    pub disk: Uuid,
+    pub volume: Uuid,
+    pub qcow2: bool,
+    /// Whether the path leads to a block device.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub block: bool,
 }

@@ -1,9 +1,9 @@
 //! Stable paths: `/run/sdm/<domain>/<disk>/<volume>`, where `<disk>` is a symbolic link to the disk's placement.
 
 use crate::guests::LEASE_SUFFIX;
-use crate::order::StableVolume;
 pub use crate::storage::STABLE_ROOT as ROOT;
 pub use crate::storage::stable_path as disk;
+use crate::vm::StableVolume;
 use uuid::Uuid;
 
 pub fn volume(volume: &StableVolume) -> String {

@@ -74,7 +74,7 @@ pub struct Inventory {
 
 impl StoppedDataDir {
     /// Summarizes the directory. Fails if a member could not start from it.
-    pub async fn survey(&self) -> Result<Inventory, StoppedError> {
+    pub async fn inventory(&self) -> Result<Inventory, StoppedError> {
         let mut opened = self.opened().await?;
         let log = log_range(&mut opened.log_store).await.map_err(|source| self.log_read_error(source))?;
         let vote =

@@ -19,7 +19,6 @@ pub use inventory::LogRange;
 pub use inventory::SnapshotInventory;
 pub use replay::ReplayError;
 pub use replay::Replayed;
-pub use tables::TABLES;
 pub use tables::rows_of;
 pub use tables::table_counts;
 pub use verify::VerifyReport;

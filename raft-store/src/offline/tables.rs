@@ -7,27 +7,6 @@ use serde_json::Value;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// The tables by name.
-pub const TABLES: &[&str] = &[
-    "meta",
-    "members",
-    "sessions",
-    "workers",
-    "locks",
-    "domains",
-    "disks",
-    "volumes",
-    "placements",
-    "transactions",
-    "jobs",
-    "garbage",
-    "hashes",
-    "attachments",
-    "runs",
-    "projections",
-    "certificates",
-];
-
 /// Rows of each table.
 #[must_use]
 pub fn table_counts(state: &State) -> BTreeMap<&'static str, u64> {
@@ -52,7 +31,7 @@ pub fn table_counts(state: &State) -> BTreeMap<&'static str, u64> {
     counts.into_iter().map(|(name, rows)| (name, rows as u64)).collect()
 }
 
-/// The rows of a table in key order. Returns `None` for an unknown table.
+/// The rows of one of `STATE_TABLES` in key order. Returns `None` for an unknown table.
 pub fn rows_of<'a>(state: &'a State, table: &str) -> Option<Box<dyn Iterator<Item = Value> + 'a>> {
     Some(match table {
         "meta" => Box::new(std::iter::once(value(&state.meta))),

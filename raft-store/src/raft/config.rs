@@ -5,33 +5,8 @@ use openraft::Config;
 use openraft::ConfigError;
 use openraft::SnapshotPolicy;
 use openraft::StepDownPolicy;
+use sdm_proto::values::RaftTiming;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// Timers of Raft, in milliseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RaftTiming {
-    /// Interval between the leader's heartbeats. A follower must answer within three quarters of it.
-    pub heartbeat_ms: u64,
-    /// How long a candidate waits for votes. All other timeouts derive from it.
-    pub election_ms: u64,
-}
-
-impl Default for RaftTiming {
-    /// A vote can take four syncs: a batch in progress and the vote, each with its witness. One second allows 250 ms per
-    /// sync. With less, a cluster on slow disks might never elect a leader.
-    fn default() -> Self {
-        RaftTiming { heartbeat_ms: 200, election_ms: 1_000 }
-    }
-}
-
-impl RaftTiming {
-    /// How long a leader may be silent to a majority before they replace it.
-    #[must_use]
-    pub fn silence_timeout(self) -> Duration {
-        Duration::from_millis(self.election_ms * 3 / 4)
-    }
-}
 
 /// Snapshot and log retention settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,6 +95,13 @@ mod tests {
         assert_eq!(config.enable_pre_vote, Some(true));
         assert!(config.purge_batch_size >= 1_000);
         assert!(config.install_snapshot_timeout >= 60_000);
+    }
+
+    #[test]
+    fn the_extremes_that_the_options_accept_are_valid() {
+        for (heartbeat_ms, election_ms) in [(10, 50), (300, 2_000), (1_000, 5_000), (10, 5_000)] {
+            raft_config("c", RaftTiming { heartbeat_ms, election_ms }).unwrap();
+        }
     }
 
     #[test]

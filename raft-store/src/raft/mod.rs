@@ -9,7 +9,6 @@ mod snapshot_task;
 mod state_machine;
 
 pub use config::LogCut;
-pub use config::RaftTiming;
 pub use config::raft_config;
 pub use snapshot_task::drive_snapshots;
 pub use state_machine::SnapshotBuilder;

@@ -2,7 +2,6 @@
 
 use crate::command::Entry;
 use crate::command::Found;
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -14,6 +13,7 @@ use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
+use crate::tables::reply::Reply;
 use crate::tables::sessions::Holder;
 use crate::tables::sessions::Session;
 use sdm_proto::ids::DiskId;

@@ -3,7 +3,6 @@
 //! The assignment carries the speed limit, so a change never restarts an attempt.
 
 use crate::state::State;
-use crate::tables::throttle::Rate;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
@@ -13,6 +12,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::order;
+use sdm_proto::values::Rate;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 

@@ -1,10 +1,7 @@
-//! Queries about transactions on running VMs: where a host's links must lead, and what an operator can do about a stage
-//! that waits.
+//! Where a host's links must lead during a transaction on a running VM.
 
-use crate::runs;
 use crate::state::State;
 use crate::tables::catalog::Disk;
-use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Operation;
 use crate::tables::txn::live::Stage;
@@ -14,12 +11,6 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use std::collections::BTreeMap;
-
-/// Whether the request would act on a running VM if it began now.
-#[must_use]
-pub fn is_live(state: &State, spec: &Spec) -> bool {
-    crate::plan::vm::live::live_of(state, spec).is_some()
-}
 
 /// The running live transaction that changes the disk.
 #[must_use]
@@ -61,26 +52,4 @@ pub fn volume_placements(state: &State, disk: &Disk) -> BTreeMap<VolumeId, Place
         placements.extend(disk.volumes.iter().map(|volume| (*volume, disk.placement)));
     }
     placements
-}
-
-/// How an operator ends a stage that gets no usable result. `None` unless the transaction needs a result.
-#[must_use]
-pub fn exit_hint(state: &State, txn: &Txn) -> Option<String> {
-    if !txn.needs_result() {
-        return None;
-    }
-    let live = txn.live()?;
-    let retry = format!("fix the cause, then run `sdm txn retry {}`", txn.id);
-    let run = if live.run_ended.is_none() { state.runs.get(&live.vm) } else { None };
-    Some(match run {
-        Some(run) => runs::lost_hint(state, run).unwrap_or_else(|| {
-            let vm = runs::vm_word(state, run);
-            format!("{retry}; or stop the VM, after which a worker decides from the storage: sdm vm stop {vm}")
-        }),
-        None => format!(
-            "{retry}; or give up, which keeps all files and marks the disk illegal if its chain is in doubt: sdm lock \
-             break {} --reason TEXT",
-            txn.lock.unwrap_or_default()
-        ),
-    })
 }

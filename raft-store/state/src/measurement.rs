@@ -6,9 +6,10 @@
 
 use crate::command::Leaf;
 use crate::command::Measurement;
-use crate::shared_storage::block_guests;
+use crate::plan::shared_storage::block_guests;
 use crate::state::State;
 use crate::tables::attachments::Access;
+use crate::tables::catalog::CHANGE_BYTES_MIN;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::RAW_BLOCK_BYTES;
 use crate::tables::catalog::Volume;
@@ -17,9 +18,6 @@ use crate::tables::locks::Resource;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use std::collections::BTreeSet;
-
-/// The smallest change of allocation that is worth a log entry while the guest runs.
-pub(crate) const CHANGE_BYTES_MIN: u64 = 16 << 20;
 
 /// The disk's leaf, if it needs measuring and its sizes may be changed now.
 #[must_use]

@@ -204,7 +204,7 @@ async fn restored_directory_has_one_member_and_inspection_is_read_only() {
     let scratch = place.path("scratch");
     std::fs::create_dir(&scratch).expect("made");
     let stopped = StoppedDataDir::open(&dir, &scratch).await.expect("stopped");
-    let inventory = stopped.survey().await.expect("whole");
+    let inventory = stopped.inventory().await.expect("whole");
     assert_eq!((inventory.snapshot.map(|snapshot| snapshot.index), inventory.voters), (Some(7), vec![8]));
     let verdict = stopped.verify().await.expect("listed");
     assert_eq!((verdict.problems, verdict.snapshots), (Vec::<String>::new(), vec![7]));
@@ -248,7 +248,7 @@ async fn offline_check_reports_damage_without_modifying_directory() {
     let verdict = stopped.verify().await.expect("listed");
     assert!(verdict.problems.iter().any(|problem| problem.contains("snap-")), "{:?}", verdict.problems);
     assert!(verdict.problems.len() == 2, "the log behind it has no beginning: {:?}", verdict.problems);
-    assert!(stopped.survey().await.is_err());
+    assert!(stopped.inventory().await.is_err());
     stopped.close().await;
     assert_eq!(content(&dir), before);
     let no_member = StoppedDataDir::open(place.dir.path(), place.dir.path()).await;

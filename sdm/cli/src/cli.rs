@@ -7,6 +7,7 @@ use crate::commands::Command;
 use crate::commands::LockCommand;
 use crate::commands::become_command;
 use crate::commands::server::ServerRunner;
+use crate::commands::store::StoreRunner;
 use crate::configuration::Configuration;
 use crate::configuration::Section;
 use crate::context::StaleUse;
@@ -43,7 +44,7 @@ pub struct Cli {
 }
 
 /// Parses the arguments of this process and runs the command.
-pub fn run(run_server: ServerRunner) -> ExitCode {
+pub fn run(run_server: ServerRunner, run_store: StoreRunner) -> ExitCode {
     // Only help and errors need the whole tree, and building it takes longer than most commands.
     let matches = match Cli::command().try_get_matches().or_else(|_| command_line().try_get_matches()) {
         Ok(matches) => matches,
@@ -51,7 +52,7 @@ pub fn run(run_server: ServerRunner) -> ExitCode {
     };
     match Cli::from_arg_matches(&matches) {
         Ok(cli) => match configure(cli, &matches) {
-            Ok(cli) => execute(cli, &StaleUse::of(&matches), run_server),
+            Ok(cli) => execute(cli, &StaleUse::of(&matches), run_server, run_store),
             Err(failure) => Printer::new(requested_format(std::env::args_os())).fail(&failure),
         },
         Err(error) => usage(without_global_options(error), requested_format(std::env::args_os())),
@@ -75,14 +76,19 @@ pub fn command_line() -> clap::Command {
     with_full_help(Cli::command())
 }
 
+/// The tree for completions and manual pages. The `help` subcommands would repeat the whole tree.
+fn documented_tree() -> clap::Command {
+    with_full_help(Cli::command().disable_help_subcommand(true))
+}
+
 /// Builds every subcommand, and adds the examples and the exit codes.
-pub(crate) fn with_full_help(root: clap::Command) -> clap::Command {
+fn with_full_help(root: clap::Command) -> clap::Command {
     let mut tree = root.after_long_help(exit_codes_text());
     tree.build();
     with_examples(tree)
 }
 
-fn execute(cli: Cli, stale_use: &StaleUse, run_server: ServerRunner) -> ExitCode {
+fn execute(cli: Cli, stale_use: &StaleUse, run_server: ServerRunner, run_store: StoreRunner) -> ExitCode {
     let Cli { global, command } = cli;
     let printer = Printer::new(global.output);
     if global.stale
@@ -102,7 +108,7 @@ fn execute(cli: Cli, stale_use: &StaleUse, run_server: ServerRunner) -> ExitCode
             return printer.fail(&Failure::new(Class::Internal, Reason::NoRuntime, message));
         }
     };
-    let result = runtime.block_on(dispatch(command, &global, shutdown, run_server));
+    let result = runtime.block_on(dispatch(command, &global, shutdown, run_server, run_store));
     // A read from a hung file system must not delay the exit.
     runtime.shutdown_background();
     match result {
@@ -133,26 +139,33 @@ async fn dispatch(
     global: &GlobalOptions,
     shutdown: Shutdown,
     run_server: ServerRunner,
+    run_store: StoreRunner,
 ) -> Result<ExitCode, Failure> {
     match command {
         Command::Server(command) => run_server(command, global, shutdown).await,
         Command::Host(command) => command.run(global, shutdown).await,
         Command::Worker(command) if command.is_process() => command.run(global, shutdown).await,
         Command::Demo(command) => command.run(global, shutdown).await,
-        Command::Completions(command) => command.run(),
-        Command::Generate(command) => command.run(),
+        Command::Completions(command) => command.run(documented_tree()),
+        Command::Generate(command) => command.run(&documented_tree()),
         Command::Hook(command) => Ok(command.run()),
         Command::Mapper => crate::commands::mapper::run(shutdown).await,
         Command::Lock(LockCommand::Acquire(command)) => command.run(global, shutdown).await,
         Command::Cert(command) if command.needs_no_identity() => {
-            operate(Command::Cert(command), &GlobalOptions { tls_dir: None, ..global.clone() }, shutdown).await
+            operate(Command::Cert(command), &GlobalOptions { tls_dir: None, ..global.clone() }, shutdown, run_store)
+                .await
         }
-        command => operate(command, global, shutdown).await,
+        command => operate(command, global, shutdown, run_store).await,
     }
 }
 
 /// Runs a client command until it finishes, times out or is interrupted.
-async fn operate(command: Command, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
+async fn operate(
+    command: Command,
+    global: &GlobalOptions,
+    shutdown: Shutdown,
+    run_store: StoreRunner,
+) -> Result<ExitCode, Failure> {
     crate::logging::begin_quiet(global.log_format);
     let timeout = global.timeout()?;
     let mut context = global.context(shutdown)?.within(timeout);
@@ -160,7 +173,7 @@ async fn operate(command: Command, global: &GlobalOptions, shutdown: Shutdown) -
     global.warn_of_secret(&context.printer);
     let ends_itself = command.ends_itself();
     let result = tokio::select! {
-        result = command.operate(&context) => result,
+        result = command.operate(&context, run_store) => result,
         failure = context.cancelled(), if !ends_itself => Err(failure),
     };
     let result = match result {

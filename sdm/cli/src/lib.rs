@@ -1,14 +1,19 @@
 //! The command line of `sdm`: the parser, the operator commands, the worker and the demo. It contains no cluster logic.
 //!
-//! This library does not depend on the coordinator, so both compile at the same time. The binary compiles the body of
-//! each generic or `async` function that it calls, so the large ones return boxed futures.
+//! This library depends on neither the state nor the coordinator, so it compiles beside them. The binary compiles the
+//! body of each generic or `async` function that it calls, so the large ones return boxed futures.
 //!
-//! - `cli`, `options`, `examples`: argument parsing, global options and help.
-//! - `configuration`: the configuration file and its overrides.
-//! - `commands`: one module per subcommand; `context` is what a client command runs with.
-//! - `values`, `views`, `output`: argument parsers, printed forms of API objects, and printing.
+//! A module imports only those that are listed before it. The exception is `configuration/keys.rs`, which derives the
+//! keys from the commands' options.
+//!
+//! - `output`, `values`, `views`: printing, argument parsers, and printed forms of API objects.
+//! - `logging`, `shutdown`, `service_manager`: logs, signals, and notifications for systemd.
 //! - `transfer`: local files for import, export and backup.
-//! - `shutdown`, `service_manager`, `logging`: signals, notifications for systemd, and logs.
+//! - `context`: what a client command runs with.
+//! - `configuration`, `options`: the configuration file and its overrides; the global options.
+//! - `commands`: one module per subcommand.
+//! - `examples`, `cli`: the examples in the help; argument parsing and dispatch.
+//! - `hint_tests`, `reference_tests`, `release_tests`: tests of the whole command tree.
 
 #![forbid(unsafe_code)]
 

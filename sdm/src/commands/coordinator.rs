@@ -1,5 +1,6 @@
 //! `sdm coordinator`: runs a cluster member in the foreground until SIGINT or SIGTERM.
 
+use super::archive_settings;
 use super::backup_schedule;
 use sdm_cli::commands::common::data_dir::data_dir_error_class;
 use sdm_cli::commands::common::listening::Listening;
@@ -42,7 +43,7 @@ pub(super) async fn resolve(command: &CoordinatorCommand, global: &GlobalOptions
     let backups = backup_schedule::resolve(&command.backups, &command.data_dir)?;
     let mut config = MemberConfig::new(name, listen, command.data_dir.clone(), start);
     config.timing = command.timers.resolve()?;
-    config.archive = command.archive.resolve()?;
+    config.archive = archive_settings::resolve(&command.archive)?;
     Ok(MemberConfig { http_listen, advertise, stay_learner: command.learner, backups, secret, transport, ..config })
 }
 

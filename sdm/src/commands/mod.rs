@@ -1,13 +1,16 @@
 //! The commands that need the coordinator. `sdm_cli::commands::server` has their options.
 //!
-//! - `serve`, `coordinator`: run a member; `backup_schedule` validates its options for backups.
+//! - `serve`, `coordinator`: run a member; `backup_schedule` and `archive_settings` validate its options.
 //! - `setup`, `config`: create and check this host's configuration.
+//! - `store`: the commands that need the state, but no running member.
 
+mod archive_settings;
 mod backup_schedule;
 mod config;
 mod coordinator;
 mod serve;
 mod setup;
+pub mod store;
 
 use futures_util::future::LocalBoxFuture;
 use sdm_cli::commands::server::ServerCommand;

@@ -21,7 +21,6 @@ use crate::order::CheckReport;
 use crate::order::DeletePlacement;
 use crate::order::DeletionReport;
 use crate::order::DomainReport;
-use crate::order::DomainRoot;
 use crate::order::InspectDomain;
 use crate::order::InspectionPage;
 use crate::order::LeafFile;
@@ -31,6 +30,7 @@ use crate::order::OrderContext;
 use crate::order::ProjectPlacement;
 use crate::order::ResumePoint;
 use crate::order::VolumeReport;
+use sdm_proto::location::DomainRoot;
 
 /// Opens and lists the domains of one kind.
 #[async_trait]

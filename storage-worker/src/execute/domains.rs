@@ -6,9 +6,9 @@ use uuid::Uuid;
 use crate::domain::Domain;
 use crate::domain::DomainError;
 use crate::domain::DomainKind;
-use crate::order::DomainRoot;
 use crate::order::InspectDomain;
 use crate::order::InspectionPage;
+use sdm_proto::location::DomainRoot;
 
 #[derive(Clone, Copy)]
 pub(super) struct Domains<'s> {

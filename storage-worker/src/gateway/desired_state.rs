@@ -1,7 +1,7 @@
 //! The work that the cluster currently assigns to this worker. Only the latest value matters, so it is sent through a
 //! watch channel.
 
-use crate::order::PoolIdentity;
+use sdm_proto::location::PoolIdentity;
 use sdm_proto::wire::internal::v1::Assignments;
 use std::sync::Arc;
 

@@ -8,8 +8,8 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
-pub use sdm_proto::order::StableVolume;
 pub use sdm_proto::vm::Mirror;
+pub use sdm_proto::vm::StableVolume;
 pub use sdm_proto::vm::Vm;
 pub use sdm_proto::vm::VmDisk;
 

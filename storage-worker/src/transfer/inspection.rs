@@ -9,7 +9,6 @@ use crate::data_dir::ChildrenLock;
 use crate::order::AdoptDomain;
 use crate::order::CheckPlacements;
 use crate::order::DomainFinding;
-use crate::order::DomainRoot;
 use crate::order::DomainState;
 use crate::order::Done;
 use crate::order::ExpectedPlacement;
@@ -23,7 +22,6 @@ use crate::order::LeafSizes;
 use crate::order::MeasureLeaves;
 use crate::order::Order;
 use crate::order::Outcome;
-use crate::order::PoolIdentity;
 use crate::order::ScanRecords;
 use crate::order::VolumeFormat;
 use crate::order::VolumeRole;
@@ -34,6 +32,8 @@ use crate::process::LeaseClaim;
 use crate::process::OrderEnd;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PoolId;
+use sdm_proto::location::DomainRoot;
+use sdm_proto::location::PoolIdentity;
 use sdm_proto::order::wire::Malformed;
 use sdm_proto::order::wire::encoded;
 use sdm_proto::order::wire::finding;
@@ -388,7 +388,7 @@ fn image(found: FoundImage) -> wire::FoundImage {
             volumes: details.into_iter().map(volume).collect(),
             ..Default::default()
         },
-        FoundKind::TemporaryName => wire::FoundImage { name, kind: Kind::DotName.into(), ..Default::default() },
+        FoundKind::TemporaryName => wire::FoundImage { name, kind: Kind::TemporaryName.into(), ..Default::default() },
         FoundKind::Other(words) => wire::FoundImage { name, kind: Kind::Other.into(), words, ..Default::default() },
     }
 }

@@ -17,6 +17,7 @@ use sdm_proto::block::WantedExtents;
 use sdm_proto::ids::PoolId;
 use sdm_proto::legacy;
 use sdm_proto::location::Location;
+use sdm_proto::location::PoolIdentity;
 use sdm_proto::reason::Reason;
 use sdm_proto::report::Report;
 use sdm_proto::runtime::Clock;
@@ -29,7 +30,6 @@ use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::PoolIdentity;
 use sdm_storage_worker::order::ReleaseExtents;
 use sdm_storage_worker::order::ResumePoint;
 use sdm_storage_worker::process::OrderRunner;
@@ -162,7 +162,7 @@ impl Bench {
     }
 
     fn release(&self, closed: &Assignment) -> Assignment {
-        let domain = order::DomainRoot { extents: None, ..closed.order.domain().clone() };
+        let domain = sdm_proto::location::DomainRoot { extents: None, ..closed.order.domain().clone() };
         let order =
             Order::ReleaseExtents(ReleaseExtents { domain, attempt: closed.token, probe: true, devices: Vec::new() });
         Assignment { token: self.setup.cluster.token(), order, ..closed.clone() }

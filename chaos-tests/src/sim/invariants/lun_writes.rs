@@ -19,7 +19,6 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::token::Token;
 use sdm_state::State;
 use sdm_state::shared_storage::block;
-use sdm_state::shared_storage::block_guests;
 use sdm_storage_worker::domain::block::Area;
 use sdm_storage_worker::domain::block::Luns;
 use sdm_test_worker::SimulatedStorage;
@@ -46,7 +45,7 @@ impl Place {
         let (Place::Extent(extent) | Place::Record(extent)) = self else { return false };
         let is_writer = |worker| state.workers.get(&worker).is_some_and(|row| row.identity.name.as_str() == by.worker);
         let mut reserves =
-            block_guests::reserves_in(state, domain).filter(|row| row.extents.contains(ExtentRange::one(extent)));
+            block::reserves_in(state, domain).filter(|row| row.extents.contains(ExtentRange::one(extent)));
         reserves.any(|reserve| is_writer(reserve.worker) || by.sealed_reserve.contains(ExtentRange::one(extent)))
     }
 

@@ -2,8 +2,8 @@
 
 use crate::consensus::core::Core;
 use crate::consensus::reachability;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_raft_store::NodeId;
-use sdm_state::feature_level::LEVEL_8;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::Duration;

@@ -23,11 +23,11 @@ use sdm_proto::human::clock_text;
 use sdm_proto::human::humanize_sizes;
 use sdm_proto::human::percent_text;
 use sdm_proto::human::time_left_text;
+use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
-use sdm_state::tables::throttle::Rate;
 
 /// The most blockers that a row names. The lock's own page has the others.
 const BLOCKERS_SHOWN: usize = 2;

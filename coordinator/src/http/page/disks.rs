@@ -20,11 +20,11 @@ use maud::Markup;
 use maud::html;
 use sdm_proto::human::bytes_text;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::labels::LabelFilter;
+use sdm_proto::values::labels::labels_text;
 use sdm_state::State;
 use sdm_state::runs;
 use sdm_state::tables::catalog::Disk;
-use sdm_state::tables::labels::LabelFilter;
-use sdm_state::tables::labels::labels_text;
 use std::cmp::Reverse;
 
 /// A filter or an order reads all disks, so with more than these its page is not updated.

@@ -2,8 +2,8 @@
 
 use maud::Markup;
 use maud::html;
+use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
-use sdm_state::tables::throttle::Rate;
 use std::collections::VecDeque;
 use std::time::Duration;
 

@@ -2,13 +2,13 @@
 
 use super::live;
 use crate::present::domain_label;
+use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::Scope;
 use sdm_state::job_control::Share;
 use sdm_state::job_control::SpeedLimit;
 use sdm_state::job_control::job_work;
-use sdm_state::tables::throttle::Rate;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::description::Transfer;

@@ -8,8 +8,10 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::SpeedLimit;
 use sdm_state::job_control::SpeedLimits;
-use sdm_state::shared_storage::leases;
-use sdm_state::shared_storage::leases::Forecast;
+use sdm_state::plan::shared_storage::leases;
+use sdm_state::shared_storage::forecasts;
+use sdm_state::shared_storage::forecasts::Forecast;
+use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
@@ -84,7 +86,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
             };
         }
     }
-    if let Some(forecast) = leases::forecast_of(state, txn) {
+    if let Some(forecast) = forecasts::forecast_of(state, txn) {
         status.awaits += &forecast_suffix(state, txn);
         if let Forecast::Due(at_ms) = forecast {
             status.deadline_ms = at_ms;
@@ -277,7 +279,7 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> NextAction {
         ..Default::default()
     };
     let lockspace = leases::needed_lockspace(state, Owner::Step(txn.id));
-    if let Some(lockspace) = lockspace.filter(|needed| !leases::has_joined_worker(state, needed.domain)) {
+    if let Some(lockspace) = lockspace.filter(|needed| !lockspaces::has_joined_worker(state, needed.domain)) {
         status.awaits = format!("a worker that has joined the sanlock lockspace of domain {}", lockspace.name);
         commands = vec![suggest("see the workers' state in the lockspace", "sdm status".to_owned())];
     }

@@ -11,7 +11,8 @@ use sdm_proto::refusal::Refusal;
 use sdm_state::State;
 use sdm_state::handback::check_worker_release;
 use sdm_state::immediate_operations;
-use sdm_state::shared_storage::leases;
+use sdm_state::plan::shared_storage::leases;
+use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::locks::LockSet;
@@ -190,8 +191,8 @@ fn unassigned(state: &State, txn: &Txn, work: &Work) -> String {
         format!("times out in {} s", seconds_until(state, until))
     };
     let lockspace = leases::needed_lockspace(state, Owner::Step(txn.id));
-    if let Some(lockspace) = lockspace.filter(|needed| !leases::has_joined_worker(state, needed.domain)) {
-        return match leases::check_joinable(state, lockspace) {
+    if let Some(lockspace) = lockspace.filter(|needed| !lockspaces::has_joined_worker(state, needed.domain)) {
+        return match lockspaces::check_joinable(state, lockspace) {
             Ok(()) => {
                 format!("waiting for a worker to join the sanlock lockspace of domain {}; {next}", lockspace.name)
             }

@@ -144,7 +144,7 @@ impl DomainInventory {
                     ),
                 );
             }
-            Kind::DotName => {
+            Kind::TemporaryName => {
                 self.counts.staging_names += 1;
                 let words = if self.is_block {
                     "an unfinished creation or deletion; the takeover makes that of an old cluster held garbage (sdm gc list)"
@@ -417,7 +417,7 @@ mod tests {
         let known = placement(&sample, true);
         sample.delete("web-01");
         let strange = |kind: Kind, name: String| wire::FoundImage { name, kind: kind.into(), ..Default::default() };
-        let mut images = vec![known, strange(Kind::DotName, ".sdm-9-9-9-0".to_owned())];
+        let mut images = vec![known, strange(Kind::TemporaryName, ".sdm-9-9-9-0".to_owned())];
         images.push(strange(Kind::Other, "notes.txt".to_owned()));
         let disk_id = "7c1e0b52-6a5f-4d0e-9a51-3b1f0a5d2c11".to_owned();
         images.push(wire::FoundImage { disk_id, ..strange(Kind::Placement, "new".to_owned()) });

@@ -5,11 +5,11 @@ use super::status_checks::push_warnings;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::shared_storage::leases;
+use sdm_state::shared_storage::lockspaces;
 
 /// A worker gets one warning of each kind, because the cause is usually the same for all of its domains.
 pub(super) fn sanlock_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
-    let lockspaces = leases::lockspaces(state);
+    let lockspaces = lockspaces::lockspaces(state);
     if lockspaces.is_empty() {
         return;
     }

@@ -11,7 +11,7 @@ use crate::present::unsafe_mounts;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::shared_storage::leases::fencing_prefix;
+use sdm_state::shared_storage::forecasts::fencing_prefix;
 use sdm_state::tables::catalog::DomainState;
 use sdm_state::tables::cluster::workers::Worker;
 

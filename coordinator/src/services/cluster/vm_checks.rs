@@ -5,7 +5,6 @@ use super::status_checks::push_warnings;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::live;
 use sdm_state::runs;
 
 pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
@@ -37,7 +36,7 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         let cause = &txn.live()?.unknown.as_ref()?.message;
         Some((
             format!("transaction {} ({}) needs an operator: {cause}", txn.id, txn.summary),
-            live::exit_hint(state, txn)?,
+            runs::exit_hint(state, txn)?,
         ))
     });
     push_warnings(checks, Reason::ChainUnknown, unknown.collect());

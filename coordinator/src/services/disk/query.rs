@@ -9,9 +9,9 @@ use crate::services::domain::check::CheckStream;
 use crate::services::domain::check::DomainCheck;
 use sdm_proto::ids::DiskId;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::labels::LabelFilter;
 use sdm_proto::wire::v1;
 use sdm_state::tables::catalog::Disk;
-use sdm_state::tables::labels::LabelFilter;
 
 pub(crate) async fn get_disk(core: &Core, request: v1::GetDiskRequest) -> Result<v1::GetDiskResponse, Refusal> {
     let view = Call::begin(core).read().await?;

@@ -10,11 +10,11 @@ use crate::request::resolve;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::labels::LabelChange;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs::foreign_chain::resolution;
 use sdm_state::tables::catalog::Disk;
-use sdm_state::tables::labels::LabelChange;
 use sdm_state::tables::txn::Spec;
 
 pub(crate) async fn rename_disk(core: &Core, request: v1::RenameDiskRequest) -> Result<MutationResult, Refusal> {

@@ -20,10 +20,10 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
+use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::set_domain_request::Retention;
-use sdm_state::shared_storage::leases;
-use sdm_state::tables::throttle::Rate;
+use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::throttle::ThrottleChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
@@ -89,7 +89,7 @@ pub(crate) async fn get_domain(core: &Core, request: v1::GetDomainRequest) -> Re
     let now_ms = core.display_clock_ms(&view.state);
     let mut shown = present::domain(&view.state, domain, &totals, now_ms);
     shown.storage = Some(present::storage(&view.state, domain, domain.last_probe.as_deref(), now_ms));
-    if let Some((sanlock, lockspace)) = shown.sanlock.as_mut().zip(leases::enabled(&view.state, domain.id)) {
+    if let Some((sanlock, lockspace)) = shown.sanlock.as_mut().zip(lockspaces::enabled(&view.state, domain.id)) {
         sanlock.hosts = present::leases::hosts_in(&view.state, lockspace);
     }
     Ok(v1::GetDomainResponse { domain: Some(shown), revision: view.state.applied_index() })

@@ -16,7 +16,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::shared_storage::leases;
+use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::shared_storage::leases::IO_TIMEOUT_DEFAULT_S;
 use sdm_state::tables::shared_storage::leases::Sanlock;
@@ -78,7 +78,7 @@ pub(crate) async fn joined_workers(
             return Ok(joined);
         }
         if let Some(Err(refusal)) =
-            leases::lockspace(&view.state, domain.id).map(|at| leases::check_joinable(&view.state, at))
+            lockspaces::lockspace(&view.state, domain.id).map(|at| lockspaces::check_joinable(&view.state, at))
         {
             return Err(refusal.hint(hint));
         }
@@ -92,7 +92,7 @@ pub(crate) async fn joined_workers(
 
 /// The domain lease for this worker; `None` if the domain does not use SANLock.
 pub(crate) fn domain_lease(state: &State, domain: DomainId, worker: WorkerId) -> Result<Option<wire::Lease>, Refusal> {
-    let Some(lockspace) = leases::lockspace(state, domain) else { return Ok(None) };
+    let Some(lockspace) = lockspaces::lockspace(state, domain) else { return Ok(None) };
     let host = state.workers.get(&worker).and_then(|row| row.joined(domain)).ok_or_else(|| {
         let message =
             format!("worker {} is not in the lockspace of domain {}", state.worker_label(worker), lockspace.name);

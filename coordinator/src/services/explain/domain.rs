@@ -19,13 +19,13 @@ use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::is_device_path;
+use sdm_proto::ovirt::IMPORT_CHAIN_HINT;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::shared_storage::leases;
+use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::DomainState;
 use sdm_state::tables::catalog::Leaving;
-use sdm_state::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use sdm_state::tables::locks::Resource;
 
 /// A link to the domain that contains an object. It shows the domain's state, which may block that object.
@@ -65,7 +65,7 @@ pub(super) fn of_domain(state: &State, id: DomainId) -> v1::Explanation {
     } else {
         explanation.add_fact("reached by", reached.join(", "));
     }
-    if let Some(lockspace) = leases::enabled(state, id) {
+    if let Some(lockspace) = lockspaces::enabled(state, id) {
         explanation.add_fact("sanlock", present::leases::lockspace(state, lockspace).description);
         for host in present::leases::hosts_in(state, lockspace).into_iter().take(NAMED_MAX) {
             explanation.add_fact("sanlock host", format!("worker {}, {}", host.worker, host.description));

@@ -18,8 +18,8 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::job_control::SpeedLimit;
 use sdm_state::job_control::SpeedLimits;
-use sdm_state::shared_storage::leases;
-use sdm_state::shared_storage::leases::Forecast;
+use sdm_state::shared_storage::forecasts;
+use sdm_state::shared_storage::forecasts::Forecast;
 use sdm_state::tables::locks::LockSet;
 use sdm_state::tables::locks::Owner;
 use sdm_state::tables::locks::Resource;
@@ -67,7 +67,7 @@ pub(super) fn of_lock(state: &State, id: u64, now_ms: u64) -> v1::Explanation {
     }
     if let Some(txn) = owner_txn(lock).and_then(|id| state.txns.get(&id)) {
         explanation.facts.extend(present::leases::lease_of(state, txn).iter().flat_map(lease_facts));
-        match leases::forecast_of(state, txn) {
+        match forecasts::forecast_of(state, txn) {
             Some(forecast @ (Forecast::Due(_) | Forecast::Unknown)) => {
                 let wait = format!("wait: {}", forecast.describe(now_ms));
                 explanation.ways_out.insert(0, suggestion(wait, format!("sdm txn watch {}", txn.id)));

@@ -66,7 +66,7 @@ fn parse(own: ClusterId, image: &wire::FoundImage) -> ListedEntry {
             },
             _ => strange("its mark cannot be parsed"),
         },
-        Kind::DotName => match dot_token(own, &image.name) {
+        Kind::TemporaryName => match dot_token(own, &image.name) {
             Some(token) => ListedEntry::TemporaryName(token),
             None => strange("a temporary directory of another cluster"),
         },
@@ -524,7 +524,7 @@ mod tests {
         let other = ClusterId::derive("another", &[]);
         let token = Token { epoch: 1, index: 1, ordinal: 9 };
         let foreign = ListedEntry::Placement { cluster: other, token, txn: None, volumes: BTreeSet::new() };
-        let image = |name: String| wire::FoundImage { name, kind: Kind::DotName.into(), ..Default::default() };
+        let image = |name: String| wire::FoundImage { name, kind: Kind::TemporaryName.into(), ..Default::default() };
         let foreign_dot = parse(sample.state.cluster_id(), &image(token.temporary_name(other)));
         let listing = Listing::from([
             web(&sample),

@@ -5,8 +5,9 @@ use crate::apply::block::grants;
 use crate::index::deadlines::Due;
 use crate::index::deadlines::hang_deadline_ms;
 use crate::job_control::job_of;
-use crate::shared_storage::block_guests;
-use crate::shared_storage::leases;
+use crate::plan::shared_storage::block_guests;
+use crate::plan::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::state::State;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::txn::description::Transfer;
@@ -88,7 +89,7 @@ impl State {
             let refusal =
                 Refusal::new(Class::Aborted, Reason::NoWorker, message).hint("sdm worker list, sdm domain list");
             let unjoinable =
-                leases::needed_lockspace(self, owner).and_then(|at| leases::check_joinable(self, at).err());
+                leases::needed_lockspace(self, owner).and_then(|at| lockspaces::check_joinable(self, at).err());
             let refusal = match unjoinable {
                 Some(cause) => Refusal {
                     message: format!("{}; {}", refusal.message, cause.message).into(),

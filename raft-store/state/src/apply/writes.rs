@@ -1,8 +1,6 @@
 //! The only functions that change rows. Each updates the indexes and emits events. Callers validate the change.
 
 use crate::apply::vm::fencing::follow_placement;
-use crate::feature_level::LEVEL_8;
-use crate::feature_level::LEVEL_9;
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
@@ -30,6 +28,8 @@ use crate::tables::table::hash_of;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;

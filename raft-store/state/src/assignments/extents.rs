@@ -1,9 +1,9 @@
 //! Tells a worker the extents of its grants, and derives the orders that release them.
 
 use crate::live::txn_of_disk;
+use crate::plan::shared_storage::block_guests;
 use crate::shared_storage::block;
-use crate::shared_storage::block_guests;
-use crate::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::state::State;
 use crate::tables::shared_storage::extents::Fence;
 use crate::tables::shared_storage::extents::Grant;
@@ -96,7 +96,7 @@ fn seal(state: &State, grant: &Grant, disk: DiskId, growth: Growth) -> Option<(O
     let worker = state.workers.get(&grant.worker)?;
     let host = if takes_lease { worker.joined(grant.domain) } else { None };
     let resource = order::Resource::Volume { placement: grant.placements.first()?.uuid(), volume: allocation.volume };
-    let lease = leases::enabled(state, grant.domain).zip(host).map(|(lockspace, host)| order::Lease {
+    let lease = lockspaces::enabled(state, grant.domain).zip(host).map(|(lockspace, host)| order::Lease {
         offset: lockspace.layout.map(|layout| layout.lease_offset(Some(allocation.slot))),
         ..lockspace.lease(host, resource)
     });

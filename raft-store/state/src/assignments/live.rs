@@ -2,10 +2,10 @@
 
 use super::OrderWithStream;
 use crate::plan;
+use crate::plan::shared_storage::block_guests;
 use crate::plan::vm::live_merge::Merge;
 use crate::shared_storage::block;
-use crate::shared_storage::block_guests;
-use crate::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Format;
@@ -26,8 +26,8 @@ use sdm_proto::order::LiveChain;
 use sdm_proto::order::LiveDisk;
 use sdm_proto::order::LiveOrder;
 use sdm_proto::order::Order;
-use sdm_proto::order::StableVolume;
 use sdm_proto::ovirt::Uuid;
+use sdm_proto::vm::StableVolume;
 
 /// The checksums that the volumes of the merges must have before a job starts.
 fn recorded_checksums(state: &State, txn: &Txn, is_repeated: bool) -> Vec<(Uuid, Checksums)> {
@@ -128,7 +128,7 @@ impl State {
             new,
             read_only: run.is_some_and(|run| run.disks.get(&id) == Some(&Access::Read)),
             preallocated: written.is_some_and(|row| row.preallocated && !is_extended_by_host(row)),
-            leased: leases::enabled(self, leaf_domain).is_some() && run.is_some_and(|run| run.is_leased(id)),
+            leased: lockspaces::enabled(self, leaf_domain).is_some() && run.is_some_and(|run| run.is_leased(id)),
         })
     }
 

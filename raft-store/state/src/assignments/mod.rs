@@ -19,22 +19,22 @@ mod volumes;
 
 pub use volumes::placed_chain;
 
-use crate::feature_level::LEVEL_8;
 use crate::job_control::SpeedLimits;
 use crate::job_control::job_of;
+use crate::plan::shared_storage::leases;
 use crate::shared_storage::block;
-use crate::shared_storage::leases;
 use crate::state::State;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::location::DomainRoot;
 use sdm_proto::location::Location;
+use sdm_proto::location::PoolIdentity;
 use sdm_proto::order::Assignment;
-use sdm_proto::order::DomainRoot;
 use sdm_proto::order::Order;
-use sdm_proto::order::PoolIdentity;
 use sdm_proto::order::Stream;
 use sdm_proto::principal::Principal;
 

@@ -26,7 +26,6 @@ use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
-use crate::tables::throttle::Rate;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -35,6 +34,7 @@ use crate::tables::txn::gc_spec::GarbageOrder;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::Rate;
 use std::collections::BTreeMap;
 
 /// The result of a dry run.

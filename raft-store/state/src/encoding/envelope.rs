@@ -7,9 +7,9 @@
 
 use crate::command::Command;
 use crate::command::Entry;
-use crate::feature_level::FEATURE_LEVEL_MIN;
-use crate::reply::Reply;
 use crate::tables::cluster::members::FEATURE_LEVEL_MAX;
+use crate::tables::reply::Reply;
+use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -1,6 +1,5 @@
 //! Tracks the rows that the last entry changed, so that waiters need not inspect every entry. Not replicated.
 
-use crate::state::State;
 use sdm_proto::ids::TxnId;
 
 /// A row that changed.
@@ -12,27 +11,4 @@ pub enum Touched {
     Txn(TxnId),
     /// Any replica changed.
     Replicas,
-}
-
-impl State {
-    /// Takes the rows that the last entry changed. A row may appear more than once.
-    pub fn take_touched(&mut self) -> Vec<Touched> {
-        self.index.extents.changed_disks.clear();
-        self.index.extents.changed_reserves.clear();
-        std::mem::take(&mut self.index.touched)
-    }
-
-    pub(crate) fn touch(&mut self, row: Touched) {
-        self.index.touched.push(row);
-    }
-
-    /// Call before a lock set changes. `held` is its new status, or `None` if it is removed.
-    pub(crate) fn touch_lock(&mut self, id: u64, held: Option<bool>) {
-        let before = self.locks.get(&id).is_some_and(|lock| lock.granted.is_some());
-        let after = held == Some(true);
-        self.index.locks_held = self.index.locks_held + usize::from(after) - usize::from(before);
-        if before != after || held.is_none() {
-            self.touch(Touched::Lock(id));
-        }
-    }
 }

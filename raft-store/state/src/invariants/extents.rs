@@ -1,7 +1,7 @@
 //! Checks that each extent and slot of a block domain has at most one owner, and that no row is lost or freed early.
 
+use crate::plan::shared_storage::block_guests;
 use crate::shared_storage::block;
-use crate::shared_storage::block_guests;
 use crate::state::State;
 use crate::tables::shared_storage::extents::Reuse;
 use sdm_proto::block::ExtentRange;

@@ -1,6 +1,7 @@
 //! Invariants of host ids and storage leases.
 
-use crate::shared_storage::leases;
+use crate::plan::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::state::State;
 use crate::tables::shared_storage::leases::HOST_ID_MAX;
 use std::collections::BTreeSet;
@@ -18,12 +19,12 @@ pub(super) fn check(state: &State, violations: &mut Vec<String>) {
         }
     }
     for (owner, _, lease) in leases::holders(state) {
-        if leases::lockspace(state, lease.domain).is_none() {
+        if lockspaces::lockspace(state, lease.domain).is_none() {
             violations.push(format!("{owner:?} has a lease in domain {}, which has no lockspace", lease.domain));
         }
     }
     for (owner, _, lease) in leases::lost_holders(state).filter(|(_, _, lease)| lease.host.watchdog) {
-        if leases::views(state, lease).any(|(_, view)| view.shows_end_of(lease.host)) {
+        if lockspaces::views(state, lease).any(|(_, view)| view.shows_end_of(lease.host)) {
             violations.push(format!("{owner:?} waits for host {}, which sanlock shows to be gone", lease.host.id));
         }
     }

@@ -1,6 +1,6 @@
 //! Invariants of runs and their attachments.
 
-use crate::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ pub(super) fn check(state: &State, violations: &mut Vec<String>) {
             for disk in &side.leased {
                 let domain = state.disks.get(disk).and_then(|disk| state.domain_of(disk));
                 let has_lockspace =
-                    domain.is_some_and(|at| at.state.is_hidden() || leases::enabled(state, at.id).is_some());
+                    domain.is_some_and(|at| at.state.is_hidden() || lockspaces::enabled(state, at.id).is_some());
                 if run.disks.get(disk) != Some(&Access::Write) || !has_lockspace {
                     violations.push(format!("run {} cannot hold a lease for disk {disk}", run.id));
                 }

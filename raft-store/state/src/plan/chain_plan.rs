@@ -2,7 +2,6 @@
 //! and the commit each derive it from the catalog under the transaction's locks, so it is never stored.
 
 use super::increments;
-use crate::feature_level::LEVEL_9;
 use crate::immediate_operations;
 use crate::plan::disk::flatten::flattened;
 use crate::plan::vm::definitions::revert_target;
@@ -18,6 +17,7 @@ use crate::tables::txn::Marker;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::Stages;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;

@@ -3,6 +3,7 @@
 //!
 //! - `disk`, `domain`, `vm`, `garbage`, `settings`, `throttle`, `workers`: plans by kind of request.
 //! - `replicas`, `increments`: replicas, and the layers that a sync, an export or an import passes between disks.
+//! - `shared_storage`: the leases that work needs, and the volumes that guests use in block domains.
 //! - `chain_plan`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
@@ -16,8 +17,9 @@ pub(crate) mod increments;
 pub(crate) mod replicas;
 pub(crate) mod scheduler;
 mod settings;
+pub mod shared_storage;
 pub(crate) mod throttle;
-pub(crate) mod vm;
+pub mod vm;
 pub(crate) mod work_kind;
 mod workers;
 

@@ -3,11 +3,11 @@
 use crate::job_control::ignores_limits;
 use crate::job_control::job_of;
 use crate::plan::domain::handback::moves_marks;
+use crate::plan::shared_storage::leases::needed_lockspace;
 use crate::plan::work_kind::JobPlan;
 use crate::plan::work_kind::WorkKind;
 use crate::runs;
 use crate::shared_storage::block;
-use crate::shared_storage::leases::needed_lockspace;
 use crate::state::State;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::jobs::Job;

@@ -4,11 +4,11 @@ use super::Plan;
 use super::plan;
 use crate::state::State;
 use crate::tables::cluster::setting_keys::Setting;
-use crate::tables::cluster::setting_keys::Unit;
 use crate::tables::cluster::settings::Settings;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::Unit;
 
 pub(super) fn plan_setting(state: &State, key: &str, value: u64) -> Result<Plan, Refusal> {
     let setting = Setting::named(key)?;

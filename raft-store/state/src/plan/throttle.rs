@@ -7,7 +7,6 @@ use super::work_kind::WorkKind;
 use crate::job_control::SpeedLimits;
 use crate::job_control::has_open_job;
 use crate::state::State;
-use crate::tables::throttle::Rate;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::TxnId;
@@ -15,6 +14,7 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::Rate;
 
 pub(super) fn plan_throttle(state: &State, change: &ThrottleChange) -> Result<Plan, Refusal> {
     let of_job = |id: TxnId, slows: bool, words: &dyn Fn(&str) -> String| {

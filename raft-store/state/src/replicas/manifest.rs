@@ -1,6 +1,5 @@
 //! Derives the manifest of a replica's disk, and the VM of a point.
 
-use crate::feature_level::LEVEL_10;
 use crate::plan::chain_plan::ChainPlan;
 use crate::plan::increments::current_copy;
 use crate::state::State;
@@ -11,6 +10,7 @@ use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::names::Name;
 use sdm_proto::order::MANIFEST_VERSION;

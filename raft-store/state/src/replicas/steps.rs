@@ -7,7 +7,6 @@
 //! removal  delete the replica's disks, unless it was promoted ─▶ delete the anchors
 //! ```
 
-use crate::feature_level::LEVEL_10;
 use crate::plan::increments::copied_chain;
 use crate::plan::replicas::anchors;
 use crate::plan::replicas::anchors::own_layer;
@@ -27,10 +26,11 @@ use crate::tables::replicas::ReplicaDisk;
 use crate::tables::replicas::SourceStatus;
 use crate::tables::replicas::Task;
 use crate::tables::replicas::TaskPhase;
-use crate::tables::retention::DAY_S;
 use crate::tables::txn::Spec;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::values::retention::DAY_S;
 
 /// A sync compares after this many increments or this much time, because nothing else would notice a missed change.
 const INCREMENTS_MAX: u32 = 29;

@@ -2,8 +2,9 @@
 //! that it writes, because a host that cannot renew its leases kills their holders, or its watchdog resets it.
 
 use super::runs_at;
-use crate::shared_storage::leases;
-use crate::shared_storage::leases::Forecast;
+use crate::shared_storage::forecasts;
+use crate::shared_storage::forecasts::Forecast;
+use crate::shared_storage::lockspaces;
 use crate::state::State;
 use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
@@ -39,8 +40,9 @@ pub(crate) fn covering_leases(state: &State, run: &Run, side: &RunSide) -> Optio
     if !run.is_covered_by_leases(side) {
         return None;
     }
-    let lease =
-        |domain| leases::enabled(state, domain).and(side.leases.get(&domain)).map(|host| Lease { domain, host: *host });
+    let lease = |domain| {
+        lockspaces::enabled(state, domain).and(side.leases.get(&domain)).map(|host| Lease { domain, host: *host })
+    };
     leased_domains(state, side).into_iter().map(lease).collect()
 }
 
@@ -57,7 +59,8 @@ pub fn lost_sides(state: &State) -> impl Iterator<Item = (&Run, &RunSide)> {
 pub fn lost_hint(state: &State, run: &Run) -> Option<String> {
     let lost = |side: &RunSide| state.workers.get(&side.worker).filter(|worker| !worker.is_live());
     let (side, worker) = run.sides.iter().find_map(|side| Some((side, lost(side)?)))?;
-    let forecasts = covering_leases(state, run, side).into_iter().flatten().map(|lease| leases::forecast(state, lease));
+    let forecasts =
+        covering_leases(state, run, side).into_iter().flatten().map(|lease| forecasts::forecast(state, lease));
     // Every lease must end, so the least hopeful one decides.
     let slowest = forecasts.max_by_key(|forecast| match forecast {
         Forecast::Due(at_ms) => (0, *at_ms),

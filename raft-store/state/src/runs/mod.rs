@@ -1,6 +1,5 @@
 //! Read-only questions about running VMs.
 //!
-//! - `admission`: whether a run may begin.
 //! - `definitions`: VMs that are defined in the cluster.
 //! - `fencing`: whether sanlock can prove that a VM on a lost host has stopped, and what an operator can do.
 //! - `guest`: whether a guest is paused or frozen.
@@ -8,7 +7,6 @@
 //! - `host`: the stable paths and runs that a worker is told of.
 //! - `restore`: what a cluster that was restored from a backup cannot know about them.
 
-mod admission;
 mod definitions;
 pub(crate) mod fencing;
 pub mod foreign_chain;
@@ -16,11 +14,6 @@ mod guest;
 mod host;
 mod restore;
 
-pub use admission::LAYERS_MAX;
-pub use admission::check_begin;
-pub use admission::check_definition;
-pub(crate) use admission::check_room;
-pub(crate) use admission::refuse_other_users;
 pub use definitions::*;
 pub use fencing::lost_hint;
 pub use fencing::lost_sides;
@@ -35,9 +28,11 @@ pub use host::keeps_links;
 pub use host::links;
 pub(crate) use restore::is_from_backup;
 pub(crate) use restore::is_link_unknown;
+pub(crate) use restore::is_unreconciled;
 
 use crate::tables::runs::is_plain;
 pub use crate::tables::runs::vm_label;
+use crate::tables::txn::Txn;
 
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -173,5 +168,27 @@ pub(crate) fn detach_hint(state: &State, run: &Run, disk: &str) -> String {
     let vm = vm_word(state, run);
     lost_hint(state, run).unwrap_or_else(|| {
         format!("to unplug the disk: sdm vm detach {vm} {disk}; to shut the VM down: sdm vm stop {vm}")
+    })
+}
+
+/// How an operator ends a stage that gets no usable result. `None` unless the transaction needs a result.
+#[must_use]
+pub fn exit_hint(state: &State, txn: &Txn) -> Option<String> {
+    if !txn.needs_result() {
+        return None;
+    }
+    let live = txn.live()?;
+    let retry = format!("fix the cause, then run `sdm txn retry {}`", txn.id);
+    let run = if live.run_ended.is_none() { state.runs.get(&live.vm) } else { None };
+    Some(match run {
+        Some(run) => lost_hint(state, run).unwrap_or_else(|| {
+            let vm = vm_word(state, run);
+            format!("{retry}; or stop the VM, after which a worker decides from the storage: sdm vm stop {vm}")
+        }),
+        None => format!(
+            "{retry}; or give up, which keeps all files and marks the disk illegal if its chain is in doubt: sdm lock \
+             break {} --reason TEXT",
+            txn.lock.unwrap_or_default()
+        ),
     })
 }

@@ -13,7 +13,7 @@ pub(crate) fn is_from_backup(state: &State, token: Token) -> bool {
 }
 
 /// Whether `sdm backup reconcile` may still replace the disk's placement.
-pub(super) fn is_unreconciled(state: &State, id: DiskId) -> bool {
+pub(crate) fn is_unreconciled(state: &State, id: DiskId) -> bool {
     let Some(disk) = state.meta.restored.as_ref().and_then(|_| state.disks.get(&id)) else { return false };
     // A domain that was created after the restore is never adopted, but workers reach it.
     let is_reached = |domain| state.workers.values().any(|worker| worker.reaches(domain));

@@ -1,18 +1,19 @@
 //! Reads the rows of block domains: the maps that hosts are granted, the free space, and the space that hosts block.
 
-use crate::feature_level::LEVEL_10;
 use crate::index::extents::Room;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Grant;
+use crate::tables::shared_storage::extents::Reserve;
 use crate::tables::shared_storage::reservations::KeyState;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RANGES_MAX;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -290,4 +291,12 @@ pub(crate) fn no_space(state: &State, domain: &Domain, bytes: u64) -> Refusal {
         hint += &format!("; to free the blocked space, {}", release_hint(state, blocked.worker));
     }
     refusal(message).hint(hint)
+}
+
+pub fn reserves_in(state: &State, domain: DomainId) -> impl Iterator<Item = &Reserve> {
+    state
+        .reserves
+        .from_key(&(domain, WorkerId::default()))
+        .map(|(_, row)| row)
+        .take_while(move |row| row.domain == domain)
 }

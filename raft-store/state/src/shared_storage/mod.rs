@@ -1,13 +1,12 @@
 //! Derives what hosts need to share a domain: the extents of LUNs, and fencing.
 //!
 //! - `block`: the maps and the free space of block domains.
-//! - `block_guests`: what hosts map and extend for their guests.
 //! - `records`: the comparison of a block domain's owner records with the state.
-//! - `leases`: lockspaces, and the storage lease that work needs.
+//! - `lockspaces`, `forecasts`: sanlock's lockspaces, and when it fences a lost worker.
 //! - `reservations`: the keys of SCSI reservations.
 
 pub mod block;
-pub mod block_guests;
-pub mod leases;
+pub mod forecasts;
+pub mod lockspaces;
 pub mod records;
 pub mod reservations;

@@ -1,10 +1,9 @@
 //! Compares the marks and owner records of a block domain with the state, for a reconcile, a check and an audit.
 //!
-//! Work goes on during a scan. So the comparison takes a state from before it and one from after it, and judges only
+//! Work continues during a scan. So the comparison takes a state from before it and one from after it, and checks only
 //! what is the same in both.
 
 use crate::shared_storage::block;
-use crate::shared_storage::block_guests;
 use crate::state::State;
 use crate::tables::shared_storage::extents::Reuse;
 use crate::tables::txn::Spec;
@@ -231,7 +230,7 @@ fn on_free_space(
             allocations.extend(block::allocations(state, map).map(|allocation| (allocation.id, allocation)));
         }
         // A host writes the records of an extension before it reports it.
-        let reserved = block_guests::reserves_in(state, domain).flat_map(|reserve| reserve.extents.runs());
+        let reserved = block::reserves_in(state, domain).flat_map(|reserve| reserve.extents.runs());
         for run in allocations.values().flat_map(|own| &own.runs).chain(reserved) {
             covered(&mut is_free, *run).fill(false);
         }

@@ -1,8 +1,7 @@
 //! Decides when a lost host may be fenced by SCSI reservations, and reads the progress of that (docs/adr/0033).
 
-use crate::feature_level::LEVEL_10;
 use crate::shared_storage::block;
-use crate::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::state::State;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::shared_storage::extents::Grant;
@@ -10,6 +9,7 @@ use crate::tables::shared_storage::leases::HostState;
 use crate::tables::shared_storage::leases::Lease;
 use crate::tables::shared_storage::reservations::KeyState;
 use crate::tables::shared_storage::reservations::Reservation;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::order::ExpectedKeys;
@@ -70,7 +70,7 @@ pub(crate) fn watched_leases(state: &State) -> impl Iterator<Item = Lease> + '_ 
 
 fn watched_lease(state: &State, worker: &Worker, domain: DomainId) -> Option<Lease> {
     let host = worker.keys.get(&domain).filter(|key| key.state == KeyState::Registered)?.host?;
-    let is_watched = leases::enabled(state, domain).is_some() && has_guests(state, worker.identity.id, domain);
+    let is_watched = lockspaces::enabled(state, domain).is_some() && has_guests(state, worker.identity.id, domain);
     is_watched.then_some(Lease { domain, host })
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn is_revocable(state: &State, worker: &Worker, domain: DomainId) -> 
         return grants_of(state, id, domain).any(|grant| !grant.is_sent);
     }
     watched_lease(state, worker, domain).is_some_and(|lease| {
-        let views = leases::views(state, lease).filter(|(_, view)| view.generation == lease.host.generation);
+        let views = lockspaces::views(state, lease).filter(|(_, view)| view.generation == lease.host.generation);
         let seen: Vec<HostState> = views.map(|(_, view)| view.state).collect();
         let has_stopped_renewing = seen.contains(&HostState::Silent) || seen.contains(&HostState::Dead);
         has_stopped_renewing && !seen.contains(&HostState::Live)

@@ -10,7 +10,7 @@ const RETRY_MS: u64 = 3_600_000;
 #[must_use]
 pub fn audit_due_ms(state: &State, domain: &Domain) -> Option<u64> {
     let interval = state.meta.settings.audit_interval_ms;
-    let is_available = state.meta.feature_level >= crate::feature_level::LEVEL_8 && !state.is_suspended();
+    let is_available = state.meta.feature_level >= sdm_proto::feature_level::LEVEL_8 && !state.is_suspended();
     if interval == 0 || !is_available || !domain.state.is_active() {
         return None;
     }

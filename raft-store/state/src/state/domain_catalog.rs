@@ -1,6 +1,5 @@
 //! Divides the catalog of a domain into the sections that a detach writes.
 
-use crate::feature_level::LEVEL_9;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
@@ -9,6 +8,7 @@ use crate::tables::domain_catalog::DomainCatalog;
 use crate::tables::domain_catalog::Handover;
 use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainContents;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;

@@ -1,7 +1,5 @@
 //! Emits an event for each change of a row, and reads the events.
 
-use crate::feature_level::LEVEL_8;
-use crate::feature_level::LEVEL_9;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -17,6 +15,8 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::text::Text;

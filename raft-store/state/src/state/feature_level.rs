@@ -1,8 +1,8 @@
 //! Refuses commands that need a higher feature level than the cluster has.
 
 use crate::command::Command;
-use crate::feature_level::FEATURE_LEVEL_MIN;
 use crate::state::State;
+use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

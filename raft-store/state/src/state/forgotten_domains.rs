@@ -1,8 +1,8 @@
 //! Refuses a forgotten domain that reappears.
 
 use crate::state::State;
-use crate::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ovirt::IMPORT_CHAIN_HINT;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

@@ -4,6 +4,7 @@
 
 mod attachments;
 pub(crate) mod audits;
+mod changed_rows;
 pub(crate) mod definitions;
 mod domain_catalog;
 mod events;
@@ -15,6 +16,8 @@ pub(crate) mod replicas;
 mod restore;
 pub(crate) mod runs;
 mod state_hashes;
+mod volume_users;
+mod work_index;
 
 use crate::index::Index;
 use crate::index::deadlines;

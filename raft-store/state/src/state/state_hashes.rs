@@ -15,7 +15,7 @@ impl State {
         let voters = voters();
         let mut split = None;
         for point in self.hashes.values().rev() {
-            match point.judge(&voters) {
+            match point.verdict(&voters) {
                 // A divergence shows in every later hash, so agreement here overrides older reports.
                 Verdict::Agrees if point.has_majority(&voters) => break,
                 Verdict::Agrees => {}

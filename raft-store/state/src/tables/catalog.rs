@@ -1,12 +1,10 @@
 //! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
 use crate::tables::gc::audits::LastAudit;
-use crate::tables::labels::Labels;
 use crate::tables::replicas::FileCheck;
 use crate::tables::runs::ForeignChain;
 use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::shared_storage::leases::Sanlock;
-use crate::tables::throttle::Rate;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
 use sdm_proto::ids::ClusterId;
@@ -24,12 +22,17 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::storage::StorageProbe;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
+use sdm_proto::values::Rate;
+use sdm_proto::values::labels::Labels;
 use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
 
 /// A raw file is padded to a multiple of this. A layer on top of it, or a copy of it, is as large as the padded file.
 pub const RAW_BLOCK_BYTES: u64 = 4096;
+
+/// The smallest change of allocation that is worth a log entry while the guest runs.
+pub(crate) const CHANGE_BYTES_MIN: u64 = 16 << 20;
 
 /// A storage domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -18,12 +18,6 @@ use serde::Serialize;
 /// directories, and an attach writes them again.
 pub const DOMAIN_CATALOG_VERSION: u32 = 2;
 
-/// How to import a disk from a domain that cannot be attached. A lower layer imports without an error but lacks all
-/// later writes, so the chain has to be collapsed from its top.
-pub const IMPORT_CHAIN_HINT: &str = "find the disk's volume whose .meta file says VOLTYPE=LEAF, collapse its \
-    chain with `qemu-img convert -f FORMAT -O qcow2 VOLUME FILE`, then run: sdm disk import FILE --name NAME --domain \
-    DOMAIN --format qcow2";
-
 /// The catalog stored on a detached domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DomainCatalog {

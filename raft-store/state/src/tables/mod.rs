@@ -1,9 +1,9 @@
 //! The row types of the replicated state, and the hashed `table` that stores them.
 //!
-//! - Storage: `catalog`, `labels`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `shared_storage`.
+//! - Storage: `catalog`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `shared_storage`.
 //! - VMs: `runs`, `definitions`.
-//! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`.
-//! - Backups of disks: `replicas`, `retention`.
+//! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`, and `reply`, which a session's row keeps.
+//! - Backups of disks: `replicas`.
 //! - `gc`: garbage collection. `cluster`: members, workers and settings.
 
 pub mod attachments;
@@ -15,11 +15,10 @@ pub mod events;
 pub mod forgotten_domains;
 pub mod gc;
 pub mod jobs;
-pub mod labels;
 pub mod locks;
 pub mod projections;
 pub mod replicas;
-pub mod retention;
+pub(crate) mod reply;
 pub mod runs;
 pub mod sessions;
 pub mod shared_storage;

@@ -15,17 +15,15 @@ use serde::Serialize;
 
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
-use crate::tables::retention::DAY_S;
-use crate::tables::retention::Keep;
-use crate::tables::retention::WEEK_OFFSET_S;
-use crate::tables::throttle::Rate;
+use sdm_proto::values::Rate;
+use sdm_proto::values::retention::DAY_S;
+use sdm_proto::values::retention::Keep;
+use sdm_proto::values::retention::WEEK_OFFSET_S;
 
 /// Each replica has four series of metrics, and a leader checks all schedules every second.
 pub const REPLICAS_MAX: usize = 2_000;
 /// The volumes of a replica's disk, from level 10 on. No guest reads through them, so they may exceed `chain_max`.
 pub const CHAIN_MAX: u64 = 64;
-/// The disks of a replica: the largest VM's, and as many that it no longer has.
-pub const DISKS_MAX: usize = 128;
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

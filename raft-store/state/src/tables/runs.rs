@@ -30,9 +30,6 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-/// With the longest chains, a request for this many disks still fits into one log entry.
-pub const RUN_DISKS_MAX: usize = 64;
-
 /// The limit for a host's runs, and for their disks in total. All of them must fit into one message to the worker.
 pub const HOST_RUN_DISKS_MAX: usize = 2000;
 

@@ -1,7 +1,7 @@
 //! Sessions: the leases of clients and workers. Keepalives stay in the leader's memory; only open, close and expiry are
 //! logged.
 
-use crate::reply::Reply;
+use crate::tables::reply::Reply;
 use sdm_proto::ids::WorkerId;
 use serde::Deserialize;
 use serde::Serialize;

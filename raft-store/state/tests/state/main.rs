@@ -13,7 +13,6 @@ mod envelope;
 mod gc;
 mod golden;
 mod histories;
-mod layers;
 mod live;
 mod locks;
 mod models;

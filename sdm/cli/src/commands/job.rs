@@ -18,10 +18,10 @@ use clap::Args;
 use clap::Subcommand;
 use sdm_client::MutationResponse;
 use sdm_client::services;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
-use sdm_state::feature_level::LEVEL_8;
 use serde::Serialize;
 
 #[derive(Subcommand, Debug)]

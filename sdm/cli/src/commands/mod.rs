@@ -1,6 +1,6 @@
 //! The subcommands of `sdm`, one file or directory per noun, each with its options and its API calls.
 //!
-//! - `server`: the options of the commands that the binary runs, because they need the coordinator.
+//! - `server`, `store`: the options of the commands that the binary runs, because they need the coordinator or the state.
 //! - `worker`, `mapper`, `demo`: long-running processes. `host` prepares a host for VMs.
 //! - `domain`, `disk`, `snapshot`, `template`, `replica`, `volume`, `gc`: storage objects.
 //! - `vm`: running virtual machines.
@@ -33,6 +33,7 @@ pub mod server;
 mod settings;
 mod snapshot;
 mod status;
+pub mod store;
 mod template;
 mod txn;
 mod txn_list;
@@ -181,7 +182,7 @@ impl Command {
     }
 
     /// Runs a client command.
-    pub async fn operate(self, context: &Context) -> Result<ExitCode, Failure> {
+    pub async fn operate(self, context: &Context, run_store: store::StoreRunner) -> Result<ExitCode, Failure> {
         // Boxing keeps this future from being as large as the largest command.
         let running: LocalBoxFuture<'_, _> = match self {
             Self::Worker(command) => Box::pin(command.operate(context)),
@@ -202,9 +203,9 @@ impl Command {
             Self::Gc(command) => Box::pin(command.run(context)),
             Self::Events(command) => Box::pin(command.run(context)),
             Self::Explain(command) => Box::pin(command.run(context)),
-            Self::Backup(command) => Box::pin(command.run(context)),
-            Self::Offline(command) => Box::pin(command.run(context)),
-            Self::Bench(command) => Box::pin(command.run(context)),
+            Self::Backup(command) => Box::pin(command.run(context, run_store)),
+            Self::Offline(command) => Box::pin(command.run(context, run_store)),
+            Self::Bench(command) => Box::pin(command.run(context, run_store)),
             Self::RequestId(command) => Box::pin(command.run(context)),
             Self::Version(command) => Box::pin(ready(command.run(context))),
             Self::ExitCodes(command) => Box::pin(ready(command.run(context))),

@@ -17,12 +17,12 @@ use crate::views::unit_of;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::services;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::Unit;
 use sdm_proto::wire::v1;
-use sdm_state::feature_level::LEVEL_8;
-use sdm_state::tables::cluster::setting_keys::Unit;
 use serde::Serialize;
 
 #[derive(Args, Debug)]

@@ -10,10 +10,6 @@ use sdm_client::Error;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_raft_store::StateView;
-use sdm_raft_store::backup::BackupFacts;
-use sdm_raft_store::backup::WrittenBackup;
-use sdm_raft_store::backup::write_backup;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -67,9 +63,9 @@ impl BackupFile {
         self.file.write_all(bytes).map_err(|error| cannot_write(&self.path, &error))
     }
 
-    /// Writes a whole backup of the view, durably. Blocks.
-    pub fn write_view(&self, view: &StateView, facts: BackupFacts) -> Result<WrittenBackup, Error> {
-        let written = self.file.try_clone().and_then(|file| write_backup(view, facts, Box::new(file)));
+    /// Lets `write` fill and sync the file. Blocks.
+    pub fn write_with<T>(&self, write: impl FnOnce(File) -> std::io::Result<T>) -> Result<T, Error> {
+        let written = self.file.try_clone().and_then(write);
         written.map_err(|error| cannot_write(&self.path, &error))
     }
 

@@ -8,7 +8,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
-use sdm_state::tables::throttle::Rate;
+use sdm_proto::values::Rate;
 
 const UNITS_HINT: &str = "give bytes per second with a unit, such as 50M, 50MiB/s or 1.5G, or \"none\" for no limit";
 

@@ -2,9 +2,9 @@
 
 use crate::output::or_dash;
 use sdm_proto::human::known_utc_text;
+use sdm_proto::values::Rate;
+use sdm_proto::values::labels;
 use sdm_proto::wire::v1;
-use sdm_state::tables::labels;
-use sdm_state::tables::throttle::Rate;
 use std::collections::HashMap;
 
 pub(super) fn legality(legal: bool) -> String {

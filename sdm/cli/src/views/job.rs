@@ -6,8 +6,8 @@ use super::list::Row;
 use crate::output::bytes_text;
 use crate::output::or_dash;
 use crate::output::percent_text;
+use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
-use sdm_state::tables::throttle::Rate;
 
 /// The state, with the rate limit in force.
 pub fn job_state_text(job: &v1::Job) -> String {

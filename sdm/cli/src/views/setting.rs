@@ -2,8 +2,8 @@
 
 use super::Fields;
 use super::Row;
+use sdm_proto::values::Unit;
 use sdm_proto::wire::v1;
-use sdm_state::tables::cluster::setting_keys::Unit;
 
 /// A unit of a later release counts as a plain number.
 pub fn unit_of(setting: &v1::Setting) -> Unit {

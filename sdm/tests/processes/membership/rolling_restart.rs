@@ -3,8 +3,8 @@
 use crate::images::differing_bytes;
 use crate::images::noise;
 use crate::luns::Kind;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::tls::Role;
-use sdm_state::feature_level::LEVEL_9;
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Sdm;
 use sdm_test_cluster::Started;

@@ -19,7 +19,7 @@ use super::layout::Layout;
 use crate::domain::DomainError;
 use crate::driver::Lun;
 use crate::driver::StorageError;
-use crate::order::DomainRoot;
+use sdm_proto::location::DomainRoot;
 
 const KIB: usize = 1 << 10;
 const HEADER_BYTES: u64 = 64 << 10;

@@ -27,7 +27,7 @@ use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 use crate::lease::format::Geometry;
-use crate::order::DomainRoot;
+use sdm_proto::location::DomainRoot;
 
 /// How far a header is looked for without a label and without a cluster. The leases of the most volumes end before this.
 const HEADER_SEARCH_BYTES: u64 = 64 << 30;

@@ -43,7 +43,6 @@ use crate::order::CheckReport;
 use crate::order::DeletePlacement;
 use crate::order::DeletionReport;
 use crate::order::DomainReport;
-use crate::order::DomainRoot;
 use crate::order::InspectDomain;
 use crate::order::InspectionPage;
 use crate::order::LeafFile;
@@ -52,6 +51,7 @@ use crate::order::NewPlacement;
 use crate::order::OrderContext;
 use crate::order::ProjectPlacement;
 use crate::order::VolumeReport;
+use sdm_proto::location::DomainRoot;
 
 #[async_trait]
 impl<S: Storage> DomainKind for S {

@@ -16,7 +16,7 @@ use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 use crate::lease::format::Geometry;
 use crate::order::DomainReport;
-use crate::order::DomainRoot;
+use sdm_proto::location::DomainRoot;
 
 use super::FILE_MODE;
 use super::formats::identity::DomainIdentity;

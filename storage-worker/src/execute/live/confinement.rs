@@ -62,8 +62,8 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
 mod tests {
     use super::*;
     use crate::hypervisor::StableVolume;
-    use crate::order::DomainRoot;
     use crate::order::LiveChain;
+    use sdm_proto::location::DomainRoot;
     use sdm_proto::location::Location;
     use uuid::Uuid;
 

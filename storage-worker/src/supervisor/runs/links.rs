@@ -3,9 +3,7 @@
 
 use crate::assignment::AllowedPaths;
 use crate::mapper::nodes_directory;
-use crate::order::DomainRoot;
 use crate::order::LiveOrder;
-use crate::order::PoolIdentity;
 use crate::runs::LinkName;
 use crate::runs::LinkTarget;
 use crate::runs::Links;
@@ -13,7 +11,9 @@ use crate::supervisor::domain_process::DomainProcess;
 use crate::supervisor::volumes::Volumes;
 use sdm_proto::guests::HostVolumes;
 use sdm_proto::guests::device_name;
+use sdm_proto::location::DomainRoot;
 use sdm_proto::location::Location;
+use sdm_proto::location::PoolIdentity;
 use sdm_proto::order::wire::decoded;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;

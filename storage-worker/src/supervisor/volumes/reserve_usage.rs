@@ -122,7 +122,7 @@ mod tests {
     use sdm_proto::block::Allocation;
     use sdm_proto::block::ExtentRange;
     use sdm_proto::location::Location;
-    use sdm_proto::order::PoolIdentity;
+    use sdm_proto::location::PoolIdentity;
     use uuid::Uuid;
 
     fn token(index: u64) -> Token {

@@ -2,6 +2,7 @@
 //! finds the disk's data.
 
 use sdm_proto::block::GrantedExtents;
+use sdm_proto::location::DomainRoot;
 use sdm_proto::order::AdoptImages;
 use sdm_proto::order::AttachLuns;
 use sdm_proto::order::DetachDomain;
@@ -11,7 +12,6 @@ use sdm_proto::ovirt::ImagePage;
 use sdm_storage_worker::domain::DomainKind;
 use sdm_storage_worker::domain::block::BlockDomains;
 use sdm_storage_worker::domain::block::Luns;
-use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;

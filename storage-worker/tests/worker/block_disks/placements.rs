@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use sdm_proto::block::GrantedExtents;
+use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::execute::run_on;
-use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::order::Outcome;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::PlacementMap;
+use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::DomainError;
 use sdm_storage_worker::domain::DomainKind;
@@ -21,7 +22,6 @@ use sdm_storage_worker::order::AdoptDomain;
 use sdm_storage_worker::order::BuildChain;
 use sdm_storage_worker::order::CatalogVolume;
 use sdm_storage_worker::order::CheckPlacements;
-use sdm_storage_worker::order::DomainRoot;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::ExpectedPlacement;
 use sdm_storage_worker::order::FindingReason;

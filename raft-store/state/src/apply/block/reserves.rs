@@ -1,8 +1,8 @@
 //! Fills and frees the reserves of hosts, and moves their extents to the volumes that hosts have extended.
 
 use super::allocator;
+use crate::plan::shared_storage::block_guests;
 use crate::shared_storage::block;
-use crate::shared_storage::block_guests;
 use crate::state::State;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_reserve;

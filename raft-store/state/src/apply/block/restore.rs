@@ -5,7 +5,6 @@
 
 use super::lifecycle::is_growth;
 use crate::apply::ApplyContext;
-use crate::reply::Reply;
 use crate::shared_storage::block;
 use crate::shared_storage::records;
 use crate::state::State;
@@ -18,6 +17,7 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Hold;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
+use crate::tables::reply::Reply;
 use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::shared_storage::extents::DomainAllocation;
 use crate::tables::shared_storage::extents::ExtentMap;

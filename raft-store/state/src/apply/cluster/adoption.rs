@@ -2,7 +2,6 @@
 
 use crate::apply::ApplyContext;
 use crate::index::volume_users::VolumeUser;
-use crate::reply::Reply;
 use crate::runs;
 use crate::shared_storage::block;
 use crate::state::State;
@@ -15,6 +14,7 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Hold;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::locks::Resource;
+use crate::tables::reply::Reply;
 use crate::tables::shared_storage::extents::Reuse;
 use crate::tables::txn::domain_spec::DomainContents;
 use sdm_proto::ids::DomainId;

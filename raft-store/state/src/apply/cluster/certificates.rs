@@ -2,7 +2,6 @@
 
 use crate::plan::certificates::check;
 use crate::plan::certificates::key_of;
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::cluster::certificates::Certificate;
 use crate::tables::cluster::certificates::CertificateChange;
@@ -11,6 +10,7 @@ use crate::tables::cluster::certificates::JoinToken;
 use crate::tables::cluster::certificates::Revocation;
 use crate::tables::cluster::certificates::token_id;
 use crate::tables::events::Kind;
+use crate::tables::reply::Reply;
 use sdm_proto::refusal::Refusal;
 
 pub(in crate::apply) fn change_certificates(state: &mut State, change: &CertificateChange) -> Result<Reply, Refusal> {

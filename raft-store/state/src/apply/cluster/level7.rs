@@ -7,11 +7,11 @@
 #![expect(clippy::disallowed_methods, reason = "level 7 stores these facts only as text")]
 
 use crate::apply::work::reports::VOLUMES_MISSING;
-use crate::feature_level::LEVEL_10;
 use crate::state::State;
 use crate::state::extents::mark_changed;
 use crate::tables::table::Table;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::PlacementId;
 
 /// Ends the history line of a stage that is not the last, after the placement's id. Level-7 members search for it.

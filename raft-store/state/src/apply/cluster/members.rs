@@ -2,15 +2,15 @@
 
 use crate::command::AddMember;
 use crate::command::Found;
-use crate::feature_level::FEATURE_LEVEL_MIN;
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::cluster::members::AnnouncedMember;
 use crate::tables::cluster::members::Member;
 use crate::tables::cluster::members::REMOVED_MEMBERS_KEPT;
 use crate::tables::cluster::members::RemovedMember;
 use crate::tables::events::Kind;
+use crate::tables::reply::Reply;
 use sdm_proto::failpoint;
+use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;

@@ -1,11 +1,11 @@
 //! Records state hashes. Each member compares them outside `apply` (see `crate::tables::cluster::state_hashes`), because a
 //! corrupt state cannot be trusted to check itself.
 
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::cluster::state_hashes::HASHES_KEPT;
 use crate::tables::cluster::state_hashes::Hash;
 use crate::tables::cluster::state_hashes::HashPoint;
+use crate::tables::reply::Reply;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

@@ -1,13 +1,13 @@
 //! Records the digests of volumes that had only a BLAKE3, so that the next read skips holes.
 
 use crate::command::VerifiedVolume;
-use crate::feature_level::LEVEL_8;
-use crate::feature_level::LEVEL_9;
 use crate::measurement::is_in_transaction;
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::reply::Reply;
 use crate::tables::work::VolumeResult;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::refusal::Refusal;

@@ -3,10 +3,10 @@
 use crate::apply::ApplyContext;
 use crate::command::Measurement;
 use crate::measurement::measured_volume;
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::events::Kind;
+use crate::tables::reply::Reply;
 use sdm_proto::refusal::Refusal;
 
 /// Skips measurements that are void, and those beyond the work of one entry. Their leaves are measured again later.

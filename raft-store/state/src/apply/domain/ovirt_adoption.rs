@@ -6,7 +6,6 @@
 use super::ovirt_changes::adopt_change;
 use crate::apply::ApplyContext;
 use crate::apply::block::restore::adopt_maps;
-use crate::feature_level::LEVEL_9;
 use crate::index::volume_users::VolumeUser;
 use crate::remedies::MARKED_BY_ATTACH;
 use crate::state::State;
@@ -28,6 +27,7 @@ use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::domain_spec::DomainContents;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;

@@ -1,9 +1,9 @@
 //! Records the result of a storage probe. It is only displayed.
 
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::LastProbe;
+use crate::tables::reply::Reply;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;

@@ -8,8 +8,8 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
-use crate::feature_level::LEVEL_9;
-use crate::shared_storage::leases;
+use crate::plan::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::cluster::workers::Worker;
@@ -22,6 +22,7 @@ use crate::tables::txn::Phase;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DomainId;
 use std::collections::BTreeSet;
 
@@ -31,7 +32,7 @@ const HOST_IDS_SKIPPED_AT_RESTORE: u32 = 32;
 /// Gives a host id to each live worker without one, if the cluster has a lockspace. Ids are given out in a cycle, so the
 /// id of a removed worker is reused as late as possible. Ids that fit every lockspace come first.
 pub(in crate::apply) fn give_host_ids(state: &mut State) {
-    if leases::lockspaces(state).is_empty() {
+    if lockspaces::lockspaces(state).is_empty() {
         return;
     }
     let mut taken: BTreeSet<u32> = state.workers.values().map(|worker| worker.host_id).collect();
@@ -60,7 +61,7 @@ pub(in crate::apply) fn leases_initialized(state: &mut State, context: &mut Appl
         return state.abort(context, txn.id, pending_abort, false);
     }
     txn.progress = Progress::START;
-    if let Some(domain) = leases::new_lockspace(state, &txn).map(|lockspace| lockspace.domain) {
+    if let Some(domain) = lockspaces::new_lockspace(state, &txn).map(|lockspace| lockspace.domain) {
         forget_join_failures(state, domain);
     }
     state.note(&mut txn, "the lease files are initialized; waiting for a worker to join the lockspace");
@@ -70,7 +71,7 @@ pub(in crate::apply) fn leases_initialized(state: &mut State, context: &mut Appl
 
 /// Workers withdraw their reports a moment after a lockspace is turned off. An old failure must not abort the next try.
 fn forget_join_failures(state: &mut State, domain: DomainId) {
-    if leases::enabled(state, domain).is_some() {
+    if lockspaces::enabled(state, domain).is_some() {
         return;
     }
     let has_failed = |worker: &&Worker| matches!(worker.lockspaces.items.get(&domain), Some(Membership::Failed(_)));
@@ -90,7 +91,7 @@ pub(in crate::apply) fn abort_unjoinable(state: &mut State, context: &mut ApplyC
             continue;
         }
         let needed = leases::needed_lockspace(state, owner);
-        if let Some(Err(refusal)) = needed.map(|lockspace| leases::check_joinable(state, lockspace)) {
+        if let Some(Err(refusal)) = needed.map(|lockspace| lockspaces::check_joinable(state, lockspace)) {
             state.abort(context, id, refusal, false);
         }
     }

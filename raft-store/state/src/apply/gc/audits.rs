@@ -1,12 +1,12 @@
 //! Records the result of an audit. It only reports: no row becomes garbage here.
 
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::events::Kind;
 use crate::tables::gc::audits::AuditCounts;
 use crate::tables::gc::audits::AuditOutcome;
 use crate::tables::gc::audits::LastAudit;
+use crate::tables::reply::Reply;
 use sdm_proto::ids::DomainId;
 use sdm_proto::refusal::Refusal;
 

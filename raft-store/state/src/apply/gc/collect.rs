@@ -3,16 +3,16 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
-use crate::feature_level::LEVEL_10;
 use crate::plan::replicas::anchors::is_read_by_sync;
-use crate::reply::Reply;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::gc::garbage::DeletionStart;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Hold;
 use crate::tables::locks::Resource;
+use crate::tables::reply::Reply;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DomainId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;

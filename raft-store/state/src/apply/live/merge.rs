@@ -1,13 +1,13 @@
 //! What a live merge changes before its commit, and how it continues without QEMU.
 
 use crate::apply::ApplyContext;
-use crate::feature_level::LEVEL_9;
 use crate::plan::vm::live_merge::Merge;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 

@@ -4,15 +4,15 @@
 use crate::apply::ApplyContext;
 use crate::command::BreakLock;
 use crate::command::SessionRef;
-use crate::reply::Reply;
-use crate::shared_storage::leases::fencing_prefix;
-use crate::shared_storage::leases::has_joined_worker;
-use crate::shared_storage::leases::needed_lockspace;
+use crate::plan::shared_storage::leases::needed_lockspace;
+use crate::shared_storage::forecasts::fencing_prefix;
+use crate::shared_storage::lockspaces::has_joined_worker;
 use crate::state::State;
 use crate::tables::events::Kind;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::locks::Resource;
+use crate::tables::reply::Reply;
 use crate::tables::sessions::BROKEN_KEPT;
 use crate::tables::sessions::BrokenLock;
 use crate::tables::txn::Phase;
@@ -141,7 +141,7 @@ impl State {
                 live.label(),
                 txn.summary
             );
-            let hint = crate::live::exit_hint(self, txn);
+            let hint = crate::runs::exit_hint(self, txn);
             return Err(precondition(Reason::FenceRequired, message).hint(hint.unwrap_or_default()));
         }
         // Without a joined worker, a break is the only way to end an attach or a detach: SANLock cannot be disabled then.

@@ -4,12 +4,12 @@
 
 use crate::apply::ApplyContext;
 use crate::command::Under;
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::locks::Resource;
+use crate::tables::reply::Reply;
 use crate::tables::txn::Txn;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;

@@ -1,21 +1,21 @@
 //! Records the verifications of a replica's files, and the damage that other transactions meet in them.
 
-use crate::feature_level::LEVEL_10;
 use crate::plan::increments::current_copy;
-use crate::plan::replicas::health::means_damage;
-use crate::reply::Reply;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::tables::catalog::Volume;
 use crate::tables::replicas::CheckResult;
 use crate::tables::replicas::FileCheck;
 use crate::tables::replicas::Replica;
+use crate::tables::reply::Reply;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::refusal::means_damage;
 
 pub(super) fn record(state: &mut State, volume: VolumeId, unix_ms: u64, result: CheckResult) {
     if let Some(row) = state.volumes.get(&volume).cloned() {

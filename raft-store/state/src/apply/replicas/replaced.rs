@@ -1,6 +1,5 @@
 //! Delays the collection of a replica's old placements, whose files a mirror may be reading, and holds damaged ones.
 
-use crate::feature_level::LEVEL_10;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::state::replicas::put_replica;
@@ -10,6 +9,7 @@ use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::token::Token;
 

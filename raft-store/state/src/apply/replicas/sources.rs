@@ -1,6 +1,5 @@
 //! Follows the disks that a replica copies: which they are, and whether their anchors can be trusted.
 
-use crate::feature_level::LEVEL_10;
 use crate::plan::replicas::derived_name;
 use crate::replicas::coverage::vm_disks;
 use crate::state::State;
@@ -10,13 +9,14 @@ use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Volume;
 use crate::tables::replicas::CHAIN_MAX;
 use crate::tables::replicas::Comparison;
-use crate::tables::replicas::DISKS_MAX;
 use crate::tables::replicas::Exclusion;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::replicas::SourceStatus;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::limits::REPLICA_DISKS_MAX;
 use sdm_proto::names::Name;
 use sdm_proto::order::DiskProperties;
 
@@ -113,7 +113,7 @@ fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
     let names = [new.name.to_string(), format!("disk-{id}")];
     let name = names.iter().filter_map(|text| text.parse::<Name>().ok()).find(is_free);
     // A disk that gets no place is reported as left out.
-    let has_room = replica.disks.len() < DISKS_MAX;
+    let has_room = replica.disks.len() < REPLICA_DISKS_MAX;
     if has_room && let Some(name) = name {
         replica.disks.push(ReplicaDisk { name, ..new });
     }

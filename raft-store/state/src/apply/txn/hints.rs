@@ -1,9 +1,7 @@
 //! Adds a hint to a worker's refusal. Workers do not know catalog names, so the suggested command is built here.
 
-use crate::plan::replicas::health::means_damage;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
-use crate::tables::domain_catalog::IMPORT_CHAIN_HINT;
 use crate::tables::replicas::Replica;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -13,9 +11,11 @@ use crate::tables::work::Owner;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::ovirt::IMPORT_CHAIN_HINT;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::refusal::means_damage;
 
 /// Adds the next step for a volume whose file was changed, or has to be changed, outside sdm.
 fn with_volume_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {

@@ -2,10 +2,10 @@
 //! cannot connect.
 
 use crate::apply::ApplyContext;
-use crate::reply::Reply;
-use crate::shared_storage::leases::fencing_prefix;
+use crate::shared_storage::forecasts::fencing_prefix;
 use crate::state::State;
 use crate::tables::cluster::workers::Worker;
+use crate::tables::reply::Reply;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;

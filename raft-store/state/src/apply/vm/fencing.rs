@@ -5,12 +5,11 @@ use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::guests;
 use crate::apply::work::lease_fencing;
-use crate::feature_level::LEVEL_9;
 use crate::runs;
 use crate::runs::fencing::covering_leases;
 use crate::runs::fencing::leased_domains;
 use crate::runs::fencing::written_domains;
-use crate::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::shared_storage::reservations;
 use crate::state::State;
 use crate::state::runs::put_run;
@@ -20,6 +19,7 @@ use crate::tables::runs::Run;
 use crate::tables::runs::RunSide;
 use crate::tables::runs::Uuid;
 use crate::tables::table::Table;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::WorkerId;
 
 /// Ends all sides of a host that was rebooted or confirmed down.
@@ -73,7 +73,7 @@ pub(in crate::apply) fn forget_evidence(state: &mut State) {
 pub(crate) fn follow_placement(state: &mut State, placement: &Placement) {
     let leased = runs::run_of_disk(state, placement.disk).filter(|run| run.is_leased(placement.disk));
     let Some(run) = leased else { return };
-    if leases::enabled(state, placement.domain).is_some() {
+    if lockspaces::enabled(state, placement.domain).is_some() {
         return;
     }
     let mut run = run.clone();

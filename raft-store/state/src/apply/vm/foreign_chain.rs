@@ -2,7 +2,6 @@
 
 use crate::apply::ApplyContext;
 use crate::live;
-use crate::reply::Reply;
 use crate::runs;
 use crate::runs::foreign_chain;
 use crate::state::State;
@@ -11,6 +10,7 @@ use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
 use crate::tables::events::Kind;
+use crate::tables::reply::Reply;
 use crate::tables::runs::ChainReport;
 use crate::tables::runs::ForeignChain;
 use sdm_proto::ids::DiskId;

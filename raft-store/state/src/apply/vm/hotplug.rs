@@ -5,7 +5,6 @@ use super::runs::attach;
 use super::runs::remove_disk;
 use crate::apply::ApplyContext;
 use crate::apply::vm::definitions;
-use crate::feature_level::LEVEL_9;
 use crate::state::State;
 use crate::state::runs::put_run;
 use crate::tables::attachments::Access;
@@ -13,6 +12,7 @@ use crate::tables::runs::VmChange;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::limits::VM_LEASES_MAX;
 

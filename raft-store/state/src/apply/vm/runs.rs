@@ -5,11 +5,10 @@ use crate::apply::block::reserves;
 use crate::apply::live;
 use crate::apply::vm::definitions;
 use crate::command::SessionRef;
-use crate::feature_level::LEVEL_9;
-use crate::reply::Reply;
+use crate::plan::vm::admission;
 use crate::runs;
 use crate::runs::Condition;
-use crate::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::state::State;
 use crate::state::runs::put_run;
 use crate::state::runs::remove_run;
@@ -19,6 +18,7 @@ use crate::tables::attachments::AttachmentOwner;
 use crate::tables::attachments::AttachmentState;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::events::Kind;
+use crate::tables::reply::Reply;
 use crate::tables::runs::BeginKind;
 use crate::tables::runs::BeginRun;
 use crate::tables::runs::EndRun;
@@ -30,6 +30,7 @@ use crate::tables::runs::RunSide;
 use crate::tables::runs::SavedDisk;
 use crate::tables::runs::Uuid;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -119,7 +120,7 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
     {
         return Ok(side.token);
     }
-    runs::check_begin(state, worker, begin)?;
+    admission::check_begin(state, worker, begin)?;
     let boot_id = state.known_worker(worker)?.identity.boot_id.clone();
     let why =
         if begin.kind == BeginKind::Found { "it is registered again" } else { "libvirt has a new instance of it" };
@@ -127,8 +128,9 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
     let is_incoming = begin.kind == BeginKind::Incoming;
     let replaced = if is_incoming { worker } else { state.runs.get(&begin.vm).map_or(worker, Run::worker) };
     end_side(state, context, begin.vm, replaced, why);
-    let is_leased =
-        |used: &&RunDisk| used.leased && used.access == Access::Write && leases::enabled(state, used.domain).is_some();
+    let is_leased = |used: &&RunDisk| {
+        used.leased && used.access == Access::Write && lockspaces::enabled(state, used.domain).is_some()
+    };
     let leased = begin.disks.iter().filter(is_leased).map(|used| used.disk).collect();
     let token = context.next_token(state);
     let devices = if state.meta.feature_level >= LEVEL_9 { begin.devices.clone() } else { BTreeMap::new() };

@@ -4,11 +4,11 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::lifecycle::is_held_back;
+use crate::plan::shared_storage::block_guests;
+use crate::plan::shared_storage::leases::lease_for;
 use crate::plan::work_kind::JobPlan;
 use crate::plan::work_kind::WorkKind;
 use crate::shared_storage::block;
-use crate::shared_storage::block_guests;
-use crate::shared_storage::leases::lease_for;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::gc::garbage::Garbage;

@@ -1,7 +1,6 @@
 //! Keeps the files of a failed copy, so that the next attempt on the same worker can resume it (docs/adr/0024).
 
 use crate::apply::ApplyContext;
-use crate::feature_level::LEVEL_8;
 use crate::job_control::job_of;
 use crate::state::State;
 use crate::tables::gc::garbage::Garbage;
@@ -9,6 +8,7 @@ use crate::tables::work::Attempt;
 use crate::tables::work::Checkpoint;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;

@@ -15,7 +15,7 @@ use crate::apply::block::guests;
 use crate::apply::vm::fencing::fence_host;
 use crate::runs::runs_at;
 use crate::shared_storage::block;
-use crate::shared_storage::leases::fencing_prefix;
+use crate::shared_storage::forecasts::fencing_prefix;
 use crate::state::State;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::cluster::workers::WorkerIdentity;

@@ -7,13 +7,13 @@ use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::domain::sanlock::abort_unjoinable;
 use crate::command::SessionRef;
-use crate::feature_level::LEVEL_9;
-use crate::reply::Reply;
-use crate::shared_storage::leases;
+use crate::plan::shared_storage::leases;
+use crate::shared_storage::lockspaces;
 use crate::shared_storage::reservations;
 use crate::state::State;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::events::Kind;
+use crate::tables::reply::Reply;
 use crate::tables::shared_storage::leases::DaemonDetails;
 use crate::tables::shared_storage::leases::HostState;
 use crate::tables::shared_storage::leases::Lease;
@@ -22,6 +22,7 @@ use crate::tables::shared_storage::leases::Membership;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::failpoint;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 
@@ -83,7 +84,7 @@ pub(in crate::apply) fn evidence(state: &State, worker: WorkerId, lease: Lease) 
     }
     let host = lease.host;
     let is_proof = || host.watchdog || failpoint::skips("plant.fence-without-watchdog");
-    let mut views = leases::views(state, lease);
+    let mut views = lockspaces::views(state, lease);
     let (observer, view) =
         views.find(|(_, view)| is_proof() && (view.shows_end_of(host) || failpoint::skips("plant.fence-live-host")))?;
     let seen = match view.state {
@@ -94,7 +95,7 @@ pub(in crate::apply) fn evidence(state: &State, worker: WorkerId, lease: Lease) 
     Some(format!(
         "sanlock fenced worker {} in domain {}: worker {} sees host {} generation {} {seen}",
         state.worker_label(worker),
-        leases::lockspace(state, lease.domain)?.name,
+        lockspaces::lockspace(state, lease.domain)?.name,
         observer.identity.name,
         host.id,
         host.generation
@@ -130,7 +131,7 @@ pub(in crate::apply) fn fence_gone_hosts(state: &mut State, context: &mut ApplyC
 /// An operator's confirmation can be wrong. If another worker can take the lease, the work ends only after it has.
 pub(in crate::apply) fn require_leases_of(state: &mut State, worker: WorkerId) {
     let held = leases::holders(state).filter(|(owner, holder, lease)| {
-        *holder == worker && state.txn_of(*owner).is_some() && leases::has_joined_worker(state, lease.domain)
+        *holder == worker && state.txn_of(*owner).is_some() && lockspaces::has_joined_worker(state, lease.domain)
     });
     for owner in held.map(|(owner, ..)| owner).collect::<Vec<_>>() {
         if let Some(work) = state.work_of(owner).cloned() {

@@ -2,7 +2,6 @@
 //! repair before a dirty leaf is frozen.
 
 use crate::apply::ApplyContext;
-use crate::feature_level::LEVEL_8;
 use crate::plan::disk::volumes::frozen_leaf;
 use crate::state::State;
 use crate::tables::txn::Preparation;
@@ -10,6 +9,7 @@ use crate::tables::txn::Progress;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::InPlace;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;

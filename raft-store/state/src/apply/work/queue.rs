@@ -1,11 +1,11 @@
 //! Queues the attempts that a worker has no room for. A queued attempt is not sent, so its deadlines start only when it
 //! leaves the queue.
 
-use crate::feature_level::LEVEL_8;
 use crate::index::attempt_queue::Lane;
 use crate::state::State;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::WorkerId;
 
 /// The most attempts that a worker is sent. Every release of the worker accepts this many.

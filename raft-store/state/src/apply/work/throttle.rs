@@ -2,11 +2,11 @@
 
 use crate::apply::ApplyContext;
 use crate::command::SessionRef;
-use crate::reply::Reply;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::events::Kind;
+use crate::tables::reply::Reply;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;

@@ -14,8 +14,6 @@ use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
 use crate::tables::gc::garbage::Garbage;
-use crate::tables::labels::LabelChange;
-use crate::tables::labels::check_labels;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
@@ -24,6 +22,8 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::labels::LabelChange;
+use sdm_proto::values::labels::check_labels;
 
 pub(in crate::plan) fn plan_accept(state: &State, disk: DiskId, volume: VolumeId) -> Result<Plan, Refusal> {
     let (disk, domain) = state.known_disk(disk)?;

@@ -3,8 +3,8 @@
 use crate::plan::Plan;
 use crate::plan::domain_word;
 use crate::plan::plan;
+use crate::plan::shared_storage::block_guests;
 use crate::shared_storage::block;
-use crate::shared_storage::block_guests;
 use crate::shared_storage::reservations;
 use crate::state::State;
 use crate::tables::attachments::Access;

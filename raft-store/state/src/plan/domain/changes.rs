@@ -1,6 +1,5 @@
 //! Plans domain changes, and refuses requests immediately when a domain's state forbids them.
 
-use crate::feature_level::LEVEL_10;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::Plan;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
@@ -26,6 +25,7 @@ use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
 use sdm_proto::block::LunFaultKind;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;

@@ -1,16 +1,16 @@
 //! Plans turning SANLock on and off for a domain.
 
 use crate::plan::Plan;
+use crate::plan::shared_storage::leases::needed_lockspace;
 use crate::runs;
 use crate::runs::fencing::leased_domains;
-use crate::shared_storage::leases::has_joined_worker;
-use crate::shared_storage::leases::needed_lockspace;
+use crate::shared_storage::lockspaces::has_joined_worker;
 use crate::state::State;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::runs::Run;
-use crate::tables::shared_storage::leases::IO_TIMEOUT_MAX_S;
 use crate::tables::shared_storage::leases::Sanlock;
 use sdm_proto::ids::DomainId;
+use sdm_proto::limits::IO_TIMEOUT_MAX_S;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

@@ -6,7 +6,6 @@
 //!  aborted     unnamed volume ◄─ leaf         the leaf is still the increment, while its QEMU lives
 //! ```
 
-use crate::feature_level::LEVEL_10;
 use crate::plan::Plan;
 use crate::plan::increments::base_of;
 use crate::plan::increments::layers_up_to;
@@ -25,6 +24,7 @@ use crate::tables::replicas::LeafPlace;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use sdm_proto::failpoint;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
@@ -67,7 +67,7 @@ pub(crate) fn writing_side(state: &State, disk: DiskId) -> Option<Token> {
     Some(run_of_disk(state, disk)?.sides.first()?.token)
 }
 
-/// The number of volumes beneath a leaf whose commit was aborted. `None` once a merge has separated it from its parent.
+/// The number of volumes below a leaf whose commit was aborted. `None` once a merge has separated it from its parent.
 pub(crate) fn base_layers(state: &State, disk: DiskId, leaf: &CommittedLeaf) -> Option<usize> {
     state.chain(disk).position(|row| row.id == leaf.row.id && row.parent == leaf.row.parent)
 }

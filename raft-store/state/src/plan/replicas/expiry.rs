@@ -15,10 +15,10 @@ use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::replicas::SourceStatus;
 use crate::tables::replicas::Task;
-use crate::tables::retention::DAY_S;
 use crate::tables::txn::Spec;
 use sdm_proto::ids::DiskId;
 use sdm_proto::names::Name;
+use sdm_proto::values::retention::DAY_S;
 
 /// Merging a large expired base rewrites the whole disk, so that happens only this often.
 pub(crate) const BASE_MERGE_INTERVAL_MS: u64 = 7 * DAY_S * 1000;

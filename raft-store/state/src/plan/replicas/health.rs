@@ -1,6 +1,5 @@
 //! Finds a replica's damaged files, its sound points, and the files that are due for verification.
 
-use crate::feature_level::LEVEL_10;
 use crate::state::State;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
@@ -10,31 +9,11 @@ use crate::tables::replicas::Policy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::Task;
 use crate::tables::txn::Spec;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-
-/// The reasons for which a worker refuses a file that has changed or is gone.
-const DAMAGE: [Reason; 11] = [
-    Reason::HashMismatch,
-    Reason::VolumeMissing,
-    Reason::PlacementMissing,
-    Reason::Qcow2Invalid,
-    Reason::Qcow2Corrupt,
-    Reason::Qcow2Truncated,
-    Reason::Qcow2BackingFile,
-    Reason::Qcow2DataFile,
-    Reason::Qcow2Encrypted,
-    Reason::Qcow2Unsupported,
-    Reason::Qcow2Dirty,
-];
-
-/// Whether this refusal of a replica's file means that the file is damaged. A sync writes only plain, clean images.
-#[must_use]
-pub fn means_damage(refusal: &Refusal) -> bool {
-    refusal.is_any(&DAMAGE)
-}
 
 fn is_suspect(row: &Volume) -> bool {
     row.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Suspect(_)))

@@ -4,7 +4,6 @@
 //! volumes above them. So a reader locks the disk in the mode IS, and those steps in the mode IX. Both modes conflict
 //! with X, which every other change of a chain takes.
 
-use crate::feature_level::LEVEL_10;
 use crate::plan::Plan;
 use crate::plan::replicas::derived_name;
 use crate::state::State;
@@ -13,6 +12,7 @@ use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::txn::Spec;
 use crate::tables::txn::description::LiveForm;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::names::Name;
 

@@ -28,7 +28,6 @@ use super::disk_name;
 use super::domain::ovf_store;
 use super::increments::copied_chain;
 use super::plan;
-use crate::feature_level::LEVEL_10;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::state::replicas::replicas_of;
@@ -38,7 +37,6 @@ use crate::tables::catalog::Volume;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::replicas::CHAIN_MAX;
-use crate::tables::replicas::DISKS_MAX;
 use crate::tables::replicas::Exclusion;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
@@ -48,10 +46,12 @@ use crate::tables::replicas::REPLICAS_MAX;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaChange;
 use crate::tables::replicas::ReplicaDisk;
-use crate::tables::retention::DAY_S;
-use crate::tables::runs::RUN_DISKS_MAX;
 use crate::tables::txn::Spec;
 use crate::tables::txn::description::LeafUse;
+use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::limits::REPLICA_DISKS_MAX;
+use sdm_proto::limits::RUN_DISKS_MAX;
+use sdm_proto::values::retention::DAY_S;
 
 /// Leaves room in the names of its disks and anchors.
 const NAME_BYTES_MAX: usize = 64;
@@ -251,8 +251,8 @@ fn check_included(state: &State, replica: &Replica, change: &PolicyChange) -> Re
             let message = format!("replica {} follows its VM, and does not exclude disk {}", replica.name, disk.name);
             return Err(invalid(message, "attach the disk to the VM; the next sync then includes it"));
         }
-        if replica.disks.len() + change.include.len() > DISKS_MAX {
-            return Err(invalid(format!("a replica has at most {DISKS_MAX} disks"), "use a second replica"));
+        if replica.disks.len() + change.include.len() > REPLICA_DISKS_MAX {
+            return Err(invalid(format!("a replica has at most {REPLICA_DISKS_MAX} disks"), "use a second replica"));
         }
     }
     Ok(())
@@ -288,8 +288,10 @@ fn check_policy(state: &State, policy: &Policy) -> Result<(), Refusal> {
         let message = format!("the retention {}{holds} can keep {kept} points; the limit is {most}", policy.keep);
         return Err(invalid(message, "keep fewer points, or use a second replica for the older ones"));
     }
-    if policy.verify_every_s().max(policy.keep_replaced_s()) > 366 * DAY_S || policy.excluded.len() > DISKS_MAX {
-        let message = format!("a replica's times are at most a year, and it has at most {DISKS_MAX} exclusions");
+    if policy.verify_every_s().max(policy.keep_replaced_s()) > 366 * DAY_S || policy.excluded.len() > REPLICA_DISKS_MAX
+    {
+        let message =
+            format!("a replica's times are at most a year, and it has at most {REPLICA_DISKS_MAX} exclusions");
         return Err(invalid(message, "sdm replica set --help"));
     }
     if u64::from(policy.at_s) >= DAY_S || policy.every_s > 366 * DAY_S {

@@ -3,6 +3,7 @@
 use crate::plan::Plan;
 use crate::plan::disk_label;
 use crate::plan::plan;
+use crate::plan::vm::admission;
 use crate::runs;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -10,9 +11,9 @@ use crate::tables::catalog::Disk;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
-use crate::tables::runs::RUN_DISKS_MAX;
 use crate::tables::runs::Run;
 use crate::tables::runs::VmChange;
+use sdm_proto::limits::RUN_DISKS_MAX;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -70,8 +71,8 @@ pub(in crate::plan) fn plan_vm_change(state: &State, change: &VmChange) -> Resul
                 return Err(Refusal::new(Class::Exhausted, Reason::TooManyDisks, message).hint("unplug a disk first"));
             }
             state.check_attach_to(host, disk, domain, access)?;
-            runs::refuse_other_users(state, run.id, disk, access)?;
-            runs::check_room(state, host, 1)?;
+            admission::refuse_other_users(state, run.id, disk, access)?;
+            admission::check_room(state, host, 1)?;
             let purpose = purpose(*cdrom, *read_only);
             Ok(disk_plan(disk, format!("attach disk {} to VM {vm} {purpose}", disk.name)))
         }

@@ -41,6 +41,12 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
+/// Whether the request would act on a running VM if it began now.
+#[must_use]
+pub fn is_live(state: &State, spec: &Spec) -> bool {
+    live_of(state, spec).is_some()
+}
+
 /// The live progress of a transaction that gets its locks now.
 pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
     let of_disk = |disk: DiskId, operation| Some((runs::run_of_disk(state, disk)?, operation, vec![disk]));

@@ -6,13 +6,13 @@
 //!  active commit   P ◄─ S ◄─ U        becomes  P ◄─ S        S gets the data of the leaf, and replaces it
 //! ```
 
-use crate::measurement::CHANGE_BYTES_MIN;
 use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
 use crate::plan::chain_plan::QCOW2_SHARE;
 use crate::plan::chain_plan::linked;
 use crate::plan::work_kind::JobPlan;
 use crate::state::State;
+use crate::tables::catalog::CHANGE_BYTES_MIN;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::RAW_BLOCK_BYTES;

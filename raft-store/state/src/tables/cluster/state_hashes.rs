@@ -57,7 +57,7 @@ pub struct Split {
 }
 
 impl HashPoint {
-    pub(crate) fn judge(&self, voters: &BTreeSet<u64>) -> Verdict {
+    pub(crate) fn verdict(&self, voters: &BTreeSet<u64>) -> Verdict {
         let mut hashes: BTreeMap<Hash, Vec<u64>> = BTreeMap::new();
         for (member, hash) in self.reports.iter().filter(|(member, _)| voters.contains(member)) {
             hashes.entry(*hash).or_default().push(*member);

@@ -2,7 +2,6 @@
 
 use crate::tables::shared_storage::leases::LockspaceReports;
 use crate::tables::shared_storage::reservations::HostKey;
-use crate::tables::throttle::Rate;
 use sdm_proto::block::LunFault;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -10,6 +9,7 @@ use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::ownership::Ownership;
 use sdm_proto::storage::Mount;
+use sdm_proto::values::Rate;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub struct WorkerIdentity {
     pub name: Name,
     /// Where members, commands and workers reach it.
     pub address: String,
-    /// Paths beneath which it owns the storage work; empty means all.
+    /// Paths under which it owns the storage work; empty means all.
     pub reach: Vec<String>,
     pub machine_id: String,
     /// Changes with every reboot.

@@ -19,9 +19,6 @@ pub const HOST_ID_PORTABLE_MAX: u32 = 250;
 /// sanlock's own default, and the only value that oVirt tests.
 pub const IO_TIMEOUT_DEFAULT_S: u32 = 10;
 
-/// A host is dead after nine minutes at this timeout, which is still less than the time that work waits for a lease.
-pub const IO_TIMEOUT_MAX_S: u32 = 60;
-
 /// The SANLock setting of a domain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sanlock {

@@ -1,10 +1,6 @@
 //! The facts about each operation, in one exhaustive match. Code that treats some operations differently from others
 //! asks [`Spec::describe`] instead of listing them.
 
-use crate::feature_level::FEATURE_LEVEL_MIN;
-use crate::feature_level::LEVEL_8;
-use crate::feature_level::LEVEL_9;
-use crate::feature_level::LEVEL_10;
 use crate::tables::attachments::AttachmentChange;
 use crate::tables::runs::Uuid;
 use crate::tables::runs::VmChange;
@@ -13,6 +9,10 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::Adoption;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::live::FreezeOptions;
+use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
@@ -118,7 +118,7 @@ pub enum LiveForm<'s> {
         volume: VolumeId,
         in_place: bool,
     },
-    /// A snapshot that replaces the one beneath each leaf.
+    /// A snapshot that replaces the one below each leaf.
     SnapshotByCommit {
         disks: &'s [DiskId],
         name: &'s Name,

@@ -93,7 +93,7 @@ pub enum Operation {
     Plug,
     Unplug,
     Resume,
-    /// Commits each leaf into its parent, which then becomes the snapshot beneath a new leaf (docs/adr/0034).
+    /// Commits each leaf into its parent, which then becomes the snapshot below a new leaf (docs/adr/0034).
     SnapshotByCommit,
 }
 

@@ -25,8 +25,6 @@ pub use spec::PartialExport;
 pub use spec::Spec;
 
 use crate::tables::catalog::Format;
-use crate::tables::labels::Labels;
-use crate::tables::throttle::Rate;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
@@ -38,6 +36,8 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
+use sdm_proto::values::Rate;
+use sdm_proto::values::labels::Labels;
 use serde::Deserialize;
 use serde::Serialize;
 

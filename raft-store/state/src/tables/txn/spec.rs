@@ -5,7 +5,6 @@ use crate::tables::attachments::AttachmentChange;
 use crate::tables::catalog::Format;
 use crate::tables::cluster::workers::WorkerChange;
 use crate::tables::definitions::DefinitionChange;
-use crate::tables::labels::LabelChange;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::ReplicaChange;
@@ -21,6 +20,7 @@ use sdm_proto::names::Name;
 use sdm_proto::order::Increment;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::ownership::OwnershipRequest;
+use sdm_proto::values::labels::LabelChange;
 use serde::Deserialize;
 use serde::Serialize;
 

@@ -2,8 +2,6 @@
 //! the fields must not change.
 
 use crate::tables::domain_catalog::Handover;
-use crate::tables::labels::Labels;
-use crate::tables::throttle::Rate;
 use crate::tables::txn::Built;
 use crate::tables::txn::Event;
 use crate::tables::txn::Fencing;
@@ -21,6 +19,8 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
+use sdm_proto::values::Rate;
+use sdm_proto::values::labels::Labels;
 use serde::Deserialize;
 use serde::Serialize;
 use serde::Serializer;

@@ -5,13 +5,13 @@
 //! while that level is unreleased. Recordings of lower levels are never rewritten; their hashes are in this file.
 
 use crate::golden::scenario::scenario;
+use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
 use sdm_proto::human::hex;
 use sdm_proto::text::without_text;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::encoding::envelope::decode_entry;
 use sdm_state::encoding::envelope::encode_entry;
-use sdm_state::feature_level::FEATURE_LEVEL_MIN;
 use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use std::path::PathBuf;
 

@@ -12,6 +12,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
+use sdm_proto::values::retention::DAY_S;
 use sdm_state::Command;
 use sdm_state::replicas::coverage;
 use sdm_state::replicas::health;
@@ -23,7 +24,6 @@ use sdm_state::tables::replicas::Exclusion;
 use sdm_state::tables::replicas::Method;
 use sdm_state::tables::replicas::PolicyChange;
 use sdm_state::tables::replicas::ReplicaChange;
-use sdm_state::tables::retention::DAY_S;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 

@@ -14,6 +14,8 @@ use sdm_proto::order::Changes;
 use sdm_proto::order::Increment;
 use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
+use sdm_proto::values::retention::DAY_S;
+use sdm_proto::values::retention::Keep;
 use sdm_state::Command;
 use sdm_state::command::SessionRef;
 use sdm_state::replicas::is_due;
@@ -24,8 +26,6 @@ use sdm_state::tables::replicas::Method;
 use sdm_state::tables::replicas::PolicyChange;
 use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::replicas::ReplicaChange;
-use sdm_state::tables::retention::DAY_S;
-use sdm_state::tables::retention::Keep;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 

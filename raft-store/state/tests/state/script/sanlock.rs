@@ -4,7 +4,8 @@ use super::Script;
 use super::operators::seconds;
 use crate::world::enable_sanlock;
 use crate::world::lease_held;
-use sdm_state::shared_storage::leases;
+use sdm_state::plan::shared_storage::leases;
+use sdm_state::shared_storage::forecasts;
 use sdm_state::tables::shared_storage::leases::HostState;
 use sdm_state::tables::shared_storage::leases::HostView;
 use sdm_state::tables::shared_storage::leases::Sanlock;
@@ -52,7 +53,7 @@ impl Script {
             _ = writeln!(out, "    lease of {name}: host {}, generation {}", host.id, host.generation);
         }
         for (_, _, lease) in leases::lost_holders(state) {
-            _ = writeln!(out, "    {}", leases::forecast(state, lease).describe(state.meta.clock_ms));
+            _ = writeln!(out, "    {}", forecasts::forecast(state, lease).describe(state.meta.clock_ms));
         }
         Some(out)
     }

@@ -20,8 +20,10 @@ use sdm_state::RestoreAs;
 use sdm_state::command::BreakLock;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
-use sdm_state::shared_storage::leases;
-use sdm_state::shared_storage::leases::Forecast;
+use sdm_state::plan::shared_storage::leases;
+use sdm_state::shared_storage::forecasts;
+use sdm_state::shared_storage::forecasts::Forecast;
+use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::cluster::workers::WorkerChange;
@@ -96,7 +98,7 @@ impl Fixture {
     }
 
     fn forecast(&self, txn: TxnId) -> Option<Forecast> {
-        leases::forecast_of(&self.world.state, self.world.state.txns.get(&txn).unwrap())
+        forecasts::forecast_of(&self.world.state, self.world.state.txns.get(&txn).unwrap())
     }
 
     fn attempt(&self, worker: &str, txn: TxnId) -> Option<Assignment> {
@@ -481,7 +483,7 @@ fn a_lost_writer_of_the_domains_name_is_fenced() {
 fn a_detached_domain_returns_with_sanlock_and_is_claimed_under_the_domain_lease() {
     let mut fixture = Fixture::new();
     let attach = fixture.detach();
-    assert_eq!(leases::lockspaces(&fixture.world.state), []);
+    assert_eq!(lockspaces::lockspaces(&fixture.world.state), []);
     fixture.world.report_lockspace("w1", fixture.domain, Membership::Joining);
 
     let failed = fixture.world.begin(attach.clone());
@@ -498,5 +500,5 @@ fn a_detached_domain_returns_with_sanlock_and_is_claimed_under_the_domain_lease(
     fixture.world.join("w1", fixture.domain, 2, true);
     assert_eq!(fixture.attempt("w1", txn).and_then(|attempt| attempt.lease).unwrap().resource, order::Resource::Domain);
     fixture.world.step_of(txn);
-    assert!(leases::enabled(&fixture.world.state, fixture.domain).is_some());
+    assert!(lockspaces::enabled(&fixture.world.state, fixture.domain).is_some());
 }

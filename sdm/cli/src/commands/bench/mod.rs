@@ -3,16 +3,19 @@
 //!
 //! - `locks`, `txns` and `disks` are the workloads; `load` runs their clients.
 //! - `latencies` and `report` collect and print the results.
-//! - `fill` creates a data directory with a large catalog.
+//!
+//! The binary runs `sdm bench fill`.
 
 mod disks;
-mod fill;
 mod latencies;
 mod load;
 mod locks;
 mod report;
 mod txns;
 
+use crate::commands::store;
+use crate::commands::store::StoreCommand;
+use crate::commands::store::StoreRunner;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -47,16 +50,16 @@ pub enum BenchCommand {
     /// Use this only to measure the cost of a large catalog. The member is alone in a new cluster, and its domains have
     /// no storage. The directory must be empty or missing. Start the member with the `sdm coordinator` command that is
     /// printed.
-    Fill(fill::FillBench),
+    Fill(store::FillBench),
 }
 
 impl BenchCommand {
-    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+    pub async fn run(self, context: &Context, run_store: StoreRunner) -> Result<ExitCode, Failure> {
         match self {
             Self::Locks(bench) => bench.run(context).await,
             Self::Txns(bench) => bench.run(context).await,
             Self::Disks(bench) => bench.run(context).await,
-            Self::Fill(bench) => bench.run(context).await,
+            Self::Fill(bench) => run_store(StoreCommand::Fill(bench), context).await,
         }
     }
 }

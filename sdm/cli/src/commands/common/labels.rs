@@ -3,12 +3,12 @@
 use super::submit::require_level;
 use crate::context::Context;
 use crate::output::Failure;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_state::feature_level::LEVEL_8;
-use sdm_state::tables::labels::LabelChange;
-use sdm_state::tables::labels::LabelFilter;
+use sdm_proto::values::labels::LabelChange;
+use sdm_proto::values::labels::LabelFilter;
 use std::collections::BTreeMap;
 use std::collections::HashMap;
 

@@ -3,10 +3,9 @@
 //! - `mutation_args` and `confirm` are the options of mutations; `submit` and `wait` start one and wait for it.
 //! - `labels` parses labels and label filters; `list` reads paged lists, and `history` has the filters and gap reports of `txn` and `events`.
 //! - `listening` and `data_dir` check the addresses and classify the directory errors of members and workers.
-//! - `timers` has the options for Raft's timers, and `archive_options` those of the history archive.
+//! - `timers` has the options for Raft's timers.
 
-pub mod archive_options;
-pub(crate) mod confirm;
+pub mod confirm;
 pub mod data_dir;
 pub(crate) mod history;
 pub(crate) mod labels;

@@ -5,7 +5,7 @@ use crate::values::parse_duration;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_raft_store::raft::RaftTiming;
+use sdm_proto::values::RaftTiming;
 use std::ops::RangeInclusive;
 
 /// A heartbeat must be answered within its interval, which takes a few milliseconds even on loopback.
@@ -62,10 +62,10 @@ mod tests {
     }
 
     #[test]
-    fn accepted_timers_are_valid_for_raft() {
+    fn timers_within_the_limits_are_accepted() {
         assert_eq!(resolve("", ""), resolve("200ms", "1s"));
         for (heartbeat, election) in [("", ""), ("10ms", "50ms"), ("300ms", "2s"), ("1s", "5s"), ("10ms", "5s")] {
-            sdm_raft_store::raft_config("c", resolve(heartbeat, election).unwrap()).unwrap();
+            resolve(heartbeat, election).unwrap();
         }
     }
 

@@ -140,7 +140,7 @@ impl Report for DiskResult {
         let id = &disk.id;
         let size = bytes_text(disk.virtual_size);
         let show = format!("next: sdm disk show {name}\n");
-        // A disk without a path is in a block domain, where no VM can use it.
+        // A disk without a path is in a block domain, whose hosts may not be prepared for VMs.
         let start = if disk.path.is_empty() {
             show.clone()
         } else {

@@ -18,14 +18,14 @@ use crate::views::fields_text;
 use crate::views::new_domain_fields;
 use clap::ArgGroup;
 use clap::Args;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
-use sdm_state::feature_level::LEVEL_8;
-use sdm_state::feature_level::LEVEL_9;
 use serde::Serialize;
 
 #[derive(Args, Debug)]

@@ -14,9 +14,9 @@ use crate::output::plural;
 use crate::values::parse_reference;
 use crate::views::TransactionText;
 use clap::Args;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
-use sdm_state::feature_level::LEVEL_9;
 use serde::Serialize;
 
 #[derive(Args, Debug)]

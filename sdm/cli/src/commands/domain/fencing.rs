@@ -10,12 +10,12 @@ use crate::output::Failure;
 use crate::values::parse_reference;
 use clap::Args;
 use clap::Subcommand;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
-use sdm_state::feature_level::LEVEL_9;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(200);

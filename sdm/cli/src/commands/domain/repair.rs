@@ -8,10 +8,10 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_reference;
 use clap::Args;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
-use sdm_state::feature_level::LEVEL_10;
 
 #[derive(Args, Debug)]
 pub struct RepairDomain {

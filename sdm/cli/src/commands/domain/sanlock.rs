@@ -11,13 +11,13 @@ use crate::values::parse_reference;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::new_request_id;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::limits::IO_TIMEOUT_MAX_S;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::text::quoted;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
-use sdm_state::feature_level::LEVEL_8;
-use sdm_state::tables::shared_storage::leases::IO_TIMEOUT_MAX_S;
 
 #[derive(Subcommand, Debug)]
 #[command(defer = true)]

@@ -5,12 +5,9 @@
 
 mod man;
 
-use crate::cli::Cli;
-use crate::cli::with_full_help;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use clap::Args;
-use clap::CommandFactory;
 use clap::Subcommand;
 use clap::ValueEnum;
 use prost::Message;
@@ -53,13 +50,8 @@ pub enum GenerateCommand {
     },
 }
 
-/// The `help` subcommands would repeat the whole tree.
-fn tree() -> clap::Command {
-    with_full_help(Cli::command().disable_help_subcommand(true))
-}
-
 impl CompletionsCommand {
-    pub fn run(self) -> Result<ExitCode, Failure> {
+    pub fn run(self, mut tree: clap::Command) -> Result<ExitCode, Failure> {
         let shell = match self.shell {
             Shell::Bash => clap_complete::Shell::Bash,
             Shell::Zsh => clap_complete::Shell::Zsh,
@@ -67,7 +59,7 @@ impl CompletionsCommand {
         };
         // The generator panics if a write fails.
         let mut script = Vec::new();
-        clap_complete::generate(shell, &mut tree(), "sdm", &mut script);
+        clap_complete::generate(shell, &mut tree, "sdm", &mut script);
         match io::stdout().write_all(&script) {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(cannot_write("stdout".as_ref(), &error)),
             _ => Ok(ExitCode::Done),
@@ -76,10 +68,10 @@ impl CompletionsCommand {
 }
 
 impl GenerateCommand {
-    pub fn run(self) -> Result<ExitCode, Failure> {
+    pub fn run(self, tree: &clap::Command) -> Result<ExitCode, Failure> {
         match self {
             Self::Man { dir } => {
-                let written = std::fs::create_dir_all(&dir).and_then(|()| man::write_pages(&tree(), &dir));
+                let written = std::fs::create_dir_all(&dir).and_then(|()| man::write_pages(tree, &dir));
                 written.map_err(|error| cannot_write(&dir, &error))?;
             }
             Self::Descriptors { file } => write_descriptors(&file).map_err(|error| cannot_write(&file, &error))?,

@@ -1,13 +1,12 @@
 //! `sdm offline`: reads storage without a cluster, and without changing it.
 //!
-//! - `member`: the data directory of a stopped member.
-//! - `luns`: the disks of a block domain.
+//! `luns` reads the disks of a block domain. The binary reads the data directory of a stopped member.
 
 mod luns;
-mod member;
 
-pub(super) use member::not_opened;
-
+use crate::commands::store;
+use crate::commands::store::StoreCommand;
+use crate::commands::store::StoreRunner;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -17,11 +16,11 @@ use clap::Subcommand;
 #[command(defer = true)]
 pub enum OfflineCommand {
     /// Show a member's identity, log and snapshot
-    Dump(member::Dump),
+    Dump(store::Dump),
     /// Read and decode all data, and report any corruption
-    Verify(member::DataDirArgs),
+    Verify(store::DataDirArgs),
     /// Rebuild the state up to a log entry and print its hash
-    Replay(member::Replay),
+    Replay(store::Replay),
     /// List the disks on the LUNs of a block domain
     Disks(luns::Devices),
     /// Copy the disks of a block domain to plain files
@@ -29,11 +28,11 @@ pub enum OfflineCommand {
 }
 
 impl OfflineCommand {
-    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+    pub async fn run(self, context: &Context, run_store: StoreRunner) -> Result<ExitCode, Failure> {
         match self {
-            Self::Dump(dump) => dump.run(context).await,
-            Self::Verify(source) => source.verify(context).await,
-            Self::Replay(replay) => replay.run(context).await,
+            Self::Dump(dump) => run_store(StoreCommand::Dump(dump), context).await,
+            Self::Verify(source) => run_store(StoreCommand::VerifyDataDir(source), context).await,
+            Self::Replay(replay) => run_store(StoreCommand::Replay(replay), context).await,
             Self::Disks(devices) => devices.list(context).await,
             Self::Recover(recover) => recover.run(context).await,
         }

@@ -7,6 +7,7 @@ use crate::output::Failure;
 use crate::output::Printer;
 use sdm_client::transfer::cannot_read;
 use sdm_proto::ids::TxnId;
+use sdm_proto::limits::REPLICA_DISKS_MAX;
 use sdm_proto::names::Name;
 use sdm_proto::order::DiskProperties;
 use sdm_proto::order::FileHash;
@@ -19,7 +20,6 @@ use sdm_proto::order::ManifestVm;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_state::tables::replicas::DISKS_MAX;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::io;
@@ -216,8 +216,8 @@ fn read_manifest(path: &Path) -> io::Result<Manifest> {
     if manifest.version > MANIFEST_VERSION {
         return Err(io::Error::other("a newer release of sdm wrote it"));
     }
-    let has_large_point = manifest.points.iter().any(|point| point.disks.len() > DISKS_MAX);
-    if has_large_point || !(1..=DISKS_MAX).contains(&manifest.disks.len()) {
+    let has_large_point = manifest.points.iter().any(|point| point.disks.len() > REPLICA_DISKS_MAX);
+    if has_large_point || !(1..=REPLICA_DISKS_MAX).contains(&manifest.disks.len()) {
         return Err(io::Error::other("it has too few or too many disks"));
     }
     let is_outside = |name: &String| name.is_empty() || name.starts_with('.') || name.contains(['/', '\0']);

@@ -34,8 +34,8 @@ use sdm_proto::order::DiskProperties;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::refusal::means_damage;
 use sdm_proto::wire::v1;
-use sdm_state::replicas::health::means_damage;
 use serde::Serialize;
 
 #[derive(Args, Debug)]

@@ -4,14 +4,14 @@ use clap::Args;
 use jiff::civil::Time;
 use jiff::tz::TimeZone;
 use sdm_client::services;
+use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::retention::DAY_S;
+use sdm_proto::values::retention::Keep;
 use sdm_proto::wire::v1;
-use sdm_state::feature_level::LEVEL_9;
-use sdm_state::feature_level::LEVEL_10;
-use sdm_state::tables::retention::DAY_S;
-use sdm_state::tables::retention::Keep;
 use serde::Serialize;
 
 use super::points::find_point;

@@ -1,7 +1,6 @@
 //! The options of `sdm init`, `join`, `serve`, `config` and `coordinator`.
 
 use super::new_host::HostOptions;
-use crate::commands::common::archive_options::ArchiveOptions;
 use crate::commands::common::timers::TimerOptions;
 use crate::configuration::Overrides;
 use crate::configuration::Section;
@@ -104,4 +103,17 @@ pub struct BackupOptions {
     /// Number of scheduled backups to keep, at most 200
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=KEEP_MAX))]
     pub backup_keep: u16,
+}
+
+#[derive(clap::Args, Clone, Debug)]
+pub struct ArchiveOptions {
+    /// Keep finished transactions and events for this long, such as 90d or 2y
+    #[arg(long, value_name = "DURATION", default_value = "1y")]
+    pub history_retention: String,
+    /// Delete the oldest history when the archive exceeds this size
+    #[arg(long, value_name = "SIZE", default_value = "4GiB")]
+    pub history_max_size: String,
+    /// Keep no history archive; this member then answers only with the recent history in the replicated state
+    #[arg(long)]
+    pub no_history: bool,
 }

@@ -18,11 +18,11 @@ use crate::views::TransactionText;
 use clap::Args;
 use sdm_client::MutationResponse;
 use sdm_client::services;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use sdm_state::feature_level::LEVEL_9;
 use serde::Serialize;
 
 #[derive(Args, Debug)]

@@ -6,7 +6,7 @@ use quick_xml::escape::escape;
 use roxmltree::Document;
 use roxmltree::Node;
 use roxmltree::ParsingOptions;
-use sdm_state::tables::runs::RUN_DISKS_MAX;
+use sdm_proto::limits::RUN_DISKS_MAX;
 use sdm_vm_xml::free_name;
 
 /// Descriptors of large appliances have a few thousand.

@@ -64,7 +64,6 @@ use crate::order::CheckReport;
 use crate::order::DeletePlacement;
 use crate::order::DeletionReport;
 use crate::order::DomainReport;
-use crate::order::DomainRoot;
 use crate::order::InspectDomain;
 use crate::order::InspectionPage;
 use crate::order::LeafFile;
@@ -74,6 +73,7 @@ use crate::order::OrderContext;
 use crate::order::ProjectPlacement;
 use crate::order::ScanRecords;
 use crate::order::VolumeReport;
+use sdm_proto::location::DomainRoot;
 
 /// The open volumes, by domain and allocation. A file's length and gaps are in memory until a sync, so all users of a
 /// volume must share one `ExtentFile`.

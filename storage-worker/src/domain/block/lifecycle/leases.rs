@@ -9,7 +9,7 @@ use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::lease::format;
-use crate::order::DomainRoot;
+use sdm_proto::location::DomainRoot;
 
 const BLOCK_BYTES: u64 = DIRECT_ALIGNMENT as u64;
 

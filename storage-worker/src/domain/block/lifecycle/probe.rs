@@ -11,7 +11,7 @@ use crate::domain::block::Luns;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Storage;
 use crate::mapper;
-use crate::order::DomainRoot;
+use sdm_proto::location::DomainRoot;
 
 /// The faults that are cheap enough to look for in every probe.
 pub(in crate::domain::block) fn find_faults(luns: &Luns, needs_mapper: bool) -> Result<Vec<LunFault>, DomainError> {

@@ -6,8 +6,8 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use uuid::Uuid;
 
-use crate::order::DomainRoot;
 use crate::order::VolumeReport;
+use sdm_proto::location::DomainRoot;
 
 use crate::domain::PlacementMark;
 

@@ -145,8 +145,8 @@ mod tests {
     use crate::domain::file::inspect_domain;
     use crate::driver::FileStorage;
     use crate::order::CreateDomain;
-    use crate::order::DomainRoot;
     use crate::order::InspectDomain;
+    use sdm_proto::location::DomainRoot;
     use std::path::Path;
 
     const OLD: u128 = 0xB;

@@ -5,7 +5,7 @@
 use crate::driver::Storage;
 use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
 use crate::order::AttachDomain;
-use crate::order::DomainRoot;
+use sdm_proto::location::DomainRoot;
 
 use super::adopt::withdraw;
 use super::detach::UNFINISHED;

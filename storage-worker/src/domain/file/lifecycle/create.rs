@@ -13,7 +13,7 @@ use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
 use crate::lease::format::Geometry;
 use crate::order::CreateDomain;
 use crate::order::DomainReport;
-use crate::order::DomainRoot;
+use sdm_proto::location::DomainRoot;
 
 use super::delete::remove_domain_directory;
 use crate::domain::DomainError;

@@ -11,10 +11,10 @@ use crate::driver::EntryPath;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
 use crate::order::DetachDomain;
-use crate::order::DomainRoot;
 use crate::order::Finding;
 use crate::order::ReadCatalog;
 use crate::order::WriteCatalog;
+use sdm_proto::location::DomainRoot;
 
 use super::adopt::create_next;
 use super::rename::change_metadata;

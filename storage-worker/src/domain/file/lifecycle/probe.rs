@@ -14,7 +14,7 @@ use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::driver::StorageErrorKind;
 use crate::driver::chain;
-use crate::order::DomainRoot;
+use sdm_proto::location::DomainRoot;
 
 use crate::domain::DomainError;
 use crate::domain::file::FILE_MODE;

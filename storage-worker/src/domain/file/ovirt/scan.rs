@@ -3,7 +3,7 @@
 //! backing file names, because the next change of the chain renames that directory.
 //! On request, both also report the directories that differ from that catalog.
 
-use crate::order::DomainRoot;
+use sdm_proto::location::DomainRoot;
 use std::collections::BTreeMap;
 
 use sdm_proto::ovirt::ImagePage;

@@ -26,7 +26,7 @@ use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::SessionRef;
-use sdm_state::shared_storage::block_guests::host_volumes;
+use sdm_state::plan::shared_storage::block_guests::host_volumes;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::runs::BeginRun;

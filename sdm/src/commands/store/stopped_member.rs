@@ -1,13 +1,15 @@
 //! `sdm offline dump`, `verify` and `replay`: read the data directory of a stopped member, without changing it.
 
-use crate::commands::common::data_dir::data_dir_error_class;
-use crate::context::Context;
-use crate::output::ExitCode;
-use crate::output::Failure;
-use crate::output::Report;
-use crate::output::bytes_text;
-use crate::output::plural;
-use clap::Args;
+use sdm_cli::commands::common::data_dir::data_dir_error_class;
+use sdm_cli::commands::store::DataDirArgs;
+use sdm_cli::commands::store::Dump;
+use sdm_cli::commands::store::Replay;
+use sdm_cli::context::Context;
+use sdm_cli::output::ExitCode;
+use sdm_cli::output::Failure;
+use sdm_cli::output::Report;
+use sdm_cli::output::bytes_text;
+use sdm_cli::output::plural;
 use sdm_proto::human::hex;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -17,60 +19,24 @@ use sdm_raft_store::offline::Inventory;
 use sdm_raft_store::offline::ReplayError;
 use sdm_raft_store::offline::StoppedDataDir;
 use sdm_raft_store::offline::StoppedError;
-use sdm_raft_store::offline::TABLES;
 use sdm_raft_store::offline::rows_of;
 use sdm_raft_store::offline::table_counts;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io;
 use std::io::Write;
-use std::path::PathBuf;
-
-#[derive(Args, Debug)]
-pub struct DataDirArgs {
-    /// Data directory of a stopped member
-    #[arg(value_name = "DIR")]
-    directory: PathBuf,
-    /// Directory for a temporary copy of the log
-    #[arg(long, value_name = "DIR", default_value = "/tmp")]
-    scratch: PathBuf,
-}
-
-#[derive(Args, Debug)]
-pub struct Dump {
-    #[command(flatten)]
-    source: DataDirArgs,
-    /// Print the log entries from this index instead, one JSON object per line
-    #[arg(long, value_name = "INDEX")]
-    from: Option<u64>,
-    /// Print the log entries up to this index instead, one JSON object per line
-    #[arg(long, value_name = "INDEX")]
-    to: Option<u64>,
-}
-
-#[derive(Args, Debug)]
-pub struct Replay {
-    #[command(flatten)]
-    source: DataDirArgs,
-    /// Last entry to apply [default: the last entry that the member knew to be committed]
-    #[arg(long, value_name = "INDEX")]
-    to: Option<u64>,
-    /// Print the rows of this table instead, one JSON object per line
-    #[arg(long, value_name = "TABLE", value_parser = clap::builder::PossibleValuesParser::new(TABLES), ignore_case = true)]
-    dump: Option<String>,
-}
 
 #[derive(Serialize)]
 struct DumpView {
     #[serde(rename = "folder")]
     directory: String,
     #[serde(flatten)]
-    survey: Inventory,
+    inventory: Inventory,
 }
 
 impl Report for DumpView {
     fn text(&self) -> String {
-        let Inventory { identity, log, snapshot, voters, members, .. } = &self.survey;
+        let Inventory { identity, log, snapshot, voters, members, .. } = &self.inventory;
         let shown = |index: Option<u64>| index.map_or("-".to_owned(), |index| index.to_string());
         let mut text = format!(
             "member {} (id {}) of cluster {}  pool {}  epoch {}\nvote: term {} for {}\nlog: {} to {}  purged up to {}  \
@@ -80,8 +46,8 @@ impl Report for DumpView {
             identity.cluster_id,
             identity.pool_id,
             identity.epoch,
-            shown(self.survey.vote_term),
-            shown(self.survey.vote_node),
+            shown(self.inventory.vote_term),
+            shown(self.inventory.vote_node),
             shown(log.first),
             shown(log.last),
             shown(log.purged),
@@ -94,7 +60,7 @@ impl Report for DumpView {
                 snapshot.index,
                 snapshot.term,
                 bytes_text(snapshot.bytes),
-                self.survey.state_hash
+                self.inventory.state_hash
             )),
         }
         for (id, member) in members {
@@ -102,7 +68,7 @@ impl Report for DumpView {
             text.push_str(&format!("  member {id}: {member}, {role}\n"));
         }
         if snapshot.is_some() {
-            for (table, rows) in self.survey.tables.iter() {
+            for (table, rows) in self.inventory.tables.iter() {
                 text.push_str(&format!("  {table:<14}{rows:>10}\n"));
             }
         }
@@ -174,115 +140,109 @@ impl Report for ReplayView {
     }
 }
 
-impl DataDirArgs {
-    async fn open(&self) -> Result<StoppedDataDir, Failure> {
-        StoppedDataDir::open(&self.directory, &self.scratch).await.map_err(|error| not_opened(&error))
-    }
-
-    fn shown(&self) -> String {
-        self.directory.display().to_string()
-    }
-
-    pub(super) async fn verify(&self, context: &Context) -> Result<ExitCode, Failure> {
-        let stopped_dir = match self.open().await {
-            Ok(stopped_dir) => stopped_dir,
-            // A log that cannot be opened is a finding, not a failure of the check.
-            Err(failure) if failure.refusal.reason == Reason::FolderDamaged => {
-                return self.print_verdict(context, Vec::new(), 0, None, vec![failure.refusal.message.into()]);
-            }
-            Err(failure) => return Err(failure),
-        };
-        let verdict = stopped_dir.verify().await.map_err(|error| not_opened(&error))?;
-        stopped_dir.close().await;
-        self.print_verdict(context, verdict.snapshots, verdict.entries, verdict.last, verdict.problems)
-    }
-
-    fn print_verdict(
-        &self,
-        context: &Context,
-        snapshots: Vec<u64>,
-        entries: u64,
-        last: Option<u64>,
-        problems: Vec<String>,
-    ) -> Result<ExitCode, Failure> {
-        if problems.is_empty() {
-            let view = VerdictView { directory: self.shown(), whole: true, snapshots, entries, last, problems };
-            return context.printer.print(&view);
-        }
-        let count = plural(problems.len() as u64, "problem");
-        let message = format!("{} is corrupt: {count}, {} read", self.shown(), entries_text(entries));
-        let failure = damaged(message);
-        let refusal = problems.iter().zip(1..).fold(*failure.refusal, |refusal, (problem, number)| {
-            refusal.blocker("problem", number.to_string(), problem.as_str())
-        });
-        Err(refusal.into())
-    }
+async fn open(source: &DataDirArgs) -> Result<StoppedDataDir, Failure> {
+    StoppedDataDir::open(&source.directory, &source.scratch).await.map_err(|error| not_opened(&error))
 }
 
-impl Dump {
-    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let stopped_dir = self.source.open().await?;
-        let done = if self.from.is_some() || self.to.is_some() {
-            let from = self.from.unwrap_or(0);
-            let to = self.to.unwrap_or(u64::MAX);
-            let mut out = io::stdout().lock();
-            // Stop quietly if the pipe is closed (`| head`).
-            let mut shown = false;
-            let show = |entry: serde_json::Value| {
-                shown = true;
-                writeln!(out, "{entry}").is_ok()
-            };
-            match stopped_dir.entries(from, to, show).await {
-                Ok(()) if shown => Ok(ExitCode::Done),
-                Ok(()) => {
-                    let message = format!("the log has no entry from {from} to {to}");
-                    Err(out_of_reach(message.trim_end_matches(&format!(" to {}", u64::MAX)).to_owned()))
-                }
-                Err(error) => Err(not_opened(&error)),
-            }
-        } else {
-            match stopped_dir.survey().await {
-                Ok(survey) => context.printer.print(&DumpView { directory: self.source.shown(), survey }),
-                Err(error) => Err(not_opened(&error)),
-            }
-        };
-        stopped_dir.close().await;
-        done
-    }
+fn directory_text(source: &DataDirArgs) -> String {
+    source.directory.display().to_string()
 }
 
-impl Replay {
-    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let stopped_dir = self.source.open().await?;
-        let replayed = stopped_dir.replay(self.to).await.map_err(|error| not_replayed(&error));
-        stopped_dir.close().await;
-        let replayed = replayed?;
-        let state = &replayed.state;
-        if let Some(rows) = self.dump.as_deref().and_then(|table| rows_of(state, &table.to_ascii_lowercase())) {
-            let mut out = io::BufWriter::new(io::stdout().lock());
-            for row in rows {
-                if writeln!(out, "{row}").is_err() {
-                    break;
-                }
-            }
-            _ = out.flush();
-            return Ok(ExitCode::Done);
+pub(super) async fn verify(source: DataDirArgs, context: &Context) -> Result<ExitCode, Failure> {
+    let stopped_dir = match open(&source).await {
+        Ok(stopped_dir) => stopped_dir,
+        // A log that cannot be opened is a finding, not a failure of the check.
+        Err(failure) if failure.refusal.reason == Reason::FolderDamaged => {
+            return print_verdict(&source, context, Vec::new(), 0, None, vec![failure.refusal.message.into()]);
         }
-        let view = ReplayView {
-            directory: self.source.shown(),
-            index: replayed.index,
-            state_hash: hex(&state.hash()),
-            clock_ms: state.meta.clock_ms,
-            cluster_id: state.cluster_id().to_string(),
-            epoch: state.meta.epoch,
-            feature_level: state.meta.feature_level,
-            from_snapshot: replayed.from_snapshot,
-            entries: replayed.entries,
-            committed: replayed.committed,
-            tables: table_counts(state),
-        };
-        context.printer.print(&view)
+        Err(failure) => return Err(failure),
+    };
+    let verdict = stopped_dir.verify().await.map_err(|error| not_opened(&error))?;
+    stopped_dir.close().await;
+    print_verdict(&source, context, verdict.snapshots, verdict.entries, verdict.last, verdict.problems)
+}
+
+fn print_verdict(
+    source: &DataDirArgs,
+    context: &Context,
+    snapshots: Vec<u64>,
+    entries: u64,
+    last: Option<u64>,
+    problems: Vec<String>,
+) -> Result<ExitCode, Failure> {
+    if problems.is_empty() {
+        let view = VerdictView { directory: directory_text(source), whole: true, snapshots, entries, last, problems };
+        return context.printer.print(&view);
     }
+    let count = plural(problems.len() as u64, "problem");
+    let message = format!("{} is corrupt: {count}, {} read", directory_text(source), entries_text(entries));
+    let failure = damaged(message);
+    let refusal = problems.iter().zip(1..).fold(*failure.refusal, |refusal, (problem, number)| {
+        refusal.blocker("problem", number.to_string(), problem.as_str())
+    });
+    Err(refusal.into())
+}
+
+pub(super) async fn dump(command: Dump, context: &Context) -> Result<ExitCode, Failure> {
+    let stopped_dir = open(&command.source).await?;
+    let done = if command.from.is_some() || command.to.is_some() {
+        let from = command.from.unwrap_or(0);
+        let to = command.to.unwrap_or(u64::MAX);
+        let mut out = io::stdout().lock();
+        // Stop quietly if the pipe is closed (`| head`).
+        let mut shown = false;
+        let show = |entry: serde_json::Value| {
+            shown = true;
+            writeln!(out, "{entry}").is_ok()
+        };
+        match stopped_dir.entries(from, to, show).await {
+            Ok(()) if shown => Ok(ExitCode::Done),
+            Ok(()) => {
+                let message = format!("the log has no entry from {from} to {to}");
+                Err(out_of_reach(message.trim_end_matches(&format!(" to {}", u64::MAX)).to_owned()))
+            }
+            Err(error) => Err(not_opened(&error)),
+        }
+    } else {
+        match stopped_dir.inventory().await {
+            Ok(inventory) => context.printer.print(&DumpView { directory: directory_text(&command.source), inventory }),
+            Err(error) => Err(not_opened(&error)),
+        }
+    };
+    stopped_dir.close().await;
+    done
+}
+
+pub(super) async fn replay(command: Replay, context: &Context) -> Result<ExitCode, Failure> {
+    let stopped_dir = open(&command.source).await?;
+    let replayed = stopped_dir.replay(command.to).await.map_err(|error| not_replayed(&error));
+    stopped_dir.close().await;
+    let replayed = replayed?;
+    let state = &replayed.state;
+    if let Some(rows) = command.dump.as_deref().and_then(|table| rows_of(state, &table.to_ascii_lowercase())) {
+        let mut out = io::BufWriter::new(io::stdout().lock());
+        for row in rows {
+            if writeln!(out, "{row}").is_err() {
+                break;
+            }
+        }
+        _ = out.flush();
+        return Ok(ExitCode::Done);
+    }
+    let view = ReplayView {
+        directory: directory_text(&command.source),
+        index: replayed.index,
+        state_hash: hex(&state.hash()),
+        clock_ms: state.meta.clock_ms,
+        cluster_id: state.cluster_id().to_string(),
+        epoch: state.meta.epoch,
+        feature_level: state.meta.feature_level,
+        from_snapshot: replayed.from_snapshot,
+        entries: replayed.entries,
+        committed: replayed.committed,
+        tables: table_counts(state),
+    };
+    context.printer.print(&view)
 }
 
 fn entries_text(count: u64) -> String {
@@ -298,7 +258,7 @@ fn damaged(message: String) -> Failure {
         .into()
 }
 
-pub fn not_opened(error: &StoppedError) -> Failure {
+pub(super) fn not_opened(error: &StoppedError) -> Failure {
     let message = error.to_string();
     let (class, reason, hint) = match error {
         StoppedError::NoMember { .. } => (Class::NotFound, Reason::NoMember, "pass the data directory of a member"),

@@ -1,17 +1,18 @@
 //! `sdm backup verify` and `sdm backup restore`, which need only the backup file and no cluster.
 
-use crate::commands::common::data_dir::data_dir_error_class;
-use crate::context::Begun;
-use crate::context::Context;
-use crate::output::ExitCode;
-use crate::output::Failure;
-use crate::output::Report;
-use crate::output::bytes_text;
-use crate::output::plural;
-use crate::output::utc_text;
-use crate::values::parse_address;
-use crate::values::parse_name;
-use clap::Args;
+use sdm_cli::commands::common::data_dir::data_dir_error_class;
+use sdm_cli::commands::store::RestoreBackup;
+use sdm_cli::commands::store::VerifyBackup;
+use sdm_cli::context::Begun;
+use sdm_cli::context::Context;
+use sdm_cli::output::ExitCode;
+use sdm_cli::output::Failure;
+use sdm_cli::output::Report;
+use sdm_cli::output::bytes_text;
+use sdm_cli::output::plural;
+use sdm_cli::output::utc_text;
+use sdm_cli::values::parse_address;
+use sdm_cli::values::parse_name;
 use sdm_proto::human::hex;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::reason::Reason;
@@ -34,30 +35,6 @@ use std::io;
 use std::path::Path;
 use std::path::PathBuf;
 use uuid::Uuid;
-
-#[derive(Args, Debug)]
-pub struct VerifyBackup {
-    /// Backup file
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
-}
-
-#[derive(Args, Debug)]
-pub struct RestoreBackup {
-    /// Backup file
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
-    /// Data directory of the new member; must be empty or missing
-    #[arg(long, value_name = "DIR")]
-    data_dir: PathBuf,
-    /// Name of the new member [default: the name of the member that wrote the backup]
-    #[arg(long)]
-    name: Option<String>,
-    /// HOST:PORT at which other hosts will reach the new member [default: the address of the member that wrote the
-    /// backup]
-    #[arg(long, visible_alias = "listen", value_name = "ADDR")]
-    advertise: Option<String>,
-}
 
 #[derive(Serialize)]
 struct VerifiedBackup {
@@ -206,68 +183,63 @@ fn unusable(file: &Path, error: &BackupError) -> Failure {
     Refusal::new(class, reason, message).hint(hint).into()
 }
 
-impl VerifyBackup {
-    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let backup = checked(self.file.clone()).await?;
-        let header = backup.header;
-        warn_if_unconfirmed(context, &header);
-        context.printer.print(&VerifiedBackup {
-            file: self.file.display().to_string(),
-            cluster_id: header.cluster_id.to_string(),
-            pool_id: header.pool_id.to_string(),
-            epoch: header.epoch,
-            index: header.index,
-            feature_level: header.feature_level,
-            state_hash: header.state_hash,
-            bytes: backup.bytes,
-            blake3: hex(&backup.blake3),
-            created: utc_text(header.created_unix_ms),
-            member: header.member,
-            sdm_version: header.sdm_version,
-            members: backup.members,
-            tables: table_counts(&backup.state),
-            unconfirmed: header.unconfirmed,
-        })
-    }
+pub(super) async fn verify(command: VerifyBackup, context: &Context) -> Result<ExitCode, Failure> {
+    let backup = checked(command.file.clone()).await?;
+    let header = backup.header;
+    warn_if_unconfirmed(context, &header);
+    context.printer.print(&VerifiedBackup {
+        file: command.file.display().to_string(),
+        cluster_id: header.cluster_id.to_string(),
+        pool_id: header.pool_id.to_string(),
+        epoch: header.epoch,
+        index: header.index,
+        feature_level: header.feature_level,
+        state_hash: header.state_hash,
+        bytes: backup.bytes,
+        blake3: hex(&backup.blake3),
+        created: utc_text(header.created_unix_ms),
+        member: header.member,
+        sdm_version: header.sdm_version,
+        members: backup.members,
+        tables: table_counts(&backup.state),
+        unconfirmed: header.unconfirmed,
+    })
 }
 
-impl RestoreBackup {
-    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let named = self.name.as_deref().map(|name| parse_name("--name", name)).transpose()?;
-        let advertised = self.advertise.as_deref().map(|address| reachable("--advertise", address)).transpose()?;
-        let backup = checked(self.file.clone()).await?;
-        let writer = backup.state.members.values().find(|member| member.name.as_str() == backup.header.member);
-        let name =
-            named.or_else(|| writer.map(|writer| writer.name.clone())).ok_or_else(|| unknown_writer("--name"))?;
-        let address = match advertised {
-            Some(address) => address,
-            None => writer.map(|writer| writer.address.clone()).ok_or_else(|| unknown_writer("--advertise"))?,
-        };
-        warn_if_unconfirmed(context, &backup.header);
-        let backup_cluster_id = backup.header.cluster_id.to_string();
-        let has_tls = backup.state.certificates.values().any(|row| row.facts.principal.role == Role::Member);
-        let plan = RestorePlan {
-            cluster_id: ClusterId::from_uuid(random_uuid()),
-            incarnation: random_uuid(),
-            name: name.clone(),
-            address: address.clone(),
-            sdm_version: env!("CARGO_PKG_VERSION").to_owned(),
-        };
-        context.attachment.set(Begun::Directory(self.data_dir.display().to_string()));
-        let restored = restore_backup(backup, &self.data_dir, plan).await.map_err(|error| not_restored(&error))?;
-        context.printer.print(&RestoredCluster {
-            data_dir: self.data_dir.display().to_string(),
-            name: name.to_string(),
-            address,
-            cluster_id: restored.identity.cluster_id.to_string(),
-            pool_id: restored.identity.pool_id.to_string(),
-            epoch: restored.identity.epoch,
-            index: restored.index,
-            backup_cluster_id,
-            suspended: true,
-            has_tls,
-        })
-    }
+pub(super) async fn restore(command: RestoreBackup, context: &Context) -> Result<ExitCode, Failure> {
+    let named = command.name.as_deref().map(|name| parse_name("--name", name)).transpose()?;
+    let advertised = command.advertise.as_deref().map(|address| reachable("--advertise", address)).transpose()?;
+    let backup = checked(command.file.clone()).await?;
+    let writer = backup.state.members.values().find(|member| member.name.as_str() == backup.header.member);
+    let name = named.or_else(|| writer.map(|writer| writer.name.clone())).ok_or_else(|| unknown_writer("--name"))?;
+    let address = match advertised {
+        Some(address) => address,
+        None => writer.map(|writer| writer.address.clone()).ok_or_else(|| unknown_writer("--advertise"))?,
+    };
+    warn_if_unconfirmed(context, &backup.header);
+    let backup_cluster_id = backup.header.cluster_id.to_string();
+    let has_tls = backup.state.certificates.values().any(|row| row.facts.principal.role == Role::Member);
+    let plan = RestorePlan {
+        cluster_id: ClusterId::from_uuid(random_uuid()),
+        incarnation: random_uuid(),
+        name: name.clone(),
+        address: address.clone(),
+        sdm_version: env!("CARGO_PKG_VERSION").to_owned(),
+    };
+    context.attachment.set(Begun::Directory(command.data_dir.display().to_string()));
+    let restored = restore_backup(backup, &command.data_dir, plan).await.map_err(|error| not_restored(&error))?;
+    context.printer.print(&RestoredCluster {
+        data_dir: command.data_dir.display().to_string(),
+        name: name.to_string(),
+        address,
+        cluster_id: restored.identity.cluster_id.to_string(),
+        pool_id: restored.identity.pool_id.to_string(),
+        epoch: restored.identity.epoch,
+        index: restored.index,
+        backup_cluster_id,
+        suspended: true,
+        has_tls,
+    })
 }
 
 /// The member that wrote the backup had been removed, so the backup does not list it.
@@ -277,7 +249,7 @@ fn unknown_writer(option: &str) -> Refusal {
         .hint("pass --name NAME and --advertise HOST:PORT for the new member")
 }
 
-fn random_uuid() -> Uuid {
+pub(super) fn random_uuid() -> Uuid {
     uuid::Builder::from_random_bytes(rand::random()).into_uuid()
 }
 

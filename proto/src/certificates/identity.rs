@@ -2,23 +2,18 @@
 
 use super::Authority;
 use super::CertificateInfo;
-use super::Principal;
-use super::Role;
 use super::certificate;
 use super::directory;
 use super::directory::CA;
 use super::directory::CA_KEY;
 use super::directory::CERTIFICATE;
 use super::directory::KEY;
-use super::replacement_steps;
-use super::transport::TlsTransport;
 use super::unix_now;
 use super::verifier;
 use super::verifier::PROVIDER;
 use super::verifier::ServerTrust;
-use crate::auth::ClusterSecret;
-use crate::net::TcpTransport;
-use crate::net::Transport;
+use crate::principal::Principal;
+use crate::principal::Role;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
@@ -70,12 +65,12 @@ fn versions(dir: &Path) -> Versions {
 }
 
 /// A revocation without an issuer applies to the serial number of every CA.
-pub(super) fn is_revoked(revoked: &BTreeSet<String>, certificate: &CertificateInfo) -> bool {
+pub(crate) fn is_revoked(revoked: &BTreeSet<String>, certificate: &CertificateInfo) -> bool {
     revoked.contains(&certificate.serial) || revoked.contains(&certificate.id())
 }
 
 /// The contents of the files at one time.
-pub(super) struct Loaded {
+pub(crate) struct Loaded {
     pub client: Arc<ClientConfig>,
     pub server: ServerConfig,
     verifier: Arc<dyn ClientCertVerifier>,
@@ -143,14 +138,8 @@ impl Tls {
         Ok(Self(Arc::new(Shared { dir: dir.to_owned(), loaded, revoked, seen, has_seen })))
     }
 
-    /// TLS over TCP. If the secret is set, plain text is accepted too, and used with peers that have no TLS yet.
-    #[must_use]
-    pub fn transport(&self, secret: &ClusterSecret) -> Arc<dyn Transport> {
-        Arc::new(TlsTransport { tls: self.clone(), inner: Arc::new(TcpTransport), allows_plain_text: secret.is_set() })
-    }
-
     /// Reloads changed files. If they are unusable, as during a replacement, the old ones stay in use.
-    pub(super) fn current(&self) -> Arc<Loaded> {
+    pub(crate) fn current(&self) -> Arc<Loaded> {
         let mut loaded = self.0.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         let now = versions(&self.0.dir);
         if std::mem::replace(&mut loaded.0, now) != now {
@@ -278,12 +267,12 @@ impl Tls {
     }
 
     /// Verifies a client's chain of certificates.
-    pub(super) fn verify_client(
+    pub(crate) fn verify_client(
         &self,
         loaded: &Loaded,
         chain: &[CertificateDer<'_>],
     ) -> Result<Arc<CertificateInfo>, Refusal> {
-        let Some((first, rest)) = chain.split_first() else { return Err(super::access::no_certificate()) };
+        let Some((first, rest)) = chain.split_first() else { return Err(super::handshake::no_certificate()) };
         let certificate = CertificateInfo::from_der(first);
         if let Err(error) = loaded.verifier.verify_client_cert(first, rest, UnixTime::now()) {
             let holder = certificate.map_or_else(|_| "the client".to_owned(), |known| known.principal.to_string());
@@ -295,7 +284,7 @@ impl Tls {
         Ok(certificate)
     }
 
-    pub(super) fn refuse_revoked(&self, certificate: &CertificateInfo) -> Result<(), Refusal> {
+    pub(crate) fn refuse_revoked(&self, certificate: &CertificateInfo) -> Result<(), Refusal> {
         if !is_revoked(&self.0.revoked.borrow(), certificate) {
             return Ok(());
         }
@@ -312,7 +301,7 @@ impl Tls {
         });
     }
 
-    pub(super) fn revocations(&self) -> watch::Receiver<BTreeSet<String>> {
+    pub(crate) fn revocations(&self) -> watch::Receiver<BTreeSet<String>> {
         self.0.revoked.subscribe()
     }
 
@@ -330,4 +319,14 @@ impl Tls {
         self.0.has_seen.notified().await;
         std::mem::take(&mut *self.0.seen.lock().unwrap_or_else(PoisonError::into_inner)).into_values().collect()
     }
+}
+
+/// The hint for a member or worker that cannot renew its certificate.
+#[must_use]
+pub fn replacement_steps(Principal { role, name }: &Principal, host: &str, dir: &str) -> String {
+    format!(
+        "have an admin run `sdm cert token create --role {role} --name {name}`. On the {role}'s host, move {dir} away, \
+         run `sdm cert enroll TOKEN --host {host} --dir {dir}`, give the new directory the old one's owner, and start \
+         the {role}"
+    )
 }

@@ -1,17 +1,17 @@
 //! Decides whether a run may begin: with all of its disks, or not at all.
 
-use super::disks_lock;
-use super::is_predecessor;
-use super::lost_hint;
-use super::refuse_migrating;
-use super::restore::is_unreconciled;
-use super::run_of_attachment;
-use super::runs_at;
-use super::stop_lock;
-use super::vm_label;
-use super::vm_word;
 use crate::plan::domain::ovf_store;
-use crate::shared_storage::block_guests;
+use crate::plan::shared_storage::block_guests;
+use crate::runs::disks_lock;
+use crate::runs::is_predecessor;
+use crate::runs::is_unreconciled;
+use crate::runs::lost_hint;
+use crate::runs::refuse_migrating;
+use crate::runs::run_of_attachment;
+use crate::runs::runs_at;
+use crate::runs::stop_lock;
+use crate::runs::vm_label;
+use crate::runs::vm_word;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
@@ -27,7 +27,6 @@ use crate::tables::locks::Resource;
 use crate::tables::runs::BeginKind;
 use crate::tables::runs::BeginRun;
 use crate::tables::runs::HOST_RUN_DISKS_MAX;
-use crate::tables::runs::RUN_DISKS_MAX;
 use crate::tables::runs::Run;
 use crate::tables::runs::RunDisk;
 use crate::tables::runs::Uuid;
@@ -36,6 +35,7 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::description::LeafUse;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::limits::RUN_DISKS_MAX;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -49,7 +49,7 @@ pub const LAYERS_MAX: usize = 256;
 ///
 /// # Errors
 /// LOCKED if the same request may succeed once a transaction has ended. Any other refusal needs an operator.
-pub fn check_begin(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), Refusal> {
+pub(crate) fn check_begin(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), Refusal> {
     check_definition(begin)?;
     check_disks(state, worker, begin).map_err(|refusal| match begin.kind {
         BeginKind::Found => qualify_after_restore(state, begin, refusal),

@@ -3,8 +3,8 @@
 //! After the prefix comes URL-safe base64 of a checksum (4 bytes), the CA's fingerprint (32), the secret (16), and
 //! three lines of text: the roles, the name and the endpoints.
 
-use super::Role;
 use super::verifier::random;
+use crate::principal::Role;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
@@ -22,8 +22,8 @@ pub struct JoinToken {
     pub roles: Vec<Role>,
     /// The name that the token is for. If `None`, its holder chooses the name.
     pub name: Option<String>,
-    pub(super) ca_fingerprint: [u8; 32],
-    pub(super) secret: [u8; 16],
+    pub(crate) ca_fingerprint: [u8; 32],
+    pub(crate) secret: [u8; 16],
 }
 
 impl JoinToken {

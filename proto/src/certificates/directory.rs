@@ -21,15 +21,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::path::PathBuf;
 
-pub(super) const CA: &str = "ca.pem";
-pub(super) const CA_KEY: &str = "ca-key.pem";
-pub(super) const CERTIFICATE: &str = "cert.pem";
-pub(super) const KEY: &str = "key.pem";
+pub(crate) const CA: &str = "ca.pem";
+pub(crate) const CA_KEY: &str = "ca-key.pem";
+pub(crate) const CERTIFICATE: &str = "cert.pem";
+pub(crate) const KEY: &str = "key.pem";
 
 /// Far more than a bundle of CAs needs. Longer files are cut off, and then fail to parse.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-pub(super) fn unusable(dir: &Path, file: &str, why: impl Display) -> Refusal {
+pub(crate) fn unusable(dir: &Path, file: &str, why: impl Display) -> Refusal {
     let hint = if file == CA_KEY {
         "the CA's key is in the directory that `sdm cert ca` created, and in each member's identity"
     } else {
@@ -39,7 +39,7 @@ pub(super) fn unusable(dir: &Path, file: &str, why: impl Display) -> Refusal {
         .hint(hint)
 }
 
-pub(super) fn read(dir: &Path, file: &str) -> Result<String, Refusal> {
+pub(crate) fn read(dir: &Path, file: &str) -> Result<String, Refusal> {
     let mut text = String::new();
     let reading = fs::File::open(dir.join(file)).and_then(|open| open.take(FILE_BYTES_MAX).read_to_string(&mut text));
     reading.map_err(|error| unusable(dir, file, error))?;
@@ -48,7 +48,7 @@ pub(super) fn read(dir: &Path, file: &str) -> Result<String, Refusal> {
 }
 
 /// Returns the text of a file and the certificates in it, of which there is at least one.
-pub(super) fn read_certificates(dir: &Path, file: &str) -> Result<(String, Vec<CertificateDer<'static>>), Refusal> {
+pub(crate) fn read_certificates(dir: &Path, file: &str) -> Result<(String, Vec<CertificateDer<'static>>), Refusal> {
     let text = read(dir, file)?;
     // The text of ca.pem is sent to clients.
     if file == CA && text.contains("PRIVATE KEY") {
@@ -61,7 +61,7 @@ pub(super) fn read_certificates(dir: &Path, file: &str) -> Result<(String, Vec<C
     }
 }
 
-pub(super) fn write(dir: &Path, file: &str, text: &str) -> Result<(), Refusal> {
+pub(crate) fn write(dir: &Path, file: &str, text: &str) -> Result<(), Refusal> {
     let mode = if matches!(file, KEY | CA_KEY) { 0o600 } else { 0o644 };
     let partial = dir.join(format!(".{file}.{}", std::process::id()));
     let replace = || -> io::Result<()> {
@@ -86,7 +86,7 @@ pub(super) fn write(dir: &Path, file: &str, text: &str) -> Result<(), Refusal> {
     })
 }
 
-pub(super) fn refuse_existing(dir: &Path, file: &str) -> Result<(), Refusal> {
+pub(crate) fn refuse_existing(dir: &Path, file: &str) -> Result<(), Refusal> {
     let path = dir.join(file);
     if !path.exists() {
         return Ok(());
@@ -110,7 +110,7 @@ impl NewIdentity {
     }
 
     /// Like `begin`, but an existing certificate will be replaced.
-    pub(super) fn resume(dir: &Path) -> Result<Self, Refusal> {
+    pub(crate) fn resume(dir: &Path) -> Result<Self, Refusal> {
         if !dir.join(KEY).exists() {
             write(dir, KEY, &KeyPair::generate().map_err(failed)?.serialize_pem())?;
         }

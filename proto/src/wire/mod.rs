@@ -1,14 +1,19 @@
 //! The messages and services generated from the `.proto` files.
+//!
+//! - `json`: completes the JSON form of the messages that the CLI prints.
+//! - `unary`: the code that all unary calls of the generated clients share.
 
-#![allow(missing_docs, reason = "generated from the documented .proto files")]
-#![allow(clippy::all, reason = "generated code")]
+mod json;
+pub mod unary;
 
 /// The public package.
+#[allow(clippy::all, reason = "generated code")]
 pub mod v1 {
     tonic::include_proto!("sdm.v1");
 }
 
 /// The protocol between members and workers. It is not a public API.
+#[allow(clippy::all, reason = "generated code")]
 pub mod internal {
     pub mod v1 {
         tonic::include_proto!("sdm.internal.v1");

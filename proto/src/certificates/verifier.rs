@@ -31,18 +31,18 @@ use std::sync::Arc;
 use std::sync::LazyLock;
 
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, which ADR 4 accepts")]
-pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
 
-pub(super) fn random<const N: usize>() -> Result<[u8; N], Refusal> {
+pub(crate) fn random<const N: usize>() -> Result<[u8; N], Refusal> {
     let mut bytes = [0; N];
     PROVIDER.secure_random.fill(&mut bytes).map_err(|_| failed("the system provides no random numbers"))?;
     Ok(bytes)
 }
 
-pub(super) type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+pub(crate) type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-pub(super) fn client_config(trust: ServerTrust, own: Option<ChainAndKey>) -> Result<Arc<ClientConfig>, Error> {
+pub(crate) fn client_config(trust: ServerTrust, own: Option<ChainAndKey>) -> Result<Arc<ClientConfig>, Error> {
     let builder = ClientConfig::builder_with_provider(PROVIDER.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -56,7 +56,7 @@ pub(super) fn client_config(trust: ServerTrust, own: Option<ChainAndKey>) -> Res
     Ok(Arc::new(config))
 }
 
-pub(super) fn server_config(roots: &RootCertStore, (chain, key): ChainAndKey) -> Result<ServerConfig, Error> {
+pub(crate) fn server_config(roots: &RootCertStore, (chain, key): ChainAndKey) -> Result<ServerConfig, Error> {
     let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(Arc::new(KeyPossession { hints: roots.subjects() }))
@@ -97,7 +97,7 @@ macro_rules! signature_checks {
 /// The CAs that a server's certificate must come from. The transport then checks the server's role instead of its host
 /// name, because addresses change.
 #[derive(Debug)]
-pub(super) enum ServerTrust {
+pub(crate) enum ServerTrust {
     Roots(Arc<RootCertStore>),
     /// The CA with this fingerprint, which the server sends in its chain.
     Pinned([u8; 32]),
@@ -159,10 +159,10 @@ impl ClientCertVerifier for KeyPossession {
     signature_checks!();
 }
 
-pub(super) const NEW_IDENTITY: &str = "replace the identity; `sdm cert issue --help` shows how an admin creates one";
+pub(crate) const NEW_IDENTITY: &str = "replace the identity; `sdm cert issue --help` shows how an admin creates one";
 
 /// Explains why the certificate of `holder` failed verification.
-pub(super) fn refusal_of(error: &Error, holder: &str) -> Refusal {
+pub(crate) fn refusal_of(error: &Error, holder: &str) -> Refusal {
     let (reason, fault, hint) = match error {
         Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }) => {
             (Reason::CertificateExpired, format!("expired at {}", date_text(not_after.as_secs())), NEW_IDENTITY)

@@ -1,8 +1,8 @@
 //! Disk labels: their syntax and limits, changes to them, and the filter of lists.
 
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
+use crate::reason::Reason;
+use crate::refusal::Class;
+use crate::refusal::Refusal;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;

@@ -2,8 +2,6 @@
 
 use super::CertificateInfo;
 use super::NewIdentity;
-use super::Principal;
-use super::Role;
 use super::certificate;
 use super::certificate::BACKDATE_S;
 use super::certificate::ROLE_PREFIX;
@@ -13,6 +11,8 @@ use super::directory::CA_KEY;
 use super::unix_now;
 use super::verifier::random;
 use crate::human::hex;
+use crate::principal::Principal;
+use crate::principal::Role;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
@@ -52,7 +52,7 @@ const HOSTS_MAX: usize = 32;
 /// A server's certificate is valid for `ROLE.sdm.internal`, so that a standard client can verify the role too.
 const ROLE_DOMAIN: &str = ".sdm.internal";
 
-pub(super) fn role_host(role: Role) -> String {
+pub(crate) fn role_host(role: Role) -> String {
     format!("{role}{ROLE_DOMAIN}")
 }
 
@@ -169,17 +169,17 @@ impl Authority {
     }
 
     /// Whether the CA exists by this host's clock. If not, the clock is wrong.
-    pub(super) fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         let begins = certificate::parse(&self.certificate).map(|ca| ca.validity().not_before.timestamp());
         begins.is_ok_and(|begins| u64::try_from(begins).unwrap_or(0) <= unix_now())
     }
 
-    pub(super) fn certificate(&self) -> &CertificateDer<'static> {
+    pub(crate) fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 }
 
-pub(super) fn fingerprint(certificate: &[u8]) -> [u8; 32] {
+pub(crate) fn fingerprint(certificate: &[u8]) -> [u8; 32] {
     *blake3::hash(certificate).as_bytes()
 }
 
@@ -231,6 +231,6 @@ fn bad_request(why: &str) -> Refusal {
     Refusal::new(Class::Invalid, Reason::BadCertificate, format!("the certificate request is not usable: {why}"))
 }
 
-pub(super) fn failed(error: impl std::fmt::Display) -> Refusal {
+pub(crate) fn failed(error: impl std::fmt::Display) -> Refusal {
     Refusal::new(Class::Internal, Reason::TlsFailed, format!("a cryptographic operation failed: {error}"))
 }

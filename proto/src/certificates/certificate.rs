@@ -1,10 +1,10 @@
 //! Reads what sdm needs from an X.509 certificate. The common name is the principal's name, and the organizational unit
 //! `sdm-ROLE` is its role.
 
-use super::Principal;
-use super::Role;
 use super::authority::role_host;
 use crate::human::hex;
+use crate::principal::Principal;
+use crate::principal::Role;
 use crate::principal::certificate_id;
 use crate::reason::Reason;
 use crate::refusal::Class;
@@ -18,10 +18,10 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::x509::X509Name;
 
-pub(super) const ROLE_PREFIX: &str = "sdm-";
+pub(crate) const ROLE_PREFIX: &str = "sdm-";
 
 /// A new certificate is valid from this many seconds ago, so that hosts whose clocks are behind accept it.
-pub(super) const BACKDATE_S: u64 = 15 * 60;
+pub(crate) const BACKDATE_S: u64 = 15 * 60;
 
 /// The limit of RFC 5280. Serial numbers are stored in the replicated state.
 const SERIAL_BYTES_MAX: usize = 20;
@@ -30,7 +30,7 @@ const SERIAL_BYTES_MAX: usize = 20;
 const CA_NAME_CHARS_MAX: usize = 256;
 
 /// The hosts that every server's certificate names, besides the one for its role.
-pub(super) const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+pub(crate) const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// The contents of a certificate. Parsing does not verify them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl CertificateInfo {
         Self::from_der(&der.map_err(|_| unusable("it is not a certificate in PEM format"))?)
     }
 
-    pub(super) fn from_der(der: &[u8]) -> Result<Self, Refusal> {
+    pub(crate) fn from_der(der: &[u8]) -> Result<Self, Refusal> {
         let certificate = parse(der)?;
         let subject = certificate.subject();
         let units = subject.iter_organizational_unit().filter_map(|unit| unit.as_str().ok());
@@ -116,17 +116,17 @@ impl CertificateInfo {
     }
 }
 
-pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Refusal> {
+pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Refusal> {
     let parsed = x509_parser::parse_x509_certificate(der);
     parsed.map(|(_, certificate)| certificate).map_err(|error| unusable(&error.to_string()))
 }
 
-pub(super) fn ca_name(name: &X509Name<'_>) -> String {
+pub(crate) fn ca_name(name: &X509Name<'_>) -> String {
     name.to_string().chars().filter(|c| !c.is_control()).take(CA_NAME_CHARS_MAX).collect()
 }
 
 /// A host as a certificate names it.
-pub(super) fn host_name(host: &str) -> String {
+pub(crate) fn host_name(host: &str) -> String {
     host.trim().trim_start_matches('[').trim_end_matches([']', '.']).to_ascii_lowercase()
 }
 

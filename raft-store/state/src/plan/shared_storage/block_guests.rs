@@ -1,6 +1,5 @@
 //! Derives what hosts map and extend for their guests in block domains (docs/adr/0031).
 
-use crate::feature_level::LEVEL_10;
 use crate::live::txn_of_disk;
 use crate::plan;
 use crate::plan::domain::block_space::data_bytes;
@@ -23,6 +22,7 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
 use sdm_proto::block::Allocation;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::guests::Headroom;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
@@ -264,19 +264,11 @@ pub(crate) fn refuse_unsealed(state: &State, disk: &Disk) -> Result<(), Refusal>
     Err(Refusal::new(Class::Precondition, Reason::Locked, message).hint(hint))
 }
 
-pub fn reserves_in(state: &State, domain: DomainId) -> impl Iterator<Item = &Reserve> {
-    state
-        .reserves
-        .from_key(&(domain, WorkerId::default()))
-        .map(|(_, row)| row)
-        .take_while(move |row| row.domain == domain)
-}
-
 /// The reserve's target in a domain that may be nearly full. Half of the unused space stays free for refills.
 pub(crate) fn fair_target(state: &State, reserve: &Reserve) -> u32 {
     let mut hosts = 0_u32;
     let mut reserved = 0_u32;
-    for row in reserves_in(state, reserve.domain) {
+    for row in block::reserves_in(state, reserve.domain) {
         hosts += 1;
         reserved = reserved.saturating_add(row.extents.count());
     }

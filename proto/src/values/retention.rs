@@ -4,17 +4,17 @@
 use std::fmt;
 use std::str::FromStr;
 
-use sdm_proto::human::date_of;
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
+use crate::human::date_of;
+use crate::reason::Reason;
+use crate::refusal::Class;
+use crate::refusal::Refusal;
 use serde::Deserialize;
 use serde::Serialize;
 
 const HOUR_S: u64 = 3_600;
 pub const DAY_S: u64 = 24 * HOUR_S;
 /// 1970 began three days after a Monday.
-pub(crate) const WEEK_OFFSET_S: u64 = 3 * DAY_S;
+pub const WEEK_OFFSET_S: u64 = 3 * DAY_S;
 
 /// The words for each count of [`Keep`]. The first one is printed.
 const UNITS: [&[&str]; 6] = [

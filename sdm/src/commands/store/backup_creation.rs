@@ -1,18 +1,17 @@
 //! `sdm backup create`: streams a backup from any member or builds one from a stopped member's data directory, and
 //! gives the file its final name only after reading it back and verifying it.
 
-use super::file::checked;
-use super::file::warn_if_unconfirmed;
-use crate::commands::common::confirm::Confirmation;
-use crate::commands::offline::not_opened;
-use crate::context::Context;
-use crate::output::ExitCode;
-use crate::output::Failure;
-use crate::output::Progress;
-use crate::output::Report;
-use crate::output::bytes_text;
-use crate::transfer::BackupFile;
-use clap::Args;
+use super::backup_file::checked;
+use super::backup_file::warn_if_unconfirmed;
+use super::stopped_member::not_opened;
+use sdm_cli::commands::store::CreateBackup;
+use sdm_cli::context::Context;
+use sdm_cli::output::ExitCode;
+use sdm_cli::output::Failure;
+use sdm_cli::output::Progress;
+use sdm_cli::output::Report;
+use sdm_cli::output::bytes_text;
+use sdm_cli::transfer::BackupFile;
 use sdm_client::services;
 use sdm_proto::human::hex;
 use sdm_proto::reason::Reason;
@@ -23,33 +22,15 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::create_backup_response::Message;
 use sdm_raft_store::backup::BackupFacts;
 use sdm_raft_store::backup::Unconfirmed;
+use sdm_raft_store::backup::write_backup;
 use sdm_raft_store::offline::StoppedDataDir;
 use sdm_raft_store::offline::StoppedError;
 use serde::Serialize;
 use std::path::Path;
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// Longest wait for the next message of the stream.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-
-#[derive(Args, Debug)]
-pub struct CreateBackup {
-    /// Backup file to write
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
-    /// Overwrite FILE if it exists
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    confirmed: Confirmation,
-    /// Back up the stopped member with this data directory, which is only read; needs no cluster
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-    /// Directory for a temporary copy of the stopped member's log [default: /tmp]
-    #[arg(long, value_name = "DIR", requires = "data_dir")]
-    scratch: Option<PathBuf>,
-}
 
 #[derive(Serialize)]
 struct CreatedBackup {
@@ -84,38 +65,36 @@ impl Report for CreatedBackup {
     }
 }
 
-impl CreateBackup {
-    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        if self.force {
-            self.confirmed.ask_to_overwrite(&self.file).await?;
-        }
-        let mut file = BackupFile::create(&self.file, self.force, &context.parts)?;
-        let (bytes, blake3) = match &self.data_dir {
-            Some(dir) => copy_stopped(dir, self.scratch.as_deref().unwrap_or(Path::new("/tmp")), &file).await?,
-            None => receive(context, &mut file).await?,
-        };
-        // Read the file back as a restore would, so that an unreadable backup is never published.
-        let backup = checked(file.part().to_owned()).await?;
-        if backup.bytes != bytes || backup.blake3.as_slice() != blake3 {
-            return Err(interrupted(format!("the data is incomplete or corrupt ({} of {bytes} bytes)", backup.bytes)));
-        }
-        tokio::task::block_in_place(|| file.publish())?;
-        let header = backup.header;
-        warn_if_unconfirmed(context, &header);
-        context.printer.print(&CreatedBackup {
-            file: self.file.display().to_string(),
-            cluster_id: header.cluster_id.to_string(),
-            pool_id: header.pool_id.to_string(),
-            epoch: header.epoch,
-            index: header.index,
-            feature_level: header.feature_level,
-            state_hash: header.state_hash,
-            bytes,
-            blake3: hex(&backup.blake3),
-            member: header.member,
-            unconfirmed: header.unconfirmed,
-        })
+pub(super) async fn create(command: CreateBackup, context: &Context) -> Result<ExitCode, Failure> {
+    if command.force {
+        command.confirmed.ask_to_overwrite(&command.file).await?;
     }
+    let mut file = BackupFile::create(&command.file, command.force, &context.parts)?;
+    let (bytes, blake3) = match &command.data_dir {
+        Some(dir) => copy_stopped(dir, command.scratch.as_deref().unwrap_or(Path::new("/tmp")), &file).await?,
+        None => receive(context, &mut file).await?,
+    };
+    // Read the file back as a restore would, so that an unreadable backup is never published.
+    let backup = checked(file.part().to_owned()).await?;
+    if backup.bytes != bytes || backup.blake3.as_slice() != blake3 {
+        return Err(interrupted(format!("the data is incomplete or corrupt ({} of {bytes} bytes)", backup.bytes)));
+    }
+    tokio::task::block_in_place(|| file.publish())?;
+    let header = backup.header;
+    warn_if_unconfirmed(context, &header);
+    context.printer.print(&CreatedBackup {
+        file: command.file.display().to_string(),
+        cluster_id: header.cluster_id.to_string(),
+        pool_id: header.pool_id.to_string(),
+        epoch: header.epoch,
+        index: header.index,
+        feature_level: header.feature_level,
+        state_hash: header.state_hash,
+        bytes,
+        blake3: hex(&backup.blake3),
+        member: header.member,
+        unconfirmed: header.unconfirmed,
+    })
 }
 
 /// Writes the backup of a stopped member, and returns its length and hash.
@@ -140,7 +119,8 @@ async fn copy_stopped(dir: &Path, scratch: &Path, file: &BackupFile) -> Result<(
             let refusal = Refusal::new(Class::Precondition, Reason::NotFounded, message);
             return Err(Failure::from(refusal.hint("use the data directory of another member")));
         }
-        Ok(file.write_view(&view, BackupFacts::now(member, Some(unconfirmed)))?)
+        let facts = BackupFacts::now(member, Some(unconfirmed));
+        Ok(file.write_with(|file| write_backup(&view, facts, Box::new(file)))?)
     })?;
     Ok((written.bytes, written.blake3.to_vec()))
 }

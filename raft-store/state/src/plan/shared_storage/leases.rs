@@ -1,0 +1,133 @@
+//! Decides which storage lease a piece of work needs, and which lost holders of leases the workers must watch.
+
+use crate::plan::disk::volumes::in_place_volume;
+use crate::plan::disk::volumes::repaired_volume;
+use crate::plan::vm::live_merge::Merge;
+use crate::runs;
+use crate::runs::fencing::covering_leases;
+use crate::shared_storage::block;
+use crate::shared_storage::lockspaces::Lockspace;
+use crate::shared_storage::lockspaces::check_joinable;
+use crate::shared_storage::lockspaces::enabled;
+use crate::shared_storage::lockspaces::joiners;
+use crate::shared_storage::lockspaces::lockspace;
+use crate::shared_storage::lockspaces::new_lockspace;
+use crate::shared_storage::reservations;
+use crate::state::State;
+use crate::tables::shared_storage::leases::Lease;
+use crate::tables::txn::Preparation;
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
+use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::txn::live::Stage;
+use crate::tables::work::Owner;
+use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
+use sdm_proto::order;
+use sdm_proto::refusal::Refusal;
+use std::collections::BTreeSet;
+
+/// The lockspace that the worker of the next attempt must have joined.
+#[must_use]
+pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
+    match owner {
+        Owner::Describe(domain) => enabled(state, domain),
+        Owner::Step(id) => {
+            let txn = state.txns.get(&id)?;
+            // Reading a size needs the lease only as proof that an earlier writer has stopped.
+            let only_measures = txn.is_measuring() && !txn.step.as_ref()?.must_take_lease;
+            if txn.preparation() == Some(Preparation::InitLeases) || txn.reads_catalog() || only_measures {
+                return None;
+            }
+            if let Spec::Domain(change) = &txn.spec {
+                return new_lockspace(state, txn).or_else(|| enabled(state, change.domain()));
+            }
+            enabled(state, state.placements.get(&written_volume(state, txn)?.0)?.domain)
+        }
+        Owner::Job(_) | Owner::Deletion(_) | Owner::Projection(_) => None,
+    }
+}
+
+/// The volume that the transaction changes in place.
+fn written_volume(state: &State, txn: &Txn) -> Option<(PlacementId, VolumeId)> {
+    let volume = match txn.live() {
+        // Once QEMU is gone, a worker restores the backing name that a merge may have changed.
+        Some(live) if live.run_ended.is_some() && matches!(txn.live_stage(), Some(Stage::Pull | Stage::Commit)) => {
+            Merge::of(state, txn)?.rebased()?
+        }
+        // QEMU holds the lease.
+        Some(_) => return None,
+        None => in_place_volume(state, &txn.spec).or_else(|| repaired_volume(state, txn))?,
+    };
+    Some((state.disks.get(&txn.spec.describe().disk?)?.placement, volume.id))
+}
+
+/// The lease of an attempt that is assigned to this worker now.
+pub(crate) fn lease_for(state: &State, owner: Owner, worker: WorkerId) -> Option<Lease> {
+    let domain = needed_lockspace(state, owner)?.domain;
+    let txn = state.owning_txn(owner);
+    // The last step of enabling only waits for a joined worker, and writes nothing.
+    if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::EnableSanlock { .. }))) {
+        return None;
+    }
+    Some(Lease { domain, host: state.workers.get(&worker)?.joined(domain)? })
+}
+
+/// Adds the resource to a lease of this work.
+#[must_use]
+pub fn named(state: &State, owner: Owner, lease: Lease) -> Option<order::Lease> {
+    let lockspace = lockspace(state, lease.domain)?;
+    let Some((placement, volume)) = state.owning_txn(owner).and_then(|txn| written_volume(state, txn)) else {
+        return Some(lockspace.lease(lease.host, order::Resource::Domain));
+    };
+    let resource = order::Resource::Volume { placement: placement.uuid(), volume: volume.uuid() };
+    // Without an allocation, the order fails under the domain lease's offset before it writes.
+    let slot = block::allocation_of(state, placement, volume).map(|allocation| allocation.slot);
+    Some(order::Lease {
+        offset: lockspace.layout.map(|layout| layout.lease_offset(slot)),
+        ..lockspace.lease(lease.host, resource)
+    })
+}
+
+/// Each worker that may be writing under a lease, with the work and the lease.
+pub fn holders(state: &State) -> impl Iterator<Item = (Owner, WorkerId, Lease)> + '_ {
+    let works = state.index.leased.iter().filter_map(|owner| Some((*owner, state.work_of(*owner)?)));
+    works.flat_map(|(owner, work)| {
+        let current = work.in_place_writer().or_else(|| work.attempt.as_ref().map(|at| (at.worker, at.lease)));
+        let late = work.late.iter().map(|pin| (pin.worker, pin.lease));
+        current.into_iter().chain(late).filter_map(move |(worker, lease)| Some((owner, worker, lease?)))
+    })
+}
+
+/// The [`holders`] whose worker is lost.
+pub fn lost_holders(state: &State) -> impl Iterator<Item = (Owner, WorkerId, Lease)> + '_ {
+    holders(state).filter(|(_, worker, _)| state.workers.get(worker).is_some_and(|row| !row.is_live()))
+}
+
+/// The hosts that workers report on, as lockspace and host id. Only lost holders are watched, so a lost worker without
+/// leased work or VMs causes no log entries.
+#[must_use]
+pub fn watched_hosts(state: &State) -> BTreeSet<(DomainId, u32)> {
+    let of_vms = runs::lost_sides(state).filter_map(|(run, side)| covering_leases(state, run, side)).flatten();
+    lost_holders(state)
+        .map(|(_, _, lease)| lease)
+        .chain(of_vms)
+        .chain(reservations::watched_leases(state))
+        .map(|lease| (lease.domain, lease.host.id))
+        .collect()
+}
+
+/// Refuses a transaction that needs a lease which no worker can take.
+pub(crate) fn check_start(state: &State, txn: &Txn) -> Result<(), Refusal> {
+    let written = || state.domain_of_placement(written_volume(state, txn)?.0);
+    let domain = txn.spec.describe().leased_domain.or_else(written);
+    let needed = new_lockspace(state, txn).or_else(|| enabled(state, domain?));
+    // A failure to join a lockspace that is off is left over from an earlier try.
+    let may_try = |off| joiners(state, off).any(|worker| worker.takes_work() && !worker.ignores_limits);
+    if needed.filter(|lockspace| enabled(state, lockspace.domain).is_none()).is_some_and(may_try) {
+        return Ok(());
+    }
+    needed.map_or(Ok(()), |lockspace| check_joinable(state, lockspace))
+}
