@@ -65,7 +65,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Classifies the result of a call, and records its label if it is a stale answer.
+    /// Classifies the result of a call, and records the metadata of a stale answer.
     pub async fn attempt<T>(
         &self,
         timeout: Duration,
@@ -164,13 +164,14 @@ impl Cluster {
         }
     }
 
-    /// Enables reads without a quorum for this client and its clones, and tells whether an answer was stale.
+    /// The handle that enables reads without a quorum for this client and its clones, and tells whether an answer was
+    /// stale.
     #[must_use]
     pub fn stale_reads(&self) -> &StaleReads {
         &self.stale
     }
 
-    /// Returns a client for the same members that has its own connections.
+    /// Returns a client for the same members that has its own connections. Stale reads are off in it.
     pub fn with_new_connections(&self) -> Result<Self, Error> {
         let addresses: Vec<String> = self.endpoints.iter().map(|endpoint| endpoint.address.clone()).collect();
         let cluster = Self::new(&addresses, self.secret.clone(), Arc::clone(&self.transport))?;
@@ -247,6 +248,7 @@ impl Cluster {
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
         match self.call(send).await {
+            // A dry run changes nothing, so no earlier attempt can have caused its refusal.
             Err(error) if !dry_run && error.refusal.reason == already_done && error.outcome_unknown => Ok(None),
             result => result.map(Some),
         }
@@ -432,7 +434,8 @@ impl fmt::Debug for Cluster {
     }
 }
 
-/// Counts an attempt in `unconfirmed` until its response shows whether it was applied. A dropped attempt stays counted.
+/// Counts an attempt in `unconfirmed` while its outcome is unknown: until it succeeds, or its error shows that it was
+/// not applied. A dropped attempt stays counted.
 async fn tracked<T>(attempt: impl Future<Output = Result<T, Status>>, unconfirmed: &AtomicUsize) -> Result<T, Status> {
     unconfirmed.fetch_add(1, Ordering::Relaxed);
     let result = attempt.await;

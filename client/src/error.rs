@@ -44,6 +44,7 @@ impl Error {
     }
 
     pub(crate) fn new(kind: ErrorKind, refusal: Refusal) -> Self {
+        // A cautious default: an earlier attempt may have been applied. `Cluster` tracks its attempts, and corrects it.
         let outcome_unknown = matches!(kind, ErrorKind::Refused | ErrorKind::Unavailable | ErrorKind::Protocol);
         Self { kind, refusal: Box::new(refusal), request_id: None, outcome_unknown }
     }

@@ -79,6 +79,7 @@ impl LockStream {
         (open.last, open.calls.clone(), answered)
     }
 
+    /// Drops a stream whose queue has closed. Its task may not have ended yet, and `begin` sees only that end.
     fn forget(&self) {
         let mut stream = lock(&self.0);
         if stream.as_ref().is_some_and(|open| open.calls.is_closed()) {
@@ -103,7 +104,7 @@ impl Open {
     }
 }
 
-/// Runs the stream until it breaks or is unused, and returns why it ended.
+/// Runs the stream until it breaks or the client drops its queue, and returns why it ended.
 async fn run(link: Link, queue: mpsc::Receiver<v1::LockCall>, waiting: &Pending) -> Status {
     let mut answers = match LockServiceClient::new(link).lock(Batches(queue)).await {
         Ok(response) => response.into_inner(),

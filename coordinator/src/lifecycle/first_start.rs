@@ -37,6 +37,7 @@ impl FirstStart {
             let step = match self {
                 Self::Bootstrap { certificates, join_tokens } => {
                     let by = || "sdm init".to_owned();
+                    // The cluster's level is not known yet, so the facts have only the fields that every level stores.
                     let issue = |info: &CertificateInfo| CertificateChange::Issue {
                         certificate: facts_of(info, LEVEL_8),
                         by: by(),
@@ -52,9 +53,10 @@ impl FirstStart {
             };
             SetupMarker::of(&disk).write(step).await?;
         }
-        let closed = disk.closed();
+        // The member that starts next needs the lock of the directory.
+        let release = disk.closed();
         drop(disk);
-        wait_released(closed).await;
+        wait_released(release).await;
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! Rebuilds the state at a given index from a stopped member's snapshot and log. All members must reach the same hash.
+//! Rebuilds the state at a given index from a stopped member's snapshot and log.
+//! An operator compares the hashes of the results, which must be the same on all members.
 
 use super::data_dir::StoppedDataDir;
 use super::data_dir::StoppedError;
@@ -58,9 +59,10 @@ impl StoppedDataDir {
         let latest = range.last.max(newest).unwrap_or(0);
         let base = self.base(to).await?;
         let next = base.as_ref().map_or(0, |(index, _)| index.saturating_add(1));
-        let earliest = range.purged.map_or(0, |purged| purged.saturating_add(1));
-        if to > latest || (next <= to && next < earliest) {
-            return Err(ReplayError::OutOfReach { wanted: to, from: self.earliest(earliest)?, to: latest });
+        let first_in_log = range.purged.map_or(0, |purged| purged.saturating_add(1));
+        let needs_purged_entry = next <= to && next < first_in_log;
+        if to > latest || needs_purged_entry {
+            return Err(ReplayError::OutOfReach { wanted: to, from: self.earliest_state(first_in_log)?, to: latest });
         }
         let from_snapshot = base.as_ref().map(|(index, _)| *index);
         let mut state = base.map(|(_, state)| state).unwrap_or_default();
@@ -76,9 +78,10 @@ impl StoppedDataDir {
         Ok(Replayed { index: to, state, from_snapshot, entries, committed })
     }
 
-    /// Reads the member's name and everything that it holds, for a backup.
+    /// Reads the member's name and everything that it holds, for the backup of a member that survived the loss of the quorum.
     pub async fn survivor(&self) -> Result<(String, Survivor), StoppedError> {
         let mut opened = self.opened().await?;
+        // This applies the committed entries, as a start of the member does.
         opened.replay().await.map_err(|source| self.log_read_error(source))?;
         let committed = StateView::clone(&opened.view.load());
         let survivor = Survivor::read(committed, opened.log_store.get_log_reader().await).await;
@@ -101,10 +104,11 @@ impl StoppedDataDir {
         Ok(loaded?)
     }
 
-    fn earliest(&self, in_log: u64) -> Result<u64, ReplayError> {
+    /// The lowest index to which the state can be rebuilt.
+    fn earliest_state(&self, first_in_log: u64) -> Result<u64, ReplayError> {
         let names = self.disk.snapshots.names().map_err(SnapshotError::Io)?;
         let snapshots = snapshot_names(&names).into_iter().map(|(index, _)| index);
-        Ok(snapshots.min().unwrap_or(in_log))
+        Ok(snapshots.min().unwrap_or(first_in_log))
     }
 }
 

@@ -24,10 +24,11 @@ use super::units::Units;
 use super::units::data_bytes;
 use super::verify_file;
 
-/// The most that one reflink call shares, so that a fragmented file reports progress and can be cancelled.
+/// The most that one reflink call shares, so that the copy of a fragmented file shows activity and can be cancelled.
 const CLONE_BYTES: u64 = 1 << 30;
 
-/// The most that a server copies in one call. Each call ends with a commit, and the calls of one file are serialized.
+/// The most that an NFS server copies in one call. Each call ends with an NFS COMMIT, and the calls of one file
+/// are serialized.
 const SERVER_COPY_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +40,7 @@ pub struct CopyOptions {
     pub threads: usize,
 }
 
-/// A finished copy: durable, except for the target's name.
+/// A finished copy. Its data is durable, and the caller syncs the target's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Copied {
     /// Size of both files.
@@ -63,8 +64,10 @@ pub async fn copy_file(
     source.sync().map_err(CopyError::Source)?;
     let stat = source.stat().map_err(CopyError::Source)?;
     let bytes = stat.bytes;
+    // A report of no progress shows that the attempt is alive.
     let data_total = data_bytes(source.as_ref(), || (context.progress)(0, bytes)).map_err(CopyError::Source)?;
-    // Without a hole map the whole file counts as data, and reserving that would fill the target's holes.
+    // Without a hole map the whole file counts as data, and reserving that would fill the target's holes. More
+    // data than allocated bytes reveals that case.
     let reserves_runs = source.has_holes() && data_total <= stat.allocated_bytes.saturating_add(UNIT_BYTES as u64);
     // Writes that extend a file are serialized, so set the size first.
     target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
@@ -139,12 +142,14 @@ pub async fn copy_file(
     copy_range(uncopied)?;
     (context.progress)(bytes, bytes);
     target.sync().map_err(|error| CopyError::target(error, 0))?;
-    Ok(Copied { bytes, checksums: hasher.finish()?.1.verify(verification.recorded)? })
+    let (_of_stream, of_file) = hasher.finish()?;
+    Ok(Copied { bytes, checksums: of_file.verify(verification.recorded)? })
 }
 
 /// Tests with the first block of data whether the files' server copies between them.
 fn server_copies(source: &dyn DomainFile, target: &dyn DomainFile) -> Result<bool, CopyError> {
     let copy = |range| target.copy_on_server(source, range).map_err(|error| CopyError::target(error, 0));
+    // An empty range tests only that both files are on one such server.
     if !copy(0..0)? {
         return Ok(false);
     }
@@ -166,13 +171,15 @@ fn share_blocks(
         }
         let start = run.start - run.start % UNIT_BYTES as u64;
         at = start.saturating_add(CLONE_BYTES).min(bytes);
-        if run.start >= at
+        let is_beyond_length = run.start >= at;
+        if is_beyond_length
             || !target.clone_from(source, start, at - start, start).map_err(|error| CopyError::target(error, 0))?
         {
             return Ok(false);
         }
         (context.progress)(0, bytes);
     }
+    // Without data, nothing has shown that reflinks work.
     Ok(at > 0)
 }
 

@@ -36,6 +36,7 @@ pub(crate) const POLL_INTERVAL_MS: u64 = 500;
 /// The content of a `NoteKind::StoredFirmware`.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct StoredFirmware {
+    /// An empty text asks for a reset: its files are removed, and libvirt creates new ones.
     pub parts: BTreeMap<String, String>,
     /// This host reported the parts, so its own files are at least as new.
     pub is_own: bool,
@@ -74,7 +75,7 @@ impl FirmwareFiles {
                 None => {}
                 // This host has done the reset, but could not report the new state.
                 Some("") if stored.is_own => {}
-                // libvirt sets up a new TPM only if it has no directory.
+                // libvirt sets up a new TPM only if it has no directory, which is named after the part.
                 Some("") => match path.parent().filter(|directory| directory.ends_with(part)) {
                     Some(directory) => _ = if_present(fs::remove_dir_all(directory))?,
                     None => _ = if_present(fs::remove_file(path))?,
@@ -91,7 +92,8 @@ impl FirmwareFiles {
         self.notes.remove_note(NoteKind::StoredFirmware, self.vm)
     }
 
-    /// Marks the files as those of a guest, and ends an earlier `watch`.
+    /// Records that the VM starts, so that its files are the current state. The new note replaces the file of an earlier
+    /// `watch`, which then has no link and ends.
     pub fn begin_watch(&self) -> io::Result<()> {
         self.notes.write_note(NoteKind::FirmwareWatch, self.vm, &[])
     }
@@ -104,6 +106,7 @@ impl FirmwareFiles {
             let versions = Some(self.versions());
             // File times are coarse. After this pause, a later write has a later time.
             std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
+            // The lock keeps an older state from overwriting the final one, which `end_watch` passes.
             mark.lock()?;
             if mark.metadata()?.nlink() == 0 {
                 return Ok(());

@@ -30,7 +30,8 @@ impl<'f> LayerBitmaps<'f> {
         Ok(Self { file, header, by_name })
     }
 
-    /// Refuses a block job that would leave bitmaps of this layer behind. None takes the disabled ones along.
+    /// Refuses a block job that would leave bitmaps of this layer behind. No block job keeps disabled bitmaps, and
+    /// `keeps_enabled` says whether this one keeps the others.
     pub fn require_kept(&self, keeps_enabled: bool) -> Result<(), Qcow2Error> {
         match self.by_name.values().filter(|bitmap| !(keeps_enabled && bitmap.is_enabled)).count() {
             0 => Ok(()),
@@ -111,6 +112,8 @@ impl<'f> BitmapSet<'f> {
     }
 }
 
+/// The bitmap `name` of the layer that replaces the layers `merged`. `lower` and `above` are the layers of the chain that
+/// stay. All are ordered from the base. `None` drops the bitmap.
 fn merge<'f>(
     name: &[u8],
     lower: &[LayerBitmaps<'f>],
@@ -118,18 +121,18 @@ fn merge<'f>(
     above: &[LayerBitmaps<'f>],
 ) -> Option<PlannedBitmap<'f>> {
     let has = |layer: &LayerBitmaps<'f>| layer.by_name.contains_key(name);
-    let (below, holders) = merged.split_at_checked(merged.iter().position(has)?)?;
-    let top = holders.iter().rev().find_map(|layer| layer.by_name.get(name))?;
-    // A disabled bitmap has a fixed content. Any other that the top layer lacks was removed there, or missed writes.
-    // If a layer above has it again, dropping it would make it seem to begin there.
-    let is_fixed = !top.is_enabled && top.is_consistent;
-    if !is_fixed && !holders.last().is_some_and(has) && !above.iter().any(has) {
+    let (before_first, from_first) = merged.split_at_checked(merged.iter().position(has)?)?;
+    let newest = from_first.iter().rev().find_map(|layer| layer.by_name.get(name))?;
+    // A disabled bitmap has a fixed content. Any other that the last merged layer lacks was removed there, or missed
+    // writes. If a layer above has it again, dropping it would make it seem to begin there.
+    let is_fixed = !newest.is_enabled && newest.is_consistent;
+    if !is_fixed && !from_first.last().is_some_and(has) && !above.iter().any(has) {
         return None;
     }
-    let mut planned = PlannedBitmap::empty_like(top);
+    let mut planned = PlannedBitmap::empty_like(newest);
     // The merge would hide a gap, so the bitmap is marked as inconsistent instead.
-    let mut has_gap = !below.is_empty() && lower.iter().any(has);
-    for layer in holders {
+    let mut has_gap = !before_first.is_empty() && lower.iter().any(has);
+    for layer in from_first {
         let found = layer.by_name.get(name);
         has_gap |= !found.is_some_and(|bitmap| bitmap.is_enabled);
         let Some(bitmap) = found else { continue };
@@ -141,7 +144,7 @@ fn merge<'f>(
             granularity_bits: bitmap.granularity_bits,
         });
     }
-    planned.is_consistent &= !(has_gap && top.is_enabled);
+    planned.is_consistent &= !(has_gap && newest.is_enabled);
     if !planned.is_consistent {
         planned.sources.clear();
     }

@@ -20,8 +20,9 @@ impl DomainFile for ExtentFile {
         Ok(EntryStat {
             kind: EntryKind::File,
             bytes: state.record.bytes,
-            // The cluster frees the extents beyond this, so it must cover every record.
+            // The cluster frees the extents beyond this, so it must cover each extent that has an owner record.
             allocated_bytes: self.luns.layout().bytes_of(state.recorded),
+            // A LUN has no links and no times. The users and the count of changes stand in for them.
             links: self.users.into(),
             modified: state.record.changes,
             ownership: Default::default(),
@@ -37,6 +38,7 @@ impl DomainFile for ExtentFile {
     }
 
     fn extend_to(&self, bytes: u64) -> Result<(), StorageError> {
+        // Like a write, this shares `io`. Beginning a change that ends at `bytes` extends the file.
         let _io = self.io.read().unwrap_or_else(PoisonError::into_inner);
         self.begin_change(bytes).map(drop).map_err(|error| error.into_storage("truncate", &self.entry))
     }
@@ -67,6 +69,7 @@ impl DomainFile for ExtentFile {
         Ok(state.initialized.first_in(offset..state.record.bytes))
     }
 
+    /// The ranges that `next_data` skips read as zeros, but they have their extents.
     fn has_holes(&self) -> bool {
         false
     }
