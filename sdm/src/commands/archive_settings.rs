@@ -20,6 +20,6 @@ pub(super) fn resolve(options: &ArchiveOptions) -> Result<Option<ArchiveSettings
             .hint("use a size with a unit, such as 4GiB, or switch the archive off with --no-history"));
     }
     // This path still names the running build after an upgrade has replaced its file.
-    let program = "/proc/options/exe".into();
+    let program = "/proc/self/exe".into();
     Ok((!options.no_history).then_some(ArchiveSettings { program, retention_ms, bytes_max }))
 }
