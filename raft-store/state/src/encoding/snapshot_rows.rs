@@ -4,7 +4,6 @@ use crate::encoding::envelope::EnvelopeError;
 use crate::encoding::envelope::VERSION_BASE;
 use crate::encoding::envelope::decode_row;
 use crate::encoding::envelope::encode_row;
-use crate::index::volume_users::VolumeUser;
 use crate::state::Meta;
 use crate::state::State;
 use crate::state::definitions::put_definition;
@@ -194,13 +193,13 @@ impl State {
             match decoded? {
                 DecodedRow { row: Row::Volume(volume), hash: Some(hash) } => state.put_hashed_volume(volume, hash),
                 DecodedRow { row: Row::Disk(disk), .. } => {
-                    users.extend(disk.volumes.iter().map(|volume| (*volume, VolumeUser::Disk(disk.id))));
+                    users.extend(disk.volumes.iter().map(|volume| (*volume, disk.id)));
                     state.put_disk_alone(disk);
                 }
                 DecodedRow { row, .. } => state.take_row(row),
             }
         }
-        state.index.volume_users.add(users);
+        state.index.volume_users.add_all_disks(users);
         // No entry changed these.
         state.take_touched();
         Ok(state)

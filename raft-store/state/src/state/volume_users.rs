@@ -13,10 +13,13 @@ use sdm_proto::token::Token;
 impl State {
     /// The users of a volume: disks by id, then trash.
     pub fn volume_users(&self, volume: VolumeId) -> impl Iterator<Item = VolumeUser> + '_ {
-        // This sorts before every other user.
-        let first = VolumeUser::Disk(DiskId::default());
-        let from = self.index.volume_users.0.range((volume, first)..);
-        from.take_while(move |(of, _)| *of == volume).map(|(_, user)| *user)
+        self.index.volume_users.of(volume)
+    }
+
+    /// The length of [`Self::users_of`], without reading the users.
+    #[must_use]
+    pub fn users_count(&self, volume: VolumeId) -> u64 {
+        self.index.volume_users.disk_count(volume)
     }
 
     /// The disks whose chain holds the volume, by rising id.
