@@ -160,6 +160,38 @@ impl Sample {
         }]);
     }
 
+    pub(crate) fn make_snapshot(&mut self, disk: &str, snapshot: &str) {
+        let disk = self.disk(disk).id;
+        self.build_chain(Spec::CreateSnapshot { disk, name: name(snapshot), description: String::new() });
+    }
+
+    /// Makes a linked clone of the disk's first snapshot.
+    pub(crate) fn make_clone(&mut self, disk: &str, clone: &str) {
+        let source = self.disk(disk);
+        let snapshot = Some(source.volumes[0]);
+        self.build_chain(Spec::CloneLinked {
+            disk: source.id,
+            snapshot,
+            name: name(clone),
+            description: String::new(),
+        });
+    }
+
+    /// Runs a transaction that builds one placement in one step.
+    fn build_chain(&mut self, spec: Spec) {
+        let id = self.begin(spec);
+        let volumes = &self.state.txns.get(&id).unwrap().marker.as_ref().unwrap().volumes;
+        let result = |&volume| VolumeResult {
+            volume,
+            virtual_size: 1 << 20,
+            file_size: 1 << 20,
+            allocated_bytes: 1 << 20,
+            blake3: None,
+            digest: None,
+        };
+        self.done(volumes.iter().map(result).collect());
+    }
+
     /// Reports a feature level and raises the cluster to it.
     pub(crate) fn raise_feature_level(&mut self, level: u32) {
         self.apply(Command::ReportMember { id: 1, version: String::new(), feature_level_max: level });

@@ -22,8 +22,11 @@ pub const FRAME_BYTES_MAX: u32 = 1 << 20;
 /// Page size when the request gives none.
 pub const PAGE_SIZE_DEFAULT: usize = 100;
 
-/// Largest page size. Keeps a page below one megabyte.
+/// Largest page size.
 pub const PAGE_SIZE_MAX: usize = 1000;
+
+/// A page takes no further item once it has this many bytes. A member builds a page on the thread that also runs Raft.
+pub const PAGE_BYTES: usize = 1 << 20;
 
 /// Largest `limit` of a query of the history. A member reads that many records within the first call.
 pub const HISTORY_LIMIT_MAX: u32 = 100_000;

@@ -1,16 +1,15 @@
 //! Converts a disk to its API message, with its volume chain and the disks that share those volumes.
 
 use super::domain_label;
+use super::volume::other_users_count;
 use super::volume::reference;
 use super::volume::snapshots;
 use super::volume::volume_at;
 use crate::present::volume::USERS_SHOWN;
-use sdm_proto::ids::DiskId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
-use std::collections::BTreeSet;
 
 /// The volumes are listed base first.
 pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
@@ -18,7 +17,9 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
     let path = directory(state, disk);
     let chain: Vec<&Volume> = disk.volumes.iter().filter_map(|id| state.volumes.get(id)).collect();
     let leaf = chain.last();
-    let sharers = sharers(state, disk);
+    // A volume has one parent, so each disk that uses any volume of the chain also uses its base.
+    let base = disk.volumes.first();
+    let sharers = base.into_iter().flat_map(|base| state.users_of(*base)).filter(|id| *id != disk.id);
     v1::Disk {
         id: disk.id.to_string(),
         name: disk.name.to_string(),
@@ -45,8 +46,8 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
         created_ms: disk.created_ms,
         created_unix_ms: super::created_unix_ms(state, disk.created_unix_ms, disk.created_by),
         snapshots: snapshots(state, disk),
-        shares_with: sharers.iter().take(USERS_SHOWN).map(|id| reference(state, *id)).collect(),
-        shares_with_count: sharers.len() as u64,
+        shares_with: sharers.take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
+        shares_with_count: base.map_or(0, |base| other_users_count(state, *base, disk.id)),
         projection_pending: state.projections.get(&disk.placement).is_some(),
         attachments: state.attachments_of(disk.id).map(|row| super::attachment(state, row)).collect(),
     }
@@ -58,11 +59,6 @@ pub(super) fn directory(state: &State, disk: &Disk) -> String {
         .domain_of(disk)
         .and_then(|domain| domain.location.placement_path(domain.id, disk.placement))
         .unwrap_or_default()
-}
-
-/// Other disks that use volumes of its chain.
-fn sharers(state: &State, disk: &Disk) -> BTreeSet<DiskId> {
-    disk.volumes.iter().flat_map(|id| state.users_of(*id)).filter(|id| *id != disk.id).collect()
 }
 
 #[cfg(test)]

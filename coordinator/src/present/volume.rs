@@ -4,6 +4,7 @@ use super::disk::directory;
 use super::domain_label;
 use super::hex;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::tables::catalog::Disk;
@@ -38,7 +39,7 @@ pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str) -> v1::
         snapshot: volume.snapshot.as_ref().map(|snapshot| snapshot.name.to_string()).unwrap_or_default(),
         made_by: Some(reference(state, volume.disk)),
         users: users.take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
-        users_count: state.users_of(volume.id).count() as u64,
+        users_count: state.users_count(volume.id),
         illegal_because: state.why_illegal(volume).unwrap_or_default(),
     }
 }
@@ -75,7 +76,7 @@ pub(crate) fn snapshots(state: &State, disk: &Disk) -> Vec<v1::Snapshot> {
 pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1::Snapshot> {
     let snapshot = volume.snapshot.as_ref()?;
     let place = disk.volumes.iter().position(|id| *id == volume.id)?;
-    let sharers = || state.users_of(volume.id).filter(|id| *id != disk.id);
+    let sharers = state.users_of(volume.id).filter(|id| *id != disk.id);
     Some(v1::Snapshot {
         id: volume.snapshot_id()?.to_string(),
         volume_id: volume.id.to_string(),
@@ -92,10 +93,17 @@ pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1
         allocated_bytes: volume.allocated_bytes,
         legal: volume.legal,
         layers: u32::try_from(place + 1).unwrap_or(u32::MAX),
-        shared_by: sharers().take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
-        shared_by_count: sharers().count() as u64,
+        shared_by: sharers.take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
+        shared_by_count: other_users_count(state, volume.id, disk.id),
         path: path_in(&directory(state, disk), volume),
     })
+}
+
+/// The disks that use the volume, apart from one. That one is no user if it is in the trash.
+pub(super) fn other_users_count(state: &State, volume: VolumeId, disk: DiskId) -> u64 {
+    let is_user = state.disks.get(&disk).is_some_and(|row| row.volumes.contains(&volume));
+    let count = state.users_count(volume);
+    if is_user { count.saturating_sub(1) } else { count }
 }
 
 /// The name is empty if the disk no longer exists.
@@ -108,15 +116,17 @@ pub(super) fn reference(state: &State, id: DiskId) -> v1::DiskReference {
 fn role(state: &State, volume: &Volume) -> &'static str {
     let users = || state.users_of(volume.id).filter_map(|id| state.disks.get(&id));
     let Some(first) = users().next() else { return "internal" };
-    if users().any(|disk| disk.template) {
-        return "shared";
-    }
-    if first.volumes.last() == Some(&volume.id) {
-        return "leaf";
-    }
+    let is_leaf = first.volumes.last() == Some(&volume.id);
     let domain = state.domain_of(first).map(|domain| domain.id);
-    let shared = domain.is_some_and(|id| !state.shared_in(id, first.id, std::iter::once(volume.id)).is_empty());
-    if shared { "shared" } else { "internal" }
+    let has_sharer = domain.is_some_and(|id| !state.shared_in(id, first.id, std::iter::once(volume.id)).is_empty());
+    // The search for a template comes last, because it may read thousands of clones.
+    if (has_sharer && !is_leaf) || users().any(|disk| disk.template) {
+        "shared"
+    } else if is_leaf {
+        "leaf"
+    } else {
+        "internal"
+    }
 }
 
 #[cfg(test)]

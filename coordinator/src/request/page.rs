@@ -1,6 +1,7 @@
 //! Pagination. A page token holds the key of the last row returned, so every page costs the same and concurrent changes
 //! do not shift rows between pages. Tokens are opaque to clients.
 
+use prost::Message;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -36,11 +37,6 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
         self.after.clone().unwrap_or_default()
     }
 
-    /// Shortens the page, for a list of large items.
-    pub(crate) fn at_most(self, size: usize) -> Self {
-        Self { size: self.size.min(size), ..self }
-    }
-
     pub(crate) fn size(&self) -> usize {
         self.size
     }
@@ -50,20 +46,52 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
         format!("{}:{key}", self.list)
     }
 
-    /// Takes one page from rows in rising order.
-    pub(crate) fn take<T>(&self, rows: impl Iterator<Item = (K, T)>, revision: u64) -> (Vec<T>, v1::PageResponse) {
+    /// Converts one page of rows, which are in rising order, to messages. The page ends by its size or by its bytes.
+    pub(crate) fn take<T, M: Message>(
+        &self,
+        rows: impl Iterator<Item = (K, T)>,
+        revision: u64,
+        present: impl Fn(T) -> M,
+    ) -> (Vec<M>, v1::PageResponse) {
+        let mut bytes = 0;
         let mut items = Vec::new();
-        let mut last = None;
-        let mut next_page_token = String::new();
-        for (key, row) in rows.filter(|(key, _)| self.after.as_ref().is_none_or(|after| key > after)) {
-            if items.len() == self.size {
-                next_page_token = last.map(|last| self.token_after(last)).unwrap_or_default();
-                break;
+        let next = self.visit(rows, revision, |row| {
+            let item = present(row);
+            bytes += item.encoded_len();
+            items.push(item);
+            bytes < limits::PAGE_BYTES
+        });
+        (items, next)
+    }
+
+    /// Like `take`, for rows that are converted later. Their messages must be small.
+    pub(crate) fn take_rows<T>(&self, rows: impl Iterator<Item = (K, T)>, revision: u64) -> (Vec<T>, v1::PageResponse) {
+        let mut taken = Vec::new();
+        let next = self.visit(rows, revision, |row| {
+            taken.push(row);
+            true
+        });
+        (taken, next)
+    }
+
+    /// Passes each row of the page to `add`, which returns whether there is room for another.
+    fn visit<T>(
+        &self,
+        rows: impl Iterator<Item = (K, T)>,
+        revision: u64,
+        mut add: impl FnMut(T) -> bool,
+    ) -> v1::PageResponse {
+        let mut rows = rows.filter(|(key, _)| self.after.as_ref().is_none_or(|after| key > after));
+        let mut count = 0;
+        while let Some((key, row)) = rows.next() {
+            count += 1;
+            let has_room = add(row) && count < self.size;
+            if !has_room {
+                let next_page_token = if rows.next().is_some() { self.token_after(key) } else { String::new() };
+                return v1::PageResponse { next_page_token, revision };
             }
-            items.push(row);
-            last = Some(key);
         }
-        (items, v1::PageResponse { next_page_token, revision })
+        v1::PageResponse { next_page_token: String::new(), revision }
     }
 }
 
@@ -87,28 +115,42 @@ mod tests {
     #[test]
     fn pagination_returns_each_row_once_despite_changes() {
         let page = Page::<u64>::parse("locks", Some(&request(2, ""))).unwrap();
-        let (items, next) = page.take(rows(&[1, 3, 5, 7, 9]), 12);
+        let (items, next) = page.take_rows(rows(&[1, 3, 5, 7, 9]), 12);
         assert_eq!((items, next.revision), (vec![1, 3], 12));
         let page = Page::<u64>::parse("locks", Some(&request(2, &next.next_page_token))).unwrap();
-        let (items, next) = page.take(rows(&[2, 5, 7, 9]).filter(|(key, _)| *key >= page.first_key()), 13);
+        let (items, next) = page.take_rows(rows(&[2, 5, 7, 9]).filter(|(key, _)| *key >= page.first_key()), 13);
         assert_eq!(items, [5, 7]);
         let page = Page::<u64>::parse("locks", Some(&request(2, &next.next_page_token))).unwrap();
-        let (items, next) = page.take(rows(&[5, 7, 9]), 14);
+        let (items, next) = page.take_rows(rows(&[5, 7, 9]), 14);
         assert_eq!((items, next.next_page_token.as_str()), (vec![9], ""));
     }
 
     #[test]
     fn full_last_page_has_no_next_token() {
         let page = Page::<u64>::parse("jobs", Some(&request(3, ""))).unwrap();
-        assert_eq!(page.take(rows(&[1, 2, 3]), 1).1.next_page_token, "");
+        assert_eq!(page.take_rows(rows(&[1, 2, 3]), 1).1.next_page_token, "");
     }
 
     #[test]
     fn page_size_has_default_and_limit() {
         let many: Vec<u64> = (1..5000).collect();
-        let size = |size| Page::<u64>::parse("jobs", Some(&request(size, ""))).unwrap().take(rows(&many), 1).0.len();
+        let size =
+            |size| Page::<u64>::parse("jobs", Some(&request(size, ""))).unwrap().take_rows(rows(&many), 1).0.len();
         assert_eq!(size(0), limits::PAGE_SIZE_DEFAULT);
         assert_eq!(size(u32::MAX), limits::PAGE_SIZE_MAX);
+    }
+
+    #[test]
+    fn a_page_ends_by_its_bytes_and_has_at_least_one_item() {
+        let page_of = |token: &str, item_bytes: usize| {
+            let page = Page::<u64>::parse("disks", Some(&request(1000, token))).unwrap();
+            let present = |_| v1::Disk { description: "x".repeat(item_bytes), ..Default::default() };
+            let (items, next) = page.take(rows(&[1, 2, 3, 4, 5]), 1, present);
+            (items.len(), next.next_page_token)
+        };
+        assert_eq!(page_of("", limits::PAGE_BYTES / 2), (2, "disks:2".to_owned()));
+        assert_eq!(page_of("disks:2", 2 * limits::PAGE_BYTES), (1, "disks:3".to_owned()));
+        assert_eq!(page_of("disks:4", 2 * limits::PAGE_BYTES), (1, String::new()));
     }
 
     #[test]

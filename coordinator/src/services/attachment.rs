@@ -146,8 +146,8 @@ pub(crate) async fn list_attachments(
             Box::new(state.attachments_of(disk).filter(is_there).map(row))
         }
     };
-    let (rows, next) = page.take(rows.filter(|(token, _)| *token >= first), state.applied_index());
-    let items = rows.into_iter().map(|row| present::attachment(state, row)).collect();
+    let (items, next) = page
+        .take(rows.filter(|(token, _)| *token >= first), state.applied_index(), |row| present::attachment(state, row));
     Ok(v1::ListAttachmentsResponse { items, page: Some(next) })
 }
 

@@ -44,7 +44,7 @@ pub(crate) async fn list_jobs(
     let view = Call::begin(&context.core).read().await?;
     let state = &view.state;
     let txns = state.open_txns_from(page.first_key()).filter(|txn| job_work(state, txn).is_some());
-    let (txns, next) = page.take(txns.map(|txn| (txn.began_index, txn)), state.applied_index());
+    let (txns, next) = page.take_rows(txns.map(|txn| (txn.began_index, txn)), state.applied_index());
     Ok(v1::ListJobsResponse { items: with_progress(&context.progress, state, &txns).await, page: Some(next) })
 }
 

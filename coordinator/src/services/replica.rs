@@ -133,18 +133,13 @@ pub(crate) async fn list_replicas(
     core: &Core,
     request: v1::ListReplicasRequest,
 ) -> Result<v1::ListReplicasResponse, Refusal> {
-    let page = Page::<String>::parse("replicas", request.page.as_ref())?.at_most(PAGE_REPLICAS_MAX);
+    let page = Page::<String>::parse("replicas", request.page.as_ref())?;
     let view = Call::begin(core).read().await?;
     let state = &view.state;
-    let (rows, next) = page.take(state.replicas.values().map(|row| (row.name.to_string(), row)), state.applied_index());
-    Ok(v1::ListReplicasResponse {
-        items: rows.into_iter().map(|row| present::replica(state, row)).collect(),
-        page: Some(next),
-    })
+    let rows = state.replicas.values().map(|row| (row.name.to_string(), row));
+    let (items, next) = page.take(rows, state.applied_index(), |row| present::replica(state, row));
+    Ok(v1::ListReplicasResponse { items, page: Some(next) })
 }
-
-/// The largest replica takes about 100 KiB, and a page must fit in a message.
-const PAGE_REPLICAS_MAX: usize = 32;
 
 fn hash_of(kind: &str, name: &str, policy: &PolicyChange) -> RequestHash {
     RequestHash::of(kind).text("replica", name).text("policy", &serde_json::to_string(policy).unwrap_or_default())

@@ -46,11 +46,9 @@ pub(crate) async fn list_vms(core: &Core, request: v1::ListVmsRequest) -> Result
     let rows = state.runs.from_key(&first).filter(|(_, run)| host.is_none_or(|host| run.side_at(host).is_some()));
     let defined = state.definitions.from_key(&first).take_while(|_| request.include_stopped && host.is_none());
     let ids: BTreeSet<Uuid> = rows.map(|(id, _)| *id).chain(defined.map(|(id, _)| *id)).collect();
-    let (rows, next) = page.take(ids.into_iter().map(|id| (id, id)), state.applied_index());
-    Ok(v1::ListVmsResponse {
-        items: rows.into_iter().filter_map(|id| present::any_vm(state, id)).collect(),
-        page: Some(next),
-    })
+    let vms = ids.into_iter().filter_map(|id| Some((id, present::any_vm(state, id)?)));
+    let (items, next) = page.take(vms, state.applied_index(), |vm| vm);
+    Ok(v1::ListVmsResponse { items, page: Some(next) })
 }
 
 pub(crate) async fn get_vm(core: &Core, request: v1::GetVmRequest) -> Result<v1::GetVmResponse, Refusal> {

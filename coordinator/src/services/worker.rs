@@ -28,8 +28,7 @@ pub(crate) async fn list_workers(
     let view = Call::begin(core).read().await?;
     let state = &core.display_state(&view.state);
     let rows = state.workers.from_key(&page.first_key()).map(|(id, row)| (*id, row));
-    let (rows, next) = page.take(rows, state.applied_index());
-    let items = rows.into_iter().map(|row| present::worker(state, row)).collect();
+    let (items, next) = page.take(rows, state.applied_index(), |row| present::worker(state, row));
     Ok(v1::ListWorkersResponse { items, page: Some(next) })
 }
 

@@ -73,8 +73,8 @@ pub(crate) async fn list_certificates(
     let page = Page::<String>::parse("certificates", request.page.as_ref())?;
     let view = Call::begin(core).read().await?;
     let rows = view.state.certificates.from_key(&page.first_key());
-    let rows = rows.map(|(serial, row)| (serial.clone(), present(row)));
-    let (items, page) = page.take(rows, view.state.applied_index());
+    let rows = rows.map(|(serial, row)| (serial.clone(), row));
+    let (items, page) = page.take(rows, view.state.applied_index(), present);
     Ok(v1::ListCertificatesResponse { items, page: Some(page) })
 }
 

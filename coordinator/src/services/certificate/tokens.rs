@@ -86,8 +86,8 @@ pub(crate) async fn list_join_tokens(
     let view = Call::begin(core).read().await?;
     let clock_ms = core.display_clock_ms(&view.state);
     let rows = view.state.join_tokens.from_key(&page.first_key());
-    let rows = rows.map(|(id, row)| (id.clone(), present(row, clock_ms)));
-    let (items, page) = page.take(rows, view.state.applied_index());
+    let rows = rows.map(|(id, row)| (id.clone(), row));
+    let (items, page) = page.take(rows, view.state.applied_index(), |row| present(row, clock_ms));
     Ok(v1::ListJoinTokensResponse { items, page: Some(page) })
 }
 

@@ -104,7 +104,7 @@ pub(crate) async fn list_members(
         |(at, member): (usize, v1::Member)| (if member.id == 0 { u64::MAX - at as u64 } else { member.id }, member);
     let mut rows: Vec<_> = members.into_iter().enumerate().map(place).collect();
     rows.sort_by_key(|(place, _)| *place);
-    let (items, page) = page.take(rows.into_iter(), view.applied_index().unwrap_or_default());
+    let (items, page) = page.take(rows.into_iter(), view.applied_index().unwrap_or_default(), |member| member);
     Ok(v1::ListMembersResponse { items, page: Some(page) })
 }
 

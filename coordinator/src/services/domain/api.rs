@@ -103,10 +103,9 @@ pub(crate) async fn list_domains(
     let view = Call::begin(core).read().await?;
     let state = &view.state;
     let rows = state.domains.from_key(&page.first_key()).map(|(id, row)| (*id, row));
-    let (rows, next) = page.take(rows, state.applied_index());
     let now_ms = core.display_clock_ms(state);
     let totals = domain_totals::recent(core, state);
-    let items = rows.into_iter().map(|row| present::domain(state, row, &totals, now_ms)).collect();
+    let (items, next) = page.take(rows, state.applied_index(), |row| present::domain(state, row, &totals, now_ms));
     Ok(v1::ListDomainsResponse { items, page: Some(next) })
 }
 

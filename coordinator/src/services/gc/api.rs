@@ -45,8 +45,8 @@ pub(crate) async fn list_garbage(
             && filter.matches(labels)
     };
     let rows = state.garbage.from_key(&page.first_key()).filter(|(_, row)| wanted(row));
-    let (rows, next) = page.take(rows.map(|(id, row)| (*id, row)), state.applied_index());
-    let items = rows.into_iter().map(|row| present::garbage(state, row)).collect();
+    let (items, next) =
+        page.take(rows.map(|(id, row)| (*id, row)), state.applied_index(), |row| present::garbage(state, row));
     Ok(v1::ListGarbageResponse { items, page: Some(next) })
 }
 

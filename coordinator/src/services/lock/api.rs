@@ -13,9 +13,8 @@ pub(crate) async fn list_locks(core: &Core, request: v1::ListLocksRequest) -> Re
     let view = Call::begin(core).read().await?;
     let state = &view.state;
     let rows = state.locks.from_key(&page.first_key()).map(|(id, row)| (*id, row));
-    let (rows, next) = page.take(rows, state.applied_index());
     let now_ms = core.display_clock_ms(state);
-    let items = rows.into_iter().map(|row| present::lock(state, row, now_ms)).collect();
+    let (items, next) = page.take(rows, state.applied_index(), |row| present::lock(state, row, now_ms));
     Ok(v1::ListLocksResponse { items, page: Some(next) })
 }
 
