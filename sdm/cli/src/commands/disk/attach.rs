@@ -9,6 +9,7 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
+use crate::views::List;
 use crate::views::TransactionText;
 use clap::Args;
 use sdm_client::services;
@@ -129,7 +130,8 @@ impl AttachDisk {
         if attachment.is_none() {
             // The request waited for its lock, so the first response did not contain the attachment.
             let token = txn.outcome.as_ref().and_then(|outcome| outcome.attachment);
-            let known = attachments(context, &request.disk, &request.worker).await.unwrap_or_default();
+            let known =
+                attachments(context, &request.disk, &request.worker).await.map(|list| list.items).unwrap_or_default();
             attachment = known.into_iter().find(|at| token.is_some() && at.token == token);
         }
         // Without a mapper, the attachment's path does not exist.
@@ -173,16 +175,14 @@ impl ListAttachments {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let disk = parse_optional_reference("DISK", self.disk.as_deref())?;
         let worker = parse_optional_reference("--host", self.host.as_deref())?;
-        let list = list_all(context, async |link, page| {
-            let request = v1::ListAttachmentsRequest { page, disk: disk.clone(), worker: worker.clone() };
-            services::attachments(link).list_attachments(request).await
-        });
-        context.printer.print(&list.await?.sorted_by(|at| &at.disk))
+        context.printer.print(&attachments(context, &disk, &worker).await?.sorted_by(|at| &at.disk))
     }
 }
 
-async fn attachments(context: &Context, disk: &str, worker: &str) -> Result<Vec<v1::Attachment>, Failure> {
-    let request = v1::ListAttachmentsRequest { page: None, disk: disk.to_owned(), worker: worker.to_owned() };
-    let list = async |link| AttachmentServiceClient::new(link).list_attachments(request.clone()).await;
-    Ok(context.cluster.call(list).await?.items)
+async fn attachments(context: &Context, disk: &str, worker: &str) -> Result<List<v1::Attachment>, Failure> {
+    let list = list_all(context, async |link, page| {
+        let request = v1::ListAttachmentsRequest { page, disk: disk.to_owned(), worker: worker.to_owned() };
+        services::attachments(link).list_attachments(request).await
+    });
+    list.await
 }

@@ -1,13 +1,12 @@
 //! Chooses the domain of a new disk.
 
+use crate::commands::domain::all_domains;
 use crate::context::Context;
 use crate::output::Failure;
 use crate::values::parse_reference;
-use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::wire::v1;
 
 /// The hint names at most this many domains.
 const NAMES_SHOWN: usize = 10;
@@ -17,8 +16,7 @@ pub async fn target_domain(context: &Context, given: Option<&str>) -> Result<Str
     if let Some(given) = given {
         return Ok(parse_reference("--domain", given)?);
     }
-    let list = async |link| services::domains(link).list_domains(v1::ListDomainsRequest::default()).await;
-    let names: Vec<String> = context.cluster.call(list).await?.items.into_iter().map(|domain| domain.name).collect();
+    let names: Vec<String> = all_domains(context).await?.items.into_iter().map(|domain| domain.name).collect();
     let (cause, hint) = match names.as_slice() {
         [only] => return Ok(only.clone()),
         [] => ("no domain", "create one: sdm domain create NAME --path PATH".to_owned()),

@@ -36,6 +36,7 @@ use crate::output::Report;
 use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_reference;
+use crate::views::List;
 use crate::views::Shown;
 use crate::views::TransactionText;
 use clap::Args;
@@ -209,11 +210,13 @@ impl LimitDomain {
     }
 }
 
+pub async fn all_domains(context: &Context) -> Result<List<v1::Domain>, Failure> {
+    list_all(context, async |link, page| services::domains(link).list_domains(v1::ListDomainsRequest { page }).await)
+        .await
+}
+
 async fn list(context: &Context) -> Result<ExitCode, Failure> {
-    let list = list_all(context, async |link, page| {
-        services::domains(link).list_domains(v1::ListDomainsRequest { page }).await
-    });
-    context.printer.print(&list.await?.sorted_by(|domain| &domain.name))
+    context.printer.print(&all_domains(context).await?.sorted_by(|domain| &domain.name))
 }
 
 pub async fn domain_of_disk(context: &Context, disk: &str) -> Result<v1::Domain, Failure> {

@@ -3,6 +3,8 @@
 use super::steps::State;
 use super::steps::Steps;
 use super::system::Service;
+use crate::commands::domain::all_domains;
+use crate::commands::worker::all_workers;
 use crate::options::GlobalOptions;
 use crate::output::Failure;
 use crate::shutdown::Shutdown;
@@ -50,21 +52,20 @@ impl LocalDomain {
     }
 
     async fn create_once_live(&self, global: &GlobalOptions, worker: &Service) -> Result<State, Failure> {
-        let cluster = &global.context(Shutdown::never())?.cluster;
+        let context = &global.context(Shutdown::never())?;
+        let cluster = &context.cluster;
         let own_name = global.configuration.get("worker.name").map(|value| value.text()).unwrap_or_default();
         loop {
-            let list = async |link| services::workers(link).list_workers(v1::ListWorkersRequest::default()).await;
-            match cluster.call(list).await {
+            match all_workers(context).await {
                 Ok(workers) if workers.items.iter().any(|one| one.name == own_name && one.state == "live") => break,
                 // The member may still be starting.
-                Err(error) if error.refusal.class != Class::Unavailable => return Err(error.into()),
+                Err(error) if error.refusal.class != Class::Unavailable => return Err(error),
                 Ok(_) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
-        let list = async |link| services::domains(link).list_domains(v1::ListDomainsRequest::default()).await;
         // Another host may have a local domain with the same name and path.
         let is_here = |one: &v1::Domain| one.path == self.path && Path::new(&one.path).join(&one.id).is_dir();
-        if cluster.call(list).await?.items.iter().any(|one| one.name == self.name && is_here(one)) {
+        if all_domains(context).await?.items.iter().any(|one| one.name == self.name && is_here(one)) {
             return Ok(State::Ok);
         }
         create_directory(self.path.as_ref(), worker).map_err(|error| {

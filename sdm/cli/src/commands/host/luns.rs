@@ -7,10 +7,10 @@ use super::multipath;
 use super::steps::Steps;
 use super::system;
 use super::system::Service;
+use crate::commands::domain::all_domains;
 use crate::configuration::Configuration;
 use crate::options::GlobalOptions;
 use crate::shutdown::Shutdown;
-use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -136,8 +136,7 @@ impl Luns {
 
 async fn block_domains(global: &GlobalOptions) -> Vec<v1::Domain> {
     let Ok(context) = global.context(Shutdown::never()) else { return Vec::new() };
-    let list = async |link| services::domains(link).list_domains(v1::ListDomainsRequest::default()).await;
-    match tokio::time::timeout(CLUSTER_WAIT, context.cluster.call(list)).await {
+    match tokio::time::timeout(CLUSTER_WAIT, all_domains(&context)).await {
         Ok(Ok(domains)) => domains.items.into_iter().filter(|domain| domain.block.is_some()).collect(),
         Ok(Err(_)) | Err(_) => Vec::new(),
     }
