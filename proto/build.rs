@@ -52,7 +52,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Makes the generated clients use `src/grpc/unary.rs`. tonic has no option that changes only unary calls.
+/// Makes the generated clients use `src/wire/unary.rs`. tonic has no option that changes only unary calls.
 fn with_unary_calls_as_bytes(code: &str) -> Result<String, Box<dyn Error>> {
     const CODEC: &str = "let codec = tonic_prost::ProstCodec::default();";
     const CALL: &str = "self.inner.unary(req, path, codec).await";

@@ -1,5 +1,5 @@
 //! Chooses the messages that `sdm -o json` prints, and gives them serde's attributes. Each field is printed under its own
-//! name, unless a table here says otherwise. `src/grpc/json.rs` has the functions that the attributes name.
+//! name, unless a table here says otherwise. `src/wire/json.rs` has the functions that the attributes name.
 
 use tonic_prost_build::Builder;
 
@@ -173,6 +173,6 @@ pub fn with_serialize(mut builder: Builder) -> Builder {
     for (field, form) in FIELDS {
         builder = builder.field_attribute(format!(".sdm.v1.{field}"), form.attribute());
     }
-    // This derives an inherent function, which the implementation in `src/grpc/json.rs` calls.
+    // This derives an inherent function, which the implementation in `src/wire/json.rs` calls.
     builder.message_attribute(".sdm.v1.Snapshot", r#"#[serde(remote = "Self")]"#)
 }

@@ -218,7 +218,7 @@ impl OvirtDomain {
         }
     }
 
-    /// The hash of every file beneath the domain's directory.
+    /// The hash of every file under the domain's directory.
     pub fn hashes(&self) -> BTreeMap<PathBuf, String> {
         let listed = run("find", &[text(&self.root), "-type", "f", "-exec", "sha1sum", "{}", "+"]);
         listed.lines().filter_map(|line| line.split_once("  ")).map(|(hash, path)| (path.into(), hash.into())).collect()

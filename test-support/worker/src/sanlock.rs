@@ -37,7 +37,7 @@ const RENEWAL_IO_TIMEOUTS: u64 = 2;
 
 /// What the daemons need to know about their hosts.
 pub trait HostConditions {
-    /// Whether the host's I/O beneath this path succeeds.
+    /// Whether the host's I/O under this path succeeds.
     fn reaches(&self, host: &str, path: &Path) -> bool;
 
     /// Whether a write of the host to this volume is still in flight. Its process cannot exit until the write ends.

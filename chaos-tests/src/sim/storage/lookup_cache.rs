@@ -70,13 +70,13 @@ impl LookupCache {
         self.entry(worker, path)?
     }
 
-    /// Drops the worker's entries at and beneath a path that it opened or changed.
+    /// Drops the worker's entries at and under a path that it opened or changed.
     pub fn forget(&self, worker: &str, path: &str) {
         self.lookups().entries.remove(&(worker.to_owned(), path.to_owned()));
         self.forget_beneath(worker, path);
     }
 
-    /// Drops the worker's entries beneath a directory that it listed.
+    /// Drops the worker's entries under a directory that it listed.
     pub fn forget_beneath(&self, worker: &str, path: &str) {
         // `0` is the character after `/`.
         let [from, to] = ['/', '0'].map(|end| (worker.to_owned(), format!("{path}{end}")));

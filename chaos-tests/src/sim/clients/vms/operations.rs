@@ -115,7 +115,7 @@ impl Operations {
         }
     }
 
-    /// Only a sync that finds its anchors directly beneath the leaves renews them by active commits.
+    /// Only a sync that finds its anchors directly below the leaves renews them by active commits.
     async fn sync_repeatedly(&mut self) {
         for _ in 0..rand::random_range(1..4) {
             vm_checks::compare_points(&mut self.client, self.vm).await;

@@ -257,7 +257,7 @@ fn no_commit_overwrites_a_snapshot_of_a_user_or_a_volume_that_a_clone_shares() {
     };
     let mut fixture = synced();
     let snapshot = fixture.begin(own(&fixture));
-    // The sync is planned while the anchor is still beneath the leaf.
+    // The sync is planned while the anchor is still below the leaf.
     let waiting = begin_sync(&mut fixture);
     assert!(is_renewal(&fixture, waiting));
     fixture.answer(snapshot, Applied);
