@@ -57,7 +57,7 @@ pub async fn hash_of(files: &SimulatedStorage, volume: &v1::Volume) -> Result<[S
 /// All bytes that a guest sees through this chain, which starts at the root.
 pub async fn read_chain(files: &SimulatedStorage, chain: &[v1::Volume]) -> Result<Vec<u8>, String> {
     let mut seen = Vec::new();
-    let mut beneath = "";
+    let mut parent_name = "";
     for volume in chain {
         let file = open(files, volume, OpenHow::READ).await?;
         let bytes = usize::try_from(volume.virtual_size).map_err(|error| error.to_string())?;
@@ -67,10 +67,10 @@ pub async fn read_chain(files: &SimulatedStorage, chain: &[v1::Volume]) -> Resul
         seen.resize(bytes, 0);
         let laid = match volume.format.as_str() {
             "raw" => exactly(&file, 0, &mut seen),
-            _ => Layer::of(&file, beneath).and_then(|layer| layer.apply_to(&mut seen)),
+            _ => Layer::of(&file, parent_name).and_then(|layer| layer.apply_to(&mut seen)),
         };
         laid.map_err(|why| format!("{}: {why}", volume.path))?;
-        beneath = file_name(volume);
+        parent_name = file_name(volume);
     }
     Ok(seen)
 }
@@ -133,11 +133,11 @@ pub struct Layer<'f> {
 }
 
 impl<'f> Layer<'f> {
-    /// Parses the header, which must name `beneath` as its backing file, because QEMU would follow that name.
-    pub fn of(file: &'f SimulatedFile, beneath: &str) -> Result<Self, String> {
+    /// Parses the header, which must name `parent_name` as its backing file, because QEMU would follow that name.
+    pub fn of(file: &'f SimulatedFile, parent_name: &str) -> Result<Self, String> {
         let layer = Self::parse(file)?;
-        if layer.backing != beneath {
-            return Err(format!("its backing file is {:?}, not {beneath:?}", layer.backing));
+        if layer.backing != parent_name {
+            return Err(format!("its backing file is {:?}, not {parent_name:?}", layer.backing));
         }
         Ok(layer)
     }
