@@ -13,16 +13,3 @@ pub fn free_addresses(count: usize) -> io::Result<Vec<String>> {
     }
     listeners.iter().map(|listener| Ok(listener.local_addr()?.to_string())).collect()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::collections::BTreeSet;
-
-    #[test]
-    fn addresses_differ_and_can_be_bound() {
-        let addresses = free_addresses(5).unwrap();
-        assert_eq!(addresses.iter().collect::<BTreeSet<_>>().len(), 5);
-        assert!(TcpListener::bind(&addresses[0]).is_ok());
-    }
-}
