@@ -24,7 +24,9 @@ fn shorten(cluster: &Cluster, identity: &Path, seconds: u64) -> CertificateInfo 
     let (old, authority) = (certificate_in(identity), Authority::open(&cluster.ca_dir()).expect("the CA"));
     let signed = authority.sign(&old.public_key, &old.principal, &old.hosts, Duration::from_secs(seconds));
     let (new, signed) = signed.expect("a certificate");
-    fs::write(identity.join("cert.pem"), signed.certificate_pem).expect("cert.pem");
+    // A running member must not read half of the file.
+    fs::write(identity.join("cert.new"), signed.certificate_pem).expect("cert.new");
+    fs::rename(identity.join("cert.new"), identity.join("cert.pem")).expect("cert.pem");
     new
 }
 
