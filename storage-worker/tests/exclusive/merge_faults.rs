@@ -244,7 +244,7 @@ async fn second_phase_refusal_precedes_header_change_and_reports_it() {
     let refused = refusal(run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NotRebased, "{refused}");
     assert!(refused.message.contains("VOLUME_IN_USE"), "{refused}");
-    assert!(file_of(&storage, &domain, 1, 3).await == leaf, "it lies over what it lay over");
+    assert!(file_of(&storage, &domain, 1, 3).await == leaf, "the leaf keeps its backing file");
     let merged = vec![files[0].clone(), files[1].clone(), (3, leaf)];
     let (storage, domain) = stage(&merged, layers).await;
     let leaf = file_of(&storage, &domain, 1, 3).await;
@@ -267,7 +267,7 @@ async fn second_phase_refusal_precedes_header_change_and_reports_it() {
     assert!(file_of(&storage, &domain, 1, 3).await == leaf);
     storage.set_capacity(space.total_bytes);
     placed(run_on(&storage, left_out(&domain, layers, SIZE), OrderContext::silent()).await);
-    assert!(sound_over(&file_of(&storage, &domain, 2, 3).await, 1), "the copy lies over what it is to");
+    assert!(sound_over(&file_of(&storage, &domain, 2, 3).await, 1), "the copy has the new backing file");
     assert!(sound_over(&file_of(&storage, &domain, 1, 3).await, 2), "the source of a copy is left as it is");
     assert!(flattened(&storage, &domain, 2, &left, 10).await == whole);
     assert!(flattened(&storage, &domain, 1, layers, 11).await == whole);

@@ -40,7 +40,7 @@ const VMS: u8 = 3;
 enum Action {
     Start,
     Migrate,
-    /// A QEMU dies, and nobody reports it yet.
+    /// A QEMU process exits, and its worker has not reported that yet.
     Crash,
     /// A host reports the end of its dead QEMUs.
     EndRuns,
