@@ -61,13 +61,15 @@ impl Live<'_> {
         let mut running = 0;
         let mut paused = 0;
         for _ in 0..polls_within(TIMEOUT) {
+            // libvirtd may still execute the call of an earlier attempt.
+            let may_have_pressed = running > 0 || self.order.repeated;
             if self.hypervisor()?.state(id).await? == VmState::Running {
                 if running % polls_within(PRESS_EVERY) == 0 {
                     self.press_power_button(running == 0).await?;
                 }
                 running += 1;
                 paused = 0;
-            } else if running == 0 && paused + 1 >= polls_within(PAUSE_MAX) {
+            } else if !may_have_pressed && paused + 1 >= polls_within(PAUSE_MAX) {
                 let message = format!("VM {name} is paused, so its guest cannot shut down");
                 let hint = format!("resume it with `virsh resume {id}` and repeat the command; or {force}");
                 return Ok(LiveOutcome::Unchanged(cause(Reason::GuestPaused, message, hint)));
