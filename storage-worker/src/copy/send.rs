@@ -13,6 +13,7 @@ use crate::order::CancelFlag;
 use crate::order::Checksums;
 use crate::order::Chunk;
 use crate::order::Mark;
+use crate::order::SharedBuffers;
 use crate::order::Verification;
 
 use super::CopyContext;
@@ -131,12 +132,21 @@ fn read_chunk(source: &dyn DomainFile, unit: Unit, hashing: Hashing) -> Result<R
     if unit.data.is_empty() {
         return Ok(ReadUnit::hole(unit.index, hashing));
     }
-    let mut buffer = Buffer::take();
-    read_unit(source, buffer.bytes_mut(), &unit)?;
-    let all = buffer.bytes().get(..unit.length).unwrap_or_default();
+    let bytes = match SharedBuffers::with_supervisor().and_then(|buffers| buffers.claim(unit.length)) {
+        Some(mut slot) => {
+            read_unit(source, slot.bytes_mut(), &unit)?;
+            slot.freeze()
+        }
+        None => {
+            let mut buffer = Buffer::take();
+            read_unit(source, buffer.bytes_mut(), &unit)?;
+            Bytes::from_owner(buffer)
+        }
+    };
+    let all = bytes.get(..unit.length).unwrap_or_default();
     let hashes = hashing.unit(unit.index, all);
     let data = unit.data.into_iter().filter(|run| !is_zero(all.get(run.clone()).unwrap_or_default())).collect();
-    Ok(ReadUnit { bytes: Bytes::from_owner(buffer), data, hashes })
+    Ok(ReadUnit { bytes, data, hashes })
 }
 
 /// Sends a file's chunks in order.

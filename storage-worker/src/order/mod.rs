@@ -4,11 +4,13 @@
 //! - `context`: progress, checkpoints and cancellation of a running order.
 //! - `throttle`: its pause and rate limit.
 //! - `chunk`: the elements of a volume stream.
+//! - `shared_buffers`: the memory that carries the data of chunks between processes.
 
 mod chunk;
 mod context;
 mod live;
 mod outcome;
+pub(crate) mod shared_buffers;
 mod throttle;
 
 pub use chunk::CHUNK_BYTES_MAX;
@@ -20,6 +22,7 @@ pub use outcome::*;
 pub use sdm_proto::order::*;
 pub use sdm_proto::report::Finding;
 pub use sdm_proto::report::FindingReason;
+pub use shared_buffers::SharedBuffers;
 pub use throttle::Direction;
 pub use throttle::Throttle;
 pub(crate) use throttle::silence;

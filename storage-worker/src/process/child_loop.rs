@@ -1,7 +1,6 @@
 //! The main loop of an I/O process: reads orders from its stream, runs them concurrently, carries their chunks and
 //! reports their outcomes. When the stream ends, the process exits even if orders are still running.
 
-use super::SharedBuffers;
 use super::client_file;
 use super::extent_requests::ExtentRequests;
 use super::frame;
@@ -22,6 +21,7 @@ use crate::order::Failure;
 use crate::order::Order;
 use crate::order::OrderContext;
 use crate::order::Outcome;
+use crate::order::SharedBuffers;
 use crate::order::Throttle;
 use crate::runs::RunDir;
 use bytes::Bytes;

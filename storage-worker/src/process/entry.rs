@@ -2,11 +2,11 @@
 //! output is the supervisor's lock file, which the process only holds open: an inherited shared lock lasts until its
 //! last holder exits.
 
-use super::SharedBuffers;
 use super::child_loop;
 use super::child_loop::Threads;
 use super::spawned::inherited_hypervisor;
 use crate::lease::Sanlock;
+use crate::order::SharedBuffers;
 use crate::runs::DiskRunDir;
 use sdm_proto::net::file_offer::receive_descriptor;
 use std::ffi::CStr;
@@ -45,6 +45,9 @@ fn run() -> io::Result<()> {
     socket.peer_addr()?;
     // The first byte of the stream brings the file of the shared buffers.
     let buffers = receive_descriptor(&socket, &mut [0])?.as_ref().map(SharedBuffers::map).transpose()?;
+    if let Some(buffers) = &buffers {
+        buffers.share_with_orders();
+    }
     socket.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let served = runtime.block_on(async {

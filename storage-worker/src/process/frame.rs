@@ -1,7 +1,6 @@
 //! The frames between a supervisor and its I/O process: two lengths, a MessagePack header with named fields, and a chunk's raw bytes.
 //! Those may be in a shared buffer instead. Both ends are the same binary, so the format has no version.
 
-use super::SharedBuffers;
 use crate::lease::Lease;
 use crate::order::CHUNK_BYTES_MAX;
 use crate::order::Checkpoint;
@@ -12,6 +11,7 @@ use crate::order::Order;
 use crate::order::Outcome;
 use crate::order::Progress;
 use crate::order::ResumePoint;
+use crate::order::SharedBuffers;
 use crate::order::SpeedLimit;
 use bytes::Buf;
 use bytes::Bytes;
@@ -340,6 +340,7 @@ async fn exactly<R: AsyncRead + Unpin>(reader: &mut R, bytes: usize) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::order::shared_buffers::SLOTS;
     use proptest::prelude::*;
 
     fn check(frames: Vec<(ToChild, Bytes)>) {
@@ -379,6 +380,29 @@ mod tests {
             let mut reader = bytes.as_slice();
             prop_assert!(runtime.block_on(read::<_, ToChild>(&mut reader)).is_err());
             prop_assert_eq!(reader, [7; 4]);
+        }
+    }
+
+    #[tokio::test]
+    async fn payloads_use_the_stream_only_while_all_slots_are_held() {
+        let (ours, file) = SharedBuffers::create().unwrap();
+        let ours = Some(ours);
+        let theirs = SharedBuffers::map(&file).ok();
+        let payload = |number| Bytes::from(vec![number; CHUNK_BYTES_MAX]);
+        let pass = async |number: u8| {
+            let mut stream = Vec::new();
+            write_sharing(&mut stream, &number, payload(number), ours.as_ref()).await.unwrap();
+            let frame = read_sharing::<_, u8>(&mut stream.as_slice(), theirs.as_ref()).await;
+            (frame.unwrap().unwrap().1, stream.len() < CHUNK_BYTES_MAX)
+        };
+        let mut held = Vec::new();
+        for number in 0..=SLOTS {
+            held.push(pass(number).await);
+        }
+        held.remove(0);
+        assert!(pass(99).await == (payload(99), true));
+        for (number, found) in (1..).zip(held) {
+            assert!(found == (payload(number), number < SLOTS), "payload {number}");
         }
     }
 

@@ -3,7 +3,6 @@
 
 use super::Child;
 use super::Exit;
-use super::SharedBuffers;
 use super::frame;
 use super::frame::FromChild;
 use super::frame::LeaseClaim;
@@ -15,6 +14,7 @@ use crate::order::CHUNKS_IN_FLIGHT;
 use crate::order::Chunk;
 use crate::order::Order;
 use crate::order::Outcome;
+use crate::order::SharedBuffers;
 use crate::order::SpeedLimit;
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
@@ -84,6 +84,7 @@ struct Shared {
     /// Set when the worker kills the process.
     is_killed: AtomicBool,
     pid: u32,
+    buffers: Option<Arc<SharedBuffers>>,
     routes: Mutex<Routes>,
     next_id: AtomicU64,
     kill: Arc<dyn Fn() + Send + Sync>,
@@ -164,6 +165,7 @@ impl IoProcess {
             counters,
             is_killed: AtomicBool::new(false),
             pid: child.pid,
+            buffers: child.buffers.clone(),
             routes: Mutex::new(Routes::Open(BTreeMap::new())),
             next_id: AtomicU64::new(1),
             kill: child.kill,
@@ -248,6 +250,11 @@ impl IoProcess {
             chunks: Some(chunks_seen),
             window,
         }
+    }
+
+    /// The memory that the process shares. A chunk that is in it already is not copied.
+    pub(crate) fn buffers(&self) -> Option<Arc<SharedBuffers>> {
+        self.shared.buffers.clone()
     }
 
     /// Sends SIGKILL.

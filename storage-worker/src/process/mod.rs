@@ -13,7 +13,6 @@
 //! - `io_process`: the supervisor's side of a child.
 //! - `entry`, `child_loop`, `extent_requests`, `lease_holder`, `client_file`: the child's side.
 //! - `frame`: the protocol between the two. It is public for its fuzz target.
-//! - `shared_buffers`: the memory that carries the data of chunks.
 
 mod child_loop;
 mod client_file;
@@ -22,7 +21,6 @@ mod extent_requests;
 pub mod frame;
 mod io_process;
 mod lease_holder;
-mod shared_buffers;
 mod spawned;
 
 pub(crate) use child_loop::ORDERS_MAX;
@@ -41,12 +39,12 @@ pub use io_process::IoProcess;
 pub use io_process::NotTaken;
 pub use io_process::OrderEnd;
 pub use io_process::RunningOrder;
-pub use shared_buffers::SharedBuffers;
 pub use spawned::SpawnedProcesses;
 
 use crate::data_dir::ChildrenLock;
 use crate::hypervisor::Hypervisor;
 use crate::lease::LeaseDaemon;
+use crate::order::SharedBuffers;
 use crate::runs::DiskRunDir;
 use crate::runs::RunDir;
 use futures_util::future::BoxFuture;

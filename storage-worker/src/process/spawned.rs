@@ -6,12 +6,12 @@
 use super::Child;
 use super::Exit;
 use super::IoProcesses;
-use super::SharedBuffers;
 use crate::data_dir::ChildrenLock;
 use crate::hypervisor::Hypervisor;
 use crate::hypervisor::Libvirt;
 use crate::lease::LeaseDaemon;
 use crate::lease::Sanlock;
+use crate::order::SharedBuffers;
 use futures_util::future::BoxFuture;
 use rustix::process::PidfdFlags;
 use rustix::process::Signal;

@@ -46,7 +46,7 @@ pub(super) async fn pull(
         opened = opening => opened,
         () = attempt.stop.cancelled() => return,
     };
-    let (stream, resume) = match stream {
+    let (mut stream, resume) = match stream {
         Ok(opened) => opened,
         Err(refusal) => return attempt.report(report::refused(refusal)).await,
     };
@@ -57,6 +57,7 @@ pub(super) async fn pull(
         Ok(own) => own,
         Err(answer) => return attempt.report(answer).await,
     };
+    stream.receive_into(own.process.buffers());
     let chunks = own.order.incoming();
     let volumes = ids(&source.volumes);
     let feeding = async {

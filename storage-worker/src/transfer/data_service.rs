@@ -5,6 +5,7 @@ use super::chunks::OnWire;
 use super::inspection::Inspector;
 use super::progress::ProgressBoard;
 use super::pull::RESUMES_HEADER;
+use super::pull_codec;
 use super::reader_stream::ReaderStream;
 use super::tickets::Peer;
 use super::tickets::Purpose;
@@ -47,7 +48,8 @@ pub(super) struct WorkerData {
 
 #[tonic::async_trait]
 impl WorkerDataService for WorkerData {
-    type PullStream = ReaderStream<PullResponse>;
+    /// The messages bypass tonic; see `pull_codec`.
+    type PullStream = tokio_stream::Empty<Result<PullResponse, Status>>;
 
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<Self::PullStream>, Status> {
         // Both workers have their assignments from one attempt, so they know the same token and ticket.
@@ -65,7 +67,9 @@ impl WorkerDataService for WorkerData {
                 Peer::Reader(Reader { chunks: to, finished, digest_only, resume, requests: None, offer: None }),
             )
             .map_err(|refusal| to_status(&refusal))?;
-        let mut response = Response::new(ReaderStream::new(chunks, finish, move |chunk| message(chunk, &volumes)));
+        let mut response = Response::new(tokio_stream::empty());
+        let messages = ReaderStream::new(chunks, finish, move |chunk| message(chunk, &volumes));
+        pull_codec::respond_with(response.extensions_mut(), messages);
         if resumes {
             response.metadata_mut().insert(RESUMES_HEADER, 1.into());
         }

@@ -2,7 +2,7 @@
 //!
 //! - `server`: the port, with `transfer_service` for clients and `data_service` for workers and members.
 //! - `tickets`: matches a stream to its attempt.
-//! - `pull`: the client side of a copy between workers.
+//! - `pull`: the client side of a copy between workers. `pull_codec` frames its messages on both sides.
 //! - `chunks`, `reader_stream`: stream messages.
 //! - `progress`: live progress of attempts.
 //! - `inspection`: reads, checks and adopts domains on a member's request.
@@ -12,6 +12,7 @@ mod data_service;
 mod inspection;
 mod progress;
 mod pull;
+mod pull_codec;
 mod reader_stream;
 mod server;
 mod tickets;

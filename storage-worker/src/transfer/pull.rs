@@ -2,6 +2,8 @@
 //! the cluster decides whether to retry.
 
 use super::chunks;
+use super::pull_codec;
+use super::pull_codec::PullStream;
 use crate::order::Chunk;
 use crate::order::ResumePoint;
 use crate::order::SpeedLimit;
@@ -20,14 +22,13 @@ use sdm_proto::refusal::WORKER_PORT_HINT;
 use sdm_proto::runtime::Clock;
 use sdm_proto::status::from_status;
 use sdm_proto::wire::internal::v1::PullRequest;
-use sdm_proto::wire::internal::v1::PullResponse;
 use sdm_proto::wire::internal::v1::pull_response;
 use sdm_proto::wire::internal::v1::worker_data_service_client::WorkerDataServiceClient;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
-use tonic::Streaming;
+use tower::util::MapResponse;
 
 /// How long the source may be unreachable or not know the ticket. The two workers receive their assignments at
 /// different times.
@@ -69,12 +70,12 @@ impl PullClient {
         token: &str,
         ticket: &[u8],
         resume: Option<ResumePoint>,
-    ) -> Result<(Streaming<PullResponse>, Option<ResumePoint>), Refusal> {
+    ) -> Result<(PullStream, Option<ResumePoint>), Refusal> {
         let channel = net::worker_channel(&self.transport, address)
             .map_err(|error| Refusal::new(Class::Unavailable, Reason::SourceUnreachable, error.to_string()))?;
         let credentials = CallCredentials::internal(self.secret.clone(), self.identity.clone(), String::new());
-        let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials)
-            .max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
+        let channel = MapResponse::new(channel, pull_codec::detach_body);
+        let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials);
         let give_up_ms = self.clock.now_ms() + OPEN_TIMEOUT_MS;
         let request = PullRequest {
             token: token.to_owned(),
@@ -87,10 +88,10 @@ impl PullClient {
                 .await
                 .unwrap_or_else(|_| Err(Status::unavailable("the request timed out")));
             let refusal = match opened {
-                Ok(response) => {
+                Ok(mut response) => {
                     let source_resumes = response.metadata().contains_key(RESUMES_HEADER);
                     let resume = if source_resumes { resume } else { None };
-                    return Ok((response.into_inner(), resume));
+                    return Ok((PullStream::new(response.extensions_mut()), resume));
                 }
                 Err(status) if net::is_connect_failure(&status) => {
                     lost(address, from_status(&status).hint(WORKER_PORT_HINT))
@@ -114,7 +115,7 @@ impl PullClient {
     pub(crate) async fn carry(
         &self,
         address: &str,
-        mut stream: Streaming<PullResponse>,
+        mut stream: PullStream,
         volumes: &[String],
         mut complete: usize,
         to: &ChunkSender,

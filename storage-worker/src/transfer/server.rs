@@ -3,6 +3,7 @@
 use super::data_service::WorkerData;
 use super::inspection::Inspector;
 use super::progress::ProgressBoard;
+use super::pull_codec;
 use super::tickets::Tickets;
 use super::transfer_service::Transfers;
 use sdm_proto::auth::ClusterSecret;
@@ -15,8 +16,10 @@ use sdm_proto::wire::v1::transfer_service_server::TransferServiceServer;
 use sdm_server::metrics::GrpcMetrics;
 use sdm_server::reflection;
 use std::future::Future;
+use tonic::service::LayerExt;
 use tonic::service::interceptor::InterceptedService;
 use tonic_health::ServingStatus;
+use tower::util::MapResponseLayer;
 
 pub(crate) struct TransferServer {
     pub(crate) secret: ClusterSecret,
@@ -41,6 +44,7 @@ impl TransferServer {
         let data = WorkerDataServiceServer::new(data)
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
+        let data = MapResponseLayer::new(pull_codec::attach_body).named_layer(data);
         let (health, health_service) = tonic_health::server::health_reporter();
         for service in &reflection::WORKER.names {
             health.set_service_status(service, ServingStatus::Serving).await;

@@ -1,7 +1,7 @@
 //! Memory that a supervisor shares with one I/O process, so that the data of chunks does not pass through their socket.
 //!
-//! A sender claims a free slot, fills it and names it in a frame. The receiver uses the slot in place, and frees it when
-//! it drops the bytes. Nobody waits for a slot: without one, the data goes through the socket.
+//! A sender claims a free slot, fills it and names it in a frame. The receiver uses the slot in place. It is free again
+//! when both have dropped its bytes. Nobody waits for a slot: without one, the data goes through the socket.
 
 use bytes::Bytes;
 use rustix::fs::MemfdFlags;
@@ -12,13 +12,14 @@ use std::ffi::c_void;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering;
 
-/// A few more than the chunks that an order can hold: its window, its channel and its pipeline. A slot takes memory only
+/// A few more than the chunks that an order can hold: its window, its channels and its pipeline. A slot takes memory only
 /// from its first use on.
-const SLOTS: u8 = 24;
-const SLOT_BYTES: usize = crate::order::CHUNK_BYTES_MAX;
+pub(crate) const SLOTS: u8 = 32;
+const SLOT_BYTES: usize = super::CHUNK_BYTES_MAX;
 
 /// One state for each slot follows the slots.
 const STATES_OFFSET: usize = SLOTS as usize * SLOT_BYTES;
@@ -35,10 +36,13 @@ const MADV_COLLAPSE: libc::c_int = 25;
 /// Smaller payloads are not worth a slot.
 const PAYLOAD_BYTES_MIN: usize = 32 << 10;
 
-// The states of a slot.
+// The states of a slot. Each further user of a claimed slot adds 1.
 const NEVER_USED: u8 = 0;
-const CLAIMED: u8 = 1;
-const FREE: u8 = 2;
+const FREE: u8 = 1;
+const CLAIMED: u8 = 2;
+
+/// Set in an I/O process, which has only one supervisor.
+static WITH_SUPERVISOR: OnceLock<Arc<SharedBuffers>> = OnceLock::new();
 
 /// One process's mapping of the slots.
 #[derive(Debug)]
@@ -47,14 +51,14 @@ pub struct SharedBuffers {
     start: *mut u8,
 }
 
-// SAFETY: the mapping belongs to no thread, and a slot's state gives it one user at a time.
+// SAFETY: the mapping belongs to no thread, and a slot's state gives it one writer or any number of readers.
 unsafe impl Send for SharedBuffers {}
 // SAFETY: as above.
 unsafe impl Sync for SharedBuffers {}
 
 impl SharedBuffers {
     /// Returns new buffers, and the file that the other process maps.
-    pub(super) fn create() -> io::Result<(Arc<Self>, OwnedFd)> {
+    pub(crate) fn create() -> io::Result<(Arc<Self>, OwnedFd)> {
         // The limit applies to memory files too, and exceeding it raises a signal.
         if rustix::process::getrlimit(Resource::Fsize).current.is_some_and(|limit| limit < FILE_BYTES as u64) {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -65,7 +69,7 @@ impl SharedBuffers {
     }
 
     /// Maps a file from `create`.
-    pub(super) fn map(file: &OwnedFd) -> io::Result<Arc<Self>> {
+    pub(crate) fn map(file: &OwnedFd) -> io::Result<Arc<Self>> {
         // SAFETY: the kernel chooses the address, so nothing is replaced.
         let reserved = unsafe {
             rustix::mm::mmap_anonymous(std::ptr::null_mut(), RESERVED_BYTES, ProtFlags::empty(), MapFlags::PRIVATE)
@@ -89,25 +93,36 @@ impl SharedBuffers {
         self.start.wrapping_add(usize::from(slot) * SLOT_BYTES)
     }
 
+    /// Lets the orders of this I/O process read their outgoing chunks straight into these buffers.
+    pub(crate) fn share_with_orders(self: &Arc<Self>) {
+        WITH_SUPERVISOR.get_or_init(|| Arc::clone(self));
+    }
+
+    /// `None` outside an I/O process.
+    pub(crate) fn with_supervisor() -> Option<&'static Arc<Self>> {
+        WITH_SUPERVISOR.get()
+    }
+
     /// Claims the first slot that is not in use. Returns it with its previous state.
     fn claim_slot(&self) -> Option<(u8, u8)> {
         for slot in 0..SLOTS {
-            let before = self.state(slot).swap(CLAIMED, Ordering::AcqRel);
-            if before != CLAIMED {
+            // A slot that is in use keeps its state.
+            let before = self.state(slot).fetch_max(CLAIMED, Ordering::AcqRel);
+            if before <= FREE {
                 return Some((slot, before));
             }
         }
         None
     }
 
-    /// Copies the payload to a free slot, which the other process must then `take`.
-    pub(super) fn put(&self, payload: &[u8]) -> Option<u8> {
-        if !(PAYLOAD_BYTES_MIN..=SLOT_BYTES).contains(&payload.len()) {
+    /// Claims a slot for a payload of this length, which `put` then need not copy.
+    pub(crate) fn claim(self: &Arc<Self>, length: usize) -> Option<ClaimedSlot> {
+        if !(PAYLOAD_BYTES_MIN..=SLOT_BYTES).contains(&length) {
             return None;
         }
         let (slot, before) = self.claim_slot()?;
         let address = self.address(slot);
-        let suits_huge_page = payload.len() == SLOT_BYTES && address.addr().is_multiple_of(HUGE_PAGE_BYTES);
+        let suits_huge_page = length == SLOT_BYTES && address.addr().is_multiple_of(HUGE_PAGE_BYTES);
         if before == NEVER_USED && suits_huge_page {
             // Direct I/O is faster from a huge page. The kernel makes one only of a range that has a page already.
             // SAFETY: the slot is claimed, and the advice changes no content. If it fails, the pages stay small.
@@ -116,14 +131,31 @@ impl SharedBuffers {
                 libc::madvise(address.cast(), HUGE_PAGE_BYTES, MADV_COLLAPSE);
             }
         }
-        // SAFETY: the payload fits, and nobody else uses a claimed slot.
-        unsafe { address.copy_from_nonoverlapping(payload.as_ptr(), payload.len()) };
-        Some(slot)
+        Some(ClaimedSlot(Payload { buffers: Arc::clone(self), slot, length }))
+    }
+
+    /// The slot that begins with the payload.
+    fn slot_of(&self, payload: &[u8]) -> Option<u8> {
+        let offset = payload.as_ptr().addr().checked_sub(self.start.addr())?;
+        let slot = u8::try_from(offset / SLOT_BYTES).ok()?;
+        (slot < SLOTS && offset.is_multiple_of(SLOT_BYTES) && !payload.is_empty()).then_some(slot)
+    }
+
+    /// Returns a slot with the payload, which the other process must then `take`. The payload is copied unless it is in
+    /// a slot already.
+    pub(crate) fn put(self: &Arc<Self>, payload: &[u8]) -> Option<u8> {
+        if let Some(slot) = self.slot_of(payload) {
+            self.state(slot).fetch_add(1, Ordering::AcqRel);
+            return Some(slot);
+        }
+        let mut copy = self.claim(payload.len())?;
+        copy.bytes_mut().copy_from_slice(payload);
+        self.put(copy.0.as_ref())
     }
 
     /// Returns the payload that the other process has `put`, or `None` if there is no such payload.
-    pub(super) fn take(self: &Arc<Self>, slot: u8, length: usize) -> Option<Bytes> {
-        let is_valid = slot < SLOTS && length <= SLOT_BYTES && self.state(slot).load(Ordering::Acquire) == CLAIMED;
+    pub(crate) fn take(self: &Arc<Self>, slot: u8, length: usize) -> Option<Bytes> {
+        let is_valid = slot < SLOTS && length <= SLOT_BYTES && self.state(slot).load(Ordering::Acquire) >= CLAIMED;
         is_valid.then(|| Bytes::from_owner(Payload { buffers: Arc::clone(self), slot, length }))
     }
 }
@@ -135,7 +167,22 @@ impl Drop for SharedBuffers {
     }
 }
 
-/// A received slot.
+/// A slot that only its claimant uses so far. It is page-aligned, and may hold stale data.
+pub(crate) struct ClaimedSlot(Payload);
+
+impl ClaimedSlot {
+    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
+        let Payload { buffers, slot, length } = &self.0;
+        // SAFETY: the range is within the slot, and nobody else knows of the slot yet.
+        unsafe { std::slice::from_raw_parts_mut(buffers.address(*slot), *length) }
+    }
+
+    pub(crate) fn freeze(self) -> Bytes {
+        Bytes::from_owner(self.0)
+    }
+}
+
+/// One use of a slot.
 struct Payload {
     buffers: Arc<SharedBuffers>,
     slot: u8,
@@ -151,36 +198,39 @@ impl AsRef<[u8]> for Payload {
 
 impl Drop for Payload {
     fn drop(&mut self) {
-        self.buffers.state(self.slot).store(FREE, Ordering::Release);
+        self.buffers.state(self.slot).fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::frame;
 
-    #[tokio::test]
-    async fn payloads_use_the_stream_only_while_all_slots_are_held() {
+    #[test]
+    fn a_claimed_slot_is_passed_in_place_and_stays_intact_until_both_sides_drop_it() {
         let (ours, file) = SharedBuffers::create().unwrap();
-        let ours = Some(ours);
-        let theirs = SharedBuffers::map(&file).ok();
-        let payload = |number| Bytes::from(vec![number; SLOT_BYTES]);
-        let pass = async |number: u8| {
-            let mut stream = Vec::new();
-            frame::write_sharing(&mut stream, &number, payload(number), ours.as_ref()).await.unwrap();
-            let frame = frame::read_sharing::<_, u8>(&mut stream.as_slice(), theirs.as_ref()).await;
-            (frame.unwrap().unwrap().1, stream.len() < SLOT_BYTES)
-        };
-        let mut held = Vec::new();
-        for number in 0..=SLOTS {
-            held.push(pass(number).await);
+        let theirs = SharedBuffers::map(&file).unwrap();
+        for sender_drops_first in [true, false] {
+            let mut claimed = ours.claim(SLOT_BYTES).unwrap();
+            claimed.bytes_mut().fill(7);
+            let sent = claimed.freeze();
+            assert_eq!(ours.put(&sent), Some(0));
+            let received = theirs.take(0, SLOT_BYTES).unwrap();
+            let (dropped, kept) = if sender_drops_first { (sent, received) } else { (received, sent) };
+            drop(dropped);
+            ours.claim(SLOT_BYTES).unwrap().bytes_mut().fill(8);
+            assert!(kept.iter().all(|byte| *byte == 7));
         }
-        held.remove(0);
-        assert!(pass(99).await == (payload(99), true));
-        for (number, found) in (1..).zip(held) {
-            assert!(found == (payload(number), number < SLOTS), "payload {number}");
-        }
+    }
+
+    #[test]
+    fn a_payload_in_the_middle_of_a_slot_is_copied() {
+        let (buffers, _) = SharedBuffers::create().unwrap();
+        let mut claimed = buffers.claim(SLOT_BYTES).unwrap();
+        claimed.bytes_mut()[4096..].fill(7);
+        let part = claimed.freeze().slice(4096..);
+        let slot = buffers.put(&part).unwrap();
+        assert!(buffers.take(slot, part.len()) == Some(part));
     }
 
     #[test]
