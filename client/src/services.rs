@@ -1,7 +1,7 @@
 //! Constructors for the generated gRPC clients that raise tonic's response size limit to sdm's.
 
 use crate::Link;
-use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::limits::RESPONSE_BYTES_MAX;
 use sdm_proto::wire::v1;
 
 macro_rules! services {
@@ -9,7 +9,7 @@ macro_rules! services {
         #[doc = concat!("Creates the `", stringify!($client), "` for a link.")]
         #[must_use]
         pub fn $name(link: Link) -> v1::$module::$client<Link> {
-            v1::$module::$client::new(link).max_decoding_message_size(MESSAGE_BYTES_MAX)
+            v1::$module::$client::new(link).max_decoding_message_size(RESPONSE_BYTES_MAX)
         }
     )*};
 }

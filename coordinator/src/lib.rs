@@ -18,6 +18,7 @@
 //! - `test_state`: sample states for unit tests.
 //! - `local_archive`: this member's history archive.
 //! - `worker_hosts`: the clocks and CAs of the connected workers.
+//! - `query_pool`: the threads that run queries.
 //! - `consensus`: [`Core`], the handle for proposals, reads and session leases.
 //! - `raft`, `membership`: Raft RPCs and membership changes.
 //! - `deleters`: which garbage the workers can delete.
@@ -47,6 +48,7 @@ mod local_archive;
 mod membership;
 mod metrics;
 mod present;
+mod query_pool;
 mod raft;
 mod request;
 mod server;

@@ -6,6 +6,10 @@ use std::time::Duration;
 /// Largest gRPC message. Fits a 1 MiB replication batch or file chunk, and bounds the memory that a peer can claim.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
+/// Largest response of a member to a client. A page has at least one item, and an item can list all attachments of a
+/// cluster; the status lists each host in each lockspace.
+pub const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
 /// Largest encoded command, in bytes. A whole assignment or report fits many times over.
 pub const COMMAND_BYTES_MAX: usize = 256 << 10;
 
@@ -25,7 +29,7 @@ pub const PAGE_SIZE_DEFAULT: usize = 100;
 /// Largest page size.
 pub const PAGE_SIZE_MAX: usize = 1000;
 
-/// A page takes no further item once it has this many bytes. A member builds a page on the thread that also runs Raft.
+/// A page takes no further item once it has this many bytes. Clients of 0.3 and earlier take at most 8 MiB.
 pub const PAGE_BYTES: usize = 1 << 20;
 
 /// Largest `limit` of a query of the history. A member reads that many records within the first call.
@@ -33,6 +37,12 @@ pub const HISTORY_LIMIT_MAX: u32 = 100_000;
 
 /// Assignments that one worker is sent at once; the rest wait in the state.
 pub const ASSIGNMENTS_MAX: usize = 256;
+
+/// A worker's default number of job slots. That many copies saturate most storage, and take up to 1 GiB of memory.
+pub const JOB_SLOTS_DEFAULT: u32 = 8;
+
+/// The most job slots of a worker. With the extra slots, half of `ASSIGNMENTS_MAX` remains for steps.
+pub const JOB_SLOTS_MAX: u32 = 64;
 
 /// Largest set of assignments. Fits `ASSIGNMENTS_MAX` orders that name the longest chain twice. Orders with long extent
 /// maps are spread over several sets.

@@ -613,6 +613,10 @@ pub enum Reason {
     MemberStops,
     /// A member does not answer.
     MemberUnreachable,
+    /// The status check found a deleted snapshot whose merge in the background has failed.
+    MergeFailed,
+    /// The merge of a deleted snapshot was aborted because a request needed the disk. It starts again later.
+    MergePostponed,
     /// A volume's oVirt metadata (.meta) file is missing or differs from the catalog.
     MetadataWrong,
     /// A host has a `hard` NFS mount of a domain with SANLock, so losing the server can reset the host.

@@ -148,6 +148,7 @@ fn worker_config(options: Options) -> Result<WorkerConfig> {
         coordinators: options.coordinators,
         readmit: None,
         reach: options.reach,
+        max_jobs: sdm_proto::limits::JOB_SLOTS_DEFAULT,
         secret: ClusterSecret::from_file(&options.secret_file)?,
         transport: Arc::new(TcpTransport),
         clock: Arc::new(BootClock),

@@ -414,6 +414,11 @@ impl Plan {
         self.clocks_fast_ppm.get(host).copied().unwrap_or_default()
     }
 
+    /// Few enough that jobs are queued.
+    pub fn max_jobs(&self) -> u32 {
+        if self.seed.is_multiple_of(2) { 1 } else { 2 }
+    }
+
     pub fn addresses(&self) -> Vec<String> {
         self.member_names().iter().map(|name| format!("{name}:{MEMBER_PORT}")).collect()
     }

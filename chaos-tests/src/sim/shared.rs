@@ -13,6 +13,7 @@ use crate::history::Guarantee;
 use crate::history::History;
 use crate::workload::Endpoints;
 use sdm_raft_store::LeaderId;
+use sdm_state::invariants::WorkerSetCheck;
 use sdm_test_member::SimulatedDisk;
 use sdm_test_worker::SimulatedDataDir;
 use sdm_test_worker::SimulatedSanlock;
@@ -65,6 +66,7 @@ pub struct Seen {
     pub leader: Option<(LeaderId, String)>,
     /// The state hash at each index, and the first member that had it.
     pub hashes: BTreeMap<u64, (String, String)>,
+    pub worker_sets: WorkerSetCheck,
 }
 
 #[derive(Debug)]

@@ -69,11 +69,12 @@ fn compare_all(history: &History, listed: &BTreeMap<String, v1::Transaction>) {
             broken.push((Guarantee::Kept, what));
         }
     }
-    // The cluster itself begins the steps of a replica's task.
-    for (id, _) in
-        listed.iter().filter(|(id, txn)| !record.request_ids.contains(*id) && !txn.reason.starts_with("for replica "))
-    {
-        broken.push((Guarantee::NoPhantom, format!("no client requested transaction {id}")));
+    // The cluster itself begins the steps of a replica's task, and the merges of deleted snapshots.
+    for (id, txn) in listed {
+        let is_merge = txn.kind == "snapshot-delete" && txn.initiator == "sdm";
+        if !record.request_ids.contains(id) && !txn.reason.starts_with("for replica ") && !is_merge {
+            broken.push((Guarantee::NoPhantom, format!("no client requested transaction {id}")));
+        }
     }
     record.counts.compared += (record.txns.len() + record.noops.len() + record.changes.len()) as u64;
     for (guarantee, what) in broken {

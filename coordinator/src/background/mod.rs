@@ -6,6 +6,7 @@
 //! - `collector`: proposes the deletion of garbage that is due.
 //! - `domain_totals`: sums up the space of each domain's disks.
 //! - `leaf_sizes`: has the leaves that guests write measured, on the leader.
+//! - `merges`: begins the merges of deleted snapshots that clones no longer use, on the leader.
 //! - `replicas`: starts scheduled syncs and advances the tasks of replicas, on the leader.
 //! - `timekeeper`: advances the cluster clock and expires sessions, on the leader.
 //! - `version_report`: reports this member's version and raises the feature level.
@@ -17,6 +18,7 @@ pub(crate) mod certificates;
 pub(crate) mod collector;
 pub(crate) mod domain_totals;
 pub(crate) mod leaf_sizes;
+pub(crate) mod merges;
 pub(crate) mod replicas;
 pub(crate) mod timekeeper;
 pub(crate) mod version_report;

@@ -17,6 +17,7 @@ use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
 use crate::consensus::stopwatch::Stopwatch;
 use crate::local_archive::LocalArchive;
+use crate::query_pool::QueryPool;
 use crate::worker_hosts::WorkerHosts;
 use futures_util::future::BoxFuture;
 use sdm_proto::auth::CallCredentials;
@@ -100,6 +101,8 @@ pub(crate) struct Inner {
     pub raft: Raft,
     pub view: ViewHandle,
     pub snapshots: SnapshotDirectory,
+    /// For the status page, the metrics and long checks. The gRPC port has its own pool, so that they cannot delay it.
+    pub queries: QueryPool,
     /// For backups without a quorum, which include the entries that are not applied yet.
     pub log: LogReader,
     pub leadership: watch::Receiver<Leadership>,
@@ -214,6 +217,11 @@ impl Core {
     #[must_use]
     pub fn watch_row(&self, row: Touched) -> RowWatch {
         self.inner.view.watch_row(row)
+    }
+
+    /// Starts a task that reads much of the state. It runs on the [`QueryPool`] until it ends or the member shuts down.
+    pub(crate) fn spawn_query(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.closing().clone().run_until_cancelled_owned(self.inner.queries.clone().run(task)));
     }
 
     #[must_use]

@@ -14,6 +14,7 @@ use super::report_queue::ReportQueue;
 use super::reports;
 use super::reports::is_recorded;
 use super::runs::RunQueue;
+use super::wakeups::Wakeups;
 use crate::background::certificates::revocations;
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
@@ -61,6 +62,12 @@ const SEND_WITHIN: Duration = limits::SESSION_TTL;
 /// How long to retry the last reports and the session close after a goodbye. After that, the lease expires.
 const GOODBYE_WITHIN: Duration = limits::SESSION_TTL;
 
+/// Pings wait for the next multiple of this on the member's clock, so that all workers share few rounds to the leader.
+const PING_BATCH_MS: u64 = 100;
+
+/// How often the set is derived without a wake-up, so that a missed one cannot hold work back for long.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
+
 type Outgoing = Result<GatewayMessage, Status>;
 
 /// The stream to the worker.
@@ -79,7 +86,7 @@ enum Finished {
 enum Event {
     Received(Option<WorkerMessage>),
     Broken(Status),
-    Applied,
+    Woken,
     Finished(Finished),
     SendPermit(OwnedPermit<Outgoing>),
     Close(&'static str),
@@ -91,7 +98,9 @@ pub(super) struct Connection {
     session: SessionRef,
     inbound: Streaming<WorkerMessage>,
     outgoing: mpsc::Sender<Outgoing>,
-    applied: watch::Receiver<Option<u64>>,
+    wakeups: Wakeups,
+    woken: watch::Receiver<()>,
+    verify_at: Instant,
     underway: FuturesUnordered<BoxFuture<'static, Finished>>,
     reports: ReportQueue,
     pings: usize,
@@ -102,7 +111,7 @@ pub(super) struct Connection {
     runs: RunQueue,
     abilities: Abilities,
     /// What the cluster has yet to be told about the worker's process.
-    introduction: Option<Command>,
+    introduction: VecDeque<Command>,
     /// Replies to send. They precede a changed set.
     answers: VecDeque<Out>,
     look_at_set: bool,
@@ -111,8 +120,9 @@ pub(super) struct Connection {
     /// The checksum of the certificate table when the revocations were last sent.
     sent_certificates: [u64; 4],
     sent: Option<FullSet>,
-    /// The entry from which the set is resent even if unchanged, so that a worker stops repeating an obsolete report.
-    repeat_from: Option<u64>,
+    /// The set is resent even if unchanged, because the worker waits for one that includes its proposal. This member has
+    /// applied a proposal when it has the answer.
+    must_repeat: bool,
     /// The deadline for the worker to read. Set while a message is waiting.
     unread_until: Option<Instant>,
     /// Set when the worker sent its goodbye.
@@ -134,16 +144,20 @@ impl Connection {
     /// Starts the connection's task and returns the stream to the worker.
     pub(super) fn start(
         core: Core,
+        wakeups: Wakeups,
         admitted: Admitted,
         abilities: Abilities,
         inbound: Streaming<WorkerMessage>,
     ) -> Stream {
         let (outgoing, stream) = mpsc::channel(OUTGOING_MAX);
-        let mut applied = core.watch();
+        let mut woken = wakeups.subscribe(admitted.worker);
         // Entries applied since the admission count as changes.
-        applied.mark_changed();
+        woken.mark_changed();
+        let introduction = abilities.introduction(admitted.session, core.view().state.workers.get(&admitted.worker));
         let connection = Self {
-            applied,
+            wakeups,
+            woken,
+            verify_at: Instant::now() + VERIFY_INTERVAL,
             core,
             worker: admitted.worker,
             session: admitted.session,
@@ -157,13 +171,13 @@ impl Connection {
             lockspaces: LockspaceQueue::default(),
             runs: RunQueue::default(),
             abilities,
-            introduction: abilities.introduction(admitted.session),
+            introduction,
             answers: VecDeque::from([Out::Welcome(admitted.welcome)]),
             look_at_set: true,
             sent_members: Vec::new(),
             sent_certificates: [0; 4],
             sent: None,
-            repeat_from: None,
+            must_repeat: false,
             unread_until: None,
             goodbye: None,
         };
@@ -208,8 +222,8 @@ impl Connection {
                 Err(_) => Event::Close("the worker closed the connection"),
             },
             () = unread => Event::Close("the worker stopped reading"),
-            changed = self.applied.changed() => match changed {
-                Ok(()) => Event::Applied,
+            changed = self.woken.changed() => match changed {
+                Ok(()) => Event::Woken,
                 Err(_) => Event::Close("the member is shutting down"),
             },
             Some(finished) = self.underway.next() => Event::Finished(finished),
@@ -235,8 +249,7 @@ impl Connection {
                 self.unread_until = None;
                 self.send(permit);
             }
-            Event::Applied => {
-                self.applied.borrow_and_update();
+            Event::Woken => {
                 if !owns(&self.core.view().state, self.worker, self.session) {
                     return Err(self.session_over("ended by the cluster"));
                 }
@@ -272,6 +285,7 @@ impl Connection {
             Some(In::KeepAlive(ping)) => {
                 self.core.inner.worker_hosts.set(self.worker, ping.host);
                 self.on_ping(ping.sequence);
+                self.verify_set();
             }
             Some(In::Report(report)) => {
                 let clock_ms = self.core.view().state.meta.clock_ms;
@@ -314,6 +328,7 @@ impl Connection {
         let core = self.core.clone();
         let session = self.session;
         self.underway.push(Box::pin(async move {
+            tokio::time::sleep(Duration::from_millis(PING_BATCH_MS - core.clock().now_ms() % PING_BATCH_MS)).await;
             let deadline = Instant::now() + limits::SESSION_TTL;
             let acknowledged = match core.keep_alive(vec![session], deadline).await {
                 Ok(acknowledged) => acknowledged.contains(&session),
@@ -324,6 +339,25 @@ impl Connection {
             };
             Finished::Ping { sequence, acknowledged }
         }));
+    }
+
+    /// Compares the set that was sent with one that is derived now, if that is due.
+    fn verify_set(&mut self) {
+        if self.look_at_set || Instant::now() < self.verify_at {
+            return;
+        }
+        self.verify_at = Instant::now() + VERIFY_INTERVAL;
+        let tracker = self.wakeups.latest();
+        if self.woken.has_changed().unwrap_or(true) {
+            return;
+        }
+        let set = tracker.set_of(self.worker, self.abilities.runs_vms);
+        if self.sent.as_ref().is_some_and(|sent| sent.set != set) {
+            let index = tracker.state().applied_index();
+            tracing::error!(event = "wakeup_missed", worker = %self.worker, index, "a worker's assignments were outdated, and are sent now; this is a bug in sdm");
+            debug_assert!(false, "worker {} missed a wake-up by entry {index}", self.worker);
+            self.look_at_set = true;
+        }
     }
 
     /// Proposes queued reports, except those that the state already shows. A worker repeats an attempt's progress and
@@ -343,10 +377,13 @@ impl Connection {
     /// Introduces the worker as soon as the feature level allows it. Its domains wait for that, so that a new session
     /// gets no work that its process cannot do.
     fn begin_introduction(&mut self) {
-        let is_due = |command: &mut Command| {
+        let is_due = |command: &Command| {
             !self.reporting_domains && self.core.view().state.meta.feature_level >= command.feature_level()
         };
-        let Some(command) = self.introduction.take_if(is_due) else { return };
+        if !self.introduction.front().is_some_and(is_due) {
+            return;
+        }
+        let Some(command) = self.introduction.pop_front() else { return };
         self.reporting_domains = true;
         let delivery = deliver(self.core.clone(), command);
         self.underway.push(Box::pin(async move { Finished::Domains(delivery.await) }));
@@ -400,7 +437,7 @@ impl Connection {
                 self.runs.finished();
                 // The worker waits for a set that reflects its request, even if the request changed nothing.
                 if reply.refused.is_none() {
-                    self.repeat_from = self.repeat_from.max(Some(reply.applied_index));
+                    self.must_repeat = true;
                     self.look_at_set = true;
                 }
                 self.answers.push_back(Out::Run(reply));
@@ -415,17 +452,16 @@ impl Connection {
     }
 
     fn on_answer(&mut self, answer: Result<Proposed, Refusal>, token: Option<Token>) -> Result<(), Closed> {
-        let (index, refusal) = match answer {
-            Ok(Proposed { index, reply: Reply::Refused(refusal) }) => (Some(index), refusal),
+        let refusal = match answer {
+            Ok(Proposed { reply: Reply::Refused(refusal), .. }) | Err(refusal) => refusal,
             Ok(_) => return Ok(()),
-            Err(refusal) => (None, refusal),
         };
         let token = token.map(|token| token.to_string()).unwrap_or_default();
         match refusal.reason.parse() {
             // Expected after a repeated report, or when the attempt was reassigned.
             Ok(Reason::AttemptClosed) => {
                 tracing::debug!(event = "late_report_refused", worker = %self.worker, token, "refused a late report");
-                self.repeat_from = index.max(self.repeat_from);
+                self.must_repeat = true;
                 self.look_at_set = true;
             }
             Ok(Reason::SessionExpired | Reason::NotAWorker) => return Err(self.session_over(refusal.message.as_str())),
@@ -440,8 +476,8 @@ impl Connection {
             permit.send(Ok(GatewayMessage { message: Some(answer) }));
             return;
         }
-        let view = self.core.view();
-        let state = &view.state;
+        let tracker = self.wakeups.latest();
+        let state = tracker.state();
         // Member rows change at each start, but addresses rarely do.
         if !state.members.values().map(|member| &member.address).eq(&self.sent_members) {
             self.sent_members = state.members.values().map(|member| member.address.clone()).collect();
@@ -456,13 +492,10 @@ impl Connection {
             return;
         }
         self.look_at_set = false;
-        let mut set = FullSet::of(state, self.worker, self.abilities.runs_vms);
-        let repeat = self.repeat_from.is_some_and(|index| state.applied_index() >= index);
-        if !repeat && self.sent.as_ref() == Some(&set) {
+        let mut set = FullSet::new(tracker.set_of(self.worker, self.abilities.runs_vms));
+        let must_repeat = std::mem::take(&mut self.must_repeat);
+        if !must_repeat && self.sent.as_ref() == Some(&set) {
             return;
-        }
-        if repeat {
-            self.repeat_from = None;
         }
         let message = set.message(state, self.worker, self.abilities.encoded_orders, self.sent.as_ref());
         tracing::debug!(worker = %self.worker, index = message.applied_index, items = message.items.len(), "sending assignments");

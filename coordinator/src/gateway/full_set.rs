@@ -1,15 +1,13 @@
-//! Everything that a worker is told to do and to keep. The set is derived after each change and sent if it differs.
+//! Encodes a worker's set as a message, without the orders that the worker already has.
 
-use super::lockspaces::LockspaceInputs;
+use super::lockspaces;
 use super::runs;
-use sdm_proto::guests::HostVolumes;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::legacy;
 use sdm_proto::limits;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::order::Assignment;
-use sdm_proto::order::ExpectedKeys;
 use sdm_proto::order::Order;
 use sdm_proto::order::wire;
 use sdm_proto::token::Token;
@@ -17,14 +15,7 @@ use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::Assignments;
 use sdm_proto::wire::internal::v1::DomainTarget;
 use sdm_state::State;
-use sdm_state::plan::shared_storage::block_guests::host_volumes;
-use sdm_state::runs::HostRun;
-use sdm_state::runs::Link;
-use sdm_state::runs::host_runs;
-use sdm_state::runs::keeps_links;
-use sdm_state::runs::links;
-use sdm_state::shared_storage::reservations::expected_keys;
-use std::collections::BTreeMap;
+use sdm_state::assignments::WorkerSet;
 
 /// A message that has this many bytes of orders takes no further one. That leaves room for the largest order, whose
 /// extent maps take 12 MiB, and for the rest of the set.
@@ -32,41 +23,18 @@ const ORDERS_BYTES_MAX: usize = limits::ASSIGNMENTS_BYTES_MAX / 4;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct FullSet {
-    /// In token order.
-    assignments: Vec<Assignment>,
+    pub set: WorkerSet,
     /// Unset if its message had no room for some orders, so that another one must follow.
     pub is_complete: bool,
-    /// The checksum of the domain table. Domains are scanned only when it changes, not after every entry.
-    domains: [u64; 4],
-    expected_keys: BTreeMap<DomainId, ExpectedKeys>,
-    lockspaces: LockspaceInputs,
-    links: Vec<Link>,
-    keep_links: bool,
-    runs: Vec<HostRun>,
-    block_volumes: Vec<HostVolumes>,
 }
 
 impl FullSet {
-    /// `runs_vms` is the worker's own claim. The state learns of it later, and the first set must already have the links
-    /// that running guests depend on.
-    pub(super) fn of(state: &State, worker: WorkerId, runs_vms: bool) -> Self {
-        let mut assignments = state.assignments(worker, limits::ASSIGNMENTS_MAX);
-        assignments.sort_by_key(|assignment| assignment.token);
-        Self {
-            assignments,
-            is_complete: true,
-            domains: state.domains.sum(false),
-            expected_keys: expected_keys(state, worker),
-            lockspaces: LockspaceInputs::of(state, worker),
-            links: if runs_vms { links(state, worker) } else { Vec::new() },
-            keep_links: runs_vms && keeps_links(state, worker),
-            runs: if runs_vms { host_runs(state, worker) } else { Vec::new() },
-            block_volumes: if runs_vms { host_volumes(state, worker) } else { Vec::new() },
-        }
+    pub(super) fn new(set: WorkerSet) -> Self {
+        Self { set, is_complete: true }
     }
 
     fn target(&self, root: &DomainRoot) -> DomainTarget {
-        let keys = self.expected_keys.get(&DomainId::from_uuid(root.domain));
+        let keys = self.set.expected_keys.get(&DomainId::from_uuid(root.domain));
         DomainTarget { expected_keys: keys.map(wire::encoded).unwrap_or_default(), ..wire::domain(root) }
     }
 
@@ -83,21 +51,21 @@ impl FullSet {
             self.encode(previous, ORDERS_BYTES_MAX)
         } else {
             let ovirt_checksum = state.uses_ovirt_checksum();
-            self.assignments.iter().filter_map(|item| for_old_worker(item, ovirt_checksum)).collect()
+            self.set.assignments.iter().filter_map(|item| for_old_worker(item, ovirt_checksum)).collect()
         };
         Assignments {
             epoch: state.meta.epoch,
             applied_index: state.applied_index(),
             items,
             domains: state.domains_to_probe(worker).iter().map(|root| self.target(root)).collect(),
-            lockspaces: self.lockspaces.lockspaces(state, worker),
-            links: self.links.iter().map(runs::link).collect(),
-            keep_links: self.keep_links,
-            runs: self.runs.iter().map(runs::host_run).collect(),
-            block_volumes: if self.block_volumes.is_empty() {
+            lockspaces: lockspaces::messages(state, worker, &self.set),
+            links: self.set.links.iter().map(runs::link).collect(),
+            keep_links: self.set.keep_links,
+            runs: self.set.runs.iter().map(runs::host_run).collect(),
+            block_volumes: if self.set.block_volumes.is_empty() {
                 Default::default()
             } else {
-                wire::encoded(&self.block_volumes)
+                wire::encoded(&self.set.block_volumes)
             },
         }
     }
@@ -106,7 +74,7 @@ impl FullSet {
     fn encode(&mut self, previous: Option<&Self>, bytes_max: usize) -> Vec<v1::Assignment> {
         let mut items = Vec::new();
         let mut bytes = 0;
-        self.assignments.retain(|item| {
+        self.set.assignments.retain(|item| {
             let known = previous.and_then(|previous| previous.assignment(item.token));
             let is_deferred = bytes >= bytes_max && !known.is_some_and(|known| known.has_same_work(item));
             let message = wire::assignment(item, if is_deferred { Some(item) } else { known });
@@ -114,12 +82,12 @@ impl FullSet {
             items.push(message);
             !is_deferred
         });
-        self.is_complete = self.assignments.len() == items.len();
+        self.is_complete = self.set.assignments.len() == items.len();
         items
     }
 
     fn assignment(&self, token: Token) -> Option<&Assignment> {
-        self.assignments.get(self.assignments.binary_search_by_key(&token, |own| own.token).ok()?)
+        self.set.assignments.get(self.set.assignments.binary_search_by_key(&token, |own| own.token).ok()?)
     }
 }
 
@@ -139,10 +107,14 @@ mod tests {
     use sdm_state::tables::txn::Spec;
     use sdm_state::tables::work::Report;
 
+    fn full_set(state: &State, worker: WorkerId) -> FullSet {
+        FullSet::new(WorkerSet::of(state, worker, false))
+    }
+
     /// The only assignment of a worker, as an old one gets it.
     fn only(sample: &Sample, label: &str) -> (v1::Assignment, WireOrder) {
         let worker = sample.worker(label).identity.id;
-        let all = FullSet::of(&sample.state, worker, false).message(&sample.state, worker, false, None).items;
+        let all = full_set(&sample.state, worker).message(&sample.state, worker, false, None).items;
         let [item] = &all[..] else { panic!("{all:?}") };
         (item.clone(), item.order.clone().unwrap())
     }
@@ -152,7 +124,7 @@ mod tests {
         let mut sample = Sample::new();
         sample.begin_disk("web-02");
         let worker = sample.worker("a").identity.id;
-        let set = FullSet::of(&sample.state, worker, false);
+        let set = full_set(&sample.state, worker);
         let sent = |encoded_orders, previous| {
             let item = set.clone().message(&sample.state, worker, encoded_orders, previous).items.remove(0);
             (!item.encoded.is_empty(), item.same_order, item.order.is_some())
@@ -171,14 +143,14 @@ mod tests {
         }
         let (worker, mut previous) = (sample.worker("a").identity.id, None);
         for round in 0..3 {
-            let mut set = FullSet::of(&sample.state, worker, false);
+            let mut set = full_set(&sample.state, worker);
             let items = set.encode(previous.as_ref(), 1);
             let orders: Vec<bool> = items.iter().map(|item| !item.same_order && !item.encoded.is_empty()).collect();
             assert_eq!(orders, [round == 0, round == 1, round == 2]);
             assert_eq!(set.is_complete, round == 2);
             previous = Some(set);
         }
-        assert_eq!(previous, Some(FullSet::of(&sample.state, worker, false)));
+        assert_eq!(previous, Some(full_set(&sample.state, worker)));
     }
 
     #[test]
@@ -187,7 +159,7 @@ mod tests {
         sample.begin_import("web-01", "san1");
         let worker = sample.worker("a").identity.id;
         let items = |sample: &Sample, encoded_orders| {
-            FullSet::of(&sample.state, worker, false).message(&sample.state, worker, encoded_orders, None).items
+            full_set(&sample.state, worker).message(&sample.state, worker, encoded_orders, None).items
         };
         let import = wire::read_assignment(&items(&sample, true)[0]).unwrap();
         assert_eq!(import.extent_bytes, Some(4 << 20));

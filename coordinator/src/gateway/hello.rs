@@ -1,6 +1,7 @@
 //! Receives a worker's first message with a timeout, and validates it before any of it is proposed.
 
 use sdm_proto::auth::Caller;
+use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -8,7 +9,9 @@ use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::worker_message::Message;
 use sdm_state::Command;
 use sdm_state::command::SessionRef;
+use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::cluster::workers::WorkerIdentity;
+use std::collections::VecDeque;
 use std::time::Duration;
 use tonic::Streaming;
 
@@ -40,15 +43,24 @@ pub(super) struct Abilities {
     obeys_limits: bool,
     pub runs_vms: bool,
     pub encoded_orders: bool,
+    max_jobs: u32,
 }
 
 impl Abilities {
-    /// The command that records them, unless they are the state's default. An old worker never runs VMs.
-    pub(super) fn introduction(self, session: SessionRef) -> Option<Command> {
+    /// The commands that record them, by rising feature level. The state's defaults need none, and neither do the job
+    /// slots that the worker's row has already.
+    pub(super) fn introduction(self, session: SessionRef, row: Option<&Worker>) -> VecDeque<Command> {
+        let mut commands = VecDeque::new();
         if !self.obeys_limits {
-            return Some(Command::ReportOldWorker { session });
+            commands.push_back(Command::ReportOldWorker { session });
         }
-        self.runs_vms.then_some(Command::ReportVmHost { session })
+        if self.runs_vms {
+            commands.push_back(Command::ReportVmHost { session });
+        }
+        if self.max_jobs != row.map_or(0, |row| row.max_jobs) {
+            commands.push_back(Command::ReportJobSlots { session, max_jobs: self.max_jobs });
+        }
+        commands
     }
 }
 
@@ -120,6 +132,7 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
             obeys_limits: hello.obeys_limits,
             runs_vms: hello.runs_vms,
             encoded_orders: hello.encoded_orders,
+            max_jobs: hello.max_jobs.min(limits::JOB_SLOTS_MAX),
         },
         requires_tls: hello.requires_tls,
     })
@@ -183,6 +196,7 @@ mod tests {
             requires_tls: false,
             runs_vms: false,
             encoded_orders: false,
+            max_jobs: 0,
             worker_id: identity.id.to_string(),
             name: identity.name.to_string(),
             address: identity.address,

@@ -14,8 +14,8 @@ use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::host_report::State as WireState;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::assignments::WorkerSet;
 use sdm_state::command::SessionRef;
-use sdm_state::plan::shared_storage::leases;
 use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::shared_storage::leases::DaemonDetails;
 use sdm_state::tables::shared_storage::leases::Host;
@@ -23,7 +23,6 @@ use sdm_state::tables::shared_storage::leases::HostState;
 use sdm_state::tables::shared_storage::leases::HostView;
 use sdm_state::tables::shared_storage::leases::LockspaceReports;
 use sdm_state::tables::shared_storage::leases::Membership;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The bytes of text that are kept of one report, so that it fits into a command even if 1,000 lockspaces fail.
@@ -38,45 +37,25 @@ const REASON_BYTES_MAX: usize = 64;
 /// The pause after a proposal, which limits the log entries that a flapping daemon causes.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// What a worker's lockspaces depend on, besides the domain table. It is cheap to compute after every entry.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct LockspaceInputs {
-    host_id: u32,
-    being_enabled: Vec<(DomainId, u32)>,
-    watched: BTreeSet<(DomainId, u32)>,
-}
-
-impl LockspaceInputs {
-    pub(super) fn of(state: &State, worker: WorkerId) -> Self {
-        Self {
-            host_id: state.workers.get(&worker).map_or(0, |row| row.host_id),
-            being_enabled: lockspaces::new_lockspaces(state)
-                .map(|new| (new.domain, new.sanlock.io_timeout_s))
-                .collect(),
-            watched: leases::watched_hosts(state),
-        }
+/// The lockspaces that the worker is to be in.
+pub(super) fn messages(state: &State, worker: WorkerId, set: &WorkerSet) -> Vec<v1::Lockspace> {
+    if set.host_id == 0 {
+        return Vec::new();
     }
-
-    /// The lockspaces that the worker is to be in.
-    pub(super) fn lockspaces(&self, state: &State, worker: WorkerId) -> Vec<v1::Lockspace> {
-        if self.host_id == 0 {
-            return Vec::new();
+    let Some(worker) = state.workers.get(&worker) else { return Vec::new() };
+    let owned = lockspaces::lockspaces(state).into_iter().filter(|lockspace| worker.owns_path(lockspace.path));
+    let wire = owned.map(|lockspace| {
+        let watched = set.lockspaces.watched.range((lockspace.domain, 0)..=(lockspace.domain, u32::MAX));
+        v1::Lockspace {
+            offset: lockspace.layout.map(|layout| layout.lockspace_offset),
+            domain_id: lockspace.domain.to_string(),
+            path: lockspace.path.to_owned(),
+            host_id: set.host_id,
+            io_timeout_s: lockspace.sanlock.io_timeout_s,
+            watched_host_ids: watched.map(|(_, host_id)| *host_id).collect(),
         }
-        let Some(worker) = state.workers.get(&worker) else { return Vec::new() };
-        let owned = lockspaces::lockspaces(state).into_iter().filter(|lockspace| worker.owns_path(lockspace.path));
-        let wire = owned.map(|lockspace| {
-            let watched = self.watched.range((lockspace.domain, 0)..=(lockspace.domain, u32::MAX));
-            v1::Lockspace {
-                offset: lockspace.layout.map(|layout| layout.lockspace_offset),
-                domain_id: lockspace.domain.to_string(),
-                path: lockspace.path.to_owned(),
-                host_id: self.host_id,
-                io_timeout_s: lockspace.sanlock.io_timeout_s,
-                watched_host_ids: watched.map(|(_, host_id)| *host_id).collect(),
-            }
-        });
-        wire.collect()
-    }
+    });
+    wire.collect()
 }
 
 /// Holds a worker's latest report until it is proposed. Each report is complete, so it replaces the earlier ones.

@@ -1,11 +1,10 @@
-//! The worker gateway. Any member can serve any worker. Assignments are derived from the state after each change, so a
-//! lost message or member loses no work, and reports become commands. A broken stream does not end a session; only its
-//! lease does.
+//! The worker gateway. Any member can serve any worker. Assignments are derived from the state, so a lost message or
+//! member loses no work, and reports become commands. A broken stream does not end a session; only its lease does.
 //!
 //! ```text
 //!  worker ── Hello ──▶ admission ── linearizable read, OpenSession ──▶ Core
 //!         ◀─ Welcome ─┐
-//!         ◀─ full set ┤ connection ◀── every applied change
+//!         ◀─ full set ┤ connection ◀── wakeups ◀── applied entries
 //!         ◀─ Pong ────┤            ── keep_alive ─────────────────────▶ leader
 //!         ── Report ──┘            ── ReportAttempt, ReportDomains ───▶ Core
 //! ```
@@ -13,7 +12,8 @@
 //! - `hello`, `admission`: validate the first message, and open or resume the session.
 //! - `clones`: tells a rebooted host from a clone.
 //! - `connection`: the event loop of one stream.
-//! - `full_set`: derives what a worker is sent, and encodes it.
+//! - `wakeups`: wakes the connections that an entry affects.
+//! - `full_set`: encodes what a worker is sent.
 //! - `reports`, `catalog_findings`: decode and check reports.
 //! - `lockspaces`: converts sanlock's lockspaces and their reports.
 //! - `runs`: proposes the begin and the end of VMs' runs.
@@ -31,6 +31,7 @@ mod lockspaces;
 mod report_queue;
 mod reports;
 mod runs;
+mod wakeups;
 
 pub(crate) use catalog_findings::mark_changed_disks_illegal;
 pub(crate) use reports::is_bounded;
@@ -49,17 +50,21 @@ use tonic::Request;
 use tonic::Response;
 use tonic::Status;
 use tonic::Streaming;
+use wakeups::Wakeups;
 
 #[derive(Clone)]
 pub struct WorkerGateway {
     core: Core,
     newcomers: Arc<Newcomers>,
+    wakeups: Wakeups,
 }
 
 impl WorkerGateway {
-    #[must_use]
-    pub fn new(core: Core) -> Self {
-        Self { core, newcomers: Arc::default() }
+    /// Starts a task that runs until the member shuts down.
+    pub(crate) fn start(core: Core) -> Self {
+        let wakeups = Wakeups::new(core.clone());
+        tokio::spawn(wakeups.clone().run());
+        Self { core, newcomers: Arc::default(), wakeups }
     }
 }
 
@@ -82,6 +87,6 @@ impl WorkerGatewayService for WorkerGateway {
             let mut workers = self.core.inner.plain_text_workers.lock().unwrap_or_else(PoisonError::into_inner);
             workers.insert(admitted.worker, admitted.session.id);
         }
-        Ok(Response::new(Connection::start(self.core.clone(), admitted, abilities, inbound)))
+        Ok(Response::new(Connection::start(self.core.clone(), self.wakeups.clone(), admitted, abilities, inbound)))
     }
 }

@@ -122,7 +122,7 @@ async fn read_backwards<R: Recent>(core: &Core, state: &State, query: &Query, li
             left = rest;
             has_newer = true;
         }
-        // The state is searched on the thread that also runs Raft.
+        // Other queries get a turn between pages.
         tokio::task::yield_now().await;
     }
     found.records.drain(..found.records.len().saturating_sub(left));

@@ -19,6 +19,7 @@ use crate::lifecycle::setup_marker::SetupStep;
 use crate::lifecycle::start_counter::StartCounter;
 use crate::lifecycle::tasks::Tasks;
 use crate::metrics::MemberMetrics;
+use crate::query_pool::QueryPool;
 use crate::server;
 use crate::server::readiness::ReadinessGate;
 use crate::server::readiness::Stage;
@@ -108,7 +109,7 @@ async fn run_on(
 
     let health = HealthReporter::new();
     server::health::begin(&health).await;
-    let gate = ReadinessGate::new(server::standard(&health));
+    let gate = ReadinessGate::new(server::standard(&health), QueryPool::new(disk.pool()));
     let closing = CancellationToken::new();
     let grpc = GrpcMetrics::default();
     let serving = serve(gate.clone(), grpc.clone(), incoming, closing.clone());
@@ -283,7 +284,9 @@ impl Member {
             starts: AtomicU64::new(start_counter.read().await?),
             ..LocalIdentity::default()
         };
-        let tasks = Tasks::start(&self.config, opened, peers, local, !is_restart, self.closing.clone()).await?;
+        let tasks =
+            Tasks::start(&self.config, opened, self.disk.pool(), peers, local, !is_restart, self.closing.clone())
+                .await?;
         let tasks = self.tasks.insert(tasks);
         if is_restart && pending.is_none() && tasks.core.inner.local.begin.log_end.is_none() {
             return Err(MemberError::LogGone);

@@ -6,6 +6,7 @@ use crate::background::certificates;
 use crate::background::collector::Collector;
 use crate::background::domain_totals;
 use crate::background::leaf_sizes;
+use crate::background::merges;
 use crate::background::replicas;
 use crate::background::timekeeper;
 use crate::background::version_report;
@@ -39,11 +40,13 @@ use crate::consensus::stopwatch::Stopwatch;
 use crate::error::MemberError;
 use crate::local_archive::LocalArchive;
 use crate::membership;
+use crate::query_pool::QueryPool;
 use crate::raft::PeerNetwork;
 use crate::server;
 use crate::services::gc::audit_schedule;
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
+use sdm_proto::runtime::BlockingPool;
 use sdm_raft_store::Fatal;
 use sdm_raft_store::Opened;
 use sdm_raft_store::Payload;
@@ -76,6 +79,7 @@ impl Tasks {
     pub async fn start(
         config: &MemberConfig,
         mut opened: Opened,
+        pool: BlockingPool,
         peers: Peers,
         local: LocalIdentity,
         votes: bool,
@@ -113,6 +117,7 @@ impl Tasks {
                 raft: raft.clone(),
                 view: opened.view,
                 snapshots: opened.snapshots,
+                queries: QueryPool::new(pool),
                 log,
                 leadership,
                 clock: config.clock.clone(),
@@ -167,6 +172,7 @@ impl Tasks {
         self.loops.spawn(version_report::run(self.core.clone()));
         self.loops.spawn(Collector::new(self.core.clone()).run());
         self.loops.spawn(leaf_sizes::run(self.core.clone()));
+        self.loops.spawn(merges::run(self.core.clone()));
         self.loops.spawn(replicas::run(self.core.clone()));
         self.loops.spawn(worker_ports::run(self.core.clone()));
         self.loops.spawn(audit_schedule::run(self.core.clone()));

@@ -82,6 +82,11 @@ fn workers(scrape: &mut Scrape, state: &State) {
     scrape.gauges("sdm_workers", "Workers", ["state"], zeros(["live", "draining", "lost"]).chain(counted));
     let each = state.workers.values().map(|row| ([row.identity.name.as_str(), present::worker_state(row)], 1_u64));
     scrape.gauges("sdm_worker_state", "The current state of each worker", ["worker", "state"], each);
+    let live = || state.workers.values().filter(|row| row.is_live() && row.max_jobs > 0);
+    let slots = live().map(|row| ([row.identity.name.as_str()], u64::from(row.max_jobs)));
+    scrape.gauges("sdm_worker_max_jobs", "The job slots of each live worker", ["worker"], slots);
+    let held = live().map(|row| ([row.identity.name.as_str()], state.started_jobs(row.identity.id) as u64));
+    scrape.gauges("sdm_worker_started_jobs", "The jobs that hold a slot of each live worker", ["worker"], held);
 }
 
 fn sanlock(scrape: &mut Scrape, state: &State) {

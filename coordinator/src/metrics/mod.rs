@@ -53,8 +53,12 @@ impl MemberMetrics {
 
     /// Uses the answer of `sdm status`, so that both agree. Like that command, it waits a second for silent members.
     pub async fn scrape(self: Arc<Self>) -> Option<Scrape> {
-        let status = services::cluster::status(&self.core).await;
-        tokio::task::spawn_blocking(move || self.collect(&status)).await.ok()
+        let queries = self.core.inner.queries.clone();
+        let scraping = async move {
+            let status = services::cluster::status(&self.core).await;
+            self.collect(&status)
+        };
+        queries.run(scraping).await.ok()
     }
 
     fn collect(&self, status: &v1::GetStatusResponse) -> Scrape {

@@ -7,6 +7,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::pending_merges;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
 
@@ -40,6 +41,7 @@ pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str) -> v1::
         made_by: Some(reference(state, volume.disk)),
         users: users.take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
         users_count: state.users_count(volume.id),
+        pending_merge: pending_merges::status_text(state, volume).unwrap_or_default(),
         illegal_because: state.why_illegal(volume).unwrap_or_default(),
     }
 }

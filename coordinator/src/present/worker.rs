@@ -13,7 +13,9 @@ const SHOWN_MAX: usize = 100;
 pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
     let identity = &worker.identity;
     let domains = worker.domains.iter().map(|(id, probe)| {
-        let space = super::space(state, *id, [worker]);
+        // Only the first workers that reach a domain keep its figures current.
+        let first = if worker.reaches(*id) { state.workers_reaching(*id).next() } else { None };
+        let space = super::space(state, *id, first.into_iter().chain([worker]));
         v1::WorkerDomain {
             domain_id: id.to_string(),
             domain: domain_label(state, *id),
@@ -52,6 +54,8 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
         }),
         limit_bytes_per_second: Rate::to_wire(worker.limit),
         ignores_limits: worker.ignores_limits,
+        max_jobs: worker.max_jobs,
+        started_jobs: u32::try_from(state.started_jobs(identity.id)).unwrap_or(u32::MAX),
         host_id: worker.host_id,
         lockspaces: Vec::new(),
         leases: super::leases::leases(state, Some(identity.id)),

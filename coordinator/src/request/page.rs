@@ -64,7 +64,7 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
         (items, next)
     }
 
-    /// Like `take`, for rows that are converted later. Their messages must be small.
+    /// Selects the rows of a page that are converted later, and then passed to `shorten`.
     pub(crate) fn take_rows<T>(&self, rows: impl Iterator<Item = (K, T)>, revision: u64) -> (Vec<T>, v1::PageResponse) {
         let mut taken = Vec::new();
         let next = self.visit(rows, revision, |row| {
@@ -72,6 +72,16 @@ impl<K: Display + FromStr + Ord + Clone + Default> Page<K> {
             true
         });
         (taken, next)
+    }
+
+    /// Ends a page by its bytes. `next` follows the last of `items`.
+    pub(crate) fn shorten<M: Message>(
+        &self,
+        items: impl Iterator<Item = (K, M)>,
+        next: v1::PageResponse,
+    ) -> (Vec<M>, v1::PageResponse) {
+        let (items, shortened) = self.take(items, next.revision, |item| item);
+        (items, if shortened.next_page_token.is_empty() { next } else { shortened })
     }
 
     /// Passes each row of the page to `add`, which returns whether there is room for another.
@@ -151,6 +161,21 @@ mod tests {
         assert_eq!(page_of("", limits::PAGE_BYTES / 2), (2, "disks:2".to_owned()));
         assert_eq!(page_of("disks:2", 2 * limits::PAGE_BYTES), (1, "disks:3".to_owned()));
         assert_eq!(page_of("disks:4", 2 * limits::PAGE_BYTES), (1, String::new()));
+    }
+
+    #[test]
+    fn a_shortened_page_continues_after_its_last_item() {
+        let token_after = |item_bytes: usize, next_page_token: &str| {
+            let page = Page::<u64>::parse("jobs", Some(&request(3, ""))).unwrap();
+            let items =
+                (1..=3).map(|key| (key, v1::Disk { description: "x".repeat(item_bytes), ..Default::default() }));
+            let next = v1::PageResponse { next_page_token: next_page_token.to_owned(), revision: 1 };
+            page.shorten(items, next).1.next_page_token
+        };
+        assert_eq!(token_after(1, ""), "");
+        assert_eq!(token_after(1, "jobs:3"), "jobs:3");
+        assert_eq!(token_after(limits::PAGE_BYTES / 2, ""), "jobs:2");
+        assert_eq!(token_after(limits::PAGE_BYTES / 2, "jobs:3"), "jobs:2");
     }
 
     #[test]

@@ -185,7 +185,7 @@ pub(crate) fn snapshot<'a>(state: &'a State, disk: &Disk, text: &str) -> Result<
     let is_layer = |volume: &Volume| named(volume) && disk.volumes.last() != Some(&volume.id);
     let hint = match names.as_slice() {
         _ if chain().any(|volume| is_layer(volume) && is_remnant(disk, volume)) => {
-            format!("its deletion was aborted; to finish that: sdm snapshot delete {} {text}", disk.name)
+            format!("it was deleted, but is not merged yet; to do that: sdm snapshot delete {} {text}", disk.name)
         }
         _ if chain().any(is_layer) => format!("to merge it into the layer above: sdm disk flatten {}", disk.name),
         [] => format!("the disk has no snapshots; see sdm disk tree {}", disk.name),
@@ -199,7 +199,7 @@ pub(crate) fn snapshot_id(state: &State, disk: &Disk, text: &str) -> Result<Volu
     snapshot(state, disk, text).map(|volume| volume.snapshot_id().unwrap_or(volume.id))
 }
 
-/// Like `snapshot_id`, but also accepts the id of a layer that an aborted deletion has left.
+/// Like `snapshot_id`, but also accepts the id of a layer that an aborted or deferred deletion has left.
 pub(crate) fn deletable_snapshot_id(state: &State, disk: &Disk, text: &str) -> Result<VolumeId, Refusal> {
     let layer = text.parse::<VolumeId>().ok().and_then(|id| state.volumes.get(&id));
     layer.filter(|row| is_remnant(disk, row)).map_or_else(|| snapshot_id(state, disk, text), |row| Ok(row.id))
@@ -207,7 +207,8 @@ pub(crate) fn deletable_snapshot_id(state: &State, disk: &Disk, text: &str) -> R
 
 fn is_remnant(disk: &Disk, volume: &Volume) -> bool {
     let is_frozen = disk.volumes.iter().rev().skip(1).any(|id| *id == volume.id);
-    is_frozen && volume.overwritten && volume.snapshot.is_none() && volume.disk == disk.id
+    let is_aborted = volume.overwritten && volume.snapshot.is_none() && volume.disk == disk.id;
+    is_frozen && (is_aborted || volume.pending_merge.is_some())
 }
 
 /// Like `snapshot_id`, but an empty name gives `None`.

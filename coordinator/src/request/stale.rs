@@ -2,16 +2,19 @@
 //! header, and `Call::read` looks there. Other calls never enter that scope, so they cannot decide from a stale read.
 
 use crate::consensus::core::Core;
+use crate::query_pool::QueryPool;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::stale::STALE_HEADER;
 use sdm_proto::stale::Staleness;
 use sdm_proto::status::to_status;
+use sdm_proto::tls::with_caller;
 use sdm_raft_store::StateView;
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::sync::Arc;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
@@ -34,9 +37,10 @@ fn is_read_only(method: &str) -> bool {
     method.starts_with("Get") || method.starts_with("List") || OTHER_READS.contains(&method)
 }
 
-/// Serves one call, and labels the response if it comes from a stale read.
+/// Serves one call. A read-only call runs on `queries`, and its response is labeled if it comes from a stale read.
 pub(crate) async fn serve(
     mut routes: Routes,
+    queries: QueryPool,
     request: http::Request<Body>,
 ) -> Result<http::Response<Body>, Infallible> {
     let public = request.uri().path().strip_prefix("/sdm.v1.").and_then(|path| path.split_once('/'));
@@ -63,7 +67,8 @@ pub(crate) async fn serve(
         }
         Ok(response)
     };
-    SCOPE.scope(ReadScope { is_stale, label: Cell::new(None) }, labelled).await
+    let query = with_caller(SCOPE.scope(ReadScope { is_stale, label: Cell::new(None) }, labelled));
+    queries.run(query).await.unwrap_or_else(|error| Ok(Status::internal(error.to_string()).into_http()))
 }
 
 pub(crate) fn not_allowed(what: &str) -> Refusal {

@@ -1,6 +1,6 @@
 //! Passes the calls of the public services to their handlers, along the routes that `build.rs` generates.
 //!
-//! Unary calls cross tonic as bytes and as a boxed reply, so that its generic code is compiled once instead of once per
+//! Unary calls cross tonic as bytes, so that its generic code is compiled once instead of once per
 //! RPC. Streams keep their message types, which saves an allocation per message.
 
 use crate::request::mutation::MutationResult;
@@ -24,8 +24,6 @@ use tonic::Status;
 use tonic::Streaming;
 use tonic::body::Body;
 use tonic::codec::Codec;
-use tonic::codec::EncodeBuf;
-use tonic::codec::Encoder;
 use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
 use tower::Service;
@@ -72,8 +70,8 @@ struct IncomingCall {
 }
 
 impl IncomingCall {
-    fn unary(self, handler: Handler<Bytes, Reply>) -> ResponseFuture {
-        let mut grpc = self.service.grpc(UnaryCodec);
+    fn unary(self, handler: Handler<Bytes, Vec<u8>>) -> ResponseFuture {
+        let mut grpc = self.service.grpc(BytesCodec);
         let method = Method { context: self.service.context, handler };
         Box::pin(async move { Ok(grpc.unary(method, self.request).await) })
     }
@@ -132,50 +130,11 @@ fn decode<Input: Message + Default>(request: Request<Bytes>) -> Result<Request<I
     Ok(Request::from_parts(metadata, extensions, message))
 }
 
-fn reply<Output: Message + 'static>(result: Result<impl Into<Output>, Refusal>) -> Result<Response<Reply>, Status> {
-    respond(result.map(|message| Reply(Box::<Output>::new(message.into()))))
+/// Encodes the response at once, so that a query does that on its own thread.
+fn reply<Output: Message>(result: Result<impl Into<Output>, Refusal>) -> Result<Response<Vec<u8>>, Status> {
+    respond(result.map(|message| message.into().encode_to_vec()))
 }
 
 fn respond<Output>(result: Result<Output, Refusal>) -> Result<Response<Output>, Status> {
     result.map(Response::new).map_err(|refusal| to_status(&refusal))
-}
-
-/// The response to any unary call. It is encoded straight into tonic's buffer.
-struct Reply(Box<dyn AnyMessage>);
-
-/// `Message::encode` is generic, so a `dyn Message` does not have it.
-trait AnyMessage: Send {
-    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError>;
-}
-
-impl<M: Message> AnyMessage for M {
-    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError> {
-        self.encode(buffer)
-    }
-}
-
-struct UnaryCodec;
-
-impl Codec for UnaryCodec {
-    type Encode = Reply;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = BytesCodec;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> BytesCodec {
-        BytesCodec
-    }
-}
-
-impl Encoder for UnaryCodec {
-    type Item = Reply;
-    type Error = Status;
-
-    fn encode(&mut self, reply: Reply, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        reply.0.encode_into(buffer).map_err(|error| Status::internal(error.to_string()))
-    }
 }

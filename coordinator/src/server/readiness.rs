@@ -1,6 +1,7 @@
 //! Enables services in stages during startup: health and reflection, then peer RPCs, then the public API. Earlier calls
 //! are refused, and clients try the next endpoint.
 
+use crate::query_pool::QueryPool;
 use crate::request::stale;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -51,12 +52,14 @@ pub(crate) struct ReadinessGate {
     inside: Arc<RwLock<(Stage, Routes)>>,
     /// Whether Raft calls are accepted.
     raft: Arc<AtomicBool>,
+    queries: QueryPool,
 }
 
 impl ReadinessGate {
     /// Creates a gate that serves only `standard`.
-    pub fn new(standard: Routes) -> Self {
-        Self { inside: Arc::new(RwLock::new((Stage::Starting, standard))), raft: Arc::new(AtomicBool::new(true)) }
+    pub fn new(standard: Routes, queries: QueryPool) -> Self {
+        let inside = Arc::new(RwLock::new((Stage::Starting, standard)));
+        Self { inside, raft: Arc::new(AtomicBool::new(true)), queries }
     }
 
     /// Replaces the stage and its routes.
@@ -110,7 +113,7 @@ impl Service<http::Request<Body>> for ReadinessGate {
         if !self.raft.load(Ordering::Acquire) && request.uri().path().starts_with(RAFT) {
             return Box::pin(std::future::ready(Ok(not_checked())));
         }
-        Box::pin(stale::serve(routes, request))
+        Box::pin(stale::serve(routes, self.queries.clone(), request))
     }
 }
 

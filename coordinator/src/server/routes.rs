@@ -12,6 +12,7 @@ use crate::services::member::MemberApi;
 use sdm_proto::auth::Guard;
 use sdm_proto::limits::ASSIGNMENTS_BYTES_MAX;
 use sdm_proto::limits::MESSAGE_BYTES_MAX;
+use sdm_proto::limits::RESPONSE_BYTES_MAX;
 use sdm_proto::wire::internal::v1::member_service_server::MemberServiceServer;
 use sdm_proto::wire::internal::v1::raft_service_server::RaftServiceServer;
 use sdm_proto::wire::internal::v1::worker_gateway_service_server::WorkerGatewayServiceServer;
@@ -55,7 +56,7 @@ pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {
         .add_service(guarded!(MemberServiceServer, MemberApi::new(core.clone()), members, MESSAGE_BYTES_MAX))
         .add_service(guarded!(
             WorkerGatewayServiceServer,
-            WorkerGateway::new(core.clone()),
+            WorkerGateway::start(core.clone()),
             newcomers,
             ASSIGNMENTS_BYTES_MAX
         ));
@@ -64,7 +65,7 @@ pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {
     for name in dispatch::SERVICES {
         let (request_bytes_max, response_bytes_max) = match name {
             certificate_service_server::SERVICE_NAME => (ANONYMOUS_BYTES_MAX, usize::MAX),
-            _ => (MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX),
+            _ => (MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX),
         };
         let service = PublicService { context: context.clone(), request_bytes_max, response_bytes_max };
         router = router.route_service(&format!("/{name}/{{*rest}}"), InterceptedService::new(service, public.clone()));

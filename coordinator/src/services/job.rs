@@ -45,7 +45,9 @@ pub(crate) async fn list_jobs(
     let state = &view.state;
     let txns = state.open_txns_from(page.first_key()).filter(|txn| job_work(state, txn).is_some());
     let (txns, next) = page.take_rows(txns.map(|txn| (txn.began_index, txn)), state.applied_index());
-    Ok(v1::ListJobsResponse { items: with_progress(&context.progress, state, &txns).await, page: Some(next) })
+    let jobs = with_progress(&context.progress, state, &txns).await;
+    let (items, next) = page.shorten(txns.iter().map(|txn| txn.began_index).zip(jobs), next);
+    Ok(v1::ListJobsResponse { items, page: Some(next) })
 }
 
 pub(crate) async fn get_job(context: &Context, request: v1::GetJobRequest) -> Result<v1::GetJobResponse, Refusal> {

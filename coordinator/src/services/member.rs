@@ -102,7 +102,7 @@ pub(crate) fn ping(core: &Core) -> wire::PingResponse {
     let view = core.view();
     let applied_index = view.applied_index().unwrap_or_default();
     let committed = core.raft().data_metrics().borrow_watched().cluster_committed;
-    let leadership = core.leadership().borrow();
+    let leadership = core.leadership().borrow().clone();
     wire::PingResponse {
         name: core.member_name().to_string(),
         node_id: core.node_id(),

@@ -22,6 +22,7 @@ mod member_time;
 mod services_attach;
 mod services_disk;
 mod services_dispatch;
+mod services_lists;
 mod services_lock;
 mod services_lock_table;
 mod services_noop;

@@ -294,6 +294,7 @@ impl Reader<'_> {
             rebase,
             repair: read_optional_id(&order.repair_volume_id, "volume")?,
             under_guest: order.under_guest,
+            skips_empty_leaf: false,
             resume: None,
         };
         Ok((Order::BuildChain(build), stream))

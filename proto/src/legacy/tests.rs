@@ -71,6 +71,7 @@ fn build() -> BuildChain {
         rebase: None,
         repair: Some(id(11)),
         under_guest: true,
+        skips_empty_leaf: false,
         resume: None,
     }
 }
@@ -270,7 +271,7 @@ fn every_order_survives_both_encodings() {
         assert_eq!(super::read_assignment(&super::assignment(&assignment, true), identity()), Ok(assignment));
     }
     let rule = "builds are mixed during an upgrade, so fields may be added with defaults, but never renamed or removed";
-    assert_eq!(&encodings.finalize().to_hex()[..16], "19698f0aeaaf29f4", "the encoding changed: {rule}");
+    assert_eq!(&encodings.finalize().to_hex()[..16], "f5d2534af236d3de", "the encoding changed: {rule}");
 }
 
 #[test]

@@ -80,6 +80,9 @@ pub struct BuildChain {
     /// QEMU has the source open and writes its leaf. Only the volumes that are copied are locked and read. A new volume
     /// with the id of the source's leaf is the target of a mirror.
     pub under_guest: bool,
+    /// The new placement is a clone that leaves out the source's leaf. The order is refused if that leaf has data.
+    #[serde(default)]
+    pub skips_empty_leaf: bool,
     /// As [`BuildPlacement::resume`].
     pub resume: Option<ResumePoint>,
 }

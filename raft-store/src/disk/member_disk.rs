@@ -4,6 +4,7 @@ use super::Files;
 use super::LogDatabase;
 use super::OpenDataDirError;
 use super::real;
+use sdm_proto::runtime::BlockingPool;
 use std::future::Future;
 use std::io;
 use std::path::PathBuf;
@@ -63,6 +64,14 @@ impl MemberDisk {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         self.execution.blocking(work).await
+    }
+
+    /// Where [`Self::blocking`] runs its work.
+    pub fn pool(&self) -> BlockingPool {
+        match self.execution {
+            Execution::Threads => BlockingPool::Threads,
+            Execution::Tasks => BlockingPool::InPlace,
+        }
     }
 
     /// Runs long CPU-bound work at a low priority, so that client requests come first.

@@ -155,6 +155,10 @@ pub enum Command {
     AdvanceReplica { name: Name, unix_ms: u64, refusal: Option<Refusal> },
     /// Records what a check has found in the files of a replica's placement.
     RecordChecks { placement: PlacementId, unix_ms: u64, files: Vec<(VolumeId, CheckResult)> },
+    /// Begins the merge of a deleted snapshot's volume, if that is due. `refusal` is as in `AdvanceReplica`.
+    BeginMerge { volume: VolumeId, unix_ms: u64, refusal: Option<Refusal> },
+    /// A member reports the number of job slots of this session's worker.
+    ReportJobSlots { session: SessionRef, max_jobs: u32 },
 }
 
 /// Both checksums of a volume's file, from one read.
@@ -298,7 +302,7 @@ impl Command {
         match self {
             Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,
             Self::Run { request: RunRequest::ReportChain(_) | RunRequest::ReportReserve(_), .. } => LEVEL_9,
-            Self::RecordChecks { .. } => LEVEL_10,
+            Self::RecordChecks { .. } | Self::BeginMerge { .. } | Self::ReportJobSlots { .. } => LEVEL_10,
             Self::Certificates(change) if change.needs_level_9() => LEVEL_9,
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() => {
                 begin.spec.describe().level.max(LEVEL_8)

@@ -2,34 +2,23 @@
 //! every member computes the same ones, and they follow each job that starts, pauses or ends.
 //! The assignment carries the speed limit, so a change never restarts an attempt.
 
+use crate::index::shares::Shares;
 use crate::state::State;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
-use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::order;
 use sdm_proto::values::Rate;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-/// What a limit is set on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scope {
-    Job(TxnId),
-    Worker(WorkerId),
-    Domain(DomainId),
-}
-
-/// A job's part of the limit that restricts it most.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Share {
-    pub rate: Rate,
-    pub scope: Scope,
-}
+pub use crate::index::shares::Scope;
+pub use crate::index::shares::Share;
 
 /// How fast a job may run now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -107,17 +96,47 @@ pub(crate) fn limits_on(state: &State, txn: &Txn) -> BTreeMap<Scope, Rate> {
     limits
 }
 
+/// The limits on a job, if it takes part in the division of a worker's or a domain's limit.
+pub(crate) fn shared_limits(state: &State, txn: &Txn) -> Option<BTreeMap<Scope, Rate>> {
+    if txn.phase.is_final() || txn.paused || old_worker_of(state, txn).is_some() {
+        return None;
+    }
+    let limits = limits_on(state, txn);
+    let is_shared = limits.keys().any(|scope| *scope != Scope::Job(txn.id));
+    is_shared.then_some(limits)
+}
+
+/// The share of each job that has [`shared_limits`]. Reads all open transactions, unless the last call had the same rows.
+pub(crate) fn shares(state: &State) -> Arc<Shares> {
+    let sums = [state.txns.sum(false), state.jobs.sum(false), state.workers.sum(false), state.domains.sum(false)];
+    state.index.last_shares.get_or_compute(sums, || {
+        divide(state.open_txns_from(0).filter_map(|txn| Some((txn.id, shared_limits(state, txn)?))).collect())
+    })
+}
+
+/// The job's worker, if it is too old to obey a limit. The source of a pull may be old, because it cannot send faster
+/// than the other worker receives.
+pub(crate) fn old_worker_of(state: &State, txn: &Txn) -> Option<WorkerId> {
+    let worker = job_work(state, txn)?.attempt.as_ref()?.worker;
+    ignores_limits(state, worker).then_some(worker)
+}
+
 /// The speed limits of the jobs in one state. Limits are divided once, and only if a job shares one.
 #[derive(Debug)]
 pub struct SpeedLimits<'s> {
     state: &'s State,
-    shares: OnceCell<BTreeMap<TxnId, Share>>,
+    shares: OnceCell<Arc<Shares>>,
 }
 
 impl<'s> SpeedLimits<'s> {
     #[must_use]
     pub fn new(state: &'s State) -> Self {
         Self { state, shares: OnceCell::new() }
+    }
+
+    /// `shares` must be the [`shares`] of this state.
+    pub(crate) fn with_shares(state: &'s State, shares: Arc<Shares>) -> Self {
+        Self { state, shares: OnceCell::from(shares) }
     }
 
     #[must_use]
@@ -129,7 +148,7 @@ impl<'s> SpeedLimits<'s> {
         }
         let limits = limits_on(self.state, txn);
         let own = Scope::Job(txn.id);
-        match self.old_worker_of(txn) {
+        match old_worker_of(self.state, txn) {
             _ if limits.is_empty() && !txn.paused => SpeedLimit::Full,
             Some(worker) => SpeedLimit::IgnoredBy(worker),
             None if txn.paused => SpeedLimit::Paused,
@@ -140,24 +159,14 @@ impl<'s> SpeedLimits<'s> {
         }
     }
 
-    /// The source of a pull may be old, because it cannot send faster than the other worker receives.
-    pub(crate) fn old_worker_of(&self, txn: &Txn) -> Option<WorkerId> {
-        let worker = job_work(self.state, txn)?.attempt.as_ref()?.worker;
-        ignores_limits(self.state, worker).then_some(worker)
-    }
-
-    fn shares(&self) -> &BTreeMap<TxnId, Share> {
-        self.shares.get_or_init(|| {
-            let open = self.state.open_txns_from(0);
-            let running = open.filter(|txn| !txn.paused && self.old_worker_of(txn).is_none());
-            divide(running.map(|txn| (txn.id, limits_on(self.state, txn))).collect())
-        })
+    fn shares(&self) -> &Shares {
+        self.shares.get_or_init(|| shares(self.state))
     }
 }
 
 /// Divides limits with max-min fairness: the jobs under a limit get equal parts, and what one of them cannot use
 /// because of another limit goes to the rest.
-fn divide(mut jobs: Vec<(TxnId, BTreeMap<Scope, Rate>)>) -> BTreeMap<TxnId, Share> {
+fn divide(mut jobs: Vec<(TxnId, BTreeMap<Scope, Rate>)>) -> Shares {
     let mut shares = BTreeMap::new();
     let mut given: BTreeMap<Scope, u64> = BTreeMap::new();
     loop {

@@ -12,6 +12,7 @@
 //! - `live`, `runs`: running VMs, and the links to their disks.
 //! - `plan`: read-only decisions about requests and their work.
 //! - `measurement`: the leaves whose sizes guests may have changed.
+//! - `pending_merges`: when the volume of a deleted snapshot is merged.
 //! - `replicas`: when a replica is due, and the next transaction of its task.
 //! - `assignments`, `apply`: the orders for workers, and the state machine.
 //! - `dry_run`, `invariants`, `fill`: previews of commands, consistency checks, and large states for benchmarks.
@@ -31,6 +32,7 @@ pub mod invariants;
 pub mod job_control;
 pub mod live;
 pub mod measurement;
+pub mod pending_merges;
 pub mod plan;
 pub mod remedies;
 pub mod replicas;

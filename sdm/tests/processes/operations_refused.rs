@@ -82,8 +82,11 @@ fn operations_invalid_for_a_disk_or_chain_are_refused_by_reason() {
     sdm.done(&["disk", "clone", "refused-a", "refused-clone", "--snapshot", "two"]);
     world.has_linked_clone("refused-a", "refused-clone");
     world.expected("refused-clone").layers = 3;
-    let shared = sdm.refused(&["snapshot", "delete", "refused-a", "one"]);
-    shared.says(5, "SHARED_VOLUME", &["one", "refused-clone"]);
+    let deleted = sdm.done(&["snapshot", "delete", "refused-a", "one"]);
+    world.expected("refused-a").snapshots.remove(0);
+    let volume = deleted["disk"]["volumes"][0]["id"].as_str().expect("the snapshot's volume");
+    let shared = sdm.refused(&["snapshot", "delete", "refused-a", volume]);
+    shared.says(5, "SHARED_VOLUME", &[volume, "refused-clone"]);
     blocked_by(&shared, "refused-clone");
     let own = sdm.refused(&["snapshot", "delete", "refused-clone", "two"]);
     own.says(3, "SNAPSHOT_NOT_FOUND", &["snapshot of refused-a"]);
@@ -142,6 +145,7 @@ fn a_chain_grows_to_its_limit_and_no_further() {
     let refused = world.sdm.refused(&["snapshot", "create", "long-a", "one-more"]);
     refused.says(7, "CHAIN_TOO_LONG", &["long-a", "32"]);
     assert!(refused.hint().contains("sdm snapshot delete"), "{}", refused.hint());
+    world.guest_writes("long-a", 0, 4, 0x11);
     let many = world.sdm.refused(&["disk", "clone", "long-a", "long-b", "--linked"]);
     many.says(7, "CHAIN_TOO_LONG", &["long-a"]);
     world.sdm.done(&["snapshot", "delete", "long-a", "s7"]);

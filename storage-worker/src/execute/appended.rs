@@ -125,8 +125,8 @@ impl ChainBuild<'_> {
         Ok(Baseline { chain, anchor_layers: changes.base_layers })
     }
 
-    /// Refuses a disk that no longer has the data of the increment's base. Its leaf must be empty, or be that base.
-    async fn require_unwritten(&self, base: Option<Uuid>, heartbeat: impl Fn()) -> Result<(), OrderError> {
+    /// Refuses a disk that no longer has the data of `base`. Its leaf must be empty, or be that base.
+    pub(super) async fn require_unwritten(&self, base: Option<Uuid>, heartbeat: impl Fn()) -> Result<(), OrderError> {
         let sources = self.sources()?;
         let last = sources.chain.volumes.last().ok_or_else(|| invalid("the disk has no volume"))?;
         let (leaf, open) = sources.get(last.volume)?;

@@ -208,6 +208,10 @@ impl ChainBuild<'_> {
         if starts_empty && let Some(sources) = self.sources {
             require_room(self.domain, sources.copied_bytes(self.order)).await?;
         }
+        if self.order.skips_empty_leaf {
+            let base = self.order.placement.volumes.last().and_then(|leaf| leaf.parent);
+            self.require_unwritten(base, || {}).await?;
+        }
         let mut journal =
             Journal::begin(self.attempt, &self.order.placement, resumed, Some(stamp), self.context).await?;
         for (index, (spec, layer)) in self.order.placement.volumes.iter().zip(&self.order.layers).enumerate() {

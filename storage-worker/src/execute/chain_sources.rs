@@ -237,5 +237,8 @@ fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, OrderErr
             }
         }
     }
+    if order.skips_empty_leaf {
+        needed.fill(true);
+    }
     Ok(needed)
 }

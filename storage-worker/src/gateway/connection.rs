@@ -61,6 +61,7 @@ pub(crate) struct GatewaySettings {
     pub(crate) address: String,
     pub(crate) reach: Vec<String>,
     pub(crate) runs_vms: bool,
+    pub(crate) max_jobs: u32,
     pub(crate) coordinators: Vec<String>,
     pub(crate) secret: ClusterSecret,
     pub(crate) identity: OwnIdentity,
@@ -307,6 +308,7 @@ impl Gateway {
             obeys_limits: true,
             runs_vms: self.settings.runs_vms,
             encoded_orders: true,
+            max_jobs: self.settings.max_jobs,
             requires_tls: self.settings.transport.tls().is_some() && !self.settings.secret.is_set(),
         };
         let credentials =

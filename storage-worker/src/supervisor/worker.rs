@@ -81,6 +81,8 @@ pub struct WorkerConfig {
     pub readmit: Option<ClusterId>,
     /// The path prefixes that the worker may access. Empty means all.
     pub reach: Vec<PathBuf>,
+    /// The number of job slots. The cluster queues further jobs.
+    pub max_jobs: u32,
     /// The caller must ensure that a worker without TLS or a secret listens only on loopback.
     pub secret: ClusterSecret,
     pub transport: Arc<dyn Transport>,
@@ -297,6 +299,7 @@ impl Parts {
             address: config.advertise.unwrap_or(address),
             reach: config.reach.iter().map(|path| path.to_string_lossy().into_owned()).collect(),
             runs_vms: config.processes.hypervisor().is_some(),
+            max_jobs: config.max_jobs,
             coordinators: config.coordinators,
             secret: config.secret.clone(),
             identity: identity.clone(),

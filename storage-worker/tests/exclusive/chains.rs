@@ -87,6 +87,7 @@ pub fn fresh(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
         rebase: None,
         repair: None,
         under_guest: false,
+        skips_empty_leaf: false,
         resume: None,
     })
 }
@@ -116,6 +117,7 @@ pub fn left_out(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
         rebase: layers.last().map(|(number, _)| volume(*number)),
         repair: None,
         under_guest: false,
+        skips_empty_leaf: false,
         resume: None,
     })
 }
@@ -180,6 +182,7 @@ pub async fn flattened(
         rebase: None,
         repair: None,
         under_guest: false,
+        skips_empty_leaf: false,
         resume: None,
     });
     placed(run_on(storage, order, OrderContext::silent()).await);

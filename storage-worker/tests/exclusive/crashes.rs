@@ -86,6 +86,7 @@ fn life(domain: &DomainRoot) -> [Order; 6] {
             rebase: None,
             repair: None,
             under_guest: false,
+            skips_empty_leaf: false,
             resume: None,
         })
     };

@@ -54,6 +54,9 @@ const BLOCK_DISKS_MAX: usize = 2;
 /// One step in this many runs a virtual machine on a disk.
 const MACHINE_ONE_OF: usize = 6;
 
+/// One step in this many uses a disk as a golden image.
+const GOLDEN_ONE_OF: usize = 20;
+
 /// One guest in this many crashes and leaves its image dirty.
 const CRASH_ONE_OF: u32 = 3;
 
@@ -134,12 +137,36 @@ impl DiskClient {
             }
             return;
         }
+        if let Some((disk, known)) = own.get(self.random.random_range(0..own.len().max(1) * GOLDEN_ONE_OF))
+            && !known.is_unsettled
+        {
+            return self.use_as_golden_image(disk, &known.domain).await;
+        }
         let common_one_of = COMMON_ONE_OF * self.rarity();
         let op = match self.random.random_range(0..common_one_of) {
             0 => self.choose_common(),
             _ => self.choose(),
         };
         self.perform(op).await;
+    }
+
+    /// Clones a disk twice, deletes a snapshot beneath the clones, and then one of them or both. The snapshot is merged in
+    /// the background once both are gone.
+    async fn use_as_golden_image(&mut self, disk: &str, domain: &str) {
+        let snapshot = format!("s{}", self.random.random::<u16>());
+        self.perform(Op::Snapshot { disk: disk.to_owned(), name: snapshot.clone() }).await;
+        self.run_machine(disk).await;
+        let clones = [self.new_name(), self.new_name()];
+        for name in clones.clone() {
+            self.perform(Op::Clone { disk: disk.to_owned(), name, domain: domain.to_owned() }).await;
+        }
+        self.perform(Op::DeleteSnapshot { disk: disk.to_owned(), name: snapshot, in_place: false }).await;
+        let kept = usize::from(self.random.random_ratio(1, 4));
+        for disk in clones.into_iter().skip(kept) {
+            if matches!(self.expected_disks.known(&disk), ExpectedState::There(_)) {
+                self.perform(Op::Delete { disk }).await;
+            }
+        }
     }
 
     async fn perform(&mut self, op: Op) {
@@ -195,8 +222,7 @@ impl DiskClient {
         }
     }
 
-    /// Attaches the disk, writes to it as a guest, and detaches it. Returns the id of its leaf.
-    async fn run_machine(&mut self, name: &str) -> Option<String> {
+    async fn read_disk(&mut self, name: &str) -> Option<v1::Disk> {
         let call = |channel| {
             let request = v1::GetDiskRequest { disk: name.to_owned() };
             async move { disks(channel).get_disk(request).await }
@@ -205,14 +231,23 @@ impl DiskClient {
         else {
             return None;
         };
+        Some(disk)
+    }
+
+    /// Attaches the disk, writes to it as a guest, and detaches it. Returns the id of its leaf.
+    async fn run_machine(&mut self, name: &str) -> Option<String> {
+        let disk = self.read_disk(name).await?;
         // Guests cannot use the disks of a block domain.
         if self.shared.plan.is_block(&disk.domain) {
             return disk.volumes.last().map(|leaf| leaf.id.clone());
         }
         let worker = self.workers[self.random.random_range(0..self.workers.len())].clone();
         let machine = Machine { disk: disk.id, worker };
-        if machine.start(&mut self.endpoints, &self.history).await {
-            self.write_as_guest(name, &disk.volumes).await;
+        // Until the disk is attached, a merge in the background can change its paths.
+        if machine.start(&mut self.endpoints, &self.history).await
+            && let Some(attached) = self.read_disk(name).await
+        {
+            self.write_as_guest(name, &attached.volumes).await;
         }
         if !machine.stop(&mut self.endpoints, &self.history).await {
             self.machines.push(machine);

@@ -152,6 +152,7 @@ pub async fn worker(name: String, shared: Arc<Shared>) -> Ended {
         coordinators: shared.plan.addresses(),
         readmit: shared.restoration.cluster(),
         reach: shared.plan.reach(&name),
+        max_jobs: shared.plan.max_jobs(),
         secret: ClusterSecret::default(),
         transport: SimTransport::of(&name, &shared.cuts),
         clock: Arc::new(SimClock { fast_ppm: shared.plan.clock_fast_ppm(&name) }),

@@ -49,7 +49,8 @@ const MUST_COVER: [&str; 38] = [
 ];
 
 /// Coverage points that need workers and disks.
-const DISKS_MUST_COVER: [&str; 69] = [
+const DISKS_MUST_COVER: [&str; 70] = [
+    "merged-in-background",
     "points-compared",
     "worker-kill",
     "storage-power-cut",

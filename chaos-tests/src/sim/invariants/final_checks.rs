@@ -19,6 +19,7 @@ use crate::workload::Endpoints;
 use sdm_client::services::domains;
 use sdm_client::services::events;
 use sdm_client::services::locks;
+use sdm_client::services::snapshots;
 use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
@@ -47,6 +48,9 @@ pub async fn check(shared: &Shared, members: &mut Endpoints, expected_disks: &Ex
     if let Err(why) = verify::await_idle(members, disks).await {
         shared.violated(Guarantee::Serves, why);
     }
+    if disks && let Err(why) = finish_merges(shared, members).await {
+        shared.violated(Guarantee::Serves, why);
+    }
     if disks {
         let names: Vec<&str> = shared.plan.domains().into_iter().map(|(name, _)| name).collect();
         match verify::collect_orphans(members, &shared.history, &names).await {
@@ -69,6 +73,30 @@ pub async fn check(shared: &Shared, members: &mut Endpoints, expected_disks: &Ex
     no_locks(shared, members).await;
     removed_members_exit(shared).await;
     count_events(shared, members).await;
+}
+
+/// Merges the deleted snapshots that could otherwise be merged in the background during the checks.
+async fn finish_merges(shared: &Shared, members: &mut Endpoints) -> Result<(), String> {
+    for disk in verify::all_disks(members).await? {
+        for volume in disk.volumes.iter().filter(|volume| !volume.pending_merge.is_empty() && volume.users_count == 1) {
+            let request_id = uuid::Builder::from_random_bytes(rand::random()).into_uuid().to_string();
+            shared.history.record().request_ids.insert(request_id.clone());
+            let request = v1::DeleteSnapshotRequest {
+                header: Some(v1::MutationHeader { request_id, ..Default::default() }),
+                disk: disk.id.clone(),
+                snapshot: volume.id.clone(),
+                in_place: false,
+            };
+            let call = |channel| {
+                let request = request.clone();
+                async move { snapshots(channel).delete_snapshot(request).await }
+            };
+            // It is refused if the merge has just ended, or does not fit.
+            let _ = members.call(TIMEOUT, call).await;
+            verify::await_idle(members, true).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Orphans may only be directories created after their garbage was collected. The collector missed any others.

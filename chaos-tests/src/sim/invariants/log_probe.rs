@@ -15,7 +15,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 /// Each value of the `event` field, with its coverage point.
-const EVENTS: [(&str, &str); 10] = [
+const EVENTS: [(&str, &str); 11] = [
     ("snapshot_taken", "snapshots-taken"),
     (SENDING, "snapshots-sent"),
     (VOTED, "votes-given"),
@@ -26,6 +26,7 @@ const EVENTS: [(&str, &str); 10] = [
     ("feature_level_raising", "levels-raised"),
     ("snapshot_write_failed", "snapshots-not-written"),
     ("leaves_measured", "leaves-measured"),
+    ("merge_proposed", "merged-in-background"),
 ];
 
 const SENDING: &str = "snapshot_sending";

@@ -7,6 +7,7 @@ use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
 use sdm_raft_store::LeaderId;
 use sdm_raft_store::StateView;
+use sdm_state::State;
 use serde_json::json;
 
 /// Looks at the states that are new since the last step.
@@ -20,8 +21,20 @@ pub fn look(shared: &Shared) {
         if shared.plan.has_luns() && !shared.seen().hashes.contains_key(&applied.index) {
             extents::check_state(shared, &view.state);
         }
+        check_worker_sets(shared, applied.index, &view.state);
         note_leader(shared, applied.leader_id, &view);
         note_hash(shared, &member, applied.index, &blake3::Hash::from_bytes(view.state.hash()).to_hex());
+    }
+}
+
+/// The sets that a member derives only for affected workers must equal those that are derived from scratch.
+fn check_worker_sets(shared: &Shared, index: u64, state: &State) {
+    if shared.seen().hashes.last_key_value().is_some_and(|(newest, _)| *newest >= index) {
+        return;
+    }
+    let checked = shared.seen().worker_sets.advance(state);
+    if let Err(outdated) = checked {
+        shared.violated(Guarantee::Serves, format!("at index {index}, {outdated}"));
     }
 }
 

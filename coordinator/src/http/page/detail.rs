@@ -175,6 +175,9 @@ fn chain(disk: &v1::Disk, current: &str) -> Markup {
                         }
                     }
                     (note(&volume.illegal_because))
+                    @if !volume.pending_merge.is_empty() {
+                        (note(&format!("A deleted snapshot. Its merge {}", volume.pending_merge)))
+                    }
                 }
             }
         }

@@ -134,7 +134,9 @@ pub(crate) fn router(core: &Core) -> Router {
     let mut router = Router::new();
     for (path, render) in PAGES {
         let handler = move |State(site): State<Site>, uri: Uri, Query(params): Query<Params>| async move {
-            let (code, page) = site.page(uri, params, render).await;
+            let queries = site.core.inner.queries.clone();
+            let rendered = queries.run(site.page(uri, params, render)).await;
+            let (code, page) = rendered.unwrap_or_else(|error| failed(&error.to_string()));
             (code, headers("text/html; charset=utf-8", "no-store"), page).into_response()
         };
         router = router.route(path, get(handler));
@@ -166,32 +168,28 @@ impl Site {
         if uri.path() == "/history" {
             params.found = Some(history::search(&self.core, &params).await);
         }
-        let mut slot = self.cache.clone().lock_owned().await;
+        let mut slot = self.cache.lock().await;
         let mut cache = match slot.take() {
             Some(cache) if cache.made.elapsed() < SHARED_FOR => cache,
-            old => match self.reporter.report(old.map(|old| old.report)).await {
-                Ok(report) => Cache { made: Instant::now(), report, pages: HashMap::new() },
-                Err(status) => return failed(status.message()),
-            },
+            old => {
+                let report = self.reporter.report(old.map(|old| old.report)).await;
+                Cache { made: Instant::now(), report, pages: HashMap::new() }
+            }
         };
         if let Some(page) = cache.pages.get(&uri).cloned() {
             *slot = Some(cache);
             return page;
         }
-        // A search reads all volumes, which must not delay Raft's tasks.
-        let rendering = tokio::task::spawn_blocking(move || {
-            let view = self.core.view();
-            let state = &self.core.display_state(&view.state);
-            let context = Context { state, report: &cache.report, now_ms: state.meta.clock_ms };
-            let page = render(&context, &params);
-            let page = (page.code, Bytes::from(layout::document(&context, &page)));
-            if cache.pages.len() < CACHED_PAGES_MAX {
-                cache.pages.insert(uri, page.clone());
-            }
-            *slot = Some(cache);
-            page
-        });
-        rendering.await.unwrap_or_else(|error| failed(&error.to_string()))
+        let view = self.core.view();
+        let state = &self.core.display_state(&view.state);
+        let context = Context { state, report: &cache.report, now_ms: state.meta.clock_ms };
+        let page = render(&context, &params);
+        let page = (page.code, Bytes::from(layout::document(&context, &page)));
+        if cache.pages.len() < CACHED_PAGES_MAX {
+            cache.pages.insert(uri, page.clone());
+        }
+        *slot = Some(cache);
+        page
     }
 }
 

@@ -17,7 +17,6 @@ use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Work;
 use std::sync::Arc;
 use tokio::sync::watch;
-use tonic::Status;
 
 /// The most garbage rows that are summed up for every report. Larger sums are reused for `GARBAGE_SUMS_KEPT_MS`.
 const SMALL_GARBAGE_ROWS: u64 = 2_000;
@@ -60,7 +59,7 @@ impl Reporter {
             progress: ProgressReader::new(core.clone()),
             samples: watch::Sender::new(Samples::default()),
         };
-        tokio::spawn(core.closing().clone().run_until_cancelled_owned(reporter.clone().sample()));
+        core.spawn_query(reporter.clone().sample());
         reporter
     }
 
@@ -80,7 +79,7 @@ impl Reporter {
         job::with_progress(&self.progress, state, &txns).await
     }
 
-    pub(super) async fn report(&self, previous: Option<Report>) -> Result<Report, Status> {
+    pub(super) async fn report(&self, previous: Option<Report>) -> Report {
         let status = cluster::status(&self.core).await;
         let mut jobs = self.jobs(|_| true).await;
         jobs.sort_by_key(|job| job.state != "running");
@@ -95,11 +94,8 @@ impl Reporter {
         };
         let (garbage, garbage_summed_ms) = match previous.filter(is_kept) {
             Some(previous) => (previous.garbage, previous.garbage_summed_ms),
-            None => {
-                let summing = tokio::task::spawn_blocking(move || gc::status::of(&view.state));
-                (summing.await.map_err(|error| Status::internal(error.to_string()))?, now_ms)
-            }
+            None => (gc::status::of(&view.state), now_ms),
         };
-        Ok(Report { status, jobs, throughput, totals, garbage, garbage_summed_ms, made: jiff::Timestamp::now() })
+        Report { status, jobs, throughput, totals, garbage, garbage_summed_ms, made: jiff::Timestamp::now() }
     }
 }

@@ -59,10 +59,12 @@ pub(crate) fn job(state: &State, txn: &Txn, speed_limit: SpeedLimit, progress: O
 
 pub(crate) fn state_name(state: &State, txn: &Txn, speed_limit: SpeedLimit) -> &'static str {
     let exports = txn.spec.describe().transfer == Some(Transfer::Export);
-    match job_work(state, txn).map(|work| work.attempt.as_ref()) {
+    let work = job_work(state, txn);
+    match work.map(|work| work.attempt.as_ref()) {
         _ if speed_limit == SpeedLimit::Paused => "paused",
         None if matches!(txn.phase, Phase::Waiting { .. }) => "waiting for locks",
         None => txn.phase.as_str(),
+        Some(None) if work.is_some_and(|work| work.queued.is_some()) => "queued",
         Some(None) => "unassigned",
         Some(Some(attempt)) if attempt.queued => "queued",
         Some(Some(attempt)) if attempt.peer_deadline_ms > 0 && exports => "waiting for reader",
@@ -122,6 +124,22 @@ mod tests {
         assert_eq!((shown.state.as_str(), shown.worker.as_str(), shown.attempt), ("unassigned", "", 1));
         assert!(shown.last_error.contains("worker a is lost"), "{}", shown.last_error);
         assert!(shown.retry_at_ms > sample.state.meta.clock_ms);
+    }
+
+    #[test]
+    fn a_job_without_a_slot_is_queued_and_has_no_deadline() {
+        let mut sample = Sample::with_disk();
+        sample.make_disk("web-02");
+        sample.apply(Command::ReportJobSlots { session: sample.session("a"), max_jobs: 1 });
+        sample.begin_move("web-01", "nfs2");
+        let id = sample.begin_move("web-02", "nfs2");
+        let state = &sample.state;
+        let txn = state.txns.get(&id).unwrap();
+        let shown = job(state, txn, SpeedLimit::Full, None);
+        assert_eq!((shown.state.as_str(), shown.worker.as_str(), shown.attempt), ("queued", "", 0));
+        let action = crate::present::next_action(state, txn).unwrap();
+        assert_eq!((action.state.as_str(), action.deadline_ms), ("queued", 0));
+        assert!(super::super::phase_text::of(state, txn).starts_with("queued until a worker has a free job slot"));
     }
 
     #[test]

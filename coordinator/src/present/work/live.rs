@@ -97,7 +97,8 @@ pub(in crate::present) fn adjust(state: &State, txn: &Txn, (status, commands): &
         *commands = vec![super::next_action::confirm_down(host.identity.name.as_str(), session)];
         return;
     }
-    let is_stuck = live.unknown.is_some() || (work.attempt.is_none() && work.pinned.is_none());
+    let is_idle = work.attempt.is_none() && work.pinned.is_none() && work.queued.is_none();
+    let is_stuck = live.unknown.is_some() || is_idle;
     if !is_stuck || txn.fencing.is_some() {
         return;
     }

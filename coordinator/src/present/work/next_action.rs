@@ -19,6 +19,7 @@ use sdm_state::tables::txn::live::Stage;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Owner;
 use sdm_state::tables::work::Pin;
+use sdm_state::tables::work::QueuedJob;
 use sdm_state::tables::work::Work;
 
 /// Returns `None` for a finished transaction.
@@ -53,6 +54,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         Phase::Waiting { deadline_ms } => waiting(state, txn, *deadline_ms),
         Phase::Running if txn.phase_name() == "fencing" => fencing(state, txn),
         Phase::Running => match current_work(state, txn) {
+            Some(Work { queued: Some(place), .. }) => queued(state, txn, place),
             Some(work) => match &work.attempt {
                 Some(attempt) => running(state, txn, attempt),
                 None => match &work.pinned {
@@ -251,6 +253,20 @@ fn running(state: &State, txn: &Txn, attempt: &Attempt) -> NextAction {
         deadline_ms: hang.unwrap_or(0),
         at_deadline: if hang.is_some() { "the attempt is abandoned and a new one starts" } else { "" }.to_owned(),
         awaits,
+        ..Default::default()
+    };
+    (status, commands)
+}
+
+fn queued(state: &State, txn: &Txn, place: &QueuedJob) -> NextAction {
+    let commands = vec![
+        suggest("wait for the transaction to finish", format!("sdm txn watch {}", txn.id)),
+        suggest("see the jobs that hold the slots", "sdm job list".to_owned()),
+    ];
+    let status = v1::Standing {
+        state: "queued".to_owned(),
+        owner_kind: "nobody".to_owned(),
+        awaits: format!("the end of other jobs, so that {}", super::phase_text::free_slot(state, place)),
         ..Default::default()
     };
     (status, commands)

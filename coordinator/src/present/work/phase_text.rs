@@ -25,6 +25,7 @@ use sdm_state::tables::txn::description::Transfer;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Owner;
+use sdm_state::tables::work::QueuedJob;
 use sdm_state::tables::work::Work;
 
 /// The most lock holders that a sentence names.
@@ -36,6 +37,7 @@ pub(in crate::present) fn of(state: &State, txn: &Txn) -> String {
         Phase::Running if txn.fencing.is_some() => fencing(state, txn),
         Phase::Running => match current_work(state, txn) {
             Some(Work { attempt: Some(attempt), .. }) => attempted(state, txn, attempt),
+            Some(Work { queued: Some(queued), .. }) => format!("queued until {}; no timeout", free_slot(state, queued)),
             Some(work) => match txn.live() {
                 Some(live) if txn.needs_result() => live::idle_text(state, live, work),
                 _ => unassigned(state, txn, work),
@@ -48,6 +50,12 @@ pub(in crate::present) fn of(state: &State, txn: &Txn) -> String {
         }
         Phase::Aborted(refusal) | Phase::Refused(refusal) => refusal.message.to_string(),
     }
+}
+
+/// What a queued job waits for.
+pub(super) fn free_slot(state: &State, queued: &QueuedJob) -> String {
+    let worker = queued.worker.map_or_else(|| "a worker".to_owned(), |id| format!("worker {}", state.worker_label(id)));
+    format!("{worker} has a free job slot (worker.max_jobs)")
 }
 
 fn fencing(state: &State, txn: &Txn) -> String {

@@ -133,7 +133,8 @@ fn deadline_ms(state: &State, txn: &Txn, work: Option<&Work>) -> u64 {
     match (&txn.phase, work) {
         (Phase::Waiting { deadline_ms }, _) => *deadline_ms,
         (Phase::Running, Some(Work { attempt: Some(attempt), .. })) => attempt.peer_deadline_ms,
-        // Work that is unsettled, paused or waiting for QEMU's result has no timeout.
+        // Work that is queued, unsettled, paused or waiting for QEMU's result has no timeout.
+        (Phase::Running, Some(Work { queued: Some(_), .. })) => 0,
         (Phase::Running, Some(work)) if work.is_unsettled() || txn.paused || txn.needs_result() => 0,
         (Phase::Running, Some(work)) => work.unassigned_since_ms.saturating_add(state.meta.settings.unassigned_max_ms),
         _ => 0,

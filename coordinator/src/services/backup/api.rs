@@ -177,7 +177,6 @@ pub(crate) async fn reconcile(
 ) -> Result<ReceiverStream<Result<v1::ReconcileResponse, Status>>, Refusal> {
     let reconciliation = Reconciliation::begin(core.clone(), request).await?;
     let (to, stream) = mpsc::channel(READINGS_WAITING_MAX);
-    let closing = core.closing().clone();
-    tokio::spawn(closing.run_until_cancelled_owned(reconciliation.run(to)));
+    core.spawn_query(reconciliation.run(to));
     Ok(ReceiverStream::new(stream))
 }

@@ -81,10 +81,12 @@ pub(crate) fn disk_rows(
         let is_overwritten = was_overwritten(state, &row, &chain);
         if is_overwritten {
             row.snapshot = None;
+            row.pending_merge = None;
             row.overwritten = true;
         }
         if found.volume_id == top.volume_id {
             row.overwritten |= row.snapshot.take().is_some();
+            row.overwritten |= row.pending_merge.take().is_some();
         } else if row.disk == placement.disk
             && row.snapshot.is_none()
             && (is_overwritten || was_writable(state, row.id))
@@ -185,6 +187,8 @@ fn volume_row(state: &State, disk: DiskId, found: &wire::FoundVolume) -> Result<
         illegal_mark: None,
         overwritten: known.is_some_and(|row| row.overwritten),
         check: None,
+        unwritten: false,
+        pending_merge: known.and_then(|row| row.pending_merge.clone()),
     })
 }
 

@@ -8,9 +8,11 @@ use super::vm_checks::vm_checks;
 use crate::present::check;
 use crate::present::plural;
 use crate::present::unsafe_mounts;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::pending_merges;
 use sdm_state::shared_storage::forecasts::fencing_prefix;
 use sdm_state::tables::catalog::DomainState;
 use sdm_state::tables::cluster::workers::Worker;
@@ -39,6 +41,7 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
     block_checks(state, &mut checks);
     audits(state, &mut checks);
     replica_checks(state, &mut checks);
+    failed_merges(state, &mut checks);
     checks
 }
 
@@ -61,6 +64,12 @@ pub(super) fn mount_notices(state: &State) -> Vec<v1::HealthCheck> {
         "sdm domain show DOMAIN".clone_into(&mut last.hint);
     }
     notices
+}
+
+fn failed_merges(state: &State, checks: &mut Vec<v1::HealthCheck>) {
+    let volumes = pending_merges::volumes_from(state, VolumeId::default());
+    let failures = volumes.filter_map(|volume| pending_merges::failure(state, volume));
+    push_warnings(checks, Reason::MergeFailed, failures.collect());
 }
 
 fn maintenance(state: &State, checks: &mut Vec<v1::HealthCheck>) {

@@ -98,7 +98,7 @@ impl DomainCheck {
     /// Runs the check in the background until it ends or the client disconnects.
     pub(crate) fn start(self) -> CheckStream {
         let (to, stream) = mpsc::channel(FINDINGS_WAITING);
-        tokio::spawn(self.core.closing().clone().run_until_cancelled_owned(self.run(to)));
+        self.core.clone().spawn_query(self.run(to));
         ReceiverStream::new(stream)
     }
 

@@ -164,6 +164,7 @@ pub(super) fn chain_of_txn(state: &State, txn: &Txn, role: &str) -> Vec<v1::Expl
     (through.state, through.since_ms) = match &work.attempt {
         _ if SpeedLimits::new(state).of(txn) == SpeedLimit::Paused => ("paused".to_owned(), 0),
         Some(attempt) => (if attempt.queued { "queued" } else { "running" }.to_owned(), attempt.assigned_ms),
+        None if work.queued.is_some() => ("queued".to_owned(), work.unassigned_since_ms),
         None => ("unassigned".to_owned(), work.unassigned_since_ms),
     };
     let durable = job.zip(work.attempt.as_ref()).filter(|(job, _)| job.total_bytes > 0).map(|(job, attempt)| {

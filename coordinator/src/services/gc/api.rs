@@ -140,8 +140,7 @@ pub(crate) async fn audit_domain(
 ) -> Result<ReceiverStream<Result<v1::AuditDomainResponse, Status>>, Refusal> {
     let audit = Audit::begin(core.clone(), request).await?;
     let (to, stream) = mpsc::channel(FINDINGS_WAITING_MAX);
-    let closing = core.closing().clone();
-    tokio::spawn(closing.run_until_cancelled_owned(with_caller(audit.run(to))));
+    core.spawn_query(with_caller(audit.run(to)));
     Ok(ReceiverStream::new(stream))
 }
 

@@ -99,9 +99,12 @@ pub(crate) async fn list_transactions(
     let last = if found.has_more { found.records.last() } else { None };
     let next_page_token = last.map(|txn| page.token_after(txn.began_index)).unwrap_or_default();
     let caller = tls::caller();
+    let items = found.records.into_iter().map(|txn| ownership::with_ticket(state, caller.as_deref(), txn));
+    let next = v1::PageResponse { next_page_token, revision: state.applied_index() };
+    let (items, next) = page.shorten(items.map(|txn| (txn.began_index, txn)), next);
     Ok(v1::ListTransactionsResponse {
-        items: found.records.into_iter().map(|txn| ownership::with_ticket(state, caller.as_deref(), txn)).collect(),
-        page: Some(v1::PageResponse { next_page_token, revision: state.applied_index() }),
+        items,
+        page: Some(next),
         clock_ms: core.display_clock_ms(state),
         coverage: Some(v1::HistoryCoverage { gaps, truncated: found.truncated }),
     })

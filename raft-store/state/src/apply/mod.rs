@@ -79,6 +79,7 @@ impl State {
     /// `index` is the entry's log index; entries come in rising order.
     pub fn apply(&mut self, index: u64, entry: &Entry) -> Reply {
         self.index.touched.clear();
+        self.index.slots_changed = false;
         let mut context =
             ApplyContext { entropy: entry.entropy, ordinal: 0, released: Vec::new(), workers_changed: false };
         let previous_index = std::mem::replace(&mut self.meta.applied_index, index);
@@ -108,6 +109,11 @@ impl State {
         block::keys::follow_hosts(self, &mut context);
         if context.workers_changed {
             block::guests::assign_seals(self, &mut context);
+        }
+        if self.index.job_slots.has_queued() && (self.index.slots_changed || context.workers_changed) {
+            self.start_queued_jobs(&mut context);
+            // Starting the job of a live transaction marks its disks as changed.
+            block::guests::follow_attachments(self, &mut context);
         }
         let has_space_changed = space != space_sums(self);
         block::reserves::follow_growths(self, has_space_changed);
@@ -146,6 +152,7 @@ impl State {
             Command::ReportDomains { session, items } => self.report_domains(context, *session, items),
             Command::ReportLockspaces { session, reports } => report_lockspaces(self, context, *session, reports),
             Command::ReportOldWorker { session } => self.report_old_worker(*session),
+            Command::ReportJobSlots { session, max_jobs } => self.report_job_slots(*session, *max_jobs),
             Command::ReportAttempt { session, token, report } => self.report_attempt(context, *session, *token, report),
             Command::ReleaseLockOf { session, lock } => self.release_lock_of(context, *session, *lock),
             Command::BreakLock(order) => self.break_lock(context, order),
@@ -155,6 +162,9 @@ impl State {
             Command::ReportUnreachable { txn, token } => Ok(self.report_unreachable(context, *txn, *token)),
             Command::AdvanceReplica { name, unix_ms, refusal } => {
                 replicas::advance(self, context, name, *unix_ms, refusal.as_ref())
+            }
+            Command::BeginMerge { volume, unix_ms, refusal } => {
+                disk::pending_merges::begin(self, context, *volume, *unix_ms, refusal.as_ref())
             }
             Command::Collect { garbage } => self.collect(context, garbage),
             Command::RecordAudit { domain, outcome } => record_audit(self, *domain, outcome),

@@ -30,6 +30,7 @@ use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -65,6 +66,7 @@ impl State {
             self.index.contents.leave(old);
         }
         self.index.contents.arrive(&worker);
+        self.index.slots_changed = true;
         self.workers.put(worker.identity.id, worker);
     }
 
@@ -219,6 +221,9 @@ impl State {
         {
             snapshot.clear_level_9_fields();
         }
+        if self.meta.feature_level < LEVEL_10 {
+            volume.clear_level_10_fields();
+        }
         if volume.overwritten
             && let Some(snapshot) = &mut volume.snapshot
         {
@@ -235,11 +240,13 @@ impl State {
         } else {
             self.index.illegal_volumes.insert(volume.id);
         }
+        self.index.pending_merges.update(&volume);
         self.volumes.put_hashed(volume.id, volume, hash);
     }
 
     pub(crate) fn remove_volume(&mut self, id: &VolumeId) {
         self.index.illegal_volumes.remove(id);
+        self.index.pending_merges.remove(id);
         self.volumes.remove(id);
     }
 

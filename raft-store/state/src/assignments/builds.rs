@@ -197,6 +197,7 @@ impl State {
             rebase: self.rebased(txn).map(VolumeId::uuid),
             repair: repaired_volume(self, txn).map(|volume| volume.id.uuid()),
             under_guest: txn.live().is_some(),
+            skips_empty_leaf: chain_plan::unwritten_base(self, &txn.spec).is_some(),
             resume: None,
         };
         Some((Order::BuildChain(order), stream))

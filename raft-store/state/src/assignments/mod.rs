@@ -7,17 +7,26 @@
 //! - `upkeep`: metadata rewrites and deletions.
 //! - `extents`: what an order is told about a block domain, and the orders that release it.
 //! - `keys`: the orders on SCSI reservations.
+//! - `worker_set`: the assignments, together with the links, runs, volumes and lockspaces that a worker must keep.
+//! - `dependents`, `tracker`: which workers' sets can differ between two states.
 
 mod builds;
+mod dependents;
 mod domains;
 mod extents;
 mod keys;
 mod live;
+mod tracker;
 mod transactions;
 mod upkeep;
 mod volumes;
+mod worker_set;
 
+pub use tracker::Affected;
+pub use tracker::SetTracker;
 pub use volumes::placed_chain;
+pub use worker_set::LockspaceWork;
+pub use worker_set::WorkerSet;
 
 use crate::job_control::SpeedLimits;
 use crate::job_control::job_of;
@@ -45,8 +54,11 @@ impl State {
     /// Up to `most` assignments of the worker, in token order. Releases of extents follow, if there is room.
     #[must_use]
     pub fn assignments(&self, worker: WorkerId, most: usize) -> Vec<Assignment> {
-        let speed_limits = SpeedLimits::new(self);
-        let sent = self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner, &speed_limits));
+        self.limited_assignments(worker, most, &SpeedLimits::new(self))
+    }
+
+    fn limited_assignments(&self, worker: WorkerId, most: usize, speed_limits: &SpeedLimits<'_>) -> Vec<Assignment> {
+        let sent = self.attempts_of(worker).filter_map(|(_, owner)| self.assignment(worker, owner, speed_limits));
         let releases = block::closed_grants(self, worker).filter(|grant| grant.retry_at_ms == 0);
         let releases = releases.filter_map(|grant| extents::release(self, grant));
         sent.take(self.sent_to(worker)).chain(keys::orders(self, worker)).chain(releases).take(most).collect()

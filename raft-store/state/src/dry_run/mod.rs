@@ -12,6 +12,7 @@ use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::LayerSource;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
+use crate::plan::disk::snapshots::defers_merge;
 use crate::plan::domain::block_space;
 use crate::plan::domain::handback::ovirt_warnings;
 use crate::plan::replicas;
@@ -88,7 +89,13 @@ impl State {
         let plan = self.plan_admitted(spec, own_lock)?;
         let resolved = with_snapshot_volume(self, spec)?;
         let spec = resolved.as_ref().unwrap_or(spec);
-        let drafts: Vec<Txn> = (0..self.stages(spec)).map(|stage| Txn { limit, ..self.draft(spec, stage) }).collect();
+        let is_deferred = if let Spec::DeleteSnapshot { disk, volume, in_place } = *spec {
+            defers_merge(self, disk, volume, in_place)
+        } else {
+            false
+        };
+        let stages = if is_deferred { 0 } else { self.stages(spec) };
+        let drafts: Vec<Txn> = (0..stages).map(|stage| Txn { limit, ..self.draft(spec, stage) }).collect();
         for draft in &drafts {
             self.check_start(draft)?;
         }
@@ -109,6 +116,10 @@ impl State {
         if let Spec::Domain(DomainChange::Forget { domain }) = spec {
             waits_for = self.lock_blockers_except(&requested, &self.ending_with_domain(*domain));
         }
+        // A merge in the background gives way.
+        let merges = self.index.pending_merges.running.values().filter_map(|id| self.txns.get(id)?.lock);
+        let merge_locks: Vec<u64> = merges.collect();
+        waits_for.retain(|lock| !merge_locks.contains(lock));
         let (mut steps, mut placements, log_entries) = self.shown_work(spec, &drafts);
         steps.extend(limit.map(|rate| format!("limit the job to {rate}")));
         let mut warnings = self.shown_warnings(spec, &placements);
@@ -201,6 +212,9 @@ impl State {
                          worker reports or is fenced"
                 );
                 (vec![grows], Vec::new(), 2)
+            }
+            Spec::DeleteSnapshot { .. } if drafts.is_empty() => {
+                (step("remove the snapshot's name; no space is freed until its volume is merged"), Vec::new(), 1)
             }
             Spec::DeleteSnapshot { disk, volume, in_place: true } => {
                 let built: Vec<ChainPlan> = drafts.iter().filter_map(|draft| self.chain_plan(draft)).collect();

@@ -25,7 +25,11 @@ pub(crate) struct AttemptQueue {
     by_worker: imbl::OrdMap<WorkerId, imbl::OrdSet<Token>>,
 }
 
-fn remove_from<K: Ord + Clone, V: Ord + Clone>(sets: &mut imbl::OrdMap<K, imbl::OrdSet<V>>, key: K, value: &V) {
+pub(super) fn remove_from<K: Ord + Clone, V: Ord + Clone>(
+    sets: &mut imbl::OrdMap<K, imbl::OrdSet<V>>,
+    key: K,
+    value: &V,
+) {
     let mut set = sets.remove(&key).unwrap_or_default();
     set.remove(value);
     if !set.is_empty() {

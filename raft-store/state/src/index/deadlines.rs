@@ -46,7 +46,8 @@ pub(crate) fn of_lock(lock: &LockSet) -> Vec<(u64, Due)> {
     if lock.granted.is_some() { Vec::new() } else { vec![(lock.deadline_ms, Due::LockWait(lock.id))] }
 }
 
-/// The deadlines of the work. Unassigned deletions have none, because collectors find them.
+/// The deadlines of the work. Unassigned deletions have none, because collectors find them. Nor has a job
+/// that waits for a slot.
 pub(crate) fn of_work(owner: Owner, work: &Work, settings: &Settings) -> Vec<(u64, Due)> {
     let mut times = Vec::new();
     match &work.attempt {
@@ -61,7 +62,7 @@ pub(crate) fn of_work(owner: Owner, work: &Work, settings: &Settings) -> Vec<(u6
                 times.push(at);
             }
         }
-        None if matches!(owner, Owner::Deletion(_)) => {}
+        None if matches!(owner, Owner::Deletion(_)) || work.queued.is_some() => {}
         None if matches!(owner, Owner::Describe(_) | Owner::Projection(_)) => {
             // Nothing waits for this work, so it never times out.
             if work.retry_at_ms > 0 {

@@ -1,6 +1,7 @@
 //! Indexes the rows of block domains: what is free, and which rows point to a row.
 
 use crate::index::free_ranges::FreeRanges;
+use crate::tables::table::Sum;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -23,6 +24,14 @@ pub(crate) struct ExtentIndex {
     /// What the current entry has changed. Both are empty between entries.
     pub changed_disks: imbl::OrdSet<DiskId>,
     pub changed_reserves: imbl::OrdSet<(DomainId, WorkerId)>,
+}
+
+/// A cache of the hosts whose SCSI keys may need a change. A member that lacks it computes the same lists.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UnsettledKeys {
+    /// The checksums of the worker and domain tables for which the lists hold.
+    pub sums: [Sum; 2],
+    pub by_domain: imbl::OrdMap<DomainId, Vec<WorkerId>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

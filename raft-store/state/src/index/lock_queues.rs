@@ -220,6 +220,11 @@ impl LockQueues {
         found
     }
 
+    /// The lock sets that hold a resource.
+    pub(crate) fn holders(&self, resource: &Resource) -> impl Iterator<Item = u64> + use<'_> {
+        self.queues.get(resource).into_iter().flat_map(|queue| queue.held.iter().flat_map(Ids::iter))
+    }
+
     /// All holders and waiters of a resource.
     pub(crate) fn at(&self, resource: &Resource) -> Vec<u64> {
         let queue = self.queues.get(resource).into_iter();

@@ -5,7 +5,10 @@
 //! - `deadlines`: due times and waiting garbage.
 //! - `domain_usage`: placements, reservations and workers per domain.
 //! - `extents`, `free_ranges`: the users and the free space of block domains.
+//! - `job_slots`: the jobs that hold slots of workers, and those that wait for one.
 //! - `lock_queues`: holders and waiters per resource.
+//! - `pending_merges`: deleted snapshots that are not merged yet.
+//! - `shares`: the last division of the rate limits.
 //! - `volume_users`: the disks that use each volume.
 
 pub(crate) mod attempt_queue;
@@ -14,7 +17,10 @@ pub(crate) mod deadlines;
 pub(crate) mod domain_usage;
 pub(crate) mod extents;
 pub mod free_ranges;
+pub(crate) mod job_slots;
 pub mod lock_queues;
+pub(crate) mod pending_merges;
+pub(crate) mod shares;
 pub(crate) mod volume_users;
 
 use crate::index::attempt_queue::AttemptQueue;
@@ -22,8 +28,12 @@ use crate::index::changed_rows::Touched;
 use crate::index::deadlines::Due;
 use crate::index::domain_usage::UsageIndex;
 use crate::index::extents::ExtentIndex;
+use crate::index::extents::UnsettledKeys;
+use crate::index::job_slots::JobSlots;
 use crate::index::lock_queues::Ids;
 use crate::index::lock_queues::LockQueues;
+use crate::index::pending_merges::PendingMerges;
+use crate::index::shares::LastShares;
 use crate::index::volume_users::VolumeUsers;
 use crate::tables::runs::Uuid;
 use crate::tables::work::Owner;
@@ -52,7 +62,7 @@ pub(crate) struct Index {
     pub trashed_disks: imbl::OrdMap<DiskId, Token>,
     pub domain_names: imbl::OrdMap<Name, DomainId>,
     pub due: imbl::OrdSet<(u64, Due)>,
-    /// Steps and jobs without a worker.
+    /// Steps and jobs without a worker, except the jobs that wait for a slot.
     pub pending: imbl::OrdSet<Owner>,
     /// Placements whose projection has no worker, by domain.
     pub waiting_projections: imbl::OrdSet<(DomainId, PlacementId)>,
@@ -62,6 +72,10 @@ pub(crate) struct Index {
     /// Each worker's attempts, including those whose source it serves.
     pub by_worker: imbl::OrdMap<WorkerId, imbl::OrdSet<(Token, Owner)>>,
     pub queue: AttemptQueue,
+    pub job_slots: JobSlots,
+    /// Set if the current entry may have allowed a queued job to start.
+    pub slots_changed: bool,
+    pub last_shares: LastShares,
     /// Usage and reachability of domains.
     pub contents: UsageIndex,
     /// What closed attempts left behind, by their transaction.
@@ -71,13 +85,17 @@ pub(crate) struct Index {
     /// Garbage by the attempt that created its files.
     pub garbage_by_creator: imbl::OrdSet<(Token, Token)>,
     pub extents: ExtentIndex,
+    pub unsettled_keys: UnsettledKeys,
     /// Placements with a projection, assigned or not, by domain.
     pub projecting: imbl::OrdSet<(DomainId, PlacementId)>,
+    /// Garbage whose deletion has an attempt.
+    pub deleting: imbl::OrdSet<Token>,
     /// Garbage that waits for its deletion.
     pub waiting_garbage: deadlines::WaitingGarbage,
     /// Lock sets that are held.
     pub locks_held: usize,
     pub illegal_volumes: imbl::OrdSet<VolumeId>,
+    pub pending_merges: PendingMerges,
     /// Disks that have not been measured since a write attachment ended.
     pub unmeasured_disks: imbl::OrdSet<DiskId>,
     /// Disks that have a foreign chain.

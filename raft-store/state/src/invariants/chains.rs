@@ -14,6 +14,8 @@ pub(crate) fn check(state: &State, violations: &mut Vec<String>) {
     leaves_are_not_shared(state, violations);
     shared_volumes_are_in_one_domain(state, violations);
     templates_are_never_written(state, violations);
+    unwritten_leaves_have_no_writer(state, violations);
+    running_merges_are_open(state, violations);
     projections_are_of_live_placements(state, violations);
     stages_commit_together(state, violations);
     fencing_holds_its_locks(state, violations);
@@ -83,6 +85,22 @@ fn templates_are_never_written(state: &State, violations: &mut Vec<String>) {
     for attachment in state.attachments.values() {
         if attachment.access == Access::Write && is_template(state.disks.get(&attachment.disk)) {
             violations.push(format!("attachment {} writes a template", attachment.token));
+        }
+    }
+}
+
+fn unwritten_leaves_have_no_writer(state: &State, violations: &mut Vec<String>) {
+    for attachment in state.attachments.values().filter(|attachment| attachment.access == Access::Write) {
+        if state.chain(attachment.disk).any(|row| row.unwritten) {
+            violations.push(format!("attachment {} writes a disk that counts as unwritten", attachment.token));
+        }
+    }
+}
+
+fn running_merges_are_open(state: &State, violations: &mut Vec<String>) {
+    for (volume, txn) in &state.index.pending_merges.running {
+        if !state.index.open_txns.contains(txn) {
+            violations.push(format!("the merge of volume {volume} waits for transaction {txn}, which has ended"));
         }
     }
 }

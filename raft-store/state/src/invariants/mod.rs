@@ -7,6 +7,7 @@
 //! - `leases`: host ids and storage leases.
 //! - `live`: transactions on running VMs.
 //! - `runs`: running VMs and their attachments.
+//! - `worker_sets`: no worker misses a change of its set.
 
 pub(crate) mod chains;
 mod extents;
@@ -14,6 +15,9 @@ mod jobs;
 mod leases;
 mod live;
 mod runs;
+mod worker_sets;
+
+pub use worker_sets::WorkerSetCheck;
 
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -290,11 +294,13 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.attempts == state.index.attempts
         && fresh.index.by_worker == state.index.by_worker
         && fresh.index.queue == state.index.queue
+        && fresh.index.job_slots == state.index.job_slots
         && fresh.index.txns_by_age == state.index.txns_by_age
         && fresh.index.open_txns == state.index.open_txns
         && fresh.index.contents == state.index.contents
         && fresh.index.waiting_garbage == state.index.waiting_garbage
         && fresh.index.trashed_disks == state.index.trashed_disks
+        && fresh.index.deleting == state.index.deleting
         && fresh.index.garbage_in == state.index.garbage_in
         && fresh.index.extents == state.index.extents
         && fresh.index.garbage_by_creator == state.index.garbage_by_creator
@@ -306,6 +312,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.attempt_garbage == state.index.attempt_garbage
         && fresh.index.locks_held == state.index.locks_held
         && fresh.index.illegal_volumes == state.index.illegal_volumes
+        && fresh.index.pending_merges == state.index.pending_merges
         && fresh.index.unmeasured_disks == state.index.unmeasured_disks
         && fresh.index.foreign_chains == state.index.foreign_chains
         && fresh.index.finished_txns == state.index.finished_txns

@@ -119,6 +119,13 @@ pub(crate) fn inheritance(state: &State, spec: &Spec) -> Option<Inheritance> {
     (spec.describe().derives_volumes && !state.is_level_7()).then_some(Inheritance::Full)
 }
 
+/// The parent of the source's leaf, if the operation clones a disk whose leaf is unwritten. The clone can share that
+/// parent, and the source needs no new layer.
+pub(crate) fn unwritten_base(state: &State, spec: &Spec) -> Option<VolumeId> {
+    let Spec::CloneLinked { disk, snapshot: None, .. } = spec else { return None };
+    state.chain(*disk).last().filter(|leaf| leaf.unwritten)?.parent
+}
+
 /// A layer that hard-links the volume's existing file.
 pub(crate) fn linked(volume: &Volume) -> Layer {
     Layer { volume: volume.clone(), from: LayerSource::Link }
@@ -214,7 +221,7 @@ impl State {
         match description.stages {
             Stages::One => 1,
             Stages::PerDisk(disks) => u32::try_from(disks).unwrap_or(u32::MAX),
-            Stages::FreezeThenClone if is_template() => 1,
+            Stages::FreezeThenClone if is_template() || unwritten_base(self, spec).is_some() => 1,
             Stages::FreezeThenClone | Stages::MergeThenRelink => 2,
         }
     }
@@ -270,7 +277,9 @@ impl State {
             }
             Spec::RevertSnapshot { disk, volume, .. } => (*disk, with_leaf(chain(disk), Some(volume))),
             Spec::CloneLinked { disk, .. } if stage + 1 < self.stages(spec) => (*disk, with_leaf(chain(disk), None)),
-            Spec::CloneLinked { disk, snapshot, .. } => (new_disk, with_leaf(chain(disk), snapshot.as_ref())),
+            Spec::CloneLinked { disk, snapshot, .. } => {
+                (new_disk, with_leaf(chain(disk), snapshot.or(unwritten_base(self, spec)).as_ref()))
+            }
             Spec::CreateDomain { .. }
             | Spec::Domain(_)
             | Spec::Vm(_)
@@ -319,7 +328,7 @@ impl State {
                     ..source.clone()
                 };
                 let placed = self.source_of(source)?;
-                self.built_over(txn, &clone, placed, *snapshot, new_volume)
+                self.built_over(txn, &clone, placed, snapshot.or(unwritten_base(self, &txn.spec)), new_volume)
             }
             Spec::ConvertDisk { disk, format, preallocated } => {
                 let disk = self.disks.get(disk)?;
@@ -478,6 +487,7 @@ fn merged(txn: &Txn, chain: &[Volume], gone: VolumeId) -> Option<Vec<Layer>> {
         legal: row.legal,
         illegal_mark: row.illegal_mark.clone(),
         snapshot: row.snapshot.clone(),
+        pending_merge: row.pending_merge.clone(),
         ..derived_volume(txn, row.id, row.disk, format, row)
     };
     let volume = Volume {

@@ -7,6 +7,7 @@
 //! - `chain_plan`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
+//! - `job_slots`: which queued job starts next.
 
 pub mod certificates;
 pub(crate) mod chain_plan;
@@ -14,6 +15,7 @@ pub(crate) mod disk;
 pub mod domain;
 mod garbage;
 pub(crate) mod increments;
+pub(crate) mod job_slots;
 pub(crate) mod replicas;
 pub(crate) mod scheduler;
 mod settings;

@@ -2,6 +2,7 @@
 
 use crate::job_control::ignores_limits;
 use crate::job_control::job_of;
+use crate::plan::chain_plan::unwritten_base;
 use crate::plan::domain::handback::moves_marks;
 use crate::plan::shared_storage::leases::needed_lockspace;
 use crate::plan::work_kind::JobPlan;
@@ -20,6 +21,7 @@ use crate::tables::work::Work;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::limits::JOB_SLOTS_DEFAULT;
 use sdm_proto::location::Location;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
@@ -38,21 +40,54 @@ pub(crate) struct Choice {
     pub source_worker: Option<WorkerId>,
 }
 
+/// The work for which a worker is chosen.
+#[derive(Clone, Copy)]
+struct Scheduled<'s> {
+    work: &'s Work,
+    is_job: bool,
+}
+
+impl Choice {
+    pub(crate) fn workers(self) -> impl Iterator<Item = WorkerId> {
+        [Some(self.worker), self.source_worker].into_iter().flatten()
+    }
+}
+
 impl State {
+    /// The number of jobs that hold a slot of the worker.
+    #[must_use]
+    pub fn started_jobs(&self, worker: WorkerId) -> usize {
+        self.index.job_slots.held(worker)
+    }
+
+    /// `None` if the worker has reported no slots.
+    pub(crate) fn max_jobs(&self, worker: WorkerId) -> Option<usize> {
+        let max_jobs = self.workers.get(&worker)?.max_jobs;
+        usize::try_from(max_jobs).ok().filter(|max_jobs| *max_jobs > 0)
+    }
+
+    /// Whether all job slots of the worker are held.
+    pub(crate) fn is_full(&self, worker: WorkerId) -> bool {
+        self.max_jobs(worker).is_some_and(|max_jobs| self.started_jobs(worker) >= max_jobs)
+    }
+
     pub(crate) fn load_of(&self, worker: WorkerId) -> usize {
         self.index.by_worker.get(&worker).map_or(0, imbl::OrdSet::len)
     }
 
-    /// Prefers a candidate that can write the domain `written`, then the fewest failures of this work, then the lowest
-    /// load, then the lowest id.
+    /// Prefers a candidate that can write the domain `written`, then the fewest failures of this work, then for a job
+    /// a free slot, then the lowest load, then the lowest id.
     fn least_busy(
         &self,
-        work: &Work,
+        scheduled: Scheduled<'_>,
         written: Option<DomainId>,
         fitting: impl Iterator<Item = WorkerId>,
     ) -> Option<WorkerId> {
-        let failures = |id: &WorkerId| work.failed_at.iter().filter(|failed| *failed == id).count();
-        fitting.min_by_key(|id| (self.is_read_only(*id, written), failures(id), self.load_of(*id), *id))
+        let failures = |id: &WorkerId| scheduled.work.failed_at.iter().filter(|failed| *failed == id).count();
+        // An old worker has no slots, and would otherwise get every job for which the others have none.
+        let is_loaded = |id: WorkerId| self.max_jobs(id).is_none() && self.load_of(id) >= JOB_SLOTS_DEFAULT as usize;
+        let must_wait = |id: &WorkerId| scheduled.is_job && (self.is_full(*id) || is_loaded(*id));
+        fitting.min_by_key(|id| (self.is_read_only(*id, written), failures(id), must_wait(id), self.load_of(*id), *id))
     }
 
     fn is_read_only(&self, worker: WorkerId, domain: Option<DomainId>) -> bool {
@@ -88,6 +123,7 @@ impl State {
     /// The worker that can do this work now, if any.
     pub(crate) fn choose_worker(&self, owner: Owner) -> Option<Choice> {
         let work = self.work_of(owner)?;
+        let scheduled = Scheduled { work, is_job: job_of(self, owner).is_some() };
         let contents = &self.index.contents;
         let written = self.written_domain(owner);
         let is_throttled = || job_of(self, owner).is_some_and(|txn| txn.paused || txn.limit.is_some());
@@ -100,9 +136,11 @@ impl State {
             lockspace.is_none_or(|needed| self.workers.get(id).is_some_and(|row| row.joined(needed.domain).is_some()))
         };
         let needs_new = self.owning_txn(owner).is_some_and(|txn| super::replicas::needs_new_worker(self, &txn.spec));
+        let skips_leaf = self.owning_txn(owner).is_some_and(|txn| unwritten_base(self, &txn.spec).is_some());
         let is_too_old = |id: &WorkerId| {
             (ignores_limits(self, *id) && (is_throttled() || initializes()))
                 || (needs_new && !self.workers.get(id).is_some_and(Worker::supports_block_domains))
+                || (skips_leaf && !self.workers.get(id).is_some_and(Worker::is_0_4_or_later))
         };
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let prefers_new = self.prefers_stable_names(owner);
@@ -115,14 +153,15 @@ impl State {
         };
         let reaches = |id: &WorkerId, domain| self.workers.get(id).is_some_and(|worker| worker.reaches(domain));
         let alone = |worker| Choice { worker, source_worker: None };
-        let at_domain = |id: DomainId| self.least_busy(work, written, contents.reaching(id).filter(fresh)).map(alone);
+        let at_domain =
+            |id: DomainId| self.least_busy(scheduled, written, contents.reaching(id).filter(fresh)).map(alone);
         let at_location = |location: &Location| {
             let needs_new =
                 self.sets_ownership(owner) || self.owning_txn(owner).is_some_and(|txn| moves_marks(self, txn));
             let owners = contents
                 .live()
                 .filter(|id| owns(id, location) && fresh(id) && !(needs_new && ignores_limits(self, *id)));
-            self.least_busy(work, written, owners).map(alone)
+            self.least_busy(scheduled, written, owners).map(alone)
         };
         if let Some(txn) = self.owning_txn(owner)
             && let Some(live) = txn.live()
@@ -131,7 +170,9 @@ impl State {
             let is_allowed = |row: &&Worker| only.map_or(row.takes_work(), |only| only == row.identity.id);
             let fitting =
                 self.workers.values().filter(is_allowed).filter(|row| super::vm::live::suits(self, txn, live, row));
-            return self.least_busy(work, written, fitting.map(|row| row.identity.id).filter(is_joined)).map(alone);
+            return self
+                .least_busy(scheduled, written, fitting.map(|row| row.identity.id).filter(is_joined))
+                .map(alone);
         }
         match owner {
             Owner::Step(txn) if self.pin_of(work).is_some() => {
@@ -149,7 +190,7 @@ impl State {
             Owner::Step(txn) => match self.work_kind(self.txns.get(&txn)?) {
                 WorkKind::AtPath { location, .. } => at_location(&location),
                 WorkKind::Step { domain, .. } | WorkKind::InPlace { domain, .. } => at_domain(domain),
-                WorkKind::Anywhere => self.least_busy(work, written, contents.live().filter(fresh)).map(alone),
+                WorkKind::Anywhere => self.least_busy(scheduled, written, contents.live().filter(fresh)).map(alone),
                 WorkKind::Instant | WorkKind::Job(_) => None,
             },
             Owner::Deletion(id) => {
@@ -165,7 +206,7 @@ impl State {
                 };
                 let others =
                     contents.reaching(place.domain).filter(|id| !avoided.contains(id) && is_able(id) && fresh(id));
-                self.least_busy(work, written, others).map(alone).or_else(|| at_domain(place.domain))
+                self.least_busy(scheduled, written, others).map(alone).or_else(|| at_domain(place.domain))
             }
             Owner::Describe(domain) => {
                 self.late_writer_reaching(work, domain).filter(is_joined).map(alone).or_else(|| at_domain(domain))
@@ -179,9 +220,9 @@ impl State {
                 match (job.source, job.target) {
                     (Some(source), Some(target)) => {
                         let both = contents.reaching(source).filter(|id| reaches(id, target) && fresh(id));
-                        let direct = self.least_busy(work, written, both).map(alone);
+                        let direct = self.least_busy(scheduled, written, both).map(alone);
                         let pull = || {
-                            let choice = self.choose_pull(work, source, target, suits)?;
+                            let choice = self.choose_pull(scheduled, source, target, suits)?;
                             self.may_pull(job.txn).then_some(choice)
                         };
                         let can_write = |choice: &Choice| !self.is_read_only(choice.worker, written);
@@ -244,14 +285,14 @@ impl State {
 
     fn choose_pull(
         &self,
-        work: &Work,
+        scheduled: Scheduled<'_>,
         source: DomainId,
         target: DomainId,
         suits: impl Fn(&WorkerId) -> bool,
     ) -> Option<Choice> {
         let takes = |id: &WorkerId| self.takes_work(*id);
-        let worker = self.least_busy(work, Some(target), self.index.contents.reaching(target).filter(suits))?;
-        let source_worker = self.least_busy(work, None, self.index.contents.reaching(source).filter(takes))?;
+        let worker = self.least_busy(scheduled, Some(target), self.index.contents.reaching(target).filter(suits))?;
+        let source_worker = self.least_busy(scheduled, None, self.index.contents.reaching(source).filter(takes))?;
         Some(Choice { worker, source_worker: Some(source_worker) })
     }
 

@@ -4,8 +4,8 @@ use super::Plan;
 use super::domain_word;
 use super::plan;
 use super::work_kind::WorkKind;
-use crate::job_control::SpeedLimits;
 use crate::job_control::has_open_job;
+use crate::job_control::old_worker_of;
 use crate::state::State;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::Txn;
@@ -19,7 +19,7 @@ use sdm_proto::values::Rate;
 pub(super) fn plan_throttle(state: &State, change: &ThrottleChange) -> Result<Plan, Refusal> {
     let of_job = |id: TxnId, slows: bool, words: &dyn Fn(&str) -> String| {
         let txn = open_job(state, id)?;
-        if slows && let Some(worker) = SpeedLimits::new(state).old_worker_of(txn) {
+        if slows && let Some(worker) = old_worker_of(state, txn) {
             return Err(too_old(state, worker));
         }
         let job = txn.job_id().unwrap_or_default();

@@ -25,6 +25,7 @@ const SNAPSHOT_WEIGHT: usize = 150;
 
 /// The flag of an overwritten volume, and the id of its snapshot.
 const OVERWRITTEN_WEIGHT: usize = 100;
+const PENDING_MERGE_WEIGHT: usize = 200;
 const ORIGIN_WEIGHT: usize = 70;
 /// The digest of an export is an array of 32 numbers.
 const EXPORT_WEIGHT: usize = 600;
@@ -52,7 +53,9 @@ fn weight_of_volume(volume: &Volume) -> usize {
         let ids = origin + snapshot.exports.len() * EXPORT_WEIGHT;
         SNAPSHOT_WEIGHT + ids + weight_of_words(snapshot.name.as_str()) + weight_of_words(&snapshot.description)
     });
-    VOLUME_WEIGHT.saturating_add(snapshot).saturating_add(if volume.overwritten { OVERWRITTEN_WEIGHT } else { 0 })
+    let overwritten = if volume.overwritten { OVERWRITTEN_WEIGHT } else { 0 };
+    let pending_merge = if volume.pending_merge.is_some() { PENDING_MERGE_WEIGHT } else { 0 };
+    snapshot.saturating_add(VOLUME_WEIGHT + overwritten + pending_merge)
 }
 
 impl State {
@@ -93,7 +96,9 @@ impl State {
             placement.cluster = self.creator_of(&placement).or(Some(self.cluster_id()));
             contents.placements.push(placement);
             // The details of an illegal volume use this cluster's clock, so they are not exported.
-            contents.volumes.extend(volumes.into_iter().map(|volume| Volume { illegal_mark: None, ..volume.clone() }));
+            contents.volumes.extend(
+                volumes.into_iter().map(|volume| Volume { illegal_mark: None, ..volume.clone().for_other_cluster() }),
+            );
             // A log index means nothing to another cluster, which may also be at level 7.
             contents.disks.push(Disk { unmeasured_since: None, ..disk.clone() });
         }

@@ -18,6 +18,7 @@ impl State {
         if let Some(new) = new {
             self.emit_work_event(owner, old.as_ref(), new);
         }
+        self.index.slots_changed |= self.index.job_slots.replace(owner, old.as_ref(), new);
         if let Some(work) = old {
             for entry in deadlines::of_work(owner, &work, &self.meta.settings) {
                 self.index.due.remove(&entry);
@@ -33,6 +34,9 @@ impl State {
             if let Some(attempt) = work.attempt {
                 self.index.attempts.remove(&attempt.token);
                 self.index.queue.remove(owner, &attempt);
+                if let Owner::Deletion(garbage) = owner {
+                    self.index.deleting.remove(&garbage);
+                }
                 for worker in attempt.workers() {
                     let mut own = self.index.by_worker.remove(&worker).unwrap_or_default();
                     own.remove(&(attempt.token, owner));
@@ -53,6 +57,7 @@ impl State {
             self.index.late_writers.insert((late.worker, owner));
         }
         match &work.attempt {
+            None if work.queued.is_some() => {}
             None if matches!(owner, Owner::Projection(_)) => {
                 if let Some(waiting) = self.waiting_projection(owner) {
                     self.index.waiting_projections.insert(waiting);
@@ -65,6 +70,9 @@ impl State {
             Some(attempt) => {
                 self.index.attempts.insert(attempt.token, owner);
                 self.index.queue.insert(owner, attempt);
+                if let Owner::Deletion(garbage) = owner {
+                    self.index.deleting.insert(garbage);
+                }
                 for worker in attempt.workers() {
                     self.index.by_worker.entry(worker).or_default().insert((attempt.token, owner));
                 }

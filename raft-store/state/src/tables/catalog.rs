@@ -300,6 +300,28 @@ pub struct Volume {
     /// Set for a file of a replica, from level 10 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<Box<FileCheck>>,
+    /// Whether it is a leaf that nothing could write since sdm created it, so that it reads as its parent does. Set from
+    /// level 10 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unwritten: bool,
+    /// Set if its snapshot was deleted while clones prevented the merge, from level 10 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_merge: Option<Box<PendingMerge>>,
+}
+
+/// The attempts to merge a deleted snapshot in the background.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct PendingMerge {
+    /// The transaction that merges it now.
+    pub txn: Option<TxnId>,
+    /// The transactions that have ended without merging it.
+    pub failures: u32,
+    /// Why the last of them ended.
+    pub error: Option<Refusal>,
+    /// When the next one may begin, on the cluster's clock.
+    pub retry_at_ms: u64,
+    /// Whether the merge is left to an operator.
+    pub is_stopped: bool,
 }
 
 impl Volume {
@@ -322,6 +344,8 @@ impl Volume {
             illegal_mark: None,
             overwritten: false,
             check: None,
+            unwritten: false,
+            pending_merge: None,
         }
     }
 
@@ -337,10 +361,27 @@ impl Volume {
         self.blake3.or(self.digest).is_some()
     }
 
+    /// Whether the row states anything about the file's data that a write would make false.
+    pub(crate) fn has_known_data(&self) -> bool {
+        self.has_checksum() || self.unwritten
+    }
+
     /// The row of a file that is about to change.
     #[must_use]
     pub fn without_checksums(self) -> Self {
-        Self { blake3: None, digest: None, check: None, ..self }
+        Self { blake3: None, digest: None, check: None, unwritten: false, ..self }
+    }
+
+    /// Drops what holds only in the cluster that stores the row. Anything may write a detached domain.
+    pub(crate) fn for_other_cluster(self) -> Self {
+        let pending_merge = self.pending_merge.as_ref().map(|_| Box::default());
+        Self { unwritten: false, pending_merge, ..self }
+    }
+
+    /// Drops the fields about linked clones, which a member at level 9 does not store.
+    pub(crate) fn clear_level_10_fields(&mut self) {
+        self.unwritten = false;
+        self.pending_merge = None;
     }
 
     /// Whether a worker found a checksum that differs from the recorded one.

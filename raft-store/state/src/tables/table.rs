@@ -1,6 +1,7 @@
 //! A persistent map with a running sum of row hashes. A clone is O(1), so snapshots and readers never block `apply`,
 //! and members can compare states without a scan.
 
+use imbl::ordmap::DiffItem;
 use sdm_proto::text::without_text;
 use serde::Serialize;
 use std::sync::Arc;
@@ -19,6 +20,12 @@ struct Hashed<V> {
 impl<V> Clone for Row<V> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
+    }
+}
+
+impl<V> PartialEq for Row<V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.hash == other.0.hash
     }
 }
 
@@ -99,6 +106,15 @@ impl<K: Ord + Clone + Serialize, V: Serialize> Table<K, V> {
     /// All values by rising key.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + '_ {
         self.rows.iter().map(|(_, row)| &row.0.value)
+    }
+
+    /// The rows that `other` lacks or has in another version, ignoring display text. If one table was cloned from the
+    /// other, the cost depends on the number of changes.
+    pub(crate) fn rows_not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a V> {
+        self.rows.diff(&other.rows).filter_map(|item| match item {
+            DiffItem::Remove(_, row) | DiffItem::Update { old: (_, row), .. } => Some(&row.0.value),
+            DiffItem::Add(..) => None,
+        })
     }
 
     /// The sum of the rows' hashes. It takes constant time without text, and reads every row with text.

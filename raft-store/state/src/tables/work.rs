@@ -77,6 +77,34 @@ pub struct Work {
     /// They do not count towards the limit.
     #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub advances: u64,
+    /// Set while the job waits for a slot. It then has no attempt and no deadline. From level 10 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued: Option<Box<QueuedJob>>,
+}
+
+/// Jobs that share one part of a worker's slots.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct JobGroup {
+    /// The initiator without its host and process.
+    pub user: String,
+    pub source: Option<DomainId>,
+    pub target: Option<DomainId>,
+    /// Whether they have rate limits of their own.
+    pub has_limit: bool,
+}
+
+/// A job's place in the queue of its group.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct QueuedJob {
+    pub group: JobGroup,
+    /// The only worker that can run it: its VM's host, or the worker that has its checkpoint.
+    pub worker: Option<WorkerId>,
+    /// A retry avoids the workers on which it has failed, so it must not hold up the jobs that can run there.
+    pub is_retry: bool,
+    /// Its id, which orders the queue.
+    pub job: u64,
+    /// The entry that queued it, or that started the job before it. Of two queues, the one that has waited longer is next.
+    pub since_index: u64,
 }
 
 impl Work {
@@ -185,6 +213,9 @@ pub struct Attempt {
     /// The space that it has taken on its target, once its worker has reported that. From level 9 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allocated_bytes: Option<u64>,
+    /// Set if it holds a job slot at each of its workers. From level 10 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_slot: bool,
 }
 
 impl Attempt {

@@ -55,6 +55,11 @@ fn clones_script() {
 }
 
 #[test]
+fn golden_images_script() {
+    check("golden_images");
+}
+
+#[test]
 fn flatten_script() {
     check("flatten");
 }

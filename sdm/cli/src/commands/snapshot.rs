@@ -66,7 +66,7 @@ pub struct CreateSnapshot {
 pub struct DeleteSnapshot {
     /// Disk name or id
     disk: String,
-    /// Snapshot name or id, or the volume id of a layer that an aborted deletion has left
+    /// Snapshot name or id, or the volume id of a deleted snapshot that is not merged yet
     snapshot: String,
     /// Merge into the layer above instead of a new file, which needs space only for the snapshot's data
     #[arg(long)]

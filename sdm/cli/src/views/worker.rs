@@ -65,6 +65,9 @@ impl Fields for WorkerView {
             ("assignments", worker.assignments.to_string()),
             ("version", or_dash(&worker.version)),
         ];
+        if worker.max_jobs > 0 {
+            fields.push(("job slots", format!("{} of {} in use", worker.started_jobs, worker.max_jobs)));
+        }
         if worker.host_id > 0 {
             fields.push(("host id", worker.host_id.to_string()));
         }

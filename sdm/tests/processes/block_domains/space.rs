@@ -138,3 +138,20 @@ fn lost_hosts_block_space_until_they_return_or_are_confirmed_down() {
     fixture.check();
     nothing_is_open(&fixture.sdm);
 }
+
+#[test]
+fn clones_and_a_snapshot_beneath_them_return_their_extents() {
+    let fixture = Fixture::start(32);
+    fixture.import("gold", 2);
+    for line in ["snapshot create gold old", "snapshot create gold new", "disk clone gold a --linked"] {
+        fixture.done(line);
+    }
+    let layers = |disk: &str| fixture.done(&format!("disk show {disk}"))["volumes"].as_array().unwrap().len();
+    assert_eq!((layers("gold"), layers("a")), (3, 3));
+    fixture.done("snapshot delete gold old");
+    fixture.done("disk delete gold");
+    until("the snapshot is merged", || if layers("a") == 2 { Ok(()) } else { Err("it has 3 layers".to_owned()) });
+    fixture.assert_holds("a", "gold");
+    fixture.done("disk delete a");
+    assert_eq!(fixture.check().free.len(), 32);
+}

@@ -5,6 +5,7 @@
 //! - `detached_domains`: oVirt uses a detached domain.
 //! - `digests`: checksums skip holes and follow each operation.
 //! - `exports`: formats, compression, block devices and standard output.
+//! - `golden_images`: a disk has many clones, and snapshots are deleted beneath them.
 //! - `increments`, `nbd`, `replicas`: backups of disks. `replica_repairs` has damage, a full domain and changing disks, and
 //!   `replica_mirrors` copies of a replica's directory.
 //! - `ovirt_return`: a detached domain has the form that oVirt expects.
@@ -19,6 +20,7 @@ mod crashed_guests;
 mod detached_domains;
 mod digests;
 mod exports;
+mod golden_images;
 mod guest_sizes;
 mod increments;
 mod nbd;

@@ -114,6 +114,39 @@ fn control_every_kind_of_job(disk: &str, kind: Kind) {
 }
 
 #[test]
+fn jobs_beyond_max_jobs_are_queued_and_steps_are_not() {
+    let mut cluster = Cluster::prepare(&Topology::standard());
+    cluster.add_options("host-1", &["--max-jobs", "1"]);
+    cluster.start_node("node-a");
+    cluster.await_members(1);
+    cluster.start_node("host-1");
+    cluster.await_worker("host-1");
+    cluster.make_domain("slots");
+    let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
+    let file = noise(files.path(), "image", 1);
+    let (running, running_id) = start_slowly(&sdm, &import_line(&file, "first", "slots"));
+    let [(cancelled, cancelled_id), (queued, queued_id)] = ["second", "third"].map(|disk| {
+        let id = request_id(&sdm);
+        let options = ["--limit", SLOW, "--request-id", &id];
+        let command = sdm.start(&[&import_line(&file, disk, "slots")[..], &options].concat());
+        job_where(&sdm, &id, "it is queued", |job| job["state"] == "queued");
+        (command, id)
+    });
+    let worker = sdm.done(&["worker", "show", "host-1"]);
+    assert_eq!((&worker["max_jobs"], &worker["started_jobs"]), (&json!(1), &json!(1)), "{worker}");
+    sdm.done(&["disk", "create", "step", "--domain", "slots", "--size", "1M"]);
+
+    sdm.done(&["job", "cancel", &cancelled_id]);
+    assert_ne!(cancelled.finish().code, 0);
+    sdm.done(&["job", "limit", &running_id, "none"]);
+    running.finish().result();
+    sdm.done(&["job", "limit", &queued_id, "none"]);
+    queued.finish().result();
+    assert_eq!(sdm.done(&["job", "show", &queued_id])["attempt"], 1);
+    holds(&sdm, "third", &file);
+}
+
+#[test]
 fn holes_do_not_count_against_a_limit() {
     let cluster = Shared::cluster();
     cluster.make_domain("holes-1");

@@ -97,6 +97,7 @@ impl Fixture {
             rebase: None,
             repair: None,
             under_guest: false,
+            skips_empty_leaf: false,
             resume: None,
         };
         done(fixture.run(Order::BuildChain(build)).await);

@@ -93,6 +93,7 @@ fn order(domain: &DomainRoot, to: u128, layers: &[Layer], source: Option<(u128, 
         rebase: None,
         repair: None,
         under_guest: false,
+        skips_empty_leaf: false,
         resume: None,
     }
 }

@@ -139,6 +139,7 @@ impl Stage {
                     rebase: None,
                     repair: None,
                     under_guest: false,
+                    skips_empty_leaf: false,
                     resume: None,
                 })
             }

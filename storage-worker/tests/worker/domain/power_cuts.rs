@@ -91,6 +91,7 @@ fn build(domain: &DomainRoot, to: u128, from: [LayerSource; 2], source: Option<u
         rebase: None,
         repair: None,
         under_guest: false,
+        skips_empty_leaf: false,
         resume: None,
     })
 }
@@ -118,6 +119,7 @@ fn merge(domain: &DomainRoot, to: u128) -> Order {
         rebase: None,
         repair: None,
         under_guest: false,
+        skips_empty_leaf: false,
         resume: None,
     })
 }

@@ -356,6 +356,7 @@ impl Setup {
             coordinators: self.coordinators.clone(),
             readmit: None,
             reach: reach.iter().map(|path| path.to_path_buf()).collect(),
+            max_jobs: sdm_proto::limits::JOB_SLOTS_DEFAULT,
             secret: ClusterSecret::default(),
             transport: Arc::new(self.cluster.network.host(name)),
             clock: Arc::clone(&self.clock),

@@ -10,6 +10,7 @@
 
 use super::grants;
 use crate::apply::ApplyContext;
+use crate::index::extents::UnsettledKeys;
 use crate::shared_storage::block;
 use crate::shared_storage::reservations;
 use crate::state::State;
@@ -194,11 +195,49 @@ pub(in crate::apply) fn remove(state: &mut State, context: &mut ApplyContext, id
 /// Runs in each entry, before work is assigned and after grants are closed.
 pub(in crate::apply) fn follow_hosts(state: &mut State, context: &mut ApplyContext) {
     for domain in reservations::domains(state).collect::<Vec<_>>() {
-        for worker in state.workers.values().map(|row| row.identity.id).collect::<Vec<_>>() {
-            follow_key(state, context, worker, domain);
+        let hosts = unsettled_hosts(state, domain);
+        for worker in &hosts {
+            follow_key(state, context, *worker, domain);
         }
-        follow_task(state, context, domain);
+        let is_revoking =
+            |worker: &WorkerId| reservations::key_state(state, *worker, domain) == Some(KeyState::Revoking);
+        let is_reserved =
+            reservations::of(state, domain).is_some_and(|row| row.is_reserved && !row.is_closing && row.task.is_none());
+        if !is_reserved || hosts.iter().any(is_revoking) {
+            follow_task(state, context, domain);
+        }
     }
+}
+
+/// The hosts for which [`follow_key`] may change something. The list is kept until a worker or a domain changes, so that
+/// other entries do not read all workers.
+fn unsettled_hosts(state: &mut State, domain: DomainId) -> Vec<WorkerId> {
+    let sums = [state.workers.sum(false), state.domains.sum(false)];
+    if state.index.unsettled_keys.sums != sums {
+        state.index.unsettled_keys = UnsettledKeys { sums, by_domain: imbl::OrdMap::new() };
+    }
+    if let Some(hosts) = state.index.unsettled_keys.by_domain.get(&domain) {
+        return hosts.clone();
+    }
+    let unsettled = state.workers.values().filter(|row| !is_settled(state, row, domain));
+    let hosts: Vec<WorkerId> = unsettled.map(|row| row.identity.id).collect();
+    state.index.unsettled_keys.by_domain.insert(domain, hosts.clone());
+    hosts
+}
+
+/// Whether the rows of the worker and the domain alone show that [`follow_key`] would change nothing.
+fn is_settled(state: &State, worker: &Worker, domain: DomainId) -> bool {
+    let Some(key) = worker.keys.get(&domain) else { return !needs_first_key(state, worker, domain) };
+    let has_same_host = worker.lockspaces.is_unset() || key.host == worker.joined(domain);
+    let is_registered = key.state == KeyState::Registered && key.registered_luns >= lun_count(state, domain);
+    worker.is_live() && is_registered && has_same_host
+}
+
+fn needs_first_key(state: &State, worker: &Worker, domain: DomainId) -> bool {
+    // No worker probes a domain whose maps are unknown, but one must take it over.
+    let is_restored =
+        block::is_unmapped(state, domain) && state.domains.get(&domain).is_some_and(|row| worker.owns(&row.location));
+    worker.sees(domain) || (is_restored && worker.is_live())
 }
 
 /// Ends the closed grants of a host whose key is revoked.
@@ -219,10 +258,7 @@ fn follow_key(state: &mut State, context: &mut ApplyContext, id: WorkerId, domai
     }
     let Some((worker, reservation)) = state.workers.get(&id).zip(reservations::of(state, domain)) else { return };
     let Some(mut key) = worker.keys.get(&domain).cloned() else {
-        // No worker probes a domain whose maps are unknown, but one must take it over.
-        let is_restored = block::is_unmapped(state, domain)
-            && state.domains.get(&domain).is_some_and(|row| worker.owns(&row.location));
-        if worker.sees(domain) || (is_restored && worker.is_live()) {
+        if needs_first_key(state, worker, domain) {
             let key_state = if reservation.may_be_reserved { KeyState::Offered } else { KeyState::Renewing };
             let key = new_key(state, context, key_state);
             put_key(state, id, domain, key);

@@ -7,6 +7,7 @@ use crate::apply::block::restore::finish_maps;
 use crate::apply::block::restore::restore_layout;
 use crate::apply::block::restore::restore_maps;
 use crate::apply::cluster::members::member;
+use crate::apply::disk::pending_merges;
 use crate::apply::domain::sanlock::skip_host_ids;
 use crate::apply::vm::fencing::forget_evidence;
 use crate::command::AddMember;
@@ -118,6 +119,7 @@ impl State {
         }
         self.mark_trash_illegal();
         self.forget_hashes();
+        pending_merges::stop_all(&mut self);
         self
     }
 
@@ -157,7 +159,7 @@ impl State {
 
     /// Guest writes and in-place merges after the backup may have changed any volume.
     fn forget_hashes(&mut self) {
-        for row in self.volumes.values().filter(|row| row.has_checksum()).cloned().collect::<Vec<_>>() {
+        for row in self.volumes.values().filter(|row| row.has_known_data()).cloned().collect::<Vec<_>>() {
             self.put_volume(row.without_checksums());
         }
     }

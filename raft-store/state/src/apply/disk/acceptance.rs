@@ -53,7 +53,14 @@ impl State {
             let grown = if is_leaf { grown_size(&row, found) } else { None };
             let has_grown = grown.is_some();
             let virtual_size = grown.unwrap_or(row.virtual_size);
-            self.put_volume(Volume { virtual_size, file_size, allocated_bytes, blake3, digest, check: None, ..row });
+            self.put_volume(Volume {
+                virtual_size,
+                file_size,
+                allocated_bytes,
+                blake3,
+                digest,
+                ..row.without_checksums()
+            });
             replicas::require_comparison_of_users(self, result.volume);
             if has_grown {
                 self.note(txn, format!("the disk has grown to {virtual_size} bytes"));

@@ -83,7 +83,7 @@ impl State {
             return;
         }
         forget_saves(self, disk);
-        if let Some(leaf) = self.chain(disk).last().filter(|leaf| leaf.has_checksum()).cloned() {
+        if let Some(leaf) = self.chain(disk).last().filter(|leaf| leaf.has_known_data()).cloned() {
             self.put_volume(leaf.without_checksums());
         }
     }

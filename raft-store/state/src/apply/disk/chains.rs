@@ -8,6 +8,7 @@ use crate::apply::vm::foreign_chain;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::LayerSource;
+use crate::plan::chain_plan::unwritten_base;
 use crate::plan::increments::current_copy;
 use crate::shared_storage::block;
 use crate::state::State;
@@ -15,6 +16,7 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
+use crate::tables::cluster::workers::Worker;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
@@ -99,6 +101,44 @@ impl State {
         self.note(&mut txn, format!("the merged volume will be qcow2 instead of raw: {}", refusal.message));
         self.start_stage(context, txn);
         true
+    }
+
+    /// Makes a clone freeze its unwritten source if a worker is too old to check that the leaf is empty.
+    pub(in crate::apply) fn freeze_for_old_workers(&mut self, spec: &Spec) {
+        let Some(disk) = unwritten_base(self, spec).and(spec.describe().disk) else { return };
+        let Some(domain) = self.domain_of_disk(disk) else { return };
+        if !self.workers_reaching(domain).all(Worker::is_0_4_or_later) {
+            self.mark_leaf_written(disk);
+        }
+    }
+
+    /// Repeats a clone with a freeze of its source if the worker found that another program has written the leaf. Returns
+    /// whether it did.
+    pub(in crate::apply) fn retry_with_freeze(
+        &mut self,
+        context: &mut ApplyContext,
+        id: TxnId,
+        refusal: &Refusal,
+    ) -> bool {
+        if !refusal.is_any(&[Reason::WrittenSinceBase, Reason::Qcow2Dirty]) {
+            return false;
+        }
+        let txn = self.txns.get(&id).filter(|txn| unwritten_base(self, &txn.spec).is_some());
+        let Some(disk) = txn.and_then(|txn| txn.spec.describe().disk) else { return false };
+        let why = "the source was written without an attachment, so it gets a new layer";
+        self.close_attempt(context, Owner::Step(id), why, true);
+        self.mark_leaf_written(disk);
+        let Some(mut txn) = self.txns.get(&id).cloned() else { return false };
+        txn.marker = self.marker(id, &txn.spec, 0);
+        self.note(&mut txn, why);
+        self.start_stage(context, txn);
+        true
+    }
+
+    fn mark_leaf_written(&mut self, disk: DiskId) {
+        if let Some(leaf) = self.chain(disk).last().cloned() {
+            self.put_volume(Volume { unwritten: false, ..leaf });
+        }
     }
 
     /// Turns the output of an aborted transaction's earlier stages into garbage.
@@ -203,6 +243,7 @@ impl State {
             chain_plan.layers.iter().any(|layer| layer.volume.id == *id && matches!(layer.from, LayerSource::Link))
         };
         let freed = old.as_ref().map_or(0, |old| self.own_bytes(old, linked));
+        let leaf = chain_plan.layers.last().map(|layer| layer.volume.id);
         for (layer, result) in chain_plan.layers.iter().zip(results) {
             let mut row = layer.volume.clone();
             row.file_size = result.file_size;
@@ -211,6 +252,15 @@ impl State {
                 row.virtual_size = result.virtual_size;
             }
             row.record_checksums(result);
+            row.unwritten = match layer.from {
+                // The guest of a live transaction has written the new leaf before this commit.
+                LayerSource::Fresh => row.parent.is_some() && txn.live().is_none(),
+                LayerSource::Link => row.unwritten && Some(row.id) == leaf,
+                LayerSource::Bytes(_)
+                | LayerSource::Flatten(_)
+                | LayerSource::Changes { .. }
+                | LayerSource::Received { .. } => false,
+            };
             self.put_volume(row);
         }
         let volumes: Vec<VolumeId> = chain_plan.layers.iter().map(|layer| layer.volume.id).collect();

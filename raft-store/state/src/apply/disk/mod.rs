@@ -6,6 +6,7 @@
 //! - `digests`: adds digests to volumes that had only a BLAKE3.
 //! - `measurements`: records the sizes of leaves that guests write.
 //! - `merge_in_place`: deletes a snapshot without a new file.
+//! - `pending_merges`: removes the name of a snapshot at once, and merges its volume later.
 //! - `projections`: metadata changes and their `.meta` updates.
 //! - `resize`: grows a disk in place.
 
@@ -15,5 +16,6 @@ pub(crate) mod chains;
 pub(crate) mod digests;
 pub(crate) mod measurements;
 pub(crate) mod merge_in_place;
+pub(crate) mod pending_merges;
 pub(crate) mod projections;
 pub(crate) mod resize;

@@ -119,7 +119,7 @@ impl State {
 
     /// Clears the recorded hash, which is invalid from the first in-place attempt on.
     pub(in crate::apply) fn forget_hash_of_written(&mut self, txn: &Txn) {
-        if let Some(row) = in_place_volume(self, &txn.spec).filter(|row| row.has_checksum()).cloned() {
+        if let Some(row) = in_place_volume(self, &txn.spec).filter(|row| row.has_known_data()).cloned() {
             self.put_volume(row.without_checksums());
         }
     }

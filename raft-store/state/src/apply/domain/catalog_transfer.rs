@@ -242,7 +242,7 @@ impl State {
     /// Inserts an attached domain's rows into the catalog.
     pub(in crate::apply) fn put_contents(&mut self, attach: &AttachDomain, contents: DomainContents) {
         for volume in contents.volumes {
-            self.put_volume(volume);
+            self.put_volume(volume.for_other_cluster());
         }
         for placement in contents.placements {
             self.put_placement(placement);

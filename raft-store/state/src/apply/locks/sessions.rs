@@ -2,6 +2,7 @@
 //! closes its attempts, so that the work is reassigned.
 
 use crate::apply::ApplyContext;
+use crate::apply::disk::pending_merges;
 use crate::apply::vm::fencing::record_leases;
 use crate::apply::vm::fencing::report_interrupted;
 use crate::command::AcquireLocks;
@@ -259,6 +260,7 @@ impl State {
             granted: None,
             txn: None,
         };
+        pending_merges::yield_to_lock(self, context, &requested);
         let blockers = self.lock_blockers(&requested);
         if blockers.is_empty() {
             let token = context.next_token(self);

@@ -2,6 +2,7 @@
 //! whose locks were granted after a wait.
 
 use crate::apply::ApplyContext;
+use crate::apply::disk::pending_merges;
 use crate::apply::live::stages;
 use crate::apply::replicas;
 use crate::apply::vm::definitions;
@@ -11,6 +12,7 @@ use crate::command::Begin;
 use crate::plan::Plan;
 use crate::plan::chain_plan::inheritance;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
+use crate::plan::disk::snapshots::defers_merge;
 use crate::plan::domain::block_space;
 use crate::plan::domain::handback::check_worker_release;
 use crate::plan::replicas::check_workers;
@@ -39,6 +41,7 @@ use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::location::Location;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -133,6 +136,13 @@ impl State {
         {
             attach.contents.clear_level_9_fields();
         }
+        if let Spec::Domain(DomainChange::Attach(attach)) = &mut spec
+            && self.meta.feature_level < LEVEL_10
+        {
+            for volume in &mut attach.contents.volumes {
+                volume.clear_level_10_fields();
+            }
+        }
         Txn {
             id: begin.id,
             request_hash: begin.request_hash,
@@ -200,6 +210,7 @@ impl State {
             granted: None,
             txn: None,
         };
+        pending_merges::yield_to_lock(self, context, &requested);
         let mut blockers = self.lock_blockers(&requested);
         if let Spec::Domain(DomainChange::Forget { domain }) = txn.spec {
             blockers = self.lock_blockers_except(&requested, &self.ending_with_domain(domain));
@@ -289,6 +300,12 @@ impl State {
         if let Ok(Some(spec)) = with_snapshot_volume(self, &txn.spec) {
             txn.spec = spec;
         }
+        if let Spec::DeleteSnapshot { disk, volume, in_place } = txn.spec
+            && defers_merge(self, disk, volume, in_place)
+        {
+            return pending_merges::remove_name(self, context, txn, disk, volume);
+        }
+        self.freeze_for_old_workers(&txn.spec);
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
         txn.progress = live::live_of(self, &txn.spec).map_or(Progress::START, |live| Progress::Live(Box::new(live)));
         if let Err(refusal) = self.check_start(&txn) {

@@ -5,6 +5,7 @@ use crate::apply::ApplyContext;
 use crate::apply::disk::acceptance::check_not_shrunk;
 use crate::apply::disk::digests::record_digest;
 use crate::apply::disk::digests::record_export;
+use crate::apply::disk::pending_merges;
 use crate::apply::domain::sanlock::leases_initialized;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
@@ -62,6 +63,7 @@ impl State {
         }
         txn.paused = false;
         replicas::step_ended(self, &txn);
+        pending_merges::txn_ended(self, &txn);
         definitions::txn_ended(self, &mut txn);
         self.put_txn(txn);
     }

@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::reserves;
+use crate::apply::disk::pending_merges;
 use crate::apply::live;
 use crate::apply::vm::definitions;
 use crate::command::SessionRef;
@@ -120,7 +121,13 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
     {
         return Ok(side.token);
     }
-    admission::check_begin(state, worker, begin)?;
+    // The hook repeats a request that is refused as locked.
+    let admitted = admission::check_begin(state, worker, begin);
+    if admitted.as_ref().is_err_and(|refusal| refusal.reason == Reason::Locked) {
+        pending_merges::yield_to_vm(state, context, begin);
+    }
+    admitted?;
+    pending_merges::refuse_while_closing(state, begin)?;
     let boot_id = state.known_worker(worker)?.identity.boot_id.clone();
     let why =
         if begin.kind == BeginKind::Found { "it is registered again" } else { "libvirt has a new instance of it" };

@@ -4,6 +4,9 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::lifecycle::is_held_back;
+use crate::apply::work::job_slots::Slot;
+use crate::plan::job_slots::is_paused;
+use crate::plan::job_slots::needs_slot;
 use crate::plan::shared_storage::block_guests;
 use crate::plan::shared_storage::leases::lease_for;
 use crate::plan::work_kind::JobPlan;
@@ -104,8 +107,13 @@ impl State {
         }
     }
 
-    /// Assigns the work to a suitable worker. Returns false if it stays pending.
+    /// Assigns the work to a suitable worker. Returns false if it stays pending, or is queued for a job slot.
     pub(crate) fn assign(&mut self, context: &mut ApplyContext, owner: Owner) -> bool {
+        self.dequeue(owner);
+        self.assign_with(context, owner, Slot::NotGranted)
+    }
+
+    pub(super) fn assign_with(&mut self, context: &mut ApplyContext, owner: Owner, slot: Slot) -> bool {
         if self.is_suspended() || is_held_back(self, context, owner) {
             return false;
         }
@@ -130,6 +138,14 @@ impl State {
             }
             return false;
         };
+        let holds_slot = needs_slot(self, owner, choice);
+        if holds_slot && work.attempts == 0 && is_paused(self, owner) {
+            return false;
+        }
+        if holds_slot && slot == Slot::NotGranted && self.must_queue(owner, choice) {
+            self.enqueue(owner, work);
+            return false;
+        }
         if let Owner::Deletion(id) = owner
             && let Some(placement) = self.garbage.get(&id).and_then(|garbage| garbage.placement)
         {
@@ -161,6 +177,7 @@ impl State {
             settles,
             peer_deadline_ms: 0,
             queued: false,
+            holds_slot,
             lease: lease_for(self, owner, choice.worker),
         };
         self.send_or_queue(owner, &mut attempt);
@@ -312,7 +329,9 @@ impl State {
         for owner in self.index.pending.clone() {
             let Some(mut work) = self.work_of(owner).filter(|work| work.retry_at_ms <= now).cloned() else { continue };
             if assigned < most {
-                assigned += usize::from(self.assign(context, owner));
+                let is_assigned = self.assign(context, owner);
+                let is_queued = self.work_of(owner).is_some_and(|work| work.queued.is_some());
+                assigned += usize::from(is_assigned || is_queued);
             } else {
                 // Due at once, so the next Tick assigns it.
                 work.retry_at_ms = now.max(1);

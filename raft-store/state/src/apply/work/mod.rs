@@ -3,6 +3,7 @@
 //! - `attempts`: assigns and closes attempts.
 //! - `checkpoints`: keeps a failed copy's files for the next attempt.
 //! - `fencing`: keeps in-place work locked until its worker reports or is fenced.
+//! - `job_slots`: jobs that wait for a slot of a worker.
 //! - `lease_fencing`: lockspace reports, and automatic fencing through sanlock.
 //! - `preparation`: hash checks and refcount repairs that precede a stage.
 //! - `queue`: attempts that a worker has no room for.
@@ -14,6 +15,7 @@
 pub(crate) mod attempts;
 pub(crate) mod checkpoints;
 pub(crate) mod fencing;
+mod job_slots;
 pub(crate) mod lease_fencing;
 pub(crate) mod preparation;
 mod queue;

@@ -11,7 +11,8 @@ use sdm_proto::ids::WorkerId;
 /// The most attempts that a worker is sent. Every release of the worker accepts this many.
 const SENT_MAX: usize = 256;
 
-/// A job is sent only below this number, so that long or paused jobs never block the steps.
+/// A job is sent only below this number, so that long or paused jobs never block the steps. Job slots usually keep
+/// the number far lower.
 const SENT_MAX_FOR_JOBS: usize = 192;
 
 const _: () = assert!(SENT_MAX <= sdm_proto::limits::ASSIGNMENTS_MAX);

@@ -4,6 +4,7 @@ use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::keys;
 use crate::apply::block::lifecycle::commit_layout;
+use crate::apply::disk::pending_merges;
 use crate::apply::gc::collect::hold_foreign_records;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
@@ -417,6 +418,7 @@ impl State {
         if is_unsettled
             || is_stale
             || is_outdated
+            || (is_in_use && pending_merges::may_hold_locks(self, txn))
             || refusal.reason == Reason::VolumeShared
             || (is_in_use && is_measuring)
         {
@@ -428,7 +430,10 @@ impl State {
         if refusal.reason == Reason::NotRebased {
             return self.abort_without_fencing(context, txn, refusal.clone());
         }
-        if self.start_repair(context, txn, refusal) || self.retry_as_qcow2(context, txn, refusal) {
+        if self.retry_with_freeze(context, txn, refusal)
+            || self.start_repair(context, txn, refusal)
+            || self.retry_as_qcow2(context, txn, refusal)
+        {
             return;
         }
         let domain_path = self.txns.get(&txn).is_some_and(|txn| {

@@ -46,6 +46,8 @@ impl State {
                 outcome.domain = Some(domain);
             }
         }
+        // A job's speed decides whether others get extra slots.
+        self.index.slots_changed = true;
         self.end(context, txn, Phase::Committed(outcome));
     }
 
@@ -62,6 +64,8 @@ impl State {
         self.note(&mut txn, format!("{what}{by}{why}"));
         let owner = txn.job.map_or(Owner::Step(id), Owner::Job);
         self.put_txn(txn);
+        // A queued job is assigned again below, and may then belong to another queue.
+        self.dequeue(owner);
         if let Some(work) = self.work_of(owner).filter(|work| work.attempt.is_none()).cloned() {
             if was_paused {
                 self.put_work(owner, Work { unassigned_since_ms: self.meta.clock_ms, ..work });

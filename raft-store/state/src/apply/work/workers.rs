@@ -113,6 +113,8 @@ impl State {
             limit: known.and_then(|worker| worker.limit),
             ignores_limits: false,
             runs_vms: false,
+            // The setting is reported after the registration, and jobs may be assigned before that.
+            max_jobs: known.map_or(0, |worker| worker.max_jobs),
             // The sanlock daemon of its previous machine may still use the old id.
             host_id: if same_machine.is_some() { known.map_or(0, |worker| worker.host_id) } else { 0 },
             lockspaces: LockspaceReports::default(),

@@ -1,6 +1,7 @@
 //! Plans copies, templates, linked clones and format conversions.
 
 use crate::plan::Plan;
+use crate::plan::chain_plan::unwritten_base;
 use crate::plan::disk::snapshots::check_description;
 use crate::plan::disk::snapshots::own_locks;
 use crate::plan::disk_label;
@@ -128,13 +129,16 @@ impl State {
         self.check_new_disk(name)?;
         self.check_snapshot(disk, *snapshot)?;
         self.refuse_illegal(disk)?;
-        // Freezing the source replaces its leaf, so the old leaf must have no writer.
-        let freezes = self.stages(spec) > 1;
+        // Freezing the source replaces its leaf, so the old leaf must have no writer. An unwritten leaf is locked in the
+        // same way, because it is frozen after all if a worker finds data in it.
+        let may_freeze = snapshot.is_none() && !disk.template;
         if snapshot.is_none() {
-            self.refuse_attached(disk, if freezes { Access::Write } else { Access::Read })?;
+            self.refuse_attached(disk, if may_freeze { Access::Write } else { Access::Read })?;
+        }
+        if snapshot.is_none() && unwritten_base(self, spec).is_none() {
             self.check_room_for_leaf(disk)?;
         }
-        let mode = if freezes { Mode::Exclusive } else { Mode::Shared };
+        let mode = if may_freeze { Mode::Exclusive } else { Mode::Shared };
         let mut locks = vec![
             (Resource::Domain(domain.id), Mode::IntentExclusive),
             (Resource::Disk(disk.id), mode),

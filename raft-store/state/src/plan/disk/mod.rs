@@ -12,5 +12,5 @@ pub(super) mod clones;
 pub(crate) mod flatten;
 pub(super) mod sharing;
 pub(crate) mod snapshot_ids;
-pub(super) mod snapshots;
+pub(crate) mod snapshots;
 pub(crate) mod volumes;

@@ -6,6 +6,7 @@ use crate::plan::Plan;
 use crate::plan::disk::snapshots::own_locks;
 use crate::plan::disk_label;
 use crate::plan::plan;
+use crate::runs;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -43,16 +44,38 @@ impl State {
             to.name,
             self.user_word(first)
         );
+        let refusal = Refusal::new(Class::Precondition, Reason::SharedVolume, message);
+        let refusal = refusal.hint(self.move_hint(disk, to, &others));
+        Err(others.iter().fold(refusal, |refusal, user| self.add_user_blocker(refusal, user)))
+    }
+
+    fn move_hint(&self, disk: &Disk, to: &Domain, others: &[VolumeUser]) -> String {
+        // The current contents of a running VM's disk cannot be copied either.
+        if runs::run_of_disk(self, disk.id).is_some() {
+            return format!(
+                "end the sharing first: {}; the VM can then run again during the move: sdm disk move {} --to {}",
+                self.flatten_hint(disk),
+                disk.name,
+                to.name
+            );
+        }
         let copy = if disk.template { "sdm template make" } else { "sdm disk copy" };
         let collapse = if disk.volumes.len() > 1 && !disk.template { " --collapse" } else { "" };
-        let way =
-            if disk.template { self.unshare_hint(disk, &others) } else { format!("sdm disk flatten {}", disk.name) };
-        let refusal = Refusal::new(Class::Precondition, Reason::SharedVolume, message).hint(format!(
+        let way = if disk.template { self.unshare_hint(disk, others) } else { self.flatten_hint(disk) };
+        format!(
             "end the sharing first: {way}; or keep the disk and create a copy in the target domain: {copy} \
                  {} NAME --to {}{collapse}",
             disk.name, to.name
-        ));
-        Err(others.iter().fold(refusal, |refusal, user| self.add_user_blocker(refusal, user)))
+        )
+    }
+
+    /// The commands that flatten a disk, which must not be in use for that.
+    pub(in crate::plan) fn flatten_hint(&self, disk: &Disk) -> String {
+        let flatten = format!("sdm disk flatten {}", disk.name);
+        match runs::run_of_disk(self, disk.id) {
+            Some(run) => format!("sdm vm stop {}, then {flatten}", runs::vm_word(self, run)),
+            None => flatten,
+        }
     }
 
     /// Some of the volume's other users: disks first, then trash.
@@ -69,16 +92,11 @@ impl State {
     /// The command that ends the sharing between `disk` and `others`.
     fn unshare_hint(&self, disk: &Disk, others: &[VolumeUser]) -> String {
         let way = match others.first() {
-            Some(VolumeUser::Disk(id)) => {
-                let row = self.disks.get(id);
-                let name = row.map_or_else(|| id.to_string(), |disk| disk.name.to_string());
-                if row.is_some_and(|disk| disk.template) {
-                    // A template cannot be flattened, so its clone is.
-                    format!("sdm disk flatten {}", disk.name)
-                } else {
-                    format!("sdm disk flatten {name} (or delete it)")
-                }
-            }
+            Some(VolumeUser::Disk(id)) => match self.disks.get(id).filter(|other| !other.template) {
+                Some(other) => format!("{} (or delete it)", self.flatten_hint(other)),
+                // A template cannot be flattened, so its clone is.
+                None => self.flatten_hint(disk),
+            },
             Some(VolumeUser::Trash(garbage)) => self.trash_hint(*garbage),
             None => return String::new(),
         };

@@ -10,7 +10,7 @@ use sdm_proto::refusal::Refusal;
 /// The request with the snapshot's id replaced by that of its volume.
 ///
 /// # Errors
-/// The snapshot is deleted, and its volume holds other data by now.
+/// The snapshot is deleted, although its volume is still in the chain.
 pub(crate) fn with_snapshot_volume(state: &State, spec: &Spec) -> Result<Option<Spec>, Refusal> {
     let description = spec.describe();
     let (Some(disk), Some(id)) = (&description.disk, &description.snapshot) else {
@@ -23,9 +23,9 @@ pub(crate) fn with_snapshot_volume(state: &State, spec: &Spec) -> Result<Option<
         }
         return Ok(Some(spec));
     }
-    let overwritten = state.chain(*disk).find(|row| row.id == *id && row.overwritten);
-    let (Some(row), Some(disk)) = (overwritten, state.disks.get(disk)) else { return Ok(None) };
-    // What an aborted deletion leaves can only be deleted.
+    let deleted = state.chain(*disk).find(|row| row.id == *id && (row.overwritten || row.pending_merge.is_some()));
+    let (Some(row), Some(disk)) = (deleted, state.disks.get(disk)) else { return Ok(None) };
+    // What an aborted or deferred deletion leaves can only be deleted.
     if row.snapshot.is_none() && matches!(spec, Spec::DeleteSnapshot { .. }) {
         return Ok(None);
     }

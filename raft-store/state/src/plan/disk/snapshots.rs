@@ -7,6 +7,7 @@ use crate::plan::vm::live_merge::Merge;
 use crate::runs::foreign_chain;
 use crate::runs::run_of_disk;
 use crate::state::State;
+use crate::state::replicas::replicas_of;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -15,6 +16,7 @@ use crate::tables::catalog::Volume;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
@@ -44,6 +46,26 @@ pub(in crate::plan) fn check_description(text: &str) -> Result<(), Refusal> {
             .hint("remove line breaks and control characters"));
     }
     Ok(())
+}
+
+/// Whether the deletion of a snapshot only removes its name, because the merge would write a shared volume.
+pub(crate) fn defers_merge(state: &State, disk: DiskId, volume: VolumeId, in_place: bool) -> bool {
+    if state.meta.feature_level < LEVEL_10 {
+        return false;
+    }
+    let Some(disk) = state.disks.get(&disk) else { return false };
+    let Some(snapshot) = state.snapshots_of(disk).find(|row| row.id == volume).and_then(Volume::snapshot_id) else {
+        return false;
+    };
+    // A replica merges its own snapshots, also under a running VM, and finds them by their ids.
+    let mut replica_disks = replicas_of(state, disk.id).flat_map(|replica| &replica.disks);
+    if replica_disks.any(|own| own.target == Some(disk.id) || own.snapshots.contains(&snapshot)) {
+        return false;
+    }
+    let Some(merge) = Merge::choose(state, disk, volume, in_place) else { return false };
+    let commits = merge.commits && run_of_disk(state, disk.id).is_some();
+    let written = if commits { merge.lower } else { merge.upper };
+    state.is_used_beside(disk, written.id)
 }
 
 impl State {
@@ -109,7 +131,7 @@ impl State {
         let delete = format!("delete unused snapshots: sdm snapshot delete {} SNAPSHOT", disk.name);
         // Flattening merges layers that are not the disk's snapshots into the layers above.
         let hint = if self.kept_volumes(disk).count() < disk.volumes.len() {
-            format!("sdm disk flatten {}; or {delete}", disk.name)
+            format!("{}; or {delete}", self.flatten_hint(disk))
         } else {
             delete
         };
@@ -151,6 +173,17 @@ impl State {
         self.refuse_illegal(disk)?;
         let word = self.snapshot_word(disk, volume);
         let what = format!("delete {word} of disk {}", disk.name);
+        if defers_merge(self, disk.id, volume, in_place) {
+            let summary = format!(
+                "{what} in {}; its volume is merged when no clone uses it, which outdates definitions that libvirt keeps",
+                domain.name
+            );
+            return Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]));
+        }
+        // A commit would make another disk's volume hold this disk's leaf or snapshot.
+        if self.volumes.get(&volume).is_some_and(|row| row.pending_merge.is_some() && row.disk != disk.id) {
+            self.refuse_attached(disk, Access::Write)?;
+        }
         if let Some(child) = disk.volumes.get(at + 1) {
             self.refuse_shared(disk, *child, &what)?;
         }

@@ -264,16 +264,21 @@ pub(crate) fn refuse_unsealed(state: &State, disk: &Disk) -> Result<(), Refusal>
     Err(Refusal::new(Class::Precondition, Reason::Locked, message).hint(hint))
 }
 
-/// The reserve's target in a domain that may be nearly full. Half of the unused space stays free for refills.
+/// The reserve's target in a domain that may be nearly full.
 pub(crate) fn fair_target(state: &State, reserve: &Reserve) -> u32 {
+    reserve.target.min(target_max(state, reserve.domain))
+}
+
+/// The limit for each reserve's target in the domain. Half of the unused space stays free for refills.
+pub(crate) fn target_max(state: &State, domain: DomainId) -> u32 {
     let mut hosts = 0_u32;
     let mut reserved = 0_u32;
-    for row in block::reserves_in(state, reserve.domain) {
+    for row in block::reserves_in(state, domain) {
         hosts += 1;
         reserved = reserved.saturating_add(row.extents.count());
     }
-    let unused = reserved.saturating_add(block::free_room(state, reserve.domain).extents);
-    reserve.target.min((unused / (2 * hosts.max(1))).max(1))
+    let unused = reserved.saturating_add(block::free_room(state, domain).extents);
+    (unused / (2 * hosts.max(1))).max(1)
 }
 
 /// Whether some of the reserve's extents may belong to volumes of which its host no longer knows.
@@ -302,7 +307,7 @@ pub fn host_volumes(state: &State, worker: WorkerId) -> Vec<HostVolumes> {
     }
     let of_domain = |domain: DomainId| {
         let reserve = state.reserves.get(&(domain, worker)).filter(|reserve| !is_withheld(state, reserve));
-        let surplus = reserve.map_or(0, |reserve| surplus_extents(state, reserve));
+        let surplus = reserve.map_or(0, |reserve| surplus_extents(reserve, target_max(state, domain)));
         let own = volumes.iter().filter(|((of, _), _)| *of == domain);
         Some(HostVolumes {
             domain: state.root(domain)?,
@@ -319,12 +324,12 @@ pub fn host_volumes(state: &State, worker: WorkerId) -> Vec<HostVolumes> {
 }
 
 /// The extents that a reserve has beyond its target, if it has more than about twice the target.
-fn surplus_extents(state: &State, reserve: &Reserve) -> u32 {
+pub(crate) fn surplus_extents(reserve: &Reserve, target_max: u32) -> u32 {
     if reserve.target == 0 {
         return 0;
     }
     let count = reserve.extents.count();
-    let target = fair_target(state, reserve).saturating_add(reserve.owed);
+    let target = reserve.target.min(target_max).saturating_add(reserve.owed);
     if count / 2 > target { count - target } else { 0 }
 }
 

@@ -141,6 +141,7 @@ impl<'s> Merge<'s> {
             let mut row = Volume { parent: layers.last().map(|layer| layer.volume.id), ..row.clone() };
             if self.commits && row.id == target.id {
                 row.virtual_size = source.virtual_size;
+                row.pending_merge.clone_from(&source.pending_merge);
                 row.snapshot =
                     source.snapshot.clone().map(|snapshot| Snapshot { id: source.snapshot_id(), ..snapshot });
             }

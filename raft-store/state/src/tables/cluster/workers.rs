@@ -62,6 +62,9 @@ pub struct Worker {
     /// Set if its process keeps stable paths and drives libvirt.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub runs_vms: bool,
+    /// The number of its job slots; 0 if it has reported none. From level 10 on.
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub max_jobs: u32,
     /// Its host id in every sanlock lockspace; 0 until the cluster has one.
     #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub host_id: u32,

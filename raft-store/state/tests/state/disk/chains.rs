@@ -281,6 +281,7 @@ fn chain_limit_refusal_lists_removable_snapshots() {
     let refusal = world.refusal_of(third);
     assert_eq!((refusal.reason.as_str(), refusal.blockers.len()), ("CHAIN_TOO_LONG", 2));
     assert!(refusal.hint.as_str().contains("sdm snapshot delete a"), "{}", refusal.hint);
+    committed(&mut world, s1, Spec::ResizeDisk { disk, size: 4 << 20 });
     let clone = world.begin(clone_of(disk, "b"));
     assert_eq!(world.refusal_of(clone).reason, "CHAIN_TOO_LONG");
 }
@@ -311,7 +312,9 @@ fn trashed_disk_keeps_volumes_and_is_restorable() {
     let clone = row(&world, "b").id;
     committed(&mut world, s1, Spec::DeleteDisk { disk: clone });
     // The metadata on storage marks the volume as illegal.
-    let merge = world.begin(Spec::DeleteSnapshot { disk, volume: first, in_place: false });
+    let delete = Spec::DeleteSnapshot { disk, volume: first, in_place: false };
+    committed(&mut world, s1, delete.clone());
+    let merge = world.begin(delete);
     let refusal = world.refusal_of(merge).clone();
     assert_eq!(refusal.reason, "SHARED_VOLUME");
     assert_eq!(refusal.blockers[0].kind, "garbage", "{refusal}");

@@ -105,8 +105,11 @@ struct LiveHistory {
 
 impl LiveHistory {
     fn new() -> Self {
+        let mut fixture = LiveFixture::new();
+        // The jobs of the two disks then wait for each other.
+        fixture.world.apply(Command::ReportJobSlots { session: fixture.world.session_of("w1"), max_jobs: 1 });
         Self {
-            fixture: LiveFixture::new(),
+            fixture,
             is_running: true,
             switched: BTreeMap::new(),
             sizes: BTreeMap::new(),

@@ -194,6 +194,8 @@ fn a_shared_volume_is_never_written() {
     let mut fixture = running(&["a", "b"]);
     let before = chain(&fixture);
     fixture.commit(clone_of(&fixture, before[0].id));
+    fixture.commit(delete(&fixture, before[0].id));
+    assert_eq!((chain(&fixture).len(), &chain(&fixture)[0].snapshot), (3, &None), "only the name is gone");
     let is_refused = |fixture: &mut Fixture| {
         refusal(fixture, |fixture| delete(fixture, before[0].id)).reason == Reason::SharedVolume
     };

@@ -80,6 +80,7 @@ pub enum Throttle {
     LimitDomain,
     /// A worker turns out to be too old for rate limits.
     ReportOldWorker,
+    ReportJobSlots,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -145,6 +146,7 @@ pub fn throttles() -> Weights<Action> {
         (1, Throttle::LimitWorker),
         (2, Throttle::LimitDomain),
         (1, Throttle::ReportOldWorker),
+        (4, Throttle::ReportJobSlots),
     ]);
     actions.map(Action::Throttle)
 }

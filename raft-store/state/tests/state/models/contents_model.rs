@@ -58,6 +58,7 @@ const COVERED: &[&str] = &[
     "gc-apply committed",
     "gc-audit committed",
     "domain-set committed",
+    "merge in the background",
     "late execution",
     "guest writes",
 ];

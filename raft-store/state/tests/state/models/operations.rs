@@ -182,6 +182,12 @@ impl OperationHistory {
             Throttle::LimitJob => ThrottleChange::LimitJob { txn, limit },
             Throttle::LimitWorker => ThrottleChange::LimitWorker { worker: world::worker_id(worker), limit },
             Throttle::LimitDomain => ThrottleChange::LimitDomain { domain: rng.one_of(&self.domains), limit },
+            Throttle::ReportJobSlots => {
+                if let Some(session) = self.world.live_session(worker) {
+                    self.world.apply(Command::ReportJobSlots { session, max_jobs: rng.one_of(&[1, 1, 2]) });
+                }
+                return;
+            }
             Throttle::ReportOldWorker => {
                 if let Some(session) = self.world.live_session(worker) {
                     self.world.apply(Command::ReportOldWorker { session });
@@ -284,7 +290,7 @@ impl OperationHistory {
         });
     }
 
-    /// With all workers live, every order succeeding and the collector running, all work must end.
+    /// With all workers live, all jobs resumed, every order succeeding and the collector running, all work must end.
     pub fn heal(&mut self) {
         for (_, (session, _)) in std::mem::take(&mut self.clients) {
             self.world.apply(Command::CloseSession(session));
@@ -292,6 +298,10 @@ impl OperationHistory {
         for (worker, name) in WORKERS.into_iter().enumerate() {
             self.bring_back(worker, false);
             self.begin(Spec::Worker(WorkerChange::Undrain { worker: world::worker_id(name) }));
+        }
+        let paused: Vec<_> = self.world.state.open_txns_from(0).filter(|txn| txn.paused).map(|txn| txn.id).collect();
+        for txn in paused {
+            self.begin(Spec::Throttle(ThrottleChange::ResumeJob { txn }));
         }
         self.finish_work();
     }

@@ -32,6 +32,7 @@ use sdm_proto::order::VolumeRole;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
+use sdm_state::pending_merges;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::catalog::Volume;
@@ -223,6 +224,18 @@ impl Script {
                 self.world.apply(Command::Collect { garbage });
                 while self.work_once(&mut out) {}
             }
+            // The leader proposes the merge of a deleted snapshot.
+            "merge" => {
+                let volume = self.volume("none", words[1]);
+                let Reply::Txn(txn) = self.world.apply(Command::BeginMerge { volume, unix_ms: 0, refusal: None })
+                else {
+                    let state = &self.world.state;
+                    let status = state.volumes.get(&volume).and_then(|row| pending_merges::status_text(state, row));
+                    return format!("  the merge {}\n", self.plain(status.unwrap_or_default()));
+                };
+                self.last = Some(txn);
+                while self.work_once(&mut out) {}
+            }
             "extents" => return self.extents(words[1]),
             "plan" => return self.shown(&words[1..]),
             _ => {
@@ -385,6 +398,7 @@ impl Script {
             .map(|row| {
                 let label = self.label(row.id);
                 let snapshot = row.snapshot.as_ref().map(|s| format!("={}", s.name)).unwrap_or_default();
+                let snapshot = if row.pending_merge.is_some() { " (deleted)".to_owned() } else { snapshot };
                 let bad = if row.legal { "" } else { " ILLEGAL" };
                 let kind = if row.preallocated { " preallocated" } else { "" };
                 format!("{label}{snapshot} {} {}{kind}{bad}", row.format.as_str(), size_word(row.virtual_size))

@@ -61,6 +61,7 @@ pub struct World {
     /// A test of a large state turns this off, and checks the invariants itself.
     pub checks_each_entry: bool,
     hosts: block::Hosts,
+    worker_sets: invariants::WorkerSetCheck,
     requests: u8,
 }
 
@@ -108,6 +109,7 @@ impl World {
             entries: Vec::new(),
             checks_each_entry: true,
             hosts: Default::default(),
+            worker_sets: Default::default(),
             requests: 0,
         }
     }
@@ -157,6 +159,9 @@ impl World {
         }
         if self.checks_each_entry {
             self.hosts.check(&self.state, &entry.command);
+        }
+        if let Err(wrong) = self.worker_sets.advance(&self.state) {
+            panic!("after {entry} (index {}): {wrong}", self.index);
         }
         reply
     }
@@ -237,7 +242,7 @@ impl World {
         self.apply(Command::Begin(Begin { lock_wait_ms, limit, ..self.request_for(id, spec) }))
     }
 
-    fn request_for(&self, id: TxnId, spec: Spec) -> Begin {
+    pub fn request_for(&self, id: TxnId, spec: Spec) -> Begin {
         Begin {
             id,
             request_hash: *blake3_of(&spec),

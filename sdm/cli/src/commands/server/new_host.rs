@@ -170,6 +170,8 @@ impl NewHost {
             if role == Role::Worker {
                 _ = writeln!(text, "coordinators = {endpoints}");
                 text += "# Restricts the worker to these paths.\n# reach = [\"/mnt\", \"/srv\"]\n";
+                text += "# The copies to run at once. Each takes up to 128 MiB of memory.\n";
+                _ = writeln!(text, "# max_jobs = {}", sdm_proto::limits::JOB_SLOTS_DEFAULT);
             } else {
                 text += if is_learner { "learner = true\n" } else { "" };
                 text += "# Serves the status page and the metrics.\n# http_listen = \"127.0.0.1:7480\"\n";

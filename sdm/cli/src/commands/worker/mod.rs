@@ -31,6 +31,7 @@ use clap::Args;
 use clap::Subcommand;
 use futures_util::future::BoxFuture;
 use sdm_client::services;
+use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -76,6 +77,10 @@ pub struct WorkerCommand {
     /// Comma-separated path prefixes under which the worker may access storage [default: all paths]
     #[arg(long, value_name = "PREFIX,...", value_delimiter = ',')]
     reach: Vec<String>,
+    /// Number of copies and other jobs to run at once, from 1 to 64; each takes up to 128 MiB of memory, and further jobs are queued
+    #[arg(long, value_name = "N", default_value_t = limits::JOB_SLOTS_DEFAULT)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::JOB_SLOTS_MAX)))]
+    max_jobs: u32,
     /// Serve the VMs of this host's libvirt: keep stable paths in /run/sdm, answer the hook, and change disks under guests
     #[arg(long)]
     vms: bool,
@@ -165,6 +170,7 @@ impl WorkerCommand {
             coordinators: parse_addresses("--coordinators", &self.coordinators)?,
             readmit: self.readmit.as_deref().map(|text| parse_cluster_id("--readmit", text)).transpose()?,
             reach: reach?,
+            max_jobs: self.max_jobs,
             secret,
             transport,
             clock: Arc::new(BootClock),

@@ -92,6 +92,9 @@ impl Report for v1::Disk {
             fields.push(("foreign chain", format!("{} (VM {} on {})", or_dash(&layers), chain.vm, chain.worker)));
         }
         fields.extend(unless_empty("name in oVirt", &self.ovirt_alias));
+        for volume in self.volumes.iter().filter(|volume| !volume.pending_merge.is_empty()) {
+            fields.push(("deleted snapshot", format!("the merge of {} {}", volume.id, volume.pending_merge)));
+        }
         let mut table = Table::new(&[
             "VOLUME",
             "FORMAT",

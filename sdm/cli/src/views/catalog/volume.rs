@@ -21,7 +21,7 @@ fn state_text(volume: &v1::Volume) -> String {
 impl Report for v1::GetVolumeResponse {
     fn text(&self) -> String {
         let volume = self.volume.clone().unwrap_or_default();
-        let fields = [
+        let mut fields = vec![
             ("volume", volume.id.clone()),
             ("state", state_text(&volume)),
             ("role", volume.role.clone()),
@@ -37,6 +37,9 @@ impl Report for v1::GetVolumeResponse {
             ("digest", or_dash(&volume.digest)),
             ("blake3", or_dash(&volume.blake3)),
         ];
+        if !volume.pending_merge.is_empty() {
+            fields.push(("deleted snapshot", format!("its merge {}", volume.pending_merge)));
+        }
         let mut table = Table::new(&["DISK", "DOMAIN", "OVIRT METADATA", "PATH"]);
         for place in &self.places {
             let disk = place.disk.as_ref().map_or_else(|| "-".to_owned(), reference_text);

@@ -1,6 +1,7 @@
 //! Tests moves of disks under a writing guest. A move that starts at `SLOW` would take hours, so it is certain to be
 //! mirroring until the test lifts the limit.
 
+use crate::commands::hints::follow;
 use crate::images::noise;
 use sdm_test_cluster::Started;
 use sdm_test_cluster::request_id;
@@ -358,6 +359,26 @@ fn a_switch_waits_for_a_guest_that_somebody_else_paused() {
     assert_eq!(host.state(&vm).as_deref(), Some("paused (user)"));
     host.virsh(&["resume", vm.name()]);
     command.finish().result();
+    vm.await_writes(3);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn the_hint_moves_the_linked_clone_of_a_running_vm() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let sdm = &rig.sdm;
+    sdm.done(&["disk", "create", "gold", "--domain", DOMAIN_1, "--size", &DISK_BYTES.to_string()]);
+    sdm.done(&["disk", "clone", "gold", "root", "--linked"]);
+    let vm = rig.vm("web", &["root"]);
+    rig.host(HOST_1).start_vm(&vm);
+
+    let refused = sdm.refused(&["disk", "move", "root", "--to", DOMAIN_2]);
+    refused.says(5, "SHARED_VOLUME", &["root", "gold"]);
+    follow(sdm, refused.hint(), "sdm vm stop");
+    follow(sdm, refused.hint(), "sdm disk flatten");
+    rig.host(HOST_1).start_vm(&vm);
+    follow(sdm, refused.hint(), "sdm disk move");
+    assert_eq!(domain_of(&rig, "root"), DOMAIN_2);
     vm.await_writes(3);
     rig.verify(&[&vm]);
 }

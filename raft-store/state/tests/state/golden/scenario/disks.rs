@@ -148,6 +148,22 @@ pub fn chains(world: &mut World, worker: SessionRef, domain: DomainId) {
     done_by_w1(world, worker, Spec::DeleteSnapshot { disk, volume, in_place: true });
 }
 
+/// Covers the clone of an unwritten disk, and the merge of a snapshot that was deleted beneath it. That merge gives way to
+/// another request.
+pub fn golden_image(world: &mut World, worker: SessionRef, domain: DomainId) {
+    let disk = world.add_disk("w1", worker, "image", domain);
+    for snapshot in ["old", "new"] {
+        done_by_w1(world, worker, Spec::CreateSnapshot { disk, name: name(snapshot), description: words() });
+    }
+    done_by_w1(world, worker, Spec::CloneLinked { disk, snapshot: None, name: name("instance"), description: words() });
+    let volume = world.state.chain(disk).next().expect("a base").id;
+    done_by_w1(world, worker, Spec::DeleteSnapshot { disk, volume, in_place: false });
+    let instance = world.state.disk_named(&name("instance")).expect("the clone").id;
+    done_by_w1(world, worker, Spec::FlattenDisk { disk: instance });
+    assert!(matches!(world.apply(Command::BeginMerge { volume, unix_ms: 7, refusal: None }), Reply::Txn(_)));
+    done_by_w1(world, worker, Spec::DescribeDisk { disk, description: words() });
+}
+
 /// Covers every garbage command. Leaves a held disk in the trash, a disk whose deletion is assigned, a previewed plan
 /// and an executed plan.
 pub fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {

@@ -71,6 +71,13 @@ pub fn throttles(world: &mut World, session: SessionRef, domain: DomainId) {
         assert!(matches!(world.phase(id), Phase::Committed(_)), "{:?}", world.phase(id));
     }
     world.work("w1", session);
+    world.apply(Command::ReportJobSlots { session, max_jobs: 1 });
+    for disk in ["started", "queued"].map(|disk| world.add_disk("w1", session, disk, domain)) {
+        world.begin(Spec::ExportDisk { disk });
+    }
+    world.work("w1", session);
+    world.work("w1", session);
+    world.apply(Command::ReportJobSlots { session, max_jobs: 8 });
     // Not w1, which still has to attach and detach domains.
     let session = world.open_worker("old", "p1");
     world.apply(Command::ReportOldWorker { session });

@@ -22,6 +22,10 @@ pub enum Action {
     RepeatRequest,
     Audit,
     OpenClient,
+    /// A disk gets two snapshots and a clone, and loses the older snapshot.
+    DeleteBeneathClone,
+    /// The leader proposes the merge of a deleted snapshot.
+    BeginMerge,
 }
 
 pub const WEIGHTS: &[(u64, Step<Action>)] = &[
@@ -36,6 +40,8 @@ pub const WEIGHTS: &[(u64, Step<Action>)] = &[
     (6, Own(Action::RepeatRequest)),
     (2, Own(Action::Audit)),
     (6, Own(Action::OpenClient)),
+    (4, Own(Action::DeleteBeneathClone)),
+    (10, Own(Action::BeginMerge)),
     (14, Step::Collect(Garbage::Oldest)),
     (2, Step::Abort(Target::Open)),
     (1, Step::Abort(Target::Requested)),

@@ -379,6 +379,7 @@ impl ContentsHistory {
                     self.begin(Spec::Domain(DomainChange::Activate { domain }))?;
                 }
             }
+            self.begin_merges()?;
             for at in 0..WORKERS.len() {
                 self.do_all(at)?;
             }

@@ -38,9 +38,11 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
+use sdm_state::Reply;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
+use sdm_state::pending_merges;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::catalog::Format;
@@ -106,7 +108,50 @@ impl ContentsHistory {
             Action::RepeatRequest => self.copy_of_a_request(),
             Action::Audit => self.audit(),
             Action::OpenClient => self.client_opens(),
+            Action::DeleteBeneathClone => self.delete_beneath_clone(),
+            Action::BeginMerge => {
+                self.begin_merges()?;
+                self.often_done()
+            }
         }
+    }
+
+    fn delete_beneath_clone(&mut self) -> Checked {
+        let (disk, clone) = (self.disk(), self.new_name());
+        let snapshot = |snapshot| Spec::CreateSnapshot { disk, name: name(snapshot), description: String::new() };
+        self.begin_and_work(snapshot("older"))?;
+        self.begin_and_work(snapshot("newer"))?;
+        self.begin_and_work(Spec::CloneLinked {
+            disk,
+            snapshot: None,
+            name: clone.clone(),
+            description: String::new(),
+        })?;
+        let Some(shot) = self.model.disks.get(&disk).and_then(|row| row.shots.first()) else { return Ok(()) };
+        self.begin_and_work(Spec::DeleteSnapshot { disk, volume: shot.volume, in_place: false })?;
+        match self.model.disk_named(clone.as_str()) {
+            Some(disk) if self.rng.chance(50) => self.begin_and_work(Spec::FlattenDisk { disk }),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn begin_and_work(&mut self, spec: Spec) -> Checked {
+        self.begin(spec)?;
+        for at in (0..WORKERS.len()).chain(0..WORKERS.len()) {
+            self.do_all(at)?;
+        }
+        Ok(())
+    }
+
+    /// Proposes the merge of every deleted snapshot, whether it is due or not.
+    pub(super) fn begin_merges(&mut self) -> Checked {
+        let volumes = pending_merges::volumes_from(&self.world.state, VolumeId::default());
+        for volume in volumes.map(|row| row.id).collect::<Vec<_>>() {
+            if let Reply::Txn(_) = self.apply_checked(Command::BeginMerge { volume, unix_ms: 0, refusal: None })? {
+                self.coverage.reach("merge in the background");
+            }
+        }
+        Ok(())
     }
 
     /// Usually completes pending work at once, so that histories make progress.
