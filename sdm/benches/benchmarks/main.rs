@@ -4,6 +4,7 @@
 mod adoption;
 mod backup;
 mod block;
+mod busy;
 mod data;
 mod etcd;
 mod failover;
@@ -25,6 +26,7 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "adoption", about: "attaching and detaching an oVirt domain", run: adoption::run },
     Benchmark { name: "backup", about: "replicas and restores, against virsh and qemu-img", run: backup::run },
     Benchmark { name: "block", about: "a block domain, against LVM and qemu-img", run: block::run },
+    Benchmark { name: "busy", about: "requests in a large, busy cluster, against an idle one", run: busy::run },
     Benchmark { name: "data", about: "copies, imports and moves, against qemu-img", run: data::run },
     Benchmark { name: "failover", about: "recovery from the leader's failure, against etcd", run: failover::run },
     Benchmark { name: "history", about: "queries of a large archive", run: history::run },

@@ -10,6 +10,12 @@ pub fn cpu_seconds(pid: u32) -> f64 {
     times(pid).iter().take(2).sum()
 }
 
+/// The time that the first thread of a process has run. A member runs Raft on that thread.
+pub fn main_thread_seconds(pid: u32) -> f64 {
+    let statistics = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).unwrap_or_default();
+    statistics.split_whitespace().next().and_then(|nanoseconds| nanoseconds.parse().ok()).unwrap_or(0.0) / 1e9
+}
+
 /// User and system time of a process and of its descendants, running or reaped.
 pub fn tree_cpu_seconds(pid: u32) -> f64 {
     times(pid).into_iter().chain(children_of(pid).into_iter().map(tree_cpu_seconds)).sum()
