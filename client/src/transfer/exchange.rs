@@ -244,8 +244,8 @@ async fn abandon(cluster: &Cluster, mut error: Error, id: &str) -> Error {
         format!("transaction {id} was aborted, so its request id cannot be used again")
     } else {
         format!(
-            "if transaction {id} is still open, it aborts within a minute unless it is resumed; to abort it now: sdm \
-             txn abort {id}"
+            "if transaction {id} is still open, it aborts within a minute unless it is resumed or queued; to abort it now: \
+             sdm txn abort {id}"
         )
     };
     let hint = &mut error.refusal.hint;

@@ -18,10 +18,15 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
 
 /// How much of the start stays in memory. A worker that does not know its ticket yet rejects the upload, and by then
 /// the client has read about as much as the HTTP/2 window holds.
 const REPLAY_BYTES: u64 = 32 << 20;
+
+/// A server may drop a download that is not read for this long, as while its job waits for a slot.
+const IDLE_MAX: Duration = Duration::from_secs(20);
 
 static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 
@@ -37,6 +42,7 @@ pub struct SourceStream {
     pub(super) size: u64,
     pub(super) allocated_bytes: u64,
     reopen: Option<Reopen>,
+    opened: Instant,
     /// Locked during a read, which may block.
     cursor: Mutex<Cursor>,
     exhausted: Mutex<Option<Result<ContentHash, Error>>>,
@@ -57,7 +63,16 @@ impl SourceStream {
     pub fn new(name: &str, reader: Reader) -> Self {
         let cursor = Mutex::new(Cursor { reader, position: 0, kept: Vec::new() });
         let (exhausted, token) = Default::default();
-        Self { name: name.to_owned(), size: 0, allocated_bytes: 0, reopen: None, cursor, exhausted, token }
+        Self {
+            name: name.to_owned(),
+            size: 0,
+            allocated_bytes: 0,
+            reopen: None,
+            opened: Instant::now(),
+            cursor,
+            exhausted,
+            token,
+        }
     }
 
     /// Sets the exact length, and the number of bytes to reserve.
@@ -97,8 +112,9 @@ impl SourceStream {
         hashing: Hashing,
         mut take: impl FnMut(Part) -> bool,
     ) -> Result<(), Error> {
+        let has_idled = cursor.position == 0 && self.opened.elapsed() >= IDLE_MAX;
         if let Some(reopen) = self.reopen.as_ref()
-            && cursor.position > REPLAY_BYTES
+            && (cursor.position > REPLAY_BYTES || has_idled)
         {
             cursor.reader = reopen()?;
             cursor.position = 0;
@@ -190,6 +206,13 @@ mod tests {
         };
         stream.read(Hashing::DigestOnly, take).map_err(|error| error.refusal.reason.clone())?;
         Ok((data, end))
+    }
+
+    #[test]
+    fn stream_that_has_waited_is_opened_again() {
+        let mut stream = SourceStream::new("a URL", Box::new(io::empty())).with_reopen(|| Ok(reader()));
+        stream.opened -= IDLE_MAX;
+        assert_eq!(read_until(&stream, LONG), Ok((CHUNK_BYTES, Some(LONG))));
     }
 
     #[test]

@@ -21,6 +21,7 @@ use sdm_proto::token::Token;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::command::SessionRef;
+use sdm_state::pending_merges;
 use sdm_state::runs;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::Attachment;
@@ -66,6 +67,9 @@ pub(crate) async fn attach_disk(
     let token = token.map(|at| Token { epoch: at.epoch, index: at.index, ordinal: at.ordinal });
     let row = token.and_then(|token| view.state.attachments.get(&token));
     let attachment = row.map(|row| present::attachment(&view.state, row));
+    if row.is_some_and(|row| pending_merges::is_closing(&view.state, row.disk)) {
+        core.clock().sleep_until(core.clock().now_ms() + pending_merges::CLOSING_MS).await;
+    }
     Ok(v1::AttachDiskResponse { transaction, plan, attachment })
 }
 

@@ -15,12 +15,20 @@ use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::runs::Uuid;
 use crate::tables::txn::Spec;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 
 /// A merge can rewrite a whole disk, and nobody has chosen its time. Few at once leave the storage to the guests.
 const RUNNING_MAX: usize = 2;
+
+/// The delay after the first failure. Each further one is four times as long, and the last is 11 hours.
+const FIRST_DELAY_MS: u64 = 10_000;
+
+/// How long a VM's start or an attachment waits for the worker of a postponed merge, which holds the image locks until it
+/// has seen the abort. QEMU would fail at those locks.
+pub const CLOSING_MS: u64 = 3_000;
 
 /// Why a merge does not begin now.
 enum Obstacle {
@@ -137,4 +145,24 @@ pub fn failure(state: &State, volume: &Volume) -> Option<(String, String)> {
     let message = format!("the merge of a deleted snapshot of disk {} {next}: {}", disk.name, error.message);
     let in_place = if error.reason == Reason::NoSpace { " --in-place" } else { "" };
     Some((message, format!("to merge it now: {}{in_place}", merge_command(state, disk, volume))))
+}
+
+/// The delay after a merge that had `failures` earlier ones.
+pub(crate) fn delay_ms(failures: u32) -> u64 {
+    FIRST_DELAY_MS.saturating_mul(4_u64.saturating_pow(failures))
+}
+
+/// Whether a merge has just given way, so that its worker may still have the disk's files open.
+#[must_use]
+pub fn is_closing(state: &State, disk: DiskId) -> bool {
+    was_postponed_within(state, disk, CLOSING_MS)
+}
+
+pub(crate) fn was_postponed_within(state: &State, disk: DiskId, within_ms: u64) -> bool {
+    let mut merges = state.chain(disk).filter_map(|row| row.pending_merge.as_ref());
+    merges.any(|merge| {
+        let is_postponed = merge.error.as_ref().is_some_and(|error| error.reason == Reason::MergePostponed);
+        let ended_ms = merge.retry_at_ms.saturating_sub(delay_ms(merge.failures.saturating_sub(1)));
+        is_postponed && state.meta.clock_ms < ended_ms.saturating_add(within_ms)
+    })
 }

@@ -1,11 +1,13 @@
 //! Clones a disk many times, and deletes a snapshot beneath the clones. QEMU reads the results.
 
 use super::Fixture;
+use sdm_state::pending_merges::CLOSING_MS;
 use sdm_test_cluster::list;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
 use sdm_test_processes::until;
+use std::time::Instant;
 
 #[test]
 fn clones_share_one_layer_until_their_source_is_written() {
@@ -64,4 +66,28 @@ fn a_snapshot_beneath_a_clone_is_merged_when_the_clone_is_gone() {
         left => Err(format!("{left:?}")),
     });
     assert_eq!(std::fs::read_dir(images).unwrap().count(), 0);
+}
+
+#[test]
+fn an_attachment_waits_until_a_postponed_merge_has_closed_its_files() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.import("gold", "compat=1.1");
+    for line in [
+        "snapshot create gold old",
+        "snapshot create gold new",
+        "disk clone gold web --snapshot new",
+        "snapshot delete gold old",
+        "domain limit fast 1K",
+        "disk delete web",
+    ] {
+        fixture.done(line);
+    }
+    until("the merge runs", || match &list(&fixture.sdm, "job")[..] {
+        [job] if job["state"] == "running" => Ok(()),
+        jobs => Err(format!("{jobs:?}")),
+    });
+    let begun = Instant::now();
+    fixture.done("disk attach gold --host host-1");
+    assert!(begun.elapsed().as_millis() + 1 >= u128::from(CLOSING_MS));
+    run("qemu-io", &["-c", "write -P 3 0 64k", text(&fixture.leaf("gold"))]);
 }

@@ -3,8 +3,11 @@
 
 use crate::apply::ApplyContext;
 use crate::command::Begin;
+use crate::pending_merges::delay_ms;
 use crate::pending_merges::due_merge;
+use crate::pending_merges::is_closing;
 use crate::pending_merges::volumes_from;
+use crate::pending_merges::was_postponed_within;
 use crate::state::State;
 use crate::tables::catalog::PendingMerge;
 use crate::tables::catalog::Volume;
@@ -23,23 +26,11 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// The delay after the first failure. Each further one is four times as long, and the last is 11 hours.
-const FIRST_DELAY_MS: u64 = 10_000;
-
 /// After this many failures the merge is left to an operator, because each one may have copied most of a disk.
 const FAILURES_MAX: u32 = 8;
 
-/// How long a VM's start waits for the worker of a postponed merge, which holds the image locks until it has seen the abort.
-/// QEMU would fail at those locks.
-const VM_DELAY_MS: u64 = 3_000;
-
 /// How long a transaction blames image locks on that worker, and is repeated.
 const LOCKS_HELD_MAX_MS: u64 = 60_000;
-
-/// The delay after a merge that had `failures` earlier ones.
-fn delay_ms(failures: u32) -> u64 {
-    FIRST_DELAY_MS.saturating_mul(4_u64.saturating_pow(failures))
-}
 
 /// Commits the deletion without a merge.
 pub(in crate::apply) fn remove_name(
@@ -162,19 +153,10 @@ pub(in crate::apply) fn may_hold_locks(state: &State, id: TxnId) -> bool {
 /// # Errors
 /// `LOCKED`, which the hook retries, if a merge has just given way to the starting VM.
 pub(in crate::apply) fn refuse_while_closing(state: &State, begin: &BeginRun) -> Result<(), Refusal> {
-    let is_closing = begin.disks.iter().any(|used| was_postponed_within(state, used.disk, VM_DELAY_MS));
-    if is_closing && begin.kind != BeginKind::Found {
+    let must_wait = begin.disks.iter().any(|used| is_closing(state, used.disk));
+    if must_wait && begin.kind != BeginKind::Found {
         let message = "a postponed merge is closing the files of one of the VM's disks";
         return Err(Refusal::new(Class::Precondition, Reason::Locked, message).hint("try again in a few seconds"));
     }
     Ok(())
-}
-
-fn was_postponed_within(state: &State, disk: DiskId, within_ms: u64) -> bool {
-    let mut merges = state.chain(disk).filter_map(|row| row.pending_merge.as_ref());
-    merges.any(|merge| {
-        let is_postponed = merge.error.as_ref().is_some_and(|error| error.reason == Reason::MergePostponed);
-        let ended_ms = merge.retry_at_ms.saturating_sub(delay_ms(merge.failures.saturating_sub(1)));
-        is_postponed && state.meta.clock_ms < ended_ms.saturating_add(within_ms)
-    })
 }

@@ -228,7 +228,16 @@ fn refuse_locked(state: &State, begin: &BeginRun) -> Result<(), Refusal> {
     }
     let blockers: Vec<u64> = blockers.into_iter().take(BLOCKERS_SHOWN).collect();
     let Some(first) = blockers.first().and_then(|id| state.locks.get(id)) else { return Ok(()) };
+    let is_queued = |txn| {
+        let job = state.txns.get(&txn).and_then(|txn| state.jobs.get(&txn.job?));
+        job.is_some_and(|job| job.work.queued.is_some())
+    };
     let hint = match first.owner {
+        Owner::Txn(txn) if is_queued(txn) => {
+            format!(
+                "its job waits for a slot, which can take hours; to give the job up: sdm txn abort {txn}, then retry"
+            )
+        }
         Owner::Txn(txn) => format!("retry when the transaction has ended: sdm txn watch {txn}"),
         Owner::Session(_) => format!("retry when the lock is released: sdm lock explain {}", first.id),
     };

@@ -127,6 +127,17 @@ fn an_unwritten_disk_at_the_chain_limit_can_be_cloned() {
 }
 
 #[test]
+fn a_clone_that_must_freeze_after_all_keeps_the_chain_limit() {
+    let world = World::founded_with(Settings { chain_max: 3, ..Settings::default() });
+    let mut fixture = with_snapshots(Fixture::in_world(world, "gold"));
+    let txn = fixture.world.begin(clone(fixture.disk, "probe"));
+    fixture.world.report(fixture.worker, fixture.step(txn).token, Report::Refused(refusal(Reason::WrittenSinceBase)));
+    work(&mut fixture);
+    assert_eq!(fixture.world.refusal_of(txn).reason, Reason::ChainTooLong);
+    assert_eq!(chain(&fixture.world.state, fixture.disk).len(), 3);
+}
+
+#[test]
 fn a_clone_has_the_leaf_after_anything_that_could_write_it() {
     type Change = fn(&mut Fixture, DiskId, &[VolumeId]);
     let changes: [(&str, Change); 7] = [

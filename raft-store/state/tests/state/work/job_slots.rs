@@ -356,6 +356,18 @@ fn a_vm_stops_starts_and_gets_a_snapshot_while_all_slots_are_held() {
 }
 
 #[test]
+fn the_start_of_a_vm_names_the_queued_job_that_locks_its_disk() {
+    let mut fixture = vm_host();
+    other_move(&mut fixture);
+    end_run(&mut fixture.world, false);
+    let queued = fixture.world.begin(fixture.move_root());
+    let Reply::Refused(refusal) = fixture.start("w1") else { panic!("the disk is locked") };
+    assert!(refusal.hint.to_string().contains(&format!("sdm txn abort {queued}")), "{refusal}");
+    abort(&mut fixture.world, queued);
+    assert!(matches!(fixture.start("w1"), Reply::Run(_)));
+}
+
+#[test]
 fn a_block_job_that_may_be_running_is_continued_without_a_free_slot() {
     let mut fixture = vm_host();
     let mirror = fixture.begin(fixture.move_root());
