@@ -41,7 +41,7 @@ const SETUP_TIMEOUT: Duration = Duration::from_secs(300);
 const OWN_RUN_DIRECTORY: [&str; 6] =
     ["unshare", "--mount", "sh", "-c", r#"mount -t tmpfs none /run && exec "$@""#, "sh"];
 
-fn done(sdm: &Sdm, line: &str) -> Value {
+pub fn done(sdm: &Sdm, line: &str) -> Value {
     sdm.done(&split_arguments(line))
 }
 
@@ -178,7 +178,7 @@ impl Bench {
     }
 }
 
-fn in_parallel(numbers: Range<usize>, work: impl Fn(usize) + Sync) {
+pub fn in_parallel(numbers: Range<usize>, work: impl Fn(usize) + Sync) {
     std::thread::scope(|scope| {
         for thread in 0..SETUP_THREADS {
             let own = numbers.clone().skip(thread).step_by(SETUP_THREADS);

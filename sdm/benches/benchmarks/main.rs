@@ -11,6 +11,7 @@ mod failover;
 mod history;
 mod idle;
 mod leases;
+mod lists;
 mod live;
 mod metadata;
 mod scale;
@@ -32,6 +33,7 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "history", about: "queries of a large archive", run: history::run },
     Benchmark { name: "idle", about: "CPU and memory of idle members", run: idle::run },
     Benchmark { name: "leases", about: "disk creation with and without SANLock", run: leases::run },
+    Benchmark { name: "lists", about: "lists of a catalog with the longest names and chains", run: lists::run },
     Benchmark { name: "live", about: "operations on a running VM, against virsh", run: live::run },
     Benchmark { name: "metadata", about: "locks and disk creation, against etcd", run: metadata::run },
     Benchmark { name: "ovirt-lvm", about: "attaching and detaching an oVirt block domain", run: adoption::run_block },
