@@ -31,6 +31,9 @@ pub const NO_SLOT: u32 = u32::MAX;
 /// Where an attached domain has its header in the logical volume `leases`.
 pub const ATTACHED_HEADER_OFFSET: u64 = 16 << 20;
 
+/// The most extents that a short step discards. An array can take a second for each GiB.
+const SHORT_DISCARD_EXTENTS: u64 = 8;
+
 /// Adjacent extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ExtentRange {
@@ -171,6 +174,27 @@ pub struct GrantedExtents {
     pub maps: Vec<PlacementMap>,
     /// Why the order's new placement has no map, or why its volumes get no more extents.
     pub shortage: Option<Shortage>,
+    #[serde(default)]
+    pub disposal: Disposal,
+}
+
+/// What a domain does with data that no volume needs (docs/adr/0039). The default leaves it, as release 0.3 does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Disposal {
+    /// A deletion discards its extents, and zeroing may unmap blocks.
+    pub discards: bool,
+    /// A deletion zeroes its extents first.
+    pub erases: bool,
+}
+
+impl GrantedExtents {
+    /// Whether a deletion of these maps is quick enough to share a process with other steps.
+    pub(crate) fn is_deletion_short(&self) -> bool {
+        let volumes = self.maps.iter().flat_map(|map| &map.volumes);
+        let extents: u64 = volumes.map(|mapped| u64::from(mapped.allocation.extent_count())).sum();
+        let has_long_discard = self.disposal.discards && extents > SHORT_DISCARD_EXTENTS;
+        !self.disposal.erases && !has_long_discard
+    }
 }
 
 /// The text of a `NO_SPACE` refusal. Only the cluster knows the cause.

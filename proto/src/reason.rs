@@ -66,6 +66,8 @@ pub enum Reason {
     ArchiveDamaged,
     /// A member cannot write its history archive, usually because the file system is nearly full.
     ArchiveWriteFailed,
+    /// The status check found that a thin array has refused a write to a block domain for lack of space.
+    ArrayFull,
     /// The worker cannot decode an assignment, usually because it needs an upgrade.
     AssignmentUnreadable,
     /// The operation is not allowed while the disk is attached to a host.

@@ -98,6 +98,10 @@ pub enum Planted {
     TrustReadyMirror,
     /// Extents are freed before a lost host has let go of them
     EarlyReuse,
+    /// Free extents get a new owner while a lost host may still discard them
+    LateDiscard,
+    /// Discarded blocks are believed to read as zeros
+    DiscardAsZeros,
     /// A range that a copy skips keeps the old bytes of its extent
     NotZeroed,
     /// The seal of a thin volume ignores extensions that were not reported
@@ -145,6 +149,8 @@ impl Planted {
             Planted::RemovedVotes => &["plant.removed-stays=skip", "plant.removed-votes=skip"],
             Planted::TrustReadyMirror => &["live.trust-ready-mirror=skip"],
             Planted::EarlyReuse => &["plant.early-reuse=skip"],
+            Planted::LateDiscard => &["plant.late-discard=skip"],
+            Planted::DiscardAsZeros => &["plant.discard-as-zeros=skip"],
             Planted::NotZeroed => &["plant.not-zeroed=skip"],
             Planted::ForgetExtensions => &["plant.forget-extensions=skip"],
             Planted::NoErrorSegment => &["plant.no-error-segment=skip"],

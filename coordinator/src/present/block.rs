@@ -38,7 +38,10 @@ pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1:
         bytes: row.layout.bytes_of(reserve.extents.count()),
         target_bytes: row.layout.bytes_of(reserve.target),
     });
+    let disposal = block::disposal(state, domain.id);
     Some(v1::BlockStorage {
+        discard: disposal.discards,
+        erase: disposal.erases,
         reserve_bytes: reserves.clone().map(|reserve| reserve.bytes).fold(0, u64::saturating_add),
         reserves: reserves.take(SHOWN_MAX).collect(),
         luns: luns.collect(),

@@ -1,4 +1,4 @@
-//! The warnings about what the hosts' probes found on the LUNs of a block domain.
+//! The warnings about what the hosts found on the LUNs of a block domain.
 
 use sdm_proto::block::LunFault;
 use sdm_proto::block::LunFaultKind;
@@ -14,7 +14,7 @@ const WARNINGS_MAX: usize = 20;
 
 /// A fault that several hosts report in the same words is listed once.
 pub(crate) fn warnings(state: &State, domain: &Domain) -> Vec<v1::HealthCheck> {
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(array_warning(domain));
     for worker in state.workers.values().filter(|worker| worker.is_live()) {
         let Some(probe) = worker.domains.get(&domain.id) else { continue };
         for warning in probe.lun_faults.iter().filter_map(|fault| warning(state, domain, worker, *fault)) {
@@ -24,6 +24,18 @@ pub(crate) fn warnings(state: &State, domain: &Domain) -> Vec<v1::HealthCheck> {
         }
     }
     warnings
+}
+
+fn array_warning(domain: &Domain) -> Option<v1::HealthCheck> {
+    domain.block.as_ref()?.array_full_ms?;
+    let name = &domain.name;
+    let message =
+        format!("the array of domain {name} was full and refused a write, although the domain has free extents");
+    let hint = format!(
+        "add space to the array's pool, or delete disks and run `sdm gc run`; this warning ends with the next copy into \
+         the domain, or with: sdm domain discard {name}"
+    );
+    Some(super::check(Reason::ArrayFull, "warn", message, hint))
 }
 
 fn warning(state: &State, domain: &Domain, worker: &Worker, fault: LunFault) -> Option<v1::HealthCheck> {

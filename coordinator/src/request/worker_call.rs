@@ -72,7 +72,7 @@ pub(crate) fn target_with_maps(
 ) -> wire::DomainTarget {
     let extents = domain.block.as_ref().map(|_| {
         let maps = placements.filter_map(|placement| block::placement_map(state, placement)).collect();
-        Box::new(GrantedExtents { maps, shortage: None })
+        Box::new(GrantedExtents { maps, ..Default::default() })
     });
     order::wire::domain(&DomainRoot { extents, ..root(domain) })
 }

@@ -152,7 +152,7 @@ async fn each_list_of_the_catalog_is_complete_and_its_pages_end_by_bytes() {
     let retention = Some(v1::set_domain_request::Retention::RetentionMs(3_600_000));
     commit!(
         fixture,
-        fixture.domains().set_domain(v1::SetDomainRequest { header: None, domain: "nfs1".into(), retention })
+        fixture.domains().set_domain(v1::SetDomainRequest { domain: "nfs1".into(), retention, ..Default::default() })
     );
     commit!(fixture, fixture.disks().delete_disk(v1::DeleteDiskRequest { header: None, disk: others[0].clone() }));
     assert_eq!(list!(fixture.garbage(), list_garbage, ListGarbageRequest, trash: true).0.len(), 1);

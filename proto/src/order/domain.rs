@@ -225,6 +225,14 @@ pub struct RepairDomain {
     pub keeps_leases: bool,
 }
 
+/// Discards free extents, which the attempt holds as the map of a placement that is never published. Idempotent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiscardExtents {
+    pub domain: DomainRoot,
+    pub placement: Uuid,
+    pub attempt: Token,
+}
+
 /// Completes when this host can no longer read or write the extents of a closed attempt. It never fails.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseExtents {

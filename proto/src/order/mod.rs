@@ -92,6 +92,7 @@ pub enum Order {
     CreateBlockDomain(CreateBlockDomain),
     ExtendDomain(ExtendDomain),
     RepairDomain(RepairDomain),
+    DiscardExtents(DiscardExtents),
     ReleaseExtents(ReleaseExtents),
     ScanRecords(ScanRecords),
     InspectLuns(InspectLuns),
@@ -140,6 +141,7 @@ impl Order {
             Self::CreateBlockDomain(order) => &order.domain,
             Self::ExtendDomain(order) => &order.domain,
             Self::RepairDomain(order) => &order.domain,
+            Self::DiscardExtents(order) => &order.domain,
             Self::ReleaseExtents(order) => &order.domain,
             Self::ScanRecords(order) => &order.domain,
             Self::InspectLuns(order) => &order.inspect.domain,
@@ -195,6 +197,7 @@ impl Order {
             | Self::MergeInPlace(MergeInPlace { domain, placement, .. })
             | Self::ProjectPlacement(ProjectPlacement { domain, placement, .. })
             | Self::SendPlacement(SendPlacement { domain, placement, .. })
+            | Self::DiscardExtents(DiscardExtents { domain, placement, .. })
             | Self::DeletePlacement(DeletePlacement { domain, placement: Some(placement), .. }) => {
                 vec![(domain, *placement)]
             }
@@ -302,7 +305,10 @@ impl Order {
             }
             Self::ResizeVolume(order) => !is_filled(order.leaf.format, order.leaf.preallocated),
             Self::CreateBlockDomain(_) | Self::ExtendDomain(_) | Self::RepairDomain(_) | Self::SealVolume(_) => false,
-            Self::AttachLuns(_) | Self::RestoreGroup(_) | Self::ChangeKeys(_) => false,
+            Self::AttachLuns(_) | Self::RestoreGroup(_) | Self::ChangeKeys(_) | Self::DiscardExtents(_) => false,
+            Self::DeletePlacement(order) => {
+                order.domain.extents.as_ref().is_none_or(|extents| extents.is_deletion_short())
+            }
             Self::DetachDomain(order) => !order.domain.location.is_block(),
             Self::BuildChain(order) => {
                 let is_short = |(layer, spec): (&LayerSource, &VolumeSpec)| match layer {

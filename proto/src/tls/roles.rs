@@ -49,7 +49,7 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.v1.DomainService", ADMINS, &["CreateDomain", "SetDomain", "LimitDomain", "MaintainDomain"]),
     ("sdm.v1.DomainService", ADMINS, &["ActivateDomain", "RenameDomain", "DetachDomain", "DeleteDomain"]),
     ("sdm.v1.DomainService", ADMINS, &["ForgetDomain", "AttachDomain", "SurveyDomain", "SetFencing"]),
-    ("sdm.v1.DomainService", ADMINS, &["RepairDomain"]),
+    ("sdm.v1.DomainService", ADMINS, &["RepairDomain", "DiscardDomain"]),
     ("sdm.v1.DomainService", ADMINS, &["EnableSanlock", "DisableSanlock", "CreateBlockDomain", "ExtendDomain"]),
     ("sdm.v1.EventService", VIEWERS, &["WatchEvents"]),
     ("sdm.v1.ExplainService", VIEWERS, &["Explain"]),

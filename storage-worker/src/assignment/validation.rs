@@ -117,6 +117,7 @@ fn flaw_of_luns(Assignment { order, lease, extent_bytes, .. }: &Assignment) -> O
         Order::CreateBlockDomain(_)
         | Order::ExtendDomain(_)
         | Order::RepairDomain(_)
+        | Order::DiscardExtents(_)
         | Order::ReleaseExtents(_)
         | Order::SealVolume(_)
         | Order::AttachLuns(_)
@@ -286,7 +287,7 @@ mod tests {
             let allocation = Allocation { id: Default::default(), volume: Default::default(), slot: 0, runs };
             let volumes = vec![MappedVolume { allocation, users: 1 }];
             let maps = vec![PlacementMap { placement: Default::default(), slot: None, volumes }];
-            let extents = Some(Box::new(GrantedExtents { maps, shortage: None }));
+            let extents = Some(Box::new(GrantedExtents { maps, ..Default::default() }));
             extend(DomainRoot { extents, ..root.clone() }, "/dev/b").is_ok()
         };
         assert!(accepts(vec![ExtentRange::one(7); RANGES_MAX]));

@@ -1,4 +1,4 @@
-//! Reads a block device's WWID, and what uses the device, from sysfs.
+//! What only a block device has: its WWID and its users in sysfs, and the discard call.
 
 use std::fs;
 use std::os::fd::AsRawFd;
@@ -11,6 +11,7 @@ use sdm_proto::human::hex;
 const WWID_BYTES_MAX: usize = 200;
 
 const LOOP_GET_STATUS64: u32 = 0x4C05;
+const BLKDISCARD: rustix::ioctl::Opcode = rustix::ioctl::opcode::none(0x12, 119);
 
 /// The device's directory in sysfs.
 #[derive(Debug)]
@@ -63,6 +64,12 @@ impl BlockDevice {
         self.attribute("ro").is_some_and(|flag| flag == "1")
     }
 
+    pub fn can_discard(&self) -> bool {
+        // A partition has no queue of its own.
+        let limit = self.attribute("queue/discard_max_bytes").or_else(|| self.attribute("../queue/discard_max_bytes"));
+        limit.is_some_and(|bytes| bytes != "0")
+    }
+
     /// The device that is built on this one, or one of its partitions.
     pub fn user(&self) -> Option<String> {
         if let Some(holder) = self.related("holders").first() {
@@ -94,6 +101,11 @@ impl BlockDevice {
         paths.sort();
         paths.into_iter().map(Self).collect()
     }
+}
+
+pub(super) fn discard(device: BorrowedFd<'_>, offset: u64, bytes: u64) -> rustix::io::Result<()> {
+    // SAFETY: BLKDISCARD reads two `u64`, the offset and the length, and writes no memory.
+    unsafe { rustix::ioctl::ioctl(device, rustix::ioctl::Setter::<BLKDISCARD, [u64; 2]>::new([offset, bytes])) }
 }
 
 /// Converts the kernel's form to that of udev and multipath, which begins with the number of the designator's type.

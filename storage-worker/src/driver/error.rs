@@ -27,6 +27,9 @@ pub enum StorageErrorKind {
     /// ENOSPC.
     #[error("no space is left on the file system")]
     NoSpace,
+    /// ENOSPC from a LUN.
+    #[error("the thin array behind this LUN is full")]
+    ArrayFull,
     /// EDQUOT.
     #[error("the disk quota is exceeded")]
     Quota,

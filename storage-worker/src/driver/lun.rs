@@ -28,8 +28,16 @@ pub trait Lun: Send + Sync {
     /// Writes all of `bytes`. Never extends a plain file.
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<(), StorageError>;
 
-    /// Makes a range read as zeros.
+    /// Makes a range read as zeros. A thin array allocates the range, so a later write there needs no space.
     fn zero(&self, range: Range<u64>) -> Result<(), StorageError>;
+
+    /// Like `zero`, but unmaps the range if the device guarantees that it then reads as zeros.
+    fn zero_thinly(&self, range: Range<u64>) -> Result<(), StorageError> {
+        self.zero(range)
+    }
+
+    /// Returns a range to a thin array. It may read as anything afterwards. Returns false if the LUN cannot discard.
+    fn discard(&self, range: Range<u64>) -> Result<bool, StorageError>;
 
     /// Makes all completed writes durable.
     fn flush(&self) -> Result<(), StorageError>;
@@ -69,6 +77,8 @@ pub struct LunProperties {
     /// False for a plain file.
     pub is_device: bool,
     pub is_read_only: bool,
+    /// Whether it announces discards. It may still turn out not to support them.
+    pub can_discard: bool,
     /// The logical sector size.
     pub sector_bytes: u32,
 }

@@ -23,11 +23,12 @@ use super::LunAccess;
 use super::LunProperties;
 use super::StorageError;
 use super::StorageErrorKind;
+use super::block_device;
 use super::block_device::BlockDevice;
 use super::block_device::file_wwid;
 use super::check_lun_range;
+use super::file;
 use super::file::IO_THREADS;
-use super::file::call;
 use super::file::kind_of;
 use super::holders_text;
 use super::is_open_as_image;
@@ -90,6 +91,16 @@ impl LunHandle {
         Ok(())
     }
 
+    fn fallocate(&self, mode: FallocateFlags, range: &Range<u64>) -> Result<bool, StorageError> {
+        if range.is_empty() {
+            return Ok(true);
+        }
+        let length = range.end - range.start;
+        self.check_write(range.start, length)?;
+        let fallocate = || rustix::fs::fallocate(&self.file, mode | FallocateFlags::KEEP_SIZE, range.start, length);
+        was_supported(call("storage.fallocate", &self.path, fallocate))
+    }
+
     fn shrunk(&self, operation: &'static str) -> StorageError {
         let source = io::Error::other("the LUN has become smaller");
         StorageError { operation, entry: self.path.clone(), kind: StorageErrorKind::Io, source }
@@ -117,6 +128,28 @@ impl LunHandle {
             offset += written as u64;
         }
         Ok(())
+    }
+}
+
+/// A LUN has a fixed size, so only the array behind it can lack space.
+fn call<T>(
+    site: &'static str,
+    name: &str,
+    system_call: impl FnMut() -> rustix::io::Result<T>,
+) -> Result<T, StorageError> {
+    file::call(site, name, system_call).map_err(|mut error| {
+        if error.is(StorageErrorKind::NoSpace) {
+            error.kind = StorageErrorKind::ArrayFull;
+        }
+        error
+    })
+}
+
+/// False if the device or the file system does not have the call, or not for this range.
+fn was_supported(result: Result<(), StorageError>) -> Result<bool, StorageError> {
+    match result {
+        Err(error) if has_errno(&error, &[Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL]) => Ok(false),
+        result => result.map(|()| true),
     }
 }
 
@@ -200,17 +233,10 @@ impl Lun for LunHandle {
     }
 
     fn zero(&self, range: Range<u64>) -> Result<(), StorageError> {
-        if range.is_empty() {
-            return Ok(());
-        }
-        let length = range.end - range.start;
-        self.check_write(range.start, length)?;
         // On a device, the first mode is BLKZEROOUT. Some file systems have only the second.
         for mode in [FallocateFlags::ZERO_RANGE, FallocateFlags::PUNCH_HOLE] {
-            let zero = || rustix::fs::fallocate(&self.file, mode | FallocateFlags::KEEP_SIZE, range.start, length);
-            match call("storage.fallocate", &self.path, zero) {
-                Err(error) if has_errno(&error, &[Errno::OPNOTSUPP, Errno::NOSYS, Errno::INVAL]) => {}
-                zeroed => return zeroed,
+            if self.fallocate(mode, &range)? {
+                return Ok(());
             }
         }
         let mut memory = Vec::new();
@@ -220,6 +246,27 @@ impl Lun for LunHandle {
             self.write_aligned(&zeros[..part_bytes], at)?;
         }
         Ok(())
+    }
+
+    /// On a device, Linux sends a command that writes zeros and may unmap them. It never sends a plain discard.
+    fn zero_thinly(&self, range: Range<u64>) -> Result<(), StorageError> {
+        match self.fallocate(FallocateFlags::PUNCH_HOLE, &range) {
+            Ok(true) => Ok(()),
+            Ok(false) => self.zero(range),
+            // The target has rejected the command, although it announces it.
+            Err(error) if has_errno(&error, &[Errno::REMOTEIO]) => self.zero(range),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn discard(&self, range: Range<u64>) -> Result<bool, StorageError> {
+        if self.device.is_none() {
+            return self.fallocate(FallocateFlags::PUNCH_HOLE, &range);
+        }
+        let length = range.end - range.start;
+        self.check_write(range.start, length)?;
+        let discard = || block_device::discard(self.file.as_fd(), range.start, length);
+        was_supported(call("storage.discard", &self.path, discard))
     }
 
     fn flush(&self) -> Result<(), StorageError> {
@@ -233,7 +280,12 @@ impl Lun for LunHandle {
     fn properties(&self) -> Result<LunProperties, StorageError> {
         if let Some(device) = &self.device {
             let sector_bytes = call("storage.stat", &self.path, || rustix::fs::ioctl_blksszget(&self.file))?;
-            return Ok(LunProperties { is_device: true, is_read_only: device.is_read_only(), sector_bytes });
+            return Ok(LunProperties {
+                is_device: true,
+                is_read_only: device.is_read_only(),
+                can_discard: device.can_discard(),
+                sector_bytes,
+            });
         }
         let mut memory = Vec::new();
         let sector = aligned_zeros(&mut memory, 512);
@@ -241,7 +293,7 @@ impl Lun for LunHandle {
             Err(error) if has_errno(&error, &[Errno::INVAL]) => 4096,
             read => read.map(|_| 512)?,
         };
-        Ok(LunProperties { is_device: false, is_read_only: false, sector_bytes })
+        Ok(LunProperties { is_device: false, is_read_only: false, can_discard: true, sector_bytes })
     }
 
     fn claim(&self) -> Result<Box<dyn Send + Sync>, StorageError> {

@@ -114,6 +114,18 @@ impl Throttled<Arc<dyn Lun>> {
         self.gate.start(direction, bytes);
         call().inspect(|()| self.gate.throttle.count(direction, bytes))
     }
+
+    fn zero_in_parts(
+        &self,
+        range: Range<u64>,
+        zero: impl Fn(Range<u64>) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        for start in range.clone().step_by(ZERO_BYTES as usize) {
+            let bytes = ZERO_BYTES.min(range.end - start);
+            self.limited(Direction::Write, bytes as usize, || zero(start..start + bytes))?;
+        }
+        Ok(())
+    }
 }
 
 impl Lun for Throttled<Arc<dyn Lun>> {
@@ -126,10 +138,15 @@ impl Lun for Throttled<Arc<dyn Lun>> {
     }
 
     fn zero(&self, range: Range<u64>) -> Result<(), StorageError> {
-        range.clone().step_by(ZERO_BYTES as usize).try_for_each(|start| {
-            let bytes = ZERO_BYTES.min(range.end - start);
-            self.limited(Direction::Write, bytes as usize, || self.inner.zero(start..start + bytes))
-        })
+        self.zero_in_parts(range, |part| self.inner.zero(part))
+    }
+
+    fn zero_thinly(&self, range: Range<u64>) -> Result<(), StorageError> {
+        self.zero_in_parts(range, |part| self.inner.zero_thinly(part))
+    }
+
+    fn discard(&self, range: Range<u64>) -> Result<bool, StorageError> {
+        self.inner.discard(range)
     }
 
     fn path(&self) -> &str {

@@ -75,6 +75,11 @@ fn storage_refusal(error: &StorageError) -> Option<(Reason, &str)> {
     }
     Some(match error.kind {
         StorageErrorKind::NoSpace => (Reason::NoSpace, "free some space on the file system, or choose another domain"),
+        StorageErrorKind::ArrayFull => (
+            Reason::NoSpace,
+            "add space to the array's pool, or delete disks and run `sdm gc run`; to return all free space to the array: \
+             sdm domain discard DOMAIN",
+        ),
         StorageErrorKind::Quota => (Reason::NoSpace, "raise the quota, or choose another domain"),
         StorageErrorKind::TooLarge => (Reason::SizeInvalid, "choose a smaller size or another file system"),
         StorageErrorKind::ReadOnly => (Reason::NotWritable, "mount the file system read-write on the worker's host"),

@@ -120,7 +120,7 @@ fn is_large_enough(file: &dyn DomainFile, order: &ResizeVolume) -> Result<bool, 
 }
 
 fn is_full(kind: StorageErrorKind) -> bool {
-    matches!(kind, StorageErrorKind::NoSpace | StorageErrorKind::Quota)
+    matches!(kind, StorageErrorKind::NoSpace | StorageErrorKind::ArrayFull | StorageErrorKind::Quota)
 }
 
 /// Refuses a volume that another placement shares.

@@ -118,6 +118,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         Order::ChangeKeys(order) => blocks.change_keys(order).await.map(|()| Done::DomainChanged)?,
         Order::CheckKeys(order) => Done::KeysChecked(blocks.check_keys(order).await?),
         Order::SealVolume(order) => Done::Sealed(blocks.seal(order).await?),
+        Order::DiscardExtents(order) => Done::Deleted(blocks.discard(order).await?),
         Order::ScanRecords(order) => Done::Scanned(blocks.scan(order).await?),
         Order::ReleaseExtents(_) | Order::Noop => {
             return Err(invalid("a noop has nothing to run"));

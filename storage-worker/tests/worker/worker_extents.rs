@@ -126,7 +126,7 @@ fn granted(mut assignment: Assignment, count: u32, shortage: Option<&str>) -> As
     let maps = vec![PlacementMap { placement, slot: Some(0), volumes: vec![MappedVolume { allocation, users: 1 }] }];
     let shortage = shortage.map(|message| Shortage { message: message.to_owned(), hint: String::new() });
     root.location = Location::Block { device: LUN.to_owned() };
-    root.extents = Some(Box::new(GrantedExtents { maps, shortage }));
+    root.extents = Some(Box::new(GrantedExtents { maps, shortage, ..Default::default() }));
     assignment
 }
 

@@ -21,6 +21,7 @@ pub use devices::SimulatedDevices;
 pub use in_process::InProcess;
 pub use loop_mapper::LoopDevice;
 pub use loop_mapper::LoopMapper;
+pub use lun::DISCARDED;
 pub use run_dir::SimulatedRunDir;
 pub use sanlock::HostConditions;
 pub use sanlock::SimulatedSanlock;

@@ -11,6 +11,9 @@ use sdm_storage_worker::driver::check_lun_range;
 use crate::SimulatedFile;
 use crate::tree::PAGE_BYTES;
 
+/// What discarded blocks read as. It is not zero, because no array promises that.
+pub const DISCARDED: u8 = 0xa5;
+
 #[derive(Debug)]
 pub(crate) struct SimulatedLun {
     file: SimulatedFile,
@@ -57,12 +60,17 @@ impl Lun for SimulatedLun {
         self.file.call_within("write", range.end, |tree, node| tree.zero(node, range))
     }
 
+    fn discard(&self, range: Range<u64>) -> Result<bool, StorageError> {
+        self.write_at(&vec![DISCARDED; (range.end - range.start) as usize], range.start)?;
+        Ok(true)
+    }
+
     fn flush(&self) -> Result<(), StorageError> {
         self.file.sync()
     }
 
     fn properties(&self) -> Result<LunProperties, StorageError> {
-        Ok(LunProperties { is_device: false, is_read_only: false, sector_bytes: 512 })
+        Ok(LunProperties { is_device: false, is_read_only: false, can_discard: true, sector_bytes: 512 })
     }
 
     fn claim(&self) -> Result<Box<dyn Send + Sync>, StorageError> {

@@ -46,6 +46,7 @@ pub fn run(lab: &mut Lab) -> Result<()> {
 
     check_domain(lab, "san")?;
     disks.push(Disk::import(lab, "reusing", "san", 8)?);
+    return_space(lab)?;
     disks.iter().try_for_each(|disk| compare(lab, disk))?;
     lab.step("the disks are recovered on the server, without the cluster");
     let recovered = lab.run(
@@ -112,6 +113,30 @@ fn take_turns(lab: &Lab) -> Result<Disk> {
     compare(lab, &disk)?;
     lab.step("the hosts have taken turns");
     Ok(disk)
+}
+
+/// LIO unmaps blocks by punching holes into the LUN's file, so that file shows what has reached the target.
+fn return_space(lab: &Lab) -> Result<()> {
+    let allocated_mib = || -> Result<u64> {
+        Ok(lab.run(Guest::Server, "sync /data/lun; stat -c %b /data/lun")?.trim().parse::<u64>()? >> 11)
+    };
+    lab.sdm("gc run")?;
+    let discarded = lab.sdm("domain discard san")?["transaction"]["outcome"]["bytes"]
+        .as_u64()
+        .context("the discard has no size")?;
+    let discarded_mib = discarded >> 20;
+    let thin_mib = allocated_mib()?;
+    ensure!(
+        discarded_mib > LUN_MIB / 2 && thin_mib <= LUN_MIB - discarded_mib,
+        "LIO holds {thin_mib} MiB after a discard of {discarded_mib}"
+    );
+
+    lab.sdm("disk create brief --domain san --size 8M --format raw --preallocate")?;
+    let used_mib = allocated_mib()?;
+    lab.sdm("disk delete brief --yes")?;
+    lab.wait_until("LIO has unmapped the deleted disk", || Ok(allocated_mib()? + 8 <= used_mib))?;
+    lab.step(&format!("LIO holds {thin_mib} of {LUN_MIB} MiB after the discard, and has unmapped a deleted disk"));
+    Ok(())
 }
 
 fn start_move(lab: &Lab, name: &str) -> Result<Job> {

@@ -1,5 +1,5 @@
-//! A client that changes domains during faults. It enables and disables SANLock, extends and repairs block domains, and detaches
-//! and attaches a spare domain that no other client uses.
+//! A client that changes domains during faults. It enables and disables SANLock, extends, repairs and discards block
+//! domains, and detaches and attaches a spare domain that no other client uses.
 
 use super::disk_op::DISK_BYTES;
 use super::disk_op::Op;
@@ -57,6 +57,9 @@ const SPARE_EXTENTS: u32 = 64;
 
 /// After one pause in this many, a block domain is extended.
 const PAUSES_PER_EXTENSION: u32 = 12;
+
+/// After one pause in this many, the free space of a block domain is discarded.
+const PAUSES_PER_DISCARD: u32 = 6;
 
 /// A new partition table overwrites about this much.
 const ERASED_BYTES: u64 = 20 << 10;
@@ -219,6 +222,30 @@ impl<'s> DomainClient<'s> {
                     self.shared.violated(Guarantee::Serves, why);
                 }
             }
+        }
+    }
+
+    /// Sometimes changes what a block domain does with deleted data, and discards its free space. Both may fail during faults.
+    pub async fn discard_meanwhile(mut self) {
+        let all = self.block_domains();
+        while !all.is_empty() && self.pause().await {
+            if !self.random.random_ratio(1, PAUSES_PER_DISCARD) {
+                continue;
+            }
+            let (domain, _) = all[self.random.random_range(0..all.len())];
+            let discard = Some(self.random.random_ratio(2, 3));
+            let erase = Some(self.random.random_ratio(1, 3));
+            let set = |link, header| {
+                let request =
+                    v1::SetDomainRequest { header, domain: domain.to_owned(), retention: None, discard, erase };
+                async move { domains(link).set_domain(request).await }
+            };
+            _ = self.perform("disposal-set", domain, set).await;
+            let discard = |link, header| {
+                let request = v1::DiscardDomainRequest { header, domain: domain.to_owned() };
+                async move { domains(link).discard_domain(request).await }
+            };
+            _ = self.perform("free-space-discarded", domain, discard).await;
         }
     }
 

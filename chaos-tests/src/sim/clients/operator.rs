@@ -70,7 +70,12 @@ pub async fn host(shared: Arc<Shared>, expected_disks: Arc<ExpectedDisks>) -> En
     shared.enter(Phase::Working);
     let change_domains = async {
         let client = || DomainClient::new(&shared, &members);
-        tokio::join!(client().switch_sanlock(), client().reattach(spare), client().extend_meanwhile());
+        tokio::join!(
+            client().switch_sanlock(),
+            client().reattach(spare),
+            client().extend_meanwhile(),
+            client().discard_meanwhile()
+        );
         shared.finished.send_modify(|finished| *finished += 1);
     };
     tokio::select! {
@@ -261,7 +266,7 @@ async fn try_create_domain(shared: &Shared, members: &mut Endpoints, name: &str,
 async fn keep_deleted(shared: &Shared, members: &mut Endpoints, domain: &str) -> Result<(), String> {
     let call = |channel, header| {
         let retention = Some(v1::set_domain_request::Retention::RetentionMs(KEPT_MS));
-        let request = v1::SetDomainRequest { header, domain: domain.to_owned(), retention };
+        let request = v1::SetDomainRequest { header, domain: domain.to_owned(), retention, ..Default::default() };
         async move { domains(channel).set_domain(request).await }
     };
     let id = submit(members, &shared.history, call).await?;

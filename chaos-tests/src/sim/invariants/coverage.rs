@@ -184,7 +184,7 @@ const VMS_MUST_COVER: [&str; 57] = [
 ];
 
 /// The coverage points of the workload `blocks`.
-const BLOCKS_MUST_COVER: [&str; 50] = [
+const BLOCKS_MUST_COVER: [&str; 51] = [
     "points-compared",
     "keys-revoked",
     "writes-stopped-by-reservation",
@@ -198,6 +198,7 @@ const BLOCKS_MUST_COVER: [&str; 50] = [
     "refused-without-space",
     "domain-extended",
     "domain-repaired",
+    "free-space-discarded",
     "extent-writes-checked",
     "collection-stalled",
     "stalled-with-a-lease",

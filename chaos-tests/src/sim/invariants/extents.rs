@@ -40,8 +40,8 @@ use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::order::ScanRecords;
 use sdm_test_worker::SimulatedStorage;
 
-/// What a new LUN is full of.
-pub const MARKER: u8 = 0xa5;
+/// What a new LUN and a discarded extent are full of.
+pub const MARKER: u8 = sdm_test_worker::DISCARDED;
 
 /// No guest and no image format writes this many marker bytes in a row.
 const MARKER_RUN: usize = 32;
@@ -56,8 +56,8 @@ pub fn find_marker(bytes: &[u8]) -> Result<(), String> {
 
 /// Checks a state that is newer than all before. An optimized member does not.
 pub fn check_state(shared: &Shared, state: &State) {
-    // That bug must be found by what it does to the LUN.
-    if shared.plan.planted != Some(Planted::EarlyReuse)
+    // These bugs must be found by what they do to the LUN.
+    if !matches!(shared.plan.planted, Some(Planted::EarlyReuse | Planted::LateDiscard))
         && let Err(broken) = invariants::check_rules(state)
     {
         shared.violated(Guarantee::Fenced, format!("the state breaks its invariants: {broken:?}"));

@@ -100,6 +100,7 @@ impl OrderLabel {
                 deletes: order.placement.map(|placement| placement.to_string()),
                 ..base
             },
+            Order::DiscardExtents(_) => Self { kind: DELETE, ..base },
             Order::ProjectPlacement(order) => {
                 Self { kind: "project", projects: Some(order.placement.to_string()), ..base }
             }

@@ -13,6 +13,7 @@ use sdm_storage_worker::driver::Lun;
 use sdm_storage_worker::driver::LunProperties;
 use sdm_storage_worker::driver::StorageError;
 use sdm_storage_worker::driver::StorageErrorKind;
+use sdm_test_worker::DISCARDED;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -28,6 +29,9 @@ const NO_PATH_TIMEOUT: Duration = Duration::from_secs(6);
 const IN_PLACE_WRITES_PER_STALL: u32 = 12;
 const COLLECTION_WRITES_PER_STALL: u32 = 40;
 const WRITES_PER_STALL: u32 = 150;
+
+/// Arrays are slow to discard.
+const DISCARDS_PER_STALL: u32 = 8;
 
 /// One call in this many takes time. Each of those costs two switches between threads.
 const CALLS_PER_DELAY: u32 = 4;
@@ -240,6 +244,14 @@ impl Lun for WatchedLun {
 
     fn zero(&self, range: Range<u64>) -> Result<(), StorageError> {
         self.write(range, None)
+    }
+
+    fn discard(&self, range: Range<u64>) -> Result<bool, StorageError> {
+        if rand::random_ratio(1, DISCARDS_PER_STALL) {
+            self.storage.storage.stalls.begin_on_lun(self.path(), &self.storage.label);
+        }
+        self.write_at(&vec![DISCARDED; (range.end - range.start) as usize], range.start)?;
+        Ok(true)
     }
 
     fn flush(&self) -> Result<(), StorageError> {

@@ -6,6 +6,7 @@ use super::transaction::current_job;
 use super::transaction::current_work;
 use crate::present::domain_label;
 use crate::present::seconds_until;
+use sdm_proto::human::bytes_text;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 use sdm_state::State;
@@ -124,6 +125,10 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
             format!("initializing leases on worker {worker}")
         }
         Spec::Domain(DomainChange::EnableSanlock { .. }) => format!("worker {worker} has joined the lockspace"),
+        Spec::Domain(DomainChange::Discard { .. }) => {
+            let done = bytes_text(txn.discard().unwrap_or_default().discarded_bytes);
+            format!("discarding free space on worker {worker}, {done} so far")
+        }
         Spec::AcceptVolume { .. } => format!("hashing the volume on worker {worker}"),
         Spec::VerifyVolume { .. } => format!("verifying the volume on worker {worker}"),
         Spec::CreateDomain { .. } => format!("creating the domain on worker {worker}"),

@@ -54,6 +54,9 @@ pub(crate) async fn create_domain(core: &Core, request: v1::CreateDomainRequest)
 }
 
 pub(crate) async fn set_domain(core: &Core, request: v1::SetDomainRequest) -> Result<MutationResult, Refusal> {
+    if request.discard.is_some() || request.erase.is_some() {
+        return super::block::set_disposal(core, request).await;
+    }
     let retention_ms = match request.retention {
         Some(Retention::RetentionMs(ms)) => Some(ms),
         Some(Retention::RetentionDefault(true)) => None,

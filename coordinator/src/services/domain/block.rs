@@ -1,4 +1,4 @@
-//! Creates, extends and repairs block domains.
+//! Creates, extends and repairs block domains, and discards their free space.
 
 use crate::consensus::core::Core;
 use crate::gateway::is_bounded;
@@ -80,6 +80,29 @@ pub(crate) async fn extend_domain(core: &Core, request: v1::ExtendDomainRequest)
 pub(crate) async fn repair_domain(core: &Core, request: v1::RepairDomainRequest) -> Result<MutationResult, Refusal> {
     let repair = |domain| DomainChange::Repair { domain };
     super::lifecycle::change(core, request.header, "domain-repair", &request.domain, repair).await
+}
+
+pub(crate) async fn discard_domain(core: &Core, request: v1::DiscardDomainRequest) -> Result<MutationResult, Refusal> {
+    let discard = |domain| DomainChange::Discard { domain };
+    super::lifecycle::change(core, request.header, "domain-discard", &request.domain, discard).await
+}
+
+pub(super) async fn set_disposal(core: &Core, request: v1::SetDomainRequest) -> Result<MutationResult, Refusal> {
+    let v1::SetDomainRequest { header, domain, retention, discard: discards, erase: erases } = request;
+    if retention.is_some() {
+        let message = "a request cannot set the retention together with `discard` or `erase`";
+        return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("set the retention separately"));
+    }
+    let word = |value: Option<bool>| value.map(|is_on| is_on.to_string()).unwrap_or_default();
+    let hash = RequestHash::of("domain-set")
+        .text("domain", &domain)
+        .text("discard", &word(discards))
+        .text("erase", &word(erases));
+    let resolve = |state: &State| {
+        let domain = resolve::domain(state, &domain)?.id;
+        Ok(Spec::Domain(DomainChange::SetDisposal { domain, discards, erases }))
+    };
+    Mutation::parse(header, hash)?.begin(core, resolve).await
 }
 
 /// Refuses a device that only some of the domain's hosts have, because the others would no longer reach the domain. The

@@ -496,7 +496,7 @@ mod tests {
             leases_offset: 0,
             luns: Vec::new(),
         };
-        let block = Some(Box::new(BlockDomain { layout, reservation: None, is_mapped: true }));
+        let block = Some(Box::new(BlockDomain::new(layout)));
         let location = Location::Block { device: "/dev/mapper/a".to_owned() };
         let domain = Domain { block, location, ..sample.domain("nfs1").clone() };
         let (token, other) = (Token { epoch: 1, index: 1, ordinal: 9 }, ClusterId::derive("another", &[]));

@@ -1,4 +1,4 @@
-//! Derives the orders that create, extend or repair a block domain, detach a domain, attach it, or give it a lockspace.
+//! Derives the orders that work on a whole block domain, detach a domain, attach it, or give it a lockspace.
 
 use crate::state::State;
 use crate::tables::domain_catalog::DomainCatalog;
@@ -13,6 +13,7 @@ use sdm_proto::order::AttachDomain;
 use sdm_proto::order::AttachLuns;
 use sdm_proto::order::CreateBlockDomain;
 use sdm_proto::order::DetachDomain;
+use sdm_proto::order::DiscardExtents;
 use sdm_proto::order::ExtendDomain;
 use sdm_proto::order::InitLeases;
 use sdm_proto::order::LeaseFiles;
@@ -47,6 +48,11 @@ impl State {
         }
         if let DomainChange::Extend { domain, devices } = change {
             return Some(Order::ExtendDomain(ExtendDomain { domain: self.root(*domain)?, devices: devices.clone() }));
+        }
+        if let DomainChange::Discard { domain } = change {
+            let placement = attempt.token.placement(self.cluster_id()).uuid();
+            let order = DiscardExtents { domain: self.root(*domain)?, placement, attempt: attempt.token };
+            return Some(Order::DiscardExtents(order));
         }
         if let DomainChange::Repair { domain } = change {
             let row = self.domains.get(domain)?;

@@ -31,14 +31,14 @@ pub(super) fn add_extents(state: &State, order: &mut Order, attempt: Token, work
             .shortage
             .as_ref()
             .map(|refusal| Shortage { message: refusal.message.to_string(), hint: refusal.hint.to_string() });
-        let extents = GrantedExtents { maps, shortage };
+        let extents = GrantedExtents { maps, shortage, disposal: block::disposal(state, grant.domain) };
         let is_live = matches!(order, Order::Live(_));
         for (root, placement) in
             order.placements_mut().into_iter().filter(|(root, _)| root.domain == grant.domain.uuid())
         {
             // Each chain of a VM is opened on its own, and a VM can have many.
             let maps = extents.maps.iter().filter(|map| !is_live || map.placement == placement).cloned().collect();
-            root.extents = Some(Box::new(GrantedExtents { maps, shortage: extents.shortage.clone() }));
+            root.extents = Some(Box::new(GrantedExtents { maps, shortage: extents.shortage.clone(), ..extents }));
         }
     }
 }

@@ -330,7 +330,8 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
         DomainChange::Delete { .. } => {
             "delete the domain's directory or volume group as garbage, after the transaction"
         }
-        DomainChange::Forget { .. } => return Vec::new(),
+        DomainChange::Forget { .. } | DomainChange::SetDisposal { .. } => return Vec::new(),
+        DomainChange::Discard { .. } => "discard the free extents in batches, with a further log entry for each",
         DomainChange::CreateBlock(_) => "verify that the LUNs are empty and unused, then write a volume group to them",
         DomainChange::Extend { .. } => {
             "verify that new LUNs are empty and unused, then add the space to the volume group"

@@ -87,7 +87,7 @@ pub(crate) fn of_work(owner: Owner, work: &Work, settings: &Settings) -> Vec<(u6
 pub(crate) fn hang_deadline_ms(owner: Owner, attempt: &Attempt, settings: &Settings) -> Option<u64> {
     let unreachable = (attempt.unreachable_since_ms > 0)
         .then(|| attempt.unreachable_since_ms.saturating_add(settings.unreachable_max_ms));
-    let is_timed = !matches!(owner, Owner::Job(_)) && !attempt.queued;
+    let is_timed = !matches!(owner, Owner::Job(_)) && !attempt.queued && !attempt.is_long;
     let step = is_timed.then(|| attempt.assigned_ms.saturating_add(settings.step_max_ms));
     unreachable.into_iter().chain(step).min()
 }

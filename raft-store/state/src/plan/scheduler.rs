@@ -137,10 +137,11 @@ impl State {
         };
         let needs_new = self.owning_txn(owner).is_some_and(|txn| super::replicas::needs_new_worker(self, &txn.spec));
         let skips_leaf = self.owning_txn(owner).is_some_and(|txn| unwritten_base(self, &txn.spec).is_some());
+        let needs_0_4 = skips_leaf || block::is_long_disposal(self, owner);
         let is_too_old = |id: &WorkerId| {
             (ignores_limits(self, *id) && (is_throttled() || initializes()))
                 || (needs_new && !self.workers.get(id).is_some_and(Worker::supports_block_domains))
-                || (skips_leaf && !self.workers.get(id).is_some_and(Worker::is_0_4_or_later))
+                || (needs_0_4 && !self.workers.get(id).is_some_and(Worker::is_0_4_or_later))
         };
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let prefers_new = self.prefers_stable_names(owner);

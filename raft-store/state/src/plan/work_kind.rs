@@ -174,6 +174,7 @@ impl State {
             Spec::Domain(DomainChange::Extend { domain, .. } | DomainChange::Repair { domain }) => {
                 WorkKind::InPlace { domain: *domain, more_bytes: 0, builds: false }
             }
+            Spec::Domain(DomainChange::Discard { domain }) => WorkKind::Step { domain: *domain, builds: true },
             Spec::Domain(DomainChange::EnableSanlock { domain, .. }) => {
                 WorkKind::Step { domain: *domain, builds: false }
             }

@@ -83,7 +83,8 @@ impl Condition {
             }
             Self::Reported(Halt::NoSpace) => format!(
                 "free space, or move the disk, and the guest resumes: sdm disk move DISK --to DOMAIN; if sdm does not \
-                 manage the full disk, free space and run: sdm vm resume {vm}"
+                 manage the full disk, free space and run: sdm vm resume {vm}; a thin array can be full although its \
+                 domain is not"
             ),
             Self::Reported(Halt::IoError) => format!(
                 "find the disk on host {host}: virsh domblkerror {vm}; the guest resumes when that host reaches its \

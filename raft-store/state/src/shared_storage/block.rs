@@ -8,8 +8,10 @@ use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Grant;
 use crate::tables::shared_storage::extents::Reserve;
 use crate::tables::shared_storage::reservations::KeyState;
+use crate::tables::work::Owner;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
+use sdm_proto::block::Disposal;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RANGES_MAX;
@@ -35,6 +37,23 @@ pub(crate) fn has_domains(state: &State) -> bool {
 #[must_use]
 pub fn layout(state: &State, domain: DomainId) -> Option<&BlockLayout> {
     Some(&state.domains.get(&domain)?.block.as_ref()?.layout)
+}
+
+/// Nothing is discarded below level 10, because an operator could not turn that off.
+#[must_use]
+pub fn disposal(state: &State, domain: DomainId) -> Disposal {
+    let Some(block) = state.domains.get(&domain).and_then(|row| row.block.as_ref()) else { return Disposal::default() };
+    block.disposal.unwrap_or(Disposal { discards: state.meta.feature_level >= LEVEL_10, erases: false })
+}
+
+/// Whether the work is a deletion that erases, or the discard of free extents. A worker of 0.3 can do neither, and both
+/// can take longer than a step may.
+pub(crate) fn is_long_disposal(state: &State, owner: Owner) -> bool {
+    match owner {
+        Owner::Deletion(id) => state.garbage.get(&id).is_some_and(|row| disposal(state, row.place.domain).erases),
+        Owner::Step(id) => state.txns.get(&id).is_some_and(|txn| txn.discard().is_some()),
+        Owner::Job(_) | Owner::Projection(_) | Owner::Describe(_) => false,
+    }
 }
 
 /// Whether it is a block domain whose maps have not been read since a restore. No worker counts as reaching it, so nothing

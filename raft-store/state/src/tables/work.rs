@@ -216,6 +216,9 @@ pub struct Attempt {
     /// Set if it holds a job slot at each of its workers. From level 10 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holds_slot: bool,
+    /// Set for a step without a time limit. Its worker detects a stall instead. From level 10 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_long: bool,
 }
 
 impl Attempt {

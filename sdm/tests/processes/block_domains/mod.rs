@@ -2,6 +2,7 @@
 //!
 //! - `life_cycle`: creation, growth and deletion, what is refused, and the demo.
 //! - `space`: a full domain, volumes that grow, and space that a lost host blocks.
+//! - `thin_array`: discards, erasures and a full array.
 //! - `damage`: cloned, missing and shrunken LUNs, and damaged records.
 //! - `recovery`: a restore from an old backup, and recovery without a cluster.
 //! - `handover`: a detach and an attach without LVM.
@@ -13,6 +14,7 @@ mod leases;
 mod life_cycle;
 mod recovery;
 mod space;
+mod thin_array;
 
 use crate::images::differing_bytes;
 use crate::images::noise;

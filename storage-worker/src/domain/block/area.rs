@@ -1,11 +1,15 @@
 //! A range of one LUN.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
+use crate::copy::is_zero;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Lun;
 use crate::driver::StorageError;
+use crate::driver::StorageErrorKind;
+use sdm_proto::failpoint;
 
 /// Its offset and size are aligned for direct I/O.
 #[derive(Debug, Clone)]
@@ -38,6 +42,34 @@ impl Area {
     }
 
     pub fn zero(&self) -> Result<(), StorageError> {
-        self.lun.zero(self.offset..self.offset + self.bytes)
+        self.lun.zero(self.range())
+    }
+
+    pub fn zero_thinly(&self) -> Result<(), StorageError> {
+        if failpoint::skips("plant.discard-as-zeros") {
+            return self.discard().map(drop);
+        }
+        self.lun.zero_thinly(self.range())
+    }
+
+    pub fn discard(&self) -> Result<bool, StorageError> {
+        self.lun.discard(self.range())
+    }
+
+    /// Like `zero`, for a small area on an array that may be full.
+    pub fn clear(&self) -> Result<(), StorageError> {
+        // Zeroing blocks that were never written would allocate them.
+        if is_zero(&self.read()?) {
+            return Ok(());
+        }
+        match self.zero() {
+            // An array with snapshots needs space even to overwrite a block.
+            Err(error) if error.is(StorageErrorKind::ArrayFull) => self.zero_thinly(),
+            result => result,
+        }
+    }
+
+    fn range(&self) -> Range<u64> {
+        self.offset..self.offset + self.bytes
     }
 }

@@ -99,7 +99,9 @@ impl LunError {
             Self::NotEmpty { path, is_device, is_domain, bytes, .. } => {
                 let path = shell_word(path);
                 let command = if *is_device {
-                    format!("wipefs --all {path} && blkdiscard --zeroout {path}")
+                    // The first way does not fill a thin array, but not every device has it.
+                    let zero = format!("fallocate --punch-hole --length {bytes} {path} || blkdiscard --zeroout {path}");
+                    format!("wipefs --all {path} && ({zero})")
                 } else {
                     format!("truncate --size 0 {path} && truncate --size {bytes} {path}")
                 };
@@ -140,7 +142,7 @@ impl LunError {
             Self::HoldsDisks { .. } => (
                 Reason::UnexpectedEntry,
                 "recover those disks as docs/block-domains.md describes, then erase each LUN with `wipefs --all` and \
-                 `blkdiscard --zeroout`; the deletion will be retried",
+                 `fallocate --punch-hole`, or else `blkdiscard --zeroout`; the deletion will be retried",
             ),
             Self::LiveHosts { .. } => {
                 (Reason::DomainHasLiveHosts, "the deletion will be retried, and succeeds when those hosts have left")

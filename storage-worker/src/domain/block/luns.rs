@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use sdm_proto::block::BlockLayout;
+use sdm_proto::block::Disposal;
 use sdm_proto::block::ExtentRange;
 use uuid::Uuid;
 
@@ -42,6 +43,8 @@ pub struct Luns {
     geometry: Geometry,
     /// The positions of the LUNs that have lost their labels, and were recognized by their WWIDs.
     pub(super) unlabeled: Vec<usize>,
+    /// That of the order which opened them.
+    pub(super) disposal: Disposal,
 }
 
 impl Luns {
@@ -80,7 +83,8 @@ impl Luns {
             require_original(&*lun, &known.wwid)?;
             all.push(lun);
         }
-        Ok(Self { unlabeled, ..Self::new(all, layout, owner)? })
+        let disposal = root.extents.as_ref().map(|extents| extents.disposal).unwrap_or_default();
+        Ok(Self { unlabeled, disposal, ..Self::new(all, layout, owner)? })
     }
 
     /// Fails if a LUN has lost its label. Another program may take it for its own, so it must get no new data.
@@ -151,7 +155,14 @@ impl Luns {
             require_size(&**lun, known.bytes)?;
         }
         let geometry = geometry_of(&layout)?;
-        Ok(Self { all: all.into(), layout: Arc::new(layout), owner, geometry, unlabeled: Vec::new() })
+        Ok(Self {
+            all: all.into(),
+            layout: Arc::new(layout),
+            owner,
+            geometry,
+            unlabeled: Vec::new(),
+            disposal: Disposal::default(),
+        })
     }
 
     pub fn domain(&self) -> Uuid {

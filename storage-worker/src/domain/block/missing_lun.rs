@@ -64,6 +64,10 @@ impl Lun for MissingLun {
         self.fail("write")
     }
 
+    fn discard(&self, _range: Range<u64>) -> Result<bool, StorageError> {
+        self.fail("discard")
+    }
+
     fn flush(&self) -> Result<(), StorageError> {
         Ok(())
     }

@@ -114,7 +114,7 @@ async fn assert_has_disk(storage: &SimulatedStorage) -> Uuid {
     };
     let [found] = &maps[..] else { panic!("{maps:?}") };
     let (placement, volume) = (found.map.placement, found.map.volumes[0].allocation.volume);
-    let extents = Some(Box::new(GrantedExtents { maps: vec![found.map.clone()], shortage: None }));
+    let extents = Some(Box::new(GrantedExtents { maps: vec![found.map.clone()], ..Default::default() }));
     let domain =
         BlockDomains::new(storage, &mut OrderContext::silent()).open(&DomainRoot { extents, ..root() }).await.unwrap();
     let (found, image) = (content(&*domain.open_volume(placement, volume).await.unwrap()), sparse_image());

@@ -1,12 +1,14 @@
 //! Disks on a block domain of two simulated LUNs, which start full of a marker byte. The fixture allocates as the
 //! cluster does, but scatters the extents.
 //!
+//! - `disposal`: discards and erasures, with power cuts.
 //! - `extent_file`: a volume as a file.
 //! - `handover`: detach, attach and its abort, with power cuts.
 //! - `placements`: building, deleting and resuming, with power cuts.
 //! - `records`: damaged and foreign records, scans, and recovery without a cluster.
 //! - `seal`: the end of a thin volume's growth.
 
+mod disposal;
 mod extent_file;
 mod handover;
 mod placements;
@@ -20,6 +22,7 @@ use std::sync::Mutex;
 
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockOptions;
+use sdm_proto::block::Disposal;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::block::MappedVolume;
@@ -119,6 +122,7 @@ struct Fixture {
     storage: SimulatedStorage,
     root: DomainRoot,
     tables: Arc<Mutex<Tables>>,
+    disposal: Disposal,
 }
 
 impl Fixture {
@@ -137,7 +141,12 @@ impl Fixture {
         // Runs of two extents, from both LUNs.
         let mut free: Vec<u32> = (0..created.layout.extents).rev().collect();
         free.sort_by_key(|extent| extent / 2 * 3 % 5);
-        Self { storage, root, tables: Arc::new(Mutex::new(Tables { free, ..Tables::default() })) }
+        Self {
+            storage,
+            root,
+            tables: Arc::new(Mutex::new(Tables { free, ..Tables::default() })),
+            disposal: Disposal { discards: true, erases: false },
+        }
     }
 
     fn allocate(&self, volume: Uuid, extents: usize) -> Token {
@@ -177,7 +186,10 @@ impl Fixture {
     /// The domain, with the maps of these placements.
     fn root(&self, numbers: &[u128]) -> DomainRoot {
         let maps = numbers.iter().map(|number| self.map(*number)).collect();
-        DomainRoot { extents: Some(Box::new(GrantedExtents { maps, shortage: None })), ..self.root.clone() }
+        DomainRoot {
+            extents: Some(Box::new(GrantedExtents { maps, shortage: None, disposal: self.disposal })),
+            ..self.root.clone()
+        }
     }
 
     fn raw_placement(&self, number: u128) -> NewPlacement {

@@ -104,7 +104,7 @@ async fn a_shortage_is_refused_in_the_words_of_the_cluster() {
     fixture.add_raw_disk(1, &sparse_image()).await;
     fixture.grant(2, 1);
     fixture.tables.lock().unwrap().free.clear();
-    let extents = Some(Box::new(GrantedExtents { maps: Vec::new(), shortage: Some(shortage()) }));
+    let extents = Some(Box::new(GrantedExtents { shortage: Some(shortage()), ..Default::default() }));
     let unmapped = DomainRoot { extents, ..fixture.root.clone() };
     let raw_disk = |root: &DomainRoot| create_disk(root, 2, VolumeFormat::Raw, 2 * MIB as u64);
     for order in [raw_disk(&unmapped), raw_disk(&fixture.root(&[2])), copy(&fixture)] {

@@ -9,6 +9,7 @@
 //! ```
 
 use super::allocator;
+use super::discard;
 use super::guests;
 use super::keys;
 use crate::apply::ApplyContext;
@@ -71,6 +72,7 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
     if let Owner::Deletion(id) = owner {
         drop_shared(state, id);
     }
+    discard::take_batch(state, context, owner, attempt.token);
     let shortage = allocate(state, context, owner, attempt.token);
     for worker in attempt.workers() {
         let Some((_, (mut order, _))) = state.order_of(worker, owner, attempt) else { continue };
@@ -109,10 +111,10 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
     }
 }
 
-/// Whether the order creates volumes or may extend them.
+/// Whether the order writes the owner records of more extents.
 fn writes_volumes(order: &Order) -> bool {
     order.new_placement().is_some()
-        || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_))
+        || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_) | Order::DiscardExtents(_))
         || matches!(order, Order::Live(live) if matches!(live.action, LiveAction::Grow | LiveAction::Commit))
 }
 
@@ -157,8 +159,8 @@ pub(in crate::apply) fn collected(state: &mut State, placement: PlacementId) {
 
 /// Whether a host may still read or write the placement.
 pub(in crate::apply) fn is_granted(state: &State, placement: PlacementId) -> bool {
-    block::grants_on(state, placement)
-        .any(|grant| !(failpoint::skips("plant.early-reuse") && block::is_closed(state, grant)))
+    let is_planted = |grant| failpoint::skips("plant.early-reuse") || discard::is_planted_late(state, grant);
+    block::grants_on(state, placement).any(|grant| !(is_planted(grant) && block::is_closed(state, grant)))
 }
 
 /// Whether the next attempt must wait before it takes over the extents of a checkpoint, because an earlier attempt may
@@ -199,6 +201,7 @@ pub(in crate::apply) fn reported(state: &mut State, attempt: &Attempt, report: &
                 supply(state, grant.id, *extents);
             }
         }
+        discard::follow_array(state, &grant, attempt, report);
         // After any other end, a process or a failed write may be left.
         if report.is_result() {
             remove_grant(state, &grant);

@@ -6,7 +6,6 @@ use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::give_host_ids;
 use crate::plan::domain::block_domains::refuse_former_writers;
 use crate::shared_storage::block;
-use crate::shared_storage::reservations;
 use crate::state::State;
 use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
@@ -96,9 +95,8 @@ pub(in crate::apply) fn commit_layout(
 /// The domain's row after the transaction. `None` if the result does not fit the transaction.
 fn domain_with_layout(state: &State, txn: &Txn, result: &LayoutResult) -> Option<Domain> {
     let Spec::Domain(change) = &txn.spec else { return None };
-    let reservation = reservations::of(state, change.domain()).cloned();
-    let block = Some(Box::new(BlockDomain { reservation, ..BlockDomain::new(result.layout.clone()) }));
     if let DomainChange::CreateBlock(create) = change {
+        let block = Some(Box::new(BlockDomain::new(result.layout.clone())));
         let has_sanlock = create.sanlock && result.has_sanlock;
         let sanlock = Sanlock { io_timeout_s: create.options.io_timeout_s.into() };
         let new = Domain::new(create.domain, create.name.clone(), create.location(), txn.id, state.meta.clock_ms);
@@ -110,7 +108,9 @@ fn domain_with_layout(state: &State, txn: &Txn, result: &LayoutResult) -> Option
     }
     let DomainChange::Extend { domain, .. } = change else { return None };
     let known = state.domains.get(domain)?;
-    is_growth(&known.block.as_ref()?.layout, &result.layout).then(|| Domain { block, ..known.clone() })
+    let old = known.block.as_deref()?;
+    let block = Some(Box::new(BlockDomain { layout: result.layout.clone(), is_mapped: true, ..old.clone() }));
+    is_growth(&old.layout, &result.layout).then(|| Domain { block, ..known.clone() })
 }
 
 /// Whether every extent and slot of `old` is the same in `new`.

@@ -1,6 +1,7 @@
 //! Applies the changes of block domains.
 //!
 //! - `allocator`: takes and returns extents and slots.
+//! - `discard`: returns free extents to a thin array, and records that an array is full.
 //! - `grants`: records the extents that each attempt's hosts may use, until they release them or are fenced.
 //! - `guests`, `reserves`: the grants of attached disks; the extents with which hosts extend thin volumes.
 //! - `keys`: offers and revokes the keys of SCSI reservations.
@@ -8,6 +9,7 @@
 //! - `restore`: makes maps of the owner records, after a restore and for orphans.
 
 mod allocator;
+pub(in crate::apply) mod discard;
 pub(in crate::apply) mod grants;
 pub(in crate::apply) mod guests;
 pub(in crate::apply) mod keys;

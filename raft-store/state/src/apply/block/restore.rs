@@ -18,7 +18,6 @@ use crate::tables::gc::garbage::Hold;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
 use crate::tables::reply::Reply;
-use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::shared_storage::extents::DomainAllocation;
 use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Reuse;
@@ -51,7 +50,7 @@ pub(in crate::apply) fn restore_layout(
     id: DomainId,
     layout: &BlockLayout,
 ) -> Result<Reply, Refusal> {
-    let Some(domain) = unmapped(state, id)? else { return Ok(Reply::Done) };
+    let Some(mut domain) = unmapped(state, id)? else { return Ok(Reply::Done) };
     if block::maps_in(state, id).next().is_none() {
         // The LUNs can also be smaller than in the backup, if they were restored too.
         state.index.extents.pools.remove(&id);
@@ -61,12 +60,10 @@ pub(in crate::apply) fn restore_layout(
             "present the same LUNs again, or restore the backup into a new directory and reconcile that cluster",
         ));
     }
-    let block = Some(Box::new(BlockDomain {
-        layout: layout.clone(),
-        is_mapped: false,
-        reservation: crate::shared_storage::reservations::of(state, id).cloned(),
-    }));
-    state.put_domain(Domain { block, ..domain });
+    if let Some(block) = &mut domain.block {
+        block.layout = layout.clone();
+    }
+    state.put_domain(domain);
     Ok(Reply::Done)
 }
 

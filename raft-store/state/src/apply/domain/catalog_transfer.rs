@@ -101,6 +101,8 @@ impl State {
             | DomainChange::Delete { .. }
             | DomainChange::Forget { .. }
             | DomainChange::SetFencing { .. }
+            | DomainChange::SetDisposal { .. }
+            | DomainChange::Discard { .. }
             | DomainChange::DisableSanlock { .. } => {}
         }
     }

@@ -1,6 +1,7 @@
 //! Applies domain changes. Most commit in a single entry; detach and attach first need a worker to update storage.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::discard;
 use crate::apply::block::grants;
 use crate::apply::block::keys;
 use crate::apply::block::lifecycle::remove_maps;
@@ -14,6 +15,7 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
 use crate::tables::shared_storage::extents::BlockDomain;
+use crate::tables::txn::DiscardProgress;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Preparation;
@@ -37,6 +39,9 @@ impl State {
         mut txn: Txn,
         change: &DomainChange,
     ) {
+        if let DomainChange::Discard { .. } = change {
+            return discard::start_batch(self, context, txn, DiscardProgress::default());
+        }
         let is_enabled = matches!(change, DomainChange::EnableSanlock { domain, .. }
             if self.domains.get(domain).is_some_and(|row| row.sanlock.is_some()));
         if change.has_step() && !is_enabled {
@@ -62,12 +67,16 @@ impl State {
                 DomainChange::Rename { name, .. } => self.rename_domain(context, domain, name),
                 DomainChange::Delete { .. } => self.delete_domain(context, &txn, &domain),
                 DomainChange::SetFencing { is_on, .. } => keys::set_fencing(self, context, id, *is_on),
+                DomainChange::SetDisposal { discards, erases, .. } => {
+                    discard::set_disposal(self, id, *discards, *erases)
+                }
                 DomainChange::DisableSanlock { .. } => sanlock::disable(self, context, domain),
                 DomainChange::Detach { .. }
                 | DomainChange::Attach(_)
                 | DomainChange::CreateBlock(_)
                 | DomainChange::Extend { .. }
                 | DomainChange::Repair { .. }
+                | DomainChange::Discard { .. }
                 | DomainChange::Forget { .. }
                 | DomainChange::EnableSanlock { .. } => {}
             }

@@ -2,6 +2,7 @@
 //! locks in the same entry.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::discard;
 use crate::apply::disk::acceptance::check_not_shrunk;
 use crate::apply::disk::digests::record_digest;
 use crate::apply::disk::digests::record_export;
@@ -31,6 +32,7 @@ use crate::tables::txn::Preparation;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::VolumeResult;
@@ -198,6 +200,9 @@ impl State {
         }
         if let Err(refusal) = self.check_commit(&txn, volumes) {
             return self.abort(context, id, refusal, true);
+        }
+        if let Spec::Domain(DomainChange::Discard { domain }) = txn.spec {
+            return discard::finish_batch(self, context, txn, (domain, attempt), bytes);
         }
         if txn.live().is_some() {
             return stages::built(self, context, txn, attempt, volumes);

@@ -178,6 +178,7 @@ impl State {
             peer_deadline_ms: 0,
             queued: false,
             holds_slot,
+            is_long: block::is_long_disposal(self, owner),
             lease: lease_for(self, owner, choice.worker),
         };
         self.send_or_queue(owner, &mut attempt);

@@ -1,4 +1,4 @@
-//! Plans the creation, the growth and the repair of block domains, and refuses what they cannot do.
+//! Plans the creation, the growth, the repair and the discards of block domains, and refuses what they cannot do.
 
 use crate::plan::Plan;
 use crate::plan::domain_word;
@@ -86,6 +86,41 @@ pub(in crate::plan) fn plan_repair(state: &State, id: DomainId) -> Result<Plan, 
     block::refuse_unmapped(state, id)?;
     let locks = vec![(Resource::Domain(id), Mode::IntentExclusive), empty_luns()];
     Ok(plan(locks, format!("repair the LUNs of domain {name}"), &[domain_word(domain)]))
+}
+
+fn require_extents(domain: &Domain) -> Result<(), Refusal> {
+    if domain.block.is_some() {
+        return Ok(());
+    }
+    let message = format!("domain {} is a file domain; only a block domain discards or erases its space", domain.name);
+    Err(Refusal::new(Class::Precondition, Reason::StorageUnsupported, message)
+        .hint("to return the free space of a file system to a thin array, run `fstrim` on its server"))
+}
+
+pub(in crate::plan) fn plan_disposal(
+    state: &State,
+    id: DomainId,
+    discards: Option<bool>,
+    erases: Option<bool>,
+) -> Result<Plan, Refusal> {
+    require_extents(state.known_domain(id)?)?;
+    let mut changes = Vec::new();
+    for (setting, value) in [("discard", discards), ("erase", erases)] {
+        if let Some(is_on) = value {
+            changes.push(format!("{setting} {}", if is_on { "on" } else { "off" }));
+        }
+    }
+    state.plan_domain_state(id, &format!("turn {} for domain", changes.join(" and ")), "")
+}
+
+/// Work in the domain goes on meanwhile. A second discard waits, because it would skip the first one's batch.
+pub(in crate::plan) fn plan_discard(state: &State, id: DomainId) -> Result<Plan, Refusal> {
+    let domain = state.known_domain(id)?;
+    require_extents(domain)?;
+    block::refuse_unmapped(state, id)?;
+    let locks =
+        vec![(Resource::Domain(id), Mode::IntentExclusive), (Resource::Name(format!("discard/{id}")), Mode::Exclusive)];
+    Ok(plan(locks, format!("discard the free space of domain {}", domain.name), &[domain_word(domain)]))
 }
 
 /// Checks the LUNs that a domain with `present` LUNs is to get.

@@ -113,6 +113,10 @@ impl State {
             DomainChange::CreateBlock(create) => block_domains::plan_create(self, create),
             DomainChange::Extend { domain, devices } => block_domains::plan_extend(self, *domain, devices),
             DomainChange::Repair { domain } => block_domains::plan_repair(self, *domain),
+            DomainChange::SetDisposal { domain, discards, erases } => {
+                block_domains::plan_disposal(self, *domain, *discards, *erases)
+            }
+            DomainChange::Discard { domain } => block_domains::plan_discard(self, *domain),
             DomainChange::Detach { domain } => {
                 // oVirt and release 0.2 would attach such a disk without its block.
                 for disk in self.index.foreign_chains.iter().filter_map(|disk| self.disks.get(disk)) {

@@ -41,6 +41,10 @@ pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
             if txn.preparation() == Some(Preparation::InitLeases) || txn.reads_catalog() || only_measures {
                 return None;
             }
+            // A discard changes no metadata of its domain.
+            if txn.discard().is_some() {
+                return None;
+            }
             if let Spec::Domain(change) = &txn.spec {
                 return new_lockspace(state, txn).or_else(|| enabled(state, change.domain()));
             }

@@ -10,6 +10,7 @@ use crate::tables::shared_storage::leases::Lease;
 use crate::tables::shared_storage::reservations::Reservation;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
+use sdm_proto::block::Disposal;
 use sdm_proto::block::ExtentSet;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -30,6 +31,12 @@ pub struct BlockDomain {
     /// Set if lost hosts are fenced by SCSI reservations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reservation: Option<Reservation>,
+    /// `None` until an operator changes it. From level 10 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disposal: Option<Disposal>,
+    /// When the array last refused a write for lack of space, on the cluster's clock. From level 10 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub array_full_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -153,7 +160,8 @@ impl Grant {
 
 impl BlockDomain {
     /// A domain that was created or attached just now.
-    pub(crate) fn new(layout: BlockLayout) -> Self {
-        Self { layout, is_mapped: true, reservation: None }
+    #[must_use]
+    pub fn new(layout: BlockLayout) -> Self {
+        Self { layout, is_mapped: true, reservation: None, disposal: None, array_full_ms: None }
     }
 }

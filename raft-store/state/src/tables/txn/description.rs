@@ -388,6 +388,7 @@ fn describe_domain_change(change: &DomainChange) -> Description<'_> {
         DomainChange::EnableSanlock { sanlock, .. } => Description { level: LEVEL_8, sanlock: Some(sanlock), ..base },
         DomainChange::DisableSanlock { .. } => Description { level: LEVEL_8, ..base },
         DomainChange::SetFencing { .. } => Description { level: LEVEL_9, ..base },
+        DomainChange::SetDisposal { .. } | DomainChange::Discard { .. } => Description { level: LEVEL_10, ..base },
         DomainChange::CreateBlock(_) => Description { level: LEVEL_9, in_place, ..base },
         DomainChange::Extend { domain, .. } => {
             Description { level: LEVEL_9, in_place, leased_domain: Some(domain), ..base }

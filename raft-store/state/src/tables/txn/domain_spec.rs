@@ -49,6 +49,10 @@ pub enum DomainChange {
     SetFencing { domain: DomainId, is_on: bool },
     /// Rewrites what is damaged of a block domain's labels, header and volume group.
     Repair { domain: DomainId },
+    /// Changes what a block domain does with the data of deleted volumes. `None` keeps a value.
+    SetDisposal { domain: DomainId, discards: Option<bool>, erases: Option<bool> },
+    /// Discards all free extents of a block domain.
+    Discard { domain: DomainId },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -202,6 +206,8 @@ impl DomainChange {
             Self::CreateBlock(_) => "domain-create",
             Self::Extend { .. } => "domain-extend",
             Self::Repair { .. } => "domain-repair",
+            Self::SetDisposal { .. } => "domain-set",
+            Self::Discard { .. } => "domain-discard",
             Self::SetFencing { is_on: true, .. } => "domain-fencing-enable",
             Self::SetFencing { is_on: false, .. } => "domain-fencing-disable",
         }
@@ -219,6 +225,8 @@ impl DomainChange {
             | Self::DisableSanlock { domain }
             | Self::Extend { domain, .. }
             | Self::Repair { domain }
+            | Self::SetDisposal { domain, .. }
+            | Self::Discard { domain }
             | Self::SetFencing { domain, .. }
             | Self::Forget { domain } => *domain,
             Self::CreateBlock(create) => create.domain,
@@ -248,6 +256,7 @@ impl DomainChange {
                 | Self::CreateBlock(_)
                 | Self::Extend { .. }
                 | Self::Repair { .. }
+                | Self::Discard { .. }
         )
     }
 }

@@ -20,6 +20,7 @@ mod progress;
 mod spec;
 mod stored;
 
+pub use progress::DiscardProgress;
 pub use progress::Progress;
 pub use spec::PartialExport;
 pub use spec::Spec;

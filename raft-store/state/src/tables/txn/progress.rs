@@ -4,6 +4,8 @@ use crate::tables::domain_catalog::Handover;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Live;
+use serde::Deserialize;
+use serde::Serialize;
 
 /// What a transaction's current work is for. A finished transaction keeps its last value, except for a preparation.
 #[derive(Clone, Debug, PartialEq)]
@@ -18,6 +20,15 @@ pub enum Progress {
     Handover(Handover),
     /// The transaction acts on a running VM, and has the stages of that form.
     Live(Box<Live>),
+    /// The free extents of a block domain are discarded in batches.
+    Discard(DiscardProgress),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct DiscardProgress {
+    /// Where the next batch begins.
+    pub next_extent: u32,
+    pub discarded_bytes: u64,
 }
 
 impl Progress {
@@ -43,6 +54,11 @@ impl Txn {
     #[must_use]
     pub fn is_measuring(&self) -> bool {
         matches!(self.progress, Progress::Measuring)
+    }
+
+    #[must_use]
+    pub fn discard(&self) -> Option<DiscardProgress> {
+        if let Progress::Discard(progress) = self.progress { Some(progress) } else { None }
     }
 
     #[must_use]

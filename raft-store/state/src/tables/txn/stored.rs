@@ -3,6 +3,7 @@
 
 use crate::tables::domain_catalog::Handover;
 use crate::tables::txn::Built;
+use crate::tables::txn::DiscardProgress;
 use crate::tables::txn::Event;
 use crate::tables::txn::Fencing;
 use crate::tables::txn::Inheritance;
@@ -84,6 +85,8 @@ pub(super) struct StoredTxn<'t> {
     labels: Cow<'t, Labels>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     live: Option<Cow<'t, Live>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    discard: Option<DiscardProgress>,
 }
 
 impl Serialize for Txn {
@@ -125,6 +128,7 @@ impl Serialize for Txn {
             limit: self.limit,
             labels: Cow::Borrowed(&self.labels),
             live: self.live().map(Cow::Borrowed),
+            discard: self.discard(),
         };
         row.serialize(serializer)
     }
@@ -134,12 +138,13 @@ impl TryFrom<StoredTxn<'_>> for Txn {
     type Error = String;
 
     fn try_from(row: StoredTxn<'_>) -> Result<Self, String> {
-        let progress = match (row.stage, row.preparation, row.is_measuring, row.handover, row.live) {
-            (stage, None, false, None, None) => Progress::Stage(stage),
-            (0, Some(preparation), false, None, None) => Progress::Preparing(preparation),
-            (0, None, true, None, None) => Progress::Measuring,
-            (0, None, false, Some(handover), None) => Progress::Handover(handover.into_owned()),
-            (0, None, false, None, Some(live)) => Progress::Live(Box::new(live.into_owned())),
+        let progress = match (row.stage, row.preparation, row.is_measuring, row.handover, row.live, row.discard) {
+            (stage, None, false, None, None, None) => Progress::Stage(stage),
+            (0, Some(preparation), false, None, None, None) => Progress::Preparing(preparation),
+            (0, None, true, None, None, None) => Progress::Measuring,
+            (0, None, false, Some(handover), None, None) => Progress::Handover(handover.into_owned()),
+            (0, None, false, None, Some(live), None) => Progress::Live(Box::new(live.into_owned())),
+            (0, None, false, None, None, Some(discard)) => Progress::Discard(discard),
             _ => return Err(format!("transaction {} has more than one kind of progress", row.id)),
         };
         Ok(Self {

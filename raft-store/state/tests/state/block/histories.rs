@@ -44,6 +44,8 @@ enum Action {
     Extend,
     Repair,
     SetFencing,
+    SetDisposal,
+    Discard,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -93,6 +95,8 @@ fn weights() -> Weights<Step<Action>> {
         (1, Own(Action::Extend)),
         (1, Own(Action::Repair)),
         (2, Own(Action::SetFencing)),
+        (1, Own(Action::SetDisposal)),
+        (2, Own(Action::Discard)),
         (2, Step::Pass(1_000)),
         (2, Step::Pass(3_000)),
         (1, Step::PassUpTo(65_536)),
@@ -192,6 +196,12 @@ impl History for BlockHistory {
             }
             Action::SetFencing => set_fencing(history, rng.chance(70)),
             Action::Repair => history.begin(Spec::Domain(DomainChange::Repair { domain: history.domains[1] })),
+            Action::SetDisposal => {
+                let discards = Some(rng.chance(50));
+                let erases = Some(rng.chance(50));
+                history.begin(Spec::Domain(DomainChange::SetDisposal { domain: history.domains[1], discards, erases }));
+            }
+            Action::Discard => history.begin(Spec::Domain(DomainChange::Discard { domain: history.domains[2] })),
             Action::Extend => {
                 let devices = vec![lun(&format!("added{}", history.world.index), 2)];
                 history.begin(Spec::Domain(DomainChange::Extend { domain: history.domains[2], devices }));

@@ -2,6 +2,7 @@
 
 pub mod array;
 pub mod cost;
+pub mod discard;
 pub mod domains;
 pub mod fencing;
 pub mod fencing_histories;
@@ -12,3 +13,4 @@ pub mod guests;
 pub mod handover;
 pub mod histories;
 pub mod records;
+pub mod san;

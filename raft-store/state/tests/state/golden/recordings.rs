@@ -166,6 +166,7 @@ fn each_kind_of_progress_keeps_its_stored_field() {
         ("measures", Progress::Measuring),
         ("handover", Progress::Handover(Default::default())),
         ("preparation", Progress::Preparing(Preparation::VerifyHash)),
+        ("discard", Progress::Discard(Default::default())),
         ("live", live.progress.clone()),
     ];
     for (field, progress) in kinds.clone() {

@@ -3,11 +3,13 @@
 //! - `create`, `extend`: a new domain; more space for a block domain. `devices` parses the paths of LUNs.
 //! - `lifecycle`: maintenance, renaming, attaching and removal.
 //! - `check`: compares a domain's storage with the catalog. `repair` rewrites a block domain's labels and metadata.
+//! - `discard`: returns a block domain's free space to a thin array.
 //! - `sanlock`, `fencing`: turn SANLock and SCSI reservations on and off.
 
 pub(crate) mod check;
 mod create;
 mod devices;
+mod discard;
 mod extend;
 mod fencing;
 pub(crate) mod lifecycle;
@@ -15,6 +17,7 @@ mod repair;
 pub(crate) mod sanlock;
 
 use super::common::submit::Change;
+use super::common::submit::require_level;
 use super::disk::disk_of;
 use super::domain::check::CheckDomain;
 use super::domain::create::CreateDomain;
@@ -39,9 +42,12 @@ use crate::values::parse_reference;
 use crate::views::List;
 use crate::views::Shown;
 use crate::views::TransactionText;
+use clap::ArgGroup;
 use clap::Args;
 use clap::Subcommand;
+use clap::builder::BoolishValueParser;
 use sdm_client::services;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
@@ -61,7 +67,7 @@ pub enum DomainCommand {
     /// Work in the domain continues. Every host that uses the domain must already see the new LUNs and sizes. A LUN
     /// cannot be removed again.
     Extend(ExtendDomain),
-    /// Set how long a domain retains deleted disks
+    /// Set how long a domain retains deleted disks, and whether a block domain discards or erases their space
     Set(SetDomain),
     /// Set or remove the rate limit for the sum of the jobs that read or write a domain
     Limit(LimitDomain),
@@ -95,6 +101,10 @@ pub enum DomainCommand {
     /// Use it when another program has overwritten the start of a LUN, for example with a partition table. It erases
     /// what that program wrote there. It changes no disk, and VMs keep running.
     Repair(repair::RepairDomain),
+    /// Discard all free space of a block domain, so that a thin array gets it back
+    ///
+    /// It changes no disk, and VMs keep running. Disks in the trash keep their space.
+    Discard(discard::DiscardDomain),
     /// List storage domains
     List,
     /// Show a storage domain
@@ -105,12 +115,19 @@ pub enum DomainCommand {
 }
 
 #[derive(Args, Debug)]
+#[command(group(ArgGroup::new("settings").args(["retention", "discard", "erase"]).required(true).multiple(true)))]
 pub struct SetDomain {
     /// Domain name or id
     domain: String,
     /// How long deleted disks can be restored, such as 7d or 12h; 0 for no retention, or "default"
     #[arg(long, value_name = "DURATION")]
-    retention: String,
+    retention: Option<String>,
+    /// Whether a block domain returns the space of deleted volumes to a thin array; a new domain does
+    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    discard: Option<bool>,
+    /// Whether a block domain overwrites deleted volumes with zeros; a new domain does not
+    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    erase: Option<bool>,
     #[command(flatten)]
     change: Change,
 }
@@ -168,6 +185,7 @@ impl DomainCommand {
             Self::Forget(forget) => forget.run(context).await,
             Self::Check(check) => check.run(context).await,
             Self::Repair(repair) => repair.run(context).await,
+            Self::Discard(discard) => discard.run(context).await,
             Self::List => list(context).await,
             Self::Show { domain } => {
                 let domain = domain_of(context, &parse_reference("DOMAIN", &domain)?).await?;
@@ -180,19 +198,28 @@ impl DomainCommand {
 impl SetDomain {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
-        let retention = match self.retention.as_str() {
-            text if text.eq_ignore_ascii_case("default") => Retention::RetentionDefault(true),
-            text => Retention::RetentionMs(milliseconds(parse_duration("--retention", text)?)),
-        };
+        let retention = self.retention.as_deref().map(parse_retention).transpose()?;
+        if self.discard.is_some() || self.erase.is_some() {
+            require_level(context, "the options --discard and --erase", LEVEL_10).await?;
+        }
         let request = v1::SetDomainRequest {
             header: Some(header.clone()),
             domain: parse_reference("DOMAIN", &self.domain)?,
-            retention: Some(retention),
+            retention,
+            discard: self.discard,
+            erase: self.erase,
         };
         let set = async |link| DomainServiceClient::new(link).set_domain(request.clone()).await;
         let txn = self.change.submit(context, &header, &format!("set domain {}", self.domain), set).await?;
         DomainResult::print(context, txn, &request.domain).await
     }
+}
+
+fn parse_retention(text: &str) -> Result<Retention, Failure> {
+    if text.eq_ignore_ascii_case("default") {
+        return Ok(Retention::RetentionDefault(true));
+    }
+    Ok(Retention::RetentionMs(milliseconds(parse_duration("--retention", text)?)))
 }
 
 impl LimitDomain {

@@ -13,6 +13,9 @@ pub(in crate::views) fn layout_fields(block: &v1::BlockStorage) -> Vec<Field> {
         |lun: &v1::Lun| ("LUN", format!("{}   {}   WWID {}", lun.path, bytes_text(lun.bytes), or_dash(&lun.wwid)));
     let mut fields: Vec<Field> = block.luns.iter().map(lun).collect();
     fields.extend([("extent size", bytes_text(block.extent_bytes)), ("volume slots", block.slots_text())]);
+    for (setting, is_on) in [("discard", block.discard), ("erase", block.erase)] {
+        fields.push((setting, if is_on { "on" } else { "off" }.to_owned()));
+    }
     for reserve in &block.reserves {
         let size = format!("{} of {}", bytes_text(reserve.bytes), bytes_text(reserve.target_bytes));
         fields.push(("reserve", format!("{size} on host {}", reserve.worker)));

@@ -218,6 +218,14 @@ pub(super) const ROWS: &[Operation] = &[
         in_place: true,
     },
     Operation {
+        name: "domain discard",
+        prepare: World::create_block_spare,
+        line: |world, _| line(&["domain", "discard", &world.block_spare().name]),
+        done: |_, _| {},
+        waits: true,
+        in_place: false,
+    },
+    Operation {
         name: "domain attach from a LUN",
         prepare: |world, disk| {
             world.create_block_spare(disk);

@@ -1,17 +1,18 @@
 //! Clears a placement's mark, and then the records of the allocations that the cluster is about to free.
 //!
-//! The data stays, because the next owner of an extent never reads it.
+//! The mark and the volume records go before the data, so a scan never takes a partly discarded volume for a whole one.
 
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
 
+use super::disposal::dispose;
 use super::formats::mark::MarkSlot;
 use super::formats::mark::mark_area;
-use super::formats::owner_record::record_areas;
 use super::formats::slot::slot_area;
 use super::lease::first_block;
 use super::records::Records;
 use super::records::require_no_other_volume;
+use super::volume_context::VolumeContext;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
@@ -24,6 +25,7 @@ use crate::order::DeletionReport;
 /// LUN that was restored from a snapshot has those.
 pub(super) fn delete_placement(
     luns: &Luns,
+    volume_context: &VolumeContext,
     map: &PlacementMap,
     erases_foreign: bool,
 ) -> Result<DeletionReport, DomainError> {
@@ -33,7 +35,7 @@ pub(super) fn delete_placement(
     let mut report = DeletionReport::default();
     let mut areas = Vec::new();
     let unshared = map.volumes.iter().filter(|mapped| mapped.users <= 1);
-    for mapped in unshared {
+    for mapped in unshared.clone() {
         let allocation = &mapped.allocation;
         if !erases_foreign {
             require_no_other_volume(luns, allocation)?;
@@ -41,7 +43,6 @@ pub(super) fn delete_placement(
         if allocation.slot != NO_SLOT {
             areas.extend([slot_area(luns, allocation.slot)?, first_block(luns, allocation)?]);
         }
-        areas.extend(record_areas(luns, allocation, 0..allocation.extent_count())?);
         let is_already_empty = Records::read(luns, allocation).is_ok_and(|records| records.is_empty());
         if !is_already_empty {
             report.files += 1;
@@ -50,10 +51,13 @@ pub(super) fn delete_placement(
     }
     luns.verify_owner()?;
     if map.slot.is_some() {
-        mark_area(luns, map)?.zero()?;
+        mark_area(luns, map)?.clear()?;
     }
     luns.flush()?;
-    areas.iter().try_for_each(Area::zero)?;
+    areas.iter().try_for_each(Area::clear)?;
     luns.flush()?;
+    for mapped in unshared {
+        dispose(luns, volume_context, &mapped.allocation, luns.disposal)?;
+    }
     Ok(report)
 }

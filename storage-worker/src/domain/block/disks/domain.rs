@@ -8,6 +8,7 @@ use super::records::Records;
 use crate::mapper::Request;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::guests::device_name;
+use sdm_proto::order::DiscardExtents;
 use sdm_proto::order::SealVolume;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use super::BLOCK_BYTES;
 use super::VolumeError;
 use super::attempt::BlockAttempt;
 use super::delete::delete_placement;
+use super::disposal::discard_free_extents;
 use super::extent_file::Access;
 use super::extent_file::ExtentFile;
 use super::formats::mark::MarkSlot;
@@ -93,6 +95,10 @@ impl<'s, S: Storage> BlockDomains<'s, S> {
 
     pub async fn seal(&self, order: &SealVolume) -> Result<SealedVolume, DomainError> {
         super::guests::seal::seal_volume(&Luns::open(self.storage, &order.domain).await?, &self.volume_context, order)
+    }
+
+    pub async fn discard(&self, order: &DiscardExtents) -> Result<DeletionReport, DomainError> {
+        discard_free_extents(&Luns::open(self.storage, &order.domain).await?, &self.volume_context, order)
     }
 
     /// Reads one page of the marks and owner records. The domain need not belong to this cluster.
@@ -336,7 +342,7 @@ impl Domain for BlockDomain {
 
     async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError> {
         match order.placement.and_then(|placement| self.map(placement).ok()) {
-            Some(map) => delete_placement(&self.luns, map, order.erases_foreign_records),
+            Some(map) => delete_placement(&self.luns, &self.volume_context, map, order.erases_foreign_records),
             None => Ok(DeletionReport::default()),
         }
     }

@@ -13,6 +13,7 @@
 //! - `extent_file`, `volume_context`: a volume as a file; what it needs from its order.
 //! - `domain`, `attempt`: implement the traits through which orders work on disks.
 //! - `lease`, `projection`, `check`, `delete`: implement the longer operations of those traits.
+//! - `disposal`: discards and erases extents.
 //! - `guests`: gives volumes to guests, and takes them back.
 //! - `scan`, `listing`, `recovery`: read all records; report them in pages; copy disks out without a cluster.
 //! - `keys`: the SCSI reservations.
@@ -22,6 +23,7 @@
 mod attempt;
 mod check;
 mod delete;
+mod disposal;
 mod domain;
 mod error;
 mod extent_file;

@@ -20,6 +20,9 @@ use sdm_proto::ovirt::ImagePage;
 use sdm_proto::ovirt::OvirtImage;
 use sdm_proto::ovirt::OvirtVolume;
 use sdm_proto::ovirt::Uuid;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::Measurement;
@@ -206,7 +209,8 @@ pub fn adopted_and_fenced(world: &mut World, session: SessionRef) {
     assert_eq!(world.worker("revoked").keys[&domain].state.as_str(), "revoked");
 }
 
-/// Covers creation and growth. It leaves a retired map, and a leased grant with a shortage whose release has failed.
+/// Covers creation, growth and a discard that meets a full array. It leaves a retired map, and a leased grant with a
+/// shortage whose release has failed.
 pub fn block_domain(world: &mut World, session: SessionRef) {
     let domain = world.add_block_domain("w1", "san", 4, 8);
     done_by_w1(world, session, Spec::Domain(DomainChange::Extend { domain, devices: vec![lun("second", 4)] }));
@@ -224,6 +228,11 @@ pub fn block_domain(world: &mut World, session: SessionRef) {
     world.reach(session, domain, 0);
     world.begin(Spec::DeleteDisk { disk: read });
     world.apply(Command::Collect { garbage: world.state.garbage_in(domain).map(|row| row.id).collect() });
+    world.work("w1", session);
+    world.begin(Spec::Domain(DomainChange::SetDisposal { domain, discards: None, erases: Some(true) }));
+    let discard = world.begin(Spec::Domain(DomainChange::Discard { domain }));
+    world.step_of(discard);
+    world.end_attempt(discard, Some(Report::Refused(Refusal::new(Class::Exhausted, Reason::NoSpace, "full"))));
     world.work("w1", session);
     let resize = world.begin(Spec::ResizeDisk { disk, size: 2 << 20 });
     let step = world.assignments("w1").into_iter().find(|at| at.txn == resize).expect("a step");

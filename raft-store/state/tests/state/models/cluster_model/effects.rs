@@ -239,6 +239,8 @@ impl Model {
             DomainChange::CreateBlock(_)
             | DomainChange::Extend { .. }
             | DomainChange::Repair { .. }
+            | DomainChange::SetDisposal { .. }
+            | DomainChange::Discard { .. }
             | DomainChange::SetFencing { .. } => {
                 return Err("the model has no block domains".into());
             }

@@ -31,6 +31,7 @@ use sdm_proto::failpoint;
 
 use crate::copy::is_zero;
 use crate::domain::DomainError;
+use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::checksummed::Sealed;
 use crate::domain::block::disks::BLOCK_BYTES;
@@ -90,6 +91,8 @@ struct State {
     recorded: u32,
     /// The I/O since the domain's owner was verified. `None` for a reader that accepts any owner.
     unverified_bytes: Option<u64>,
+    /// The order preallocates the volume, so its zeros must take space on a thin array.
+    is_preallocated: bool,
     is_changed: bool,
     needs_flush: bool,
     /// After a failed flush, it is unknown which writes the LUN has.
@@ -110,6 +113,7 @@ impl ExtentFile {
             claimed: record.extents(luns),
             recorded: record.extents(luns),
             unverified_bytes: None,
+            is_preallocated: false,
             is_changed: false,
             needs_flush: false,
             is_poisoned: false,
@@ -266,6 +270,8 @@ impl ExtentFile {
         };
         // An earlier sync that did not finish has cleared its claims.
         self.claim(state, state.record.extents(&self.luns))?;
+        let may_unmap = self.luns.disposal.discards && !state.is_preallocated;
+        let zero = if may_unmap { Area::zero_thinly } else { Area::zero };
         let mut unreported = 0;
         while let Some(gap) = state.initialized.first_gap(end) {
             if unreported >= ZERO_BYTES {
@@ -279,7 +285,7 @@ impl ExtentFile {
             self.count_io(state, chunk.end - chunk.start)?;
             state.needs_flush = true;
             if !failpoint::skips("plant.not-zeroed") {
-                self.locate(state, chunk.clone())?.iter().try_for_each(|(_, area)| area.zero())?;
+                self.locate(state, chunk.clone())?.iter().try_for_each(|(_, area)| zero(area))?;
             }
             unreported += chunk.end - chunk.start;
             state.initialized.insert(chunk);
