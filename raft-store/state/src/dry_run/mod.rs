@@ -15,10 +15,12 @@ use crate::plan::disk::snapshot_ids::with_snapshot_volume;
 use crate::plan::disk::snapshots::defers_merge;
 use crate::plan::domain::block_space;
 use crate::plan::domain::handback::ovirt_warnings;
+use crate::plan::job_slots::may_wait;
 use crate::plan::replicas;
 use crate::plan::vm::definitions;
 use crate::plan::vm::live::live_of;
 use crate::plan::vm::live_merge::Merge;
+use crate::plan::work_kind::WorkKind;
 use crate::remedies::set_legal_warning;
 use crate::shared_storage::block;
 use crate::special_operations;
@@ -124,6 +126,9 @@ impl State {
         steps.extend(limit.map(|rate| format!("limit the job to {rate}")));
         let mut warnings = self.shown_warnings(spec, &placements);
         warnings.extend(drafts.first().and_then(|draft| Merge::of(self, draft)?.warning()).map(str::to_owned));
+        if drafts.iter().any(|draft| matches!(self.work_kind(draft), WorkKind::Job(job) if may_wait(self, &job))) {
+            warnings.push("all job slots are in use, so the job may be queued; see `sdm job list`".to_owned());
+        }
         let built = drafts.iter().filter_map(|draft| block_space::needs(self, draft));
         for (placement, (domain, needs)) in placements.iter_mut().zip(built) {
             let extents = block_space::room_for(&needs).extents;

@@ -4,12 +4,14 @@
 use crate::job_control::job_of;
 use crate::job_control::limits_on;
 use crate::plan::scheduler::Choice;
+use crate::plan::work_kind::JobPlan;
 use crate::state::State;
 use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::PartialExport;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::Transfer;
 use crate::tables::work::JobGroup;
 use crate::tables::work::Owner;
 use crate::tables::work::QueuedJob;
@@ -32,6 +34,7 @@ enum Speed {
 struct Holder {
     group: JobGroup,
     speed: Speed,
+    is_export: bool,
 }
 
 /// The oldest job of a queue, with the workers that it would get now.
@@ -77,6 +80,14 @@ pub(crate) fn is_paused(state: &State, owner: Owner) -> bool {
     state.owning_txn(owner).is_some_and(|txn| txn.paused) && !is_urgent(state, owner)
 }
 
+/// Whether a new job would find all slots held on the workers of one of its domains.
+pub(crate) fn may_wait(state: &State, job: &JobPlan) -> bool {
+    let is_busy = |domain| {
+        state.workers_reaching(domain).filter(|row| row.takes_work()).all(|row| state.is_full(row.identity.id))
+    };
+    job.source.into_iter().chain(job.target).any(is_busy)
+}
+
 /// The principal, or without TLS the user of `user@host:pid`.
 fn user_of(initiator: &str) -> String {
     match Principal::of_actor(initiator) {
@@ -114,7 +125,8 @@ fn holder(state: &State, owner: Owner) -> Option<Holder> {
     } else {
         Speed::Full
     };
-    Some(Holder { group: group_of(state, owner, txn), speed })
+    let is_export = txn.spec.describe().transfer == Some(Transfer::Export);
+    Some(Holder { group: group_of(state, owner, txn), speed, is_export })
 }
 
 fn holders(state: &State, worker: WorkerId) -> Vec<Holder> {
@@ -124,7 +136,8 @@ fn holders(state: &State, worker: WorkerId) -> Vec<Holder> {
 /// Whether the worker has a slot for a job of this group, if `reserved` slots are kept for other jobs.
 ///
 /// Slow jobs can hold their slots for days, so a group that has no running job then gets an extra slot. Stopped jobs
-/// count only against the extra slots of their own group.
+/// count only against the extra slots of their own group. Exports do not count against an import, which may have to
+/// read one of them through a pipe.
 fn has_slot(state: &State, worker: WorkerId, group: &JobGroup, reserved: usize) -> bool {
     let Some(max_jobs) = state.max_jobs(worker) else { return true };
     if state.started_jobs(worker) + reserved < max_jobs {
@@ -133,7 +146,9 @@ fn has_slot(state: &State, worker: WorkerId, group: &JobGroup, reserved: usize) 
     let holders = holders(state, worker);
     let is_group_running = holders.iter().any(|holder| holder.group == *group && holder.speed != Speed::Stopped);
     let at_full_speed = holders.iter().filter(|holder| holder.speed == Speed::Full).count();
-    let counted = holders.iter().filter(|holder| holder.group == *group || holder.speed != Speed::Stopped).count();
+    let may_feed = |holder: &Holder| holder.is_export && group.source.is_none();
+    let counts = |holder: &&Holder| holder.group == *group || (holder.speed != Speed::Stopped && !may_feed(holder));
+    let counted = holders.iter().filter(counts).count();
     !is_group_running && at_full_speed + reserved < max_jobs && counted + reserved < 2 * max_jobs
 }
 
@@ -149,7 +164,7 @@ fn sort_fairly(state: &State, candidates: &mut [Candidate<'_>]) {
     let owners: BTreeSet<Owner> = workers.iter().flat_map(|worker| state.index.job_slots.holders(*worker)).collect();
     let mut of_user: BTreeMap<String, usize> = BTreeMap::new();
     let mut of_group: BTreeMap<JobGroup, usize> = BTreeMap::new();
-    for Holder { group, speed } in owners.into_iter().filter_map(|owner| holder(state, owner)) {
+    for Holder { group, speed, .. } in owners.into_iter().filter_map(|owner| holder(state, owner)) {
         if speed != Speed::Stopped {
             *of_user.entry(group.user.clone()).or_default() += 1;
             *of_group.entry(group).or_default() += 1;

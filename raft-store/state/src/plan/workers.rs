@@ -21,6 +21,11 @@ impl State {
         let worker = self.known_worker(change.worker())?;
         let name = &worker.identity.name;
         let summary = match change {
+            WorkerChange::Drain { .. } if self.index.job_slots.has_queued() => {
+                format!(
+                    "drain worker {name}; queued jobs that no other worker can run will fail unless they are paused"
+                )
+            }
             WorkerChange::Drain { .. } => format!("drain worker {name}"),
             WorkerChange::Undrain { .. } => format!("undrain worker {name}"),
             WorkerChange::Remove { .. } => {

@@ -47,7 +47,7 @@ impl Report for DryRunView {
             "",
         );
         let blockers = plan.would_wait_for.iter().map(|b| format!("{} {}: {}", b.kind, b.id, b.description)).collect();
-        add_field("waits for", blockers, "nothing (would start immediately)");
+        add_field("waits for", blockers, "no lock");
         add_field("warning", plan.warnings.clone(), "");
         let mut text = format!("plan: {}\n", one_line(&plan.summary));
         for line in fields_text(&fields).lines() {
@@ -82,7 +82,7 @@ mod tests {
             locks      domain/nfs1 IX\n             disk/web-01 X\n  \
             steps      1. copy\n             2. verify\n  \
             space      1.0 MiB reserved\n  log        2 entries\n  \
-            waits for  nothing (would start immediately)\ndry run: nothing was changed\n";
+            waits for  no lock\ndry run: nothing was changed\n";
         assert_eq!(text, expected);
     }
 

@@ -155,3 +155,18 @@ fn clones_and_a_snapshot_beneath_them_return_their_extents() {
     fixture.done("disk delete a");
     assert_eq!(fixture.check().free.len(), 32);
 }
+
+#[test]
+fn a_cloned_snapshot_is_deleted_without_room_for_its_copy() {
+    let fixture = Fixture::start(10);
+    fixture.import("gold", 6);
+    for line in ["snapshot create gold base", "disk clone gold a --snapshot base", "snapshot delete gold base"] {
+        fixture.done(line);
+    }
+    assert_eq!(fixture.done("snapshot list gold")["items"], serde_json::json!([]));
+    for disk in ["gold", "a"] {
+        fixture.assert_holds(disk, "gold");
+        fixture.done(&format!("disk delete {disk}"));
+    }
+    assert_eq!(fixture.check().free.len(), 10);
+}

@@ -62,6 +62,11 @@ impl State {
         let copy = if disk.template { "sdm template make" } else { "sdm disk copy" };
         let collapse = if disk.volumes.len() > 1 && !disk.template { " --collapse" } else { "" };
         let way = if disk.template { self.unshare_hint(disk, others) } else { self.flatten_hint(disk) };
+        let has_common_worker =
+            self.domain_of(disk).is_some_and(|from| self.check_common_worker(from.id, to.id).is_ok());
+        if !collapse.is_empty() && !has_common_worker {
+            return format!("end the sharing first: {way}");
+        }
         format!(
             "end the sharing first: {way}; or keep the disk and create a copy in the target domain: {copy} \
                  {} NAME --to {}{collapse}",

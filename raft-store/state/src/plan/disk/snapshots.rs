@@ -6,6 +6,7 @@ use crate::plan::plan;
 use crate::plan::vm::live_merge::Merge;
 use crate::runs::foreign_chain;
 use crate::runs::run_of_disk;
+use crate::shared_storage::block;
 use crate::state::State;
 use crate::state::replicas::replicas_of;
 use crate::tables::attachments::Access;
@@ -48,7 +49,8 @@ pub(in crate::plan) fn check_description(text: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether the deletion of a snapshot only removes its name, because the merge would write a shared volume.
+/// Whether the deletion of a snapshot only removes its name, because the merge would write a shared volume, or would
+/// copy one for which the domain has no room.
 pub(crate) fn defers_merge(state: &State, disk: DiskId, volume: VolumeId, in_place: bool) -> bool {
     if state.meta.feature_level < LEVEL_10 {
         return false;
@@ -65,7 +67,17 @@ pub(crate) fn defers_merge(state: &State, disk: DiskId, volume: VolumeId, in_pla
     let Some(merge) = Merge::choose(state, disk, volume, in_place) else { return false };
     let commits = merge.commits && run_of_disk(state, disk.id).is_some();
     let written = if commits { merge.lower } else { merge.upper };
-    state.is_used_beside(disk, written.id)
+    let copies_shared = state.is_used_beside(disk, merge.lower.id);
+    state.is_used_beside(disk, written.id) || (copies_shared && !has_room_for_copy(state, disk, &merge))
+}
+
+fn has_room_for_copy(state: &State, disk: &Disk, merge: &Merge<'_>) -> bool {
+    let Some(domain) = state.domain_of(disk) else { return true };
+    let bytes = merge.lower.allocated_bytes.saturating_add(merge.upper.allocated_bytes);
+    match block::capacity(state, domain.id) {
+        Some(capacity) => bytes <= capacity.free_bytes,
+        None => state.check_space(domain.id, bytes).is_ok(),
+    }
 }
 
 impl State {

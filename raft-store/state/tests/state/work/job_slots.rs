@@ -311,6 +311,33 @@ fn an_export_leaves_a_slot_for_the_import_that_reads_it_and_nbd_needs_none() {
 }
 
 #[test]
+fn an_import_starts_although_its_export_has_the_last_extra_slot() {
+    let (mut world, [d1, d2, _]) = host(1);
+    let disk = new_disk(&mut world, d1);
+    let slow = move_as(&mut world, "ann", d1, d2, Some(Rate::MIN));
+    let export = world.begin(Spec::ExportDisk { disk });
+    let spec =
+        Spec::ImportDisk { name: name("new"), domain: d2, format: Format::Raw, file_size: 0, allocated_bytes: 0 };
+    let import = world.begin(spec);
+    assert_eq!(started(&world), [slow, export, import]);
+}
+
+#[test]
+fn a_dry_run_and_a_drain_mention_the_queue() {
+    let (mut world, [d1, d2, _]) = host(1);
+    let specs = [
+        Spec::MoveDisk { disk: new_disk(&mut world, d1), to: d2 },
+        Spec::Worker(WorkerChange::Drain { worker: worker_id("w1") }),
+    ];
+    let mentions = |world: &World| {
+        specs.each_ref().map(|spec| format!("{:?}", world.state.dry_run(spec, None).unwrap()).contains("queued"))
+    };
+    assert_eq!(mentions(&world), [false; 2]);
+    moves::<2>(&mut world, d1, d2);
+    assert_eq!(mentions(&world), [true; 2]);
+}
+
+#[test]
 fn a_merge_in_place_needs_a_slot_and_is_aborted_at_once_while_it_waits() {
     let (mut world, [d1, d2, _]) = host(1);
     let [running] = moves(&mut world, d1, d2);
