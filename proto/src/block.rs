@@ -32,7 +32,7 @@ pub const NO_SLOT: u32 = u32::MAX;
 pub const ATTACHED_HEADER_OFFSET: u64 = 16 << 20;
 
 /// The most extents that a short step discards. An array can take a second for each GiB.
-const SHORT_DISCARD_EXTENTS: u64 = 8;
+const SHORT_DISCARD_EXTENTS: u32 = 8;
 
 /// Adjacent extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -187,13 +187,19 @@ pub struct Disposal {
     pub erases: bool,
 }
 
+impl Disposal {
+    /// Whether the deletion of so many extents takes too long for a step.
+    #[must_use]
+    pub fn is_slow(self, extents: u32) -> bool {
+        (self.erases && extents > 0) || (self.discards && extents > SHORT_DISCARD_EXTENTS)
+    }
+}
+
 impl GrantedExtents {
     /// Whether a deletion of these maps is quick enough to share a process with other steps.
     pub(crate) fn is_deletion_short(&self) -> bool {
         let volumes = self.maps.iter().flat_map(|map| &map.volumes);
-        let extents: u64 = volumes.map(|mapped| u64::from(mapped.allocation.extent_count())).sum();
-        let has_long_discard = self.disposal.discards && extents > SHORT_DISCARD_EXTENTS;
-        !self.disposal.erases && !has_long_discard
+        !self.disposal.is_slow(volumes.map(|mapped| mapped.allocation.extent_count()).fold(0, u32::saturating_add))
     }
 }
 

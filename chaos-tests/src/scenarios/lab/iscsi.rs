@@ -131,7 +131,7 @@ fn return_space(lab: &Lab) -> Result<()> {
         "LIO holds {thin_mib} MiB after a discard of {discarded_mib}"
     );
 
-    lab.sdm("disk create brief --domain san --size 8M --format raw --preallocate")?;
+    Disk::import(lab, "brief", "san", 8)?;
     let used_mib = allocated_mib()?;
     lab.sdm("disk delete brief --yes")?;
     lab.wait_until("LIO has unmapped the deleted disk", || Ok(allocated_mib()? + 8 <= used_mib))?;

@@ -6,6 +6,7 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::token::Token;
 use sdm_state::State;
+use sdm_state::shared_storage::block;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::work::Owner;
 use std::collections::BTreeMap;
@@ -78,7 +79,10 @@ pub fn plan(state: &State, clock_ms: u64) -> Plan {
         let due = waiting.at(place).take_while(|(from_ms, _)| *from_ms <= clock_ms);
         // Blocked garbage does not count against the limit, or it could hide all that follows it. Its release
         // changes the state, which wakes the collector.
-        let due = due.filter(|(_, id)| !state.garbage.get(id).is_some_and(|garbage| state.is_garbage_blocked(garbage)));
+        let is_busy = place.is_some_and(|domain| block::is_busy_deleting(state, domain));
+        let must_wait =
+            |garbage| state.is_garbage_blocked(garbage) || (is_busy && block::is_slow_deletion(state, garbage));
+        let due = due.filter(|(_, id)| !state.garbage.get(id).is_some_and(must_wait));
         for (_, id) in due.take(most_looked_at) {
             let deleted = || state.garbage.get(&id).is_some_and(|garbage| deleter_exists(state, garbage));
             if !reached.unwrap_or_else(deleted) {

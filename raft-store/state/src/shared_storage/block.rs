@@ -28,6 +28,9 @@ use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
+/// Each slow deletion has a process of its own, and keeps the domain's array busy.
+const SLOW_DELETIONS_MAX: usize = 8;
+
 /// Whether the cluster has a block domain.
 pub(crate) fn has_domains(state: &State) -> bool {
     !state.index.extents.pools.is_empty()
@@ -46,11 +49,34 @@ pub fn disposal(state: &State, domain: DomainId) -> Disposal {
     block.disposal.unwrap_or(Disposal { discards: state.meta.feature_level >= LEVEL_10, erases: false })
 }
 
-/// Whether the work is a deletion that erases, or the discard of free extents. A worker of 0.3 can do neither, and both
-/// can take longer than a step may.
+/// Whether the deletion of the garbage erases extents, or discards many.
+#[must_use]
+pub fn is_slow_deletion(state: &State, garbage: &Garbage) -> bool {
+    let domain = garbage.place.domain;
+    let Some(layout) = layout(state, domain) else { return false };
+    let bytes = garbage.placement.and_then(|placement| own_bytes(state, placement)).unwrap_or(0);
+    disposal(state, domain).is_slow(layout.extents_for(bytes))
+}
+
+/// Whether a further slow deletion in the domain must wait.
+#[must_use]
+pub fn is_busy_deleting(state: &State, domain: DomainId) -> bool {
+    let is_counted = |owner: &&Owner| {
+        let Owner::Deletion(id) = owner else { return false };
+        state.garbage.get(id).is_some_and(|row| row.place.domain == domain && is_slow_deletion(state, row))
+    };
+    layout(state, domain).is_some() && state.index.attempts.values().filter(is_counted).count() >= SLOW_DELETIONS_MAX
+}
+
+/// Whether the work discards or erases for longer than a step may. That takes a worker of 0.4. If the domain has none,
+/// a deletion goes without its discard, but not without its erasure.
 pub(crate) fn is_long_disposal(state: &State, owner: Owner) -> bool {
+    let has_new_worker = |domain| state.workers_reaching(domain).any(|row| row.takes_work() && row.is_0_4_or_later());
+    let disposes = |domain| disposal(state, domain).erases || has_new_worker(domain);
     match owner {
-        Owner::Deletion(id) => state.garbage.get(&id).is_some_and(|row| disposal(state, row.place.domain).erases),
+        Owner::Deletion(id) => {
+            state.garbage.get(&id).is_some_and(|row| is_slow_deletion(state, row) && disposes(row.place.domain))
+        }
         Owner::Step(id) => state.txns.get(&id).is_some_and(|txn| txn.discard().is_some()),
         Owner::Job(_) | Owner::Projection(_) | Owner::Describe(_) => false,
     }

@@ -103,10 +103,13 @@ fn a_device_stays_thin_after_its_wipe_and_under_a_raw_disk() {
 
     let fixture = Fixture::on(cluster, Path::new(&device.path));
     let empty = allocated_mib(&file);
-    fixture.done("disk create thin --domain san --size 64M --format raw");
+    fixture.done("disk create thin --domain san --size 32M --format raw");
+    fixture.done("disk resize thin 64M");
     assert!(allocated_mib(&file) <= empty + 2);
-    fixture.done("disk create full --domain san --size 64M --format raw --preallocate");
+    fixture.done("domain set san --discard off");
+    fixture.done("disk create full --domain san --size 64M --format raw");
     assert!(allocated_mib(&file) >= empty + 64);
+    fixture.done("domain set san --discard on");
     fixture.delete("full");
     assert!(allocated_mib(&file) <= empty + 3);
 }

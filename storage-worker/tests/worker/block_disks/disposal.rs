@@ -33,7 +33,8 @@ impl Fixture {
     }
 
     fn grant_batch(&self, extents: usize) -> Token {
-        let id = self.grant(BATCH, extents);
+        let id = self.allocate(placement_id(BATCH), extents);
+        self.set_map(BATCH, &[id]);
         self.tables.lock().unwrap().allocations.get_mut(&id).unwrap().slot = NO_SLOT;
         id
     }
@@ -146,4 +147,26 @@ async fn a_discard_stops_when_a_restored_cluster_takes_the_domain() {
         assert!(luns.extent(extent).unwrap().read().unwrap() == vec![MARKER; MIB]);
     }
     assert_eq!(fixture.scan(None).await.placements.len(), 1, "the new cluster must not take the batch for free");
+}
+
+#[tokio::test]
+async fn a_damaged_record_in_a_batch_is_left_to_an_operator() {
+    let fixture = Fixture::new().await;
+    let batch = fixture.grant_batch(1);
+    let (_, record) = fixture.luns().await.records(fixture.allocation(batch).runs[0]).remove(0);
+    record.write(b"damaged").unwrap();
+    assert_eq!(refusal(fixture.run(fixture.discard_order()).await).code, Reason::EvidenceMismatch);
+    assert_eq!(refusal(fixture.delete(BATCH).await).code, Reason::EvidenceMismatch);
+    assert!(record.read().unwrap().starts_with(b"damaged") && fixture.is_filled(batch, MARKER).await);
+}
+
+#[tokio::test]
+async fn no_data_is_destroyed_while_a_lun_has_no_label() {
+    let mut fixture = Fixture { disposal: Disposal { discards: true, erases: true }, ..Fixture::new().await };
+    let id = fixture.add_raw_disk(1, &vec![DATA; MIB]).await;
+    fixture.storage.erase_lun_start(super::LUNS[1].0.as_ref(), 4096).unwrap();
+    assert_eq!(refusal(fixture.delete(1).await).code, Reason::LunDamaged);
+    fixture.disposal.erases = false;
+    done(fixture.delete(1).await);
+    assert!(fixture.is_filled(id, DATA).await);
 }

@@ -78,7 +78,9 @@ impl State {
 
     /// Assigns the deletion if it is allowed and a worker is available.
     pub(in crate::apply) fn collect_one(&mut self, context: &mut ApplyContext, id: Token) -> bool {
-        let collectable = self.garbage.get(&id).is_some_and(|row| self.is_collectable(row));
+        let must_wait =
+            |row: &Garbage| block::is_slow_deletion(self, row) && block::is_busy_deleting(self, row.place.domain);
+        let collectable = self.garbage.get(&id).is_some_and(|row| self.is_collectable(row) && !must_wait(row));
         if !collectable || !self.assign(context, Owner::Deletion(id)) {
             return false;
         }

@@ -144,3 +144,20 @@ fn a_full_array_is_recorded_until_a_later_copy_succeeds() {
     san.commit(san.import(4));
     assert!(!san.is_array_full());
 }
+
+#[test]
+fn large_deletions_run_eight_at_a_time_without_a_time_limit() {
+    let mut san = San::new();
+    san.domain = san.world.add_block_domain("w1", "large", 100, 16);
+    for number in 0..10 {
+        let disk = san.add_disk(&format!("disk{number}"), 9);
+        san.commit(Spec::DeleteDisk { disk });
+    }
+    san.assign_deletions();
+    let deletions = san.world.assignments("w1");
+    assert_eq!(deletions.len(), 8);
+    san.world.pass(600_000);
+    assert_eq!(san.world.assignments("w1"), deletions);
+    san.collect();
+    assert_eq!(san.used(), 0);
+}

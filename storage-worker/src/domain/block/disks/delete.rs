@@ -2,10 +2,12 @@
 //!
 //! The mark and the volume records go before the data, so a scan never takes a partly discarded volume for a whole one.
 
+use sdm_proto::block::Disposal;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
 
 use super::disposal::dispose;
+use super::disposal::require_unowned;
 use super::formats::mark::MarkSlot;
 use super::formats::mark::mark_area;
 use super::formats::slot::slot_area;
@@ -29,6 +31,11 @@ pub(super) fn delete_placement(
     map: &PlacementMap,
     erases_foreign: bool,
 ) -> Result<DeletionReport, DomainError> {
+    // Another program may have taken a LUN that has lost its label, and stored its own data in the extents.
+    if luns.disposal.erases {
+        luns.require_labels()?;
+    }
+    let disposal = if luns.unlabeled.is_empty() { luns.disposal } else { Disposal::default() };
     if !erases_foreign {
         MarkSlot::read_own(luns, map)?;
     }
@@ -39,6 +46,11 @@ pub(super) fn delete_placement(
         let allocation = &mapped.allocation;
         if !erases_foreign {
             require_no_other_volume(luns, allocation)?;
+            // The batch of a discard was never a volume, so even a damaged record there may be another disk's.
+            let is_batch = allocation.volume == map.placement;
+            if is_batch {
+                require_unowned(luns, allocation)?;
+            }
         }
         if allocation.slot != NO_SLOT {
             areas.extend([slot_area(luns, allocation.slot)?, first_block(luns, allocation)?]);
@@ -57,7 +69,7 @@ pub(super) fn delete_placement(
     areas.iter().try_for_each(Area::clear)?;
     luns.flush()?;
     for mapped in unshared {
-        dispose(luns, volume_context, &mapped.allocation, luns.disposal)?;
+        dispose(luns, volume_context, &mapped.allocation, disposal)?;
     }
     Ok(report)
 }

@@ -111,22 +111,22 @@ pub(super) fn discard_free_extents(
     let mut report = DeletionReport::default();
     for mapped in maps.flat_map(|map| &map.volumes) {
         let allocation = &mapped.allocation;
-        let positions = 0..allocation.extent_count();
-        require_unowned(allocation, &read_claims(luns, allocation, positions.clone())?)?;
+        require_unowned(luns, allocation)?;
         luns.verify_owner()?;
-        write_records(luns, allocation, positions, creator)?;
+        write_records(luns, allocation, 0..allocation.extent_count(), creator)?;
         report.freed_bytes += dispose(luns, volume_context, allocation, Disposal { discards: true, erases: false })?;
     }
     Ok(report)
 }
 
-fn require_unowned(allocation: &Allocation, claims: &[Claim]) -> Result<(), LunError> {
+pub(super) fn require_unowned(luns: &Luns, allocation: &Allocation) -> Result<(), DomainError> {
+    let claims = read_claims(luns, allocation, 0..allocation.extent_count())?;
     let Some((extent, _)) = allocation.extents().zip(claims).find(|(_, claim)| claim.is_stray()) else { return Ok(()) };
     let message =
         format!("extent {extent} is free in the catalog but has an owner record on the LUN, so it was not discarded");
-    let hint = "run `sdm gc run`; if `sdm status` then reports a disk that the catalog does not know, recover that disk first; \
-                then repeat the discard";
-    Err(LunError::refused(Reason::EvidenceMismatch, message, hint))
+    let hint =
+        "the extent may hold a disk's data; run `sdm gc run`, follow the hint of `sdm status`, and repeat the discard";
+    Err(LunError::refused(Reason::EvidenceMismatch, message, hint).into())
 }
 
 fn require_discards(luns: &Luns) -> Result<(), DomainError> {

@@ -49,7 +49,6 @@ impl DomainFile for ExtentFile {
     }
 
     fn grow(&self, range: Range<u64>) -> Result<bool, StorageError> {
-        self.state()?.is_preallocated = true;
         self.extend_to(range.end).map(|()| true)
     }
 

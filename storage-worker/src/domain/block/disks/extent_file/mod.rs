@@ -91,8 +91,6 @@ struct State {
     recorded: u32,
     /// The I/O since the domain's owner was verified. `None` for a reader that accepts any owner.
     unverified_bytes: Option<u64>,
-    /// The order preallocates the volume, so its zeros must take space on a thin array.
-    is_preallocated: bool,
     is_changed: bool,
     needs_flush: bool,
     /// After a failed flush, it is unknown which writes the LUN has.
@@ -113,7 +111,6 @@ impl ExtentFile {
             claimed: record.extents(luns),
             recorded: record.extents(luns),
             unverified_bytes: None,
-            is_preallocated: false,
             is_changed: false,
             needs_flush: false,
             is_poisoned: false,
@@ -270,8 +267,7 @@ impl ExtentFile {
         };
         // An earlier sync that did not finish has cleared its claims.
         self.claim(state, state.record.extents(&self.luns))?;
-        let may_unmap = self.luns.disposal.discards && !state.is_preallocated;
-        let zero = if may_unmap { Area::zero_thinly } else { Area::zero };
+        let zero = if self.luns.disposal.discards { Area::zero_thinly } else { Area::zero };
         let mut unreported = 0;
         while let Some(gap) = state.initialized.first_gap(end) {
             if unreported >= ZERO_BYTES {
