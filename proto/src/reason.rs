@@ -617,7 +617,7 @@ pub enum Reason {
     MemberUnreachable,
     /// The status check found a deleted snapshot whose merge in the background has failed.
     MergeFailed,
-    /// The merge of a deleted snapshot was aborted because a request needed the disk. It starts again later.
+    /// The merge of a deleted snapshot was aborted because a request needed the disk, or a sync kept an old anchor instead of copying the whole disk. It starts again later.
     MergePostponed,
     /// A volume's oVirt metadata (.meta) file is missing or differs from the catalog.
     MetadataWrong,

@@ -390,6 +390,12 @@ impl Plan {
         DOMAINS[usize::from(self.has_luns())].0
     }
 
+    /// Whether the snapshots of stopped disks are deleted by commits, although the disks are small.
+    pub fn commits_snapshots(&self) -> bool {
+        let is_eligible = self.levels_behind == 0 && self.planted.is_none() && !self.workload.has_vms();
+        is_eligible && self.seed.is_multiple_of(3)
+    }
+
     pub fn uses_sanlock(&self) -> bool {
         self.sanlock || self.switches_sanlock
     }

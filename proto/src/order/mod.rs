@@ -71,6 +71,7 @@ pub enum Order {
     BuildChain(BuildChain),
     ResizeVolume(ResizeVolume),
     MergeInPlace(MergeInPlace),
+    CommitLayer(CommitLayer),
     HashVolume(HashVolume),
     ProjectPlacement(ProjectPlacement),
     SendPlacement(SendPlacement),
@@ -120,6 +121,7 @@ impl Order {
             Self::BuildChain(order) => &order.placement.domain,
             Self::ResizeVolume(order) => &order.domain,
             Self::MergeInPlace(order) => &order.domain,
+            Self::CommitLayer(order) => &order.at.domain,
             Self::HashVolume(order) => &order.at.domain,
             Self::ProjectPlacement(order) => &order.domain,
             Self::SendPlacement(order) => &order.domain,
@@ -192,6 +194,7 @@ impl Order {
             Self::CreateDisk(CreateDisk { placement }) | Self::BuildPlacement(BuildPlacement { placement, .. }) => {
                 vec![new(placement)]
             }
+            Self::CommitLayer(order) => vec![local(&mut order.at)],
             Self::HashVolume(order) => vec![local(&mut order.at)],
             Self::ResizeVolume(ResizeVolume { domain, placement, .. })
             | Self::MergeInPlace(MergeInPlace { domain, placement, .. })
@@ -321,7 +324,8 @@ impl Order {
                 };
                 order.repair.is_none() && order.layers.iter().zip(&order.placement.volumes).all(is_short)
             }
-            Self::BuildPlacement(_) | Self::MergeInPlace(_) | Self::HashVolume(_) | Self::SendPlacement(_) => false,
+            Self::BuildPlacement(_) | Self::HashVolume(_) | Self::SendPlacement(_) => false,
+            Self::MergeInPlace(_) | Self::CommitLayer(_) => false,
             // It waits for libvirt, and a suspended guest must not depend on a domain's other work.
             Self::Live(_) => false,
             _ => true,

@@ -95,6 +95,13 @@ impl BuildChain {
             .find_map(|layer| if let LayerSource::Changes(changes) = layer { Some(&**changes) } else { None })
     }
 
+    /// Whether the order ends the commit of a stopped disk's leaf, so that a lower layer of the source becomes the leaf.
+    pub fn drops_leaf(&self) -> bool {
+        let Some([.., parent, _leaf]) = self.source.as_ref().map(|source| &source.volumes[..]) else { return false };
+        let is_parent_on_top = self.placement.volumes.last().is_some_and(|top| top.volume == parent.volume);
+        !self.under_guest && is_parent_on_top && self.layers.last() == Some(&LayerSource::Link)
+    }
+
     /// Whether a client sends one of its volumes.
     pub fn receives(&self) -> bool {
         self.layers.iter().any(|layer| matches!(layer, LayerSource::Received(_)))
@@ -179,6 +186,35 @@ pub struct MergeInPlace {
     pub settle_only: bool,
     /// Token of the attempt. Tests that observe the storage use it to tell attempts apart.
     pub attempt: String,
+}
+
+/// Writes what a layer holds into its parent. The guest data of that layer and of those above it does not change, and
+/// an interrupted commit can be run again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitLayer {
+    pub at: LocalPlacement,
+    /// The parent, the layer, and all layers above it. A parent that still has a checksum is never written.
+    pub volumes: Vec<CatalogVolume>,
+    pub action: CommitAction,
+    /// As [`MergeInPlace::attempt`].
+    pub attempt: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CommitAction {
+    /// Only reads. Refuses what the commit would refuse, and verifies the checksums that it would invalidate. The result
+    /// has the parent's checksums if there is nothing to write.
+    Check,
+    Write,
+    /// Only syncs what earlier attempts on this host wrote.
+    Settle,
+}
+
+impl CommitLayer {
+    /// Whether the order opens the parent for writing.
+    pub fn is_in_place(&self) -> bool {
+        self.action != CommitAction::Check
+    }
 }
 
 /// Rewrites the `.meta` files of a published placement.

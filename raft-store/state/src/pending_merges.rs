@@ -4,6 +4,7 @@
 //! would otherwise copy shared data and free nothing. It never runs under a guest.
 
 use crate::index::volume_users::VolumeUser;
+use crate::plan::disk::commits::possible_commit;
 use crate::state::State;
 use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Disk;
@@ -143,8 +144,21 @@ pub fn failure(state: &State, volume: &Volume) -> Option<(String, String)> {
     let disk = only_user(state, volume)?;
     let next = if merge.is_stopped { "is stopped" } else { "will be repeated" };
     let message = format!("the merge of a deleted snapshot of disk {} {next}: {}", disk.name, error.message);
-    let in_place = if error.reason == Reason::NoSpace { " --in-place" } else { "" };
-    Some((message, format!("to merge it now: {}{in_place}", merge_command(state, disk, volume))))
+    let command = merge_command(state, disk, volume);
+    let fits = |in_place| {
+        let plan = state.dry_run(&Spec::DeleteSnapshot { disk: disk.id, volume: volume.id, in_place }, None);
+        !plan.is_err_and(|refusal| refusal.reason == Reason::NoSpace)
+    };
+    // An operator's deletion can commit, which the merge in the background never does.
+    let can_commit = || possible_commit(state, disk.id, volume.id).is_some() && fits(false);
+    let hint = if error.reason != Reason::NoSpace || can_commit() {
+        format!("to merge it now: {command}")
+    } else if fits(true) {
+        format!("to merge it now: {command} --in-place")
+    } else {
+        format!("add space to the domain or delete disks in it, then merge it: {command}")
+    };
+    Some((message, hint))
 }
 
 /// The delay after a merge that had `failures` earlier ones.

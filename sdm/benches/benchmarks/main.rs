@@ -13,6 +13,7 @@ mod idle;
 mod leases;
 mod lists;
 mod live;
+mod merge;
 mod metadata;
 mod scale;
 mod settings;
@@ -35,6 +36,7 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "leases", about: "disk creation with and without SANLock", run: leases::run },
     Benchmark { name: "lists", about: "lists of a catalog with the longest names and chains", run: lists::run },
     Benchmark { name: "live", about: "operations on a running VM, against virsh", run: live::run },
+    Benchmark { name: "merge", about: "deleting the snapshot of a large, stopped disk", run: merge::run },
     Benchmark { name: "metadata", about: "locks and disk creation, against etcd", run: metadata::run },
     Benchmark { name: "ovirt-lvm", about: "attaching and detaching an oVirt block domain", run: adoption::run_block },
     Benchmark { name: "scale", about: "a member with a million volumes", run: scale::run },

@@ -13,6 +13,7 @@ use super::classify_error::OrderError;
 use super::classify_error::invalid;
 use super::classify_error::refused;
 use super::classify_error::require_size;
+use super::commit::mark_as_current;
 use super::domains::Domains;
 use super::free_space::require_room;
 use super::journal::Journal;
@@ -79,6 +80,10 @@ pub(crate) async fn build_chain(
     match (order.rebase, build(domains, order, incoming, context).await) {
         (Some(volume), Err(OrderError::Refused(refusal))) => {
             Err(refused_to_rebase(domains, order, volume, refusal).await)
+        }
+        (None, Ok(reports)) if order.drops_leaf() => {
+            mark_as_current(domains, &order.placement).await?;
+            Ok(reports)
         }
         (_, built) => built,
     }

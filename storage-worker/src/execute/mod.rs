@@ -6,7 +6,7 @@
 //! - `chain_sources`, `new_volume`: the volumes that a chain is built from, and its empty ones.
 //! - `appended`: a layer that has the changes of another disk, from its chain or from an increment.
 //! - `journal`: reports checkpoints, and resumes from those of an earlier attempt.
-//! - `resize`, `merge`, `repair`: change published volumes in place.
+//! - `resize`, `merge`, `commit`, `repair`: change published volumes in place.
 //! - `live`: changes the disks of a running VM.
 //! - `properties`: dirty bitmaps and preallocation of new volumes.
 //! - `verify`: checks volumes against their recorded hashes.
@@ -18,6 +18,7 @@ mod build;
 mod chain;
 mod chain_sources;
 mod classify_error;
+mod commit;
 mod domains;
 mod free_space;
 mod init_leases;

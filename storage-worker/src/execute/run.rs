@@ -7,6 +7,7 @@ use super::chain::build_chain;
 use super::classify_error::OrderError;
 use super::classify_error::invalid;
 use super::classify_error::require_size;
+use super::commit::commit_layer;
 use super::domains::Domains;
 use super::init_leases::init_leases;
 use super::journal::stamp_of;
@@ -93,6 +94,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         Order::BuildChain(order) => placed(build_chain(domains, order, context).await?),
         Order::ResizeVolume(order) => Done::Resized(resize_volume(domains, order, context).await?),
         Order::MergeInPlace(order) => Done::Merged(merge_in_place(domains, order, context).await?),
+        Order::CommitLayer(order) => Done::Merged(commit_layer(domains, order, context).await?),
         Order::HashVolume(order) => Done::Hashed(hash_volume(domains, order, context).await?),
         Order::SendPlacement(order) => Done::Sent(send_placement(domains, order, context).await?),
         Order::MeasureLeaves(order) => Done::Measured(measure_leaves(domains, order).await?),

@@ -15,6 +15,17 @@ impl Chain {
         Ok(if content == Content::Unallocated { length } else { 0 })
     }
 
+    /// The first part of `range` in which the flattened layers hold one kind of content.
+    pub(crate) fn first_run(&mut self, range: Range<u64>) -> Result<(ClusterKind, Range<u64>), FlattenError> {
+        let (content, length) = self.content_at(range.start, range.end - range.start)?;
+        let kind = match content {
+            Content::Unallocated => ClusterKind::Unallocated,
+            Content::Zero => ClusterKind::Zero,
+            Content::Data { .. } | Content::Compressed { .. } => ClusterKind::Data,
+        };
+        Ok((kind, range.start..range.start + length.max(1)))
+    }
+
     /// Classifies a range that is written as one. If layers with smaller clusters hold only part of it, the entire
     /// range is written, filled from the lower layers.
     pub(crate) fn cluster(&mut self, range: Range<u64>) -> Result<ClusterKind, FlattenError> {

@@ -7,9 +7,13 @@
 //! ```
 //! The first step (`pull`) never changes the guest data, however often it is interrupted and restarted. When it is
 //! complete, `child` reads the same over `parent` as over `gone`.
+//!
+//! `commit` copies in the other direction, from a layer into its parent.
 
+mod commit;
 mod pull;
 
+pub(crate) use commit::Commit;
 pub use pull::MergeContext;
 pub use pull::check_pull;
 pub use pull::pull;

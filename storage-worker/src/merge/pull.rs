@@ -14,12 +14,12 @@ use crate::volume::qcow2::ClusterAllocator;
 use crate::volume::qcow2::Qcow2Error;
 
 /// The data limit for a batch. A power failure leaks at most this much.
-const BATCH_BYTES: u64 = 32 << 20;
+pub(super) const BATCH_BYTES: u64 = 32 << 20;
 /// The cluster limit for a batch, which keeps batches small if the clusters are small.
 const BATCH_CLUSTERS: u64 = 512;
 /// The entry limit for a batch, including zero entries, which have no data. Each needs 16 bytes of memory, and at worst
 /// its own table.
-const BATCH_ENTRIES: u64 = 1 << 15;
+pub(super) const BATCH_ENTRIES: u64 = 1 << 15;
 
 /// The callbacks of a running merge.
 #[derive(Clone, Copy)]

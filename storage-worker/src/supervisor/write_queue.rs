@@ -41,9 +41,10 @@ impl WriteTarget {
             Order::ResizeVolume(order) => Some(order.placement),
             Order::SealVolume(order) => Some(order.allocation.volume),
             Order::MergeInPlace(order) => Some(order.placement),
+            Order::CommitLayer(order) if order.is_in_place() => Some(order.at.placement),
             Order::ProjectPlacement(order) => Some(order.placement),
-            // It writes into a volume of the placement that it is built from.
-            Order::BuildChain(order) if order.rebase.is_some() || order.repair.is_some() => {
+            // It writes into a volume of the placement that it is built from, or marks that placement as outdated.
+            Order::BuildChain(order) if order.rebase.is_some() || order.repair.is_some() || order.drops_leaf() => {
                 order.source.as_ref().map(|source| source.at.placement)
             }
             // A block job must not hold up the placement's `.meta` files, so it is queued under the disk's id.

@@ -1,10 +1,11 @@
 //! The worker's tests that must run one at a time: see [`ALONE`].
 //!
-//! - `merge`, `merge_faults`, `properties`, `repair`, `resize`: changes in place, verified with QEMU's tools.
+//! - `commit`, `merge`, `merge_faults`, `properties`, `repair`, `resize`: changes in place, verified with QEMU's tools.
 //! - `crashes`, `failpoints`: crashes and storage errors at chosen calls.
 //! - `chains`: the chains that the tests of merges and properties share.
 
 mod chains;
+mod commit;
 mod crashes;
 mod failpoints;
 #[path = "../worker/fixture/mod.rs"]

@@ -30,7 +30,7 @@ use std::path::Path;
 use uuid::Uuid;
 
 /// A deterministic random number generator.
-struct Random(u64);
+pub struct Random(pub u64);
 
 impl Random {
     fn below(&mut self, limit: u64) -> u64 {
@@ -75,7 +75,7 @@ fn plant(directory: &Path, layers: &[Layer], random: &mut Random) {
     }
 }
 
-fn scribble(image: &Path, format: VolumeFormat, bytes: u64, cluster: u64, random: &mut Random) {
+pub fn scribble(image: &Path, format: VolumeFormat, bytes: u64, cluster: u64, random: &mut Random) {
     let mut commands = Vec::new();
     // Write compressed clusters first and only once, because QEMU cannot write them over existing data.
     let compressed: std::collections::BTreeSet<u64> =

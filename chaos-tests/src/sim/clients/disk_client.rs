@@ -497,6 +497,15 @@ impl DiskClient {
         let known = KnownTxn { id, name, phase, reason: reason.clone(), revision: Some(transaction.revision) };
         self.last = Some((known.id.clone(), op.clone(), known.clone()));
         self.history.record().change_ended(known);
+        let has_written = transaction.history.iter().any(|event| event.text.contains("a worker commits into it"));
+        if has_written {
+            self.shared.coverage().count("commits-of-stopped-disks");
+        }
+        // An aborted commit has removed the snapshot, and the disk must still have its content.
+        if transaction.refusal.is_some_and(|refusal| refusal.hint.contains("the snapshot no longer exists")) {
+            self.shared.coverage().count("commits-of-stopped-disks-aborted");
+            return OpOutcome::Committed;
+        }
         if transaction.phase == "committed" { OpOutcome::Committed } else { OpOutcome::Failed(reason) }
     }
 

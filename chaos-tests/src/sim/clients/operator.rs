@@ -220,6 +220,9 @@ async fn form(
         tracing::info!(why, "the audit interval is not set yet");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    while shared.plan.commits_snapshots() && change_setting(shared, members, "commit_size_min", 0).await.is_err() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     if shared.plan.workload == Workload::BlockVms {
         // So little that guests reach the ends of their devices, and empty their hosts' reserves.
         for (key, value) in [("thin_headroom", 1), ("thin_reserve", rand::random_range(2..=6))] {

@@ -73,6 +73,11 @@ pub fn check_state(shared: &Shared, state: &State) {
         shared.lun_writers().may_keep_spare.extend(known.filter(is_written));
     }
     for txn in state.txns.values().filter(|txn| matches!(txn.phase, Phase::Aborted(_))) {
+        if txn.commits_down
+            && let Spec::DeleteSnapshot { volume, .. } = txn.spec
+        {
+            shared.lun_writers().may_be_longer.insert(volume);
+        }
         if let Spec::DeleteSnapshot { disk, volume, in_place: true } = txn.spec {
             let children = state.volumes.values().filter(|row| row.disk == disk && row.parent == Some(volume));
             shared.lun_writers().may_be_longer.extend(children.map(|row| row.id));

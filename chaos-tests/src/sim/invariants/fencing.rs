@@ -50,6 +50,8 @@ pub struct OrderLabel {
     deletes: Option<String>,
     /// The placement in which it may write `.meta` files.
     projects: Option<String>,
+    /// The placement in which it may set the switch mark.
+    switches: Option<String>,
     /// The placement and volume that it may write in place.
     in_place: Option<(String, String)>,
     /// The attempt's token. Later attempts have greater tokens.
@@ -92,7 +94,8 @@ impl OrderLabel {
                     .flat_map(|map| &map.volumes);
                 let repaired = granted.filter(|mapped| Some(mapped.allocation.volume) == order.repair);
                 let allocations = repaired.map(|mapped| mapped.allocation.id).collect();
-                Self { in_place: written_in_place(order), allocations, ..building("chain", &order.placement) }
+                let switches = order.drops_leaf().then(|| order.placement.placement.to_string());
+                Self { in_place: written_in_place(order), allocations, switches, ..building("chain", &order.placement) }
             }
             Order::DeletePlacement(order) => Self {
                 kind: DELETE,
@@ -114,6 +117,11 @@ impl OrderLabel {
                 let in_place = child.map(|volume| (order.placement.to_string(), volume));
                 Self { kind: "merge", in_place, attempt: order.attempt.parse().ok(), ..base }
             }
+            Order::CommitLayer(order) if order.is_in_place() => {
+                let lower = order.volumes.first().map(|known| known.volume.to_string());
+                let in_place = lower.map(|volume| (order.at.placement.to_string(), volume));
+                Self { kind: "merge", in_place, attempt: order.attempt.parse().ok(), ..base }
+            }
             Order::ProbeDomain(_)
             | Order::SendPlacement(_)
             | Order::InspectDomain(_)
@@ -121,6 +129,7 @@ impl OrderLabel {
             | Order::RequireNoWriter(_)
             | Order::CheckPlacements(_)
             | Order::MeasureLeaves(_)
+            | Order::CommitLayer(_)
             | Order::HashVolume(_) => Self { kind: READ, ..base },
             Order::InitLeases(_) => Self { kind: "leases", ..base },
             Order::RenameDomain(_)
@@ -418,7 +427,8 @@ fn check_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> 
         let may_write = by.in_place.as_ref().is_some_and(|(placement, volume)| placement == dir && volume == name);
         if may_write { None } else { Some("a published volume was changed by an order that may not write it") }
     } else {
-        let may_change = is(&by.projects) || by.kind == DOMAIN;
+        let is_own_switch = is(&by.switches) && name.contains("sdm.switch");
+        let may_change = is(&by.projects) || is_own_switch || by.kind == DOMAIN;
         if may_change { None } else { Some("a published placement was changed by an order that may not change it") }
     }
 }

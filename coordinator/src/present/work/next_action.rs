@@ -121,6 +121,10 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         if txn.live_stage().is_some_and(Stage::can_cancel) {
             commands.push(suggest(&format!("abort the transaction: {effect}"), format!("sdm txn abort {}", txn.id)));
         }
+    } else if txn.commits_down && txn.preparation().is_none() && state.may_be_aborted(txn) {
+        let purpose = "abort the transaction: the disk keeps its content, but a snapshot that has lost its name does not \
+                       return; the abort takes effect when the worker reports or is fenced";
+        commands.push(suggest(purpose, format!("sdm txn abort {}", txn.id)));
     } else if !state.is_leaving_for(txn) && state.may_be_aborted(txn) {
         let purpose = "abort the transaction: the files that it created become garbage immediately, and existing data \
                        is unchanged; an in-place change ends when its worker reports or is fenced";

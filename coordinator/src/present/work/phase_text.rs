@@ -121,6 +121,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
             format!("rebuilding refcounts on worker {worker}")
         }
         _ if txn.preparation() == Some(Preparation::VerifyHash) => format!("verifying a hash on worker {worker}"),
+        _ if txn.preparation() == Some(Preparation::CheckCommit) => format!("checking the volumes on worker {worker}"),
         _ if txn.preparation() == Some(Preparation::InitLeases) => {
             format!("initializing leases on worker {worker}")
         }
@@ -156,7 +157,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
         Spec::CopyDisk { .. } | Spec::AddPoint { .. } => format!("copying on worker {worker}{durable}"),
         Spec::ConvertDisk { .. } => format!("converting on worker {worker}{durable}"),
         Spec::FlattenDisk { .. } => format!("flattening on worker {worker}{durable}"),
-        Spec::DeleteSnapshot { in_place: true, .. } if txn.stage() > 0 => {
+        Spec::DeleteSnapshot { .. } if txn.stage() > 0 => {
             format!("linking the chain on worker {worker}")
         }
         Spec::DeleteSnapshot { .. } => format!("merging on worker {worker}{durable}"),

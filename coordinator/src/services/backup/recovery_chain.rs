@@ -6,6 +6,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
+use sdm_state::plan::is_commit_target;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::catalog::IllegalMark;
@@ -78,7 +79,7 @@ pub(crate) fn disk_rows(
     let mut volumes = Vec::new();
     for found in &chain {
         let mut row = volume_row(state, placement.disk, found)?;
-        let is_overwritten = was_overwritten(state, &row, &chain);
+        let is_overwritten = may_be_overwritten(state, &row, &chain);
         if is_overwritten {
             row.snapshot = None;
             row.pending_merge = None;
@@ -93,7 +94,10 @@ pub(crate) fn disk_rows(
         {
             // The storage does not record snapshot names.
             let name = with_suffix("recovered", row.id.to_string())?;
-            let description = "made after the backup".to_owned();
+            let description = match state.volumes.get(&row.id).and_then(|known| known.snapshot.as_ref()) {
+                Some(old) => format!("was snapshot {} at the backup, and may have newer data", old.name),
+                None => "made after the backup".to_owned(),
+            };
             let created_ms = state.meta.clock_ms;
             row.snapshot = Some(Snapshot {
                 id: None,
@@ -145,15 +149,16 @@ pub(crate) fn disk_rows(
     Ok((disk, volumes))
 }
 
-/// Whether a live deletion after the backup has evidently written into a snapshot's volume: the volume has grown, and
-/// the layer that was above it is gone.
-fn was_overwritten(state: &State, found: &Volume, chain: &[&wire::FoundVolume]) -> bool {
+/// Whether a deletion after the backup may have written into a snapshot's volume: the layer that was above it is gone,
+/// and the volume has grown or is large enough for a commit, which need not change its size.
+fn may_be_overwritten(state: &State, found: &Volume, chain: &[&wire::FoundVolume]) -> bool {
     let Some(known) = state.volumes.get(&found.id).filter(|row| row.snapshot.is_some()) else { return false };
     let child =
         state.disks.get(&known.disk).and_then(|disk| disk.volumes.iter().skip_while(|id| **id != known.id).nth(1));
     let has_grown = found.file_size > known.file_size
         || found.allocated_bytes >= known.allocated_bytes.saturating_add(CLUSTER_BYTES);
-    has_grown && child.is_some_and(|id| chain.iter().all(|volume| volume.volume_id != id.to_string()))
+    let is_child_gone = child.is_some_and(|id| chain.iter().all(|volume| volume.volume_id != id.to_string()));
+    is_child_gone && (has_grown || is_commit_target(state, known))
 }
 
 /// Whether the catalog has a volume as a leaf, or does not have it, so that it was frozen after the backup.

@@ -27,6 +27,8 @@ pub(crate) mod vm;
 pub(crate) mod work;
 pub(crate) mod writes;
 
+pub(crate) use disk::commits::commit_stages;
+
 pub use cluster::restore::RestoreAs;
 pub use domain::ovirt_adoption::AdoptionPreview;
 pub use domain::ovirt_adoption::ImageFate;

@@ -8,6 +8,7 @@ use crate::plan::disk::volumes::hashed_volume;
 use crate::plan::increments::export_form;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
@@ -17,6 +18,8 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
 use sdm_proto::order::CatalogVolume;
+use sdm_proto::order::CommitAction;
+use sdm_proto::order::CommitLayer;
 use sdm_proto::order::CreateDomain;
 use sdm_proto::order::HashVolume;
 use sdm_proto::order::LocalPlacement;
@@ -51,6 +54,9 @@ impl State {
             Spec::ResizeDisk { disk, size } => self.resize_order(txn, attempt, *disk, *size)?,
             Spec::DeleteSnapshot { disk, volume, in_place: true } if txn.stage() == 0 => {
                 self.merge_order(attempt, *disk, *volume)?
+            }
+            Spec::DeleteSnapshot { disk, volume, .. } if txn.commits_down && txn.stage() == 0 => {
+                self.commit_order(txn, attempt, *disk, *volume)?
             }
             Spec::Noop { .. } => Order::Noop,
             Spec::ImportDisk { name, domain, format, file_size, allocated_bytes } => {
@@ -112,6 +118,24 @@ impl State {
             leaf: leaf.into(),
             // Resizing to the current size changes nothing and reports the size.
             virtual_bytes: if txn.is_measuring() { leaf.virtual_size } else { size },
+            attempt: attempt.token.to_string(),
+        }))
+    }
+
+    /// The order for the check or for stage 0 of a commit.
+    fn commit_order(&self, txn: &Txn, attempt: &Attempt, disk: DiskId, volume: VolumeId) -> Option<Order> {
+        let action = if txn.preparation() == Some(Preparation::CheckCommit) {
+            CommitAction::Check
+        } else if attempt.settles {
+            CommitAction::Settle
+        } else {
+            CommitAction::Write
+        };
+        let rows = self.whole_chain(self.disks.get(&disk)?)?;
+        Some(Order::CommitLayer(CommitLayer {
+            at: self.marked_placement(disk)?,
+            volumes: catalog_volumes(rows.iter().skip_while(|row| row.id != volume)),
+            action,
             attempt: attempt.token.to_string(),
         }))
     }

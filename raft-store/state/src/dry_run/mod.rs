@@ -4,6 +4,7 @@
 
 mod live;
 
+use crate::apply::commit_stages;
 use crate::chain_plan_operations;
 use crate::command::Begin;
 use crate::command::Under;
@@ -11,6 +12,7 @@ use crate::immediate_operations;
 use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::LayerSource;
+use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
 use crate::plan::disk::snapshots::defers_merge;
 use crate::plan::domain::block_space;
@@ -97,7 +99,10 @@ impl State {
             false
         };
         let stages = if is_deferred { 0 } else { self.stages(spec) };
-        let drafts: Vec<Txn> = (0..stages).map(|stage| Txn { limit, ..self.draft(spec, stage) }).collect();
+        let mut drafts: Vec<Txn> = (0..stages).map(|stage| Txn { limit, ..self.draft(spec, stage) }).collect();
+        if let Some(stages) = drafts.first().and_then(|draft| commit_stages(self, draft)) {
+            drafts = stages.into();
+        }
         for draft in &drafts {
             self.check_start(draft)?;
         }
@@ -148,6 +153,10 @@ impl State {
         };
         if let Some((draft, live)) = drafts.first().and_then(|draft| Some((draft, draft.live()?))) {
             return live::shown_work(self, draft, live);
+        }
+        if let Some(merge) = drafts.first().and_then(|draft| commit_of(self, draft)) {
+            let built: Vec<ChainPlan> = drafts.iter().filter_map(|draft| self.chain_plan(draft)).collect();
+            return (commit_steps(&merge), built.iter().map(placement_shown).collect(), 4);
         }
         match spec {
             Spec::CreateDomain { path, .. } => {
@@ -363,4 +372,15 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
     let adoption =
         adopts.then_some("adopt oVirt's disks in place, with a further log entry for every 200 volumes or so");
     [step].into_iter().chain(adoption).map(str::to_owned).collect()
+}
+
+fn commit_steps(merge: &Merge<'_>) -> Vec<String> {
+    let lower = merge.lower.id;
+    let upper = merge.upper.id;
+    let bytes = merge.reserved_bytes();
+    vec![
+        "check the volumes; if they do not allow a commit, merge them into a new volume instead".to_owned(),
+        format!("commit volume {upper} into volume {lower}, in place: this takes up to {bytes} bytes"),
+        format!("build a placement of hard links without volume {upper}: this step is short and cannot be aborted"),
+    ]
 }

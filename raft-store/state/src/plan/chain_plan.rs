@@ -3,6 +3,7 @@
 
 use super::increments;
 use crate::immediate_operations;
+use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::flatten::flattened;
 use crate::plan::vm::definitions::revert_target;
 use crate::special_operations;
@@ -296,6 +297,12 @@ impl State {
         let marker = txn.marker.as_ref()?;
         if txn.live().is_some() {
             return super::vm::live::chain_plan(self, txn, marker);
+        }
+        if let Some(merge) = commit_of(self, txn) {
+            if txn.stage() == 0 {
+                return None;
+            }
+            return Some(of_disk(merge.disk, self.source_of(merge.disk)?, merge.layers(self)));
         }
         let new_volume = *marker.volumes.last()?;
         match &txn.spec {

@@ -25,6 +25,8 @@ pub mod vm;
 pub(crate) mod work_kind;
 mod workers;
 
+pub use disk::commits::is_commit_target;
+
 use self::disk::changes as disks;
 use self::disk::clones;
 use self::disk::snapshots;

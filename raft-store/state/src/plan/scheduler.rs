@@ -137,7 +137,8 @@ impl State {
         };
         let needs_new = self.owning_txn(owner).is_some_and(|txn| super::replicas::needs_new_worker(self, &txn.spec));
         let skips_leaf = self.owning_txn(owner).is_some_and(|txn| unwritten_base(self, &txn.spec).is_some());
-        let needs_0_4 = skips_leaf || block::is_long_disposal(self, owner);
+        let commits_down = self.owning_txn(owner).is_some_and(|txn| txn.commits_down);
+        let needs_0_4 = skips_leaf || commits_down || block::is_long_disposal(self, owner);
         let is_too_old = |id: &WorkerId| {
             (ignores_limits(self, *id) && (is_throttled() || initializes()))
                 || (needs_new && !self.workers.get(id).is_some_and(Worker::supports_block_domains))

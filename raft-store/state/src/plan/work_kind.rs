@@ -5,12 +5,15 @@ use crate::chain_plan_operations;
 use crate::immediate_operations;
 use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::LayerSource;
+use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::volumes::hashed_volume;
 use crate::plan::disk::volumes::repaired_volume;
+use crate::plan::vm::live_merge::Merge;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
+use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -102,11 +105,28 @@ impl ChainPlan {
     }
 }
 
+fn work_kind_of_commit(state: &State, txn: &Txn, merge: &Merge<'_>) -> WorkKind {
+    let Some(domain) = state.domain_of_disk(merge.disk.id) else { return WorkKind::Instant };
+    if txn.preparation() == Some(Preparation::CheckCommit) {
+        return WorkKind::Job(JobPlan {
+            source: Some(domain),
+            total_bytes: merge.upper.file_size,
+            ..JobPlan::default()
+        });
+    }
+    let builds = txn.stage() > 0;
+    let more_bytes = if builds { 0 } else { merge.reserved_bytes() };
+    WorkKind::InPlace { domain, more_bytes, builds }
+}
+
 impl State {
     /// The kind of work that the transaction's current stage is.
     pub(crate) fn work_kind(&self, txn: &Txn) -> WorkKind {
         if let Some(live) = txn.live() {
             return super::vm::live::work_kind(self, txn, live);
+        }
+        if let Some(merge) = commit_of(self, txn) {
+            return work_kind_of_commit(self, txn, &merge);
         }
         if let Some((disk, volume)) = hashed_volume(self, txn) {
             let source = self.domain_of_disk(disk);

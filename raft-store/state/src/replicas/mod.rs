@@ -17,4 +17,5 @@ pub use crate::state::replicas::replicas_of;
 pub(crate) use manifest::manifest;
 pub use manifest::vm_at;
 pub use steps::awaits_collection;
+pub(crate) use steps::must_not_copy;
 pub use steps::next_step;

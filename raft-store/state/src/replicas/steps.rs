@@ -7,6 +7,7 @@
 //! removal  delete the replica's disks, unless it was promoted ─▶ delete the anchors
 //! ```
 
+use crate::plan::disk::commits::possible_commit;
 use crate::plan::increments::copied_chain;
 use crate::plan::replicas::anchors;
 use crate::plan::replicas::anchors::own_layer;
@@ -16,6 +17,7 @@ use crate::plan::replicas::health;
 use crate::plan::replicas::locks::has_reader;
 use crate::runs::run_of_disk;
 use crate::state::State;
+use crate::state::replicas::replicas_of;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::Method;
@@ -27,6 +29,7 @@ use crate::tables::replicas::SourceStatus;
 use crate::tables::replicas::Task;
 use crate::tables::replicas::TaskPhase;
 use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
@@ -156,14 +159,13 @@ fn anchor_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
         if !replica.is_removed && has_reader(state, disk.source) {
             continue;
         }
-        let is_synced = !replica.is_removed && disk.source_status != SourceStatus::Dropped;
-        let keeps_anchor = is_synced && replica.policy.anchor && !task.progress.unanchored.contains(&disk.source);
+        let keeps_anchor = keeps_anchor(replica, task, disk);
         let anchor = if keeps_anchor { anchors::anchor(state, disk) } else { None };
-        // Without a VM, deleting the lowest snapshot would rewrite the whole disk. That waits until the VM runs.
+        // Without a VM or a commit, deleting the lowest snapshot would rewrite the whole disk. That waits until the VM runs.
         let keeps_lowest = keeps_anchor && run_of_disk(state, disk.source).is_none();
         let is_old = |id: &&VolumeId| match own_layer(state, disk.source, **id) {
             None => false,
-            Some(0) if keeps_lowest => false,
+            Some(0) if keeps_lowest && !can_commit_into_base(state, disk.source) => false,
             Some(_) => Some(**id) != anchor,
         };
         if let Some(volume) = disk.snapshots.iter().rfind(is_old) {
@@ -171,4 +173,27 @@ fn anchor_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
         }
     }
     None
+}
+
+fn keeps_anchor(replica: &Replica, task: &Task, disk: &ReplicaDisk) -> bool {
+    let is_synced = !replica.is_removed && disk.source_status != SourceStatus::Dropped;
+    is_synced && replica.policy.anchor && !task.progress.unanchored.contains(&disk.source)
+}
+
+fn can_commit_into_base(state: &State, disk: DiskId) -> bool {
+    state.chain(disk).next().is_some_and(|base| possible_commit(state, disk, base.id).is_some())
+}
+
+/// Whether the transaction is a sync's deletion of a stopped disk's lowest snapshot. It must commit or leave the snapshot,
+/// or each sync would copy the whole disk.
+pub(crate) fn must_not_copy(state: &State, txn: &Txn) -> bool {
+    let Spec::DeleteSnapshot { disk, volume, .. } = txn.spec else { return false };
+    let is_lowest = state.chain(disk).next().is_some_and(|base| base.id == volume);
+    if state.meta.feature_level < LEVEL_10 || txn.live().is_some() || !is_lowest {
+        return false;
+    }
+    replicas_of(state, disk).any(|replica| {
+        let Some(task) = replica.task.as_ref().filter(|task| task.step == Some(txn.id)) else { return false };
+        replica.disks.iter().any(|own| own.source == disk && keeps_anchor(replica, task, own))
+    })
 }

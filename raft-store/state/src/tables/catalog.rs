@@ -293,7 +293,7 @@ pub struct Volume {
     /// Who marked the volume illegal, and why. `None` if it is legal or was marked below feature level 6.
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "barred")]
     pub illegal_mark: Option<Box<IllegalMark>>,
-    /// Whether a live deletion has begun to write into it while it was a snapshot. Its id then no longer stands for
+    /// Whether a commit has begun to write into it while it was a snapshot. Its id then no longer stands for
     /// that snapshot, nor for a later one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overwritten: bool,

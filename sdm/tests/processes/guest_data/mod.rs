@@ -1,6 +1,7 @@
 //! Tests that guest data survives changes that other programs make to the files.
 //!
 //! - `changed_volumes`: a volume is modified outside sdm.
+//! - `commits`: a stopped disk's snapshot is deleted without a copy of its base.
 //! - `crashed_guests`: QEMU crashes and leaves a dirty image.
 //! - `detached_domains`: oVirt uses a detached domain.
 //! - `digests`: checksums skip holes and follow each operation.
@@ -16,6 +17,7 @@
 //! - `storage_features`: the storage is small, read-only, or lacks a feature.
 
 mod changed_volumes;
+mod commits;
 mod crashed_guests;
 mod detached_domains;
 mod digests;

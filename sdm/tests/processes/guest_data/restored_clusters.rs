@@ -11,13 +11,13 @@ use sdm_test_processes::run;
 use sdm_test_processes::text;
 use serde_json::Value;
 
-fn back_up(fixture: &Fixture) {
+pub(super) fn back_up(fixture: &Fixture) {
     fixture.done("gc run");
     fixture.done(&format!("backup create {}", text(&fixture.cluster.path("state.backup"))));
 }
 
 /// Loses the cluster and restores it from the backup.
-fn lose_and_restore(fixture: &mut Fixture) {
+pub(super) fn lose_and_restore(fixture: &mut Fixture) {
     fixture.cluster.kill_members();
     fixture.cluster.kill("host-1");
     let file = fixture.cluster.path("state.backup");
@@ -28,7 +28,7 @@ fn lose_and_restore(fixture: &mut Fixture) {
     await_worker(&fixture.sdm, "host-1");
 }
 
-fn release(fixture: &Fixture) {
+pub(super) fn release(fixture: &Fixture) {
     fixture.done("backup reconcile --release");
     for domain in ["fast", "bulk"] {
         await_reach(&fixture.sdm, domain, true);
@@ -36,7 +36,7 @@ fn release(fixture: &Fixture) {
 }
 
 /// The name and the state of each recovered disk.
-fn states(reconciled: &Value) -> Vec<String> {
+pub(super) fn states(reconciled: &Value) -> Vec<String> {
     let disks = reconciled["disks"].as_array().expect("disks");
     disks.iter().map(|disk| format!("{} {}", text_of(disk, "name"), text_of(disk, "state"))).collect()
 }

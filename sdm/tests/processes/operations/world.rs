@@ -56,6 +56,8 @@ pub struct World {
     bystanders: BTreeSet<String>,
     /// Deleted disks that are kept, by name.
     pub trash: BTreeMap<String, InTrash>,
+    /// Whether the current operation has lowered the setting `commit_size_min`.
+    pub(super) has_small_commits: bool,
     /// The last plan of a collection.
     pub plan: String,
     /// The lost worker, for worker operations.
@@ -100,6 +102,7 @@ impl World {
             vm: None,
             bystanders: BTreeSet::new(),
             trash: BTreeMap::new(),
+            has_small_commits: false,
             plan: String::new(),
             gone: None,
             another_worker: Box::new(cluster.another_worker()),
@@ -138,6 +141,9 @@ impl World {
     /// domains keep only the disks of the previous operation, because each check runs `qemu-img` on every volume.
     #[track_caller]
     pub fn prepare(&mut self, operation: &Operation, disk: &str) {
+        if std::mem::take(&mut self.has_small_commits) {
+            self.sdm.done(&["settings", "reset", "commit_size_min"]);
+        }
         self.remove_vm();
         self.remove_replica();
         self.block_spare = None;

@@ -63,6 +63,7 @@ pub use image::FileImage;
 pub use image::HeadImage;
 pub use image::Image;
 pub use in_place::allocate::ClusterAllocator;
+pub use in_place::allocate::StoredCluster;
 pub use in_place::grow::grow;
 pub use in_place::rebase::check_rebase;
 pub use in_place::rebase::names_backing;

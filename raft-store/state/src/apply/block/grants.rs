@@ -115,6 +115,7 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
 fn writes_volumes(order: &Order) -> bool {
     order.new_placement().is_some()
         || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_) | Order::DiscardExtents(_))
+        || matches!(order, Order::CommitLayer(commit) if commit.is_in_place())
         || matches!(order, Order::Live(live) if matches!(live.action, LiveAction::Grow | LiveAction::Commit))
 }
 

@@ -6,13 +6,15 @@
 //! ```
 //! Once stage 1 has started, the header may be ahead of the catalog, so the stage is retried until it succeeds. It ends
 //! early only if a worker saw an unchanged header, the volumes are missing, or the domain is forgotten. Both stages are
-//! fenced like all in-place work.
+//! fenced like all in-place work. A [commit](super::commits) has the same stages, and copies in the other direction.
 
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7;
 use crate::apply::live::interruptions;
 use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
 use crate::plan::chain_plan::QCOW2_SHARE;
+use crate::plan::disk::commits::commit_of;
+use crate::plan::disk::commits::merge_marker;
 use crate::plan::disk::volumes::in_place_volume;
 use crate::plan::work_kind::WorkKind;
 use crate::state::State;
@@ -47,7 +49,8 @@ const LARGEST_CLUSTERS_BYTES: u64 = 16 << 20;
 impl Txn {
     #[must_use]
     pub fn is_merge_in_place(&self) -> bool {
-        matches!(self.spec, Spec::DeleteSnapshot { in_place: true, .. }) && self.live().is_none()
+        let copies_up = matches!(self.spec, Spec::DeleteSnapshot { in_place: true, .. }) && self.live().is_none();
+        copies_up || self.commits_down
     }
 
     /// Whether the rebase has been assigned, after which the merge cannot be rolled back.
@@ -177,7 +180,14 @@ impl State {
 
     /// The volume whose backing file this stage changes.
     pub(crate) fn rebased(&self, txn: &Txn) -> Option<VolumeId> {
-        txn.is_merge_in_place().then(|| in_place_volume(self, &txn.spec))?.map(|volume| volume.id)
+        if !txn.is_merge_in_place() || txn.stage() == 0 {
+            return None;
+        }
+        let volume = match commit_of(self, txn) {
+            Some(merge) => merge.rebased(),
+            None => in_place_volume(self, txn),
+        };
+        volume.map(|volume| volume.id)
     }
 
     /// Whether the next attempt only syncs the writes of earlier attempts, or cancels a live stage.
@@ -217,11 +227,13 @@ impl State {
         ]
     }
 
-    /// Suggests `--in-place` if a snapshot deletion was refused for lack of space.
-    pub(crate) fn suggest_in_place(&self, spec: &Spec, refusal: Refusal) -> Refusal {
-        let Spec::DeleteSnapshot { disk, volume, in_place: false } = spec else { return refusal };
+    /// Suggests `--in-place` if a snapshot deletion was refused for lack of space, and that merge would fit.
+    pub(crate) fn suggest_in_place(&self, txn: &Txn, refusal: Refusal) -> Refusal {
+        let Spec::DeleteSnapshot { disk, volume, in_place: false } = &txn.spec else { return refusal };
         let Some(row) = self.disks.get(disk) else { return refusal };
-        if refusal.reason != Reason::NoSpace {
+        let spec = Spec::DeleteSnapshot { disk: *disk, volume: *volume, in_place: true };
+        let in_place = Txn { spec, commits_down: false, progress: Progress::START, ..txn.clone() };
+        if refusal.reason != Reason::NoSpace || self.check_start(&in_place).is_err() {
             return refusal;
         }
         let snapshot = self.snapshot_name_or_id(*volume);
@@ -246,7 +258,10 @@ impl State {
             let Some(mut row) = self.volumes.get(&result.volume).cloned() else { continue };
             row.file_size = result.file_size;
             row.allocated_bytes = result.allocated_bytes;
-            row = row.without_checksums();
+            // A commit does not write a volume that has kept its checksums.
+            if !txn.commits_down {
+                row = row.without_checksums();
+            }
             self.put_volume(row);
         }
         if let Some(pending_abort) = txn.pending_abort.take() {
@@ -255,7 +270,7 @@ impl State {
         txn.progress = Progress::Stage(txn.stage() + 1);
         self.note(&mut txn, format!("attempt {} ({}) merged the data in place", attempt.number, attempt.token));
         txn.step = None;
-        txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
+        txn.marker = merge_marker(self, &txn);
         self.start_stage(context, txn);
     }
 

@@ -3,6 +3,7 @@
 //! - `acceptance`: records a volume's measured hash and size.
 //! - `attachments`: attaches and detaches disks.
 //! - `chains`: commits placements that were built layer by layer.
+//! - `commits`: deletes a stopped disk's snapshot by writing the layer above into it.
 //! - `digests`: adds digests to volumes that had only a BLAKE3.
 //! - `measurements`: records the sizes of leaves that guests write.
 //! - `merge_in_place`: deletes a snapshot without a new file.
@@ -13,6 +14,7 @@
 pub(crate) mod acceptance;
 pub(crate) mod attachments;
 pub(crate) mod chains;
+pub(crate) mod commits;
 pub(crate) mod digests;
 pub(crate) mod measurements;
 pub(crate) mod merge_in_place;

@@ -27,7 +27,7 @@ use sdm_proto::refusal::Refusal;
 
 /// Names the host that keeps an old placement of the volume from being deleted in a block domain.
 fn with_blocked_garbage(state: &State, txn: TxnId, refusal: Refusal) -> Refusal {
-    let volume = state.txns.get(&txn).and_then(|txn| in_place_volume(state, &txn.spec)).map(|row| row.id);
+    let volume = state.txns.get(&txn).and_then(|txn| in_place_volume(state, txn)).map(|row| row.id);
     let names_volume = |placement: &_| volume.and_then(|id| block::allocation_of(state, *placement, id)).is_some();
     let mut grants = state.grants.values().filter(|grant| block::is_closed(state, grant));
     let Some(grant) =
@@ -119,7 +119,11 @@ impl State {
 
     /// Clears the recorded hash, which is invalid from the first in-place attempt on.
     pub(in crate::apply) fn forget_hash_of_written(&mut self, txn: &Txn) {
-        if let Some(row) = in_place_volume(self, &txn.spec).filter(|row| row.has_known_data()).cloned() {
+        // The check of a commit has decided whether the lower volume keeps its checksums.
+        if txn.commits_down && self.rebased(txn).is_none() {
+            return;
+        }
+        if let Some(row) = in_place_volume(self, txn).filter(|row| row.has_known_data()).cloned() {
             self.put_volume(row.without_checksums());
         }
     }

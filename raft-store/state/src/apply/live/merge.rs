@@ -70,7 +70,7 @@ pub(super) fn change_method(state: &mut State, context: &mut ApplyContext, txn: 
 }
 
 /// Adds how to finish the deletion to the refusal that ends a commit.
-pub(super) fn with_remnant_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
+pub(in crate::apply) fn with_remnant_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
     let Some(Merge { disk, lower, commits: true, .. }) = Merge::of(state, txn) else { return refusal };
     if lower.snapshot.is_some() {
         return refusal;

@@ -7,7 +7,7 @@
 
 mod effects;
 pub(in crate::apply) mod interruptions;
-mod merge;
+pub(super) mod merge;
 pub(in crate::apply) mod stages;
 
 pub(crate) use interruptions::run_ended;

@@ -43,8 +43,9 @@ use sdm_proto::refusal::means_damage;
 /// How long each transaction waits for its locks by default. A longer wait would hold up the requests behind it.
 const LOCK_WAIT_MS: u64 = 5 * 60_000;
 
-/// The reasons for which a cleanup is only put off: a guest is paused, or a point is being read.
-const PUT_OFF: [Reason; 2] = [Reason::GuestPaused, Reason::ReplicaBusy];
+/// The reasons for which a cleanup is only put off: a guest is paused, a point is being read, or the whole disk would
+/// be copied.
+const PUT_OFF: [Reason; 3] = [Reason::GuestPaused, Reason::ReplicaBusy, Reason::MergePostponed];
 
 /// What one transaction does for its task. A removal can replace the task while that transaction runs, so the task's
 /// phase does not tell.

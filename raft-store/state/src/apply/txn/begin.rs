@@ -2,6 +2,7 @@
 //! whose locks were granted after a wait.
 
 use crate::apply::ApplyContext;
+use crate::apply::disk::commits;
 use crate::apply::disk::pending_merges;
 use crate::apply::live::stages;
 use crate::apply::replicas;
@@ -173,6 +174,7 @@ impl State {
             fencing: None,
             pending_abort: None,
             inheritance: inheritance(self, &begin.spec),
+            commits_down: false,
             paused: false,
             limit: begin.limit,
             labels: begin.labels.clone(),
@@ -308,6 +310,9 @@ impl State {
         self.freeze_for_old_workers(&txn.spec);
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
         txn.progress = live::live_of(self, &txn.spec).map_or(Progress::START, |live| Progress::Live(Box::new(live)));
+        if let Some([first, _]) = commits::commit_stages(self, &txn) {
+            txn = first;
+        }
         if let Err(refusal) = self.check_start(&txn) {
             txn.marker = None;
             txn.progress = Progress::START;
@@ -347,6 +352,7 @@ impl State {
                 if let Spec::Domain(change) = txn.spec.clone() {
                     return self.start_domain_change(context, txn, &change);
                 }
+                commits::collect_links(self, context, &txn);
                 txn.progress = first_preparation(self, &txn).map_or(Progress::START, Progress::Preparing);
                 self.start_stage(context, txn);
             }
@@ -377,11 +383,12 @@ impl State {
         if let Some(live) = txn.live() {
             return live::check_start(self, txn, live);
         }
+        commits::check_copy(self, txn)?;
         leases::check_start(self, txn)?;
         self.check_work(txn)?;
         check_workers(self, &txn.spec)?;
         let room = block_space::demand(self, txn).map(|(domain, needed)| block::check_room(self, domain, needed));
-        room.unwrap_or(Ok(())).map_err(|refusal| self.suggest_in_place(&txn.spec, refusal))
+        room.unwrap_or(Ok(())).map_err(|refusal| self.suggest_in_place(txn, refusal))
     }
 
     /// Refuses work that no worker can do, or for which a file domain has no space.
@@ -406,7 +413,7 @@ impl State {
                     self.check_common_worker(source, target)?;
                 }
                 let space = job.target.map_or(Ok(()), |target| self.check_space(target, job.reserved_bytes));
-                space.map_err(|refusal| self.suggest_in_place(&txn.spec, refusal))
+                space.map_err(|refusal| self.suggest_in_place(txn, refusal))
             }
         }
     }

@@ -4,11 +4,13 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::discard;
 use crate::apply::disk::acceptance::check_not_shrunk;
+use crate::apply::disk::commits;
 use crate::apply::disk::digests::record_digest;
 use crate::apply::disk::digests::record_export;
 use crate::apply::disk::pending_merges;
 use crate::apply::domain::sanlock::leases_initialized;
 use crate::apply::live::interruptions;
+use crate::apply::live::merge::with_remnant_hint;
 use crate::apply::live::stages;
 use crate::apply::replicas;
 use crate::apply::vm::definitions;
@@ -53,7 +55,12 @@ const IMMEDIATE_ABORTS: [Reason; 2] = [Reason::NoWorker, Reason::LockBroken];
 
 impl State {
     /// Records the outcome. Locks, jobs and names must be dealt with already.
-    pub(crate) fn finish(&mut self, mut txn: Txn, phase: Phase) {
+    pub(crate) fn finish(&mut self, mut txn: Txn, mut phase: Phase) {
+        if txn.commits_down
+            && let Phase::Aborted(refusal) = phase
+        {
+            phase = Phase::Aborted(with_remnant_hint(self, &txn, refusal));
+        }
         txn.phase = phase;
         txn.finished_ms = self.meta.clock_ms;
         txn.lock = None;
@@ -209,6 +216,9 @@ impl State {
         }
         if txn.preparation() == Some(Preparation::VerifyHash) {
             return self.finish_verification(context, txn);
+        }
+        if txn.preparation() == Some(Preparation::CheckCommit) {
+            return commits::checked(self, context, txn, volumes);
         }
         if txn.preparation() == Some(Preparation::InitLeases) {
             return leases_initialized(self, context, txn);

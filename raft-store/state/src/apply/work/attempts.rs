@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::lifecycle::is_held_back;
+use crate::apply::disk::commits;
 use crate::apply::work::job_slots::Slot;
 use crate::plan::job_slots::is_paused;
 use crate::plan::job_slots::needs_slot;
@@ -192,6 +193,7 @@ impl State {
         let text = format!("attempt {number} ({token}) assigned to worker {worker}{source}{resumes}");
         let attempt = work.attempt.clone();
         self.put_work_and_note(owner, work, text);
+        commits::assigned(self, owner);
         if let Some(attempt) = &attempt {
             grants::grant(self, context, owner, attempt);
         }

@@ -16,6 +16,9 @@ use sdm_proto::refusal::Refusal;
 
 /// The preparation with which a transaction starts.
 pub(in crate::apply) fn first_preparation(state: &State, txn: &Txn) -> Option<Preparation> {
+    if txn.commits_down {
+        return Some(Preparation::CheckCommit);
+    }
     let Some(InPlace::ChildOf(disk, volume)) = txn.spec.describe().in_place else { return None };
     let has_hash = state.child_in_chain(disk, volume)?.has_checksum();
     (has_hash && state.meta.feature_level >= LEVEL_8).then_some(Preparation::VerifyHash)

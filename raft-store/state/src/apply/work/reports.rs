@@ -4,6 +4,7 @@ use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::keys;
 use crate::apply::block::lifecycle::commit_layout;
+use crate::apply::disk::commits;
 use crate::apply::disk::pending_merges;
 use crate::apply::gc::collect::hold_foreign_records;
 use crate::apply::live::interruptions;
@@ -409,6 +410,9 @@ impl State {
             }
             return;
         };
+        if commits::retry_as_copy(self, context, txn, refusal) {
+            return;
+        }
         // Writes of an earlier attempt may still reach storage.
         let is_unsettled = self.work_of(owner).is_some_and(|work| work.is_unsettled());
         let is_in_use = refusal.reason == Reason::VolumeInUse;
@@ -427,7 +431,7 @@ impl State {
             let error = format!("refused at worker {who}: {refusal}{cause}");
             return self.attempt_failed_with(context, owner, refusal.reason.parse().ok(), &error, false);
         }
-        if refusal.reason == Reason::NotRebased {
+        if refusal.reason == Reason::NotRebased || commits::is_first_switch(self, txn) {
             return self.abort_without_fencing(context, txn, refusal.clone());
         }
         if self.retry_with_freeze(context, txn, refusal)

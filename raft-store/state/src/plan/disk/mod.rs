@@ -1,6 +1,7 @@
 //! Plans the requests about disks.
 //!
 //! - `changes`, `snapshots`, `clones`, `attachments`: plans by kind of request.
+//! - `commits`: where a stopped disk's snapshot can be deleted by a commit.
 //! - `sharing`: checks for shared volumes.
 //! - `snapshot_ids`: the volume of the snapshot that a request names.
 //! - `flatten`: the layers of a flattened chain.
@@ -9,6 +10,7 @@
 pub(super) mod attachments;
 pub(super) mod changes;
 pub(super) mod clones;
+pub(crate) mod commits;
 pub(crate) mod flatten;
 pub(super) mod sharing;
 pub(crate) mod snapshot_ids;

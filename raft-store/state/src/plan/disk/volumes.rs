@@ -1,5 +1,6 @@
 //! Finds the existing volume that a transaction's current work hashes, repairs or writes in place.
 
+use crate::plan::disk::commits::commit_of;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Preparation;
@@ -8,9 +9,13 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::description::InPlace;
 use sdm_proto::ids::DiskId;
 
-/// The volume that the operation writes in place.
-pub(crate) fn in_place_volume<'s>(state: &'s State, spec: &Spec) -> Option<&'s Volume> {
-    match spec.describe().in_place? {
+/// The volume that the transaction's current stage writes in place, or makes writable.
+pub(crate) fn in_place_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
+    if let Some(merge) = commit_of(state, txn) {
+        let rebased = if txn.stage() > 0 { merge.rebased() } else { None };
+        return rebased.or(Some(merge.lower));
+    }
+    match txn.spec.describe().in_place? {
         InPlace::Leaf(disk) => state.chain(disk).last(),
         InPlace::ChildOf(disk, volume) => state.child_in_chain(disk, volume),
         InPlace::DomainMarks => None,
@@ -22,7 +27,7 @@ pub(crate) fn hashed_volume<'s>(state: &'s State, txn: &Txn) -> Option<(DiskId, 
     let volume = if let Spec::AcceptVolume { volume, .. } | Spec::VerifyVolume { volume, .. } = txn.spec {
         state.volumes.get(&volume)?
     } else if txn.preparation() == Some(Preparation::VerifyHash) {
-        in_place_volume(state, &txn.spec)?
+        in_place_volume(state, txn)?
     } else {
         return None;
     };

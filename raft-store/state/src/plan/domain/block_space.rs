@@ -7,6 +7,7 @@ use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::LayerSource;
 use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
 use crate::plan::chain_plan::QCOW2_SHARE;
+use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::volumes::in_place_volume;
 use crate::shared_storage::block;
 use crate::state::State;
@@ -105,7 +106,7 @@ fn length(chain_plan: &ChainPlan, layer: &Layer) -> u64 {
 
 /// The extents that a resize or a merge in place adds to its volume.
 fn growth(state: &State, txn: &Txn) -> Option<(DomainId, Room)> {
-    let volume = in_place_volume(state, &txn.spec)?;
+    let volume = in_place_volume(state, txn)?;
     let map = state.extent_maps.get(&state.disks.get(&txn.spec.describe().disk?)?.placement)?;
     let bytes = if let Spec::ResizeDisk { size, .. } = txn.spec {
         match volume.format {
@@ -113,6 +114,10 @@ fn growth(state: &State, txn: &Txn) -> Option<(DomainId, Room)> {
             Format::Qcow2 if volume.preallocated => with_tables(size),
             Format::Qcow2 => 0,
         }
+    } else if let Some(merge) = commit_of(state, txn) {
+        let is_full_size = volume.format == Format::Raw || volume.preallocated;
+        let added = if is_full_size || merge.upper.unwritten { 0 } else { data_bytes(merge.upper) };
+        volume.file_size.saturating_add(added).min(with_tables(volume.virtual_size))
     } else {
         let merged = data_bytes(state.volumes.get(&volume.parent?)?);
         volume.file_size.saturating_add(merged).min(with_tables(volume.virtual_size))

@@ -63,7 +63,7 @@ fn written_volume(state: &State, txn: &Txn) -> Option<(PlacementId, VolumeId)> {
         }
         // QEMU holds the lease.
         Some(_) => return None,
-        None => in_place_volume(state, &txn.spec).or_else(|| repaired_volume(state, txn))?,
+        None => in_place_volume(state, txn).or_else(|| repaired_volume(state, txn))?,
     };
     Some((state.disks.get(&txn.spec.describe().disk?)?.placement, volume.id))
 }

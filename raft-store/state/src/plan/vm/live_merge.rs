@@ -5,6 +5,7 @@
 //!  commit          P ◄─ S ◄─ U ◄─ V   becomes  P ◄─ S ◄─ V   S gets the data and the snapshot of U
 //!  active commit   P ◄─ S ◄─ U        becomes  P ◄─ S        S gets the data of the leaf, and replaces it
 //! ```
+//! The commit of a stopped disk changes the chain in the same way.
 
 use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
@@ -29,7 +30,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// A live merge, derived from the locked chain.
+/// A live merge or a commit, derived from the locked chain.
 pub(crate) struct Merge<'s> {
     pub disk: &'s Disk,
     /// S, the volume of the snapshot that is deleted.
@@ -57,10 +58,11 @@ impl<'s> Merge<'s> {
         Some(Self { commits: merge.above.is_some() || !pulls, ..merge })
     }
 
-    /// The merge that the transaction does, if it is a live deletion.
+    /// The merge that the transaction does, if it is a live deletion or a commit.
     pub fn of(state: &'s State, txn: &Txn) -> Option<Self> {
-        let (Spec::DeleteSnapshot { disk, volume, .. }, Some(live)) = (&txn.spec, txn.live()) else { return None };
-        Self::new(state, state.disks.get(disk)?, *volume, live.operation == Operation::MergeByCommit)
+        let Spec::DeleteSnapshot { disk, volume, .. } = &txn.spec else { return None };
+        let commits = txn.commits_down || txn.live()?.operation == Operation::MergeByCommit;
+        Self::new(state, state.disks.get(disk)?, *volume, commits)
     }
 
     /// The active commit of the disk's leaf into its parent.
@@ -84,7 +86,7 @@ impl<'s> Merge<'s> {
         disks.filter_map(|disk| Self::on_disk(state, txn, *disk)).collect()
     }
 
-    fn new(state: &'s State, disk: &'s Disk, volume: VolumeId, commits: bool) -> Option<Self> {
+    pub fn new(state: &'s State, disk: &'s Disk, volume: VolumeId, commits: bool) -> Option<Self> {
         let mut rows = state.chain(disk.id).skip_while(|row| row.id != volume);
         Some(Self { disk, lower: rows.next()?, upper: rows.next()?, above: rows.next(), commits })
     }

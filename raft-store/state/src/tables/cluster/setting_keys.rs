@@ -51,6 +51,8 @@ settings! {
     "audit_interval": audit_interval_ms, Milliseconds, Some(0..=366 * DAY),
         "Time between scheduled audits of a domain; 0s disables them";
     "chain_max": chain_max, Count, Some(2..=32), "Volumes in a chain; longer chains are kept, but cannot grow or arrive with a domain";
+    "commit_size_min": commit_bytes_min, Bytes, Some(0..=32 << 40),
+        "Data from which a stopped disk's snapshot may be deleted by a commit instead of a copy";
     // A lower limit would abort moves and copies of existing disks, and a higher one exceeds what ext4 holds.
     "disk_size_max": disk_bytes_max, Bytes, None, "Virtual size of a disk";
     "disks_max": disks_max, Count, Some(1..=10_000_000), "Disks and templates";

@@ -102,6 +102,10 @@ pub struct Settings {
     /// The extents that a host may give to thin volumes without a member, in each domain.
     #[serde(skip_serializing_if = "is_thin_reserve_default")]
     pub thin_reserve: u32,
+    /// From level 10 on, a stopped disk's snapshot with this much data may be deleted by a commit. A smaller one is copied
+    /// in a moment, and a copy needs no fencing. With 0, every deletion that can commit does so.
+    #[serde(skip_serializing_if = "is_commit_bytes_min_default")]
+    pub commit_bytes_min: u64,
 }
 
 const THIN_HEADROOM_DEFAULT: u32 = 8;
@@ -114,6 +118,13 @@ fn is_thin_headroom_default(value: &u32) -> bool {
 
 fn is_thin_reserve_default(value: &u32) -> bool {
     *value == THIN_RESERVE_DEFAULT
+}
+
+const COMMIT_BYTES_MIN_DEFAULT: u64 = 32 << 20;
+
+/// The default is omitted, so that older states encode to the same bytes.
+fn is_commit_bytes_min_default(value: &u64) -> bool {
+    *value == COMMIT_BYTES_MIN_DEFAULT
 }
 
 const LATE_WRITERS_LOOK_MS_DEFAULT: u64 = 10 * 60_000;
@@ -230,6 +241,7 @@ impl Default for Settings {
             late_writers_look_ms: LATE_WRITERS_LOOK_MS_DEFAULT,
             thin_headroom: THIN_HEADROOM_DEFAULT,
             thin_reserve: THIN_RESERVE_DEFAULT,
+            commit_bytes_min: COMMIT_BYTES_MIN_DEFAULT,
         }
     }
 }

@@ -355,6 +355,7 @@ impl Spec {
             }
             Self::Worker(ref change) => D::new(change.kind(), LEVEL_7),
             Self::ChangeSetting { ref key, .. } if key.starts_with("thin_") => D::new("setting-change", LEVEL_9),
+            Self::ChangeSetting { ref key, .. } if key == "commit_size_min" => D::new("setting-change", LEVEL_10),
             Self::ChangeSetting { .. } => D::new("setting-change", LEVEL_8),
             Self::Garbage(ref order) => D::new(order.kind(), LEVEL_7),
             Self::Throttle(ref change) => D::new(change.kind(), LEVEL_8),

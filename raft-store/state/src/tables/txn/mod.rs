@@ -154,6 +154,8 @@ pub enum Preparation {
     RepairRefcounts,
     /// A step initializes the domain's lease files, so that workers can join its lockspace.
     InitLeases,
+    /// A job checks that a layer can be committed into its parent, while the parent is still a snapshot.
+    CheckCommit,
 }
 
 /// How a transaction derives new volumes from old ones. It is fixed at the beginning, because the order and the commit
@@ -269,6 +271,8 @@ pub struct Txn {
     pub adopted_orphans: Option<u64>,
     /// Set from level 8 on, if the transaction builds on existing volumes.
     pub inheritance: Option<Inheritance>,
+    /// Whether it deletes a stopped disk's snapshot by writing the layer above into it. Set from level 10 on.
+    pub commits_down: bool,
     /// Whether its job is paused. Like the limit, it is kept here because the job may not exist yet.
     pub paused: bool,
     /// The rate limit of its job.

@@ -85,6 +85,8 @@ pub(super) struct StoredTxn<'t> {
     labels: Cow<'t, Labels>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     live: Option<Cow<'t, Live>>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    commits_down: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     discard: Option<DiscardProgress>,
 }
@@ -128,6 +130,7 @@ impl Serialize for Txn {
             limit: self.limit,
             labels: Cow::Borrowed(&self.labels),
             live: self.live().map(Cow::Borrowed),
+            commits_down: self.commits_down,
             discard: self.discard(),
         };
         row.serialize(serializer)
@@ -177,6 +180,7 @@ impl TryFrom<StoredTxn<'_>> for Txn {
             earlier_placement: row.earlier_placement,
             adopted_orphans: row.adopted_orphans,
             inheritance: row.inheritance,
+            commits_down: row.commits_down,
             paused: row.paused,
             limit: row.limit,
             labels: row.labels.into_owned(),

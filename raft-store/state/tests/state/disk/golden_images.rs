@@ -354,6 +354,11 @@ fn a_failing_merge_is_reported_and_left_to_an_operator() {
     assert_eq!(failures, 8);
     let (_, hint) = warning(&fixture.world.state, volume).unwrap();
     assert!(hint.ends_with(&format!("sdm snapshot delete vm {volume} --in-place")), "{hint}");
+    let mut other = fixture.world.fork();
+    other.begin_as(world::request(201), Spec::ChangeSetting { key: "commit_size_min".to_owned(), value: 0 }, 0);
+    assert_eq!(warning(&other.state, volume).unwrap().1, format!("to merge it now: sdm snapshot delete vm {volume}"));
+    other.reach(fixture.worker, fixture.domain, 0);
+    assert!(warning(&other.state, volume).unwrap().1.starts_with("add space"));
     fixture.commit(Spec::DeleteSnapshot { disk: fixture.disk, volume, in_place: true });
     assert_eq!(warning(&fixture.world.state, volume), None);
 }

@@ -257,7 +257,7 @@ fn lost_worker_is_fenced_before_either_stage_continues() {
 }
 
 #[test]
-fn low_space_suggests_in_place_merge_which_also_checks_space() {
+fn low_space_suggests_in_place_merge_only_if_that_fits() {
     let mut at = merging();
     at.world.work("w1", at.s1);
     at.world.work("w1", at.s1);
@@ -269,9 +269,22 @@ fn low_space_suggests_in_place_merge_which_also_checks_space() {
     let plain = at.world.begin(Spec::DeleteSnapshot { disk: at.disk, volume: at.chain[0], in_place: false });
     let refusal = at.world.refusal_of(plain);
     assert_eq!(refusal.reason, "NO_SPACE");
-    assert!(refusal.hint.as_str().contains("sdm snapshot delete a one --in-place"), "{refusal}");
+    assert!(!refusal.hint.as_str().contains("--in-place"), "{refusal}");
     let in_place = at.world.begin(Spec::DeleteSnapshot { disk: at.disk, volume: at.chain[0], in_place: true });
     assert_eq!(at.world.refusal_of(in_place).reason, "NO_SPACE");
+
+    let mut at = merging();
+    at.world.apply(Command::Abort { txn: at.id, reason: "no more".into() });
+    at.world.work("w1", at.s1);
+    at.world.begin(Spec::ChangeSetting { key: "space_floor".to_owned(), value: 0 });
+    let deletion = |in_place| Spec::DeleteSnapshot { disk: at.disk, volume: at.chain[1], in_place };
+    let copy = at.world.state.dry_run(&deletion(false), None).unwrap();
+    for session in [at.s1, at.s2] {
+        at.world.reach(session, at.domain, copy.placements[0].reserved_bytes - 1);
+    }
+    let refusal = at.world.state.dry_run(&deletion(false), None).unwrap_err();
+    assert!(refusal.hint.as_str().contains("sdm snapshot delete a two --in-place"), "{refusal}");
+    assert!(at.world.state.dry_run(&deletion(true), None).is_ok());
 }
 
 #[test]

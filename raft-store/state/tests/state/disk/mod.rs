@@ -2,6 +2,7 @@
 
 pub mod attachments;
 pub mod chains;
+pub mod commits;
 pub mod exports;
 pub mod golden_images;
 pub mod guest_data;

@@ -389,6 +389,11 @@ pub fn done_with(order: &Order, stream: &Option<Stream>) -> Option<Report> {
         Order::MergeInPlace(order) => {
             order.volumes.last().map(|row| VolumeResult { blake3: None, ..result(row) }).into_iter().collect()
         }
+        Order::CommitLayer(order) => {
+            let lower = &order.volumes[0];
+            let CatalogVolume { file_bytes: file_size, allocated_bytes, .. } = *lower;
+            vec![VolumeResult { file_size, allocated_bytes, blake3: None, ..result(lower) }]
+        }
         Order::HashVolume(order) => {
             let blake3 = Some(order.volume.recorded.blake3.map_or([9; 32], |hash| hash.0));
             vec![VolumeResult { blake3, ..result(&order.volume) }]

@@ -5,6 +5,8 @@ use super::setups::SIZE;
 use super::setups::cloned;
 use super::setups::create_done;
 use super::setups::illegal;
+use super::setups::is_committed;
+use super::setups::large_base;
 use super::setups::layered;
 use super::setups::line;
 use super::setups::nothing;
@@ -232,6 +234,22 @@ pub(super) const ROWS: &[Operation] = &[
             disk.snapshots.remove(0);
             disk.layers -= 1;
         },
+        waits: true,
+        in_place: true,
+    },
+    Operation {
+        name: "snapshot delete by a commit",
+        prepare: |world, disk| large_base(world, disk, "raw", &["one", "two"]),
+        line: |_, disk| line(&["snapshot", "delete", disk, "one"]),
+        done: is_committed,
+        waits: true,
+        in_place: true,
+    },
+    Operation {
+        name: "snapshot delete by a commit of the leaf",
+        prepare: |world, disk| large_base(world, disk, "qcow2", &["one"]),
+        line: |_, disk| line(&["snapshot", "delete", disk, "one"]),
+        done: is_committed,
         waits: true,
         in_place: true,
     },

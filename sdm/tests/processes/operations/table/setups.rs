@@ -40,6 +40,29 @@ pub(super) fn layered(world: &mut World, disk: &str) {
     });
 }
 
+/// A disk with these snapshots, of which the first is deleted by a commit.
+pub(super) fn large_base(world: &mut World, disk: &str, format: &'static str, snapshots: &[&str]) {
+    world.sdm.done(&["settings", "set", "commit_size_min", "4MiB"]);
+    world.has_small_commits = true;
+    world.with_guest(disk, |world| {
+        world.create(disk, format);
+        world.guest_writes(disk, 0, 5120, 0x11);
+        for (snapshot, pattern) in snapshots.iter().zip([0x33, 0x44]) {
+            world.snapshot(disk, snapshot);
+            world.guest_writes(disk, 5000, 300, pattern);
+        }
+    });
+    let plan = world.sdm.done(&["snapshot", "delete", disk, snapshots[0], "--dry-run"]);
+    assert!(plan["steps"].to_string().contains("commit volume"), "{plan}");
+}
+
+/// Applies the deletion of that snapshot to the model.
+pub(super) fn is_committed(world: &mut World, disk: &str) {
+    let disk = world.expected(disk);
+    disk.snapshots.remove(0);
+    disk.layers -= 1;
+}
+
 pub(super) fn template(world: &mut World, disk: &str) {
     world.written(disk, "raw");
     world.template(disk, &format!("{disk}-base"));

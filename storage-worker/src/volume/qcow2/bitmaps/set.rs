@@ -30,6 +30,11 @@ impl<'f> LayerBitmaps<'f> {
         Ok(Self { file, header, by_name })
     }
 
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
     /// Refuses a block job that would leave bitmaps of this layer behind. No block job keeps disabled bitmaps, and
     /// `keeps_enabled` says whether this one keeps the others.
     pub fn require_kept(&self, keeps_enabled: bool) -> Result<(), Qcow2Error> {

@@ -1,4 +1,4 @@
-//! Adds clusters to an image in place, in batches. Existing data is never overwritten, except for table entries.
+//! Adds clusters to an image in place, in batches. Only `replace` and `discard` change existing guest data.
 //!
 //! ```text
 //!  data after the last cluster in use, new L2 tables, refcounts of both ──► sync
@@ -21,6 +21,7 @@ use crate::volume::qcow2::counted;
 use crate::volume::qcow2::image::read_bytes;
 use crate::volume::qcow2::in_place::refcount_growth::RefcountGrowth;
 use crate::volume::qcow2::tables::ALL_ZERO;
+use crate::volume::qcow2::tables::COMPRESSED;
 use crate::volume::qcow2::tables::COPIED;
 use crate::volume::qcow2::tables::OFFSET_MASK;
 
@@ -36,11 +37,21 @@ struct TableChange {
     entries: Vec<(usize, u64)>,
 }
 
+/// What an image stores for one cluster of the guest.
+#[derive(Debug, Clone, Copy)]
+pub struct StoredCluster {
+    /// Its place in the file. A cluster of zeros can have one too.
+    pub offset: Option<u64>,
+    pub is_zero: bool,
+}
+
 /// Adds clusters at ascending guest addresses. The caller must hold the image's write lock.
 #[derive(Debug)]
 pub struct ClusterAllocator<'f> {
     file: &'f dyn DomainFile,
     refcounts: RefcountGrowth,
+    /// The references before any change.
+    usage: ClusterUsage,
     l1: Vec<u64>,
     /// The index and contents of the L2 table that was read last.
     cached_table: Option<(u64, Vec<u8>)>,
@@ -63,7 +74,7 @@ impl<'f> ClusterAllocator<'f> {
         require_own_tables(&l1, &usage)?;
         let next = usage.end_of_used();
         let refcounts = RefcountGrowth::of(file, header)?;
-        Ok(Self { file, refcounts, l1, cached_table: None, next, uncounted: next, changes: BTreeMap::new() })
+        Ok(Self { file, refcounts, usage, l1, cached_table: None, next, uncounted: next, changes: BTreeMap::new() })
     }
 
     pub fn virtual_bytes(&self) -> u64 {
@@ -95,6 +106,23 @@ impl<'f> ClusterAllocator<'f> {
 
     /// Whether the cluster at a guest address hid the backing file before this batch.
     pub fn holds(&mut self, guest: u64) -> Result<bool, Qcow2Error> {
+        Ok(self.entry(guest)? & !COPIED != 0)
+    }
+
+    /// The cluster at a guest address before this batch. Refuses one that cannot be overwritten.
+    pub fn stored(&mut self, guest: u64) -> Result<StoredCluster, Qcow2Error> {
+        let entry = self.entry(guest)?;
+        if entry & COMPRESSED != 0 {
+            return Err(Qcow2Error::Unsupported("overwriting a compressed cluster".to_owned()));
+        }
+        let offset = Some(entry & OFFSET_MASK).filter(|offset| *offset != 0);
+        if offset.is_some_and(|offset| self.usage.references_at(offset) != 1) {
+            return Err(Qcow2Error::Unsupported("overwriting a cluster that is used twice".to_owned()));
+        }
+        Ok(StoredCluster { offset, is_zero: entry & ALL_ZERO != 0 })
+    }
+
+    fn entry(&mut self, guest: u64) -> Result<u64, Qcow2Error> {
         let table = self.table_of(guest);
         if self.cached_table.as_ref().is_none_or(|(cached, _)| *cached != table) {
             let bytes = match self.table_at(table) {
@@ -107,8 +135,7 @@ impl<'f> ClusterAllocator<'f> {
             self.cached_table = Some((table, bytes));
         }
         let at = self.entry_index(guest).saturating_mul(8);
-        let entry = self.cached_table.as_ref().and_then(|(_, bytes)| u64_at(bytes, at)).unwrap_or(0);
-        Ok(entry & !COPIED != 0)
+        Ok(self.cached_table.as_ref().and_then(|(_, bytes)| u64_at(bytes, at)).unwrap_or(0))
     }
 
     /// An upper bound for the size of `clusters` clusters and their refcounts.
@@ -148,6 +175,33 @@ impl<'f> ClusterAllocator<'f> {
     /// Marks a cluster as reading zeros.
     pub fn zero(&mut self, guest: u64) -> Result<(), Qcow2Error> {
         self.change(guest, ALL_ZERO)
+    }
+
+    /// Writes a data cluster over the stored one, or adds it. A power failure can leave a mix of old and new data.
+    pub fn replace(&mut self, guest: u64, bytes: &[u8]) -> Result<(), Qcow2Error> {
+        let stored = self.stored(guest)?;
+        let Some(offset) = stored.offset else { return self.put(guest, bytes).map(drop) };
+        self.file.write_at(bytes, offset)?;
+        if stored.is_zero {
+            self.change(guest, offset | COPIED)?;
+        }
+        Ok(())
+    }
+
+    /// Makes any cluster read as zeros. It keeps its place in the file, which is returned, so no refcount changes.
+    pub fn discard(&mut self, guest: u64) -> Result<Option<u64>, Qcow2Error> {
+        let stored = self.stored(guest)?;
+        if !self.reads_zeros(stored) {
+            let place = stored.offset.map_or(0, |offset| offset | COPIED);
+            self.change(guest, place | ALL_ZERO)?;
+        }
+        Ok(stored.offset)
+    }
+
+    /// Whether the tables alone make the cluster read as zeros.
+    pub fn reads_zeros(&self, stored: StoredCluster) -> bool {
+        let has_backing = self.refcounts.header().backing.is_some();
+        stored.is_zero || (stored.offset.is_none() && !has_backing)
     }
 
     fn change(&mut self, guest: u64, entry: u64) -> Result<(), Qcow2Error> {
