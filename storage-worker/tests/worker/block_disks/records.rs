@@ -91,7 +91,12 @@ impl Fixture {
         let shared = fixture.add_raw_disk(1, &sparse_image()).await;
         fixture.set_map(2, &[shared, fixture.allocate(LEAF, 1)]);
         let build = BuildChain {
-            placement: NewPlacement { domain: fixture.root(&[2, 1]), volumes: chain(2), ..fixture.raw_placement(2) },
+            placement: NewPlacement {
+                domain: fixture.root(&[2, 1]),
+                volumes: chain(2),
+                disk: Some(Uuid::from_u128(7)),
+                ..fixture.raw_placement(2)
+            },
             source: Some(SourceChain { at: fixture.source(&[2, 1]), volumes: vec![base()], foreign: Vec::new() }),
             layers: vec![LayerSource::Link, LayerSource::Fresh],
             rebase: None,
@@ -389,4 +394,13 @@ async fn disks_are_recovered_without_a_cluster() {
     let damaged = domain.recover(&domain.disks()[1], &target).await;
     assert!(matches!(damaged, Err(RecoveryError::Damaged { .. })), "{damaged:?}");
     assert!(read(&format!("web-01-{}.partial", placement_id(1)), "disk.txt").await.ends_with(b"is damaged\n"));
+}
+
+#[tokio::test]
+async fn a_missing_mark_is_not_rewritten_over_a_chain_from_before_a_commit() {
+    let fixture = Fixture::with_snapshot().await;
+    fixture.set_map(3, &[fixture.map(1).volumes[0].allocation.id]);
+    let refused = refusal(fixture.project(3, "web-01", chain(1)).await);
+    assert!(refused.hint.contains("sdm offline recover"), "{refused:?}");
+    assert!(!fixture.is_published(3).await);
 }

@@ -81,7 +81,8 @@ impl BlockDomain {
                     is_repairable &= !Records::read(&self.luns, &mapped.allocation)?.is_empty();
                 }
                 let missing = DomainError::PlacementMissing(expected.placement.to_string());
-                return if is_repairable { Ok(metadata_wrong("its mark is missing")) } else { Err(missing) };
+                let words = "its mark is missing; if the array has restored the LUN, run `sdm offline recover` first";
+                return if is_repairable { Ok(metadata_wrong(words)) } else { Err(missing) };
             }
         }
         let Some(found) = properties else { return Ok(metadata_wrong("the disk's name in its mark is damaged")) };

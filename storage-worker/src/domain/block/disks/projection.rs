@@ -3,6 +3,8 @@
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
 use sdm_proto::token::Token;
 use uuid::Uuid;
 
@@ -22,9 +24,12 @@ use super::formats::slot::write_metadata;
 use super::lease::ensure_lease;
 use super::records::Claim;
 use super::records::Records;
+use super::scan::Publication;
+use super::scan::Scan;
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::block::Area;
+use crate::domain::block::LunError;
 use crate::domain::block::Luns;
 use crate::domain::block::checksummed::Sealed;
 use crate::domain::file::VolumeMetadata;
@@ -45,6 +50,9 @@ pub(super) fn project_placement(domain: &BlockDomain, order: &ProjectPlacement) 
     let found = MarkSlot::read_own(luns, map)?;
     if let Sealed::Valid(mark) = &found.mark {
         require_token(&mark.origin, &order.token)?;
+    }
+    if found.mark == Sealed::Empty {
+        require_no_unmerged_layer(domain, order)?;
     }
     let mut failure = None;
     let mut creators = Vec::new();
@@ -71,6 +79,31 @@ pub(super) fn project_placement(domain: &BlockDomain, order: &ProjectPlacement) 
     // Also if nothing was written: an earlier run may have died before its flush.
     luns.flush()?;
     failure.map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// A LUN that was restored to before a merge in place has all volumes of the placement, but they lack the merged data.
+/// A new mark would hide that.
+fn require_no_unmerged_layer(domain: &BlockDomain, order: &ProjectPlacement) -> Result<(), DomainError> {
+    let scan = Scan::read(domain.luns.clone(), &domain.volume_context)?;
+    let is_unknown = |volume: &Uuid| order.volumes.iter().all(|spec| spec.volume != *volume);
+    for placement in scan.placements.values() {
+        let Publication::Published(mark, _) = &placement.publication else { continue };
+        let mut volumes = mark.origin.volumes.iter().map(|report| report.volume);
+        if mark.origin.disk == Some(order.disk)
+            && let Some(volume) = volumes.find(is_unknown)
+        {
+            let name = &order.disk_name;
+            let message =
+                format!("the LUN has another chain of disk {name}, whose volume {volume} the catalog's chain lacks");
+            let hint = format!(
+                "if the array has restored the LUN, save that chain: sdm offline recover --device {} --to DIR; otherwise run \
+                 `sdm gc run`",
+                shell_word(domain.root.location.path())
+            );
+            return Err(LunError::refused(Reason::PlacementMissing, message, hint).into());
+        }
+    }
+    Ok(())
 }
 
 /// Returns the volume's creator.
