@@ -32,8 +32,8 @@ fn array_warning(domain: &Domain) -> Option<v1::HealthCheck> {
     let message =
         format!("the array of domain {name} was full and refused a write, although the domain has free extents");
     let hint = format!(
-        "add space to the array's pool, or delete disks and run `sdm gc run`; this warning ends with the next copy into \
-         the domain, or with: sdm domain discard {name}"
+        "add space to the array's pool, or delete disks and run `sdm gc run`; then return all free space to the array, \
+         which ends this warning, as does the next copy into the domain: sdm domain discard {name}"
     );
     Some(super::check(Reason::ArrayFull, "warn", message, hint))
 }

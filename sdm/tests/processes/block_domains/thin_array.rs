@@ -107,6 +107,9 @@ fn a_device_stays_thin_after_its_wipe_and_under_a_raw_disk() {
     fixture.done("disk resize thin 64M");
     assert!(allocated_mib(&file) <= empty + 2);
     fixture.done("domain set san --discard off");
+    fixture.done("domain set san --erase on");
+    fixture.delete("thin");
+    assert!(allocated_mib(&file) <= empty + 2, "an erasure allocates nothing");
     fixture.done("disk create full --domain san --size 64M --format raw");
     assert!(allocated_mib(&file) >= empty + 64);
     fixture.done("domain set san --discard on");

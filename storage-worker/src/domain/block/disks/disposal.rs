@@ -13,6 +13,7 @@ use sdm_proto::order::DiscardExtents;
 use sdm_proto::reason::Reason;
 
 use super::formats::owner_record::Creator;
+use super::formats::owner_record::chunks;
 use super::formats::owner_record::record_areas;
 use super::formats::owner_record::runs_at;
 use super::formats::owner_record::write_records;
@@ -80,8 +81,10 @@ fn data_areas(luns: &Luns, allocation: &Allocation, start: u32, claims: &[Claim]
 
 fn dispose_of_data(luns: &Luns, areas: &[Area], disposal: Disposal) -> Result<u64, DomainError> {
     if disposal.erases {
-        let zero = if disposal.discards { Area::zero_thinly } else { Area::zero };
-        areas.iter().try_for_each(zero)?;
+        // Zeroing only the chunks that hold data does not fill a thin array.
+        for chunk in areas.iter().cloned().flat_map(chunks) {
+            chunk.clear()?;
+        }
         // A discard may drop writes that are still in the array's cache.
         luns.flush()?;
     }

@@ -50,7 +50,7 @@ impl OwnerRecord {
     }
 }
 
-/// Splits a table into areas that are small enough to read at once.
+/// Splits a table or an extent into areas that are small enough to read at once.
 pub(in crate::domain::block::disks) fn chunks(table: Area) -> impl Iterator<Item = Area> {
     let starts = (0..table.bytes).step_by(CHUNK_BYTES as usize);
     starts.map(move |start| Area::new(&table.lun, table.offset + start, CHUNK_BYTES.min(table.bytes - start)))
