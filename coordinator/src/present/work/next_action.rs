@@ -14,6 +14,7 @@ use sdm_state::shared_storage::forecasts::Forecast;
 use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::live::Stage;
 use sdm_state::tables::work::Attempt;
@@ -111,6 +112,11 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
             "after ownership of the domain is released"
         } else if txn.needs_result() {
             "unless QEMU has finished the operation by then, in which case it is committed"
+        } else if txn.commits_down
+            && let Spec::DeleteSnapshot { disk, volume, .. } = txn.spec
+        {
+            commands.push(suggest("finish the deletion afterwards", format!("sdm snapshot delete {disk} {volume}")));
+            "and the disk keeps its content, but the snapshot no longer exists"
         } else if txn.is_merge_in_place() {
             "and the disk keeps its content"
         } else {
@@ -339,7 +345,6 @@ mod tests {
     use crate::test_state::Sample;
     use sdm_proto::ids::TxnId;
     use sdm_state::Command;
-    use sdm_state::tables::txn::Spec;
     use sdm_state::tables::work::Report;
 
     fn of(sample: &Sample, id: TxnId) -> v1::Standing {

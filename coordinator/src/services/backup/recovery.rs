@@ -217,7 +217,7 @@ fn rule_out_switched_from(candidates: &mut [Candidate]) {
     let is_winner =
         |found: &Candidate| found.image.switched == Some(true) && recovery_chain::chain(&found.image).is_ok();
     let Some((at, winner)) = candidates.iter().enumerate().rfind(|(_, found)| is_winner(found)) else { return };
-    let problem = format!("the VM has switched to placement {}, which has its later writes", winner.placement.id);
+    let problem = format!("the disk has switched to placement {}, which has its later writes", winner.placement.id);
     for older in candidates.iter_mut().take(at) {
         older.is_ruled_out = true;
         older.shown.problem = problem.clone();

@@ -6,6 +6,7 @@ use crate::immediate_operations;
 use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::LayerSource;
 use crate::plan::disk::commits::commit_of;
+use crate::plan::disk::commits::has_begun;
 use crate::plan::disk::volumes::hashed_volume;
 use crate::plan::disk::volumes::repaired_volume;
 use crate::plan::vm::live_merge::Merge;
@@ -115,7 +116,7 @@ fn work_kind_of_commit(state: &State, txn: &Txn, merge: &Merge<'_>) -> WorkKind 
         });
     }
     let builds = txn.stage() > 0;
-    let more_bytes = if builds { 0 } else { merge.reserved_bytes() };
+    let more_bytes = if builds || has_begun(merge) { 0 } else { merge.reserved_bytes() };
     WorkKind::InPlace { domain, more_bytes, builds }
 }
 

@@ -10,8 +10,10 @@ use crate::luns::Kind;
 use crate::luns::collect_and_check;
 use sdm_test_cluster::items;
 use sdm_test_cluster::text_of;
+use sdm_test_processes::Stopped;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
+use sdm_test_processes::until;
 use std::os::unix::fs::MetadataExt;
 
 /// Creates a disk whose snapshot `one` is large enough for a commit, and writes to its leaf.
@@ -51,6 +53,31 @@ fn snapshots_are_deleted_on_a_lun_that_has_no_room_for_a_second_base() {
         assert!(bytes.ends_with(&vec![0; 1 << 20]), "{disk} has bytes of an earlier owner");
     }
     run("qemu-img", &["check", "-q", text(&fixture.leaf("qcow2"))]);
+}
+
+#[test]
+fn an_aborted_commit_keeps_the_content_and_names_the_command_that_finishes_it() {
+    let Some(fixture) = Fixture::start() else { return };
+    create_large(&fixture, "web", "qcow2");
+    fixture.guest("web", &["write -P 3 31M 6M"]);
+    let begun = fixture.done("snapshot delete web one --limit 1MiB/s --no-wait");
+    let id = text_of(&begun["transaction"], "id");
+    until("the writing has started", || {
+        let snapshots = items(&fixture.done("snapshot list web"));
+        if snapshots.is_empty() { Ok(()) } else { Err(format!("{snapshots:?}")) }
+    });
+    let stopped = Stopped::new(vec![fixture.cluster.pid("host-1")]);
+    let refused = fixture.refused(&format!("txn abort {id} --reason test"));
+    stopped.resume();
+    refused.says(5, "ABORT_RECORDED", &["the snapshot no longer exists"]);
+    fixture.refused(&format!("txn watch {id}"));
+    fixture.assert_holds("web", "3 31M 6M");
+    let command = refused.hint().split("; sdm ").find(|part| part.starts_with("snapshot delete")).expect("a command");
+    fixture.done(command);
+    assert_eq!(fixture.volumes("web").len(), 1);
+    for pattern in ["2 1M 1M", "1 2M 29M", "3 31M 6M"] {
+        fixture.assert_holds("web", pattern);
+    }
 }
 
 #[test]
@@ -106,12 +133,18 @@ fn a_restored_cluster_renames_a_snapshot_that_was_overwritten_without_growing() 
     let Some(mut fixture) = Fixture::start() else { return };
     create_large(&fixture, "web", "raw");
     fixture.done("snapshot create web two");
+    let old_id = fixture.done("snapshot show web one")["id"].clone();
+    // The backup still has a second user of the volume.
+    fixture.done("disk clone web clone --snapshot one");
     back_up(&fixture);
+    fixture.done("disk delete clone");
+    fixture.done("gc run");
     fixture.done("snapshot delete web one");
     fixture.done("gc run");
     lose_and_restore(&mut fixture);
     fixture.done("backup reconcile");
     let snapshots = items(&fixture.done("snapshot list web"));
     assert!(snapshots.len() == 1 && text_of(&snapshots[0], "name").starts_with("recovered-"), "{snapshots:?}");
+    assert_ne!(snapshots[0]["id"], old_id);
     fixture.assert_holds("web", "2 1M 1M");
 }

@@ -17,6 +17,7 @@ use crate::tables::locks::Resource;
 use crate::tables::reply::Reply;
 use crate::tables::shared_storage::extents::Reuse;
 use crate::tables::txn::domain_spec::DomainContents;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
@@ -106,7 +107,10 @@ fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<
         return Err(refusal(message, hint));
     }
     let snapshot = if known.disk == adoption.disk.id { &found.snapshot } else { &known.snapshot };
-    Ok(Volume { legal, illegal_mark, snapshot: snapshot.clone(), ..known.clone() })
+    // The other user may have been deleted after the backup, which has allowed a commit.
+    let is_committed = found.overwritten && known.disk == adoption.disk.id;
+    let overwritten = known.overwritten || (is_committed && state.meta.feature_level >= LEVEL_10);
+    Ok(Volume { legal, illegal_mark, overwritten, snapshot: snapshot.clone(), ..known.clone() })
 }
 
 /// The volume rows of an adoption that keeps every rule of the catalog.

@@ -7,6 +7,7 @@
 
 use crate::apply::ApplyContext;
 use crate::plan::disk::commits::commit_of;
+use crate::plan::disk::commits::has_begun;
 use crate::plan::disk::commits::is_preferred;
 use crate::plan::disk::commits::linking_garbage;
 use crate::plan::disk::commits::merge_marker;
@@ -14,6 +15,7 @@ use crate::plan::disk::commits::possible_commit;
 use crate::replicas::must_not_copy;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::events::Kind;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Progress;
@@ -48,20 +50,30 @@ pub(crate) fn commit_stages(state: &State, txn: &Txn) -> Option<[Txn; 2]> {
     if merge.lower.pending_merge.as_ref().is_some_and(|pending| pending.txn == Some(txn.id)) {
         return None;
     }
-    let copy_lacks_space = state.check_start(txn).is_err_and(|refusal| refusal.reason == Reason::NoSpace);
+    let copy_lacks_space = lacks_space(state, txn);
     if !is_preferred(state, &merge) && !copy_lacks_space && !must_not_copy(state, txn) {
         return None;
     }
-    checked_stages(state, txn).ok()
+    let stages = both_stages(state, txn);
+    // If neither method fits, the refusal is that of the commit, which lacks less.
+    let is_short_anyway = copy_lacks_space && lacks_space(state, &stages[0]);
+    (is_short_anyway || check_stages(state, &stages).is_ok()).then_some(stages)
 }
 
-fn checked_stages(state: &State, txn: &Txn) -> Result<[Txn; 2], Refusal> {
-    let mut stages = [0, 1].map(|stage| Txn { commits_down: true, progress: Progress::Stage(stage), ..txn.clone() });
-    for stage in &mut stages {
-        stage.marker = merge_marker(state, stage);
-        state.check_start(stage)?;
-    }
-    Ok(stages)
+fn lacks_space(state: &State, txn: &Txn) -> bool {
+    state.check_start(txn).is_err_and(|refusal| refusal.reason == Reason::NoSpace)
+}
+
+fn both_stages(state: &State, txn: &Txn) -> [Txn; 2] {
+    [0, 1].map(|stage| {
+        let txn = Txn { commits_down: true, progress: Progress::Stage(stage), ..txn.clone() };
+        Txn { marker: merge_marker(state, &txn), ..txn }
+    })
+}
+
+fn check_stages(state: &State, [write, link]: &[Txn; 2]) -> Result<(), Refusal> {
+    state.check_start(write)?;
+    state.check_start(link)
 }
 
 /// Refuses the copy that a sync would make of a whole disk.
@@ -86,7 +98,7 @@ pub(in crate::apply) fn collect_links(state: &mut State, context: &mut ApplyCont
 /// Starts stage 0 after a successful check.
 pub(in crate::apply) fn checked(state: &mut State, context: &mut ApplyContext, mut txn: Txn, results: &[VolumeResult]) {
     // The check can take long, and no space is reserved.
-    if let Err(refusal) = checked_stages(state, &txn) {
+    if let Err(refusal) = check_stages(state, &both_stages(state, &txn)) {
         return state.abort(context, txn.id, refusal, false);
     }
     for result in results {
@@ -107,10 +119,14 @@ pub(in crate::apply) fn checked(state: &mut State, context: &mut ApplyContext, m
 pub(in crate::apply) fn assigned(state: &mut State, owner: Owner) {
     let Owner::Step(id) = owner else { return };
     let Some(merge) = state.txns.get(&id).and_then(|txn| commit_of(state, txn)) else { return };
-    if merge.lower.overwritten && merge.lower.snapshot.is_none() {
+    if has_begun(&merge) {
         return;
     }
     let row = Volume { snapshot: None, overwritten: true, ..merge.lower.clone() };
+    if let Some(snapshot) = &merge.lower.snapshot {
+        let text = format!("snapshot {} deleted", snapshot.name);
+        state.emit_event(Kind::DiskChanged, state.disk_label(row.disk), Some(id), text);
+    }
     state.note_txn(id, format!("volume {} is no longer a snapshot, because a worker commits into it", row.id));
     state.put_volume(row);
 }

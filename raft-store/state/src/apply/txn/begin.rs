@@ -403,7 +403,7 @@ impl State {
             (WorkKind::Step { domain, .. }, _) => self.check_reachable(domain),
             (WorkKind::InPlace { domain, more_bytes, .. }, _) => {
                 self.check_reachable(domain)?;
-                self.check_space(domain, more_bytes)
+                self.check_space(domain, more_bytes).map_err(|refusal| self.suggest_in_place(txn, refusal))
             }
             (WorkKind::Job(job), _) => {
                 for domain in [job.source, job.target].into_iter().flatten() {

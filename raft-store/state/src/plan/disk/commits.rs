@@ -63,6 +63,12 @@ pub(crate) fn is_preferred(state: &State, merge: &Merge<'_>) -> bool {
     is_cheaper || state.meta.settings.commit_bytes_min == 0
 }
 
+/// Whether the lower volume has lost its snapshot to a commit. It may then have most of the data, so only a worker can
+/// count the space that is still needed.
+pub(crate) fn has_begun(merge: &Merge<'_>) -> bool {
+    merge.lower.overwritten && merge.lower.snapshot.is_none()
+}
+
 /// The old placements that still have the volume which the commit writes.
 pub(crate) fn linking_garbage<'s>(state: &'s State, merge: &Merge<'s>) -> impl Iterator<Item = &'s Garbage> + use<'s> {
     let volume = merge.lower.id;

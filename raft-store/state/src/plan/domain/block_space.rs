@@ -8,6 +8,7 @@ use crate::plan::chain_plan::LayerSource;
 use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
 use crate::plan::chain_plan::QCOW2_SHARE;
 use crate::plan::disk::commits::commit_of;
+use crate::plan::disk::commits::has_begun;
 use crate::plan::disk::volumes::in_place_volume;
 use crate::shared_storage::block;
 use crate::state::State;
@@ -116,7 +117,8 @@ fn growth(state: &State, txn: &Txn) -> Option<(DomainId, Room)> {
         }
     } else if let Some(merge) = commit_of(state, txn) {
         let is_full_size = volume.format == Format::Raw || volume.preallocated;
-        let added = if is_full_size || merge.upper.unwritten { 0 } else { data_bytes(merge.upper) };
+        let added =
+            if is_full_size || merge.upper.unwritten || has_begun(&merge) { 0 } else { data_bytes(merge.upper) };
         volume.file_size.saturating_add(added).min(with_tables(volume.virtual_size))
     } else {
         let merged = data_bytes(state.volumes.get(&volume.parent?)?);

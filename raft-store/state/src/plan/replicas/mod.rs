@@ -268,7 +268,7 @@ fn check_holds(state: &State, replica: &Replica, change: &PolicyChange) -> Resul
     }
     // Any other merge is planned again before it commits, so a hold stops it.
     let step = replica.task.as_ref().and_then(|task| state.txns.get(&task.step?));
-    if !change.hold.is_empty() && step.is_some_and(|txn| txn.is_merge_in_place()) {
+    if !change.hold.is_empty() && step.is_some_and(|txn| txn.is_merge_in_place() && !txn.commits_down) {
         return Err(busy(name, "is being pruned"));
     }
     Ok(())

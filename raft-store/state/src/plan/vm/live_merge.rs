@@ -169,7 +169,9 @@ impl<'s> Merge<'s> {
     /// What a dry run warns of.
     pub fn warning(&self) -> Option<&'static str> {
         if self.commits {
-            return Some("the snapshot is destroyed when the job starts; an abort leaves its volume without a name");
+            return Some(
+                "the snapshot is destroyed when the writing starts; an abort leaves its volume without a name",
+            );
         }
         (self.lower.format == Format::Raw || self.lower.preallocated)
             .then_some("the disk stays thin qcow2, and does not get its original format back")

@@ -270,7 +270,7 @@ pub enum PartialExport {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 72] = [
+    pub const KINDS: [&str; 73] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -281,6 +281,7 @@ impl Spec {
         "domain-attach",
         "domain-extend",
         "domain-repair",
+        "domain-discard",
         "domain-set",
         "domain-sanlock-enable",
         "domain-sanlock-disable",

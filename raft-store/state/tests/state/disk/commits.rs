@@ -6,6 +6,7 @@ use crate::world::Fixture;
 use crate::world::World;
 use crate::world::name;
 use crate::world::worker_id;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::order::CommitAction;
@@ -17,7 +18,9 @@ use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
+use sdm_state::command::SessionRef;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::cluster::settings::Settings;
 use sdm_state::tables::cluster::workers::WorkerChange;
 use sdm_state::tables::cluster::workers::WorkerIdentity;
 use sdm_state::tables::replicas::PolicyChange;
@@ -94,6 +97,22 @@ fn clone_of(fixture: &Fixture, snapshot: VolumeId) -> Spec {
 fn delete_clone(fixture: &mut Fixture) {
     let disk = fixture.world.state.disk_named(&name("clone")).unwrap().id;
     fixture.commit(Spec::DeleteDisk { disk });
+}
+
+/// Commits a snapshot, and then the leaf.
+pub fn golden_scenario(world: &mut World, session: SessionRef, domain: DomainId) {
+    let disk = world.add_disk("w1", session, "committed", domain);
+    syncs::commit(world, size_min(0));
+    for snapshot in ["one", "two"] {
+        syncs::commit(world, Spec::CreateSnapshot { disk, name: name(snapshot), description: String::new() });
+    }
+    let snapshots: Vec<VolumeId> = world.state.chain(disk).filter_map(Volume::snapshot_id).collect();
+    for volume in snapshots {
+        syncs::commit(world, Spec::DeleteSnapshot { disk, volume, in_place: false });
+    }
+    assert!(world.state.chain(disk).all(|row| row.overwritten));
+    world.work("w1", session);
+    syncs::commit(world, size_min(Settings::default().commit_bytes_min));
 }
 
 #[test]
@@ -256,6 +275,9 @@ fn an_abort_waits_for_a_sync_and_leaves_a_volume_that_can_only_be_deleted() {
         let txn = fixture.world.begin(spec);
         assert_eq!(fixture.world.refusal_of(txn).reason, Reason::SnapshotNotFound);
     }
+    assert!(fixture.world.state.events_after(0).any(|event| format!("{event:?}").contains("snapshot one deleted")));
+    // The aborted commit has taken the last space.
+    fixture.world.reach(fixture.worker, fixture.domain, 0);
     fixture.commit(deletion(&fixture, 0));
     assert_eq!(chain(&fixture).len(), 1);
 }
@@ -322,4 +344,32 @@ fn a_sync_keeps_the_first_anchor_instead_of_copying_it() {
     assert_eq!(syncs::replica(&fixture.world).last_task.as_ref().unwrap().cleanup_error, None);
     fixture.sync();
     assert_eq!(fixture.snapshots(fixture.disks[0]).len(), 1);
+}
+
+#[test]
+fn a_full_domain_names_the_space_that_the_commit_needs() {
+    let mut fixture = with_snapshots(&["one"]);
+    fixture.world.reach(fixture.worker, fixture.domain, 0);
+    let before = chain(&fixture);
+    let txn = delete_base(&mut fixture, 0);
+    let refusal = fixture.world.refusal_of(txn);
+    assert!(refusal.to_string().contains(&format!("lacks {} bytes", before[1].allocated_bytes)), "{refusal}");
+    assert_eq!(chain(&fixture), before);
+}
+
+#[test]
+fn a_point_can_be_held_while_a_sync_commits_into_an_anchor() {
+    let mut fixture = syncs::Fixture::new("5");
+    syncs::commit(&mut fixture.world, size_min(0));
+    fixture.sync();
+    syncs::commit(&mut fixture.world, syncs::sync_at(1 << 20, false));
+    loop {
+        match syncs::replica(&fixture.world).task.as_ref().expect("a task").step {
+            None => _ = fixture.world.apply(Command::AdvanceReplica { name: name("r"), unix_ms: 0, refusal: None }),
+            Some(step) if fixture.world.state.txns.get(&step).unwrap().commits_down => break,
+            Some(step) => fixture.world.step_of(step),
+        }
+    }
+    let hold = vec![syncs::replica(&fixture.world).points[0].name.clone()];
+    fixture.set(PolicyChange { hold, ..Default::default() }, false);
 }

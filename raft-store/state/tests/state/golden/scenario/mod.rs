@@ -120,6 +120,7 @@ pub fn scenario() -> World {
     disks::locks_and_orders(&mut world, s1, d1);
     disks::chains(&mut world, s1, d1);
     disks::golden_image(&mut world, s1, d1);
+    crate::disk::commits::golden_scenario(&mut world, s1, d1);
     domains::maintenance(&mut world, s1, d1);
     disks::garbage_orders(&mut world, s1, d1);
     world.begin(Spec::ChangeSetting { key: "disks_max".into(), value: 500_000 });
