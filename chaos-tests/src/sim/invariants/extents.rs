@@ -56,8 +56,8 @@ pub fn find_marker(bytes: &[u8]) -> Result<(), String> {
 
 /// Checks a state that is newer than all before. An optimized member does not.
 pub fn check_state(shared: &Shared, state: &State) {
-    // These bugs must be found by what they do to the LUN.
-    if !matches!(shared.plan.planted, Some(Planted::EarlyReuse | Planted::LateDiscard))
+    // That bug must be found by what it does to the LUN.
+    if shared.plan.planted != Some(Planted::EarlyReuse)
         && let Err(broken) = invariants::check_rules(state)
     {
         shared.violated(Guarantee::Fenced, format!("the state breaks its invariants: {broken:?}"));
