@@ -123,10 +123,10 @@ pub struct SetDomain {
     #[arg(long, value_name = "DURATION")]
     retention: Option<String>,
     /// Whether a block domain returns the space of deleted volumes to a thin array; a new domain does
-    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true, ignore_case = true)]
     discard: Option<bool>,
     /// Whether a block domain overwrites deleted volumes with zeros; a new domain does not
-    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true, ignore_case = true)]
     erase: Option<bool>,
     #[command(flatten)]
     change: Change,
