@@ -11,11 +11,14 @@ use crate::settings::setting;
 use crate::statistics::median;
 use crate::usage::main_thread_seconds;
 use sdm_proto::names::NAME_BYTES_MAX;
+use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Topology;
 use sdm_test_cluster::split_arguments;
 use sdm_test_processes::text;
 use std::time::Instant;
+use tonic::transport::Endpoint;
 
 const CHAIN_MAX: usize = 32;
 const REPLICAS_MAX: usize = 2_000;
@@ -44,6 +47,27 @@ fn report(cluster: &Cluster, line: &str, rows: usize) {
     println!("{line}, {rows} rows: {:.0} ms, {:.1} ms of CPU on Raft's thread", median(latencies_ms), median(raft_ms));
 }
 
+/// The list of clones has hundreds of pages, and each is one request.
+async fn report_pages(cluster: &Cluster) {
+    let member = cluster.pid("node-a");
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address_of("node-a"))).expect("an address");
+    let mut client = DiskServiceClient::new(endpoint.connect().await.expect("a connection"));
+    let mut page_token = String::new();
+    let mut raft_ms = Vec::new();
+    loop {
+        let page = Some(v1::PageRequest { page_size: u32::MAX, page_token });
+        let before = main_thread_seconds(member);
+        let response = client.list_disks(v1::ListDisksRequest { page, ..Default::default() }).await.expect("a page");
+        raft_ms.push((main_thread_seconds(member) - before) * 1e3);
+        page_token = response.into_inner().page.unwrap_or_default().next_page_token;
+        if page_token.is_empty() {
+            break;
+        }
+    }
+    let most_ms = raft_ms.iter().copied().fold(0.0, f64::max);
+    println!("  {} pages, each with at most {most_ms:.1} ms of CPU on Raft's thread", raft_ms.len());
+}
+
 fn linked_clones(cluster: &Cluster) {
     let sdm = &cluster.sdm();
     let clones = setting("SDM_BENCH_CLONES", 1_000);
@@ -58,6 +82,7 @@ fn linked_clones(cluster: &Cluster) {
         _ = done(sdm, &format!("disk clone base {} --linked --snapshot {newest}", clone(number)))
     });
     report(cluster, "disk list", clones);
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(report_pages(cluster));
     report(cluster, "disk show base", CHAIN_MAX);
     report(cluster, "snapshot list base", CHAIN_MAX - 1);
 
