@@ -186,7 +186,7 @@ pub trait DomainFile: Any + Send + Sync {
     /// Reserves blocks within the file's size. Does nothing if the storage cannot.
     fn allocate(&self, range: Range<u64>) -> Result<(), StorageError>;
 
-    /// Frees the blocks of a range that reads as zeros. Does nothing if the storage cannot.
+    /// Frees the blocks of a range, which then reads as zeros. Does nothing if the storage cannot.
     fn punch_hole(&self, _range: Range<u64>) -> Result<(), StorageError> {
         Ok(())
     }
