@@ -9,6 +9,7 @@ use sdm_test_cluster::Sdm;
 use sdm_test_cluster::Shared;
 use sdm_test_cluster::Started;
 use sdm_test_cluster::Topology;
+use sdm_test_cluster::items;
 use sdm_test_cluster::list;
 use sdm_test_cluster::nothing_is_open;
 use sdm_test_cluster::request_id;
@@ -88,6 +89,12 @@ fn control_every_kind_of_job(disk: &str, kind: Kind) {
     let (file, exported) = (noise(files.path(), disk, 24), files.join("exported"));
     sdm.done(&import_line(&file, witness, first));
     let control = |line: &[&str]| {
+        // The block domain has no room for the garbage of all earlier jobs.
+        until("the garbage is collected", || {
+            let collection = sdm.run(&["gc", "run", "--domain", second]);
+            let garbage = items(&sdm.done(&["gc", "list", "--domain", second]));
+            if garbage.is_empty() { Ok(()) } else { Err(format!("{garbage:?} {collection:?}")) }
+        });
         let (mut command, id) = start_slowly(&sdm, line);
         pause_unlimited(&sdm, &id);
         // The same worker reads as much data in the meantime.
