@@ -21,7 +21,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 
-/// A merge can rewrite a whole disk, and nobody has chosen its time. Few at once leave the storage to the guests.
+/// A merge can rewrite a whole disk, and no operator has chosen its time. Few at once leave the storage to the guests.
 const RUNNING_MAX: usize = 2;
 
 /// The delay after the first failure. Each further one is four times as long, and the last is 11 hours.

@@ -1,7 +1,7 @@
 //! Memory that a supervisor shares with one I/O process, so that the data of chunks does not pass through their socket.
 //!
 //! A sender claims a free slot, fills it and names it in a frame. The receiver uses the slot in place. It is free again
-//! when both have dropped its bytes. Nobody waits for a slot: without one, the data goes through the socket.
+//! when both have dropped its bytes. No sender waits for a slot: without one, the data goes through the socket.
 
 use bytes::Bytes;
 use rustix::fs::MemfdFlags;
@@ -173,7 +173,7 @@ pub(crate) struct ClaimedSlot(Payload);
 impl ClaimedSlot {
     pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
         let Payload { buffers, slot, length } = &self.0;
-        // SAFETY: the range is within the slot, and nobody else knows of the slot yet.
+        // SAFETY: the range is within the slot, and no other thread or process knows of the slot yet.
         unsafe { std::slice::from_raw_parts_mut(buffers.address(*slot), *length) }
     }
 
@@ -191,7 +191,7 @@ struct Payload {
 
 impl AsRef<[u8]> for Payload {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: the range is within a slot, which nobody writes until it is freed. The other process is this program.
+        // SAFETY: the range is within a slot, which no process writes until it is freed. The other process is this program.
         unsafe { std::slice::from_raw_parts(self.buffers.address(self.slot), self.length) }
     }
 }
