@@ -57,7 +57,7 @@ mutation_responses! {
     RestoreTrashResponse RevertSnapshotResponse SetDomainResponse SetVolumeLegalityResponse UndrainWorkerResponse
     UnholdGarbageResponse
     CreateBlockDomainResponse DisableSanlockResponse EnableSanlockResponse ExtendDomainResponse SetFencingResponse
-    DiscardDomainResponse RepairDomainResponse
+    DiscardDomainResponse RepairDomainResponse DrainLunResponse ReduceDomainResponse AcceptLunsResponse
     AttachVmDiskResponse DetachVmDiskResponse SnapshotVmResponse StopVmResponse
     DefineVmResponse UndefineVmResponse ResumeVmResponse RevertVmResponse
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse

@@ -117,6 +117,7 @@ impl Sample {
             lockspace_offset: 8 << 20,
             leases_offset: 16 << 20,
             luns: vec![Lun { path, wwid: "naa.6001".to_owned(), bytes: 1 << 30 }],
+            removed: Default::default(),
         };
         sample.report(Report::Layout(Box::new(LayoutResult { layout, has_sanlock: false })));
         sample.see("a", "san1", None);
@@ -264,6 +265,7 @@ impl Sample {
             ownership: None,
             mount: None,
             lun_faults: Vec::new(),
+            missing_luns: Vec::new(),
         };
         let items = vec![DomainReport { domain: self.domain(domain).id, probe }];
         self.apply(Command::ReportDomains { session: self.session(label), items });

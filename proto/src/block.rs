@@ -76,6 +76,31 @@ impl ExtentSet {
         run.count > 0 && self.0.iter().any(|own| own.first <= run.first && run.end() <= own.end())
     }
 
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[must_use]
+    pub fn overlaps(&self, run: ExtentRange) -> bool {
+        self.within(run).next().is_some()
+    }
+
+    /// The parts of the run that are in the set.
+    pub fn within(&self, run: ExtentRange) -> impl Iterator<Item = ExtentRange> + '_ {
+        self.0.iter().filter_map(move |own| {
+            let first = own.first.max(run.first);
+            let count = own.end().min(run.end()).saturating_sub(first);
+            (count > 0).then_some(ExtentRange { first, count })
+        })
+    }
+
+    pub fn insert_all(&mut self, other: &Self) {
+        for run in other.runs() {
+            self.insert(*run);
+        }
+    }
+
     pub fn insert(&mut self, run: ExtentRange) {
         self.remove(run);
         let position = self.0.partition_point(|own| own.first < run.first);
@@ -110,6 +135,16 @@ impl ExtentSet {
         let run = ExtentRange { first: own.first, count: own.count.min(count) };
         self.remove(run);
         Some(run)
+    }
+}
+
+impl FromIterator<ExtentRange> for ExtentSet {
+    fn from_iter<I: IntoIterator<Item = ExtentRange>>(runs: I) -> Self {
+        let mut set = Self::default();
+        for run in runs.into_iter().filter(|run| run.count > 0) {
+            set.insert(run);
+        }
+        set
     }
 }
 
@@ -176,6 +211,10 @@ pub struct GrantedExtents {
     pub shortage: Option<Shortage>,
     #[serde(default)]
     pub disposal: Disposal,
+    /// For a deletion: the placement that has replaced the garbage, without its volumes. On a restored LUN that lacks its
+    /// mark, the garbage is the disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<PlacementMap>,
 }
 
 /// What a domain does with data that no volume needs (docs/adr/0039). The default leaves it, as release 0.3 does.
@@ -229,9 +268,18 @@ pub struct BlockLayout {
     pub lockspace_offset: u64,
     pub leases_offset: u64,
     pub luns: Vec<Lun>,
+    /// The extents of the LUNs that have left the domain. Their numbers are not used again.
+    #[serde(default, skip_serializing_if = "ExtentSet::is_empty")]
+    pub removed: ExtentSet,
 }
 
 impl BlockLayout {
+    /// The size of all extents that exist.
+    #[must_use]
+    pub fn total_bytes(&self) -> u64 {
+        self.bytes_of(self.extents.saturating_sub(self.removed.count()))
+    }
+
     /// The offset on the first LUN of the lease of a volume's slot, or else of the domain lease. oVirt uses the same
     /// offsets.
     pub fn lease_offset(&self, slot: Option<u32>) -> u64 {
@@ -263,6 +311,24 @@ pub struct Lun {
     pub wwid: String,
     /// The size that the domain uses.
     pub bytes: u64,
+}
+
+/// A LUN and its extents.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LunExtents {
+    pub wwid: String,
+    pub extents: ExtentSet,
+}
+
+/// What a worker must know about a domain's LUNs, and cannot read from the header (docs/adr/0040).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpectedLuns {
+    /// Set once the domain has accepted LUNs. Its former first LUN still has a valid label and header.
+    pub first_wwid: Option<String>,
+    /// The WWIDs of the LUNs that the order does not open.
+    pub missing: Vec<String>,
+    /// The order tries all LUNs, and reports the missing ones instead of failing.
+    pub finds_missing: bool,
 }
 
 /// What a probe found wrong with a block domain that its host still reaches.

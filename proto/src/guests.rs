@@ -30,6 +30,9 @@ pub struct HostVolumes {
     pub revision: Token,
     /// The number of the reserve's extents that other hosts need.
     pub surplus: u32,
+    /// The extents of draining, missing and removed LUNs. The host gives up those that its reserve has.
+    #[serde(default, skip_serializing_if = "ExtentSet::is_empty")]
+    pub closed: ExtentSet,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! Where a storage domain is. Code that depends on the kind of domain matches on [`Location`], so the compiler finds
 //! all of it when a kind is added.
 
+use crate::block::ExpectedLuns;
 use crate::block::GrantedExtents;
 use crate::ids::ClusterId;
 use crate::ids::DomainId;
@@ -86,6 +87,8 @@ pub struct DomainRoot {
     /// Where to look for a block domain's header if its first LUN has lost its label.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub header_offsets: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub luns: Option<Box<ExpectedLuns>>,
 }
 
 impl DomainRoot {
@@ -129,6 +132,7 @@ impl PoolIdentity {
             epoch: self.epoch,
             extents: None,
             header_offsets: Vec::new(),
+            luns: None,
         }
     }
 }

@@ -541,7 +541,7 @@ pub enum Reason {
     LogGone,
     /// The member's Raft log or snapshots are unreadable, corrupt or of an unsupported version.
     LogUnusable,
-    /// A path of a block domain leads to a copy of its LUN, which has another WWID.
+    /// A path of a block domain leads to a copy of its LUN, which has another WWID. `sdm domain accept` continues with a copy.
     LunCloned,
     /// A label, the header, LVM's metadata or the domain's leases on a LUN are damaged. `sdm domain repair` rewrites them.
     LunDamaged,
@@ -551,6 +551,8 @@ pub enum Reason {
     LunMissing,
     /// The device holds a signature or other data, so it was not written.
     LunNotEmpty,
+    /// The LUNs of a block domain are older than the catalog. `sdm domain accept` reads them again.
+    LunRestored,
     /// A LUN is smaller than the part of it that its block domain uses.
     LunShrunk,
     /// The path is not a block device or a file, or the LUN is too small, has no WWID or does not fit the other LUNs.

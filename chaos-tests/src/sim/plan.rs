@@ -381,6 +381,17 @@ impl Plan {
             || self.domains().iter().rev().take(self.block_domains).any(|(name, _)| *name == domain)
     }
 
+    /// Whether each block domain has its extents on two further LUNs, which are drained in turn.
+    pub fn drains(&self) -> bool {
+        self.has_luns() && self.planted.is_none() && self.seed % 3 == 1
+    }
+
+    /// Whether the LUNs of a spare domain are replaced and accepted.
+    pub fn changes_luns(&self) -> bool {
+        let is_spare_unused = !self.reattaches && !self.apart && !self.restores;
+        self.workload == Workload::Blocks && is_spare_unused && self.planted.is_none()
+    }
+
     pub fn has_luns(&self) -> bool {
         self.block_domains > 0
     }
@@ -448,6 +459,7 @@ impl Plan {
             (self.stalls, ", in-place work stalls"),
             (self.fences, ", fencing by reservations"),
             (self.reattaches, ", a domain is detached and attached"),
+            (self.changes_luns(), ", LUNs are replaced and accepted"),
         ];
         format!(
             "{} members, {} levels behind, {} spare, {} workers, {} client hosts, election {} ms, \

@@ -38,7 +38,8 @@ fn is_redundant(state: &State, worker: WorkerId, domain: DomainId, probe: &Domai
     let DomainProbe { total_bytes, free_bytes, sequence, seen_ms, .. } = *known;
     let is_same_otherwise = *known == DomainProbe { total_bytes, free_bytes, sequence, seen_ms, ..probe.clone() };
     // Faults are repeated so that they are repaired.
-    let has_only_figures = is_same_otherwise && total_bytes > 0 && probe.lun_faults.is_empty();
+    let has_only_figures =
+        is_same_otherwise && total_bytes > 0 && probe.lun_faults.is_empty() && probe.missing_luns.is_empty();
     has_only_figures && state.workers_reaching(domain).take(SPACE_REPORTERS).all(|row| row.identity.id != worker)
 }
 

@@ -5,6 +5,7 @@ use super::catalog_findings::mark_changed_disks_illegal;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
 use sdm_proto::block::LUNS_MAX;
+use sdm_proto::block::LunExtents;
 use sdm_proto::block::LunFault;
 use sdm_proto::block::RANGES_MAX;
 use sdm_proto::block::WantedExtents;
@@ -195,6 +196,8 @@ fn is_granted(state: &State, wanted: &WantedExtents) -> bool {
 /// More than there are kinds.
 const LUN_FAULTS_MAX: usize = 16;
 
+const MISSING_LUNS_BYTES_MAX: usize = 4096;
+
 /// Parses a worker's probe of a domain.
 pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadReport> {
     let domain =
@@ -215,8 +218,17 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
         seen_ms: 0,
         mount: if message.reachable { message.mount.map(|mount| Box::new(mount.into())) } else { None },
         lun_faults: lun_faults(&message.lun_faults),
+        missing_luns: missing_luns(&message.missing_luns),
     };
     Ok(DomainReport { domain, probe })
+}
+
+/// A list that cannot be read, or is too long for a log entry, leaves the domain unreachable.
+fn missing_luns(encoded: &[u8]) -> Vec<LunExtents> {
+    if encoded.len() > MISSING_LUNS_BYTES_MAX {
+        return Vec::new();
+    }
+    sdm_proto::order::wire::decoded(encoded).unwrap_or_default()
 }
 
 /// A list that cannot be read counts as empty, because the domain's reachability matters more.

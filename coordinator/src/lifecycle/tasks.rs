@@ -43,6 +43,7 @@ use crate::membership;
 use crate::query_pool::QueryPool;
 use crate::raft::PeerNetwork;
 use crate::server;
+use crate::services::domain::lun_checks;
 use crate::services::gc::audit_schedule;
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
@@ -176,6 +177,7 @@ impl Tasks {
         self.loops.spawn(replicas::run(self.core.clone()));
         self.loops.spawn(worker_ports::run(self.core.clone()));
         self.loops.spawn(audit_schedule::run(self.core.clone()));
+        self.loops.spawn(lun_checks::run(self.core.clone()));
         self.loops.spawn(domain_totals::run(self.core.clone()));
         self.loops.spawn(membership::reconciler::run(self.core.clone()));
         let core = self.core.clone();

@@ -1,6 +1,7 @@
 //! Converts what only block domains have to API messages: LUNs, volume slots, and the space that hosts block.
 
 use super::domain_label;
+use sdm_proto::block::Lun;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::wire::v1;
@@ -8,10 +9,12 @@ use sdm_state::State;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::block::BlockedSpace;
 use sdm_state::shared_storage::block::reserves_in;
+use sdm_state::shared_storage::luns;
 use sdm_state::shared_storage::reservations;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::gc::garbage::Garbage;
+use sdm_state::tables::shared_storage::extents::BlockDomain;
 use sdm_state::tables::shared_storage::reservations::HostKey;
 use sdm_state::tables::shared_storage::reservations::KeyState;
 use sdm_state::tables::shared_storage::reservations::Reservation;
@@ -21,11 +24,12 @@ use std::collections::BTreeSet;
 /// The longest list of blocked space, so that a message stays small in a large cluster.
 const SHOWN_MAX: usize = 100;
 
+const DISKS_SHOWN_MAX: usize = 20;
+
 /// `None` for a file domain.
 pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1::BlockStorage> {
     let (row, capacity) = domain.block.as_ref().zip(block::capacity(state, domain.id))?;
-    let luns =
-        row.layout.luns.iter().map(|lun| v1::Lun { path: lun.path.clone(), wwid: lun.wwid.clone(), bytes: lun.bytes });
+    let luns = row.layout.luns.iter().map(|lun| shown_lun(state, domain.id, row, lun));
     let mut blocked = block::blocked_space(state, domain.id);
     blocked.sort_by_key(|blocked| Reverse(blocked.bytes));
     let mut reserves: Vec<_> = reserves_in(state, domain.id).collect();
@@ -58,6 +62,20 @@ pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1:
             .map(|blocked| blocked_space(state, domain.id, blocked, now_ms))
             .collect(),
     })
+}
+
+fn shown_lun(state: &State, domain: DomainId, row: &BlockDomain, lun: &Lun) -> v1::Lun {
+    let Lun { path, wwid, bytes } = lun.clone();
+    let active = v1::Lun { path, wwid, bytes, state: "active".to_owned(), ..Default::default() };
+    let Some(closed) = row.closed_lun(&lun.wwid) else { return active };
+    let disks: BTreeSet<&str> = luns::disks_on(state, domain, &closed.extents).map(|disk| disk.name.as_str()).collect();
+    v1::Lun {
+        state: if row.is_missing(&lun.wwid) { "missing" } else { "draining" }.to_owned(),
+        used_bytes: row.layout.bytes_of(luns::count_used(state, domain, &closed.extents)),
+        disk_count: disks.len() as u64,
+        disks: disks.into_iter().take(DISKS_SHOWN_MAX).map(str::to_owned).collect(),
+        ..active
+    }
 }
 
 fn fencing(state: &State, domain: DomainId, reservation: &Reservation) -> v1::ScsiFencing {

@@ -1,11 +1,15 @@
 //! The warnings about what the hosts found on the LUNs of a block domain.
 
+use crate::present::plural;
 use sdm_proto::block::LunFault;
 use sdm_proto::block::LunFaultKind;
 use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::shared_storage::block;
+use sdm_state::shared_storage::luns;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::cluster::workers::Worker;
 
@@ -15,6 +19,26 @@ const WARNINGS_MAX: usize = 20;
 /// A fault that several hosts report in the same words is listed once.
 pub(crate) fn warnings(state: &State, domain: &Domain) -> Vec<v1::HealthCheck> {
     let mut warnings = Vec::from_iter(array_warning(domain));
+    if let Err(refusal) = block::refuse_outdated(state, domain.id) {
+        warnings.push(from_refusal(Reason::LunRestored, &refusal));
+    }
+    let undecided = luns::count_undecided(state, domain.id) as u64;
+    if undecided > 0 {
+        let message =
+            format!("the LUNs of domain {} hold {} of undecided disks", domain.name, plural(undecided, "placement"));
+        warnings.push(super::check(
+            Reason::NotReconciled,
+            "warn",
+            message,
+            "sdm backup reconcile --dry-run".to_owned(),
+        ));
+    }
+    for lun in domain.block.iter().flat_map(|block| &block.missing) {
+        let count = luns::disks_on(state, domain.id, &lun.extents).count();
+        let consequence = format!("which stops {}", plural(count as u64, "disk"));
+        warnings
+            .push(from_refusal(Reason::LunMissing, &luns::missing_refusal(state, domain.id, &lun.wwid, &consequence)));
+    }
     for worker in state.workers.values().filter(|worker| worker.is_live()) {
         let Some(probe) = worker.domains.get(&domain.id) else { continue };
         for warning in probe.lun_faults.iter().filter_map(|fault| warning(state, domain, worker, *fault)) {
@@ -24,6 +48,10 @@ pub(crate) fn warnings(state: &State, domain: &Domain) -> Vec<v1::HealthCheck> {
         }
     }
     warnings
+}
+
+fn from_refusal(code: Reason, refusal: &Refusal) -> v1::HealthCheck {
+    super::check(code, "warn", refusal.message.to_string(), refusal.hint.to_string())
 }
 
 fn array_warning(domain: &Domain) -> Option<v1::HealthCheck> {

@@ -53,14 +53,15 @@ pub(crate) type WorkerClient = WorkerDataServiceClient<InterceptedService<Channe
 pub(crate) type WorkerAddress = (WorkerId, String);
 
 /// A target leaves out the identity, because each request has its own fields for that.
-fn root(domain: &Domain) -> DomainRoot {
+fn root(domain: &Domain, skips_missing_luns: bool) -> DomainRoot {
+    let luns = domain.block.as_ref().and_then(|block| block.expected_luns(|_| skips_missing_luns));
     let root = PoolIdentity::default().root(domain.id.uuid(), domain.location.clone());
-    DomainRoot { header_offsets: domain.header_offsets(), ..root }
+    DomainRoot { header_offsets: domain.header_offsets(), luns, ..root }
 }
 
 /// Converts a domain to its wire form for workers.
 pub(crate) fn target(domain: &Domain) -> wire::DomainTarget {
-    order::wire::domain(&root(domain))
+    order::wire::domain(&root(domain, false))
 }
 
 /// The target of a call that reads the volumes of these placements. Such a call holds no grant, so what it finds in a
@@ -74,7 +75,8 @@ pub(crate) fn target_with_maps(
         let maps = placements.filter_map(|placement| block::placement_map(state, placement)).collect();
         Box::new(GrantedExtents { maps, ..Default::default() })
     });
-    order::wire::domain(&DomainRoot { extents, ..root(domain) })
+    let has_maps = extents.as_ref().is_some_and(|extents| !extents.maps.is_empty());
+    order::wire::domain(&DomainRoot { extents, ..root(domain, has_maps) })
 }
 
 /// Splits the items of a call into batches of at most `most`, or of fewer if the maps of their placements are large.
@@ -99,7 +101,9 @@ pub(crate) fn addresses<'a>(workers: impl Iterator<Item = &'a Worker>) -> Vec<Wo
 
 /// Live workers whose paths cover the domain, whether or not they reach it.
 pub(crate) fn owners(state: &State, domain: &Domain) -> Vec<WorkerAddress> {
-    addresses(state.workers.values().filter(|worker| worker.is_live() && worker.owns(&domain.location)))
+    // A worker of release 0.3 cannot tell accepted LUNs from the former ones.
+    let is_able = |worker: &&Worker| worker.is_0_4_or_later() || block::acceptance(state, domain.id).is_none();
+    addresses(state.workers.values().filter(|worker| worker.is_live() && worker.owns(&domain.location)).filter(is_able))
 }
 
 /// Asks one worker once.

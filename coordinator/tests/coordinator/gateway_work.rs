@@ -138,7 +138,8 @@ async fn a_job_on_a_worker_of_the_first_release_cannot_be_paused() {
     old.obeys_limits = false;
     let mut worker = FakeWorker::connect(&fixture, old).await.unwrap();
     set_up(&fixture, &mut worker).await;
-    let request = v1::MoveDiskRequest { header: None, disk: "web-01".into(), to_domain: "nfs2".into() };
+    let request =
+        v1::MoveDiskRequest { header: None, disk: "web-01".into(), to_domain: "nfs2".into(), keep_sharing: false };
     fixture.disks().move_disk(request).await.unwrap();
     let pause = v1::PauseJobRequest { header: None, job: "web-01".into() };
     let refusal = sdm_proto::status::from_status(&fixture.jobs().pause_job(pause).await.unwrap_err());

@@ -25,6 +25,8 @@ use sdm_proto::wire::internal::v1::MeasureLeavesRequest;
 use sdm_proto::wire::internal::v1::MeasureLeavesResponse;
 use sdm_proto::wire::internal::v1::PullRequest;
 use sdm_proto::wire::internal::v1::PullResponse;
+use sdm_proto::wire::internal::v1::QueryLunsRequest;
+use sdm_proto::wire::internal::v1::QueryLunsResponse;
 use sdm_proto::wire::internal::v1::ScanRecordsRequest;
 use sdm_proto::wire::internal::v1::ScanRecordsResponse;
 use sdm_proto::wire::internal::v1::assignment::Order;
@@ -67,6 +69,10 @@ impl WorkerDataService for Detached {
     }
 
     async fn scan_records(&self, _: Request<ScanRecordsRequest>) -> Result<Response<ScanRecordsResponse>, Status> {
+        Err(Status::unimplemented("not needed by this test"))
+    }
+
+    async fn query_luns(&self, _: Request<QueryLunsRequest>) -> Result<Response<QueryLunsResponse>, Status> {
         Err(Status::unimplemented("not needed by this test"))
     }
 

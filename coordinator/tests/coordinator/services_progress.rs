@@ -22,6 +22,8 @@ use sdm_proto::wire::internal::v1::MeasureLeavesRequest;
 use sdm_proto::wire::internal::v1::MeasureLeavesResponse;
 use sdm_proto::wire::internal::v1::PullRequest;
 use sdm_proto::wire::internal::v1::PullResponse;
+use sdm_proto::wire::internal::v1::QueryLunsRequest;
+use sdm_proto::wire::internal::v1::QueryLunsResponse;
 use sdm_proto::wire::internal::v1::ScanRecordsRequest;
 use sdm_proto::wire::internal::v1::ScanRecordsResponse;
 use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataService;
@@ -74,6 +76,10 @@ impl WorkerDataService for HalfDone {
     }
 
     async fn scan_records(&self, _: Request<ScanRecordsRequest>) -> Result<Response<ScanRecordsResponse>, Status> {
+        Err(Status::unimplemented("not needed by this test"))
+    }
+
+    async fn query_luns(&self, _: Request<QueryLunsRequest>) -> Result<Response<QueryLunsResponse>, Status> {
         Err(Status::unimplemented("not needed by this test"))
     }
 

@@ -54,7 +54,8 @@ pub fn run(input: &[u8]) -> bool {
 }
 
 fn scan(domain: &BlockDomain) -> bool {
-    let scanned = domain.run(Order::ScanRecords(ScanRecords { domain: domain.root.clone(), after: None }));
+    let scanned =
+        domain.run(Order::ScanRecords(ScanRecords { domain: domain.root.clone(), after: None, is_strict: false }));
     let Done::Scanned(page) = fixture::done(scanned) else { panic!("not a scan") };
     let mut owners = BTreeMap::new();
     for allocation in page.placements.iter().flat_map(|found| &found.map.volumes).map(|volume| &volume.allocation) {

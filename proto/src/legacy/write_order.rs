@@ -214,7 +214,9 @@ fn build(order: &BuildChain, stream: Option<&Stream>) -> Option<WireOrder> {
             LayerSource::Fresh => WireFrom::Fresh(v1::FreshLayer {}),
             LayerSource::Bytes { volume } => WireFrom::Bytes(v1::BytesLayer { volume_id: volume.to_string() }),
             LayerSource::Flatten { volumes } => WireFrom::Flatten(v1::FlattenLayer { volume_ids: ids(volumes) }),
-            LayerSource::Changes(_) | LayerSource::Received(_) => return None,
+            LayerSource::Changes(_) | LayerSource::Received(_) | LayerSource::LinkCopy(_) | LayerSource::Mirror => {
+                return None;
+            }
         };
         Some(v1::Layer { from: Some(from), ..wire::layer(spec) })
     };

@@ -114,6 +114,8 @@ impl Assignment {
         match &self.order {
             Order::CreateBlockDomain(order) => paths.extend(order.options.devices.iter().map(Path::new)),
             Order::ExtendDomain(order) => paths.extend(order.devices.iter().map(Path::new)),
+            Order::ReduceDomain(order) => paths.push(Path::new(&order.path)),
+            Order::AcceptLuns(order) => paths.extend(order.found.luns.iter().map(|lun| Path::new(&lun.path))),
             Order::AttachLuns(order) => paths.extend(order.layout.luns.iter().map(|lun| Path::new(&lun.path))),
             _ => {}
         }

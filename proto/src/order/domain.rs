@@ -252,6 +252,9 @@ pub struct ScanRecords {
     pub domain: DomainRoot,
     /// Lists only placements after this one.
     pub after: Option<Uuid>,
+    /// A missing owner record breaks its volume, because the LUNs may be from different instants.
+    #[serde(default)]
+    pub is_strict: bool,
 }
 
 /// Inspects a detached block domain. Read-only.

@@ -7,6 +7,7 @@
 //! - `domain`, `placement`, `live`: the parameters of orders on a whole domain, on one placement and on a running VM.
 //! - `backup`: increments, the changes that a sync copies, and the manifest of a replica.
 //! - `guests`: the parameters of orders on the volumes of guests in a block domain.
+//! - `luns`: the parameters and answers of orders that remove, accept and query LUNs.
 //! - `keys`: the parameters of orders on the SCSI reservations of a block domain.
 //! - `volume`, `hash`, `lease`: what orders say about volumes, their checksums and their leases.
 //! - `resume_point`: what a later attempt needs to resume a copy.
@@ -20,6 +21,7 @@ mod hash;
 mod keys;
 mod lease;
 mod live;
+mod luns;
 mod placement;
 mod resume_point;
 mod volume;
@@ -34,6 +36,7 @@ pub use hash::*;
 pub use keys::*;
 pub use lease::*;
 pub use live::*;
+pub use luns::*;
 pub use placement::*;
 pub use resume_point::*;
 pub use volume::*;
@@ -53,6 +56,7 @@ static NO_DOMAIN: DomainRoot = DomainRoot {
     epoch: 0,
     extents: None,
     header_offsets: Vec::new(),
+    luns: None,
 };
 
 /// One order: a step of a transaction, an attempt of a job, or the source side of a pull or an export.
@@ -93,6 +97,9 @@ pub enum Order {
     CreateBlockDomain(CreateBlockDomain),
     ExtendDomain(ExtendDomain),
     RepairDomain(RepairDomain),
+    ReduceDomain(ReduceDomain),
+    AcceptLuns(AcceptLuns),
+    QueryLuns(QueryLuns),
     DiscardExtents(DiscardExtents),
     ReleaseExtents(ReleaseExtents),
     ScanRecords(ScanRecords),
@@ -143,6 +150,9 @@ impl Order {
             Self::CreateBlockDomain(order) => &order.domain,
             Self::ExtendDomain(order) => &order.domain,
             Self::RepairDomain(order) => &order.domain,
+            Self::ReduceDomain(order) => &order.domain,
+            Self::AcceptLuns(order) => &order.domain,
+            Self::QueryLuns(order) => &order.domain,
             Self::DiscardExtents(order) => &order.domain,
             Self::ReleaseExtents(order) => &order.domain,
             Self::ScanRecords(order) => &order.domain,
@@ -165,7 +175,8 @@ impl Order {
             Self::BuildPlacement(BuildPlacement { source: Source::Local(at), .. }) => vec![self.domain(), &at.domain],
             Self::BuildChain(order) => {
                 let sources = order.source.iter().chain(order.changes().map(|changes| &changes.source));
-                std::iter::once(self.domain()).chain(sources.map(|source| &source.at.domain)).collect()
+                let placements = sources.map(|source| &source.at).chain(order.linked_placements());
+                std::iter::once(self.domain()).chain(placements.map(|at| &at.domain)).collect()
             }
             Self::Noop => Vec::new(),
             _ => vec![self.domain()],
@@ -185,11 +196,16 @@ impl Order {
                 vec![new(placement), local(at)]
             }
             Self::BuildChain(BuildChain { placement, source, layers, .. }) => {
-                let changed = layers.iter_mut().filter_map(|layer| {
-                    if let LayerSource::Changes(changes) = layer { Some(&mut changes.source) } else { None }
-                });
-                let sources = source.iter_mut().chain(changed).map(|source| local(&mut source.at));
-                std::iter::once(new(placement)).chain(sources).collect()
+                let mut placements = vec![new(placement)];
+                placements.extend(source.as_mut().map(|source| local(&mut source.at)));
+                for layer in layers {
+                    if let LayerSource::Changes(changes) = layer {
+                        placements.push(local(&mut changes.source.at));
+                    } else if let LayerSource::LinkCopy(at) = layer {
+                        placements.push(local(at));
+                    }
+                }
+                placements
             }
             Self::CreateDisk(CreateDisk { placement }) | Self::BuildPlacement(BuildPlacement { placement, .. }) => {
                 vec![new(placement)]
@@ -229,6 +245,9 @@ impl Order {
             | Self::CreateBlockDomain(_)
             | Self::ExtendDomain(_)
             | Self::RepairDomain(_)
+            | Self::ReduceDomain(_)
+            | Self::AcceptLuns(_)
+            | Self::QueryLuns(_)
             | Self::ReleaseExtents(_)
             | Self::ScanRecords(_)
             | Self::InspectLuns(_)
@@ -308,6 +327,7 @@ impl Order {
             }
             Self::ResizeVolume(order) => !is_filled(order.leaf.format, order.leaf.preallocated),
             Self::CreateBlockDomain(_) | Self::ExtendDomain(_) | Self::RepairDomain(_) | Self::SealVolume(_) => false,
+            Self::ReduceDomain(_) | Self::AcceptLuns(_) => false,
             Self::AttachLuns(_) | Self::RestoreGroup(_) | Self::ChangeKeys(_) | Self::DiscardExtents(_) => false,
             Self::DeletePlacement(order) => {
                 order.domain.extents.as_ref().is_none_or(|extents| extents.is_deletion_short())
@@ -316,8 +336,9 @@ impl Order {
             Self::BuildChain(order) => {
                 let is_short = |(layer, spec): (&LayerSource, &VolumeSpec)| match layer {
                     LayerSource::Link => true,
-                    LayerSource::Fresh => !is_filled(spec.format, spec.preallocated),
+                    LayerSource::Fresh | LayerSource::Mirror => !is_filled(spec.format, spec.preallocated),
                     LayerSource::Bytes { .. }
+                    | LayerSource::LinkCopy(_)
                     | LayerSource::Flatten { .. }
                     | LayerSource::Changes(_)
                     | LayerSource::Received(_) => false,

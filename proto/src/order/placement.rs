@@ -102,6 +102,11 @@ impl BuildChain {
         !self.under_guest && is_parent_on_top && self.layers.last() == Some(&LayerSource::Link)
     }
 
+    /// The placements of other disks from which the order links volumes, with repetitions.
+    pub fn linked_placements(&self) -> impl Iterator<Item = &LocalPlacement> {
+        self.layers.iter().filter_map(|layer| if let LayerSource::LinkCopy(at) = layer { Some(&**at) } else { None })
+    }
+
     /// Whether a client sends one of its volumes.
     pub fn receives(&self) -> bool {
         self.layers.iter().any(|layer| matches!(layer, LayerSource::Received(_)))
@@ -148,6 +153,10 @@ pub enum LayerSource {
     Changes(Box<Changes>),
     /// The increment that a client sends.
     Received(Box<Increment>),
+    /// A hard link to the copy of the same volume that this placement has in the new placement's domain.
+    LinkCopy(Box<LocalPlacement>),
+    /// The empty target of a mirror of the source's leaf, under another id than the leaf's.
+    Mirror,
 }
 
 /// Grows the leaf of a published placement in place. Idempotent, and never shrinks the volume, however late it takes

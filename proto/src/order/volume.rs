@@ -71,6 +71,7 @@ impl CatalogVolume {
             preallocated,
             illegal,
             verification: recorded.into(),
+            name: None,
             file_bytes,
             allocated_bytes,
         }
@@ -113,6 +114,21 @@ pub struct VolumeSpec {
     pub file_bytes: u64,
     /// As last measured.
     pub allocated_bytes: u64,
+    /// The mark in a block domain stores it. Members of release 0.3 do not send it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<LayerName>,
+}
+
+/// What a volume is to the disk of a placement. LUNs store this type, so never rename a variant or a field.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LayerName {
+    /// It belongs to the disk from which this one was cloned.
+    Borrowed,
+    Unnamed,
+    Snapshot {
+        name: String,
+        created_unix_ms: u64,
+    },
 }
 
 impl VolumeSpec {

@@ -101,6 +101,7 @@ pub fn domain(root: &DomainRoot) -> v1::DomainTarget {
         block: root.location.is_block(),
         extents: root.extents.as_ref().map(encoded).unwrap_or_default(),
         header_offsets: root.header_offsets.clone(),
+        luns: root.luns.as_ref().map(encoded).unwrap_or_default(),
         expected_keys: Bytes::new(),
     }
 }
@@ -111,7 +112,8 @@ pub fn read_domain(target: &v1::DomainTarget, identity: PoolIdentity) -> Result<
         if target.block { Location::Block { device: path } } else { Location::File { path, local: target.local } };
     let extents = if target.extents.is_empty() { None } else { Some(decoded(&target.extents)?) };
     let header_offsets = target.header_offsets.clone();
-    Ok(DomainRoot { extents, header_offsets, ..identity.root(read_id(&target.domain_id, "domain")?, location) })
+    let luns = if target.luns.is_empty() { None } else { Some(decoded(&target.luns)?) };
+    Ok(DomainRoot { extents, header_offsets, luns, ..identity.root(read_id(&target.domain_id, "domain")?, location) })
 }
 
 pub fn lease(lease: &Lease) -> v1::Lease {

@@ -33,6 +33,7 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::storage::StorageProbe;
+use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use sdm_proto::values::Rate;
 use sdm_proto::values::labels::Labels;
@@ -136,6 +137,10 @@ pub enum Command {
     RecordProbe { domain: DomainId, worker: WorkerId, probe: Box<StorageProbe> },
     /// A step in reconciling a restored cluster with its storage.
     Reconcile(Reconcile),
+    /// Such a step for a domain that has accepted LUNs. It is refused once another acceptance has begun.
+    ReconcileAccepted { domain: DomainId, acceptance: Token, step: Reconcile },
+    /// Records that the LUNs of a domain are older than the state. `acceptance` is the last one before they were read.
+    ReportOutdated { domain: DomainId, acceptance: Option<Token>, evidence: Text },
     /// Records the sizes that a worker found for leaves that guests write or have written.
     RecordMeasurements { measurements: Vec<Measurement> },
     /// A member reports that this session's worker cannot pause or limit jobs. The worker's identity cannot say so,
@@ -303,6 +308,8 @@ impl Command {
             Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,
             Self::Run { request: RunRequest::ReportChain(_) | RunRequest::ReportReserve(_), .. } => LEVEL_9,
             Self::RecordChecks { .. } | Self::BeginMerge { .. } | Self::ReportJobSlots { .. } => LEVEL_10,
+            Self::ReconcileAccepted { .. } | Self::ReportOutdated { .. } => LEVEL_10,
+            Self::Reconcile(Reconcile::Forget { .. }) => LEVEL_10,
             Self::Certificates(change) if change.needs_level_9() => LEVEL_9,
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() => {
                 begin.spec.describe().level.max(LEVEL_8)

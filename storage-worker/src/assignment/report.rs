@@ -93,6 +93,7 @@ fn done_of(order: &Order, done: order::Done) -> Report {
         order::Done::Layout(result) => Report::Layout(Box::new(result)),
         order::Done::CatalogRead(..)
         | order::Done::Scanned(_)
+        | order::Done::LunsQueried(_)
         | order::Done::Mapped(_)
         | order::Done::DomainCreated(_)
         | order::Done::DomainProbed(_)

@@ -130,8 +130,13 @@ pub trait Domain: Send + Sync {
     /// Makes the metadata of a placement's volumes agree with the order. Idempotent.
     async fn write_metadata(&self, order: &ProjectPlacement) -> Result<(), DomainError>;
 
-    /// Records a grown volume's size in its metadata. Corrupt metadata is left for `write_metadata`.
-    async fn record_growth(&self, target: MetaTarget<'_>, volume: Uuid, bytes: u64) -> Result<(), DomainError>;
+    /// Durably records a change in place in a volume's metadata. Corrupt metadata is left for `write_metadata`.
+    async fn record_change(
+        &self,
+        target: MetaTarget<'_>,
+        volume: Uuid,
+        change: VolumeChange,
+    ) -> Result<(), DomainError>;
 
     /// Prepares a claim of the placement's switch mark. Does all the work that needs space, so that a guest need not
     /// wait for it.
@@ -147,6 +152,15 @@ pub trait Domain: Send + Sync {
 
     /// Deletes what one token created, published or not. Shared volumes stay for their other users. Idempotent.
     async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError>;
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum VolumeChange {
+    /// It has this virtual size now.
+    Grown(u64),
+    /// A commit is about to write this volume's data into it. A cluster that is restored from an older backup learns
+    /// from that record that the snapshot is gone.
+    CommitOf(Uuid),
 }
 
 /// A placement that is being built. No other attempt writes its volumes.

@@ -22,5 +22,6 @@ pub use interface::Domain;
 pub use interface::DomainKind;
 pub use interface::MetaTarget;
 pub use interface::SwitchMark;
+pub use interface::VolumeChange;
 pub use interface::Winner;
 pub use placement_mark::PlacementMark;

@@ -226,7 +226,18 @@ impl ChainBuild<'_> {
                 continue;
             }
             let report = match layer {
-                LayerSource::Fresh => self.fresh(index, spec, &mut made, &tracker).await?,
+                LayerSource::Fresh | LayerSource::Mirror => self.fresh(index, spec, &mut made, &tracker).await?,
+                LayerSource::LinkCopy(at) => {
+                    let is_copy_begun = journal.done(spec).is_some();
+                    let linked = if is_copy_begun { None } else { self.link_copy(spec, at, &tracker).await? };
+                    match linked {
+                        Some(report) => report,
+                        None => {
+                            let report = self.bytes(spec, spec.volume, &journal, &mut tracker).await?;
+                            journal.finish(report)
+                        }
+                    }
+                }
                 LayerSource::Link => self.link(spec, &mut journal, &mut tracker).await?,
                 LayerSource::Changes(changes) => {
                     let report = self.copy_changes(index, spec, changes, &journal, &mut tracker).await?;
@@ -257,7 +268,11 @@ impl ChainBuild<'_> {
                 source.map_or(0, |(_, open)| open.stat.bytes)
             }
             LayerSource::Flatten { .. } | LayerSource::Changes(_) => spec.virtual_bytes.unwrap_or(0),
-            LayerSource::Link | LayerSource::Fresh | LayerSource::Received(_) => 0,
+            LayerSource::Link
+            | LayerSource::LinkCopy(_)
+            | LayerSource::Fresh
+            | LayerSource::Mirror
+            | LayerSource::Received(_) => 0,
         }
     }
 
@@ -285,8 +300,7 @@ impl ChainBuild<'_> {
     ) -> Result<VolumeReport, OrderError> {
         let file = self.attempt.create_empty_volume(spec.volume).await?;
         let backing = self.backing(index);
-        let mirrored = if self.order.under_guest { self.sources()?.mirrored_bytes(spec.volume)? } else { None };
-        let report = match mirrored {
+        let report = match self.mirrored_bytes(index, spec)? {
             Some(bytes) => {
                 self.attempt.set_mirror_target();
                 mirror_target(&*file, spec, bytes, backing.as_ref(), self.context, tracker)?
@@ -310,6 +324,19 @@ impl ChainBuild<'_> {
         let stat = file.stat()?;
         made.unsynced.push(file);
         Ok(VolumeReport { file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes, ..report })
+    }
+
+    /// The size of the source's leaf, if QEMU is to mirror it into this layer.
+    fn mirrored_bytes(&self, index: usize, spec: &VolumeSpec) -> Result<Option<u64>, OrderError> {
+        if !self.order.under_guest {
+            return Ok(None);
+        }
+        let sources = self.sources()?;
+        let has_new_id = self.order.layers.get(index) == Some(&LayerSource::Mirror);
+        match sources.chain.volumes.last() {
+            Some(leaf) if has_new_id => sources.mirrored_bytes(leaf.volume),
+            Some(_) | None => sources.mirrored_bytes(spec.volume),
+        }
     }
 
     /// The actual virtual size of the linked parent, or 0 if it is not linked. It can exceed the catalog's size after
@@ -508,11 +535,11 @@ impl ChainBuild<'_> {
         // The source volumes that the target's lower layers represent, in order.
         let lower: Vec<Uuid> = lower
             .flat_map(|(spec, layer)| match layer {
-                LayerSource::Link => std::slice::from_ref(&spec.volume),
+                LayerSource::Link | LayerSource::LinkCopy(_) => std::slice::from_ref(&spec.volume),
                 LayerSource::Bytes { volume } => std::slice::from_ref(volume),
                 LayerSource::Flatten { volumes } => volumes,
                 // A new volume matches no source volume, so the comparison fails.
-                LayerSource::Fresh | LayerSource::Changes(_) | LayerSource::Received(_) => {
+                LayerSource::Fresh | LayerSource::Mirror | LayerSource::Changes(_) | LayerSource::Received(_) => {
                     std::slice::from_ref(&spec.volume)
                 }
             })

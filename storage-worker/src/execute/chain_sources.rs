@@ -166,7 +166,12 @@ impl<'o> Sources<'o> {
         let bytes = |(spec, layer): (&VolumeSpec, &LayerSource)| match layer {
             // The target of a mirror will get the data of the volume with its id.
             LayerSource::Fresh if order.under_guest => allocated(&spec.volume),
-            LayerSource::Link | LayerSource::Fresh | LayerSource::Changes(_) | LayerSource::Received(_) => 0,
+            LayerSource::Mirror => self.chain.volumes.last().map_or(0, |leaf| allocated(&leaf.volume)),
+            LayerSource::Link
+            | LayerSource::LinkCopy(_)
+            | LayerSource::Fresh
+            | LayerSource::Changes(_)
+            | LayerSource::Received(_) => 0,
             LayerSource::Bytes { volume } => allocated(volume),
             LayerSource::Flatten { volumes } => {
                 volumes.iter().map(allocated).fold(0, u64::saturating_add).min(spec.virtual_bytes.unwrap_or(u64::MAX))
@@ -199,7 +204,8 @@ fn head_of(open: &OpenVolume) -> Result<[u8; 72], OrderError> {
 fn is_copied(chain: &SourceChain, order: &BuildChain, volume: Uuid) -> bool {
     let can_link = chain.at.domain.domain == order.placement.domain.domain;
     order.placement.volumes.iter().zip(&order.layers).any(|(spec, layer)| match layer {
-        LayerSource::Fresh | LayerSource::Changes(_) | LayerSource::Received(_) => false,
+        LayerSource::Fresh | LayerSource::Mirror | LayerSource::Changes(_) | LayerSource::Received(_) => false,
+        LayerSource::LinkCopy(_) => spec.volume == volume,
         LayerSource::Link => !can_link && spec.volume == volume,
         LayerSource::Bytes { volume: copied } => *copied == volume,
         LayerSource::Flatten { volumes } => volumes.contains(&volume),
@@ -220,10 +226,10 @@ fn needed(chain: &SourceChain, order: &BuildChain) -> Result<Vec<bool>, OrderErr
     };
     for (spec, layer) in order.placement.volumes.iter().zip(&order.layers) {
         match layer {
-            LayerSource::Fresh => {}
+            LayerSource::Fresh | LayerSource::Mirror => {}
             // The old leaf is checked for writes.
             LayerSource::Changes(_) | LayerSource::Received(_) => mark(0..=chain.volumes.len().saturating_sub(1)),
-            LayerSource::Link => {
+            LayerSource::Link | LayerSource::LinkCopy(_) => {
                 let at = position(chain, spec.volume)?;
                 mark(at..=at);
             }

@@ -185,9 +185,10 @@ impl From<DomainError> for OrderError {
                 Reason::DomainReleased,
                 "if `sdm domain list` shows it, finish its detach with `sdm domain detach`; otherwise attach it again: `sdm domain attach`",
             ),
-            DomainError::Taken { is_marked: true, .. } => {
-                (Reason::DomainTaken, "detach the domain from that pool first; nothing was changed")
-            }
+            DomainError::Taken { is_marked: true, .. } => (
+                Reason::DomainTaken,
+                "detach the domain from that pool first; if its cluster is lost, `sdm domain accept` takes a block domain over; nothing was changed",
+            ),
             DomainError::Taken { ref pool, .. } => {
                 let hint = format!(
                     "detach the domain from its data center in oVirt; if the engine is lost, stop all hosts and VMs that \

@@ -19,6 +19,8 @@ use super::volumes::open_volume;
 use super::volumes::sizes_report;
 use crate::domain::Domain;
 use crate::domain::DomainError;
+use crate::domain::MetaTarget;
+use crate::domain::VolumeChange;
 use crate::domain::Winner;
 use crate::driver::DomainFile;
 use crate::driver::ImageUsers;
@@ -142,6 +144,11 @@ async fn check_or_write(
         if recorded.is_known() {
             let message = format!("another program has written the layer above volume {}", lower.known.volume);
             return Err(refused(Reason::VolumeInUse, message, AGAIN));
+        }
+        if let Some(upper) = layers.first() {
+            let target =
+                MetaTarget { placement: order.at.placement, creator: &order.at.token, attempt: &order.attempt };
+            domain.record_change(target, lower.known.volume, VolumeChange::CommitOf(upper.known.volume)).await?;
         }
         commit.write()?;
     }

@@ -5,6 +5,7 @@
 //! - `build`, `local_copy`, `chain`: build a placement from a stream, from a local placement, or layer by layer.
 //! - `chain_sources`, `new_volume`: the volumes that a chain is built from, and its empty ones.
 //! - `appended`: a layer that has the changes of another disk, from its chain or from an increment.
+//! - `linked_copy`: a layer that links another disk's copy of a shared volume.
 //! - `journal`: reports checkpoints, and resumes from those of an earlier attempt.
 //! - `resize`, `merge`, `commit`, `repair`: change published volumes in place.
 //! - `live`: changes the disks of a running VM.
@@ -23,6 +24,7 @@ mod domains;
 mod free_space;
 mod init_leases;
 mod journal;
+mod linked_copy;
 mod live;
 mod local_copy;
 mod merge;

@@ -15,6 +15,7 @@ use super::volumes::sizes_report;
 use crate::domain::Domain;
 use crate::domain::DomainError;
 use crate::domain::MetaTarget;
+use crate::domain::VolumeChange;
 use crate::domain::block::VolumeError;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
@@ -64,7 +65,7 @@ pub(crate) async fn resize_volume(
     let virtual_bytes = grown?;
     let stat = file.stat()?;
     let placed = MetaTarget { placement: order.placement, creator: &order.token, attempt: &order.attempt };
-    match domain.record_growth(placed, order.leaf.volume, virtual_bytes).await {
+    match domain.record_change(placed, order.leaf.volume, VolumeChange::Grown(virtual_bytes)).await {
         // The volume has grown, so a refusal would leave the old size in the catalog. The projection that follows every
         // resize writes the `.meta` file later.
         Err(DomainError::Storage(error)) if is_full(error.kind) => {

@@ -130,6 +130,9 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
         Order::CreateBlockDomain(order) => laid_out(block::create_domain(storage, order).await?),
         Order::ExtendDomain(order) => laid_out(block::extend_domain(storage, order).await?),
         Order::RepairDomain(order) => laid_out(block::repair_domain(storage, order).await?),
+        Order::ReduceDomain(order) => laid_out(block::reduce_domain(storage, order).await?),
+        Order::AcceptLuns(order) => laid_out(blocks.accept(order).await?),
+        Order::QueryLuns(order) => Done::LunsQueried(blocks.query(order).await?),
         Order::ProbeStorage(root) if is_block => {
             Done::StorageProbed { probe: block::probe_storage(storage, root).await?, owner_mismatch: None }
         }

@@ -79,6 +79,7 @@ pub enum Done {
     Layout(LayoutResult),
     /// One page of a block domain's marks and owner records.
     Scanned(RecordPage),
+    LunsQueried(sdm_proto::order::LunAnswer),
     Mapped(MappedDevices),
     Sealed(SealedVolume),
     /// `None` if the reservations could not be read.
@@ -149,6 +150,8 @@ pub struct DomainReport {
     /// How this host has mounted it, if known.
     pub mount: Option<Mount>,
     pub lun_faults: Vec<LunFault>,
+    #[serde(default)]
+    pub missing_luns: Vec<sdm_proto::block::LunExtents>,
 }
 
 /// A domain's owner, and one page of the entries under its `images/`.
@@ -251,6 +254,10 @@ pub struct FoundMetadata {
     pub illegal: bool,
     /// TYPE is PREALLOCATED.
     pub preallocated: bool,
+    /// From the mark in a block domain.
+    pub layer_name: Option<sdm_proto::order::LayerName>,
+    /// The volume that was last committed into this one, wholly or partly.
+    pub committed: Option<Uuid>,
     /// The disk's name, possibly truncated.
     pub disk_name: String,
     /// The disk's description, possibly truncated.

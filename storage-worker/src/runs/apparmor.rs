@@ -6,6 +6,8 @@
 
 use super::disk::if_present;
 use crate::hypervisor::paths;
+use crate::mapper::FORMER_NODES;
+use crate::mapper::nodes_directory;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -21,11 +23,15 @@ const PROFILES: &str = "/etc/apparmor.d/libvirt";
 
 /// A volume that QEMU may open.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VolumeAccess {
-    /// The domain's directory.
-    pub domain: PathBuf,
-    pub volume: Uuid,
-    pub writable: bool,
+pub enum VolumeAccess {
+    File {
+        /// The domain's directory.
+        domain: PathBuf,
+        volume: Uuid,
+        writable: bool,
+    },
+    /// The name of a device that QEMU only reads.
+    Device(String),
 }
 
 fn rules_directory(root: &Path, vm: Uuid) -> PathBuf {
@@ -47,14 +53,21 @@ pub(super) fn write_rules(root: &Path, vm: Uuid, disk: Uuid, volumes: &[VolumeAc
 }
 
 fn rule(access: &VolumeAccess) -> String {
+    match access {
+        VolumeAccess::File { domain, volume, writable } => file_rule(domain, *volume, *writable),
+        VolumeAccess::Device(name) => format!("\"{}/{name}\" rk,\n\"{FORMER_NODES}/{name}\" rk,\n", nodes_directory()),
+    }
+}
+
+fn file_rule(domain: &Path, volume: Uuid, writable: bool) -> String {
     // AppArmor decides by the path without symbolic links.
-    let domain = fs::canonicalize(&access.domain).unwrap_or_else(|_| access.domain.clone());
+    let domain = fs::canonicalize(domain).unwrap_or_else(|_| domain.to_owned());
     let literal = |&byte: &u8| {
         let is_plain = byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
         if is_plain { char::from(byte).to_string() } else { format!("\\x{byte:02x}") }
     };
     let domain: String = domain.as_os_str().as_bytes().iter().map(literal).collect();
-    format!("\"{domain}/images/*/{}\" {},\n", access.volume, if access.writable { "rwk" } else { "rk" })
+    format!("\"{domain}/images/*/{volume}\" {},\n", if writable { "rwk" } else { "rk" })
 }
 
 /// Removes the rules of a VM that does not run, so that its next start does not inherit them.
@@ -128,7 +141,7 @@ mod tests {
         let volume = Uuid::from_u128(3);
         fs::create_dir(root.join("a *\",\né")).unwrap();
         std::os::unix::fs::symlink("a *\",\né", root.join("link")).unwrap();
-        let access = |writable| VolumeAccess { domain: root.join("link"), volume, writable };
+        let access = |writable| VolumeAccess::File { domain: root.join("link"), volume, writable };
         write_rules(root, VM, disk, &[access(false), access(true)]).unwrap();
         let file = root.join(format!("apparmor/{VM}/{disk}"));
         let text = fs::read_to_string(&file).unwrap();

@@ -16,6 +16,7 @@ use crate::process::IoProcesses;
 use crate::process::ORDERS_MAX;
 use crate::process::OrderEnd;
 use crate::process::RunningOrder;
+use sdm_proto::block::ExpectedLuns;
 use sdm_proto::block::LunFault;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
@@ -76,6 +77,7 @@ pub(super) struct DomainProcess {
     slots: Arc<Semaphore>,
     probing: Arc<watch::Sender<bool>>,
     expected_keys: Arc<watch::Sender<Option<ExpectedKeys>>>,
+    expected_luns: Arc<watch::Sender<ExpectedLuns>>,
     killing: Arc<Notify>,
 }
 
@@ -98,6 +100,7 @@ impl DomainProcesses {
         let killing = Arc::new(Notify::new());
         let (probing, probing_seen) = watch::channel(false);
         let expected_keys = Arc::new(watch::Sender::new(None));
+        let expected_luns = Arc::new(watch::Sender::default());
         let watched = WatchedDomain {
             id: root.domain.to_string(),
             root,
@@ -112,12 +115,13 @@ impl DomainProcesses {
             children: Arc::new(Semaphore::new(CHILDREN_MAX)),
             seen: Reachability::default(),
             expected_keys: expected_keys.subscribe(),
+            expected_luns: expected_luns.subscribe(),
             key_faults: Vec::new(),
             next_keys_ms: 0,
         };
         tokio::spawn(watched.run());
         let slots = Arc::new(Semaphore::new(STEPS_MAX));
-        DomainProcess { steps, slots, probing: Arc::new(probing), expected_keys, killing }
+        DomainProcess { steps, slots, probing: Arc::new(probing), expected_keys, expected_luns, killing }
     }
 }
 
@@ -149,6 +153,10 @@ impl DomainProcess {
         self.expected_keys.send_replace(keys);
     }
 
+    pub(super) fn expect_luns(&self, luns: ExpectedLuns) {
+        self.expected_luns.send_replace(luns);
+    }
+
     pub(super) fn probe(&self, wanted: bool) {
         self.probing.send_if_modified(|probing| std::mem::replace(probing, wanted) != wanted);
     }
@@ -170,6 +178,7 @@ struct WatchedDomain {
     children: Arc<Semaphore>,
     seen: Reachability,
     expected_keys: watch::Receiver<Option<ExpectedKeys>>,
+    expected_luns: watch::Receiver<ExpectedLuns>,
     /// What the last check of the keys has found, and when the next one is due.
     key_faults: Vec<LunFault>,
     next_keys_ms: u64,
@@ -285,7 +294,10 @@ impl WatchedDomain {
 
     /// A check of the keys takes the place of a probe, and the probe follows at once.
     fn next_probe(&mut self) -> Order {
-        let domain = self.root.clone();
+        let mut domain = self.root.clone();
+        if domain.location.is_block() {
+            domain.luns = Some(Box::new(ExpectedLuns { finds_missing: true, ..self.expected_luns.borrow().clone() }));
+        }
         let now_ms = self.from.clock.now_ms();
         let is_due = now_ms >= self.next_keys_ms && self.seen.shown_reachable() == Some(true);
         match self.expected_keys.borrow().clone() {

@@ -3,6 +3,7 @@
 
 use crate::order;
 use bytes::Bytes;
+use sdm_proto::block::LunExtents;
 use sdm_proto::order::wire::encoded;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1::DomainReport;
@@ -46,8 +47,12 @@ impl Reachability {
     pub(super) fn observe(&mut self, domain_id: &str, probe: Probe, now_ms: u64) -> Option<DomainReport> {
         let report = match probe {
             Probe::Good(found) => {
-                self.bad = 0;
-                DomainReport {
+                let is_whole = found.missing_luns.is_empty();
+                self.bad = if is_whole { 0 } else { self.bad.saturating_add(1) };
+                if self.needs_confirmation() && self.bad < BAD_PROBES {
+                    return None;
+                }
+                let report = DomainReport {
                     domain_id: domain_id.to_owned(),
                     reachable: true,
                     total_bytes: found.total_bytes,
@@ -57,7 +62,8 @@ impl Reachability {
                     mount: found.mount.map(Into::into),
                     lun_faults: if found.lun_faults.is_empty() { Bytes::new() } else { encoded(&found.lun_faults) },
                     ..DomainReport::default()
-                }
+                };
+                if is_whole { report } else { with_missing_luns(report, &found.missing_luns) }
             }
             Probe::Bad { reason, message } => {
                 self.bad = self.bad.saturating_add(1);
@@ -94,6 +100,10 @@ impl Reachability {
 
     fn needs_report(&self, report: &DomainReport, now_ms: u64) -> bool {
         let Some(shown) = &self.shown else { return true };
+        let is_repeated = !report.missing_luns.is_empty() && now_ms >= self.shown_ms + FAULTS_INTERVAL_MS;
+        if is_repeated || shown.missing_luns != report.missing_luns {
+            return true;
+        }
         if !report.reachable || !shown.reachable {
             return (shown.reachable, &shown.reason) != (report.reachable, &report.reason);
         }
@@ -106,6 +116,19 @@ impl Reachability {
             || shown.mount != report.mount
             || shown.lun_faults != report.lun_faults
             || (!report.lun_faults.is_empty() && now_ms >= self.shown_ms + FAULTS_INTERVAL_MS)
+    }
+}
+
+/// The cluster decides whether the host may work without these LUNs.
+fn with_missing_luns(report: DomainReport, missing: &[LunExtents]) -> DomainReport {
+    let wwids: Vec<&str> = missing.iter().map(|lun| lun.wwid.as_str()).collect();
+    let message = format!("the domain's LUN with the WWID {} does not exist, or cannot be read", wwids.join(", "));
+    DomainReport {
+        reachable: false,
+        reason: Reason::LunMissing.into(),
+        message,
+        missing_luns: encoded(&missing),
+        ..report
     }
 }
 
@@ -129,6 +152,7 @@ mod tests {
             ownership: None,
             mount: None,
             lun_faults: Vec::new(),
+            missing_luns: Vec::new(),
         })
     }
 

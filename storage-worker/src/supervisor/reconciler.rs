@@ -267,7 +267,9 @@ impl Supervisor {
             match read_domain(target, identity) {
                 Ok(root) if self.reach.covers(root.path()) => {
                     probed.insert(root.domain);
+                    let luns = root.luns.as_deref().cloned().unwrap_or_default();
                     let process = self.domain(root);
+                    process.expect_luns(luns);
                     process.expect_keys(sdm_proto::order::wire::decoded(&target.expected_keys).ok());
                     process.probe(true);
                 }

@@ -62,6 +62,8 @@ impl WriteTarget {
             | Order::RestoreGroup(_)
             | Order::CreateBlockDomain(_)
             | Order::RepairDomain(_)
+            | Order::ReduceDomain(_)
+            | Order::AcceptLuns(_)
             | Order::ExtendDomain(_) => None,
             Order::InitLeases(_) | Order::DeleteDomain(_) | Order::FormatDomain(_)
                 if order.domain().location.is_block() =>

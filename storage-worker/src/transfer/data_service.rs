@@ -29,6 +29,8 @@ use sdm_proto::wire::internal::v1::MeasureLeavesResponse;
 use sdm_proto::wire::internal::v1::PullRequest;
 use sdm_proto::wire::internal::v1::PullResponse;
 use sdm_proto::wire::internal::v1::PullVolume;
+use sdm_proto::wire::internal::v1::QueryLunsRequest;
+use sdm_proto::wire::internal::v1::QueryLunsResponse;
 use sdm_proto::wire::internal::v1::ScanRecordsRequest;
 use sdm_proto::wire::internal::v1::ScanRecordsResponse;
 use sdm_proto::wire::internal::v1::pull_response;
@@ -114,6 +116,11 @@ impl WorkerDataService for WorkerData {
         request: Request<ScanRecordsRequest>,
     ) -> Result<Response<ScanRecordsResponse>, Status> {
         let answer = self.inspector.scan(request.into_inner()).await;
+        answer.map(Response::new).map_err(|refusal| to_status(&refusal))
+    }
+
+    async fn query_luns(&self, request: Request<QueryLunsRequest>) -> Result<Response<QueryLunsResponse>, Status> {
+        let answer = self.inspector.query(request.into_inner()).await;
         answer.map(Response::new).map_err(|refusal| to_status(&refusal))
     }
 

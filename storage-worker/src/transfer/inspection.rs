@@ -34,7 +34,9 @@ use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::location::PoolIdentity;
+use sdm_proto::order::QueryLuns;
 use sdm_proto::order::wire::Malformed;
+use sdm_proto::order::wire::decoded;
 use sdm_proto::order::wire::encoded;
 use sdm_proto::order::wire::finding;
 use sdm_proto::order::wire::read_domain;
@@ -155,8 +157,20 @@ impl Inspector {
             return Err(Refusal::new(Class::Invalid, Reason::BadRequest, "a file domain has no owner records"));
         }
         let after = (!request.after.is_empty()).then(|| id(&request.after, "placement")).transpose()?;
-        match self.run(Order::ScanRecords(ScanRecords { domain, after })).await? {
+        match self.run(Order::ScanRecords(ScanRecords { domain, after, is_strict: request.strict })).await? {
             Done::Scanned(page) => Ok(wire::ScanRecordsResponse { page: encoded(&page) }),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub(super) async fn query(&self, request: wire::QueryLunsRequest) -> Result<wire::QueryLunsResponse, Refusal> {
+        let order: QueryLuns = decoded(&request.order).map_err(bad_request)?;
+        self.require_reach(order.domain.location.path())?;
+        for device in order.query.devices() {
+            self.require_reach(device)?;
+        }
+        match self.run(Order::QueryLuns(order)).await? {
+            Done::LunsQueried(answer) => Ok(wire::QueryLunsResponse { answer: encoded(&answer) }),
             other => Err(unexpected(&other)),
         }
     }
@@ -422,6 +436,8 @@ fn volume(found: FoundVolume) -> wire::FoundVolume {
         preallocated: metadata.preallocated,
         disk_name: metadata.disk_name,
         disk_description: metadata.disk_description,
+        committed_volume_id: metadata.committed.map(|id| id.to_string()).unwrap_or_default(),
+        layer_name: metadata.layer_name.as_ref().map(encoded).unwrap_or_default(),
         ..known
     }
 }

@@ -61,6 +61,7 @@ fn probe(path: &Path) -> Order {
     Order::ProbeDomain(DomainRoot {
         extents: None,
         header_offsets: Vec::new(),
+        luns: None,
         location: Location::File { path: path.display().to_string(), local: true },
         domain: id,
         pool: id,

@@ -53,6 +53,7 @@ impl OrderRunner for Stuck {
                     ownership: None,
                     mount: None,
                     lun_faults: Vec::new(),
+                    missing_luns: Vec::new(),
                 };
                 return order::Outcome::Done(order::Done::DomainProbed(report));
             }

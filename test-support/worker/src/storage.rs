@@ -120,6 +120,19 @@ impl SimulatedStorage {
         state.tree.sync(directory)
     }
 
+    /// Durably puts a copy with a new WWID at the path of a LUN. No open handle reaches the copy.
+    pub fn replace_lun_with_copy(&self, path: &Path) -> io::Result<()> {
+        let text = path.to_string_lossy();
+        let (directory, name) = text.rsplit_once('/').ok_or_else(|| errno(Errno::NOENT))?;
+        let mut state = self.state();
+        let directory = state.tree.walk(ROOT, directory)?;
+        let content = state.tree.content(state.tree.walk(directory, name)?)?.clone();
+        state.tree.remove(directory, name, EntryKind::File)?;
+        let copy = state.tree.add(directory, name, Node::File(content))?;
+        state.tree.sync(copy)?;
+        state.tree.sync(directory)
+    }
+
     /// Durably changes the size of a LUN.
     pub fn resize_lun(&self, path: &Path, bytes: u64) -> io::Result<()> {
         let mut state = self.state();

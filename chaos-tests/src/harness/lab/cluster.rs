@@ -53,6 +53,14 @@ impl Lab {
         self.wait_until("the member serves", || Ok(self.try_sdm("status --wait")?.code == 0))
     }
 
+    /// Kills the member, and starts an empty cluster at its address.
+    pub fn replace_cluster(&mut self) -> Result<()> {
+        self.step("the cluster is lost, and a new one starts");
+        self.member.take().context("no member runs")?.kill();
+        std::fs::rename(self.dir.join("member"), self.dir.join("lost-member"))?;
+        self.start_member()
+    }
+
     /// Starts the worker of each host, and waits until both are live.
     pub fn start_workers(&self, user: User) -> Result<()> {
         Guest::HOSTS.into_iter().try_for_each(|host| self.launch_worker(host, user))?;

@@ -83,7 +83,8 @@ impl MovedDisk {
     /// Requests a move and returns its transaction id.
     pub async fn begin_move(&self, members: &mut Endpoints, history: &History, to: &str) -> Result<String, String> {
         let call = |channel, header| {
-            let request = v1::MoveDiskRequest { header, disk: NAME.to_owned(), to_domain: to.to_owned() };
+            let request =
+                v1::MoveDiskRequest { header, disk: NAME.to_owned(), to_domain: to.to_owned(), keep_sharing: false };
             async move { disks(channel).move_disk(request).await }
         };
         history.event("invoke", MOVER, "move", NAME, json!({ "to": to }));

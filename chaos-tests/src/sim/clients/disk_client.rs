@@ -160,6 +160,15 @@ impl DiskClient {
         for name in clones.clone() {
             self.perform(Op::Clone { disk: disk.to_owned(), name, domain: domain.to_owned() }).await;
         }
+        if self.random.random() {
+            // The second clone links what the first one has copied.
+            let to = self.other_domain(domain);
+            for disk in clones.clone() {
+                if matches!(self.expected_disks.known(&disk), ExpectedState::There(_)) {
+                    self.perform(Op::Move { disk, to: to.clone(), keep_sharing: true }).await;
+                }
+            }
+        }
         self.perform(Op::DeleteSnapshot { disk: disk.to_owned(), name: snapshot, in_place: false }).await;
         let kept = usize::from(self.random.random_ratio(1, 4));
         for disk in clones.into_iter().skip(kept) {
@@ -357,10 +366,10 @@ impl DiskClient {
                 }
                 None => Op::Delete { disk },
             },
-            49..58 if has_luns => Op::Move { disk, to: self.other_domain(&known.domain) },
+            49..58 if has_luns => self.move_elsewhere(disk, &known.domain),
             49..58 => {
                 let to = self.domains.iter().find(|name| **name != known.domain).cloned().unwrap_or(domain);
-                Op::Move { disk, to }
+                Op::Move { disk, to, keep_sharing: choice % 2 == 0 }
             }
             58..63 => Op::Rename { disk, name: self.new_name() },
             63..68 => self.grow(disk),
@@ -396,11 +405,12 @@ impl DiskClient {
         }
         if !self.shared.plan.is_block(&known.domain) {
             let is_layered = known.snapshots.len() >= choice % 3;
-            return Some(if is_layered { Op::Move { disk, to: self.other_domain(&known.domain) } } else { snapshot });
+            return Some(if is_layered { self.move_elsewhere(disk, &known.domain) } else { snapshot });
         }
         Some(match (choice, known.snapshots.get(choice % 2).or(known.snapshots.first())) {
             (4..7, _) => Op::Export { disk, qcow2: self.random.random() },
             (7..13, Some((name, _))) => Op::DeleteSnapshot { disk, name: name.clone(), in_place: self.random.random() },
+            (13..17, _) if self.shared.plan.drains() => Op::Move { disk, to: known.domain, keep_sharing: true },
             (7..9, None) => snapshot,
             _ => return None,
         })
@@ -409,6 +419,10 @@ impl DiskClient {
     /// A run with block domains spends less time on shared disks and on paused jobs.
     fn rarity(&self) -> u32 {
         if self.shared.plan.has_luns() { 3 } else { 1 }
+    }
+
+    fn move_elsewhere(&mut self, disk: String, from: &str) -> Op {
+        Op::Move { disk, to: self.other_domain(from), keep_sharing: self.random.random() }
     }
 
     fn other_domain(&mut self, than: &str) -> String {
@@ -429,7 +443,7 @@ impl DiskClient {
         match self.random.random_range(0..16) {
             0..5 => Op::Create { name, domain, qcow2: self.random.random() },
             5 => Op::Delete { disk },
-            6..8 => Op::Move { disk, to: domain },
+            6..8 => Op::Move { disk, to: domain, keep_sharing: false },
             8 => Op::Rename { disk, name },
             9 => self.grow(disk),
             10 => Op::Copy { disk, name, domain },

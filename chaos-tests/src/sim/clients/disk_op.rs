@@ -85,6 +85,7 @@ pub enum Op {
     Move {
         disk: String,
         to: String,
+        keep_sharing: bool,
     },
     Rename {
         disk: String,
@@ -181,6 +182,7 @@ impl Op {
             Op::Convert { .. } => "did-convert",
             Op::Delete { .. } => "did-delete",
             Op::Restore { .. } => "did-restore",
+            Op::Move { keep_sharing: true, .. } => "did-relocate",
             Op::Move { .. } => "did-move",
             Op::Rename { .. } => "did-rename",
             Op::Grow { .. } => "did-grow",
@@ -261,8 +263,8 @@ impl Op {
                 let request = v1::RestoreTrashRequest { header, id: disk, name: String::new() };
                 garbage(channel).restore_trash(request).await?.into_inner().transaction
             }
-            Op::Move { disk, to } => {
-                let request = v1::MoveDiskRequest { header, disk, to_domain: to };
+            Op::Move { disk, to, keep_sharing } => {
+                let request = v1::MoveDiskRequest { header, disk, to_domain: to, keep_sharing };
                 disks(channel).move_disk(request).await?.into_inner().transaction
             }
             Op::Rename { disk, name } => {

@@ -27,13 +27,14 @@ use serde_json::json;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::Response;
 use tonic::Status;
 
 /// The name of the spare domain, and of its only disk.
 pub const SPARE: &str = "spare";
 
-const SPARE_PATH: &str = "/srv/spare";
+pub(super) const SPARE_PATH: &str = "/srv/spare";
 
 /// The LUNs of a spare block domain, in another order than the domain's.
 const SPARE_LUNS: [&str; 2] = ["second", "first"];
@@ -53,13 +54,17 @@ const LUN_OVERHEAD: u32 = 3;
 
 /// The extents that an extension adds during the faults, and those that the checks of a restored cluster need.
 const ADDED_EXTENTS: u32 = 8;
-const SPARE_EXTENTS: u32 = 64;
+pub(super) const SPARE_EXTENTS: u32 = 64;
 
 /// After one pause in this many, a block domain is extended.
 const PAUSES_PER_EXTENSION: u32 = 12;
 
 /// After one pause in this many, the free space of a block domain is discarded.
 const PAUSES_PER_DISCARD: u32 = 6;
+
+/// The LUNs that are drained in turn, and the extents that the first LUN has beside them.
+const DRAINED_LUNS: [&str; 2] = ["left", "right"];
+const UNDRAINED_EXTENTS: u32 = 2;
 
 /// A new partition table overwrites about this much.
 const ERASED_BYTES: u64 = 20 << 10;
@@ -69,9 +74,9 @@ fn lun_bytes(extents: u32) -> u64 {
 }
 
 pub struct DomainClient<'s> {
-    shared: &'s Shared,
-    members: Endpoints,
-    random: StdRng,
+    pub(super) shared: &'s Shared,
+    pub(super) members: Endpoints,
+    pub(super) random: StdRng,
 }
 
 impl<'s> DomainClient<'s> {
@@ -81,7 +86,7 @@ impl<'s> DomainClient<'s> {
     }
 
     /// Runs a transaction to its end, and counts `what` as a coverage point if it commits.
-    async fn perform<T: Send, F: Future<Output = Result<Response<T>, Status>> + Send>(
+    pub(super) async fn perform<T: Send, F: Future<Output = Result<Response<T>, Status>> + Send>(
         &mut self,
         what: &str,
         domain: &str,
@@ -101,7 +106,7 @@ impl<'s> DomainClient<'s> {
     }
 
     /// Waits for a random time, and returns whether the clients still work.
-    async fn pause(&mut self) -> bool {
+    pub(super) async fn pause(&mut self) -> bool {
         let pause = Duration::from_millis(self.random.random_range(300..3_000));
         tokio::time::timeout(pause, self.shared.wait_for(Phase::Healing)).await.is_err()
     }
@@ -147,13 +152,22 @@ impl<'s> DomainClient<'s> {
         }
     }
 
-    /// Retries until a worker has registered and created the domain on one LUN in this directory.
+    /// Retries until a worker has registered and created the domain on LUNs in this directory.
     pub async fn create_block_domain(&mut self, name: &str, directory: &str) -> Result<(), String> {
         let plan = &self.shared.plan;
+        let drains = plan.drains() && name != SPARE;
+        let replaces_luns = plan.changes_luns() && name == SPARE;
+        let first_extents = if drains || replaces_luns { UNDRAINED_EXTENTS } else { plan.extents };
+        let mut devices = vec![self.add_lun(directory, "first", FIRST_LUN_OVERHEAD + first_extents)?];
+        if drains {
+            for lun in DRAINED_LUNS {
+                devices.push(self.add_lun(directory, lun, LUN_OVERHEAD + plan.extents)?);
+            }
+        }
         let request = v1::CreateBlockDomainRequest {
             header: None,
             name: name.to_owned(),
-            devices: vec![self.add_lun(directory, "first", FIRST_LUN_OVERHEAD + plan.extents)?],
+            devices,
             extent_bytes: EXTENT_BYTES,
             volumes: Some(VOLUME_SLOTS),
             no_sanlock: !plan.sanlock,
@@ -169,7 +183,7 @@ impl<'s> DomainClient<'s> {
         Ok(())
     }
 
-    fn add_lun(&self, directory: &str, name: &str, extents: u32) -> Result<String, String> {
+    pub(super) fn add_lun(&self, directory: &str, name: &str, extents: u32) -> Result<String, String> {
         let path = format!("{directory}/{name}");
         let added = self.shared.storage.files.add_lun(Path::new(&path), lun_bytes(extents), MARKER);
         added.map(|()| path).map_err(|error| error.to_string())
@@ -180,7 +194,7 @@ impl<'s> DomainClient<'s> {
     }
 
     /// Retries until the domain has these LUNs, and uses all of its LUNs in full.
-    async fn extend(&mut self, domain: &str, devices: Vec<String>) -> Result<(), String> {
+    pub(super) async fn extend(&mut self, domain: &str, devices: Vec<String>) -> Result<(), String> {
         let extend = |link, header| {
             let request = v1::ExtendDomainRequest { header, domain: domain.to_owned(), devices: devices.clone() };
             async move { domains(link).extend_domain(request).await }
@@ -189,21 +203,27 @@ impl<'s> DomainClient<'s> {
     }
 
     /// Repeats a transaction until it commits. That must happen soon after the faults have ended.
-    async fn insist<T: Send, F: Future<Output = Result<Response<T>, Status>> + Send>(
+    pub(super) async fn insist<T: Send, F: Future<Output = Result<Response<T>, Status>> + Send>(
         &mut self,
         what: &str,
         domain: &str,
         call: impl Fn(Link, Option<v1::MutationHeader>) -> F + Sync,
     ) -> Result<(), String> {
-        let mut begun = tokio::time::Instant::now();
+        let mut last_fault = Instant::now();
         while let Err(why) = self.perform(what, domain, &call).await {
-            if self.shared.works() {
-                begun = tokio::time::Instant::now();
-            } else if begun.elapsed() >= RETRY_TIME {
-                return Err(format!("{what} does not commit for domain {domain}: {why}"));
-            }
-            tokio::time::sleep(POLL_INTERVAL * 5).await;
+            self.wait_to_retry(&mut last_fault, format!("{what} does not commit for domain {domain}: {why}")).await?;
         }
+        Ok(())
+    }
+
+    /// Fails with `why` if the faults have ended too long ago.
+    pub(super) async fn wait_to_retry(&self, last_fault: &mut Instant, why: String) -> Result<(), String> {
+        if self.shared.works() {
+            *last_fault = Instant::now();
+        } else if last_fault.elapsed() >= RETRY_TIME {
+            return Err(why);
+        }
+        tokio::time::sleep(POLL_INTERVAL * 5).await;
         Ok(())
     }
 
@@ -246,6 +266,32 @@ impl<'s> DomainClient<'s> {
                 async move { domains(link).discard_domain(request).await }
             };
             _ = self.perform("free-space-discarded", domain, discard).await;
+        }
+    }
+
+    /// Marks one LUN after the other as draining. The clients that own the disks move them.
+    pub async fn drain_meanwhile(mut self) {
+        if !self.shared.plan.drains() {
+            return;
+        }
+        for lun in DRAINED_LUNS.into_iter().cycle() {
+            self.mark_luns(lun, false).await;
+            let works = self.pause().await && self.pause().await;
+            self.mark_luns(lun, true).await;
+            if !works {
+                return;
+            }
+        }
+    }
+
+    async fn mark_luns(&mut self, lun: &str, cancel: bool) {
+        for (domain, directory) in self.block_domains() {
+            let mark = |link, header| {
+                let device = format!("{directory}/{lun}");
+                let request = v1::DrainLunRequest { header, domain: domain.to_owned(), device, cancel };
+                async move { domains(link).drain_lun(request).await }
+            };
+            _ = self.perform("lun-marked", domain, mark).await;
         }
     }
 
@@ -300,9 +346,10 @@ impl<'s> DomainClient<'s> {
             while !machine.stop(&mut self.members, &self.shared.history).await {}
         }
         if is_block {
-            let lun = self.add_lun(SPARE_PATH, SPARE_LUNS[0], LUN_OVERHEAD + ADDED_EXTENTS)?;
+            let extents = if self.shared.plan.changes_luns() { SPARE_EXTENTS } else { LUN_OVERHEAD + ADDED_EXTENTS };
+            let lun = self.add_lun(SPARE_PATH, SPARE_LUNS[0], extents)?;
             self.extend(SPARE, vec![lun]).await?;
-            let op = Op::Move { disk: SPARE.to_owned(), to: SPARE.to_owned() };
+            let op = Op::Move { disk: SPARE.to_owned(), to: SPARE.to_owned(), keep_sharing: false };
             self.perform(op.done(), SPARE, |link, header| op.clone().ask(link, header)).await?;
         }
         Ok(content)
@@ -314,8 +361,7 @@ impl<'s> DomainClient<'s> {
     }
 
     /// Detaches and attaches the spare domain until the faults end. Its disk must then come back unchanged.
-    pub async fn reattach(mut self, content: Option<Content>) {
-        let Some(content) = content else { return };
+    pub async fn reattach(mut self, content: Content) {
         let mut snapshots = 1..=1;
         while self.pause().await {
             let detach = |link, header| {
@@ -356,8 +402,12 @@ impl<'s> DomainClient<'s> {
     }
 
     /// Compares the spare disk and deletes it, because the final checks expect only the other clients' disks.
-    async fn check_spare(&mut self, content: &Content, snapshots: RangeInclusive<usize>) -> Result<(), String> {
-        let begun = tokio::time::Instant::now();
+    pub(super) async fn check_spare(
+        &mut self,
+        content: &Content,
+        snapshots: RangeInclusive<usize>,
+    ) -> Result<(), String> {
+        let begun = Instant::now();
         let delete = Op::Delete { disk: SPARE.to_owned() };
         let activate = |link, header| {
             let request = v1::ActivateDomainRequest { header, domain: SPARE.to_owned() };

@@ -201,7 +201,10 @@ mod tests {
         assert!(known.differs(&elsewhere, &[]).is_some(), "it was never moved");
         let sharer = row("2", "v", DISK_BYTES);
         assert!(known.differs(&row("1", "v", DISK_BYTES + GROWTH_BYTES), &[sharer]).is_some(), "it was never cloned");
-        expected_disks.learn(&Op::Move { disk: disk.clone(), to: "b".to_owned() }, &OpOutcome::Unknown(String::new()));
+        expected_disks.learn(
+            &Op::Move { disk: disk.clone(), to: "b".to_owned(), keep_sharing: false },
+            &OpOutcome::Unknown(String::new()),
+        );
         let ExpectedState::There(known) = expected_disks.known(&disk) else { panic!("it is still there") };
         assert_eq!(known.differs(&elsewhere, &[]), None);
         assert_eq!(known.differs(&row("1", "v", DISK_BYTES), &[]), None, "nothing is known of its size any more");

@@ -2,6 +2,7 @@
 //!
 //! - `disk_client`, `disk_op`, `expected_disks`: disk operations and the expected catalog
 //! - `domain_client`: enables and disables SANLock, detaches and attaches a domain, adds LUNs
+//! - `lun_changes`: replaces a domain's LUNs, and accepts copies of them
 //! - `job_control`: pauses and rate limits
 //! - `machine`, `guest`, `image`, `overlay`: virtual machines that attach disks and write to them
 //! - `lease_client`: locks under short leases
@@ -20,6 +21,7 @@ pub(crate) mod guest;
 pub(crate) mod image;
 pub(crate) mod job_control;
 pub(crate) mod lease_client;
+pub(crate) mod lun_changes;
 pub(crate) mod machine;
 pub(crate) mod membership_client;
 pub(crate) mod operator;

@@ -48,6 +48,9 @@ pub const KEPT_MS: u64 = 10_000;
 /// Short, so that scheduled audits overlap with the faults.
 const AUDIT_INTERVAL_MS: u64 = 10_000;
 
+/// Short, so that the checks for restored LUNs overlap with all other work.
+const LUN_CHECK_INTERVAL_MS: u64 = 2_000;
+
 /// How long the cluster may take to form, and to converge after the faults.
 const FORM_TIME: Duration = Duration::from_secs(120);
 const CONVERGE_TIME: Duration = Duration::from_secs(150);
@@ -70,10 +73,18 @@ pub async fn host(shared: Arc<Shared>, expected_disks: Arc<ExpectedDisks>) -> En
     shared.enter(Phase::Working);
     let change_domains = async {
         let client = || DomainClient::new(&shared, &members);
+        let change_spare = async {
+            match spare {
+                Some(content) if shared.plan.changes_luns() => client().change_luns(content).await,
+                Some(content) => client().reattach(content).await,
+                None => {}
+            }
+        };
         tokio::join!(
             client().switch_sanlock(),
-            client().reattach(spare),
+            change_spare,
             client().extend_meanwhile(),
+            client().drain_meanwhile(),
             client().discard_meanwhile()
         );
         shared.finished.send_modify(|finished| *finished += 1);
@@ -206,8 +217,8 @@ async fn form(
     if shared.plan.fences {
         DomainClient::new(shared, members).enable_fencing().await?;
     }
-    let spare =
-        if shared.plan.reattaches { Some(DomainClient::new(shared, members).create_spare().await?) } else { None };
+    let has_spare = shared.plan.reattaches || shared.plan.changes_luns();
+    let spare = if has_spare { Some(DomainClient::new(shared, members).create_spare().await?) } else { None };
     if shared.plan.planted == Some(Planted::StorageNotSynced) {
         // The domains must be durable, or no operation would ever succeed.
         shared.storage.files.forget_syncs();
@@ -222,6 +233,11 @@ async fn form(
     }
     while shared.plan.commits_snapshots() && change_setting(shared, members, "commit_size_min", 0).await.is_err() {
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if shared.plan.has_luns() {
+        while change_setting(shared, members, "lun_check_interval", LUN_CHECK_INTERVAL_MS).await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
     if shared.plan.workload == Workload::BlockVms {
         // So little that guests reach the ends of their devices, and empty their hosts' reserves.

@@ -243,7 +243,7 @@ async fn take_over(shared: &Shared, member: &mut Endpoints) -> Result<(), String
 }
 
 /// Returns the summary and the number of adopted disks.
-async fn reconciled(channel: Link) -> Result<Response<(v1::ReconcileSummary, u64)>, Status> {
+pub(super) async fn reconciled(channel: Link) -> Result<Response<(v1::ReconcileSummary, u64)>, Status> {
     let mut stream = backups(channel).reconcile(v1::ReconcileRequest::default()).await?.into_inner();
     let mut adopted = 0;
     while let Some(response) = stream.message().await? {

@@ -79,6 +79,18 @@ impl Device {
         if self.table.borrow().writable { Ok(()) } else { Err(format!("device {} is read-only", self.name)) }
     }
 
+    /// Whether both devices are read-only and have the same bytes. A sealed volume's device can outlast its spare extents.
+    pub fn is_read_only_copy_of(&self, other: &Self) -> Result<bool, GuestError> {
+        if self.table.borrow().writable || other.table.borrow().writable {
+            return Ok(false);
+        }
+        let mut own = vec![0; self.bytes() as usize];
+        let mut others = own.clone();
+        self.read(&mut own, 0)?;
+        other.read(&mut others, 0)?;
+        Ok(own == others)
+    }
+
     fn fail(&self, error: DeviceError) -> GuestError {
         self.error.set(Some(error));
         GuestError::NoRoom

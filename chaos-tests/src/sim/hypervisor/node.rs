@@ -94,6 +94,21 @@ impl Node {
         Err(format!("the stable path of volume {} leads to another file", self.volume.volume).into())
     }
 
+    /// Like `check_path`, but accepts the copy that a move within a block domain has made of a frozen volume.
+    pub fn check_data_at_path(&self, host: &Libvirtd) -> Result<(), GuestError> {
+        let Err(error) = self.check_path(host) else { return Ok(()) };
+        let Some(device) = self.device() else { return Err(error) };
+        let is_frozen = device.require_writable().is_err();
+        if !is_frozen || !host.shared.plan.drains() {
+            return Err(error);
+        }
+        match Device::open(host, self.volume) {
+            Ok(copy) if !copy.is_read_only_copy_of(device)? => Err(error),
+            // The link can be ahead of the copy's device. The mirror waits for that device.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
     /// QEMU opens a file again by its path when the file becomes writable.
     pub fn set_writable(&mut self, host: &Libvirtd, writes: bool) -> Result<(), GuestError> {
         if writes && !matches!(&self.medium, Medium::File(_, user) if user.writes) {

@@ -166,7 +166,7 @@ impl Qemu {
         }
         if now >= self.paths_checked + PATH_CHECK_INTERVAL {
             self.paths_checked = now;
-            self.drives.iter_mut().flat_map(Drive::nodes).try_for_each(|node| node.check_path(host))?;
+            self.drives.iter_mut().flat_map(Drive::nodes).try_for_each(|node| node.check_data_at_path(host))?;
         }
         let Some(guest) = self.guest.as_mut().filter(|_| self.state == VmState::Running) else { return Ok(step) };
         for device in self.drives.iter_mut().filter_map(|drive| drive.leaf().device()) {

@@ -184,7 +184,7 @@ const VMS_MUST_COVER: [&str; 57] = [
 ];
 
 /// The coverage points of the workload `blocks`.
-const BLOCKS_MUST_COVER: [&str; 51] = [
+const BLOCKS_MUST_COVER: [&str; 53] = [
     "points-compared",
     "keys-revoked",
     "writes-stopped-by-reservation",
@@ -198,6 +198,8 @@ const BLOCKS_MUST_COVER: [&str; 51] = [
     "refused-without-space",
     "domain-extended",
     "domain-repaired",
+    "lun-removed",
+    "new-wwids-accepted",
     "free-space-discarded",
     "extent-writes-checked",
     "collection-stalled",

@@ -62,6 +62,12 @@ pub fn check_state(shared: &Shared, state: &State) {
     {
         shared.violated(Guarantee::Fenced, format!("the state breaks its invariants: {broken:?}"));
     }
+    for domain in state.domains.values() {
+        if let Some(evidence) = domain.block.as_ref().and_then(|block| block.outdated.as_ref()) {
+            let what = format!("no LUN was restored, but those of {} are marked as outdated: {evidence}", domain.name);
+            shared.violated(Guarantee::Serves, what);
+        }
+    }
     let allocations_of = |placement| state.extent_maps.get(placement).into_iter().flat_map(|map| &map.allocations);
     for writer in state.grants.values().filter(|grant| !grant.is_open_for_guest()) {
         let others = state.grants.values().filter(|grant| grant.guest.is_none() && grant.id != writer.id);
@@ -128,7 +134,7 @@ async fn compare_records(shared: &Shared, state: &State, root: DomainRoot) -> Re
     let mut maps: Vec<PlacementMap> = maps.filter_map(|map| block::placement_map(state, map.placement)).collect();
     let mut after = None;
     loop {
-        let order = Order::ScanRecords(ScanRecords { domain: root.clone(), after });
+        let order = Order::ScanRecords(ScanRecords { domain: root.clone(), after, is_strict: false });
         let page = match execute::run_on(&shared.storage.files, order, OrderContext::silent()).await {
             Outcome::Done(Done::Scanned(page)) if page.damaged.is_empty() => page,
             other => return Err(format!("{other:?}")),

@@ -120,12 +120,15 @@ impl OrderLabel {
             Order::CommitLayer(order) if order.is_in_place() => {
                 let lower = order.volumes.first().map(|known| known.volume.to_string());
                 let in_place = lower.map(|volume| (order.at.placement.to_string(), volume));
-                Self { kind: "merge", in_place, attempt: order.attempt.parse().ok(), ..base }
+                // It records the commit in the lower volume's `.meta` file.
+                let projects = Some(order.at.placement.to_string());
+                Self { kind: "merge", projects, in_place, attempt: order.attempt.parse().ok(), ..base }
             }
             Order::ProbeDomain(_)
             | Order::SendPlacement(_)
             | Order::InspectDomain(_)
             | Order::InspectLuns(_)
+            | Order::QueryLuns(_)
             | Order::RequireNoWriter(_)
             | Order::CheckPlacements(_)
             | Order::MeasureLeaves(_)
@@ -139,6 +142,8 @@ impl OrderLabel {
             | Order::AttachDomain(_)
             | Order::AttachLuns(_)
             | Order::RepairDomain(_)
+            | Order::ReduceDomain(_)
+            | Order::AcceptLuns(_)
             | Order::RestoreGroup(_)
             | Order::AdoptImages(_) => Self { kind: DOMAIN, ..base },
             Order::MapVolumes(order) => {

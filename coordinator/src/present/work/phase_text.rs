@@ -138,7 +138,7 @@ fn attempted(state: &State, txn: &Txn, attempt: &Attempt) -> String {
             format!("receiving the file on worker {worker}{durable}")
         }
         Spec::ExportDisk { .. } | Spec::ExportChain { .. } => format!("sending the data from worker {worker}"),
-        Spec::MoveDisk { .. } => match attempt.source_worker {
+        Spec::MoveDisk { .. } | Spec::RelocateDisk { .. } => match attempt.source_worker {
             Some(source) => {
                 format!("copying on worker {worker}, which pulls from worker {}{durable}", state.worker_label(source))
             }

@@ -65,9 +65,13 @@ pub(crate) struct DomainInventory {
     pub(crate) placements: Vec<wire::FoundImage>,
     /// The placements of other clusters that the catalog does not know, with the bytes that they occupy.
     pub(crate) unknown: Vec<(Placement, u64)>,
+    /// The placements on accepted LUNs that the catalog has replaced by one that still exists.
+    pub(crate) replaced: Vec<PlacementId>,
     /// What the owner records of a block domain say and the state does not.
     pub(crate) differences: Differences,
     garbage_names: BTreeSet<String>,
+    /// The disks of the garbage that was found. On accepted LUNs, only the trash is garbage yet.
+    garbage_disks: BTreeSet<DiskId>,
     counts: Counts,
     items: Vec<v1::ReadingItem>,
     items_left_out: u64,
@@ -123,15 +127,18 @@ impl DomainInventory {
         }
         if self.garbage_names.contains(name) {
             self.counts.garbage += 1;
+            self.garbage_disks.extend(image.disk_id.parse::<DiskId>());
             return;
         }
         match image.kind() {
             Kind::Placement => {
                 self.counts.unknown += 1;
-                let row = placement_row(self.domain, image).filter(|row| row.cluster != Some(state.cluster_id()));
+                let is_accepted =
+                    image.token.parse().is_ok_and(|token| block::predates_acceptance(state, self.domain, token));
+                let row = placement_row(self.domain, image)
+                    .filter(|row| is_accepted || row.cluster != Some(state.cluster_id()));
                 self.unknown.extend(row.map(|row| (row, allocated_bytes(image))));
-                if may_be_newer(state, image) {
-                    self.later.extend(image.disk_id.parse::<DiskId>().ok().filter(|disk| state.disks.contains(disk)));
+                if is_accepted || may_be_newer(state, image) {
                     self.placements.push(image.clone());
                 }
                 self.add_item(
@@ -218,6 +225,21 @@ impl DomainInventory {
             let noun = state.domains.get(&self.domain).map_or("placement", |row| row.location.placement_noun());
             let words = format!("disk {}: its {noun} from the backup is gone", disk_label(state, disk));
             self.add_item("missing", &placement.to_string(), words);
+        }
+        let missing: BTreeSet<DiskId> = self.missing.iter().copied().collect();
+        for image in std::mem::take(&mut self.placements) {
+            let row = placement_row(self.domain, &image).filter(|row| !state.placements.contains(&row.id));
+            if let Some(row) = row {
+                let is_trashed = block::is_accepting(state, self.domain)
+                    && self.garbage_disks.contains(&row.disk)
+                    && !state.disks.contains(&row.disk);
+                if is_trashed || (is_replaced(state, &row) && !missing.contains(&row.disk)) {
+                    self.replaced.push(row.id);
+                    continue;
+                }
+                self.later.insert(row.disk);
+            }
+            self.placements.push(image);
         }
         self
     }
@@ -314,6 +336,17 @@ fn may_be_newer(state: &State, image: &wire::FoundImage) -> bool {
     let txn = image.transaction_id.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id));
     let was_open = |txn: &Txn| matches!(&txn.phase, Phase::Aborted(refusal) if refusal.reason == Reason::Restored);
     image.cluster_id != state.cluster_id().to_string() && txn.is_none_or(was_open)
+}
+
+/// Whether the catalog is newer than a placement on accepted LUNs, and has another one for its disk.
+fn is_replaced(state: &State, placement: &Placement) -> bool {
+    let Some(recorded) = state.disks.get(&placement.disk).and_then(|disk| state.placements.get(&disk.placement)) else {
+        return false;
+    };
+    // A token that an acceptance has rewritten says nothing about its age in this cluster.
+    let is_comparable = placement.token.epoch > 0 || recorded.domain == placement.domain;
+    let is_older = placement.cluster == Some(state.cluster_id()) || (is_comparable && placement.token < recorded.token);
+    is_older && block::is_accepting(state, placement.domain)
 }
 
 fn disk_label(state: &State, disk: DiskId) -> String {

@@ -5,11 +5,13 @@
 //! - `inventory`: compares a domain's listing with the catalog.
 //! - `recovery`: adopts disks that are newer than the backup.
 //! - `recovery_chain`: builds catalog rows from a placement on the storage.
+//! - `steps`: proposes the log entries.
 
 mod api;
 pub(crate) mod inventory;
 pub(crate) mod reconcile;
 pub(crate) mod recovery;
 pub(crate) mod recovery_chain;
+mod steps;
 
 pub(crate) use api::*;

@@ -4,6 +4,8 @@
 //!
 //! A block domain is read again after its takeover. Until then the old cluster can claim extents, and every extent that
 //! the reading does not show becomes free.
+//!
+//! The same steps read a domain that has accepted LUNs, in any cluster. Its transaction has taken it over already.
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
@@ -14,11 +16,14 @@ use crate::request::worker_call::target;
 use crate::services::backup::inventory::DomainInventory;
 use crate::services::backup::recovery::Choices;
 use crate::services::backup::recovery::Recovery;
+use crate::services::backup::steps::propose_step;
+use crate::services::backup::steps::step_in;
 use crate::services::domain::records::differences;
 use crate::services::domain::sanlock;
 use futures_util::stream::StreamExt;
 use sdm_proto::batches::batches;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
@@ -38,6 +43,8 @@ use sdm_state::shared_storage::records::Differences;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::cluster::restore::MARKED_DISKS_MAX;
 use sdm_state::tables::cluster::restore::Reconcile;
+use sdm_state::tables::shared_storage::extents::Acceptance;
+use sdm_state::tables::shared_storage::extents::AcceptanceStage;
 use std::future::Future;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -58,6 +65,7 @@ pub(crate) struct Reconciliation {
     /// Clusters that domains may be taken from.
     from: Vec<ClusterId>,
     choices: Choices,
+    domains: Vec<Domain>,
 }
 
 /// The result of reading one domain.
@@ -69,18 +77,24 @@ struct DomainResult {
 impl Reconciliation {
     pub(crate) async fn begin(core: Core, request: v1::ReconcileRequest) -> Result<Self, Refusal> {
         let view = Call::begin(&core).read().await?;
-        let Some(restored) = &view.state.meta.restored else {
+        let restored = view.state.meta.restored.as_ref();
+        let mut domains: Vec<Domain> = match request.domain.as_str() {
+            "" => view.state.domains.values().cloned().collect(),
+            name => vec![resolve::domain(&view.state, name)?.clone()],
+        };
+        domains.retain(|domain| restored.is_some() || block::acceptance(&view.state, domain.id).is_some());
+        if restored.is_none() && domains.is_empty() {
             let message = "cannot reconcile: this cluster was not restored from a backup";
             return Err(Refusal::new(Class::Precondition, Reason::NotRestored, message).hint(
                 "reconcile applies to a cluster created by `sdm backup restore`; check that --endpoints \
-                     names its members",
+                     names its members; after an array has restored a LUN, use `sdm domain accept`",
             ));
-        };
+        }
         if request.take_from_cluster_ids.len() > TAKE_FROM_MAX {
             let message = format!("at most {TAKE_FROM_MAX} clusters can be specified");
             return Err(Refusal::new(Class::Invalid, Reason::TooManyClusters, message));
         }
-        let mut from = restored.ancestors.clone();
+        let mut from = restored.map(|restored| restored.ancestors.clone()).unwrap_or_default();
         for text in &request.take_from_cluster_ids {
             let id = text.parse().map_err(|_| {
                 let shown = resolve::short(text);
@@ -93,11 +107,11 @@ impl Reconciliation {
         let mut discard = parse_ids(&request.discard_placement_ids)?;
         // The request may be a repetition.
         discard.retain(|id| view.state.garbage.values().all(|row| row.placement != Some(*id)));
-        Ok(Self { core, view, dry_run: request.dry_run, from, choices: Choices { adopt, discard } })
+        Ok(Self { core, view, dry_run: request.dry_run, from, choices: Choices { adopt, discard }, domains })
     }
 
     /// Runs the reconciliation and streams the result for each domain.
-    pub(crate) async fn run(self, to: Outgoing) {
+    pub(crate) async fn run(mut self, to: Outgoing) {
         let last = match self.all(&to).await {
             Ok(summary) => Ok(v1::ReconcileResponse { message: Some(Message::Summary(summary)) }),
             Err(refusal) => Err(to_status(&refusal)),
@@ -106,12 +120,33 @@ impl Reconciliation {
         let _ = to.send(last).await;
     }
 
-    async fn all(&self, to: &Outgoing) -> Result<v1::ReconcileSummary, Refusal> {
+    /// The readings of accepted LUNs are compared with a state that has no old maps and no old garbage.
+    async fn forget_old_maps(&mut self) -> Result<(), Refusal> {
+        for domain in self.domains.iter().map(|domain| domain.id) {
+            while let Some(Acceptance { token, stage: AcceptanceStage::Forgetting }) =
+                block::acceptance(&self.view.state, domain)
+            {
+                let command =
+                    Command::ReconcileAccepted { domain, acceptance: token, step: Reconcile::Forget { domain } };
+                self.view = propose_step(&self.core, command).await?.view;
+            }
+        }
+        self.domains =
+            self.domains.iter().filter_map(|domain| self.view.state.domains.get(&domain.id)).cloned().collect();
+        Ok(())
+    }
+
+    async fn all(&mut self, to: &Outgoing) -> Result<v1::ReconcileSummary, Refusal> {
+        if !self.dry_run {
+            self.forget_old_maps().await?;
+        }
         let (hidden, domains): (Vec<Domain>, Vec<Domain>) =
-            self.view.state.domains.values().cloned().partition(|domain| domain.state.is_hidden());
+            self.domains.iter().cloned().partition(|domain| domain.state.is_hidden());
         let read: Vec<DomainResult> = futures_util::stream::iter(domains)
             .map(|domain| async {
-                let is_final = self.dry_run || !block::is_unmapped(&self.view.state, domain.id);
+                let state = &self.view.state;
+                let is_final =
+                    self.dry_run || !block::is_unmapped(state, domain.id) || block::is_accepting(state, domain.id);
                 let outcome = self.read(&domain, is_final).await;
                 DomainResult { domain, outcome }
             })
@@ -133,6 +168,7 @@ impl Reconciliation {
         let mut adopted = 0;
         let domains = read.len() as u64;
         let mut failed = 0;
+        let mut accepted = Vec::new();
         for mut result in read {
             let domain = &result.domain;
             let report = match &mut result.outcome {
@@ -143,6 +179,9 @@ impl Reconciliation {
                 },
                 Err(refusal) => with_refusal(unread(domain), refusal.clone()),
             };
+            if block::is_accepting(&self.view.state, domain.id) && report.state == "adopted" {
+                accepted.push(domain.id);
+            }
             self.add_candidates(&mut recovery, &result);
             adopted += u64::from(report.state == "adopted");
             failed += u64::from(report.state == "failed");
@@ -156,8 +195,12 @@ impl Reconciliation {
             let _ = to.send(Ok(message)).await;
         }
         recovery.check_choices(&self.choices)?;
-        for disk in recovery.run(&self.core, &self.choices, self.dry_run).await? {
+        for disk in recovery.run(&self.core, &self.view.state, &self.choices, self.dry_run).await? {
             let _ = to.send(Ok(v1::ReconcileResponse { message: Some(Message::Disk(disk)) })).await;
+        }
+        // The cluster is not suspended, so these domains stay unmapped until their disks have the right chains.
+        for domain in accepted {
+            self.propose_in(domain, Reconcile::Mapped { domain }).await?;
         }
         let view = self.core.view();
         let state = &view.state;
@@ -249,6 +292,16 @@ impl Reconciliation {
         worker: &WorkerAddress,
     ) -> Result<(), Refusal> {
         self.check_owner(domain, reading)?;
+        if block::is_accepting(&self.view.state, domain.id) {
+            // This is refused unless the old maps are gone.
+            self.propose_in(domain.id, Reconcile::Maps { domain: domain.id, placements: Vec::new() }).await?;
+            self.record_maps(domain, &reading.differences).await?;
+            return self.record_volumes(domain.id, reading).await;
+        }
+        // In a cluster that was not restored, a later reconcile only decides disks.
+        if self.view.state.meta.restored.is_none() {
+            return Ok(());
+        }
         let epoch = if block::is_unmapped(&self.view.state, domain.id) {
             let epoch = self.take_over(domain, worker).await?;
             let (mut second, _) = self.read(domain, true).await?;
@@ -262,11 +315,11 @@ impl Reconciliation {
             second.epoch = reading.epoch;
             *reading = second;
             self.record_maps(domain, &reading.differences).await?;
-            self.record_volumes(reading).await?;
-            self.propose(Reconcile::Mapped { domain: domain.id }).await?;
+            self.record_volumes(domain.id, reading).await?;
+            self.propose_in(domain.id, Reconcile::Mapped { domain: domain.id }).await?;
             epoch
         } else {
-            self.record_volumes(reading).await?;
+            self.record_volumes(domain.id, reading).await?;
             self.take_over(domain, worker).await?
         };
         self.propose(Reconcile::Adopted { domain: domain.id, epoch }).await
@@ -292,31 +345,31 @@ impl Reconciliation {
                 "cannot adopt domain {}: cluster {} has had it since this cluster read its extents",
                 domain.name, reading.cluster
             );
-            return Err(Refusal::new(Class::Denied, Reason::OtherClustersDomain, message).hint(
-                "only a restore reads the extents again: make a backup of this cluster (sdm backup create FILE), \
-                 restore it, and reconcile that cluster",
-            ));
+            return Err(Refusal::new(Class::Denied, Reason::OtherClustersDomain, message).hint(format!(
+                "if that cluster is permanently gone, read the extents again: sdm domain accept {} --from-pool {}",
+                domain.name, state.meta.pool_id
+            )));
         }
         Ok(())
     }
 
     async fn record_maps(&self, domain: &Domain, differences: &Differences) -> Result<(), Refusal> {
         if let Some(layout) = differences.layout.clone() {
-            self.propose(Reconcile::Layout { domain: domain.id, layout }).await?;
+            self.propose_in(domain.id, Reconcile::Layout { domain: domain.id, layout }).await?;
         }
         let chunks = differences.unmapped.iter().flat_map(records::chunks);
         for placements in batches(chunks, records::ENTRY_WEIGHT_MAX, records::weight) {
-            self.propose(Reconcile::Maps { domain: domain.id, placements }).await?;
+            self.propose_in(domain.id, Reconcile::Maps { domain: domain.id, placements }).await?;
         }
         Ok(())
     }
 
-    async fn record_volumes(&self, reading: &DomainInventory) -> Result<(), Refusal> {
+    async fn record_volumes(&self, domain: DomainId, reading: &DomainInventory) -> Result<(), Refusal> {
         for volumes in reading.changed_volumes(&self.view.state).chunks(MARKED_DISKS_MAX) {
-            self.propose(Reconcile::MarkVolumes { volumes: volumes.to_vec() }).await?;
+            self.propose_in(domain, Reconcile::MarkVolumes { volumes: volumes.to_vec() }).await?;
         }
         for grown in reading.grown.chunks(MARKED_DISKS_MAX) {
-            self.propose(Reconcile::GrownVolumes { volumes: grown.to_vec() }).await?;
+            self.propose_in(domain, Reconcile::GrownVolumes { volumes: grown.to_vec() }).await?;
         }
         Ok(())
     }
@@ -349,8 +402,13 @@ impl Reconciliation {
         Ok(epoch)
     }
 
+    /// Like `propose`, for a step that depends on a reading of the domain.
+    async fn propose_in(&self, domain: DomainId, step: Reconcile) -> Result<(), Refusal> {
+        propose_step(&self.core, step_in(&self.view.state, domain, step)).await.map(drop)
+    }
+
     async fn propose(&self, step: Reconcile) -> Result<(), Refusal> {
-        Call::begin(&self.core).propose(Command::Reconcile(step)).await.map(drop)
+        propose_step(&self.core, Command::Reconcile(step)).await.map(drop)
     }
 
     /// Tries the workers that own the domain's path until one answers. The state cannot tell which of them reach the

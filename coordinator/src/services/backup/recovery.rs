@@ -5,9 +5,10 @@
 //! belongs to a replica. Otherwise the operator chooses.
 
 use crate::consensus::core::Core;
-use crate::request::call::Call;
 use crate::services::backup::inventory::DomainInventory;
 use crate::services::backup::recovery_chain;
+use crate::services::backup::steps::propose_step;
+use crate::services::backup::steps::step_in;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -18,7 +19,6 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
-use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::holding_replica;
 use sdm_state::shared_storage::block;
@@ -39,6 +39,8 @@ struct Candidate {
     is_automatic: bool,
     /// The guest never switched to it, or has switched to a later placement.
     is_ruled_out: bool,
+    /// It is the catalog's placement, but the storage has other sizes, fewer snapshots or no damage.
+    is_changed: bool,
     /// The placement that the catalog had for the disk when the storage was read.
     recorded: Option<Placement>,
     shown: v1::RecoveryCandidate,
@@ -52,6 +54,8 @@ pub(crate) struct Recovery {
     domains: BTreeSet<DomainId>,
     /// What the operator may discard, with the bytes that it occupies. Not all of it is a candidate.
     unknown: BTreeMap<PlacementId, (Placement, u64)>,
+    /// What is discarded without a request.
+    replaced: Vec<PlacementId>,
 }
 
 /// The placements that the operator named.
@@ -64,6 +68,8 @@ impl Recovery {
     /// Adds the placements of a domain. `state` is the state against which the domain was read.
     pub(crate) fn add(&mut self, state: &State, domain: &Domain, reading: &DomainInventory) {
         self.domains.insert(domain.id);
+        self.replaced.extend(&reading.replaced);
+        let is_accepting = block::is_accepting(state, domain.id);
         self.unknown.extend(reading.unknown.iter().map(|unknown| (unknown.0.id, unknown.clone())));
         let mut images = reading.placements.clone();
         let token = |image: &wire::FoundImage| image.token.parse::<Token>().ok();
@@ -84,8 +90,14 @@ impl Recovery {
             let above = above.filter(|(other, _)| image.switched != Some(true) || *other > Some(placement.token));
             let is_frozen = above.map(|(_, other)| format!("its top volume is a lower layer of placement {other}"));
             let in_catalog = state.placements.contains(&placement.id);
-            let is_ruled_out = image.switched == Some(false) && !in_catalog;
-            let unswitched = is_ruled_out.then(|| "the VM never switched to it, so its leaf is incomplete".to_owned());
+            let is_unswitched = image.switched == Some(false) && !in_catalog;
+            let is_ruled_out = is_unswitched || (is_accepting && is_frozen.is_some() && !in_catalog);
+            let is_whole = reading.differences.damaged_in(placement.id).next().is_none();
+            let is_other_state = is_accepting
+                && (recovery_chain::has_other_sizes(state, &image) || recovery_chain::is_legal_again(state, &image));
+            let is_changed =
+                in_catalog && is_whole && (is_other_state || recovery_chain::has_overwritten_snapshot(state, &image));
+            let unswitched = is_unswitched.then(|| "the VM never switched to it, so its leaf is incomplete".to_owned());
             let shown = v1::RecoveryCandidate {
                 placement_id: image.name.clone(),
                 domain: domain.name.to_string(),
@@ -98,12 +110,21 @@ impl Recovery {
             };
             // Once the cluster works, an unknown placement may be left over from a disk that was deleted since.
             let is_first_reading = state.is_suspended() || domain.adopted_epoch.is_none();
-            let is_automatic = is_first_reading && !predates_backup(state, &placement);
+            let is_automatic = is_accepting || (is_first_reading && !predates_backup(state, &placement));
             let recorded =
                 state.disks.get(&placement.disk).and_then(|disk| state.placements.get(&disk.placement)).cloned();
             let damaged = reading.differences.damaged_in(placement.id).map(|(volume, _)| volume).collect();
             let candidates = self.disks.entry(placement.disk).or_default();
-            candidates.push(Candidate { placement, image, damaged, is_automatic, is_ruled_out, recorded, shown });
+            candidates.push(Candidate {
+                placement,
+                image,
+                damaged,
+                is_automatic,
+                is_ruled_out,
+                is_changed,
+                recorded,
+                shown,
+            });
         }
     }
 
@@ -140,35 +161,45 @@ impl Recovery {
     pub(crate) async fn run(
         self,
         core: &Core,
+        read_state: &State,
         choices: &Choices,
         dry_run: bool,
     ) -> Result<Vec<v1::DiskRecovery>, Refusal> {
-        let (Self { mut disks, domains, unknown }, chosen) = (self, &choices.adopt);
+        let Self { mut disks, domains, unknown, replaced } = self;
+        let chosen = &choices.adopt;
         let mut reports = Vec::new();
-        for (placement, bytes) in choices.discard.iter().filter_map(|id| unknown.get(id)) {
+        for (placement, bytes) in choices.discard.iter().chain(&replaced).filter_map(|id| unknown.get(id)) {
             // The disk's other candidates were assessed together with this one, so they wait for the next reading.
             disks.retain(|_, candidates| candidates.iter().all(|found| found.placement.id != placement.id));
-            reports.push(discard(core, placement, *bytes, dry_run).await?);
+            reports.push(discard(core, read_state, placement, *bytes, dry_run).await?);
         }
-        let has_unknown = |candidates: &Vec<Candidate>| candidates.iter().any(|found| !found.shown.in_catalog);
-        let mut pending: Vec<Vec<Candidate>> = disks.into_values().filter(has_unknown).collect();
+        let differs =
+            |candidates: &Vec<Candidate>| candidates.iter().any(|found| !found.shown.in_catalog || found.is_changed);
+        let mut pending: Vec<Vec<Candidate>> = disks.into_values().filter(differs).collect();
         let view = core.view();
         for candidates in &mut pending {
             candidates.sort_by_key(|found| found.placement.token);
             rule_out_switched_from(candidates);
             rule_out_replaced(&view.state, candidates);
         }
-        // The first disk that brings a shared volume becomes its owner: templates first, then known and older disks.
-        pending.sort_by_key(|candidates| {
+        // The first disk that brings a shared volume becomes its owner: templates first, and sources before their clones.
+        pending.sort_by_cached_key(|candidates| {
             let is_template = |found: &Candidate| found.image.volumes.iter().all(|volume| volume.role == "SHARED");
             let is_known = |found: &Candidate| view.state.disks.contains(&found.placement.disk);
-            candidates.first().map(|first| (!is_template(first), !is_known(first), first.placement.token))
+            candidates.first().map(|first| {
+                (
+                    !is_template(first),
+                    recovery_chain::count_borrowed(&first.image),
+                    !is_known(first),
+                    first.placement.token,
+                )
+            })
         });
         loop {
             let count = pending.len();
             let mut failed = Vec::new();
             for candidates in std::mem::take(&mut pending) {
-                let report = recover(core, &candidates, &domains, chosen, dry_run).await?;
+                let report = recover(core, read_state, &candidates, &domains, chosen, dry_run).await?;
                 if report.state == "failed" {
                     failed.push(report);
                     pending.push(candidates);
@@ -185,7 +216,13 @@ impl Recovery {
     }
 }
 
-async fn discard(core: &Core, placement: &Placement, bytes: u64, dry_run: bool) -> Result<v1::DiskRecovery, Refusal> {
+async fn discard(
+    core: &Core,
+    read_state: &State,
+    placement: &Placement,
+    bytes: u64,
+    dry_run: bool,
+) -> Result<v1::DiskRecovery, Refusal> {
     let id = placement.id;
     let (state, message, hint) = if dry_run {
         (
@@ -195,7 +232,7 @@ async fn discard(core: &Core, placement: &Placement, bytes: u64, dry_run: bool) 
         )
     } else {
         let step = Reconcile::Discard { placement: placement.clone(), bytes };
-        let view = Call::begin(core).propose(Command::Reconcile(step)).await?.view;
+        let view = propose_step(core, step_in(read_state, placement.domain, step)).await?.view;
         let garbage = view.state.garbage_in(placement.domain).find(|row| row.placement == Some(id));
         let garbage = garbage.map_or_else(|| "ID".to_owned(), |row| row.id.to_string());
         ("discarded", format!("placement {id} is held garbage"), format!("to delete it: sdm gc unhold {garbage}"))
@@ -280,6 +317,7 @@ fn adoption(
 
 async fn recover(
     core: &Core,
+    read_state: &State,
     candidates: &[Candidate],
     read_domains: &BTreeSet<DomainId>,
     chosen: &[PlacementId],
@@ -306,7 +344,7 @@ async fn recover(
         report.message = match (unread, candidates.len()) {
             (Some(unread), _) => format!("its placement {} in the catalog is in a domain that was not read", unread.id),
             (None, 1) => "its only placement may be left over from a deleted disk or a failed attempt".to_owned(),
-            (None, count) => format!("it has {count} placements, and the backup does not record which is current"),
+            (None, count) => format!("it has {count} placements, and the catalog does not say which is current"),
         };
         report.hint = "choose one: sdm backup reconcile --adopt PLACEMENT".to_owned();
         return Ok(report);
@@ -316,7 +354,8 @@ async fn recover(
         let adoption = adoption(&view.state, candidates, choice, unread)?;
         let name = adoption.disk.name.to_string();
         if !dry_run {
-            Call::begin(core).propose(Command::Reconcile(Reconcile::AdoptDisk(Box::new(adoption)))).await?;
+            propose_step(core, step_in(read_state, choice.placement.domain, Reconcile::AdoptDisk(Box::new(adoption))))
+                .await?;
         }
         Ok::<_, Refusal>(name)
     };

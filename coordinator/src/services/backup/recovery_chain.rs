@@ -4,9 +4,12 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::order::LayerName;
+use sdm_proto::order::wire::decoded;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
 use sdm_state::plan::is_commit_target;
+use sdm_state::shared_storage::block;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::catalog::IllegalMark;
@@ -29,7 +32,8 @@ pub(crate) fn placement_row(domain: DomainId, image: &wire::FoundImage) -> Optio
         domain,
         disk: image.disk_id.parse().ok()?,
         token: image.token.parse().ok()?,
-        txn: image.transaction_id.parse().ok()?,
+        // A mark that a repair has rebuilt names no transaction.
+        txn: image.transaction_id.parse().unwrap_or_default(),
         cluster: Some(image.cluster_id.parse().ok()?),
     })
 }
@@ -63,6 +67,40 @@ pub(crate) fn virtual_size(volume: &wire::FoundVolume) -> u64 {
     if volume.format == "raw" { volume.file_size } else { volume.image_size }
 }
 
+fn layer_name(volume: &wire::FoundVolume) -> Option<LayerName> {
+    decoded(&volume.layer_name).ok()
+}
+
+/// The number of volumes that are known to belong to other disks.
+pub(crate) fn count_borrowed(image: &wire::FoundImage) -> usize {
+    image.volumes.iter().filter(|volume| layer_name(volume) == Some(LayerName::Borrowed)).count()
+}
+
+/// Whether a commit of the layer above has begun. The chain reads the same, but the volume is no snapshot any more.
+fn is_partly_overwritten(image: &wire::FoundImage, volume: &wire::FoundVolume) -> bool {
+    image.volume_ids.contains(&volume.committed_volume_id)
+}
+
+/// Whether the catalog still has a snapshot in such a volume.
+pub(crate) fn has_overwritten_snapshot(state: &State, image: &wire::FoundImage) -> bool {
+    let overwritten = image.volumes.iter().filter(|volume| is_partly_overwritten(image, volume));
+    let mut known = overwritten.filter_map(|volume| state.volumes.get(&volume.volume_id.parse().ok()?));
+    known.any(|row| row.snapshot.is_some())
+}
+
+/// Whether sdm has made a volume illegal that this storage does not mark so. The damage was then on other LUNs.
+pub(crate) fn is_legal_again(state: &State, image: &wire::FoundImage) -> bool {
+    let mut known = image.volumes.iter().filter_map(|volume| state.volumes.get(&volume.volume_id.parse().ok()?));
+    image.volumes.iter().all(|volume| !volume.illegal)
+        && known.any(|row| row.illegal_mark.as_ref().is_some_and(|mark| mark.by.is_empty()))
+}
+
+pub(crate) fn has_other_sizes(state: &State, image: &wire::FoundImage) -> bool {
+    let sizes = |row: &Volume| (row.file_size, row.virtual_size);
+    let mut found = image.volumes.iter().filter_map(|volume| volume_row(state, DiskId::default(), volume).ok());
+    found.any(|row| state.volumes.get(&row.id).is_some_and(|known| sizes(known) != sizes(&row)))
+}
+
 /// The rows of the disk as this placement has it. What the storage does not record comes from the catalog, if the
 /// catalog knows the disk. The `damaged` volumes are illegal.
 ///
@@ -79,7 +117,9 @@ pub(crate) fn disk_rows(
     let mut volumes = Vec::new();
     for found in &chain {
         let mut row = volume_row(state, placement.disk, found)?;
-        let is_overwritten = may_be_overwritten(state, &row, &chain);
+        let is_partly_overwritten = is_partly_overwritten(image, found);
+        let is_overwritten =
+            is_partly_overwritten || may_be_overwritten(state, &row, &chain) || has_other_name(&row, found);
         if is_overwritten {
             row.snapshot = None;
             row.pending_merge = None;
@@ -88,28 +128,12 @@ pub(crate) fn disk_rows(
         if found.volume_id == top.volume_id {
             row.overwritten |= row.snapshot.take().is_some();
             row.overwritten |= row.pending_merge.take().is_some();
-        } else if row.disk == placement.disk
+        } else if !is_partly_overwritten
+            && row.disk == placement.disk
             && row.snapshot.is_none()
             && (is_overwritten || was_writable(state, row.id))
         {
-            // The storage does not record snapshot names.
-            let name = with_suffix("recovered", row.id.to_string())?;
-            let description = match state.volumes.get(&row.id).and_then(|known| known.snapshot.as_ref()) {
-                Some(old) => format!("was snapshot {} at the backup, and may have newer data", old.name),
-                None => "made after the backup".to_owned(),
-            };
-            let created_ms = state.meta.clock_ms;
-            row.snapshot = Some(Snapshot {
-                id: None,
-                name,
-                description,
-                created_ms,
-                created_unix_ms: 0,
-                txn: placement.txn,
-                frozen: None,
-                origin: None,
-                exports: Vec::new(),
-            });
+            row.snapshot = recovered_snapshot(state, placement, found, row.id)?;
         }
         volumes.push(row);
     }
@@ -119,7 +143,10 @@ pub(crate) fn disk_rows(
         row.legal = false;
         row.illegal_mark = Some(Box::new(illegal_mark));
     };
-    if top.illegal
+    // No other catalog says which lower volumes of accepted LUNs are illegal.
+    let has_illegal_layer =
+        block::acceptance(state, placement.domain).is_some() && chain.iter().any(|volume| volume.illegal);
+    if (top.illegal || has_illegal_layer)
         && let Some(leaf) = volumes.last_mut()
     {
         mark_illegal(leaf, "its metadata says ILLEGAL: the disk was in the trash or out of use");
@@ -149,8 +176,49 @@ pub(crate) fn disk_rows(
     Ok((disk, volumes))
 }
 
+/// Whether the mark has another snapshot in the volume than the catalog. A commit moves a snapshot to the volume below.
+fn has_other_name(row: &Volume, found: &wire::FoundVolume) -> bool {
+    match layer_name(found) {
+        Some(LayerName::Snapshot { name, created_unix_ms }) => row
+            .snapshot
+            .as_ref()
+            .is_some_and(|known| known.name.as_str() != name || known.created_unix_ms != created_unix_ms),
+        Some(LayerName::Unnamed | LayerName::Borrowed) | None => false,
+    }
+}
+
+/// Only the marks of block domains have the names of snapshots, from release 0.4 on.
+fn recovered_snapshot(
+    state: &State,
+    placement: &Placement,
+    found: &wire::FoundVolume,
+    id: VolumeId,
+) -> Result<Option<Snapshot>, String> {
+    let (stored_name, created_unix_ms) = match layer_name(found) {
+        Some(LayerName::Unnamed | LayerName::Borrowed) => return Ok(None),
+        Some(LayerName::Snapshot { name, created_unix_ms }) => (name.parse::<Name>().ok(), created_unix_ms),
+        None => (None, 0),
+    };
+    let description = match state.volumes.get(&id).and_then(|known| known.snapshot.as_ref()) {
+        _ if stored_name.is_some() => String::new(),
+        Some(old) => format!("was snapshot {} at the backup, and may have newer data", old.name),
+        None => "made after the backup".to_owned(),
+    };
+    Ok(Some(Snapshot {
+        id: None,
+        name: stored_name.map_or_else(|| with_suffix("recovered", id.to_string()), Ok)?,
+        description,
+        created_ms: state.meta.clock_ms,
+        created_unix_ms,
+        txn: placement.txn,
+        frozen: None,
+        origin: None,
+        exports: Vec::new(),
+    }))
+}
+
 /// Whether a deletion after the backup may have written into a snapshot's volume: the layer that was above it is gone,
-/// and the volume has grown or is large enough for a commit, which need not change its size.
+/// and the volume records a commit, has grown, or is large enough for a commit, which need not change its size.
 fn may_be_overwritten(state: &State, found: &Volume, chain: &[&wire::FoundVolume]) -> bool {
     let Some(known) = state.volumes.get(&found.id).filter(|row| row.snapshot.is_some()) else { return false };
     let child =
@@ -158,7 +226,9 @@ fn may_be_overwritten(state: &State, found: &Volume, chain: &[&wire::FoundVolume
     let has_grown = found.file_size > known.file_size
         || found.allocated_bytes >= known.allocated_bytes.saturating_add(CLUSTER_BYTES);
     let is_child_gone = child.is_some_and(|id| chain.iter().all(|volume| volume.volume_id != id.to_string()));
-    is_child_gone && (has_grown || is_commit_target(state, known))
+    let had_commit =
+        chain.iter().any(|own| own.volume_id == found.id.to_string() && !own.committed_volume_id.is_empty());
+    is_child_gone && (had_commit || has_grown || is_commit_target(state, known))
 }
 
 /// Whether the catalog has a volume as a leaf, or does not have it, so that it was frozen after the backup.
@@ -193,6 +263,7 @@ fn volume_row(state: &State, disk: DiskId, found: &wire::FoundVolume) -> Result<
         overwritten: known.is_some_and(|row| row.overwritten),
         check: None,
         unwritten: false,
+        has_equal_copies: false,
         pending_merge: known.and_then(|row| row.pending_merge.clone()),
     })
 }

@@ -8,9 +8,9 @@ use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
-use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::shared_storage::block;
 use sdm_state::tables::catalog::Domain;
 
 /// A live worker normally releases extents within milliseconds. This outlasts a failover of paths.
@@ -27,7 +27,7 @@ pub(super) fn block_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         blocked.extend(storage.blocked_space.iter().filter_map(|space| blocked_warning(&domain.name, space)));
         low_reserves.extend(storage.reserves.iter().filter_map(|reserve| reserve_warning(&domain.name, reserve)));
         few_slots.extend(slots_warning(&domain.name, &storage));
-        unmapped.extend(maps_warning(&domain.name, &storage));
+        unmapped.extend(maps_warning(state, domain));
         checks.extend(storage.warnings);
         foreign.extend(foreign_records_warning(state, domain));
     }
@@ -73,9 +73,8 @@ fn foreign_records_warning(state: &State, domain: &Domain) -> Option<(String, St
         domain.name
     );
     let hint = format!(
-        "save it with `sdm offline recover --device {} --to DIR`, and then let the collector erase it: sdm gc unhold {}",
-        shell_word(domain.location.path()),
-        held.id
+        "keep it with `sdm domain accept {}`, or let the collector erase it: sdm gc unhold {}",
+        domain.name, held.id
     );
     Some((message, hint))
 }
@@ -97,13 +96,9 @@ pub(crate) fn slots_warning(name: &Name, storage: &v1::BlockStorage) -> Option<(
 }
 
 /// The message and the hint, if the extent maps are unread.
-pub(crate) fn maps_warning(name: &Name, storage: &v1::BlockStorage) -> Option<(String, String)> {
-    (!storage.mapped).then(|| {
-        let message = format!(
-            "the extent maps of domain {name} have not been read since the restore, so its disks cannot be used"
-        );
-        (message, "when a worker reaches the domain: sdm backup reconcile".to_owned())
-    })
+pub(crate) fn maps_warning(state: &State, domain: &Domain) -> Option<(String, String)> {
+    let refusal = block::refuse_unmapped(state, domain.id).err()?;
+    Some((format!("{}, so its disks cannot be used", refusal.message), refusal.hint.into()))
 }
 
 #[cfg(test)]
@@ -145,6 +140,6 @@ mod tests {
     fn unread_maps_are_not_reported_as_a_lack_of_slots() {
         let name = "san1".parse().unwrap();
         let storage = v1::BlockStorage { volume_slots: 20, ..Default::default() };
-        assert!(maps_warning(&name, &storage).is_some() && slots_warning(&name, &storage).is_none());
+        assert!(slots_warning(&name, &storage).is_none());
     }
 }

@@ -50,7 +50,7 @@ fn storages<'a>(state: &'a State, totals: &DomainTotals) -> Vec<Storage<'a>> {
         let space = present::space(state, domain.id, state.workers_reaching(domain.id));
         let key = match (space.report, &domain.block) {
             (Some((worker, probe)), _) => (Some(worker), probe.file_system.as_str()),
-            (None, Some(block)) if block.is_mapped => (None, domain.name.as_str()),
+            (None, Some(block)) if block.is_mapped && block.outdated.is_none() => (None, domain.name.as_str()),
             (None, _) => continue,
         };
         let sum = found.entry(key).or_default();

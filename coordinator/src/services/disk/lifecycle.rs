@@ -155,10 +155,12 @@ pub(crate) async fn export_disk(core: &Core, request: v1::ExportDiskRequest) -> 
 }
 
 pub(crate) async fn move_disk(core: &Core, request: v1::MoveDiskRequest) -> Result<MutationResult, Refusal> {
-    let hash = RequestHash::of("disk-move").text("disk", &request.disk).text("to", &request.to_domain);
+    let operation = if request.keep_sharing { "disk-relocate" } else { "disk-move" };
+    let hash = RequestHash::of(operation).text("disk", &request.disk).text("to", &request.to_domain);
     let resolve = |state: &_| {
         let disk = resolve::disk(state, &request.disk)?.id;
-        Ok(Spec::MoveDisk { disk, to: resolve::domain(state, &request.to_domain)?.id })
+        let to = resolve::domain(state, &request.to_domain)?.id;
+        Ok(if request.keep_sharing { Spec::RelocateDisk { disk, to } } else { Spec::MoveDisk { disk, to } })
     };
     Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }

@@ -7,11 +7,13 @@ use crate::request::page::Page;
 use crate::request::resolve;
 use crate::services::domain::check::CheckStream;
 use crate::services::domain::check::DomainCheck;
+use crate::services::domain::luns::find_lun;
 use sdm_proto::ids::DiskId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::values::labels::LabelFilter;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::shared_storage::luns;
 use sdm_state::tables::catalog::Disk;
 
 pub(crate) async fn get_disk(core: &Core, request: v1::GetDiskRequest) -> Result<v1::GetDiskResponse, Refusal> {
@@ -24,7 +26,15 @@ pub(crate) async fn get_disk(core: &Core, request: v1::GetDiskRequest) -> Result
 pub(crate) async fn list_disks(core: &Core, request: v1::ListDisksRequest) -> Result<v1::ListDisksResponse, Refusal> {
     let filter = LabelFilter::parse(&request.label_filter)?;
     let wanted = |disk: &Disk| (disk.template || !request.templates_only) && filter.matches(&disk.labels);
-    let (items, page) = disk_page(core, request.page.as_ref(), &request.domain, wanted).await?;
+    let (items, page) = if request.device.is_empty() {
+        disk_page(core, request.page.as_ref(), &request.domain, wanted).await?
+    } else {
+        let page = Page::<DiskId>::parse("disks", request.page.as_ref())?;
+        let (_, lun) = find_lun(core, &request.domain, &request.device, true).await?;
+        let view = Call::begin(core).read().await?;
+        let is_on_lun = |disk: &Disk| luns::uses(&view.state, disk.placement, &lun.extents);
+        page_in(&view.state, &page, &request.domain, |disk| wanted(disk) && is_on_lun(disk))?
+    };
     Ok(v1::ListDisksResponse { items, page: Some(page) })
 }
 

@@ -14,6 +14,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_raft_store::StateView;
+use sdm_state::shared_storage::block::is_accepting;
 use sdm_state::shared_storage::records;
 use sdm_state::shared_storage::records::Differences;
 use sdm_state::tables::catalog::Domain;
@@ -53,6 +54,7 @@ pub(crate) async fn differences(
             domain: Some(worker_call::target(domain)),
             pool_id: before.state.meta.pool_id.to_string(),
             after: cursor.as_ref().map(ToString::to_string).unwrap_or_default(),
+            strict: is_accepting(&before.state, domain.id),
         };
         let scan = async |mut client: worker_call::WorkerClient| client.scan_records(request).await;
         let bad_page = |why: String| {
@@ -97,7 +99,7 @@ pub(crate) fn layout_difference(domain: &Domain, found: &BlockLayout) -> (String
         let devices: String = lacking.map(|lun| format!(" --device {}", shell_word(&lun.path))).collect();
         format!(
             "check that every host's paths lead to the domain's current LUNs, and not to an older copy; if the first LUN \
-             was restored, recover its disks, and repeat the extension: sdm domain extend {}{devices}",
+             was restored and has older disks, accept it first (see docs/changed-luns.md), and repeat the extension: sdm domain extend {}{devices}",
             domain.name
         )
     };

@@ -93,8 +93,7 @@ fn add_block_storage(state: &State, domain: &Domain, explanation: &mut v1::Expla
         explanation.add_fact("blocked space", format!("{amount}, for {age}: {}", space.cause));
         explanation.ways_out.push(suggestion_from(&space.hint));
     }
-    for (message, hint) in maps_warning(&domain.name, &storage).into_iter().chain(slots_warning(&domain.name, &storage))
-    {
+    for (message, hint) in maps_warning(state, domain).into_iter().chain(slots_warning(&domain.name, &storage)) {
         explanation.add_fact("warning", message);
         explanation.ways_out.push(suggestion_from(&hint));
     }

@@ -495,6 +495,7 @@ mod tests {
             lockspace_offset: 0,
             leases_offset: 0,
             luns: Vec::new(),
+            removed: Default::default(),
         };
         let block = Some(Box::new(BlockDomain::new(layout)));
         let location = Location::Block { device: "/dev/mapper/a".to_owned() };

@@ -125,6 +125,7 @@ impl Operations {
             ownership: None,
             mount: None,
             lun_faults: Vec::new(),
+            missing_luns: Vec::new(),
         };
         let items = self.domains.iter().map(|domain| DomainReport { domain: *domain, probe: probe(domain) }).collect();
         self.timed("domains", Command::ReportDomains { session: self.worker, items });

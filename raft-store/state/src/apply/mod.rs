@@ -43,6 +43,7 @@ use crate::apply::work::lease_fencing::report_lockspaces;
 use crate::command::Command;
 use crate::command::Entry;
 use crate::state::State;
+use crate::tables::cluster::restore::Reconcile;
 use crate::tables::reply::Reply;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -171,7 +172,20 @@ impl State {
             Command::Collect { garbage } => self.collect(context, garbage),
             Command::RecordAudit { domain, outcome } => record_audit(self, *domain, outcome),
             Command::RecordProbe { domain, worker, probe } => record_probe(self, *domain, *worker, probe),
+            Command::Reconcile(
+                step @ (Reconcile::Layout { domain, .. }
+                | Reconcile::Maps { domain, .. }
+                | Reconcile::Mapped { domain }),
+            ) => block::acceptance::require_current(self, *domain, None).and_then(|()| self.reconcile(context, step)),
             Command::Reconcile(step) => self.reconcile(context, step),
+            Command::ReconcileAccepted { domain, acceptance, step } => {
+                block::acceptance::require_current(self, *domain, Some(*acceptance))
+                    .and_then(|()| self.reconcile(context, step))
+            }
+            Command::ReportOutdated { domain, acceptance, evidence } => {
+                block::acceptance::require_current(self, *domain, *acceptance)
+                    .and_then(|()| block::acceptance::mark_outdated(self, *domain, evidence))
+            }
             Command::RecordMeasurements { measurements } => record_measurements(self, context, measurements),
             Command::RecordChecks { placement, unix_ms, files } => {
                 replicas::record_checks(self, *placement, *unix_ms, files)

@@ -5,6 +5,7 @@ use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
 use crate::state::State;
+use crate::state::extents::index_pools;
 use crate::state::extents::mark_changed;
 use crate::state::runs::forget_saves;
 use crate::tables::catalog::Disk;
@@ -137,10 +138,7 @@ impl State {
             self.index.due.insert(entry);
         }
         if let Some(block) = &domain.block {
-            let pools = self.index.extents.pools.entry(domain.id).or_default();
-            pools.extents.grow_to(block.layout.extents);
-            pools.volume_slots.grow_to(block.layout.volume_slots);
-            pools.mark_slots.grow_to(block.layout.mark_slots);
+            index_pools(self, domain.id, block);
         }
         self.domains.put(domain.id, domain);
     }

@@ -162,7 +162,7 @@ impl State {
         let mut stream = receives.then(|| Stream::Upload { ticket: attempt.ticket.clone() });
         if let Some(from) = &chain_plan.source {
             let is_copied = |row: &Volume| layers.contains(&LayerSource::Bytes { volume: row.id.uuid() });
-            let from = SourceChain {
+            let mut from = SourceChain {
                 at: self.source_placement(from.domain, from.placement)?,
                 volumes: catalog_volumes(
                     from.volumes.iter().filter(|row| attempt.source_worker.is_none() || is_copied(row)),
@@ -174,6 +174,7 @@ impl State {
                     .map(|row| row.id.uuid())
                     .collect(),
             };
+            require_comparisons(&mut from, &chain_plan.layers);
             if worker != attempt.worker {
                 return Some(serve_order(attempt, from));
             }
@@ -182,8 +183,10 @@ impl State {
                 Some(server) => stream = Some(self.pull(attempt, server, from)?),
             }
         }
-        let linked = chain_plan.layers.iter().filter(|layer| layer.from == chain_plan::LayerSource::Link);
-        let shared = self.shared_in(chain_plan.target, chain_plan.disk, linked.map(|layer| layer.volume.id));
+        let is_relocation = matches!(txn.spec, Spec::RelocateDisk { .. });
+        let kept =
+            chain_plan.layers.iter().filter(|layer| is_relocation || layer.from == chain_plan::LayerSource::Link);
+        let shared = self.shared_in(chain_plan.target, chain_plan.disk, kept.map(|layer| layer.volume.id));
         let placement = NewPlacement {
             volumes: placed_chain(chain_plan.layers.iter().map(|layer| &layer.volume), chain_plan.template, &shared),
             manifest: replicas::manifest(self, txn, &chain_plan).map(Box::new),
@@ -228,6 +231,20 @@ fn changes(state: &State, txn: &Txn, domain: DomainId) -> Option<Changes> {
     Some(Changes { source, base_layers, compares: !copy.is_full() && !is_increment })
 }
 
+/// Leaves out the checksums that may hold for only one copy of a volume, so that the worker compares both before it links.
+fn require_comparisons(source: &mut SourceChain, layers: &[Layer]) {
+    for (known, layer) in source.volumes.iter_mut().zip(layers) {
+        if matches!(layer.from, chain_plan::LayerSource::LinkCopy(_)) && !layer.volume.has_equal_copies {
+            known.recorded = Default::default();
+        }
+    }
+}
+
+/// Whether a live move gives the leaf a new id.
+fn is_new_mirror_target(state: &State, txn: &Txn, layer: &Layer) -> bool {
+    matches!(txn.spec, Spec::RelocateDisk { .. }) && !state.volumes.contains(&layer.volume.id)
+}
+
 fn layer_source(state: &State, txn: &Txn, layer: &Layer) -> Option<LayerSource> {
     Some(match &layer.from {
         chain_plan::LayerSource::Changes { domain, .. } => {
@@ -238,6 +255,11 @@ fn layer_source(state: &State, txn: &Txn, layer: &Layer) -> Option<LayerSource> 
             LayerSource::Received(increment.clone())
         }
         chain_plan::LayerSource::Link => LayerSource::Link,
+        chain_plan::LayerSource::LinkCopy(placement) => {
+            let domain = state.domain_of_placement(*placement)?;
+            LayerSource::LinkCopy(Box::new(state.source_placement(domain, *placement)?))
+        }
+        chain_plan::LayerSource::Fresh if is_new_mirror_target(state, txn, layer) => LayerSource::Mirror,
         chain_plan::LayerSource::Fresh => LayerSource::Fresh,
         chain_plan::LayerSource::Bytes(volume) => LayerSource::Bytes { volume: volume.uuid() },
         chain_plan::LayerSource::Flatten(volumes) => LayerSource::Flatten { volumes: uuids(volumes) },

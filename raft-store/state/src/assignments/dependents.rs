@@ -206,11 +206,12 @@ impl<'s> Dependents<'s> {
         }
     }
 
-    /// Orders say whether a volume is shared, and whether it is in use at all. Further clones change neither.
+    /// Orders say whether a volume is shared in a domain, and whether it is in use there. Further clones change neither.
     fn add_changed_disk(&mut self, disk: &Disk) {
         self.disks.insert(disk.id);
+        let domain = self.state.domain_of(disk).map(|domain| domain.id);
         for &volume in &disk.volumes {
-            if self.other.users_count(volume) <= 1 {
+            if domain.is_none_or(|domain| self.other.users_in(volume, domain).nth(1).is_none()) {
                 self.volumes.insert(volume);
                 self.add_users(volume);
             }

@@ -1,5 +1,6 @@
 //! Derives the orders that work on a whole block domain, detach a domain, attach it, or give it a lockspace.
 
+use crate::shared_storage::luns;
 use crate::state::State;
 use crate::tables::domain_catalog::DomainCatalog;
 use crate::tables::txn::Preparation;
@@ -8,6 +9,7 @@ use crate::tables::txn::domain_spec;
 use crate::tables::txn::domain_spec::Adoption;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
+use sdm_proto::order::AcceptLuns;
 use sdm_proto::order::AdoptImages;
 use sdm_proto::order::AttachDomain;
 use sdm_proto::order::AttachLuns;
@@ -19,6 +21,7 @@ use sdm_proto::order::InitLeases;
 use sdm_proto::order::LeaseFiles;
 use sdm_proto::order::Order;
 use sdm_proto::order::ReadCatalog;
+use sdm_proto::order::ReduceDomain;
 use sdm_proto::order::RepairDomain;
 use sdm_proto::order::WriteCatalog;
 use sdm_proto::ovirt::Uuid;
@@ -48,6 +51,17 @@ impl State {
         }
         if let DomainChange::Extend { domain, devices } = change {
             return Some(Order::ExtendDomain(ExtendDomain { domain: self.root(*domain)?, devices: devices.clone() }));
+        }
+        if let DomainChange::Reduce { domain, lun, .. } = change {
+            let path = luns::with_wwid(self, *domain, &lun.wwid)?.path.clone();
+            return Some(Order::ReduceDomain(ReduceDomain { domain: self.root(*domain)?, path, lun: lun.clone() }));
+        }
+        if let DomainChange::Accept(accept) = change {
+            return Some(Order::AcceptLuns(AcceptLuns {
+                domain: self.root_at(accept.domain, accept.location()),
+                description: self.domains.get(&accept.domain).map_or(&accept.name, |row| &row.name).to_string(),
+                found: accept.found.clone(),
+            }));
         }
         if let DomainChange::Discard { domain } = change {
             let placement = attempt.token.placement(self.cluster_id()).uuid();

@@ -4,11 +4,13 @@ use crate::live::txn_of_disk;
 use crate::plan::shared_storage::block_guests;
 use crate::shared_storage::block;
 use crate::shared_storage::lockspaces;
+use crate::shared_storage::luns;
 use crate::state::State;
 use crate::tables::shared_storage::extents::Fence;
 use crate::tables::shared_storage::extents::Grant;
 use crate::tables::shared_storage::extents::Growth;
 use sdm_proto::block::GrantedExtents;
+use sdm_proto::block::LunExtents;
 use sdm_proto::block::Shortage;
 use sdm_proto::guests::filled_bytes;
 use sdm_proto::ids::DiskId;
@@ -31,23 +33,32 @@ pub(super) fn add_extents(state: &State, order: &mut Order, attempt: Token, work
             .shortage
             .as_ref()
             .map(|refusal| Shortage { message: refusal.message.to_string(), hint: refusal.hint.to_string() });
-        let extents = GrantedExtents { maps, shortage, disposal: block::disposal(state, grant.domain) };
+        let extents =
+            GrantedExtents { maps, shortage, disposal: block::disposal(state, grant.domain), successor: None };
         let is_live = matches!(order, Order::Live(_));
         for (root, placement) in
             order.placements_mut().into_iter().filter(|(root, _)| root.domain == grant.domain.uuid())
         {
             // Each chain of a VM is opened on its own, and a VM can have many.
             let maps = extents.maps.iter().filter(|map| !is_live || map.placement == placement).cloned().collect();
-            root.extents = Some(Box::new(GrantedExtents { maps, shortage: extents.shortage.clone(), ..extents }));
+            root.extents = Some(Box::new(GrantedExtents {
+                maps,
+                shortage: extents.shortage.clone(),
+                successor: grant.successor.clone(),
+                ..extents
+            }));
         }
     }
 }
 
 /// `None` while a seal must wait.
 pub(super) fn release(state: &State, grant: &Grant) -> Option<Assignment> {
-    let domain = state.root_at(grant.domain, grant.location.clone());
-    let is_in_catalog = state.domains.contains(&grant.domain);
-    if is_in_catalog
+    let mut domain = state.root_at(grant.domain, grant.location.clone());
+    // A write may still be on its way to a missing LUN that the grant has extents on.
+    let is_unused = |lun: &LunExtents| grant.placements.iter().all(|id| !luns::uses(state, *id, &lun.extents));
+    domain.luns = block::row(state, grant.domain).and_then(|block| block.expected_luns(is_unused));
+    let has_same_luns = state.domains.contains(&grant.domain) && !block::is_accepting(state, grant.domain);
+    if has_same_luns
         && let Some(guest) = grant.guest
         && let Some(growth) = guest.growth
     {
@@ -60,7 +71,7 @@ pub(super) fn release(state: &State, grant: &Grant) -> Option<Assignment> {
     } else {
         Vec::new()
     };
-    let order = ReleaseExtents { domain, attempt: grant.attempt, probe: is_in_catalog, devices };
+    let order = ReleaseExtents { domain, attempt: grant.attempt, probe: has_same_luns, devices };
     Some(without_txn(grant.id, Order::ReleaseExtents(order), None))
 }
 

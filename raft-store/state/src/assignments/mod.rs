@@ -80,13 +80,16 @@ impl State {
         self.meta.feature_level >= LEVEL_8 && self.workers.values().all(|row| !row.ignores_limits)
     }
 
-    pub(crate) fn root(&self, id: DomainId) -> Option<DomainRoot> {
+    #[must_use]
+    pub fn root(&self, id: DomainId) -> Option<DomainRoot> {
         let domain = self.domains.get(&id)?;
-        Some(DomainRoot { header_offsets: domain.header_offsets(), ..self.root_at(id, domain.location.clone()) })
+        let luns = domain.block.as_ref().and_then(|block| block.expected_luns(|_| true));
+        Some(DomainRoot { header_offsets: domain.header_offsets(), luns, ..self.root_at(id, domain.location.clone()) })
     }
 
     /// The root of a domain that need not be in the catalog.
-    fn root_at(&self, id: DomainId, location: Location) -> DomainRoot {
+    #[must_use]
+    pub fn root_at(&self, id: DomainId, location: Location) -> DomainRoot {
         let identity = PoolIdentity { pool: self.meta.pool_id, cluster: self.cluster_id(), epoch: self.meta.epoch };
         identity.root(id.uuid(), location)
     }

@@ -87,7 +87,7 @@ impl State {
             Spec::AcceptVolume { .. } | Spec::VerifyVolume { .. } | Spec::Vm(_) | immediate_operations!() => {
                 return None;
             }
-            chain_plan_operations!() => return self.build_order(worker, txn, attempt),
+            Spec::RelocateDisk { .. } | chain_plan_operations!() => return self.build_order(worker, txn, attempt),
         };
         Some((order, None))
     }

@@ -3,7 +3,6 @@
 use super::volumes::placed_chain;
 use super::volumes::uuids;
 use crate::state::State;
-use crate::tables::catalog::Domain;
 use crate::tables::catalog::Volume;
 use crate::tables::work::Attempt;
 use sdm_proto::ids::DomainId;
@@ -57,8 +56,9 @@ impl State {
     pub(super) fn deletion_order(&self, id: Token) -> Option<Order> {
         let garbage = self.garbage.get(&id)?;
         let place = &garbage.place;
-        let mut domain = self.root_at(place.domain, place.location.clone());
-        domain.header_offsets = self.domains.get(&place.domain).map(Domain::header_offsets).unwrap_or_default();
+        // The LUNs of a block domain may have other paths by now.
+        let current = if place.location.is_block() { self.root(place.domain) } else { None };
+        let domain = current.unwrap_or_else(|| self.root_at(place.domain, place.location.clone()));
         // The names derive from the cluster that created what is deleted.
         let cluster = garbage.cluster.unwrap_or_else(|| self.cluster_id());
         if garbage.is_deleted_domain() {
@@ -77,9 +77,7 @@ impl State {
         if place.whole_domain {
             return Some(Order::DeleteDomain(DeleteDomain { domain, temporary_name, token, deletion_name }));
         }
-        // All disks that use a volume are in one domain, so the first one decides.
-        let domain_of = |volume| self.domain_of_disk(self.users_of(volume).next()?);
-        let live = garbage.volumes.iter().filter(|volume| domain_of(**volume) == Some(place.domain));
+        let live = garbage.volumes.iter().filter(|volume| self.users_in(**volume, place.domain).next().is_some());
         Some(Order::DeletePlacement(DeletePlacement {
             domain,
             temporary_name,

@@ -5,6 +5,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::order::CatalogVolume;
 use sdm_proto::order::Checksums;
 use sdm_proto::order::FileHash;
+use sdm_proto::order::LayerName;
 use sdm_proto::order::VolumeSpec;
 use sdm_proto::ovirt::Uuid;
 
@@ -34,7 +35,19 @@ pub fn placed_chain<'a>(
     template: bool,
     shared: &[VolumeId],
 ) -> Vec<VolumeSpec> {
-    VolumeSpec::chain(rows.map(CatalogVolume::from), template, &uuids(shared))
+    let rows: Vec<&Volume> = rows.collect();
+    let mut specs = VolumeSpec::chain(rows.iter().copied().map(CatalogVolume::from), template, &uuids(shared));
+    let disk = rows.last().map(|leaf| leaf.disk);
+    for (spec, row) in specs.iter_mut().zip(rows) {
+        spec.name = Some(match &row.snapshot {
+            _ if Some(row.disk) != disk => LayerName::Borrowed,
+            Some(snapshot) => {
+                LayerName::Snapshot { name: snapshot.name.to_string(), created_unix_ms: snapshot.created_unix_ms }
+            }
+            None => LayerName::Unnamed,
+        });
+    }
+    specs
 }
 
 pub(super) fn uuids(ids: &[VolumeId]) -> Vec<Uuid> {

@@ -239,7 +239,7 @@ impl State {
             Spec::Domain(DomainChange::Forget { domain }) => (self.describe_forget(*domain), Vec::new(), 1),
             Spec::Domain(change) if spec.describe().adoption.is_some() => (domain_steps(change), Vec::new(), 3),
             Spec::Domain(change) => (domain_steps(change), Vec::new(), if change.has_step() { 2 } else { 1 }),
-            Spec::Vm(_) | chain_plan_operations!() => {
+            Spec::Vm(_) | Spec::RelocateDisk { .. } | chain_plan_operations!() => {
                 let built: Vec<ChainPlan> = drafts.iter().filter_map(|draft| self.chain_plan(draft)).collect();
                 let entries = u32::try_from(built.len()).unwrap_or(u32::MAX).saturating_add(1);
                 (built.iter().map(build_words).collect(), built.iter().map(placement_shown).collect(), entries)
@@ -324,6 +324,8 @@ fn layer_words(layer: &Layer) -> String {
     let kind = if row.preallocated { "preallocated " } else { "" };
     match &layer.from {
         LayerSource::Link => format!("link of {format} volume {}", row.id),
+        LayerSource::LinkCopy(_) => format!("link of another disk's copy of {format} volume {}", row.id),
+        LayerSource::Bytes(id) if *id == row.id => format!("copy of {format} volume {id}"),
         LayerSource::Fresh => format!("new empty {kind}{format} volume of {size} bytes"),
         LayerSource::Bytes(id) => format!("new {format} volume of {size} bytes: a copy of volume {id}"),
         LayerSource::Changes { .. } => format!("new {format} volume of {size} bytes: the changes since the last point"),
@@ -350,6 +352,9 @@ fn domain_steps(change: &DomainChange) -> Vec<String> {
         DomainChange::Extend { .. } => {
             "verify that new LUNs are empty and unused, then add the space to the volume group"
         }
+        DomainChange::Drain { .. } => return Vec::new(),
+        DomainChange::Reduce { .. } => "remove the LUN from the header and the volume group, then erase its labels",
+        DomainChange::Accept(_) => "rewrite the labels, the header and the volume group; the disks are read afterwards",
         DomainChange::Repair { .. } => "rewrite the labels, the header and LVM's metadata of the LUNs",
         DomainChange::EnableSanlock { .. } => {
             "initialize the lease files, then wait until a worker joins the lockspace"

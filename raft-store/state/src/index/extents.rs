@@ -2,6 +2,8 @@
 
 use crate::index::free_ranges::FreeRanges;
 use crate::tables::table::Sum;
+use sdm_proto::block::ExtentRange;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -36,14 +38,62 @@ pub(crate) struct UnsettledKeys {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Pools {
+    /// The free extents that may be allocated.
     pub extents: FreeRanges,
+    /// The extents that may not be allocated, and the free ones among them.
+    pub closed: ExtentSet,
+    pub closed_extents: FreeRanges,
     pub volume_slots: FreeRanges,
     pub mark_slots: FreeRanges,
-    /// What the retired maps hold.
+    /// What the retired maps hold, except closed extents.
     pub retired: Room,
 }
 
 impl Pools {
+    pub(crate) fn take_extents(&mut self, run: ExtentRange) {
+        self.change_extents(run, FreeRanges::take);
+    }
+
+    pub(crate) fn give_extents(&mut self, run: ExtentRange) {
+        self.change_extents(run, FreeRanges::give);
+    }
+
+    fn change_extents(&mut self, run: ExtentRange, change: fn(&mut FreeRanges, ExtentRange)) {
+        let mut open = ExtentSet::from_iter([run]);
+        for part in self.closed.within(run) {
+            open.remove(part);
+            change(&mut self.closed_extents, part);
+        }
+        for part in open.runs() {
+            change(&mut self.extents, *part);
+        }
+    }
+
+    /// The free parts of a run, closed or not.
+    pub(crate) fn unowned(&self, run: ExtentRange) -> Vec<ExtentRange> {
+        let parts = self.extents.within(run).chain(self.closed_extents.within(run));
+        let mut parts: Vec<_> = parts.filter(|part| part.count > 0).collect();
+        parts.sort_unstable();
+        parts
+    }
+
+    pub(crate) fn set_closed(&mut self, closed: ExtentSet) {
+        let free = self.unowned(ExtentRange { first: 0, count: u32::MAX });
+        for run in &free {
+            self.take_extents(*run);
+        }
+        self.closed = closed;
+        for run in free {
+            self.give_extents(run);
+        }
+    }
+
+    /// The number of these extents that are not closed.
+    pub(crate) fn count_open(&self, runs: &[ExtentRange]) -> u32 {
+        let open = |run: &ExtentRange| run.count - self.closed.within(*run).map(|part| part.count).sum::<u32>();
+        runs.iter().map(open).fold(0, u32::saturating_add)
+    }
+
     pub(crate) fn free(&self) -> Room {
         Room { extents: self.extents.free(), volumes: self.volume_slots.free(), marks: self.mark_slots.free() }
     }

@@ -38,6 +38,11 @@ impl VolumeUsers {
         }
     }
 
+    /// The volumes that several disks use.
+    pub(crate) fn shared(&self) -> impl Iterator<Item = VolumeId> + '_ {
+        self.shared_counts.keys().copied()
+    }
+
     /// Replaces a user's chain.
     pub(crate) fn change(&mut self, user: VolumeUser, old: &[VolumeId], new: &[VolumeId]) {
         if old == new {

@@ -6,13 +6,18 @@ use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
+use crate::tables::locks::Resource;
 use crate::tables::txn::Phase;
+use sdm_proto::feature_level::LEVEL_10;
 use std::collections::BTreeSet;
 
 pub(crate) fn check(state: &State, violations: &mut Vec<String>) {
     chains_are_valid(state, violations);
     leaves_are_not_shared(state, violations);
-    shared_volumes_are_in_one_domain(state, violations);
+    if state.meta.feature_level < LEVEL_10 {
+        shared_volumes_are_in_one_domain(state, violations);
+    }
+    linked_placements_are_locked(state, violations);
     templates_are_never_written(state, violations);
     unwritten_leaves_have_no_writer(state, violations);
     running_merges_are_open(state, violations);
@@ -66,7 +71,7 @@ fn leaves_are_not_shared(state: &State, violations: &mut Vec<String>) {
     }
 }
 
-/// A shared volume is a hard link, and hard links cannot cross domains.
+/// A shared volume is a hard link, and hard links cannot cross domains. Only a relocation makes a second copy.
 fn shared_volumes_are_in_one_domain(state: &State, violations: &mut Vec<String>) {
     let domain_of = |user: VolumeUser| match user {
         VolumeUser::Disk(disk) => state.domain_of_disk(disk),
@@ -76,6 +81,19 @@ fn shared_volumes_are_in_one_domain(state: &State, violations: &mut Vec<String>)
         let domains: BTreeSet<_> = state.volume_users(volume.id).filter_map(domain_of).collect();
         if domains.len() > 1 {
             violations.push(format!("volume {} is shared by disks of {} domains", volume.id, domains.len()));
+        }
+    }
+}
+
+/// The placements from which a relocation links volumes must not change before it ends.
+fn linked_placements_are_locked(state: &State, violations: &mut Vec<String>) {
+    for txn in state.open_txns_from(0) {
+        let lock = txn.lock.and_then(|id| state.locks.get(&id));
+        for placement in txn.marker.iter().flat_map(|marker| marker.links.values()) {
+            let disk = state.placements.get(placement).map(|row| Resource::Disk(row.disk));
+            if !lock.zip(disk).is_some_and(|(lock, disk)| lock.resources.contains_key(&disk)) {
+                violations.push(format!("transaction {} links from placement {placement} without a lock", txn.id));
+            }
         }
     }
 }

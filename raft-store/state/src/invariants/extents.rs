@@ -2,6 +2,7 @@
 
 use crate::plan::shared_storage::block_guests;
 use crate::shared_storage::block;
+use crate::shared_storage::copies;
 use crate::state::State;
 use crate::tables::shared_storage::extents::Reuse;
 use sdm_proto::block::ExtentRange;
@@ -36,7 +37,9 @@ fn maps_are_named(state: &State, violations: &mut Vec<String>) {
         let domain = state.domains.get(&map.domain);
         let is_named = named.contains(&id) || state.placements.contains(&id);
         // A restored cluster keeps the placements that its backup does not know.
-        let may_be_unnamed = state.meta.restored.is_some() || domain.is_some_and(|row| row.state.is_hidden());
+        let may_be_unnamed = state.meta.restored.is_some()
+            || block::acceptance(state, map.domain).is_some()
+            || domain.is_some_and(|row| row.state.is_hidden());
         let is_wrong = if map.reuse == Reuse::Retired { is_named } else { !is_named && !may_be_unnamed };
         if is_wrong {
             violations.push(format!(
@@ -94,8 +97,14 @@ fn volumes_have_extents(state: &State, violations: &mut Vec<String>) {
         return;
     }
     for placement in state.placements.values().filter(|row| is_active_block_domain(state, row.domain)) {
+        if block::is_accepting(state, placement.domain) {
+            continue;
+        }
         // The LUN may also lack volumes of an illegal disk, which oVirt changed while its domain was detached.
         let Some(disk) = state.disks.get(&placement.disk).filter(|disk| state.is_legal(disk)) else { continue };
+        if copies::is_lost_template(state, disk) {
+            continue;
+        }
         for volume in disk.volumes.iter().filter_map(|id| state.volumes.get(id)) {
             let allocation = block::allocation_of(state, placement.id, volume.id);
             let bytes = allocation

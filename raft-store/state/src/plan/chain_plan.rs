@@ -5,6 +5,7 @@ use super::increments;
 use crate::immediate_operations;
 use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::flatten::flattened;
+use crate::plan::disk::relocation;
 use crate::plan::vm::definitions::revert_target;
 use crate::special_operations;
 use crate::state::State;
@@ -78,7 +79,7 @@ impl ChainPlan {
         let row = &layer.volume;
         let source = |id: &VolumeId| self.source.as_ref().and_then(|source| source.volume(*id));
         let data = match &layer.from {
-            LayerSource::Link => return 0,
+            LayerSource::Link | LayerSource::LinkCopy(_) => return 0,
             LayerSource::Fresh if row.preallocated => row.virtual_size,
             LayerSource::Fresh => return 0,
             LayerSource::Bytes(id) => {
@@ -246,6 +247,7 @@ impl State {
             Spec::ExportDisk { disk } | Spec::MoveDisk { disk, .. } | Spec::ConvertDisk { disk, .. } => {
                 (*disk, chain(disk))
             }
+            Spec::RelocateDisk { disk, to } => return relocation::marker(self, *disk, *to, new_volume),
             // The exported volume, or the top of the exported chain.
             Spec::ExportChain { disk, snapshot, .. } => {
                 (*disk, self.seen_chain(*disk, *snapshot).last().map(|row| row.id).into_iter().collect())
@@ -289,7 +291,7 @@ impl State {
             | Spec::Noop { .. }
             | immediate_operations!() => return None,
         };
-        Some(Marker { disk: Some(disk), volumes })
+        Some(Marker::new(disk, volumes))
     }
 
     /// The placement that the current stage builds layer by layer, if any.
@@ -303,6 +305,9 @@ impl State {
                 return None;
             }
             return Some(of_disk(merge.disk, self.source_of(merge.disk)?, merge.layers(self)));
+        }
+        if let Spec::RelocateDisk { to, .. } = txn.spec {
+            return relocation::chain_plan(self, marker, to);
         }
         let new_volume = *marker.volumes.last()?;
         match &txn.spec {
@@ -537,6 +542,8 @@ pub struct Layer {
 pub enum LayerSource {
     /// A hard link of the same volume in the source placement.
     Link,
+    /// A hard link of the same volume in this placement, which another disk has in the target domain.
+    LinkCopy(PlacementId),
     /// A new, empty layer on top of the previous one.
     Fresh,
     /// The bytes of this volume's file in the source placement.

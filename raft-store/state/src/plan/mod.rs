@@ -156,6 +156,7 @@ impl State {
                 replicas::plan_point(self, replica, *domain, point, copies)
             }
             Spec::MoveDisk { disk, to } => self.plan_move(*disk, *to),
+            Spec::RelocateDisk { disk, to } => disk::relocation::plan_relocation(self, *disk, *to),
             Spec::DeleteDisk { disk } => {
                 let (disk, domain) = self.known_disk(*disk)?;
                 self.refuse_cloned(disk)?;

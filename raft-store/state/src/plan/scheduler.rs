@@ -138,7 +138,11 @@ impl State {
         let needs_new = self.owning_txn(owner).is_some_and(|txn| super::replicas::needs_new_worker(self, &txn.spec));
         let skips_leaf = self.owning_txn(owner).is_some_and(|txn| unwritten_base(self, &txn.spec).is_some());
         let commits_down = self.owning_txn(owner).is_some_and(|txn| txn.commits_down);
-        let needs_0_4 = skips_leaf || commits_down || block::is_long_disposal(self, owner);
+        let relocates = self.owning_txn(owner).is_some_and(|txn| matches!(txn.spec, Spec::RelocateDisk { .. }));
+        let changes_luns = self
+            .owning_txn(owner)
+            .is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::Reduce { .. } | DomainChange::Accept(_))));
+        let needs_0_4 = changes_luns || relocates || skips_leaf || commits_down || block::is_long_disposal(self, owner);
         let is_too_old = |id: &WorkerId| {
             (ignores_limits(self, *id) && (is_throttled() || initializes()))
                 || (needs_new && !self.workers.get(id).is_some_and(Worker::supports_block_domains))

@@ -4,6 +4,7 @@
 use crate::chain_plan_operations;
 use crate::immediate_operations;
 use crate::plan::chain_plan::ChainPlan;
+use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::LayerSource;
 use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::commits::has_begun;
@@ -78,6 +79,8 @@ impl ChainPlan {
     pub(crate) fn is_job(&self) -> bool {
         self.layers.iter().any(|layer| match layer.from {
             LayerSource::Link => false,
+            // The worker may have to compare both copies.
+            LayerSource::LinkCopy(_) => true,
             LayerSource::Fresh => layer.volume.preallocated,
             LayerSource::Bytes(_)
             | LayerSource::Flatten(_)
@@ -95,11 +98,13 @@ impl ChainPlan {
             .layers
             .iter()
             .find_map(|layer| if let LayerSource::Changes { domain, .. } = layer.from { Some(domain) } else { None });
+        // A pulled chain is stored as new volumes.
+        let is_new_copy = |layer: &Layer| matches!(layer.from, LayerSource::Bytes(source) if source != layer.volume.id);
         WorkKind::Job(JobPlan {
             source: other_domain.or(self.source.as_ref().map(|source| source.domain)),
             target: Some(self.target),
             peer: self.layers.iter().any(|layer| matches!(layer.from, LayerSource::Received { .. })),
-            pull: self.layers.iter().all(|layer| matches!(layer.from, LayerSource::Bytes(_))),
+            pull: self.layers.iter().all(is_new_copy),
             total_bytes: self.total_bytes(),
             reserved_bytes,
         })
@@ -192,7 +197,8 @@ impl State {
                 })
             }
             Spec::Domain(DomainChange::CreateBlock(create)) => WorkKind::AtPath { location: create.location(), makes: false },
-            Spec::Domain(DomainChange::Extend { domain, .. } | DomainChange::Repair { domain }) => {
+            Spec::Domain(DomainChange::Accept(accept)) => WorkKind::AtPath { location: accept.location(), makes: false },
+            Spec::Domain(DomainChange::Extend { domain, .. } | DomainChange::Repair { domain } | DomainChange::Reduce { domain, .. }) => {
                 WorkKind::InPlace { domain: *domain, more_bytes: 0, builds: false }
             }
             Spec::Domain(DomainChange::Discard { domain }) => WorkKind::Step { domain: *domain, builds: true },
@@ -206,7 +212,9 @@ impl State {
             | Spec::VerifyVolume { .. }
             // Always live once it has started.
             | Spec::Vm(_) => WorkKind::Instant,
-            chain_plan_operations!() => self.chain_plan(txn).map_or(WorkKind::Instant, |chain_plan| chain_plan.work_kind()),
+            Spec::RelocateDisk { .. } | chain_plan_operations!() => {
+                self.chain_plan(txn).map_or(WorkKind::Instant, |chain_plan| chain_plan.work_kind())
+            }
         }
     }
 }

@@ -4,6 +4,9 @@ use crate::index::extents::Room;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::gc::garbage::Garbage;
+use crate::tables::shared_storage::extents::Acceptance;
+use crate::tables::shared_storage::extents::AcceptanceStage;
+use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Grant;
 use crate::tables::shared_storage::extents::Reserve;
@@ -12,6 +15,7 @@ use crate::tables::work::Owner;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::Disposal;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RANGES_MAX;
@@ -24,6 +28,7 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -40,6 +45,47 @@ pub(crate) fn has_domains(state: &State) -> bool {
 #[must_use]
 pub fn layout(state: &State, domain: DomainId) -> Option<&BlockLayout> {
     Some(&state.domains.get(&domain)?.block.as_ref()?.layout)
+}
+
+/// `None` for a file domain.
+#[must_use]
+pub fn row(state: &State, domain: DomainId) -> Option<&BlockDomain> {
+    state.domains.get(&domain)?.block.as_deref()
+}
+
+#[must_use]
+pub fn draining_extents(state: &State, domain: DomainId) -> ExtentSet {
+    let luns = row(state, domain).into_iter().flat_map(|block| &block.draining);
+    luns.flat_map(|lun| lun.extents.runs()).copied().collect()
+}
+
+#[must_use]
+pub fn acceptance(state: &State, domain: DomainId) -> Option<Acceptance> {
+    row(state, domain)?.acceptance
+}
+
+/// Whether the domain is unmapped because it has begun to accept LUNs.
+#[must_use]
+pub fn is_accepting(state: &State, domain: DomainId) -> bool {
+    acceptance(state, domain).is_some_and(|acceptance| acceptance.stage != AcceptanceStage::Done)
+}
+
+/// Whether a placement with this token may have come with accepted LUNs.
+#[must_use]
+pub fn predates_acceptance(state: &State, domain: DomainId, token: Token) -> bool {
+    acceptance(state, domain).is_some_and(|acceptance| token < acceptance.token)
+}
+
+/// # Errors
+/// `LUN_RESTORED` if the LUNs are known to be older than the state.
+pub fn refuse_outdated(state: &State, domain: DomainId) -> Result<(), Refusal> {
+    let Some(Domain { name, block: Some(block), .. }) = state.domains.get(&domain) else { return Ok(()) };
+    let Some(evidence) = &block.outdated else { return Ok(()) };
+    let message = format!(
+        "the LUNs of domain {name} are older than the catalog, so nothing is allocated or collected there: {evidence}"
+    );
+    let hint = format!("stop the domain's VMs, and see what the LUNs hold: sdm domain accept {name} --dry-run");
+    Err(Refusal::new(Class::Precondition, Reason::LunRestored, message).hint(hint))
 }
 
 /// Nothing is discarded below level 10, because an operator could not turn that off.
@@ -95,6 +141,13 @@ pub fn refuse_unmapped(state: &State, domain: DomainId) -> Result<(), Refusal> {
     let Some(row) = state.domains.get(&domain) else { return Ok(()) };
     if !is_unmapped(state, domain) {
         return Ok(());
+    }
+    if is_accepting(state, domain) {
+        let message = format!("domain {} has not finished accepting its LUNs", row.name);
+        let luns = row.block.iter().flat_map(|block| &block.layout.luns);
+        let devices: String = luns.map(|lun| format!(" --device {}", shell_word(&lun.path))).collect();
+        let hint = format!("if that command no longer runs, repeat it: sdm domain accept {}{devices}", row.name);
+        return Err(Refusal::new(Class::Precondition, Reason::DomainUnmapped, message).hint(hint));
     }
     let message = format!("the extents of domain {} have not been read since the restore", row.name);
     Err(Refusal::new(Class::Precondition, Reason::DomainUnmapped, message).hint("sdm backup reconcile"))
@@ -209,7 +262,7 @@ pub fn capacity(state: &State, domain: DomainId) -> Option<Capacity> {
     let layout = layout(state, domain)?;
     let free = free_room(state, domain);
     Some(Capacity {
-        total_bytes: layout.bytes_of(layout.extents),
+        total_bytes: layout.total_bytes(),
         free_bytes: layout.bytes_of(free.extents),
         volume_slots: layout.volume_slots,
         free_volume_slots: free.volumes,
@@ -308,6 +361,9 @@ pub(crate) fn cannot_grow(state: &State, domain: &Domain, bytes: u64) -> Refusal
 
 /// Says why a domain cannot supply `bytes` more, or a slot.
 pub(crate) fn no_space(state: &State, domain: &Domain, bytes: u64) -> Refusal {
+    if let Err(refusal) = refuse_outdated(state, domain.id) {
+        return refusal;
+    }
     let name = &domain.name;
     let refusal = |message: String| Refusal::new(Class::Exhausted, Reason::NoSpace, message);
     let is_mapped = domain.block.as_ref().is_some_and(|block| block.is_mapped);
@@ -330,6 +386,9 @@ pub(crate) fn no_space(state: &State, domain: &Domain, bytes: u64) -> Refusal {
             "delete snapshots or disks and run `sdm gc run`, or choose another domain".to_owned(),
         ),
     };
+    if domain.block.as_ref().is_some_and(|block| !block.draining.is_empty() || !block.missing.is_empty()) {
+        message += "; the space of a draining or missing LUN does not count as free";
+    }
     if let Some(blocked) = blocked_space(state, domain.id).into_iter().max_by_key(|blocked| blocked.bytes) {
         let worker = state.worker_label(blocked.worker);
         message += &format!("; {} bytes of garbage are blocked by worker {worker}", blocked.bytes);

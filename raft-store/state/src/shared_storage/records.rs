@@ -163,7 +163,7 @@ pub fn compare(before: &State, after: &State, domain: DomainId, pages: &[RecordP
     let (Some(scan), Some(layout)) = (Scan::new(pages), block::layout(after, domain)) else {
         return Differences::default();
     };
-    let extends = |txn: &Txn| matches!(txn.spec, Spec::Domain(DomainChange::Extend { domain: id, .. }) if id == domain);
+    let extends = |txn: &Txn| matches!(txn.spec, Spec::Domain(DomainChange::Extend { domain: id, .. } | DomainChange::Reduce { domain: id, .. }) if id == domain);
     let is_known = scan.layout == layout || block::layout(before, domain) == Some(scan.layout);
     let layout = (!is_known && !after.open_txns_from(0).any(extends)).then(|| scan.layout.clone());
     let (mut unmapped, unexplained) = if block::is_unmapped(before, domain) {
@@ -205,7 +205,9 @@ fn damaged_volumes(
         let volume = VolumeId::from_uuid(allocation.volume);
         // In another placement, a volume with the same id can be another copy.
         let is_in_catalog = before.domain_of_placement(placement).is_some();
-        let bytes = if is_in_catalog { before.volumes.get(&volume).map_or(0, |row| row.file_size) } else { 0 };
+        // Accepted LUNs may be from before the volume grew.
+        let has_known_length = is_in_catalog && !block::is_accepting(before, domain);
+        let bytes = if has_known_length { before.volumes.get(&volume).map_or(0, |row| row.file_size) } else { 0 };
         Some(((placement, volume), scan.damage(allocation, bytes, is_mapped)?))
     };
     expected.into_iter().filter(|(id, _)| !garbage.contains(id)).filter_map(damage).collect()

@@ -3,12 +3,14 @@
 use crate::index::deadlines;
 use crate::index::extents::Room;
 use crate::state::State;
+use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::shared_storage::extents::DomainAllocation;
 use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Grant;
 use crate::tables::shared_storage::extents::Reserve;
 use crate::tables::shared_storage::extents::Reuse;
 use sdm_proto::block::ExtentRange;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -16,11 +18,32 @@ use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::token::Token;
 
+/// Makes a domain's pools agree with its row.
+pub(crate) fn index_pools(state: &mut State, domain: DomainId, block: &BlockDomain) {
+    let index = &mut state.index.extents;
+    let pools = index.pools.entry(domain).or_default();
+    pools.extents.grow_to(block.layout.extents);
+    pools.volume_slots.grow_to(block.layout.volume_slots);
+    pools.mark_slots.grow_to(block.layout.mark_slots);
+    let all = ExtentRange { first: 0, count: block.layout.extents };
+    let closed = match block.outdated {
+        Some(_) => ExtentSet::from_iter([all]),
+        None => block.closed_extents().within(all).collect(),
+    };
+    if closed == pools.closed {
+        return;
+    }
+    pools.set_closed(closed);
+    let retired = index.retired.get(domain).filter_map(|id| state.extent_maps.get(&id));
+    let rows = retired.flat_map(|map| &map.allocations).filter_map(|id| state.allocations.get(id));
+    pools.retired.extents = rows.map(|row| pools.count_open(&row.allocation.runs)).fold(0, u32::saturating_add);
+}
+
 pub(crate) fn put_allocation(state: &mut State, row: DomainAllocation) {
     remove_allocation(state, row.allocation.id);
     if let Some(pools) = state.index.extents.pools.get_mut(&row.domain) {
         for run in &row.allocation.runs {
-            pools.extents.take(*run);
+            pools.take_extents(*run);
         }
         pools.volume_slots.take(ExtentRange::one(row.allocation.slot));
     }
@@ -31,7 +54,7 @@ pub(crate) fn remove_allocation(state: &mut State, id: Token) {
     let Some(row) = state.allocations.get(&id) else { return };
     if let Some(pools) = state.index.extents.pools.get_mut(&row.domain) {
         for run in &row.allocation.runs {
-            pools.extents.give(*run);
+            pools.give_extents(*run);
         }
         if row.allocation.slot != NO_SLOT {
             pools.volume_slots.give(ExtentRange::one(row.allocation.slot));
@@ -77,8 +100,11 @@ fn index_map(state: &mut State, map: &ExtentMap, is_present: bool) {
     // No other map names the allocations of a retired one, and they no longer change.
     if map.reuse == Reuse::Retired {
         let volumes = map.allocations.iter().filter_map(|id| state.allocations.get(id)).map(|row| &row.allocation);
-        let volumes =
-            volumes.map(|own| Room { extents: own.extent_count(), volumes: (own.slot != NO_SLOT).into(), marks: 0 });
+        let volumes = volumes.map(|own| Room {
+            extents: pools.count_open(&own.runs),
+            volumes: (own.slot != NO_SLOT).into(),
+            marks: 0,
+        });
         let room = volumes.fold(Room { marks: map.slot.is_some().into(), ..Room::default() }, Room::plus);
         pools.retired = if is_present { pools.retired.plus(room) } else { pools.retired.minus(room) };
     }
@@ -122,7 +148,7 @@ pub(crate) fn put_reserve(state: &mut State, reserve: Reserve) {
     remove_reserve(state, (reserve.domain, reserve.worker));
     if let Some(pools) = state.index.extents.pools.get_mut(&reserve.domain) {
         for run in reserve.extents.runs() {
-            pools.extents.take(*run);
+            pools.take_extents(*run);
         }
     }
     state.reserves.put((reserve.domain, reserve.worker), reserve);
@@ -131,7 +157,7 @@ pub(crate) fn put_reserve(state: &mut State, reserve: Reserve) {
 pub(crate) fn remove_reserve(state: &mut State, key: (DomainId, WorkerId)) {
     if let Some((reserve, pools)) = state.reserves.get(&key).zip(state.index.extents.pools.get_mut(&key.0)) {
         for run in reserve.extents.runs() {
-            pools.extents.give(*run);
+            pools.give_extents(*run);
         }
     }
     state.reserves.remove(&key);

@@ -30,10 +30,15 @@ impl State {
         })
     }
 
+    /// The disks in a domain whose chain holds the volume, by rising id.
+    pub(crate) fn users_in(&self, volume: VolumeId, domain: DomainId) -> impl Iterator<Item = &Disk> + '_ {
+        let users = self.users_of(volume).filter_map(|id| self.disks.get(&id));
+        users.filter(move |disk| self.domain_of(disk).is_some_and(|found| found.id == domain))
+    }
+
     /// Disks in a domain whose chain holds the volume there, other than this one, by rising id.
     fn sharers_in(&self, volume: VolumeId, domain: DomainId, but: DiskId) -> impl Iterator<Item = &Disk> + '_ {
-        let others = self.users_of(volume).filter(move |id| *id != but).filter_map(move |id| self.disks.get(&id));
-        others.filter(move |disk| self.domain_of(disk).is_some_and(|found| found.id == domain))
+        self.users_in(volume, domain).filter(move |disk| disk.id != but)
     }
 
     /// The disk's volumes that other disks in the domain also use. oVirt needs them marked in every directory.

@@ -307,6 +307,9 @@ pub struct Volume {
     /// Set if its snapshot was deleted while clones prevented the merge, from level 10 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_merge: Option<Box<PendingMerge>>,
+    /// Whether moves have made all of its copies from one, so that its checksums hold for each. Set from level 10 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_equal_copies: bool,
 }
 
 /// The attempts to merge a deleted snapshot in the background.
@@ -346,6 +349,7 @@ impl Volume {
             check: None,
             unwritten: false,
             pending_merge: None,
+            has_equal_copies: false,
         }
     }
 
@@ -363,24 +367,25 @@ impl Volume {
 
     /// Whether the row states anything about the file's data that a write would make false.
     pub(crate) fn has_known_data(&self) -> bool {
-        self.has_checksum() || self.unwritten
+        self.has_checksum() || self.unwritten || self.has_equal_copies
     }
 
     /// The row of a file that is about to change.
     #[must_use]
     pub fn without_checksums(self) -> Self {
-        Self { blake3: None, digest: None, check: None, unwritten: false, ..self }
+        Self { blake3: None, digest: None, check: None, unwritten: false, has_equal_copies: false, ..self }
     }
 
     /// Drops what holds only in the cluster that stores the row. Anything may write a detached domain.
     pub(crate) fn for_other_cluster(self) -> Self {
         let pending_merge = self.pending_merge.as_ref().map(|_| Box::default());
-        Self { unwritten: false, pending_merge, ..self }
+        Self { unwritten: false, has_equal_copies: false, pending_merge, ..self }
     }
 
     /// Drops the fields about linked clones, which a member at level 9 does not store.
     pub(crate) fn clear_level_10_fields(&mut self) {
         self.unwritten = false;
+        self.has_equal_copies = false;
         self.pending_merge = None;
     }
 

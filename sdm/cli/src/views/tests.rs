@@ -100,7 +100,12 @@ fn a_block_domain_shows_luns_and_blocked_space_instead_of_ownership() {
     let blocked =
         v1::BlockedSpace { domain: "san1".into(), items: 1, bytes: 4 << 20, cause, hint, ..Default::default() };
     let block = v1::BlockStorage {
-        luns: vec![v1::Lun { path: "/dev/mapper/a".into(), wwid: "naa.6001".into(), bytes: 1 << 30 }],
+        luns: vec![v1::Lun {
+            path: "/dev/mapper/a".into(),
+            wwid: "naa.6001".into(),
+            bytes: 1 << 30,
+            ..Default::default()
+        }],
         volume_slots: 20,
         free_volume_slots: 17,
         mapped: true,

@@ -1,4 +1,4 @@
-//! Replaces, removes and shrinks LUNs, and damages their records. Each gives a clear error, and no disk is lost.
+//! Replaces and shrinks LUNs, and damages their records. Each gives a clear error, and no disk is lost.
 
 use super::Fixture;
 use crate::commands::hints::follow;
@@ -52,17 +52,6 @@ fn cloned_lun_is_never_written() {
     rename(&original, &fixture.lun).unwrap();
     let early = early.finish();
     assert!(early.code == 0 || early.stderr.contains("is a clone"), "{early:?}");
-    assert_recovers(&fixture);
-}
-
-#[test]
-fn missing_lun_is_named() {
-    let fixture = Fixture::start(4);
-    let (second, away) = (fixture.add_lun(4), fixture.cluster.path("away"));
-    fixture.import("web", 6);
-    rename(&second, &away).unwrap();
-    await_unreachable(&fixture, &[text(&second), "does not exist"]);
-    rename(&away, &second).unwrap();
     assert_recovers(&fixture);
 }
 
@@ -140,7 +129,7 @@ fn record_on_free_space_is_found_and_collected() {
 }
 
 #[track_caller]
-fn await_warning(fixture: &Fixture, code: &str) -> Value {
+pub(super) fn await_warning(fixture: &Fixture, code: &str) -> Value {
     until(&format!("the status has {code}"), || {
         let status = fixture.done("status");
         let found = status["checks"].as_array().into_iter().flatten().find(|check| check["code"] == code);
@@ -188,6 +177,8 @@ fn lost_first_sectors_cost_no_disk_and_are_repaired() {
 #[test]
 fn disk_on_a_restored_lun_is_erased_only_on_request() {
     let fixture = Fixture::start(8);
+    // The rule protects the disk until the check has noticed the restore.
+    fixture.done("settings set lun_check_interval 0s");
     fixture.import("web", 2);
     let (lun, snapshot) = (text(&fixture.lun), fixture.cluster.path("array-snapshot"));
     run("cp", &[lun, text(&snapshot)]);

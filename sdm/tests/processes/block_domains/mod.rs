@@ -3,16 +3,20 @@
 //! - `life_cycle`: creation, growth and deletion, what is refused, and the demo.
 //! - `space`: a full domain, volumes that grow, and space that a lost host blocks.
 //! - `thin_array`: discards, erasures and a full array.
-//! - `damage`: cloned, missing and shrunken LUNs, and damaged records.
+//! - `damage`: cloned and shrunken LUNs, and damaged records.
+//! - `removal`: missing and removed LUNs.
+//! - `acceptance`: LUNs that were copied, restored or renamed, or whose cluster is lost.
 //! - `recovery`: a restore from an old backup, and recovery without a cluster.
 //! - `handover`: a detach and an attach without LVM.
 //! - `leases`: SANLock on a LUN.
 
+mod acceptance;
 mod damage;
 mod handover;
 mod leases;
 mod life_cycle;
 mod recovery;
+mod removal;
 mod space;
 mod thin_array;
 

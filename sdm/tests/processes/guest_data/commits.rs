@@ -148,3 +148,22 @@ fn a_restored_cluster_renames_a_snapshot_that_was_overwritten_without_growing() 
     assert_ne!(snapshots[0]["id"], old_id);
     fixture.assert_holds("web", "2 1M 1M");
 }
+
+#[test]
+fn a_restored_cluster_drops_a_snapshot_whose_commit_never_finished() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    create_large(&fixture, "web", "raw");
+    fixture.guest("web", &["write -P 3 8M 6M"]);
+    let metadata = path_of(&fixture.volumes("web")[0]).with_extension("meta");
+    back_up(&fixture);
+    fixture.done("snapshot delete web one --limit 1MiB/s --no-wait");
+    until("the commit is recorded", || {
+        let text = std::fs::read_to_string(&metadata).unwrap_or_default();
+        if text.contains("SDM_COMMIT") { Ok(()) } else { Err(text) }
+    });
+    lose_and_restore(&mut fixture);
+    assert_eq!(states(&fixture.done("backup reconcile")), ["web adopted"]);
+    assert!(states(&fixture.done("backup reconcile")).is_empty());
+    assert!(items(&fixture.done("snapshot list web")).is_empty());
+    fixture.assert_holds("web", "3 8M 6M");
+}

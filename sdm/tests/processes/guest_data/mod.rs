@@ -5,6 +5,7 @@
 //! - `crashed_guests`: QEMU crashes and leaves a dirty image.
 //! - `detached_domains`: oVirt uses a detached domain.
 //! - `digests`: checksums skip holes and follow each operation.
+//! - `drains`: disks leave a domain or a LUN, and keep what they share.
 //! - `exports`: formats, compression, block devices and standard output.
 //! - `golden_images`: a disk has many clones, and snapshots are deleted beneath them.
 //! - `increments`, `nbd`, `replicas`: backups of disks. `replica_repairs` has damage, a full domain and changing disks, and
@@ -21,6 +22,7 @@ mod commits;
 mod crashed_guests;
 mod detached_domains;
 mod digests;
+mod drains;
 mod exports;
 mod golden_images;
 mod guest_sizes;

@@ -39,10 +39,13 @@ pub fn check_domain(found: &FoundDomain, domain: &Value, disks: &[&Value], trash
     let named: BTreeSet<&u64> = found.placements.values().flat_map(|placement| &placement.slots).collect();
     assert_eq!(named, found.volumes.keys().collect(), "slots in marks, and in owner records");
     for disk in disks {
-        check_disk(found, disk);
+        check_disk(found, disk, disks);
     }
     let used: usize = found.volumes.values().map(|volume| volume.extents.len()).sum();
-    let space = [found.free.len(), found.free.len() + used].map(|extents| extents as u64 * MIB);
+    let luns = domain["block"]["luns"].as_array().expect("a block domain has LUNs");
+    let is_draining = |path: &Path| luns.iter().any(|lun| lun["state"] == "draining" && lun["path"] == text(path));
+    let usable = found.free.iter().filter(|extent| !is_draining(&extent.data.lun)).count();
+    let space = [usable, found.free.len() + used].map(|extents| extents as u64 * MIB);
     assert_eq!([&domain["free_bytes"], &domain["total_bytes"]], [space[0], space[1]], "free and total: {domain}");
     let slots = ["volume_slots", "free_volume_slots"].map(|key| domain["block"][key].as_u64().expect("a number"));
     assert_eq!(slots[0] - slots[1], named.len() as u64, "used slots: {domain}");
@@ -50,7 +53,7 @@ pub fn check_domain(found: &FoundDomain, domain: &Value, disks: &[&Value], trash
 }
 
 #[track_caller]
-fn check_disk(found: &FoundDomain, disk: &Value) {
+fn check_disk(found: &FoundDomain, disk: &Value, disks: &[&Value]) {
     let (name, placement) = (text_of(disk, "name"), text_of(disk, "placement_id"));
     assert_eq!(found.placements[placement].name, name, "the name in the mark, and in the catalog");
     let (chain, volumes) = (found.chain(placement), disk["volumes"].as_array().expect("a disk has volumes"));
@@ -60,8 +63,17 @@ fn check_disk(found: &FoundDomain, disk: &Value) {
         // A volume takes no more extents than its length needs, so a new snapshot takes one.
         let extents = found.bytes.expect("the volume has a length").div_ceil(MIB).max(1);
         assert!(found.extents.keys().copied().eq(0..extents), "the extents of a volume of {name}: {found:?}");
-        assert_eq!(volume["allocated_bytes"], extents * MIB, "a volume of {name}: {volume}");
+        // The catalog has the size of only one copy.
+        if volume["users_count"] == count_users(volume, disks) {
+            assert_eq!(volume["allocated_bytes"], extents * MIB, "a volume of {name}: {volume}");
+        }
     }
+}
+
+/// How many of these disks use the volume. It has another copy if it has further users.
+pub fn count_users(volume: &Value, disks: &[&Value]) -> usize {
+    let volumes = disks.iter().flat_map(|disk| disk["volumes"].as_array().expect("a disk has volumes"));
+    volumes.filter(|other| other["id"] == volume["id"]).count()
 }
 
 /// Copies a disk's volumes into `dir`, unless they are there already. Returns the disk with the paths of these files.

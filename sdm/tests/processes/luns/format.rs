@@ -169,6 +169,10 @@ impl FoundDomain {
         let Summary { extent_bytes, volume_slots, mark_slots, luns } = &layout.summary;
         let mut found = Self { placements: BTreeMap::new(), volumes: BTreeMap::new(), free: Vec::new() };
         for Segment { lun, records_lun, records_offset, data_offset, extents } in &layout.segments {
+            // The segment of a removed LUN.
+            if *lun >= luns.len() {
+                continue;
+            }
             for number in 0..*extents {
                 let record =
                     Area::new(&luns[records_lun.unwrap_or(*lun)].path, records_offset + number * BLOCK, SECTOR);

@@ -8,6 +8,7 @@ mod format;
 
 pub use catalog::check_domain;
 pub use catalog::collect_and_check;
+pub use catalog::count_users;
 pub use catalog::extract_disk;
 pub use format::Extent;
 pub use format::FoundDomain;

@@ -136,7 +136,8 @@ impl World {
         assert_eq!(found, placements, "directories in {}, and placements in the catalog", dir.display());
         for disk in disks {
             let image = images.iter().find(|image| image.name == text_of(disk, "placement_id"));
-            ovirt::check_image(text_of(disk, "name"), disk, image.expect("it was just compared"));
+            let shown = with_roles_among(disk, disks);
+            ovirt::check_image(text_of(disk, "name"), &shown, image.expect("it was just compared"));
             self.check_expected(disk);
         }
     }
@@ -208,4 +209,15 @@ pub type Unchanged = (u64, i64, i64);
 fn unchanged_since(path: &Path) -> Unchanged {
     let file = path.metadata().unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     (file.ino(), file.ctime(), file.ctime_nsec())
+}
+
+/// The disk with the roles that its domain records. Users in other domains do not make a volume shared there.
+fn with_roles_among(disk: &Value, disks: &[&Value]) -> Value {
+    let mut shown = disk.clone();
+    for volume in shown["volumes"].as_array_mut().expect("a disk has volumes") {
+        if disk["template"] == false && volume["users_count"] != 1 && luns::count_users(volume, disks) == 1 {
+            volume["role"] = "internal".into();
+        }
+    }
+    shown
 }

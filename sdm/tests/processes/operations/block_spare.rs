@@ -1,6 +1,7 @@
 //! Models a block domain that is the target of a domain operation. Its LUNs are plain files.
 
 use super::World;
+use crate::images::noise;
 use crate::luns;
 use crate::luns::FoundDomain;
 use crate::luns::MIB;
@@ -56,6 +57,41 @@ impl World {
         self.block_spare_is_in_catalog();
         self.sdm.done(&["disk", "create", disk, "--domain", &self.block_spare().name, "--size", "8MiB"]);
         self.block_spare_mut().disks.push(disk.to_owned());
+    }
+
+    /// Creates the domain with a disk whose snapshot is on the draining second LUN, and whose leaf is on the first.
+    #[track_caller]
+    pub fn create_draining_spare(&mut self, disk: &str) {
+        self.create_luns(disk);
+        let BlockSpare { name, luns, .. } = self.block_spare();
+        luns::create_domain(&self.sdm, name, &luns[0], &["--device", text(&luns[1])]);
+        self.await_domain(name);
+        let filler = format!("{disk}-filler");
+        let image = noise(luns[0].parent().expect("a directory"), "image", 2);
+        self.sdm.done(&["disk", "create", &filler, "--domain", name, "--size", "4MiB", "--format", "raw"]);
+        self.sdm.done(&["disk", "import", text(&image), "--name", disk, "--domain", name, "--format", "raw"]);
+        self.sdm.done(&["disk", "delete", &filler]);
+        self.sdm.done(&["gc", "run", "--domain", name]);
+        self.sdm.done(&["domain", "drain", name, "--device", text(&luns[1]), "--mark-only"]);
+        self.sdm.done(&["snapshot", "create", disk, "one"]);
+        // A killed attempt blocks its extents until they are collected.
+        luns::append(&luns[0], EXTENTS + 1);
+        self.sdm.done(&["domain", "extend", name]);
+        let spare = self.block_spare_mut();
+        spare.is_in_catalog = true;
+        spare.luns_used = 2;
+        spare.disks.push(disk.to_owned());
+    }
+
+    /// Checks that the disk has left the second LUN with its data.
+    #[track_caller]
+    pub fn check_drained_spare(&self, disk: &str) {
+        let BlockSpare { name, luns, .. } = self.block_spare();
+        let found = luns::collect_and_check(&self.sdm, name, &luns[0]);
+        assert_eq!(self.sdm.done(&["domain", "show", name])["block"]["luns"][1]["used_bytes"], 0);
+        let chain = found.chain(text_of(&self.sdm.done(&["disk", "show", disk]), "placement_id"));
+        let image = std::fs::read(luns[0].with_file_name("image")).expect("the image is readable");
+        assert!(chain[0].read() == image, "the snapshot of {disk} has changed");
     }
 
     #[track_caller]

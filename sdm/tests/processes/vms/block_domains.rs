@@ -308,3 +308,41 @@ fn a_full_preallocated_disk_keeps_its_bitmaps() {
     let info = run("qemu-img", &["info", text(&exported)]);
     assert!(info.matches("name: day").count() == 12 && !info.contains("in-use"), "{info}");
 }
+
+#[test]
+fn a_lun_is_drained_under_a_linked_clone_that_holds_a_lease() {
+    let Some(rig) = Rig::start(Layout { sanlock: true, spare_lun: true, ..Layout::block() }) else { return };
+    let lun = rig.spare_lun.as_deref().expect("a spare LUN");
+    // While the first LUN is full, all volumes go to the second.
+    let free_bytes = done(&rig, "domain show d1")["free_bytes"].take();
+    done(&rig, &format!("disk create filler --domain d1 --size {free_bytes} --format raw"));
+    done(&rig, &format!("domain extend d1 --device {lun}"));
+    let image = rig.cluster.path("image.qcow2");
+    run("qemu-img", &["create", "-q", "-f", "qcow2", text(&image), "64M"]);
+    run("qemu-io", &["-c", &format!("write -P {PATTERN} 16M 2M"), text(&image)]);
+    done(&rig, &format!("disk import {} --name image --domain d2 --format qcow2", text(&image)));
+    done(&rig, "template make image base --to d1");
+    done(&rig, "disk clone base root");
+    let host = rig.host(HOST_1);
+    let vm = rig.vm("web", &["root"]);
+    host.start_vm(&vm);
+    super::leases::await_leased(&rig, &vm);
+    fill(host, &vm, 18..20);
+    done(&rig, "snapshot create root first");
+    fill(host, &vm, 20..22);
+    done(&rig, "disk delete filler");
+    done(&rig, "gc run");
+    let before = volume_ids(&rig);
+
+    let drained = done(&rig, &format!("domain drain d1 --device {lun}"));
+    assert_eq!(drained["removed"], true, "{drained}");
+    assert_eq!(volume_ids(&rig)[..2], before[..2]);
+    super::leases::assert_holds_leaves(&rig, host, &vm);
+    let tables = host.mapper().tables();
+    assert!(tables.values().flat_map(|table| &table.segments).all(|segment| segment.lun != lun), "{tables:?}");
+    // QEMU reopens the moved volumes for this merge.
+    done(&rig, "snapshot delete root first");
+    fill(host, &vm, 22..26);
+    verify(&rig, &vm, 16..26);
+    assert_eq!(luns::FoundDomain::read(&rig.cluster.path(DOMAIN_1)).volumes.len(), 2, "the base is still shared");
+}

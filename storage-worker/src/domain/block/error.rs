@@ -121,9 +121,10 @@ impl LunError {
                 "make that path lead to the domain's first LUN; if the LUN is permanently lost, run `sdm domain forget`",
             ),
             Self::Replaced { .. } => (Reason::LunMissing, "make that path lead to the LUN with that WWID"),
-            Self::Cloned { .. } => {
-                (Reason::LunCloned, "make that path lead to the original LUN; sdm does not write to a clone")
-            }
+            Self::Cloned { .. } => (
+                Reason::LunCloned,
+                "make that path lead to the original LUN, or continue with the copy: see `sdm domain accept --help`",
+            ),
             Self::Shrunk { .. } => (
                 Reason::LunShrunk,
                 "if the LUN was enlarged, rescan it on that host and resize its multipath device; otherwise \
@@ -141,7 +142,7 @@ impl LunError {
             }
             Self::HoldsDisks { .. } => (
                 Reason::UnexpectedEntry,
-                "recover those disks as docs/block-domains.md describes, then erase each LUN with `wipefs --all` and \
+                "recover those disks with `sdm offline recover`, then erase each LUN with `wipefs --all` and \
                  `fallocate --punch-hole`, or else `blkdiscard --zeroout`; the deletion will be retried",
             ),
             Self::LiveHosts { .. } => {

@@ -1,5 +1,5 @@
 //! The label that ties a LUN to its domain. It is in sector 4, after the sectors in which LVM looks for its own label and
-//! before LVM's metadata. LVM may write an older copy of it back, so it does not change while the domain is attached.
+//! before LVM's metadata. LVM may write an older copy of it back, so it does not change while the domain is in use.
 //! The header repeats all of its fields, so a lost label can be written again.
 
 use crate::driver::StorageError;
@@ -26,7 +26,7 @@ const BYTES: usize = 512;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Label {
     pub domain: Uuid,
-    /// The LUN's index in the layout.
+    /// The LUN's index in the layout when it was labeled. It is higher than the present one after a removal.
     pub position: usize,
     /// The WWID of the LUN that was labeled. A clone has another one.
     pub wwid: String,

@@ -4,6 +4,8 @@ use sdm_proto::block;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
 use sdm_proto::block::ExtentRange;
+use sdm_proto::block::ExtentSet;
+use sdm_proto::block::LunExtents;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -30,7 +32,7 @@ const LEASES_SHARE: u64 = 20;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Layout {
     pub domain: Uuid,
-    /// Increases with each growth.
+    /// Increases with each change.
     pub generation: u32,
     /// The part that the cluster knows.
     pub summary: BlockLayout,
@@ -48,7 +50,22 @@ pub(super) struct Layout {
     pub marks_lun: usize,
     /// In the order of their extents' numbers.
     pub segments: Vec<Segment>,
+    /// Set while an acceptance rewrites the LUNs. Only an acceptance may open them then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending: Option<PendingIdentity>,
 }
+
+/// What a domain and its LUNs are being renamed to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PendingIdentity {
+    pub domain: Uuid,
+    pub wwids: Vec<String>,
+    /// See [`sdm_proto::order::AcceptedLuns::signature`].
+    pub signature: Option<Uuid>,
+}
+
+/// The position in the segments of a removed LUN. Release 0.3 takes such a header for damaged, and so never uses it.
+const REMOVED: usize = u16::MAX as usize;
 
 /// Adjacent extents for volumes, with the table of their owner records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +81,10 @@ pub(super) struct Segment {
 }
 
 impl Segment {
+    pub fn is_removed(&self) -> bool {
+        self.lun == REMOVED
+    }
+
     pub fn records_lun(&self) -> usize {
         self.records_lun.unwrap_or(self.lun)
     }
@@ -97,8 +118,16 @@ impl Layout {
         let leases_offset = after(lockspace_offset, MIB);
         let extents = 0;
         let luns = Vec::new();
-        let summary =
-            BlockLayout { extent_bytes, extents, volume_slots, mark_slots, lockspace_offset, leases_offset, luns };
+        let summary = BlockLayout {
+            extent_bytes,
+            extents,
+            volume_slots,
+            mark_slots,
+            lockspace_offset,
+            leases_offset,
+            luns,
+            removed: ExtentSet::default(),
+        };
         let header_offset = after(0, summary.lease_offset(Some(volume_slots)));
         let mut layout = Self {
             domain,
@@ -111,6 +140,7 @@ impl Layout {
             marks_offset: header_offset + MIB,
             marks_lun: 0,
             segments: Vec::new(),
+            pending: None,
         };
         layout.add_from(first, after(header_offset, MIB + u64::from(mark_slots) * MARK_BYTES))?;
         Ok(layout)
@@ -156,14 +186,54 @@ impl Layout {
         Ok(())
     }
 
-    /// Where the extents of a run are.
+    /// The position of the LUN that has this WWID, or that an acceptance has labeled with it.
+    pub fn position_of(&self, wwid: &str) -> Option<usize> {
+        let pending = self.pending.as_ref().and_then(|pending| pending.wwids.iter().position(|own| own == wwid));
+        self.summary.luns.iter().position(|lun| lun.wwid == wwid).or(pending)
+    }
+
+    pub fn has_id(&self, domain: Uuid) -> bool {
+        self.domain == domain || self.pending.as_ref().is_some_and(|pending| pending.domain == domain)
+    }
+
+    /// Whether the LUN has metadata that the disks on other LUNs need.
+    pub fn is_essential(&self, position: usize) -> bool {
+        let has_other_records = |segment: &Segment| segment.records_lun() == position && segment.lun != position;
+        position == 0 || position == self.marks_lun || self.segments.iter().any(has_other_records)
+    }
+
+    pub fn extents_on(&self, position: usize) -> LunExtents {
+        let own = self.numbered_segments().filter(|(_, segment)| segment.lun == position);
+        let extents = own.map(|(first, segment)| ExtentRange { first, count: segment.extents }).collect();
+        LunExtents { wwid: self.summary.luns[position].wwid.clone(), extents }
+    }
+
+    /// Removes a LUN that is not essential. Its segments stay, so that all other extents keep their numbers.
+    pub fn remove(&mut self, position: usize) {
+        self.summary.removed.insert_all(&self.extents_on(position).extents);
+        self.summary.luns.remove(position);
+        let moved = |lun: usize| if lun > position { lun - 1 } else { lun };
+        self.marks_lun = moved(self.marks_lun);
+        for segment in self.segments.iter_mut().filter(|segment| !segment.is_removed()) {
+            if segment.lun == position {
+                segment.lun = REMOVED;
+                segment.records_lun = None;
+            } else {
+                segment.lun = moved(segment.lun);
+                segment.records_lun = segment.records_lun.map(moved);
+            }
+        }
+    }
+
+    /// Where the extents of a run are. Those of removed LUNs are left out.
     pub fn parts_of(&self, run: ExtentRange) -> Vec<Part> {
-        let parts = self.numbered_segments().filter_map(|(first, segment)| {
-            let start = run.first.max(first);
-            let count = run.end().min(first + segment.extents).checked_sub(start).filter(|count| *count > 0)?;
-            let offset = segment.data_offset + self.summary.bytes_of(start - first);
-            Some(Part { lun: segment.lun, offset, bytes: self.summary.bytes_of(count) })
-        });
+        let parts =
+            self.numbered_segments().filter(|(_, segment)| !segment.is_removed()).filter_map(|(first, segment)| {
+                let start = run.first.max(first);
+                let count = run.end().min(first + segment.extents).checked_sub(start).filter(|count| *count > 0)?;
+                let offset = segment.data_offset + self.summary.bytes_of(start - first);
+                Some(Part { lun: segment.lun, offset, bytes: self.summary.bytes_of(count) })
+            });
         parts.collect()
     }
 

@@ -1,6 +1,7 @@
 //! Opens the LUNs of a domain, verifies them against its header, and locates its areas.
 
 use sdm_proto::reason::Reason;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,6 +44,8 @@ pub struct Luns {
     geometry: Geometry,
     /// The positions of the LUNs that have lost their labels, and were recognized by their WWIDs.
     pub(super) unlabeled: Vec<usize>,
+    /// The positions of the LUNs that a [`MissingLun`] stands in for.
+    pub(super) missing: Vec<usize>,
     /// That of the order which opened them.
     pub(super) disposal: Disposal,
 }
@@ -67,24 +70,37 @@ impl Luns {
             }
         };
         let (layout, owner) = read_in_pool(&first, label, root)?;
+        let expected = root.luns.as_deref().cloned().unwrap_or_default();
         let mut all = vec![first];
+        let mut missing = Vec::new();
         for (position, known) in layout.summary.luns.iter().enumerate().skip(1) {
-            let lun = open_member(storage, &known.path).await?;
-            let is_member = match Label::read_intact(&lun)? {
-                Some(label) => label.domain == root.domain && label.position == position && !label.is_deleted,
-                None => {
-                    unlabeled.push(position);
-                    lun.wwid() == known.wwid
+            let opened = if expected.missing.contains(&known.wwid) && !expected.finds_missing {
+                None
+            } else {
+                match open_verified(storage, root.domain, known).await {
+                    Err(error) if expected.finds_missing && is_absence(&error) && !layout.is_essential(position) => {
+                        None
+                    }
+                    result => Some(result?),
                 }
             };
-            if !is_member {
-                return Err(LunError::Replaced { path: known.path.clone(), wwid: known.wwid.clone() }.into());
+            let Some((lun, label)) = opened else {
+                missing.push(position);
+                all.push(Arc::new(MissingLun::new(known)));
+                continue;
+            };
+            if label.is_none() {
+                unlabeled.push(position);
             }
-            require_original(&*lun, &known.wwid)?;
             all.push(lun);
         }
         let disposal = root.extents.as_ref().map(|extents| extents.disposal).unwrap_or_default();
-        Ok(Self { unlabeled, disposal, ..Self::new(all, layout, owner)? })
+        Ok(Self { unlabeled, missing, disposal, ..Self::new(all, layout, owner)? })
+    }
+
+    /// The LUNs that are not missing, with their positions.
+    pub(super) fn present(&self) -> impl Iterator<Item = (usize, &Arc<dyn Lun>)> {
+        self.all.iter().enumerate().filter(|(position, _)| !self.missing.contains(position))
     }
 
     /// Fails if a LUN has lost its label. Another program may take it for its own, so it must get no new data.
@@ -121,17 +137,21 @@ impl Luns {
         let Some((first, label)) = given.iter().find(|(_, label)| label.position == 0) else {
             return Err(LunError::BadLayout("none of the devices is the first LUN of a domain".to_owned()).into());
         };
-        for (index, (lun, other)) in given.iter().enumerate() {
-            let is_duplicate = given[..index].iter().any(|(_, known)| known.position == other.position);
-            if other.domain != label.domain || is_duplicate {
+        let (layout, owner) = read_header(first, label)?;
+        let mut positioned = BTreeMap::new();
+        for (lun, other) in &given {
+            // A LUN without a position was removed, or was added after this copy of the first LUN was made.
+            let position = layout.position_of(&other.wwid);
+            let is_duplicate = position.is_some_and(|position| positioned.insert(position, lun).is_some());
+            if !layout.has_id(other.domain) || is_duplicate {
                 let why = format!("{} is a LUN of another domain, or a copy of another given LUN", lun.path());
                 return Err(LunError::BadLayout(why).into());
             }
         }
-        let (layout, owner) = read_header(first, label)?;
         let mut all = Vec::new();
+        let mut missing = Vec::new();
         for (position, known) in layout.summary.luns.iter().enumerate() {
-            if let Some((lun, _)) = given.iter().find(|(_, label)| label.position == position) {
+            if let Some(lun) = positioned.remove(&position) {
                 all.push(Arc::clone(lun));
                 continue;
             }
@@ -143,11 +163,14 @@ impl Luns {
             };
             all.push(match lun.filter(|lun| is_original && lun.wwid() == known.wwid && has_no_other_label(lun)) {
                 Some(lun) => lun,
-                None if allow_missing => Arc::new(MissingLun::new(&layout, position)),
+                None if allow_missing => {
+                    missing.push(position);
+                    Arc::new(MissingLun::for_recovery(&layout, position))
+                }
                 None => return Err(LunError::NotGiven { path: known.path.clone(), wwid: known.wwid.clone() }.into()),
             });
         }
-        Self::new(all, layout, owner.unwrap_or_default())
+        Ok(Self { missing, ..Self::new(all, layout, owner.unwrap_or_default())? })
     }
 
     pub(super) fn new(all: Vec<Arc<dyn Lun>>, layout: Layout, owner: Owner) -> Result<Self, DomainError> {
@@ -161,6 +184,7 @@ impl Luns {
             owner,
             geometry,
             unlabeled: Vec::new(),
+            missing: Vec::new(),
             disposal: Disposal::default(),
         })
     }
@@ -206,7 +230,7 @@ impl Luns {
         let mut segments = self.layout.numbered_segments();
         let (first, segment) = segments.find(|(first, segment)| extent - first < segment.extents)?;
         let bytes = self.layout().extent_bytes;
-        Some(Area::new(&self.all[segment.lun], segment.data_offset + u64::from(extent - first) * bytes, bytes))
+        Some(Area::new(self.all.get(segment.lun)?, segment.data_offset + u64::from(extent - first) * bytes, bytes))
     }
 
     /// The owner records of a run, split where the table changes. Extents that the domain lacks are left out.
@@ -215,7 +239,11 @@ impl Luns {
             let start = run.first.max(first);
             let count = run.end().min(first + segment.extents).checked_sub(start).filter(|count| *count > 0)?;
             let offset = segment.records_offset + u64::from(start - first) * RECORD_BYTES;
-            let area = Area::new(&self.all[segment.records_lun()], offset, u64::from(count) * RECORD_BYTES);
+            let bytes = u64::from(count) * RECORD_BYTES;
+            let area = match self.all.get(segment.records_lun()) {
+                Some(lun) => Area::new(lun, offset, bytes),
+                None => Area { lun: Arc::new(MissingLun::removed(offset..offset + bytes)), offset, bytes },
+            };
             Some((ExtentRange { first: start, count }, area))
         });
         parts.collect()
@@ -270,6 +298,33 @@ pub(super) async fn open_member<S: Storage>(storage: &S, path: &str) -> Result<A
         DomainError::Lun(LunError::PathMissing { path }) => LunError::Missing { path }.into(),
         error => error,
     })
+}
+
+/// Opens a LUN after the first one. It may have lost its label.
+async fn open_verified<S: Storage>(
+    storage: &S,
+    domain: Uuid,
+    known: &sdm_proto::block::Lun,
+) -> Result<(Arc<dyn Lun>, Option<Label>), DomainError> {
+    let lun = open_member(storage, &known.path).await?;
+    let label = Label::read_intact(&lun)?;
+    let is_member = match &label {
+        Some(label) => label.domain == domain && label.wwid == known.wwid && !label.is_deleted,
+        None => lun.wwid() == known.wwid,
+    };
+    if !is_member {
+        return Err(LunError::Replaced { path: known.path.clone(), wwid: known.wwid.clone() }.into());
+    }
+    require_original(&*lun, &known.wwid)?;
+    Ok((lun, label))
+}
+
+/// A multipath device outlasts its LUN, and then fails each read.
+fn is_absence(error: &DomainError) -> bool {
+    if let DomainError::Storage(error) = error {
+        return error.source.kind() != std::io::ErrorKind::PermissionDenied;
+    }
+    matches!(error, DomainError::Lun(LunError::Missing { .. } | LunError::Replaced { .. }))
 }
 
 /// The label that a first LUN had, if its header is at one of these offsets.
@@ -327,10 +382,17 @@ pub(super) fn read_in_pool(
     let label = label.filter(|label| label.domain == domain && label.position == 0 && !label.is_deleted);
     let label = label.ok_or(LunError::DomainMissing { path, domain })?;
     require_original(&**first, &label.wwid)?;
+    if let Some(wwid) = root.luns.as_ref().and_then(|expected| expected.first_wwid.as_ref()) {
+        require_original(&**first, wwid)?;
+    }
     let (layout, owner) = read_header(first, &label)?;
     let owner = owner.ok_or_else(|| LunError::damaged(first.path(), "header"))?;
     if owner.pool != root.pool {
         return Err(DomainError::OtherPool { path: root.path().into(), domain: domain.to_string(), pool: owner.pool });
+    }
+    if layout.pending.is_some() {
+        let message = format!("`sdm domain accept` has not finished rewriting the LUNs of domain {domain}");
+        return Err(LunError::refused(Reason::DomainUnmapped, message, "repeat that command").into());
     }
     Ok((layout, owner))
 }
@@ -341,9 +403,12 @@ fn read_header(first: &Arc<dyn Lun>, label: &Label) -> Result<(Layout, Option<Ow
     let header = Header::read(area)?;
     let is_consistent = |layout: &Layout| {
         let luns = layout.summary.luns.len();
-        layout.domain == label.domain
+        layout.has_id(label.domain)
             && layout.marks_lun < luns
-            && layout.segments.iter().all(|segment| segment.lun.max(segment.records_lun()) < luns)
+            && layout
+                .segments
+                .iter()
+                .all(|segment| segment.is_removed() || segment.lun.max(segment.records_lun()) < luns)
     };
     let layout = header.layout().filter(is_consistent).ok_or_else(|| LunError::damaged(first.path(), "header"))?;
     Ok((layout, header.owner()))

@@ -1,4 +1,4 @@
-//! Stands in for a lost LUN during a recovery, so that the disks on the other LUNs can be read.
+//! Stands in for a missing or removed LUN, so that the disks on the other LUNs can be used.
 
 use super::MARK_BYTES;
 use std::io;
@@ -10,16 +10,28 @@ use crate::driver::Lun;
 use crate::driver::LunProperties;
 use crate::driver::StorageError;
 
-/// Its owner records read as empty, so a scan takes the extents of its volumes from their slots. Its marks read as damaged, so
-/// complete volumes still count as disks. All other calls fail.
 pub(super) struct MissingLun {
     known: sdm_proto::block::Lun,
+    /// What reads as zeros.
     tables: Vec<Range<u64>>,
     marks: Option<Range<u64>>,
 }
 
 impl MissingLun {
-    pub fn new(layout: &Layout, position: usize) -> Self {
+    /// Fails all reads and writes. The LUN may return, so nothing may be concluded from its absence.
+    pub fn new(known: &sdm_proto::block::Lun) -> Self {
+        Self { known: known.clone(), tables: Vec::new(), marks: None }
+    }
+
+    /// The empty owner records of a removed LUN.
+    pub fn removed(table: Range<u64>) -> Self {
+        let known = sdm_proto::block::Lun { path: "a removed LUN".to_owned(), wwid: String::new(), bytes: table.end };
+        Self { known, tables: vec![table], marks: None }
+    }
+
+    /// Its owner records read as empty, so a scan takes the extents of its volumes from their slots. Its marks read as damaged, so
+    /// complete volumes still count as disks. All other calls fail.
+    pub fn for_recovery(layout: &Layout, position: usize) -> Self {
         let own = layout.segments.iter().filter(|segment| segment.records_lun() == position);
         let tables = own.map(|own| own.records_offset..own.records_offset + u64::from(own.extents) * RECORD_BYTES);
         let marks_end = layout.marks_offset + u64::from(layout.summary.mark_slots) * MARK_BYTES;
@@ -60,8 +72,9 @@ impl Lun for MissingLun {
         self.fail("write")
     }
 
-    fn zero(&self, _range: Range<u64>) -> Result<(), StorageError> {
-        self.fail("write")
+    fn zero(&self, range: Range<u64>) -> Result<(), StorageError> {
+        let is_zero = self.tables.iter().any(|table| table.contains(&range.start));
+        if is_zero { Ok(()) } else { self.fail("write") }
     }
 
     fn discard(&self, _range: Range<u64>) -> Result<bool, StorageError> {

@@ -12,7 +12,7 @@
 //! - `checksummed`: the checksummed form of everything that sdm stores on a LUN.
 //! - `area`, `label`, `layout`, `header`: a range of a LUN; what identifies a LUN; where the areas are; owner and name.
 //! - `luns`, `missing_lun`: opens and verifies the LUNs of a domain; stands in for a lost one.
-//! - `lifecycle`: creates, extends, repairs, renames, takes over and deletes a domain.
+//! - `lifecycle`: creates, extends, reduces, repairs, renames, takes over and deletes a domain.
 //! - `lvm`: the volume group.
 //! - `disks`: placements and volumes in the extents, and their recovery without a cluster.
 //! - `error`: what can be wrong with a LUN.
@@ -33,7 +33,6 @@ pub use area::Area;
 pub use disks::BlockDomains;
 pub use disks::OfflineDomain;
 pub use disks::RecoveryError;
-pub use disks::StoredDisk;
 pub use disks::VolumeError;
 pub use disks::map_volumes;
 pub use error::LunError;
@@ -49,5 +48,6 @@ pub use lifecycle::identity::adopt_domain;
 pub use lifecycle::identity::rename_domain;
 pub use lifecycle::leases::ensure_domain_leases;
 pub use lifecycle::probe::probe_storage;
+pub use lifecycle::reduce::reduce_domain;
 pub use lifecycle::repair::repair_domain;
 pub use luns::Luns;

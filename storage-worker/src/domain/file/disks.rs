@@ -29,6 +29,7 @@ use crate::domain::DomainKind;
 use crate::domain::MetaTarget;
 use crate::domain::PlacementMark;
 use crate::domain::SwitchMark;
+use crate::domain::VolumeChange;
 use crate::domain::Winner;
 use crate::domain::check::check_placements;
 use crate::domain::measure::leaf_sizes;
@@ -160,7 +161,12 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
         project_placement(self, order).await
     }
 
-    async fn record_growth(&self, target: MetaTarget<'_>, volume: Uuid, bytes: u64) -> Result<(), DomainError> {
+    async fn record_change(
+        &self,
+        target: MetaTarget<'_>,
+        volume: Uuid,
+        change: VolumeChange,
+    ) -> Result<(), DomainError> {
         let directory = self.placement(target.placement)?;
         let mut metadata = match read_metadata(self.driver(), &directory, volume).await {
             Ok(metadata) => metadata,
@@ -170,9 +176,7 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
             }
             Err(error) => return Err(error),
         };
-        if metadata.virtual_bytes < bytes {
-            metadata.virtual_bytes = bytes;
-            metadata.count_operation();
+        if metadata.apply(change) {
             self.replace_metadata(&target, volume, &metadata).await?;
         }
         Ok(self.driver().sync_directory(&directory).await?)

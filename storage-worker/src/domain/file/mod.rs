@@ -36,6 +36,7 @@ pub use formats::metadata::DomainMetadata;
 pub use formats::metadata::InvalidMetadata;
 pub(super) use formats::metadata::edited as edited_metadata;
 pub(super) use formats::metadata::value as metadata_value;
+pub(super) use formats::metadata::without as metadata_without;
 pub use formats::names::InvalidTemporaryName;
 pub use formats::names::TemporaryName;
 pub(super) use formats::names::is_plain_uuid;

@@ -173,6 +173,7 @@ pub(crate) async fn report<D: DomainDriver>(driver: &D) -> Result<DomainReport, 
         block_bytes: space.block_bytes,
         ownership: driver.ownership().map(|ownership| ownership.files),
         lun_faults: Vec::new(),
+        missing_luns: Vec::new(),
         mount: None,
     })
 }

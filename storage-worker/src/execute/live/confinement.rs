@@ -2,9 +2,11 @@
 
 use super::Live;
 use crate::order::LiveAction;
+use crate::order::LiveChain;
 use crate::order::LiveDisk;
 use crate::order::LiveOrder;
 use crate::runs::apparmor::VolumeAccess;
+use sdm_proto::guests::device_name;
 
 impl Live<'_> {
     /// Call it before libvirt, which then loads the rules.
@@ -19,6 +21,14 @@ impl Live<'_> {
             }
         }
     }
+}
+
+/// During a move within a block domain, QEMU still reads these devices while their stable paths lead to the copies.
+fn frozen_devices(chain: &LiveChain) -> Vec<VolumeAccess> {
+    let maps = chain.domain.extents.iter().flat_map(|extents| &extents.maps);
+    let allocations = maps.flat_map(|map| &map.volumes).map(|mapped| &mapped.allocation);
+    let frozen = allocations.filter(|allocation| allocation.volume != chain.leaf().volume);
+    frozen.map(|allocation| VolumeAccess::Device(device_name(chain.domain.domain, allocation.id))).collect()
 }
 
 /// `None` if the order keeps the disk's rules.
@@ -43,13 +53,13 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
         | LiveAction::Recover => return None,
     };
     let from_base = || disk.old.layers.iter().map(|layer| layer.volume).skip_while(|id| Some(*id) != committed);
-    let mut volumes = Vec::new();
+    let mut volumes = if order.action == LiveAction::Mirror { frozen_devices(&disk.old) } else { Vec::new() };
     // A device keeps its path in every placement, so libvirt's own rules cover it.
     for chain in std::iter::once(&disk.old).chain(&disk.new).filter(|chain| !chain.leaf().block) {
         for volume in chain.layers.iter().map(|layer| layer.volume) {
             let is_written = volume == chain.leaf().volume || from_base().take(3).any(|id| id == volume);
             let domain = chain.domain.path().join(chain.domain.domain.to_string());
-            let access = VolumeAccess { domain, volume, writable: is_written && !disk.read_only };
+            let access = VolumeAccess::File { domain, volume, writable: is_written && !disk.read_only };
             if !volumes.contains(&access) {
                 volumes.push(access);
             }
@@ -62,7 +72,6 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
 mod tests {
     use super::*;
     use crate::hypervisor::StableVolume;
-    use crate::order::LiveChain;
     use sdm_proto::location::DomainRoot;
     use sdm_proto::location::Location;
     use uuid::Uuid;
@@ -79,6 +88,7 @@ mod tests {
         let domain = DomainRoot {
             extents: None,
             header_offsets: Vec::new(),
+            luns: None,
             location: Location::File { path: path.into(), local: true },
             domain: nil,
             pool: nil,
@@ -92,9 +102,12 @@ mod tests {
         let order = LiveOrder { action, volume: Some(Uuid::from_u128(2)), ..LiveOrder::default() };
         let (disk, new) = (Uuid::nil(), Some(new));
         let disk = LiveDisk { disk, old, new, read_only: false, preallocated: false, leased: false };
-        let text = |access: &VolumeAccess| {
-            let mode = if access.writable { "w" } else { "" };
-            format!("{}{}{mode}", access.domain.parent().unwrap().display(), access.volume.as_u128())
+        let text = |access: &VolumeAccess| match access {
+            VolumeAccess::File { domain, volume, writable } => {
+                let mode = if *writable { "w" } else { "" };
+                format!("{}{}{mode}", domain.parent().unwrap().display(), volume.as_u128())
+            }
+            VolumeAccess::Device(name) => name.clone(),
         };
         allowed(&order, &disk).unwrap().iter().map(text).collect::<Vec<_>>().join(" ")
     }

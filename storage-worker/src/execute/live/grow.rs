@@ -5,6 +5,7 @@ use super::step;
 use super::view::Side;
 use super::view::View;
 use crate::domain::MetaTarget;
+use crate::domain::VolumeChange;
 use crate::execute::build::ProgressTracker;
 use crate::execute::classify_error::OrderError;
 use crate::execute::classify_error::invalid;
@@ -50,7 +51,7 @@ impl Live<'_> {
         self.sync_leaf(chain).await?;
         let domain = self.domains.open(&chain.domain).await?;
         let placed = MetaTarget { placement: chain.placement, creator: "", attempt: &self.order.attempt };
-        if let Err(error) = domain.record_growth(placed, leaf.volume, capacity).await {
+        if let Err(error) = domain.record_change(placed, leaf.volume, VolumeChange::Grown(capacity)).await {
             // The projection that follows every resize writes the file again.
             tracing::warn!(volume = %leaf.volume, %error, "cannot update the .meta file of a resized volume");
         }

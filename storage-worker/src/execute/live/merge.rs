@@ -14,6 +14,8 @@ use super::new_chain;
 use super::step;
 use super::view::Side;
 use super::view::View;
+use crate::domain::MetaTarget;
+use crate::domain::VolumeChange;
 use crate::execute::classify_error::OrderError;
 use crate::execute::classify_error::invalid;
 use crate::execute::free_space::require_room;
@@ -106,6 +108,12 @@ fn backing(layer: StableVolume) -> BackingFile {
 }
 
 impl Live<'_> {
+    async fn record_commit(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
+        let domain = self.domains.open(&disk.old.domain).await?;
+        let target = MetaTarget { placement: disk.old.placement, creator: "", attempt: &self.order.attempt };
+        Ok(domain.record_change(target, merge.lower.volume, VolumeChange::CommitOf(merge.upper.volume)).await?)
+    }
+
     pub(super) async fn merge(&self) -> Result<LiveOutcome, OrderError> {
         let disk = self.disk()?;
         new_chain(disk)?;
@@ -125,6 +133,9 @@ impl Live<'_> {
             match self.prepare_merge(disk, &merge).await {
                 Err(OrderError::Refused(refusal)) => return Ok(LiveOutcome::Unchanged(refusal)),
                 prepared => prepared?,
+            }
+            if merge.kind != JobKind::Pull {
+                self.record_commit(disk, &merge).await?;
             }
             let speed = self.starting_speed().await?;
             refusal = self.try_call(merge.call(view.device.clone(), speed)).await?;

@@ -73,6 +73,13 @@ impl ReserveUsage {
         for run in self.returned.runs() {
             unused.remove(*run);
         }
+        let closed: Vec<_> = unused.runs().iter().flat_map(|run| self.assigned.closed.within(*run)).collect();
+        for run in closed {
+            unused.remove(run);
+            if self.returned.runs().len() < REPORT_ITEMS_MAX {
+                self.returned.insert(run);
+            }
+        }
         // The first pass keeps one volume from taking what the others need to continue.
         for limit in [self.assigned.headroom, u32::MAX] {
             for volume in &self.assigned.volumes {
@@ -157,6 +164,7 @@ mod tests {
             reserve,
             revision: token(1),
             surplus: 0,
+            closed: Default::default(),
         }
     }
 
@@ -169,6 +177,16 @@ mod tests {
         let mut usage = ReserveUsage::new(assigned());
         usage.spend(&[(token(101), 100), (token(102), 100)].into());
         assert_eq!((extents(&usage, 0).len(), extents(&usage, 1)), (9, vec![2, 12, 13]));
+    }
+
+    #[test]
+    fn closed_extents_are_returned_unless_a_volume_has_them() {
+        let mut usage = ReserveUsage::new(assigned());
+        usage.spend(&[(token(101), 2)].into());
+        usage.follow(HostVolumes { closed: ExtentSet::from_iter([ExtentRange { first: 0, count: 15 }]), ..assigned() });
+        usage.spend(&[(token(101), 3)].into());
+        assert_eq!(extents(&usage, 0), [1, 10, 15]);
+        assert_eq!(usage.returned.runs(), [ExtentRange { first: 11, count: 4 }]);
     }
 
     #[test]

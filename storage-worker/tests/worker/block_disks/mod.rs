@@ -1,6 +1,7 @@
 //! Disks on a block domain of two simulated LUNs, which start full of a marker byte. The fixture allocates as the
 //! cluster does, but scatters the extents.
 //!
+//! - `changed_luns`: the removal and the acceptance of LUNs, with power cuts.
 //! - `disposal`: discards and erasures, with power cuts.
 //! - `extent_file`: a volume as a file.
 //! - `handover`: detach, attach and its abort, with power cuts.
@@ -8,6 +9,7 @@
 //! - `records`: damaged and foreign records, scans, and recovery without a cluster.
 //! - `seal`: the end of a thin volume's growth.
 
+mod changed_luns;
 mod disposal;
 mod extent_file;
 mod handover;
@@ -187,7 +189,7 @@ impl Fixture {
     fn root(&self, numbers: &[u128]) -> DomainRoot {
         let maps = numbers.iter().map(|number| self.map(*number)).collect();
         DomainRoot {
-            extents: Some(Box::new(GrantedExtents { maps, shortage: None, disposal: self.disposal })),
+            extents: Some(Box::new(GrantedExtents { maps, shortage: None, disposal: self.disposal, successor: None })),
             ..self.root.clone()
         }
     }
@@ -239,7 +241,9 @@ impl Fixture {
     }
 
     async fn scan(&self, after: Option<Uuid>) -> RecordPage {
-        match done(self.run(Order::ScanRecords(ScanRecords { domain: self.root.clone(), after })).await) {
+        match done(
+            self.run(Order::ScanRecords(ScanRecords { domain: self.root.clone(), after, is_strict: false })).await,
+        ) {
             Done::Scanned(page) => page,
             other => panic!("no scan: {other:?}"),
         }

@@ -86,7 +86,7 @@ impl Fixture {
     }
 
     /// Placement 1 is a raw disk, and placement 2 is its snapshot.
-    async fn with_snapshot() -> Self {
+    pub(super) async fn with_snapshot() -> Self {
         let fixture = Self::new().await;
         let shared = fixture.add_raw_disk(1, &sparse_image()).await;
         fixture.set_map(2, &[shared, fixture.allocate(LEAF, 1)]);

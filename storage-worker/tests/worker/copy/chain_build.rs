@@ -60,6 +60,7 @@ fn specs(layers: &[Layer]) -> Vec<VolumeSpec> {
             verification: Default::default(),
             file_bytes: 0,
             allocated_bytes: 0,
+            name: None,
         };
         parent = Some(volume(*number));
         spec

@@ -64,11 +64,20 @@ pub struct Layout {
     pub small_second_domain: Option<u64>,
     /// Makes the first domain a block domain on a loop device.
     pub block_first_domain: bool,
+    /// Gives the hosts a second loop device, which is in no domain.
+    pub spare_lun: bool,
 }
 
 impl Default for Layout {
     fn default() -> Self {
-        Self { members: 1, hosts: 1, sanlock: false, small_second_domain: None, block_first_domain: false }
+        Self {
+            members: 1,
+            hosts: 1,
+            sanlock: false,
+            small_second_domain: None,
+            block_first_domain: false,
+            spare_lun: false,
+        }
     }
 }
 
@@ -92,6 +101,8 @@ pub struct Rig {
     pub cluster: Cluster,
     /// Runs commands on the first host.
     pub sdm: Sdm,
+    /// The path of the device that [`Layout::spare_lun`] adds.
+    pub spare_lun: Option<String>,
 }
 
 impl Rig {
@@ -123,7 +134,10 @@ impl Rig {
         for name in cluster.member_names() {
             cluster.start_node(&name);
         }
-        let luns = Vec::from_iter(layout.block_first_domain.then(|| Arc::new(create_lun(&cluster.path(DOMAIN_1)))));
+        let mut luns = Vec::from_iter(layout.block_first_domain.then(|| Arc::new(create_lun(&cluster.path(DOMAIN_1)))));
+        let spare = layout.spare_lun.then(|| Arc::new(create_spare_lun(&cluster.path("spare-lun"))));
+        let spare_lun = spare.as_ref().map(|lun| lun.path.clone());
+        luns.extend(spare);
         let hosts: Vec<_> =
             names.iter().map(|name| LibvirtHost::start(&cluster, name, layout.sanlock, &luns)).collect();
         if let Some(binary) = binary {
@@ -132,7 +146,7 @@ impl Rig {
             }
         }
         cluster.await_members(layout.members);
-        let mut rig = Self { sdm: hosts[0].sdm.clone(), hosts, _mount: mount, layout, cluster };
+        let mut rig = Self { sdm: hosts[0].sdm.clone(), hosts, _mount: mount, layout, cluster, spare_lun };
         for name in names {
             rig.cluster.add_options(name, &["--vms"]);
             rig.start_worker(name);
@@ -322,6 +336,11 @@ fn create_lun(file: &Path) -> LoopDevice {
     for mib in 124..284 {
         lun.write_all_at(&old, mib << 20).expect("the LUN is written");
     }
+    LoopDevice::attach(file)
+}
+
+fn create_spare_lun(file: &Path) -> LoopDevice {
+    std::fs::write(file, vec![OLD_BYTE; 64 << 20]).expect("the LUN is written");
     LoopDevice::attach(file)
 }
 

@@ -38,7 +38,7 @@ fn choose(disk: &v1::Disk, bytes_max: u64) -> Op {
         (0, _) if disk.virtual_size < bytes_max => Op::Grow { disk: name, bytes: GROWTH_BYTES },
         (0..3, _) => {
             let to = DOMAINS.iter().find(|(domain, _)| *domain != disk.domain).map_or("", |(domain, _)| domain);
-            Op::Move { disk: name, to: to.to_owned() }
+            Op::Move { disk: name, to: to.to_owned(), keep_sharing: rand::random() }
         }
         (choice, Some(layer)) if choice < 8 || disk.volumes.len() >= LAYERS_MAX => {
             // An aborted commit leaves a layer without a name.
@@ -104,6 +104,12 @@ impl Operations {
     async fn change(mut self, name: &str) {
         let Some(disk) = self.client.disk(name).await else { return };
         let shared = self.client.shared.clone();
+        if shared.plan.drains() && shared.plan.is_block(&disk.domain) && rand::random() {
+            let op = Op::Move { disk: disk.name, to: disk.domain, keep_sharing: true };
+            let id = self.client.submit("drain", name, |link, header| op.clone().ask(link, header)).await;
+            self.finish("drain", id).await;
+            return;
+        }
         let op = choose(&disk, disk_bytes(&shared.plan) + GROWTH_BYTES_MAX);
         if let Op::DeleteSnapshot { name: snapshot, .. } = &op {
             shared.hypervisors.writes().snapshots.remove(&(name.to_owned(), snapshot.clone()));

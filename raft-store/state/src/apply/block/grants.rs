@@ -22,6 +22,8 @@ use crate::state::extents::put_grant;
 use crate::state::extents::put_map;
 use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
+use crate::tables::catalog::Disk;
+use crate::tables::gc::garbage::Kind;
 use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Fence;
 use crate::tables::shared_storage::extents::Grant;
@@ -32,6 +34,7 @@ use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Report;
 use crate::tables::work::VolumeResult;
+use sdm_proto::block::PlacementMap;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::failpoint;
 use sdm_proto::feature_level::LEVEL_10;
@@ -69,7 +72,9 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
     if !uses_luns(state, owner) {
         return;
     }
+    let mut successor = None;
     if let Owner::Deletion(id) = owner {
+        successor = successor_of(state, id);
         drop_shared(state, id);
     }
     discard::take_batch(state, context, owner, attempt.token);
@@ -83,11 +88,13 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
         let mut seen = BTreeSet::new();
         roots.retain(|root| seen.insert(root.domain));
         for root in roots.into_iter().filter(|root| root.location.is_block()) {
-            let own: Vec<PlacementId> = named
+            let mut own: Vec<PlacementId> = named
                 .iter()
                 .filter(|(domain, _)| *domain == root.domain)
                 .map(|(_, id)| PlacementId::from_uuid(*id))
                 .collect();
+            // Adjacent layers can be linked from one placement.
+            own.dedup();
             let is_target = root.domain == order.domain().domain;
             let is_written = writes && is_target;
             let grant = Grant {
@@ -105,10 +112,26 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
                 retry_at_ms: 0,
                 guest: None,
                 is_sent: matches!(order, Order::SendPlacement(_)),
+                successor: successor.clone(),
             };
             put_grant(state, grant);
         }
     }
+}
+
+/// The present placement of a superseded one's disk, if it is in the same domain and must have a mark.
+fn successor_of(state: &State, garbage: Token) -> Option<PlacementMap> {
+    let row = state.garbage.get(&garbage)?;
+    if row.kind != Kind::Superseded || state.meta.feature_level < LEVEL_10 {
+        return None;
+    }
+    // The old leaf may have left the catalog, and a transaction may have changed several disks.
+    let by_volume = row.volumes.iter().rev().find_map(|id| Some(state.volumes.get(id)?.disk));
+    let by_txn = state.txns.get(&row.txn).and_then(|txn| txn.spec.describe().disk);
+    let disk = state.disks.get(&by_txn.or(by_volume)?).filter(|disk| state.is_legal(disk))?;
+    let map =
+        state.extent_maps.get(&disk.placement).filter(|map| map.domain == row.place.domain && map.slot.is_some())?;
+    Some(PlacementMap { placement: map.placement.uuid(), slot: map.slot, volumes: Vec::new() })
 }
 
 /// Whether the order writes the owner records of more extents.
@@ -219,9 +242,14 @@ fn trim(state: &mut State, written: PlacementId, result: &VolumeResult) {
     let allocation_in = |placement| block::allocation_of(state, placement, result.volume).map(|found| found.id);
     let Some(id) = allocation_in(written) else { return };
     // A volume never shrinks, so a wrong result must not free what the catalog knows to be in use.
-    let published =
-        state.users_of(result.volume).next().and_then(|disk| allocation_in(state.disks.get(&disk)?.placement));
-    let is_published = published == Some(id);
+    let users = || state.users_of(result.volume).filter_map(|disk| state.disks.get(&disk));
+    let has_allocation = |disk: &Disk| allocation_in(disk.placement) == Some(id);
+    // From level 10 on, a volume's users can have different copies.
+    let is_published = if state.meta.feature_level >= LEVEL_10 {
+        users().any(has_allocation)
+    } else {
+        users().next().is_some_and(has_allocation)
+    };
     let known = if is_published { state.volumes.get(&result.volume).map_or(0, |row| row.allocated_bytes) } else { 0 };
     allocator::trim(state, id, known.max(result.allocated_bytes).max(result.file_size));
 }
@@ -297,13 +325,26 @@ pub(in crate::apply) fn resend(state: &mut State, id: Token) {
     }
 }
 
-fn grants_in(state: &State, domain: DomainId) -> Vec<Grant> {
+pub(super) fn grants_in(state: &State, domain: DomainId) -> Vec<Grant> {
     state.grants.values().filter(|grant| grant.domain == domain).cloned().collect()
 }
 
 /// Replaces the releases in a domain that has left the catalog, because they wait for LUNs that may never answer.
 pub(in crate::apply) fn domain_removed(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
     keys::remove(state, context, domain);
+    release_without_luns(state, context, domain);
+}
+
+/// Replaces the releases, which wait for the LUNs that their orders named. A seal fails instead, and is then replaced.
+pub(super) fn renew_releases(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
+    for grant in grants_in(state, domain) {
+        if block::is_closed(state, &grant) && grant.growth().is_none() {
+            renew(state, context, grant);
+        }
+    }
+}
+
+pub(super) fn release_without_luns(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
     for mut grant in grants_in(state, domain) {
         // No volume is left to seal, and a fenced host has nothing to release.
         match grant.guest.as_mut().and_then(|guest| guest.growth.take()) {

@@ -66,6 +66,7 @@ fn needed_grants(state: &State, disk: DiskId) -> Vec<NeededGrant> {
             retry_at_ms: 0,
             guest: Some(GuestUse { disk, is_open: true, growth }),
             is_sent: false,
+            successor: None,
         };
         Some(NeededGrant { grant, has_incoming_data: used.incoming_bytes > 0 })
     };

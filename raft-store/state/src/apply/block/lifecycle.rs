@@ -1,5 +1,6 @@
 //! Commits the creation, the growth and the repair of a block domain, and removes its rows.
 
+use super::acceptance;
 use super::grants::RELEASE_WAIT_MS;
 use super::keys;
 use crate::apply::ApplyContext;
@@ -11,6 +12,7 @@ use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
 use crate::state::extents::remove_reserve;
 use crate::tables::catalog::Domain;
+use crate::tables::shared_storage::extents::AcceptanceStage;
 use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::shared_storage::leases::Sanlock;
 use crate::tables::txn::Outcome;
@@ -26,8 +28,12 @@ use sdm_proto::block::LayoutResult;
 use sdm_proto::ids::DomainId;
 
 /// Whether the creation or the growth of a domain gets no attempt now. It waits until no host writes the LUNs of a
-/// former domain, or it is aborted.
+/// former domain, or it is aborted. An acceptance waits in the same way.
 pub(in crate::apply) fn is_held_back(state: &mut State, context: &mut ApplyContext, owner: Owner) -> bool {
+    // A projection rewrites missing records, which would hide that a restored LUN lacks the data too.
+    if let Owner::Projection(placement) = owner {
+        return state.domain_of_placement(placement).is_some_and(|id| block::refuse_outdated(state, id).is_err());
+    }
     let Some(txn) = state.owning_txn(owner) else { return false };
     let Spec::Domain(change) = &txn.spec else { return false };
     let Some((devices, work)) = change.devices().zip(txn.step.as_ref().filter(|work| work.attempt.is_none())) else {
@@ -47,10 +53,16 @@ pub(in crate::apply) fn is_held_back(state: &mut State, context: &mut ApplyConte
         }
         return is_given_up;
     }
-    if devices.is_empty() || work.is_unsettled() {
+    let is_acceptance = matches!(change, DomainChange::Accept(_));
+    if (devices.is_empty() && !is_acceptance) || work.is_unsettled() {
         return false;
     }
-    let Err(refusal) = refuse_former_writers(state, domain, |_| true) else { return false };
+    let released = if is_acceptance {
+        acceptance::require_released(state, domain)
+    } else {
+        refuse_former_writers(state, domain, |_| true)
+    };
+    let Err(refusal) = released else { return false };
     if now < work.unassigned_since_ms.saturating_add(RELEASE_WAIT_MS) {
         state.put_work(owner, Work { retry_at_ms: now.saturating_add(settings.retry_first_ms), ..work.clone() });
     } else {
@@ -67,29 +79,48 @@ pub(in crate::apply) fn commit_layout(
     attempt: &Attempt,
     result: &LayoutResult,
 ) {
-    let txn = state.owning_txn(owner).cloned();
-    let changed = txn.as_ref().and_then(|txn| domain_with_layout(state, txn, result));
-    let (Some(mut txn), Some(domain)) = (txn, changed) else {
-        let error = format!("the result of attempt {} does not fit its order", attempt.token);
-        return state.attempt_failed(context, owner, &error, true);
+    let Some(mut txn) = state.owning_txn(owner).cloned() else { return fail_attempt(state, context, owner, attempt) };
+    let id = if let Spec::Domain(DomainChange::Accept(accept)) = &txn.spec {
+        acceptance::commit(state, context, txn.id, accept, result);
+        accept.domain
+    } else {
+        let Some(domain) = domain_with_layout(state, &txn, result) else {
+            return fail_attempt(state, context, owner, attempt);
+        };
+        let id = domain.id;
+        put_layout(state, context, domain, attempt);
+        id
     };
-    let id = domain.id;
-    let is_new = !state.domains.contains(&id);
-    let lun_count = |state: &State| block::layout(state, id).map(|layout| layout.luns.len());
-    let luns = lun_count(state);
-    state.put_domain(domain);
-    if lun_count(state) != luns {
-        keys::renew_all(state, context, id, luns.unwrap_or(0));
-    }
-    if is_new {
-        state.see_new_domain(attempt.worker, id);
-        give_host_ids(state);
-    }
     if let Some(step) = &mut txn.step {
         step.attempt = None;
     }
     state.note(&mut txn, format!("committed attempt {} ({})", attempt.number, attempt.token));
     state.end(context, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
+}
+
+fn fail_attempt(state: &mut State, context: &mut ApplyContext, owner: Owner, attempt: &Attempt) {
+    let error = format!("the result of attempt {} does not fit its order", attempt.token);
+    state.attempt_failed(context, owner, &error, true);
+}
+
+fn put_layout(state: &mut State, context: &mut ApplyContext, domain: Domain, attempt: &Attempt) {
+    let id = domain.id;
+    let lun_count = |state: &State| block::layout(state, id).map_or(0, |layout| layout.luns.len());
+    let former_count = lun_count(state);
+    state.put_domain(domain);
+    let count = lun_count(state);
+    if count != former_count {
+        // A removal changes the positions of the LUNs.
+        let kept = if count > former_count { former_count } else { 1 };
+        keys::renew_all(state, context, id, kept);
+    }
+    if count < former_count {
+        super::luns::removed(state, context, id);
+    }
+    if former_count == 0 {
+        state.see_new_domain(attempt.worker, id);
+        give_host_ids(state);
+    }
 }
 
 /// The domain's row after the transaction. `None` if the result does not fit the transaction.
@@ -105,6 +136,15 @@ fn domain_with_layout(state: &State, txn: &Txn, result: &LayoutResult) -> Option
     // A repair changes no layout, even if a restored LUN has an older one.
     if let DomainChange::Repair { domain } = change {
         return state.domains.get(domain).cloned();
+    }
+    if let DomainChange::Reduce { domain, lun, .. } = change {
+        let mut reduced = state.domains.get(domain)?.clone();
+        let block = reduced.block.as_mut()?;
+        block.layout.luns.retain(|own| own.wwid != lun.wwid);
+        block.layout.removed.insert_all(&lun.extents);
+        block.draining.retain(|own| own.wwid != lun.wwid);
+        block.missing.retain(|own| own.wwid != lun.wwid);
+        return result.layout.luns.iter().all(|own| own.wwid != lun.wwid).then_some(reduced);
     }
     let DomainChange::Extend { domain, .. } = change else { return None };
     let known = state.domains.get(domain)?;
@@ -142,6 +182,16 @@ pub(in crate::apply) fn forget_extents(state: &mut State) {
     for mut domain in state.domains.values().cloned().collect::<Vec<_>>() {
         let Some(block) = &mut domain.block else { continue };
         block.is_mapped = false;
+        block.outdated = None;
+        block.missing.clear();
+        block.draining.clear();
+        // The reconcile of a restored cluster must take the domain over, and reads all maps anyway.
+        if let Some(acceptance) = &mut block.acceptance {
+            if let AcceptanceStage::Relabeling { sanlock } = acceptance.stage {
+                domain.sanlock = sanlock;
+            }
+            acceptance.stage = AcceptanceStage::Done;
+        }
         remove_maps(state, domain.id, usize::MAX);
         state.put_domain(domain);
     }

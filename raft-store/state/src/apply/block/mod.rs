@@ -6,13 +6,16 @@
 //! - `guests`, `reserves`: the grants of attached disks; the extents with which hosts extend thin volumes.
 //! - `keys`: offers and revokes the keys of SCSI reservations.
 //! - `lifecycle`: creates and extends a domain, and removes its rows.
+//! - `luns`, `acceptance`: draining and missing LUNs; LUNs that have changed outside sdm.
 //! - `restore`: makes maps of the owner records, after a restore and for orphans.
 
+pub(in crate::apply) mod acceptance;
 mod allocator;
 pub(in crate::apply) mod discard;
 pub(in crate::apply) mod grants;
 pub(in crate::apply) mod guests;
 pub(in crate::apply) mod keys;
 pub(in crate::apply) mod lifecycle;
+pub(in crate::apply) mod luns;
 pub(in crate::apply) mod reserves;
 pub(in crate::apply) mod restore;

@@ -3,6 +3,7 @@
 //! A map gets only the slots and extents that are free, so nothing gets two owners, whatever the records say. Nothing is
 //! taken from a map either, so an entry can be repeated, and two reconciles can run at the same time.
 
+use super::acceptance;
 use super::lifecycle::is_growth;
 use crate::apply::ApplyContext;
 use crate::shared_storage::block;
@@ -23,7 +24,6 @@ use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Reuse;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
-use sdm_proto::block::ExtentRange;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::RecordedPlacement;
 use sdm_proto::ids::ClusterId;
@@ -42,6 +42,7 @@ const MAY_BE_A_DISKS: &str = "the extents may belong to a disk that is illegal n
 /// `None` once the domain is mapped, because a scan is then older than the state.
 fn unmapped(state: &State, id: DomainId) -> Result<Option<Domain>, Refusal> {
     let domain = state.known_domain(id)?;
+    acceptance::require_no_old_maps(state, id)?;
     Ok(block::is_unmapped(state, id).then(|| domain.clone()))
 }
 
@@ -140,7 +141,7 @@ pub(in crate::apply) fn adopt_maps(
     }
 }
 
-fn hold(state: &State, row: &mut Garbage, reason: &str) {
+pub(super) fn hold(state: &State, row: &mut Garbage, reason: &str) {
     let by = "sdm backup reconcile".to_owned();
     row.held.get_or_insert(Hold { reason: reason.to_owned(), by, txn: row.txn, since_ms: state.meta.clock_ms });
 }
@@ -197,6 +198,7 @@ pub(in crate::apply) fn finish_maps(state: &mut State, id: DomainId) -> Result<R
             block.is_mapped = true;
         }
         state.put_domain(domain);
+        acceptance::finish(state, id);
     }
     Ok(Reply::Done)
 }
@@ -307,8 +309,8 @@ fn extend_allocation(state: &mut State, domain: DomainId, found: &Allocation) ->
     let slot = if pools.volume_slots.contains(found.slot) { found.slot } else { NO_SLOT };
     let mut allocation = known.unwrap_or(Allocation { id, volume: found.volume, slot, runs: Vec::new() });
     for run in &found.runs {
-        for free in pools.extents.within(*run).filter(|free| free.count > 0).collect::<Vec<ExtentRange>>() {
-            pools.extents.take(free);
+        for free in pools.unowned(*run) {
+            pools.take_extents(free);
             allocation.append(free);
         }
     }

@@ -52,7 +52,8 @@ fn check_catalog(state: &State, adoption: &DiskAdoption) -> Result<(), Refusal> 
     let again = "run `sdm backup reconcile` again";
     check_storage(state, placement)?;
     if let Some(trash) = state.index.trashed_disks.get(&disk.id) {
-        let hint = format!("release the cluster, restore the disk (sdm gc trash restore {trash}), then {again}");
+        let hint =
+            format!("release a suspended cluster, restore the disk (sdm gc trash restore {trash}), then {again}");
         return Err(refusal(format!("disk {} is in the trash", disk.name), hint));
     }
     let is_kept = adoption.replaces == Some(placement.id);
@@ -89,20 +90,22 @@ fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<
     let operator_bar = known.illegal_mark.clone().filter(|bar| !bar.by.is_empty());
     let legal = found.legal && operator_bar.is_none();
     let illegal_mark = operator_bar.or_else(|| found.illegal_mark.clone());
-    // All users of a volume are in one domain, and a leaf has one user, so the first other user decides.
+    // A leaf has one user, so the first other user decides.
     let user = state.volume_users(found.id).find(|user| *user != VolumeUser::Disk(adoption.disk.id));
     let Some((other, domain)) = user.and_then(|user| disk_of(state, user)) else {
         return Ok(Volume { legal, illegal_mark, ..found.clone() });
     };
     let is_written_by = |disk: &Disk| !disk.template && disk.volumes.last() == Some(&found.id);
-    let fits = domain == adoption.placement.domain && (known.parent, known.format) == (found.parent, found.format);
+    // From level 10 on, the users of a volume can move to another domain one at a time.
+    let is_domain_possible = domain == adoption.placement.domain || state.meta.feature_level >= LEVEL_10;
+    let fits = is_domain_possible && (known.parent, known.format) == (found.parent, found.format);
     if !fits || is_written_by(other) || is_written_by(&adoption.disk) {
         let name = &adoption.disk.name;
         let other = &other.name;
         let message = format!("disk {name} uses volume {} in a way that conflicts with disk {other}", found.id);
         let hint = format!(
-            "adopt disk {other} first, then run `sdm backup reconcile` again; if {other} was deleted after the backup and \
-             has no placement left, release the cluster and remove {other} from the catalog and the trash instead"
+            "adopt disk {other} first, then run `sdm backup reconcile` again; if the storage has no placement \
+             of {other}, release a suspended cluster and remove {other} from the catalog and the trash instead"
         );
         return Err(refusal(message, hint));
     }
@@ -110,7 +113,14 @@ fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<
     // The other user may have been deleted after the backup, which has allowed a commit.
     let is_committed = found.overwritten && known.disk == adoption.disk.id;
     let overwritten = known.overwritten || (is_committed && state.meta.feature_level >= LEVEL_10);
-    Ok(Volume { legal, illegal_mark, overwritten, snapshot: snapshot.clone(), ..known.clone() })
+    Ok(Volume {
+        legal,
+        illegal_mark,
+        overwritten,
+        snapshot: snapshot.clone(),
+        has_equal_copies: false,
+        ..known.clone()
+    })
 }
 
 /// The volume rows of an adoption that keeps every rule of the catalog.
@@ -133,6 +143,18 @@ fn checked_volumes(state: &State, adoption: &DiskAdoption) -> Result<Vec<Volume>
     Ok(contents.volumes)
 }
 
+/// Drops the disk from the trash if accepted LUNs lack that placement, so that the one which they have can be adopted.
+fn drop_lost_trash(state: &mut State, adoption: &DiskAdoption) {
+    let domain = adoption.placement.domain;
+    let Some(row) = state.index.trashed_disks.get(&adoption.disk.id).and_then(|id| state.garbage.get(id)) else {
+        return;
+    };
+    let is_lost = row.place.domain == domain && row.placement.is_some_and(|id| !state.extent_maps.contains(&id));
+    if is_lost && block::is_accepting(state, domain) {
+        state.remove_garbage(row.id);
+    }
+}
+
 impl State {
     pub(in crate::apply) fn adopt_disk(
         &mut self,
@@ -145,6 +167,7 @@ impl State {
             // The command was repeated.
             return Ok(Reply::Done);
         }
+        drop_lost_trash(self, adoption);
         let volumes = checked_volumes(self, adoption)?;
         if let Some(replaced) = replaces.filter(|id| *id != placement.id) {
             self.remove_projection(replaced);
@@ -180,11 +203,13 @@ impl State {
         let is_built = self.open_txns_from(0).flat_map(|txn| &txn.built).any(|built| built.placement == placement.id);
         let is_in_use =
             is_built || block::grants_on(self, placement.id).any(|grant| grant.written == Some(placement.id));
-        if is_in_use || self.placements.contains(&placement.id) || self.creator_of(placement).is_none() {
+        let is_own = self.creator_of(placement).is_none()
+            && !block::predates_acceptance(self, placement.domain, placement.token);
+        if is_in_use || self.placements.contains(&placement.id) || is_own {
             let message = format!("placement {} is in the catalog, or was created by this cluster", placement.id);
             return Err(refusal(message, "`sdm backup reconcile --dry-run` lists the unknown placements"));
         }
-        self.hold_rejected(context, placement, bytes, "an operator discarded it after a restore");
+        self.hold_rejected(context, placement, bytes, "it was not adopted after a restore");
         Ok(Reply::Done)
     }
 

@@ -2,6 +2,7 @@
 //! without creating garbage: the old cluster may have committed them, so their files may be the only copy of a disk.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::acceptance;
 use crate::apply::block::lifecycle::forget_extents;
 use crate::apply::block::restore::finish_maps;
 use crate::apply::block::restore::restore_layout;
@@ -9,9 +10,11 @@ use crate::apply::block::restore::restore_maps;
 use crate::apply::cluster::members::member;
 use crate::apply::disk::pending_merges;
 use crate::apply::domain::sanlock::skip_host_ids;
+use crate::apply::replicas;
 use crate::apply::vm::fencing::forget_evidence;
 use crate::command::AddMember;
 use crate::shared_storage::block;
+use crate::shared_storage::copies;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
@@ -223,7 +226,8 @@ impl State {
         context: &mut ApplyContext,
         step: &Reconcile,
     ) -> Result<Reply, Refusal> {
-        if self.meta.restored.is_none() {
+        let has_accepted_luns = self.domains.values().any(|row| block::acceptance(self, row.id).is_some());
+        if self.meta.restored.is_none() && !has_accepted_luns {
             return Err(Refusal::new(
                 Class::Precondition,
                 Reason::NotRestored,
@@ -238,6 +242,7 @@ impl State {
             Reconcile::GrownVolumes { volumes } => self.record_grown_sizes(volumes),
             Reconcile::AdoptDisk(adoption) => self.adopt_disk(context, adoption),
             Reconcile::Discard { placement, bytes } => self.discard_unknown(context, placement, *bytes),
+            Reconcile::Forget { domain } => acceptance::forget(self, *domain),
             Reconcile::Layout { domain, layout } => restore_layout(self, *domain, layout),
             Reconcile::Maps { domain, placements } => restore_maps(self, context, *domain, placements),
             Reconcile::Mapped { domain } => finish_maps(self, *domain),
@@ -296,25 +301,41 @@ impl State {
 
     fn mark_volumes(&mut self, volumes: &[ReadVolume]) -> Result<Reply, Refusal> {
         check_volume_count(volumes.len())?;
+        let mut leaves_over_lost_copies = Vec::new();
         for read in volumes.iter().filter(|read| self.placements.contains(&read.placement)).collect::<Vec<_>>() {
             let Some(row) = self.volumes.get(&read.volume).cloned() else { continue };
+            if matches!(read.presence, VolumePresence::Missing | VolumePresence::Damaged) {
+                let barred = copies::barred_volume(self, read.placement, read.volume);
+                if barred != Some(read.volume) {
+                    leaves_over_lost_copies.extend(barred);
+                    continue;
+                }
+            }
             // A scan never overrides an operator's decision.
             let was_missing =
                 row.illegal_mark.as_ref().is_some_and(|bar| bar.by.is_empty() && bar.reason == IllegalReason::Missing);
+            let is_accepting = self.domain_of_placement(read.placement).is_some_and(|id| block::is_accepting(self, id));
             match read.presence {
                 VolumePresence::Missing if row.legal => self.put_legality(row, false, "", IllegalReason::Missing),
                 // After the release, this cluster may have created the directory, or the operator has decided.
-                VolumePresence::Superseded if row.legal && self.is_suspended() => {
+                VolumePresence::Superseded if row.legal && (self.is_suspended() || is_accepting) => {
                     self.put_legality(row, false, "", IllegalReason::Superseded);
                 }
                 VolumePresence::There if was_missing => self.put_legality(row, true, "", IllegalReason::Missing),
                 VolumePresence::Damaged if row.legal => {
                     self.put_legality(row, false, "", IllegalReason::Other(DAMAGED_RECORDS.into()));
+                    replicas::record_loss(self, read.volume, DAMAGED_RECORDS);
                 }
                 VolumePresence::There
                 | VolumePresence::Missing
                 | VolumePresence::Superseded
                 | VolumePresence::Damaged => {}
+            }
+        }
+        for leaf in leaves_over_lost_copies {
+            if let Some(row) = self.volumes.get(&leaf).filter(|row| row.legal).cloned() {
+                let reason = "the disk's copy of a shared volume is missing or damaged";
+                self.put_legality(row, false, "", IllegalReason::Other(reason.into()));
             }
         }
         Ok(Reply::Done)

@@ -170,7 +170,7 @@ impl State {
     ) -> Result<(), Refusal> {
         for (layer, result) in chain_plan.layers.iter().zip(volumes) {
             let source = match layer.from {
-                LayerSource::Link => Some(result.volume),
+                LayerSource::Link | LayerSource::LinkCopy(_) => Some(result.volume),
                 LayerSource::Bytes(volume) => Some(volume),
                 LayerSource::Fresh
                 | LayerSource::Flatten(_)
@@ -257,6 +257,7 @@ impl State {
                 LayerSource::Fresh => row.parent.is_some() && txn.live().is_none(),
                 LayerSource::Link => row.unwritten && Some(row.id) == leaf,
                 LayerSource::Bytes(_)
+                | LayerSource::LinkCopy(_)
                 | LayerSource::Flatten(_)
                 | LayerSource::Changes { .. }
                 | LayerSource::Received { .. } => false,

@@ -9,6 +9,7 @@
 //! - `merge_in_place`: deletes a snapshot without a new file.
 //! - `pending_merges`: removes the name of a snapshot at once, and merges its volume later.
 //! - `projections`: metadata changes and their `.meta` updates.
+//! - `relocation`: commits a move that keeps shared volumes shared.
 //! - `resize`: grows a disk in place.
 
 pub(crate) mod acceptance;
@@ -20,4 +21,5 @@ pub(crate) mod measurements;
 pub(crate) mod merge_in_place;
 pub(crate) mod pending_merges;
 pub(crate) mod projections;
+pub(crate) mod relocation;
 pub(crate) mod resize;

@@ -92,7 +92,11 @@ impl State {
                 self.next_section(context, txn, false);
             }
             DomainChange::EnableSanlock { domain, sanlock } => commit_enable(self, context, txn, *domain, *sanlock),
-            DomainChange::CreateBlock(_) | DomainChange::Extend { .. } | DomainChange::Repair { .. } => {
+            DomainChange::CreateBlock(_)
+            | DomainChange::Extend { .. }
+            | DomainChange::Repair { .. }
+            | DomainChange::Reduce { .. }
+            | DomainChange::Accept(_) => {
                 self.attempt_failed(context, Owner::Step(txn.id), "the worker's result has no layout", true);
             }
             DomainChange::Maintenance { .. }
@@ -102,6 +106,7 @@ impl State {
             | DomainChange::Forget { .. }
             | DomainChange::SetFencing { .. }
             | DomainChange::SetDisposal { .. }
+            | DomainChange::Drain { .. }
             | DomainChange::Discard { .. }
             | DomainChange::DisableSanlock { .. } => {}
         }

@@ -1,10 +1,12 @@
 //! Applies domain changes. Most commit in a single entry; detach and attach first need a worker to update storage.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::acceptance;
 use crate::apply::block::discard;
 use crate::apply::block::grants;
 use crate::apply::block::keys;
 use crate::apply::block::lifecycle::remove_maps;
+use crate::apply::block::luns;
 use crate::apply::domain::sanlock;
 use crate::state::State;
 use crate::tables::catalog::Domain;
@@ -42,6 +44,12 @@ impl State {
         if let DomainChange::Discard { .. } = change {
             return discard::start_batch(self, context, txn, DiscardProgress::default());
         }
+        if let DomainChange::Reduce { domain, lun, .. } = change {
+            luns::set_draining(self, context, *domain, lun, true);
+        }
+        if let DomainChange::Accept(accept) = change {
+            acceptance::begin(self, context, accept);
+        }
         let is_enabled = matches!(change, DomainChange::EnableSanlock { domain, .. }
             if self.domains.get(domain).is_some_and(|row| row.sanlock.is_some()));
         if change.has_step() && !is_enabled {
@@ -70,12 +78,15 @@ impl State {
                 DomainChange::SetDisposal { discards, erases, .. } => {
                     discard::set_disposal(self, id, *discards, *erases)
                 }
+                DomainChange::Drain { lun, is_on, .. } => luns::set_draining(self, context, id, lun, *is_on),
                 DomainChange::DisableSanlock { .. } => sanlock::disable(self, context, domain),
                 DomainChange::Detach { .. }
                 | DomainChange::Attach(_)
                 | DomainChange::CreateBlock(_)
                 | DomainChange::Extend { .. }
                 | DomainChange::Repair { .. }
+                | DomainChange::Reduce { .. }
+                | DomainChange::Accept(_)
                 | DomainChange::Discard { .. }
                 | DomainChange::Forget { .. }
                 | DomainChange::EnableSanlock { .. } => {}
@@ -186,6 +197,7 @@ impl State {
                 ownership: None,
                 mount: None,
                 lun_faults: Vec::new(),
+                missing_luns: Vec::new(),
             };
             worker.domains.insert(domain, probe);
             self.put_worker(worker);

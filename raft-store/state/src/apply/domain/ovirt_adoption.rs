@@ -364,6 +364,10 @@ impl State {
         if domain.block.is_some() && !worker.supports_block_domains() {
             return Some("its release has no block domains; upgrade the worker".to_owned());
         }
+        // It would write to the former LUNs, if its paths still lead to them.
+        if domain.block.as_ref().is_some_and(|block| block.acceptance.is_some()) && !worker.is_0_4_or_later() {
+            return Some("its release cannot verify accepted LUNs; upgrade the worker".to_owned());
+        }
         (worker.ignores_limits && domain.from_ovirt).then(|| TOO_OLD.to_owned())
     }
 }

@@ -41,6 +41,7 @@ impl State {
             && garbage.held.is_none()
             && !self.is_garbage_blocked(garbage)
             && !block::is_unmapped(self, garbage.place.domain)
+            && block::refuse_outdated(self, garbage.place.domain).is_ok()
             && (garbage.place.whole_domain || !self.is_domain_locked(garbage.place.domain))
     }
 

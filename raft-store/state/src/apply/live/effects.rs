@@ -1,6 +1,7 @@
 //! What each live operation changes in the catalog: before QEMU acts, at the commit, and at an abort.
 
 use crate::apply::ApplyContext;
+use crate::apply::disk::relocation;
 use crate::apply::replicas;
 use crate::apply::vm::hotplug;
 use crate::measurement::grown_size;
@@ -13,6 +14,7 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Hold;
 use crate::tables::txn::Built;
 use crate::tables::txn::Outcome;
+use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::Stage;
@@ -42,6 +44,12 @@ pub(super) fn commit(
             let leaf = state.chain(disk).last().map(|leaf| leaf.id);
             let grown: Vec<_> = results.iter().filter(|result| Some(result.volume) == leaf).cloned().collect();
             outcome = state.commit_resize(context, disk, Some(size), &grown);
+        }
+        LiveForm::Move { disk, to } if matches!(txn.spec, Spec::RelocateDisk { .. }) => {
+            for built in built {
+                outcome = relocation::commit(state, context, txn.id, built.token, disk, to, &built.volumes);
+                outcome.bytes = relocation::copied_bytes(&built.marker, &built.volumes);
+            }
         }
         LiveForm::Move { disk, to } => {
             for built in built {

@@ -60,7 +60,7 @@ pub(in crate::apply) fn built(
     };
     // QEMU writes the other volumes, so their checksums would be wrong.
     let kept = chain_plan.layers.iter().zip(results).map(|(layer, result)| match layer.from {
-        LayerSource::Bytes(_) => result.clone(),
+        LayerSource::Bytes(_) | LayerSource::LinkCopy(_) => result.clone(),
         LayerSource::Link
         | LayerSource::Fresh
         | LayerSource::Flatten(_)

@@ -24,6 +24,15 @@ pub(super) fn record(state: &mut State, volume: VolumeId, unix_ms: u64, result: 
     }
 }
 
+/// Makes the next sync repair the replica that has this volume, if there is one. No verification could read the volume.
+pub(in crate::apply) fn record_loss(state: &mut State, volume: VolumeId, reason: &str) {
+    let Some(row) = state.volumes.get(&volume).cloned() else { return };
+    if state.meta.feature_level >= LEVEL_10 && holding_replica(state, row.disk).is_some() {
+        state.put_volume(row.without_checksums());
+        record(state, volume, 0, CheckResult::Damaged(reason.into()));
+    }
+}
+
 /// Records a check that a member has run outside a transaction. It is void if the disk has another placement by now.
 pub(in crate::apply) fn record_checks(
     state: &mut State,

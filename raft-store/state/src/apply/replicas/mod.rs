@@ -19,9 +19,11 @@ mod sources;
 mod tasks;
 
 pub(in crate::apply) use checks::record_checks;
+pub(in crate::apply) use checks::record_loss;
 pub(in crate::apply) use readers::has_outdated_order;
 pub(in crate::apply) use readers::yield_to_reader;
 pub(in crate::apply) use renewals::leaf_replaced;
+pub(in crate::apply) use replaced::disk_moved;
 pub(in crate::apply) use replaced::placement_replaced;
 pub(in crate::apply) use requests::commit_change;
 pub(in crate::apply) use sources::disk_removed;

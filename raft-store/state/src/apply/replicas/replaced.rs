@@ -11,6 +11,7 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::token::Token;
 
 /// The old placements that one disk keeps. An hourly sync with a merge makes half as many in a day.
@@ -50,6 +51,13 @@ pub(in crate::apply) fn placement_replaced(state: &mut State, txn: &Txn, disk: D
         }
     }
     put_replica(state, replica);
+}
+
+/// Call when a disk has moved to this domain. Its replica creates further disks there, and a mirror must follow it.
+pub(in crate::apply) fn disk_moved(state: &mut State, disk: DiskId, domain: DomainId) {
+    let Some(replica) = holding_replica(state, disk).cloned() else { return };
+    release(state, &replica);
+    put_replica(state, Replica { domain, ..replica });
 }
 
 /// Returns whether the collector can now delete the garbage.

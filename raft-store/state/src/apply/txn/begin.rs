@@ -12,10 +12,12 @@ use crate::chain_plan_operations;
 use crate::command::Begin;
 use crate::plan::Plan;
 use crate::plan::chain_plan::inheritance;
+use crate::plan::disk::relocation;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
 use crate::plan::disk::snapshots::defers_merge;
 use crate::plan::domain::block_space;
 use crate::plan::domain::handback::check_worker_release;
+use crate::plan::increments::current_copy;
 use crate::plan::replicas::check_workers;
 use crate::plan::shared_storage::leases;
 use crate::plan::throttle::check_limit;
@@ -23,6 +25,7 @@ use crate::plan::vm::live;
 use crate::plan::work_kind::JobPlan;
 use crate::plan::work_kind::WorkKind;
 use crate::shared_storage::block;
+use crate::shared_storage::luns::refuse_missing_data;
 use crate::special_operations;
 use crate::state::State;
 use crate::state::runs::forget_saves;
@@ -380,6 +383,18 @@ impl State {
     pub(crate) fn check_start(&self, txn: &Txn) -> Result<(), Refusal> {
         check_limit(self, txn)?;
         check_labels(&txn.labels)?;
+        if let Some(disk) = txn.spec.describe().disk.and_then(|id| self.disks.get(&id))
+            && let Err(refusal) = refuse_missing_data(self, disk)
+            && self.work_kind(txn) != WorkKind::Instant
+        {
+            return Err(refusal);
+        }
+        if let Some(copy) = current_copy(txn) {
+            for disk in [Some(copy.source), copy.target].iter().flatten().filter_map(|id| self.disks.get(id)) {
+                refuse_missing_data(self, disk)?;
+            }
+        }
+        relocation::check_start(self, txn)?;
         if let Some(live) = txn.live() {
             return live::check_start(self, txn, live);
         }

@@ -8,6 +8,7 @@ use crate::apply::disk::commits;
 use crate::apply::disk::digests::record_digest;
 use crate::apply::disk::digests::record_export;
 use crate::apply::disk::pending_merges;
+use crate::apply::disk::relocation;
 use crate::apply::domain::sanlock::leases_initialized;
 use crate::apply::live::interruptions;
 use crate::apply::live::merge::with_remnant_hint;
@@ -242,6 +243,7 @@ impl State {
                 self.commit_resize(context, disk, wanted, volumes)
             }
             Spec::AcceptVolume { disk, .. } => self.commit_acceptance(context, &mut txn, disk, volumes),
+            Spec::RelocateDisk { disk, to } => relocation::commit(self, context, id, attempt.token, disk, to, volumes),
             chain_plan_operations!() if self.chain_plan(&txn).is_some() => {
                 self.commit_built(context, &mut txn, attempt, volumes)
             }
@@ -265,6 +267,8 @@ impl State {
         let blake3 = volumes.last().and_then(|volume| volume.blake3);
         let has_digests = self.meta.feature_level >= LEVEL_8;
         let digest = if has_digests { volumes.last().and_then(|volume| volume.digest) } else { None };
+        let marker_with_links = txn.marker.as_ref().filter(|marker| !marker.links.is_empty());
+        let bytes = marker_with_links.map_or(bytes, |marker| relocation::copied_bytes(marker, volumes));
         let outcome = Outcome { bytes, blake3, digest, ..outcome };
         // The committed attempt is no longer assigned, and its output must not become garbage.
         self.clear_attempt(&mut txn);

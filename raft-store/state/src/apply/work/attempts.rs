@@ -334,7 +334,9 @@ impl State {
             if assigned < most {
                 let is_assigned = self.assign(context, owner);
                 let is_queued = self.work_of(owner).is_some_and(|work| work.queued.is_some());
-                assigned += usize::from(is_assigned || is_queued);
+                if is_assigned || is_queued {
+                    assigned += 1;
+                }
             } else {
                 // Due at once, so the next Tick assigns it.
                 work.retry_at_ms = now.max(1);

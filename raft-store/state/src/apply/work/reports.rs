@@ -4,6 +4,7 @@ use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::keys;
 use crate::apply::block::lifecycle::commit_layout;
+use crate::apply::block::luns;
 use crate::apply::disk::commits;
 use crate::apply::disk::pending_merges;
 use crate::apply::gc::collect::hold_foreign_records;
@@ -124,6 +125,7 @@ impl State {
                 let mut probe = DomainProbe { seen_ms, error, ownership, mount, ..item.probe.clone() };
                 if self.meta.feature_level < LEVEL_10 {
                     probe.lun_faults.clear();
+                    probe.missing_luns.clear();
                 }
                 worker.domains.insert(item.domain, probe);
             }
@@ -131,6 +133,7 @@ impl State {
         self.put_worker(worker);
         for item in items {
             keys::repair(self, context, id, item.domain);
+            luns::follow_probes(self, context, item.domain);
         }
         context.workers_changed = true;
         self.wake_late_writer(id);

@@ -3,6 +3,7 @@
 use crate::index::volume_users::VolumeUser;
 use crate::plan::Plan;
 use crate::plan::chain_plan::SECTOR_BYTES;
+use crate::plan::disk::relocation;
 use crate::plan::disk::snapshots::check_description;
 use crate::plan::disk::snapshots::own_locks;
 use crate::plan::disk_label;
@@ -10,6 +11,7 @@ use crate::plan::disk_name;
 use crate::plan::plan;
 use crate::remedies::remedies;
 use crate::runs::foreign_chain;
+use crate::shared_storage::copies;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
@@ -28,6 +30,7 @@ use sdm_proto::values::labels::check_labels;
 pub(in crate::plan) fn plan_accept(state: &State, disk: DiskId, volume: VolumeId) -> Result<Plan, Refusal> {
     let (disk, domain) = state.known_disk(disk)?;
     state.place_in_chain(disk, volume)?;
+    relocation::refuse_several_copies(state, disk, volume)?;
     // A guest that writes the leaf would outdate the new hash at once.
     if disk.volumes.last() == Some(&volume) {
         state.refuse_attached(disk, Access::Read)?;
@@ -192,6 +195,7 @@ impl State {
     /// Refuses to read a disk that has an illegal volume.
     pub(crate) fn refuse_illegal(&self, disk: &Disk) -> Result<(), Refusal> {
         crate::runs::foreign_chain::refuse_use(self, disk)?;
+        copies::refuse_lost_template(self, disk)?;
         let Some(row) = self.chain(disk.id).find(|row| !row.legal) else { return Ok(()) };
         let why = self.why_illegal(row).unwrap_or_else(|| "no reason is recorded".to_owned());
         let message = format!("disk {} is illegal: its volume {} must not be used ({why})", disk.name, row.id);

@@ -88,5 +88,5 @@ pub(crate) fn merge_marker(state: &State, txn: &Txn) -> Option<Marker> {
         0 => vec![merge.lower.id],
         _ => merge.layers(state).iter().map(|layer| layer.volume.id).collect(),
     };
-    Some(Marker { disk: Some(merge.disk.id), volumes })
+    Some(Marker::new(merge.disk.id, volumes))
 }

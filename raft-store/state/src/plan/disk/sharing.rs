@@ -7,10 +7,12 @@ use crate::plan::disk::snapshots::own_locks;
 use crate::plan::disk_label;
 use crate::plan::plan;
 use crate::runs;
+use crate::shared_storage::copies;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::locks::BLOCKERS_SHOWN;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
@@ -45,7 +47,11 @@ impl State {
             self.user_word(first)
         );
         let refusal = Refusal::new(Class::Precondition, Reason::SharedVolume, message);
-        let refusal = refusal.hint(self.move_hint(disk, to, &others));
+        let mut hint = self.move_hint(disk, to, &others);
+        if self.meta.feature_level >= LEVEL_10 {
+            hint.push_str("; or add --keep-sharing, which gives the target one copy of the shared volumes");
+        }
+        let refusal = refusal.hint(hint);
         Err(others.iter().fold(refusal, |refusal, user| self.add_user_blocker(refusal, user)))
     }
 
@@ -186,7 +192,8 @@ impl State {
 
     /// Refuses to delete a template while clones use its volumes.
     pub(in crate::plan) fn refuse_cloned(&self, disk: &Disk) -> Result<(), Refusal> {
-        if !disk.template {
+        // The clones of a lost template cannot depend on its placement.
+        if !disk.template || copies::refuse_lost_template(self, disk).is_err() {
             return Ok(());
         }
         let others = self.others_of(disk);

@@ -5,6 +5,7 @@ use crate::plan::domain_word;
 use crate::plan::plan;
 use crate::plan::shared_storage::block_guests;
 use crate::shared_storage::block;
+use crate::shared_storage::luns::refuse_guest;
 use crate::shared_storage::reservations;
 use crate::state::State;
 use crate::tables::attachments::Access;
@@ -28,7 +29,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 /// A LUN has many paths, so no lock on a path keeps two transactions from taking the same LUN.
-fn empty_luns() -> (Resource, Mode) {
+pub(super) fn empty_luns() -> (Resource, Mode) {
     (Resource::Name("luns/empty".to_owned()), Mode::Exclusive)
 }
 
@@ -177,6 +178,7 @@ pub(in crate::plan) fn check_attach(state: &State, host: &Worker, disk: &Disk, a
         return Err(Refusal::new(Class::Precondition, Reason::StorageUnsupported, message)
             .hint("attach it with --read-only, or give it to a VM: sdm vm attach VM DISK"));
     }
+    refuse_guest(state, disk)?;
     block_guests::refuse_unsealed(state, disk)
 }
 

@@ -82,8 +82,13 @@ fn new_volumes(state: &State, txn: &Txn) -> Option<(DomainId, Vec<NewVolume>)> {
     }
     let chain_plan = state.chain_plan(txn)?;
     let new_volume = |layer: &Layer| {
-        let is_linked = layer.from == LayerSource::Link;
-        let linked = if is_linked { chain_plan.source.as_ref().map(|source| source.placement) } else { None };
+        let linked = if let LayerSource::LinkCopy(placement) = layer.from {
+            Some(placement)
+        } else if layer.from == LayerSource::Link {
+            chain_plan.source.as_ref().map(|source| source.placement)
+        } else {
+            None
+        };
         NewVolume { volume: layer.volume.id, linked, bytes: length(&chain_plan, layer) }
     };
     Some((chain_plan.target, chain_plan.layers.iter().map(new_volume).collect()))
@@ -93,7 +98,7 @@ fn length(chain_plan: &ChainPlan, layer: &Layer) -> u64 {
     let row = &layer.volume;
     let source = |id: &VolumeId| chain_plan.source.as_ref()?.volume(*id);
     match &layer.from {
-        LayerSource::Link => 0,
+        LayerSource::Link | LayerSource::LinkCopy(_) => 0,
         LayerSource::Changes { bytes, .. } | LayerSource::Received { bytes } => with_tables(*bytes),
         LayerSource::Bytes(id) => source(id).map_or(0, |source| source.file_size),
         LayerSource::Fresh | LayerSource::Flatten(_) if row.format == Format::Raw => row.virtual_size,

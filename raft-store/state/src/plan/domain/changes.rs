@@ -1,13 +1,16 @@
 //! Plans domain changes, and refuses requests immediately when a domain's state forbids them.
 
+use super::luns;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::Plan;
+use crate::plan::disk::relocation;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
 use crate::plan::domain::block_domains;
 use crate::plan::domain::sanlock;
 use crate::plan::domain_word;
 use crate::plan::plan;
 use crate::shared_storage::block;
+use crate::shared_storage::luns::require_all;
 use crate::state::State;
 use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Domain;
@@ -19,6 +22,7 @@ use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::locks::Resource;
+use crate::tables::replicas::Replica;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::AttachDomain;
@@ -50,7 +54,7 @@ const SECTIONS_MAX: u32 = 100_000;
 /// Disks checked for users in other domains before a detach begins. The rest are checked section by section.
 const PRECHECKED_DISKS_MAX: usize = 200;
 
-fn name_of(domain: &Name) -> (Resource, Mode) {
+pub(super) fn name_of(domain: &Name) -> (Resource, Mode) {
     (Resource::Name(format!("domain/{domain}")), Mode::Exclusive)
 }
 
@@ -60,10 +64,29 @@ impl State {
     pub(crate) fn plan_admitted(&self, spec: &Spec, own_lock: Option<u64>) -> Result<Plan, Refusal> {
         let plan = self.plan(with_snapshot_volume(self, spec)?.as_ref().unwrap_or(spec))?;
         if let Spec::Domain(change) = spec {
-            if let DomainChange::Detach { domain } | DomainChange::Delete { domain } = change {
-                self.refuse_domain_in_use(*domain, spec, own_lock)?;
-            } else if let DomainChange::Forget { domain } = change {
-                self.refuse_forget(*domain, own_lock)?;
+            match change {
+                DomainChange::Detach { domain } | DomainChange::Delete { domain } => {
+                    require_all(self, *domain)?;
+                    self.refuse_domain_in_use(*domain, spec, own_lock)?;
+                }
+                DomainChange::Forget { domain } => self.refuse_forget(*domain, own_lock)?,
+                DomainChange::Reduce { domain, lun, is_lost } => luns::refuse_lun_in_use(self, *domain, lun, *is_lost)?,
+                DomainChange::Accept(accept) => luns::refuse_accept(self, accept, own_lock)?,
+                DomainChange::Extend { domain, .. }
+                | DomainChange::Repair { domain }
+                | DomainChange::Discard { domain } => {
+                    require_all(self, *domain)?;
+                }
+                DomainChange::Maintenance { .. }
+                | DomainChange::Activate { .. }
+                | DomainChange::Rename { .. }
+                | DomainChange::Attach(_)
+                | DomainChange::EnableSanlock { .. }
+                | DomainChange::DisableSanlock { .. }
+                | DomainChange::CreateBlock(_)
+                | DomainChange::SetFencing { .. }
+                | DomainChange::SetDisposal { .. }
+                | DomainChange::Drain { .. } => {}
             }
             return Ok(plan);
         }
@@ -113,6 +136,9 @@ impl State {
             DomainChange::CreateBlock(create) => block_domains::plan_create(self, create),
             DomainChange::Extend { domain, devices } => block_domains::plan_extend(self, *domain, devices),
             DomainChange::Repair { domain } => block_domains::plan_repair(self, *domain),
+            DomainChange::Drain { domain, lun, is_on } => luns::plan_drain(self, *domain, lun, *is_on),
+            DomainChange::Reduce { domain, lun, .. } => luns::plan_reduce(self, *domain, lun),
+            DomainChange::Accept(accept) => luns::plan_accept(self, accept),
             DomainChange::SetDisposal { domain, discards, erases } => {
                 block_domains::plan_disposal(self, *domain, *discards, *erases)
             }
@@ -331,7 +357,11 @@ impl State {
             let words = late.unwrap_or_else(|| "the domain's name is being written to the storage; wait".to_owned());
             found.push(blocker("projection", id.to_string(), &words));
         }
-        for replica in self.replicas.values().filter(|replica| replica.domain == id).take(BLOCKERS_SHOWN) {
+        let has_points_here = |replica: &&Replica| {
+            let has_disk_here = replica.targets().any(|disk| self.domain_of_disk(disk) == Some(id));
+            replica.domain == id || (has_disk_here && self.meta.feature_level >= LEVEL_10)
+        };
+        for replica in self.replicas.values().filter(has_points_here).take(BLOCKERS_SHOWN) {
             let words = format!(
                 "keeps its points in the domain; sdm replica promote {0}, or sdm replica delete {0}",
                 replica.name
@@ -350,6 +380,9 @@ impl State {
         }
         if !deleting {
             found.extend(self.sharers_elsewhere(id).into_iter().take(BLOCKERS_SHOWN));
+            if found.is_empty() {
+                found.extend(relocation::detach_blockers(self, id));
+            }
             // oVirt would reuse the extents, and a thin volume may have some that only its seal finds.
             let grants = self.grants.values().filter(|grant| grant.domain == id && block::is_closed(self, grant));
             let hosts: BTreeSet<_> = grants.map(|grant| grant.worker).collect();
@@ -415,7 +448,8 @@ impl State {
                         continue;
                     }
                     let words = format!(
-                        "is in domain {} and shares volumes with disks in this domain; run `sdm disk flatten {}`",
+                        "is in domain {} and shares volumes with disks in this domain; move them to one domain \
+                         (sdm disk move DISK --to DOMAIN --keep-sharing), or run `sdm disk flatten {}`",
                         domain.map_or("?", |domain| domain.name.as_str()),
                         disk.name
                     );
@@ -438,7 +472,7 @@ impl State {
     }
 
     /// Blockers for the locks on a domain, except `own_lock` and those in `ending`.
-    fn domain_locks(&self, id: DomainId, own_lock: Option<u64>, ending: &[(u64, TxnId)]) -> Vec<Blocker> {
+    pub(super) fn domain_locks(&self, id: DomainId, own_lock: Option<u64>, ending: &[(u64, TxnId)]) -> Vec<Blocker> {
         let locks = self
             .lock_blockers_except(&exclusive_lock_on(id), ending)
             .into_iter()
@@ -465,7 +499,7 @@ impl State {
         locks.filter_map(|lock| self.locks.get(&lock)).map(words).collect()
     }
 
-    fn attachment_blocker(&self, attachment: &Attachment) -> Blocker {
+    pub(super) fn attachment_blocker(&self, attachment: &Attachment) -> Blocker {
         let disk =
             self.disks.get(&attachment.disk).map_or_else(|| attachment.disk.to_string(), |disk| disk.name.to_string());
         let words =
@@ -473,7 +507,7 @@ impl State {
         blocker("attachment", attachment.token.to_string(), &words)
     }
 
-    fn garbage_blocker(&self, garbage: &Garbage) -> Blocker {
+    pub(super) fn garbage_blocker(&self, garbage: &Garbage) -> Blocker {
         let mut next = self.deletion_hint(garbage);
         if self.restorable(garbage).is_ok() && garbage.due_ms > self.meta.clock_ms {
             let domain = self.domains.get(&garbage.place.domain).filter(|domain| !domain.state.is_active());
@@ -486,7 +520,7 @@ impl State {
     }
 }
 
-fn blocker(kind: &str, id: impl Into<String>, description: &str) -> Blocker {
+pub(super) fn blocker(kind: &str, id: impl Into<String>, description: &str) -> Blocker {
     Blocker { kind: kind.to_owned(), id: id.into(), description: description.into() }
 }
 

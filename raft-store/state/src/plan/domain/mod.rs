@@ -3,6 +3,7 @@
 //! - `changes`, `sanlock`: plans by kind of request.
 //! - `block_domains`, `block_space`: the creation and growth of block domains, what they cannot do, and the extents
 //!   that work needs.
+//! - `luns`: the drain, the removal and the acceptance of LUNs.
 //! - `attached_catalog`: checks for the rows of an attached domain.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
 //! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
@@ -12,5 +13,6 @@ pub(crate) mod block_domains;
 pub(crate) mod block_space;
 pub(super) mod changes;
 pub mod handback;
+mod luns;
 pub(crate) mod ovf_store;
 pub(super) mod sanlock;

@@ -327,12 +327,16 @@ pub(super) fn plan_point(
         objects.push(disk_label(source));
         match copy.target {
             Some(target) => {
-                let (target, _) = state.changeable_disk(target, "sync")?;
+                let (target, target_domain) = state.changeable_disk(target, "sync")?;
                 if copy.sound_layers.is_none() {
                     state.refuse_illegal(target)?;
                     check_room_for_point(state, replica, target)?;
                 }
                 locks.push((Resource::Disk(target.id), Mode::Exclusive));
+                if state.meta.feature_level >= LEVEL_10 {
+                    // A replica's disks move one at a time.
+                    locks.push((Resource::Domain(target_domain.id), Mode::IntentExclusive));
+                }
             }
             None => {
                 state.check_new_disk(&copy.name)?;
@@ -381,7 +385,7 @@ pub(super) fn refuse_change(state: &State, spec: &Spec) -> Result<(), Refusal> {
         replica.is_removed
     } else {
         // `check_attachable` refuses a writer.
-        matches!(spec, Spec::FlattenDisk { .. } | Spec::Attachment(_) | Spec::Vm(_))
+        matches!(spec, Spec::FlattenDisk { .. } | Spec::RelocateDisk { .. } | Spec::Attachment(_) | Spec::Vm(_))
             || (description.leaf_use != Some(LeafUse::Subject) && !description.freezes_leaf)
     };
     if is_allowed { Ok(()) } else { refuse_replica(state, disk) }

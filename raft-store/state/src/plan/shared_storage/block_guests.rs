@@ -17,8 +17,10 @@ use crate::tables::catalog::Volume;
 use crate::tables::shared_storage::extents::Fence;
 use crate::tables::shared_storage::extents::Grant;
 use crate::tables::shared_storage::extents::Reserve;
+use crate::tables::txn::Built;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use crate::tables::txn::live::Operation;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
 use sdm_proto::block::Allocation;
@@ -115,11 +117,12 @@ fn of_merge(state: &State, disk: &Disk, merge: &Merge<'_>) -> Incoming {
     Incoming { placement: disk.placement, volume: target.id, bytes, virtual_bytes }
 }
 
-fn of_mirror(state: &State, disk: &Disk, placement: PlacementId) -> Option<Incoming> {
+fn of_mirror(state: &State, disk: &Disk, built: &Built) -> Option<Incoming> {
     let leaf = state.chain(disk.id).last()?;
     let bytes =
         if state.meta.feature_level >= LEVEL_10 { written_bytes(state, disk.id, leaf) } else { data_bytes(leaf) };
-    Some(Incoming { placement, volume: leaf.id, bytes, virtual_bytes: leaf.virtual_size })
+    let volume = *built.marker.volumes.last()?;
+    Some(Incoming { placement: built.placement, volume, bytes, virtual_bytes: leaf.virtual_size })
 }
 
 /// The host extends a preallocated leaf to its new size, because no order may extend a volume that grows.
@@ -149,8 +152,8 @@ pub(crate) fn used_volumes(state: &State, id: DiskId) -> Vec<UsedVolume<'_>> {
             let target = merge.source_and_target().1;
             committed.extend([target].into_iter().chain(merge.rebased()).map(|row| row.id));
             incoming = Some(of_merge(state, disk, &merge));
-        } else if state.domain_of_disk(id) != Some(built.domain) {
-            incoming = of_mirror(state, disk, built.placement);
+        } else if txn.live().is_some_and(|live| live.operation == Operation::Move) {
+            incoming = of_mirror(state, disk, built);
         }
         // From here on, the catalog's size of the target includes what the job has written.
         let has_job_ended = matches!(txn.live_stage(), Some(Stage::Switch | Stage::Relink | Stage::Rollback));
@@ -297,10 +300,16 @@ pub fn host_volumes(state: &State, worker: WorkerId) -> Vec<HostVolumes> {
     }
     let mut volumes = BTreeMap::<(DomainId, Token), HostVolume>::new();
     for attachment in state.attachments_at(worker).filter(|attachment| !runs::is_link_unknown(state, attachment)) {
-        for used in used_volumes(state, attachment.disk) {
+        let all_used = used_volumes(state, attachment.disk);
+        // A move within a domain gives a frozen volume two devices. QEMU has the old one open, and opens the new one
+        // by the volume's stable path.
+        let linked: BTreeMap<_, _> =
+            all_used.iter().map(|used| ((used.domain, used.row.id), used.allocation.id)).collect();
+        for used in all_used {
+            let is_linked = linked.get(&(used.domain, used.row.id)) == Some(&used.allocation.id);
             let new = host_volume(state, attachment, &used);
             let known = volumes.entry((used.domain, used.allocation.id)).or_insert(new);
-            if !known.disks.contains(&attachment.disk.uuid()) {
+            if is_linked && !known.disks.contains(&attachment.disk.uuid()) {
                 known.disks.push(attachment.disk.uuid());
             }
         }
@@ -318,6 +327,7 @@ pub fn host_volumes(state: &State, worker: WorkerId) -> Vec<HostVolumes> {
             reserve: reserve.map(|reserve| reserve.extents.clone()).unwrap_or_default(),
             revision: reserve.map(|reserve| reserve.revision).unwrap_or_default(),
             surplus,
+            closed: block::row(state, domain)?.closed_extents(),
         })
     };
     domains.into_iter().filter_map(of_domain).collect()

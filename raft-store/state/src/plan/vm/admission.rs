@@ -12,6 +12,7 @@ use crate::runs::runs_at;
 use crate::runs::stop_lock;
 use crate::runs::vm_label;
 use crate::runs::vm_word;
+use crate::shared_storage::luns::refuse_guest;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
@@ -94,6 +95,7 @@ fn check_disks(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
     for used in &begin.disks {
         let (disk, domain) = state.known_disk(used.disk)?;
         check_chain(state, disk, domain, used)?;
+        refuse_guest(state, disk)?;
         block_guests::refuse_unsealed(state, disk)?;
         if begin.kind == BeginKind::Found && domain.block.is_some() && used.access == Access::Write {
             refuse_outlived_devices(state, begin, disk)?;

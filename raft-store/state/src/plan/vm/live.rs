@@ -10,6 +10,7 @@ use crate::plan::chain_plan::LayerSource;
 use crate::plan::chain_plan::leaf_over;
 use crate::plan::chain_plan::new_snapshot;
 use crate::plan::chain_plan::of_disk;
+use crate::plan::disk::relocation;
 use crate::plan::disk_label;
 use crate::plan::plan;
 use crate::plan::vm::live_merge;
@@ -146,7 +147,7 @@ pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
         }
         LiveForm::Merge { .. } => {
             let volumes = Merge::of(state, txn)?.layers(state).iter().map(|layer| layer.volume.id).collect();
-            Some(Marker { disk: Some(disk), volumes })
+            Some(Marker::new(disk, volumes))
         }
         LiveForm::SnapshotByCommit { name, .. } => {
             let snapshot = Spec::CreateSnapshot { disk, name: name.clone(), description: String::new() };
@@ -178,12 +179,11 @@ pub(crate) fn chain_plan(state: &State, txn: &Txn, marker: &Marker) -> Option<Ch
             Some(of_disk(disk, state.source_of(disk)?, layers))
         }
         LiveForm::Move { to, .. } => {
-            let source = state.source_of(disk)?;
-            let (leaf, frozen) = source.volumes.split_last()?;
-            let copied = frozen.iter().map(|row| Layer { volume: row.clone(), from: LayerSource::Bytes(row.id) });
-            let empty = Volume { file_size: 0, allocated_bytes: 0, ..leaf.clone().without_checksums() };
-            let layers = copied.chain([Layer { volume: empty, from: LayerSource::Fresh }]).collect();
-            Some(ChainPlan { target: to, ..of_disk(disk, source, layers) })
+            let mut chain_plan = relocation::chain_plan(state, marker, to)?;
+            let leaf = chain_plan.layers.pop()?.volume.without_checksums();
+            let empty = Volume { id: *marker.volumes.last()?, file_size: 0, allocated_bytes: 0, ..leaf };
+            chain_plan.layers.push(Layer { volume: empty, from: LayerSource::Fresh });
+            Some(chain_plan)
         }
         LiveForm::Growth { .. } | LiveForm::Vm(_) => None,
     }
@@ -197,11 +197,13 @@ pub(crate) fn work_kind(state: &State, txn: &Txn, live: &Live) -> WorkKind {
     };
     match (live.stage, txn.spec.describe().live) {
         (Stage::Build | Stage::Mirror, Some(LiveForm::Move { to, .. })) => {
+            let marker = txn.built.first().map(|built| &built.marker).or(txn.marker.as_ref());
+            let is_copied = |row: &&Volume| marker.is_none_or(|marker| !marker.links.contains_key(&row.id));
             // Both jobs have the same total, so that the progress covers the whole move.
-            let total_bytes = state.chain(disk).map(|row| row.file_size).fold(0, u64::saturating_add);
+            let total_bytes = state.chain(disk).filter(is_copied).map(|row| row.file_size).fold(0, u64::saturating_add);
             let is_missing = |row: &&Volume| live.stage == Stage::Build || !row.preallocated;
             let done = if live.stage == Stage::Build { 0 } else { state.chain(disk).count().saturating_sub(1) };
-            let missing = state.chain(disk).skip(done).filter(is_missing);
+            let missing = state.chain(disk).skip(done).filter(is_copied).filter(is_missing);
             let reserved_bytes = missing.map(|row| row.allocated_bytes).fold(0, u64::saturating_add);
             let source = Some(domain);
             let target = Some(to);
@@ -227,6 +229,7 @@ pub(crate) fn domains<'s>(state: &'s State, txn: &Txn, live: &'s Live) -> impl I
 pub(crate) fn suits(state: &State, txn: &Txn, live: &Live, worker: &Worker) -> bool {
     let reaches_all = || domains(state, txn, live).all(|domain| worker.reaches(domain));
     match live.run_ended {
+        None if live.stage == Stage::Build && relocation::is_too_old(txn, worker) => false,
         // The host must be able to cancel a job whose target is unreachable.
         None => worker.is_live() && (live.stage != Stage::Build || reaches_all()),
         Some(_) if live.operation == Operation::SnapshotByCommit && !worker.is_0_4_or_later() => false,
@@ -237,7 +240,8 @@ pub(crate) fn suits(state: &State, txn: &Txn, live: &Live, worker: &Worker) -> b
 /// Refuses to start unless the run's host can do all stages.
 pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), Refusal> {
     let host = check_host(state, live)?;
-    if txn.spec.describe().needs_new_worker && !host.supports_block_domains() {
+    let lacks_support = txn.spec.describe().needs_new_worker && !host.supports_block_domains();
+    if lacks_support || relocation::is_too_old(txn, host) {
         let message = format!("the worker of host {} is too old for this operation", host.identity.name);
         return Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade that worker"));
     }

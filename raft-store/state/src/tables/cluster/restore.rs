@@ -130,6 +130,8 @@ pub enum Reconcile {
         /// The bytes that it occupies.
         bytes: u64,
     },
+    /// Drops some of the maps and the garbage that a domain had before it accepted LUNs.
+    Forget { domain: DomainId },
     /// The layout that the LUNs of a block domain have after the takeover. This step and the next two change nothing
     /// once the domain is mapped.
     Layout { domain: DomainId, layout: BlockLayout },

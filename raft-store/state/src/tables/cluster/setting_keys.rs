@@ -64,6 +64,8 @@ settings! {
     "gc_plan_rows_max": gc_plan_items_max, Count, Some(1..=1_000), "Rows in a collection plan";
     "gc_plans_max": gc_plans_max, Count, Some(1..=64), "Collection plans that are kept";
     "locks_max": locks_max, Count, Some(1_000..=1_000_000), "Lock sets, held or waiting";
+    "lun_check_interval": lun_check_interval_ms, Milliseconds, Some(0..=DAY),
+        "Time between the checks that notice a restored LUN; 0s disables them";
     "no_worker_timeout": unassigned_max_ms, Milliseconds, Some(MINUTE..=DAY),
         "How long a transaction waits for a worker";
     "open_txns_max": open_txns_max, Count, Some(1_000..=100_000), "Open transactions";

@@ -106,6 +106,9 @@ pub struct Settings {
     /// in a moment, and a copy needs no fencing. With 0, every deletion that can commit does so.
     #[serde(skip_serializing_if = "is_commit_bytes_min_default")]
     pub commit_bytes_min: u64,
+    /// Time between two comparisons of a few records of each block domain with the state; 0 disables them.
+    #[serde(skip_serializing_if = "is_lun_check_interval_default")]
+    pub lun_check_interval_ms: u64,
 }
 
 const THIN_HEADROOM_DEFAULT: u32 = 8;
@@ -121,6 +124,13 @@ fn is_thin_reserve_default(value: &u32) -> bool {
 }
 
 const COMMIT_BYTES_MIN_DEFAULT: u64 = 32 << 20;
+
+const LUN_CHECK_INTERVAL_MS_DEFAULT: u64 = 10_000;
+
+/// The default is omitted, so that older states encode to the same bytes.
+fn is_lun_check_interval_default(value: &u64) -> bool {
+    *value == LUN_CHECK_INTERVAL_MS_DEFAULT
+}
 
 /// The default is omitted, so that older states encode to the same bytes.
 fn is_commit_bytes_min_default(value: &u64) -> bool {
@@ -242,6 +252,7 @@ impl Default for Settings {
             thin_headroom: THIN_HEADROOM_DEFAULT,
             thin_reserve: THIN_RESERVE_DEFAULT,
             commit_bytes_min: COMMIT_BYTES_MIN_DEFAULT,
+            lun_check_interval_ms: LUN_CHECK_INTERVAL_MS_DEFAULT,
         }
     }
 }

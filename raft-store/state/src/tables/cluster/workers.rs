@@ -2,6 +2,7 @@
 
 use crate::tables::shared_storage::leases::LockspaceReports;
 use crate::tables::shared_storage::reservations::HostKey;
+use sdm_proto::block::LunExtents;
 use sdm_proto::block::LunFault;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
@@ -163,6 +164,9 @@ pub struct DomainProbe {
     /// At most one of each kind. Set from level 10 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lun_faults: Vec<LunFault>,
+    /// Set if the host would reach a block domain but for these LUNs. From level 10 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_luns: Vec<LunExtents>,
 }
 
 /// A changed probe result.

@@ -7,17 +7,22 @@
 //! A row stays for as long as another one points to it, so no extent is free while a host may still use it.
 
 use crate::tables::shared_storage::leases::Lease;
+use crate::tables::shared_storage::leases::Sanlock;
 use crate::tables::shared_storage::reservations::Reservation;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::Disposal;
+use sdm_proto::block::ExpectedLuns;
 use sdm_proto::block::ExtentSet;
+use sdm_proto::block::LunExtents;
+use sdm_proto::block::PlacementMap;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -26,7 +31,7 @@ use serde::Serialize;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BlockDomain {
     pub layout: BlockLayout,
-    /// Unset from a restore until the maps have been read from the LUN. Nothing is granted meanwhile.
+    /// Unset from a restore or an acceptance until the maps have been read from the LUN. Nothing is granted meanwhile.
     pub is_mapped: bool,
     /// Set if lost hosts are fenced by SCSI reservations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -37,6 +42,37 @@ pub struct BlockDomain {
     /// When the array last refused a write for lack of space, on the cluster's clock. From level 10 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub array_full_ms: Option<u64>,
+    /// The LUNs that an operator empties. This and the following fields exist from level 10 on (docs/adr/0040).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub draining: Vec<LunExtents>,
+    /// The LUNs without which the domain works, because no host has them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<LunExtents>,
+    /// The evidence that the LUNs are older than the state. Nothing is allocated, collected or repaired while it is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outdated: Option<Text>,
+    /// The last `sdm domain accept`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acceptance: Option<Acceptance>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Acceptance {
+    /// Later than the token of every placement that the LUNs had.
+    pub token: Token,
+    pub stage: AcceptanceStage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub enum AcceptanceStage {
+    /// The transaction runs, or was aborted. SANLock is off meanwhile, so that the hosts leave the old lockspace.
+    Relabeling {
+        sanlock: Option<Sanlock>,
+    },
+    /// A reconcile drops the old maps, and then reads the new ones.
+    Forgetting,
+    Reading,
+    Done,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -100,6 +136,9 @@ pub struct Grant {
     /// The attempt sends what it reads to a client or a worker. A reservation stops only writes, so it does not end this grant.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_sent: bool,
+    /// See [`sdm_proto::block::GrantedExtents::successor`]. From level 10 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<PlacementMap>,
 }
 
 /// A host's right to map one placement of a disk, or to extend one of its volumes (docs/adr/0031).
@@ -162,6 +201,48 @@ impl BlockDomain {
     /// A domain that was created or attached just now.
     #[must_use]
     pub fn new(layout: BlockLayout) -> Self {
-        Self { layout, is_mapped: true, reservation: None, disposal: None, array_full_ms: None }
+        Self {
+            layout,
+            is_mapped: true,
+            reservation: None,
+            disposal: None,
+            array_full_ms: None,
+            draining: Vec::new(),
+            missing: Vec::new(),
+            outdated: None,
+            acceptance: None,
+        }
+    }
+
+    /// The extents of the draining, missing and removed LUNs.
+    #[must_use]
+    pub fn closed_extents(&self) -> ExtentSet {
+        let mut closed = self.layout.removed.clone();
+        for lun in self.draining.iter().chain(&self.missing) {
+            closed.insert_all(&lun.extents);
+        }
+        closed
+    }
+
+    #[must_use]
+    pub fn is_missing(&self, wwid: &str) -> bool {
+        self.missing.iter().any(|lun| lun.wwid == wwid)
+    }
+
+    /// A draining or missing LUN.
+    #[must_use]
+    pub fn closed_lun(&self, wwid: &str) -> Option<&LunExtents> {
+        self.missing.iter().chain(&self.draining).find(|lun| lun.wwid == wwid)
+    }
+
+    /// What an order says about the LUNs. It works without the missing ones that `is_skipped` selects.
+    pub fn expected_luns(&self, is_skipped: impl Fn(&LunExtents) -> bool) -> Option<Box<ExpectedLuns>> {
+        let first = self.acceptance.and(self.layout.luns.first());
+        let expected = ExpectedLuns {
+            first_wwid: first.map(|lun| lun.wwid.clone()),
+            missing: self.missing.iter().filter(|lun| is_skipped(lun)).map(|lun| lun.wwid.clone()).collect(),
+            finds_missing: false,
+        };
+        (expected != ExpectedLuns::default()).then(|| Box::new(expected))
     }
 }

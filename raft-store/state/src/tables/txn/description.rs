@@ -265,6 +265,11 @@ impl Spec {
                 moves_data: true,
                 ..D::changing("disk-move", LEVEL_7, disk)
             },
+            Self::RelocateDisk { disk, to } => D {
+                live: Some(LiveForm::Move { disk, to }),
+                moves_data: true,
+                ..D::changing("disk-move", LEVEL_10, disk)
+            },
             Self::DeleteDisk { disk } => D { ignores_sizes: true, ..D::of_disk("disk-delete", LEVEL_7, disk) },
             Self::RenameDisk { disk, .. } => D::of_disk("disk-rename", LEVEL_7, disk),
             Self::DescribeDisk { disk, .. } => D::of_disk("disk-describe", LEVEL_7, disk),
@@ -355,7 +360,11 @@ impl Spec {
             }
             Self::Worker(ref change) => D::new(change.kind(), LEVEL_7),
             Self::ChangeSetting { ref key, .. } if key.starts_with("thin_") => D::new("setting-change", LEVEL_9),
-            Self::ChangeSetting { ref key, .. } if key == "commit_size_min" => D::new("setting-change", LEVEL_10),
+            Self::ChangeSetting { ref key, .. }
+                if ["commit_size_min", "lun_check_interval"].contains(&key.as_str()) =>
+            {
+                D::new("setting-change", LEVEL_10)
+            }
             Self::ChangeSetting { .. } => D::new("setting-change", LEVEL_8),
             Self::Garbage(ref order) => D::new(order.kind(), LEVEL_7),
             Self::Throttle(ref change) => D::new(change.kind(), LEVEL_8),
@@ -394,7 +403,9 @@ fn describe_domain_change(change: &DomainChange) -> Description<'_> {
         DomainChange::Extend { domain, .. } => {
             Description { level: LEVEL_9, in_place, leased_domain: Some(domain), ..base }
         }
-        DomainChange::Repair { domain } => {
+        DomainChange::Drain { .. } => Description { level: LEVEL_10, ..base },
+        DomainChange::Accept(_) => Description { level: LEVEL_10, in_place, ..base },
+        DomainChange::Repair { domain } | DomainChange::Reduce { domain, .. } => {
             Description { level: LEVEL_10, in_place, leased_domain: Some(domain), ..base }
         }
     }

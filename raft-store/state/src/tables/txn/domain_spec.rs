@@ -6,10 +6,12 @@ use crate::tables::catalog::Volume;
 use crate::tables::shared_storage::leases::Sanlock;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
+use sdm_proto::block::LunExtents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::location::Location;
 use sdm_proto::names::Name;
+use sdm_proto::order::AcceptedLuns;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -53,6 +55,27 @@ pub enum DomainChange {
     SetDisposal { domain: DomainId, discards: Option<bool>, erases: Option<bool> },
     /// Discards all free extents of a block domain.
     Discard { domain: DomainId },
+    /// Stops or resumes the allocation of a LUN's extents.
+    Drain { domain: DomainId, lun: LunExtents, is_on: bool },
+    /// Removes a LUN on which no disk has extents, or a missing one that the operator declares lost.
+    Reduce { domain: DomainId, lun: LunExtents, is_lost: bool },
+    /// Relabels changed LUNs, and leaves their domain unmapped.
+    Accept(Box<AcceptDomain>),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct AcceptDomain {
+    pub domain: DomainId,
+    pub found: AcceptedLuns,
+    /// The name and the use of SANLock count only for a domain that the catalog lacks.
+    pub name: Name,
+    pub sanlock: Option<Sanlock>,
+}
+
+impl AcceptDomain {
+    pub(crate) fn location(&self) -> Location {
+        Location::Block { device: self.found.luns.first().map(|lun| lun.path.clone()).unwrap_or_default() }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -206,6 +229,9 @@ impl DomainChange {
             Self::CreateBlock(_) => "domain-create",
             Self::Extend { .. } => "domain-extend",
             Self::Repair { .. } => "domain-repair",
+            Self::Drain { .. } => "domain-drain",
+            Self::Reduce { .. } => "domain-reduce",
+            Self::Accept(_) => "domain-accept",
             Self::SetDisposal { .. } => "domain-set",
             Self::Discard { .. } => "domain-discard",
             Self::SetFencing { is_on: true, .. } => "domain-fencing-enable",
@@ -225,21 +251,24 @@ impl DomainChange {
             | Self::DisableSanlock { domain }
             | Self::Extend { domain, .. }
             | Self::Repair { domain }
+            | Self::Drain { domain, .. }
+            | Self::Reduce { domain, .. }
             | Self::SetDisposal { domain, .. }
             | Self::Discard { domain }
             | Self::SetFencing { domain, .. }
             | Self::Forget { domain } => *domain,
             Self::CreateBlock(create) => create.domain,
+            Self::Accept(accept) => accept.domain,
             Self::Attach(attach) => attach.domain,
         }
     }
 
-    /// The LUNs that the change names, if it writes a volume group.
+    /// The empty LUNs that the change takes, if it writes a volume group.
     pub(crate) fn devices(&self) -> Option<&[String]> {
         if let Self::CreateBlock(create) = self {
             return Some(&create.options.devices);
         }
-        if let Self::Repair { .. } = self {
+        if let Self::Repair { .. } | Self::Reduce { .. } | Self::Accept(_) = self {
             return Some(&[]);
         }
         if let Self::Extend { devices, .. } = self { Some(devices) } else { None }
@@ -256,6 +285,8 @@ impl DomainChange {
                 | Self::CreateBlock(_)
                 | Self::Extend { .. }
                 | Self::Repair { .. }
+                | Self::Reduce { .. }
+                | Self::Accept(_)
                 | Self::Discard { .. }
         )
     }

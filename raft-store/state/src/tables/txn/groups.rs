@@ -53,6 +53,7 @@ macro_rules! special_operations {
             | $crate::tables::txn::Spec::ExportDisk { .. }
             | $crate::tables::txn::Spec::ExportChain { .. }
             | $crate::tables::txn::Spec::MoveDisk { .. }
+            | $crate::tables::txn::Spec::RelocateDisk { .. }
             | $crate::tables::txn::Spec::ResizeDisk { .. }
             | $crate::tables::txn::Spec::AcceptVolume { .. }
             | $crate::tables::txn::Spec::VerifyVolume { .. }

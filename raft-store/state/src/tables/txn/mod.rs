@@ -41,6 +41,7 @@ use sdm_proto::values::Rate;
 use sdm_proto::values::labels::Labels;
 use serde::Deserialize;
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Phase {
@@ -118,6 +119,15 @@ pub struct Marker {
     /// The disk that is made or moved.
     pub disk: Option<DiskId>,
     pub volumes: Vec<VolumeId>,
+    /// In a relocation: the volumes that are not copied, with the placement from which each is linked.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<VolumeId, PlacementId>,
+}
+
+impl Marker {
+    pub(crate) fn new(disk: DiskId, volumes: Vec<VolumeId>) -> Self {
+        Self { disk: Some(disk), volumes, links: BTreeMap::new() }
+    }
 }
 
 /// A placement built by an earlier stage. It is published on storage, and enters the catalog when the last stage

@@ -87,6 +87,8 @@ pub enum Spec {
     },
     /// Deletes a disk.
     DeleteDisk { disk: DiskId },
+    /// Moves a disk to another domain, or off the draining LUNs of its own, and keeps what it shares with other disks.
+    RelocateDisk { disk: DiskId, to: DomainId },
     /// Renames a disk.
     RenameDisk {
         disk: DiskId,
@@ -270,7 +272,7 @@ pub enum PartialExport {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 73] = [
+    pub const KINDS: [&str; 76] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -281,6 +283,9 @@ impl Spec {
         "domain-attach",
         "domain-extend",
         "domain-repair",
+        "domain-drain",
+        "domain-reduce",
+        "domain-accept",
         "domain-discard",
         "domain-set",
         "domain-sanlock-enable",
@@ -373,6 +378,7 @@ impl Spec {
             | Self::ImportDisk { .. }
             | Self::ExportDisk { .. }
             | Self::MoveDisk { .. }
+            | Self::RelocateDisk { .. }
             | Self::ResizeDisk { .. }
             | Self::AcceptVolume { .. }
             | Self::VerifyVolume { .. }

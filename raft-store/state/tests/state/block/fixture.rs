@@ -136,6 +136,7 @@ impl BlockFixture {
         let (mut returned, mut revision) = (ExtentSet::default(), Token::default());
         if let Some(assigned) = self.assigned(host) {
             let mut unused = self.unused(&assigned);
+            returned = unused.runs().iter().flat_map(|run| assigned.closed.within(*run)).collect();
             for _ in 0..assigned.surplus {
                 if let Some(run) = unused.take(1, None) {
                     returned.insert(run);

@@ -1,5 +1,6 @@
 //! Random histories of guests that extend thin disks while their VMs migrate, their chains change and hosts are lost.
 
+use super::relocation::drain_base;
 use crate::block::fixture::BlockFixture;
 use crate::block::guests::snapshot;
 use crate::histories;
@@ -30,6 +31,8 @@ pub enum Action {
         in_place: bool,
     },
     Move,
+    /// Moves the disk off the LUN that has its base.
+    Drain,
     Answer,
 }
 
@@ -43,6 +46,7 @@ pub const WEIGHTS: &[(u64, Step<Action>)] = &[
     (1, Own(Action::DeleteSnapshot { in_place: true })),
     (1, Own(Action::DeleteSnapshot { in_place: false })),
     (1, Own(Action::Move)),
+    (1, Own(Action::Drain)),
     (13, Own(Action::Answer)),
     (1, Step::Collect(Garbage::All)),
     (1, Step::Pass(2_000)),
@@ -118,6 +122,7 @@ impl History for GuestHistory {
                 let to = rng.one_of(&fixture.fixture.domains);
                 fixture.fixture.world.begin(Spec::MoveDisk { disk: id, to });
             }
+            Action::Drain => drain_base(&mut fixture.fixture.world, id),
             Action::Answer | Action::End => {
                 if let Some(assignment) = rng.pick(&fixture.fixture.world.assignments(host)) {
                     fixture.answer(host, &assignment);

@@ -43,6 +43,8 @@ enum Action {
     MergeInPlace,
     Extend,
     Repair,
+    /// Drains or removes the newest LUN, or has a worker miss it.
+    CloseLun,
     SetFencing,
     SetDisposal,
     Discard,
@@ -92,7 +94,8 @@ fn weights() -> Weights<Step<Action>> {
     Weights::of(&[
         (1, Own(Action::Restore)),
         (2, Own(Action::MergeInPlace)),
-        (1, Own(Action::Extend)),
+        (2, Own(Action::Extend)),
+        (3, Own(Action::CloseLun)),
         (1, Own(Action::Repair)),
         (2, Own(Action::SetFencing)),
         (1, Own(Action::SetDisposal)),
@@ -163,6 +166,21 @@ fn answer(world: &mut World, answer: Answer, rng: &mut Rng) {
     }
 }
 
+fn close_lun(history: &mut OperationHistory, rng: &mut Rng) {
+    let domain = history.domains[2];
+    let lun = history.world.last_lun(domain);
+    let layout = block::layout(&history.world.state, domain).expect("a block domain");
+    if layout.luns.len() == 1 || layout.removed.overlaps(lun.extents.runs()[0]) {
+        return;
+    }
+    let worker = history.world.state.workers_reaching(domain).next().map(|row| row.identity.name.clone());
+    match worker {
+        Some(worker) if rng.chance(30) => history.world.miss_lun(worker.as_str(), domain, &lun),
+        _ if rng.chance(50) => history.begin(Spec::Domain(DomainChange::Drain { domain, lun, is_on: rng.chance(70) })),
+        _ => history.begin(Spec::Domain(DomainChange::Reduce { domain, lun, is_lost: false })),
+    }
+}
+
 fn set_fencing(history: &mut OperationHistory, is_on: bool) {
     history.begin(Spec::Domain(DomainChange::SetFencing { domain: history.domains[1], is_on }));
 }
@@ -195,6 +213,7 @@ impl History for BlockHistory {
                 }
             }
             Action::SetFencing => set_fencing(history, rng.chance(70)),
+            Action::CloseLun => close_lun(history, rng),
             Action::Repair => history.begin(Spec::Domain(DomainChange::Repair { domain: history.domains[1] })),
             Action::SetDisposal => {
                 let discards = Some(rng.chance(50));
@@ -232,7 +251,8 @@ fn delete_everything(history: &mut OperationHistory) {
     assert!(state.extent_maps.values().all(|map| map.reuse == Reuse::Retired), "{:?}", state.extent_maps);
     for domain in history.domains.clone().into_iter().skip(1) {
         let capacity = block::capacity(&history.world.state, domain).expect("a block domain");
-        assert_eq!(capacity.free_bytes, capacity.total_bytes);
+        let draining = u64::from(block::draining_extents(&history.world.state, domain).count()) * EXTENT;
+        assert_eq!(capacity.free_bytes + draining, capacity.total_bytes);
         assert_eq!(capacity.free_volume_slots, capacity.volume_slots);
         history.world.begin(Spec::Domain(DomainChange::Maintenance { domain }));
         history.world.begin(Spec::Domain(DomainChange::Delete { domain }));

@@ -12,5 +12,7 @@ pub mod guest_histories;
 pub mod guests;
 pub mod handover;
 pub mod histories;
+pub mod luns;
 pub mod records;
+pub mod relocation;
 pub mod san;

@@ -61,6 +61,7 @@ fn layout(extents: u32) -> BlockLayout {
         lockspace_offset: 0,
         leases_offset: 0,
         luns,
+        removed: Default::default(),
     }
 }
 

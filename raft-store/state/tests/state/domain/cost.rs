@@ -98,6 +98,7 @@ impl Filled {
             ownership: None,
             mount: None,
             lun_faults: Vec::new(),
+            missing_luns: Vec::new(),
         };
         let (session, domain) = (self.session, self.domain);
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });

@@ -21,6 +21,7 @@ fn report_read_only(fixture: &mut Fixture, session: SessionRef, domain: DomainId
         ownership: None,
         mount: Some(Box::new(Mount { read_only: true, ..Mount::default() })),
         lun_faults: Vec::new(),
+        missing_luns: Vec::new(),
     };
     fixture.world.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
 }

@@ -337,6 +337,7 @@ impl NaiveHistory {
             ownership: None,
             mount: None,
             lun_faults: Vec::new(),
+            missing_luns: Vec::new(),
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }

@@ -109,6 +109,7 @@ impl OperationHistory {
                 allocated_bytes: 1 << 19,
             },
             DiskOperation::Export => Spec::ExportDisk { disk },
+            DiskOperation::Move if rng.below(2) == 0 => Spec::RelocateDisk { disk, to: domain },
             DiskOperation::Move => Spec::MoveDisk { disk, to: domain },
             DiskOperation::Delete => Spec::DeleteDisk { disk },
             DiskOperation::Rename => Spec::RenameDisk { disk, name: other_name },

@@ -317,8 +317,8 @@ impl Script {
         let kind = if row.preallocated { "preallocated " } else { "" };
         let new = format!("{kind}{} {label} of {}", row.format.as_str(), size_word(row.virtual_size));
         match from {
-            LayerSource::Link => format!("link {label}"),
-            LayerSource::Fresh => format!("new {new}"),
+            LayerSource::Link | LayerSource::LinkCopy(_) => format!("link {label}"),
+            LayerSource::Fresh | LayerSource::Mirror => format!("new {new}"),
             LayerSource::Changes(_) | LayerSource::Received(_) => format!("{new} from an increment"),
             LayerSource::Bytes { volume } => format!("{new} from the file of {}", self.volume_label(*volume)),
             LayerSource::Flatten { volumes } => {

@@ -5,13 +5,16 @@ use super::done_with;
 use super::name;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::BlockOptions;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::LayoutResult;
 use sdm_proto::block::Lun;
+use sdm_proto::block::LunExtents;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::order::AcceptedLuns;
 use sdm_proto::order::Assignment;
 use sdm_proto::order::LayerSource;
 use sdm_proto::order::Order;
@@ -27,6 +30,7 @@ use sdm_state::shared_storage::block;
 use sdm_state::tables::shared_storage::extents::Reuse;
 use sdm_state::tables::shared_storage::reservations::KeyState;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::AcceptDomain;
 use sdm_state::tables::txn::domain_spec::CreateBlockDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tables::work::Report;
@@ -97,6 +101,46 @@ impl World {
         self.state.domain_named(&name(domain)).expect("the domain").id
     }
 
+    /// The LUN that the domain got last, unless a later one was removed.
+    pub fn last_lun(&self, domain: DomainId) -> LunExtents {
+        let layout = block::layout(&self.state, domain).expect("a block domain");
+        let lun = layout.luns.last().expect("a LUN");
+        let count = layout.extents_for(lun.bytes);
+        LunExtents {
+            wwid: lun.wwid.clone(),
+            extents: [ExtentRange { first: layout.extents - count, count }].into_iter().collect(),
+        }
+    }
+
+    /// Reports that the worker lacks only this LUN.
+    pub fn miss_lun(&mut self, worker: &str, domain: DomainId, lun: &LunExtents) {
+        let mut probe = self.worker(worker).domains[&domain].clone();
+        probe.error = Some("a LUN is missing".to_owned());
+        probe.missing_luns = vec![lun.clone()];
+        self.apply(Command::ReportDomains {
+            session: self.session_of(worker),
+            items: vec![super::DomainReport { domain, probe }],
+        });
+    }
+
+    /// Accepts the LUNs that the domain has.
+    pub fn acceptance(&self, domain: DomainId) -> Spec {
+        let luns = block::layout(&self.state, domain).expect("a block domain").luns.clone();
+        let found = AcceptedLuns {
+            luns,
+            cluster: self.state.cluster_id().uuid(),
+            generation: 1,
+            signature: None,
+            needs_absence: false,
+        };
+        Spec::Domain(DomainChange::Accept(Box::new(AcceptDomain {
+            domain,
+            found,
+            name: name("unused"),
+            sanlock: None,
+        })))
+    }
+
     /// The next report of a worker that meets no fault. In a block domain, it may have to ask for extents first.
     pub fn answer(&self, assignment: &Assignment) -> Option<Report> {
         let order = &assignment.order;
@@ -110,12 +154,22 @@ impl World {
                 lockspace_offset: 8 << 20,
                 leases_offset: 16 << 20,
                 luns: Vec::new(),
+                removed: Default::default(),
             };
             return Some(extended(empty, &order.options.devices));
         }
         if let Order::ExtendDomain(order) = order {
             let layout = block::layout(&self.state, DomainId::from_uuid(order.domain.domain))?;
             return Some(extended(layout.clone(), &order.devices));
+        }
+        if let Order::ReduceDomain(order) = order {
+            let mut layout = block::layout(&self.state, DomainId::from_uuid(order.domain.domain))?.clone();
+            layout.luns.retain(|lun| lun.wwid != order.lun.wwid);
+            return Some(extended(layout, &[]));
+        }
+        if let Order::AcceptLuns(order) = order {
+            let layout = block::layout(&self.state, DomainId::from_uuid(order.domain.domain))?;
+            return Some(extended(layout.clone(), &[]));
         }
         if let Order::RepairDomain(order) = order {
             let layout = block::layout(&self.state, DomainId::from_uuid(order.domain.domain))?;

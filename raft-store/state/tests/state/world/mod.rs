@@ -215,6 +215,7 @@ impl World {
             ownership: None,
             mount: None,
             lun_faults: kinds.iter().map(|kind| LunFault { kind: *kind, lun: 0 }).collect(),
+            missing_luns: Vec::new(),
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }
@@ -230,6 +231,7 @@ impl World {
             ownership: None,
             mount: None,
             lun_faults: Vec::new(),
+            missing_luns: Vec::new(),
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }
@@ -409,8 +411,8 @@ pub fn done_with(order: &Order, stream: &Option<Stream>) -> Option<Report> {
 fn built(row: CatalogVolume, from: &LayerSource, source: &[CatalogVolume]) -> VolumeResult {
     let hash_of = |id| source.iter().find(|row| row.volume == id).and_then(|row| row.recorded.blake3);
     let (allocated_bytes, blake3) = match from {
-        LayerSource::Link => (row.allocated_bytes, None),
-        LayerSource::Fresh => (4096, None),
+        LayerSource::Link | LayerSource::LinkCopy(_) => (row.allocated_bytes, None),
+        LayerSource::Fresh | LayerSource::Mirror => (4096, None),
         LayerSource::Changes(changes) if changes.base_layers == 0 => (1 << 20, Some([8; 32])),
         LayerSource::Changes(_) | LayerSource::Received(_) => (1 << 16, Some([8; 32])),
         LayerSource::Bytes { volume } => (1 << 19, Some(hash_of(*volume).map_or([7; 32], |hash| hash.0))),

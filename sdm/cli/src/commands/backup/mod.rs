@@ -4,8 +4,8 @@
 //! - `reconcile` takes over the storage after a restore; `recovery_view` prints its per-disk results.
 
 mod list;
-mod reconcile;
-mod recovery_view;
+pub(super) mod reconcile;
+pub(super) mod recovery_view;
 
 use crate::commands::store;
 use crate::commands::store::StoreCommand;

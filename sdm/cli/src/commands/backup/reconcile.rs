@@ -23,6 +23,8 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::reconcile_response::Message;
 use serde::Serialize;
 
+const RETRY_HINT: &str = "retry the command; it resumes where it stopped";
+
 #[derive(Args, Debug)]
 pub struct ReconcileCluster {
     /// Report the differences without changing anything
@@ -46,12 +48,12 @@ pub struct ReconcileCluster {
 }
 
 #[derive(Serialize)]
-struct Reconciled {
+pub(crate) struct Reconciled {
     dry_run: bool,
     #[serde(flatten)]
     summary: v1::ReconcileSummary,
-    domains: Vec<v1::DomainReading>,
-    disks: Vec<v1::DiskRecovery>,
+    pub(crate) domains: Vec<v1::DomainReading>,
+    pub(crate) disks: Vec<v1::DiskRecovery>,
 }
 
 impl Report for Reconciled {
@@ -93,6 +95,10 @@ impl Report for Reconciled {
             }
         }
         text.extend(self.disks.iter().map(recovery_text));
+        // The cluster was not restored, but a domain has accepted LUNs.
+        if self.summary.backup_cluster_id.is_empty() {
+            return text;
+        }
         let suspended = if self.summary.suspended { "suspended" } else { "released" };
         text.push_str(&format!(
             "restored from cluster {}, epoch {}, {suspended}, {} illegal\n",
@@ -125,7 +131,7 @@ impl Report for Released {
 }
 
 /// Returns a refusal that lists the failed domains, if there are any.
-fn domain_failure(domains: &[v1::DomainReading], dry_run: bool) -> Option<Refusal> {
+pub(crate) fn domain_failure(domains: &[v1::DomainReading], dry_run: bool) -> Option<Refusal> {
     let failed: Vec<&v1::DomainReading> = domains.iter().filter(|domain| domain.state == "failed").collect();
     let first = failed.first()?;
     let could = if dry_run { "read" } else { "taken over" };
@@ -136,6 +142,35 @@ fn domain_failure(domains: &[v1::DomainReading], dry_run: bool) -> Option<Refusa
     let blocked =
         |refusal: Refusal, domain: &&v1::DomainReading| refusal.blocker("domain", &domain.name, &domain.message);
     Some(failed.iter().fold(refusal, blocked))
+}
+
+/// The error of a broken connection has no hint.
+fn with_retry_hint(refusal: Refusal) -> Refusal {
+    if refusal.class == Class::Unavailable && refusal.hint.is_empty() { refusal.hint(RETRY_HINT) } else { refusal }
+}
+
+pub(crate) async fn reconcile(context: &Context, request: &v1::ReconcileRequest) -> Result<Reconciled, Failure> {
+    let ask = async |link| services::backups(link).reconcile(request.clone()).await;
+    let mut stream = context.cluster.call(ask).await?;
+    let mut domains: Vec<v1::DomainReading> = Vec::new();
+    let mut disks: Vec<v1::DiskRecovery> = Vec::new();
+    let summary = loop {
+        match stream.message().await.map_err(|status| with_retry_hint(from_status(&status)))? {
+            Some(v1::ReconcileResponse { message: Some(Message::Domain(domain)) }) => domains.push(domain),
+            Some(v1::ReconcileResponse { message: Some(Message::Summary(summary)) }) => break summary,
+            Some(v1::ReconcileResponse { message: Some(Message::Disk(disk)) }) => disks.push(disk),
+            Some(v1::ReconcileResponse { message: None }) => {}
+            None => {
+                let message = "the member ended the reconciliation early";
+                return Err(Refusal::new(Class::Unavailable, Reason::ReconciliationCut, message)
+                    .hint(RETRY_HINT)
+                    .into());
+            }
+        }
+    };
+    domains.sort_by(|a, b| a.name.cmp(&b.name));
+    disks.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(Reconciled { dry_run: request.dry_run, summary, domains, disks })
 }
 
 impl ReconcileCluster {
@@ -150,30 +185,12 @@ impl ReconcileCluster {
             take_from_cluster_ids: take_from,
             adopt_placement_ids: self.adopt.clone(),
             discard_placement_ids: self.discard.clone(),
+            domain: String::new(),
         };
-        let ask = async |link| services::backups(link).reconcile(request.clone()).await;
         if !self.dry_run {
             context.attachment.set(Begun::Change("sdm backup reconcile --dry-run".to_owned()));
         }
-        let mut stream = context.cluster.call(ask).await?;
-        let mut domains: Vec<v1::DomainReading> = Vec::new();
-        let mut disks: Vec<v1::DiskRecovery> = Vec::new();
-        let summary = loop {
-            match stream.message().await.map_err(|status| Failure::from(from_status(&status)))? {
-                Some(v1::ReconcileResponse { message: Some(Message::Domain(domain)) }) => domains.push(domain),
-                Some(v1::ReconcileResponse { message: Some(Message::Summary(summary)) }) => break summary,
-                Some(v1::ReconcileResponse { message: Some(Message::Disk(disk)) }) => disks.push(disk),
-                Some(v1::ReconcileResponse { message: None }) => {}
-                None => {
-                    let message = "the member ended the reconciliation early";
-                    return Err(Refusal::new(Class::Unavailable, Reason::ReconciliationCut, message)
-                        .hint("retry the command; it resumes where it stopped")
-                        .into());
-                }
-            }
-        };
-        domains.sort_by(|a, b| a.name.cmp(&b.name));
-        disks.sort_by(|a, b| a.name.cmp(&b.name));
+        let Reconciled { summary, domains, disks, .. } = reconcile(context, &request).await?;
         let failure = domain_failure(&domains, self.dry_run)
             .or_else(|| disks.iter().find_map(|disk| refusal_of(disk, &self.adopt)));
         // A dry run that read at least one domain prints its report with a warning. Any other failure is an error.

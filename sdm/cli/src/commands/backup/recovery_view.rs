@@ -44,7 +44,7 @@ pub(super) fn refusal_of(disk: &v1::DiskRecovery, chosen: &[String]) -> Option<R
     }
 }
 
-pub(super) fn recovery_text(disk: &v1::DiskRecovery) -> String {
+pub(crate) fn recovery_text(disk: &v1::DiskRecovery) -> String {
     let v1::DiskRecovery { name, state, placement_id, .. } = disk;
     if disk.message.is_empty() {
         return format!("disk {name}: {state} with placement {placement_id}\n");

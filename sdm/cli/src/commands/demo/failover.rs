@@ -105,7 +105,12 @@ async fn begin(context: &Context, to: &str, limit: u64) -> Result<v1::Transactio
         limit_bytes_per_second: limit,
         ..Default::default()
     };
-    let request = v1::MoveDiskRequest { header: Some(header), disk: DISK.to_owned(), to_domain: to.to_owned() };
+    let request = v1::MoveDiskRequest {
+        header: Some(header),
+        disk: DISK.to_owned(),
+        to_domain: to.to_owned(),
+        keep_sharing: false,
+    };
     let ask = async |link| DiskServiceClient::new(link).move_disk(request.clone()).await;
     let nothing =
         || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no transaction");

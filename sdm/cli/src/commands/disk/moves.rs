@@ -5,11 +5,13 @@ use super::result::Verb;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
+use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::values::parse_reference;
 use clap::Args;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 
@@ -21,6 +23,11 @@ pub struct MoveDisk {
     /// Name or id of the target domain
     #[arg(long, value_name = "DOMAIN")]
     to: String,
+    /// Also move a template, a linked clone or a replica's disk, and share volumes with the disks in the target
+    ///
+    /// If the target is the disk's own block domain, the disk leaves the LUNs that are draining.
+    #[arg(long)]
+    keep_sharing: bool,
     #[command(flatten)]
     change: Change<JobMutation>,
 }
@@ -43,7 +50,11 @@ impl MoveDisk {
             header: Some(header.clone()),
             disk: parse_reference("DISK", &self.disk)?,
             to_domain: parse_reference("--to", &self.to)?,
+            keep_sharing: self.keep_sharing,
         };
+        if self.keep_sharing {
+            require_level(context, "moves that keep sharing", LEVEL_10).await?;
+        }
         let start = async |link| DiskServiceClient::new(link).move_disk(request.clone()).await;
         let txn = self.change.submit(context, &header, &format!("move {} to {}", self.disk, self.to), start).await?;
         DiskResult::print(context, Verb::Move, txn).await

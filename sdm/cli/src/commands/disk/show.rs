@@ -36,6 +36,7 @@ impl ListDisks {
 pub async fn disks_in(context: &Context, domain: &str, label_filter: &[String]) -> Result<List<v1::Disk>, Failure> {
     let list = list_all(context, async |link, page| {
         let request = v1::ListDisksRequest {
+            device: String::new(),
             page,
             domain: domain.to_owned(),
             templates_only: false,

@@ -3,16 +3,21 @@
 //! - `create`, `extend`: a new domain; more space for a block domain. `devices` parses the paths of LUNs.
 //! - `lifecycle`: maintenance, renaming, attaching and removal.
 //! - `check`: compares a domain's storage with the catalog. `repair` rewrites a block domain's labels and metadata.
+//! - `drain`: moves the disks off a LUN, or to another domain.
+//! - `reduce`, `accept`: remove a LUN; continue with LUNs that have changed outside sdm.
 //! - `discard`: returns a block domain's free space to a thin array.
 //! - `sanlock`, `fencing`: turn SANLock and SCSI reservations on and off.
 
+mod accept;
 pub(crate) mod check;
 mod create;
 mod devices;
 mod discard;
+mod drain;
 mod extend;
 mod fencing;
 pub(crate) mod lifecycle;
+mod reduce;
 mod repair;
 pub(crate) mod sanlock;
 
@@ -64,9 +69,22 @@ pub enum DomainCommand {
     Create(CreateDomain),
     /// Add LUNs to a block domain, and the space by which its LUNs have grown
     ///
-    /// Work in the domain continues. Every host that uses the domain must already see the new LUNs and sizes. A LUN
-    /// cannot be removed again.
+    /// Work in the domain continues. Every host that uses the domain must already see the new LUNs and sizes.
     Extend(ExtendDomain),
+    /// Remove an empty or lost LUN from a block domain
+    ///
+    /// VMs keep running. The first LUN cannot be removed. `sdm domain drain` empties a LUN, and then removes it.
+    Reduce(reduce::ReduceDomain),
+    /// Continue with LUNs that were copied, restored or renamed, or whose cluster is lost
+    ///
+    /// It relabels the LUNs, and makes the catalog agree with the disks on them. No data is copied. Stop the domain's VMs,
+    /// and run it with --dry-run first. If it is interrupted, repeat it.
+    Accept(accept::AcceptLuns),
+    /// Empty a LUN and remove it from its block domain, or move all disks to another domain
+    ///
+    /// VMs keep running, and clones keep sharing their volumes. The disks move one at a time; after an interruption,
+    /// repeat the command. It names what it leaves behind, and then exits with code 5.
+    Drain(drain::DrainDomain),
     /// Set how long a domain retains deleted disks, and whether a block domain discards or erases their space
     Set(SetDomain),
     /// Set or remove the rate limit for the sum of the jobs that read or write a domain
@@ -172,6 +190,7 @@ impl DomainCommand {
         match self {
             Self::Create(create) => create.run(context).await,
             Self::Extend(extend) => extend.run(context).await,
+            Self::Drain(drain) => drain.run(context).await,
             Self::Set(set) => set.run(context).await,
             Self::Limit(limit) => limit.run(context).await,
             Self::Sanlock(command) => command.run(context).await,
@@ -185,6 +204,8 @@ impl DomainCommand {
             Self::Forget(forget) => forget.run(context).await,
             Self::Check(check) => check.run(context).await,
             Self::Repair(repair) => repair.run(context).await,
+            Self::Reduce(reduce) => reduce.run(context).await,
+            Self::Accept(accept) => accept.run(context).await,
             Self::Discard(discard) => discard.run(context).await,
             Self::List => list(context).await,
             Self::Show { domain } => {

@@ -143,6 +143,10 @@ impl RunCollection {
         if self.dry_run {
             return self.show(context).await;
         }
+        context.printer.print(&self.collect(context).await?)
+    }
+
+    async fn collect(&self, context: &Context) -> Result<CollectionResult, Failure> {
         let mut seen: BTreeMap<String, v1::Garbage> = BTreeMap::new();
         let mut progress = Progress::begin("collect", context.printer.format);
         let (mut revision, mut blocked);
@@ -183,7 +187,7 @@ impl RunCollection {
         }
         let items: Vec<_> = seen.into_values().collect();
         let bytes = items.iter().map(|item| item.bytes).fold(0, u64::saturating_add);
-        context.printer.print(&CollectionResult { items, waited: !self.no_wait, bytes, held, blocked, revision })
+        Ok(CollectionResult { items, waited: !self.no_wait, bytes, held, blocked, revision })
     }
 
     async fn wait(&self, context: &Context, ids: &BTreeSet<String>, progress: &mut Progress) -> Result<(), Failure> {
@@ -204,6 +208,12 @@ impl RunCollection {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// Deletes the garbage that is due in a domain, and waits for that.
+pub async fn collect_domain(context: &Context, domain: &str) -> Result<(), Failure> {
+    let run = RunCollection { domain: Some(domain.to_owned()), no_wait: false, dry_run: false };
+    run.collect(context).await.map(drop)
 }
 
 fn blocked_of(items: &[v1::Garbage]) -> Vec<v1::Garbage> {

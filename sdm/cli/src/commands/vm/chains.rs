@@ -139,7 +139,8 @@ impl MoveVm {
         let to = parse_reference("--to", &self.to)?;
         let vm = vm_of(context, &self.vm).await?;
         let send = async |disk, header| {
-            let request = v1::MoveDiskRequest { header: Some(header), disk, to_domain: to.clone() };
+            let request =
+                v1::MoveDiskRequest { header: Some(header), disk, to_domain: to.clone(), keep_sharing: false };
             context.cluster.call(async |link| services::disks(link).move_disk(request.clone()).await).await
         };
         for_each_disk(context, &self.mutation, &vm, |disk| disk.domain != to && disk.domain_id != to, send).await

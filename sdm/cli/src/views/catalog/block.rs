@@ -9,9 +9,20 @@ use sdm_proto::wire::v1;
 type Field = (&'static str, String);
 
 pub(in crate::views) fn layout_fields(block: &v1::BlockStorage) -> Vec<Field> {
-    let lun =
-        |lun: &v1::Lun| ("LUN", format!("{}   {}   WWID {}", lun.path, bytes_text(lun.bytes), or_dash(&lun.wwid)));
-    let mut fields: Vec<Field> = block.luns.iter().map(lun).collect();
+    let mut fields: Vec<Field> = Vec::new();
+    for lun in &block.luns {
+        fields.push(("LUN", format!("{}   {}   WWID {}", lun.path, bytes_text(lun.bytes), or_dash(&lun.wwid))));
+        // A member of release 0.3 sends no state.
+        if !["", "active"].contains(&lun.state.as_str()) {
+            let more = if lun.disk_count > lun.disks.len() as u64 { ", ..." } else { "" };
+            let disks = lun.disks.join(", ");
+            let used = bytes_text(lun.used_bytes);
+            fields.push((
+                "",
+                format!("{}; {used} are in use; disks ({}): {}{more}", lun.state, lun.disk_count, or_dash(&disks)),
+            ));
+        }
+    }
     fields.extend([("extent size", bytes_text(block.extent_bytes)), ("volume slots", block.slots_text())]);
     for (setting, is_on) in [("discard", block.discard), ("erase", block.erase)] {
         fields.push((setting, if is_on { "on" } else { "off" }.to_owned()));

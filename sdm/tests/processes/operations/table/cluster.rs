@@ -210,6 +210,31 @@ pub(super) const ROWS: &[Operation] = &[
         in_place: true,
     },
     Operation {
+        name: "domain drain of one disk",
+        prepare: World::create_draining_spare,
+        line: |world, disk| line(&["disk", "move", disk, "--to", &world.block_spare().name, "--keep-sharing"]),
+        done: |world, disk| world.check_drained_spare(disk),
+        waits: true,
+        in_place: false,
+    },
+    Operation {
+        name: "domain reduce",
+        prepare: |world, disk| {
+            world.create_block_spare(disk);
+            let spare = world.block_spare();
+            world.sdm.done(&["domain", "extend", &spare.name, "--device", World::text(&spare.luns[1])]);
+            world.block_spare_mut().luns_used = 2;
+        },
+        line: |world, _| {
+            let spare = world.block_spare();
+            line(&["domain", "reduce", &spare.name, "--device", World::text(&spare.luns[1])])
+        },
+        done: |world, _| world.block_spare_mut().luns_used = 1,
+        // The transaction begins only after the worker has read the LUN's extents.
+        waits: false,
+        in_place: true,
+    },
+    Operation {
         name: "domain repair",
         prepare: World::create_block_spare,
         line: |world, _| line(&["domain", "repair", &world.block_spare().name]),

@@ -126,6 +126,21 @@ pub(super) const ROWS: &[Operation] = &[
         in_place: false,
     },
     Operation {
+        name: "move a clone to its template",
+        prepare: |world, disk| {
+            cloned(world, disk);
+            let base = format!("{disk}-base");
+            world.sdm.done(&["disk", "move", &base, "--to", world.domain(1), "--keep-sharing"]);
+            world.expected(&base).domain = 1;
+        },
+        line: |world, disk| {
+            line(&["disk", "move", &format!("{disk}-clone"), "--to", world.domain(1), "--keep-sharing"])
+        },
+        done: |world, disk| world.expected(&format!("{disk}-clone")).domain = 1,
+        waits: true,
+        in_place: false,
+    },
+    Operation {
         name: "move a preallocated disk",
         prepare: preallocated,
         line: |world, disk| line(&["disk", "move", disk, "--to", world.domain(1)]),

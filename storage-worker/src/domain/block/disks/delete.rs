@@ -5,6 +5,7 @@
 use sdm_proto::block::Disposal;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
+use sdm_proto::reason::Reason;
 
 use super::disposal::dispose;
 use super::disposal::require_unowned;
@@ -13,10 +14,12 @@ use super::formats::mark::mark_area;
 use super::formats::slot::slot_area;
 use super::lease::first_block;
 use super::records::Records;
+use super::records::is_lacking;
 use super::records::require_no_other_volume;
 use super::volume_context::VolumeContext;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
+use crate::domain::block::LunError;
 use crate::domain::block::Luns;
 use crate::order::DeletionReport;
 
@@ -72,4 +75,15 @@ pub(super) fn delete_placement(
         dispose(luns, volume_context, &mapped.allocation, disposal)?;
     }
     Ok(report)
+}
+
+pub(super) fn require_successor(luns: &Luns, successor: &PlacementMap) -> Result<(), DomainError> {
+    let placement = successor.placement;
+    if !is_lacking(MarkSlot::read(luns, successor)?.mark, |mark| mark.origin.placement == placement) {
+        return Ok(());
+    }
+    let message =
+        format!("the LUNs lack placement {placement}, which has replaced this garbage, so nothing was deleted");
+    let hint = "if the array has restored a LUN, run `sdm domain accept`; otherwise see `sdm domain check`";
+    Err(LunError::refused(Reason::PlacementMissing, message, hint).into())
 }

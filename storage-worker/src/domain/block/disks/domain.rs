@@ -1,10 +1,12 @@
 //! Implements the operations on disks for a block domain, within the maps that the order carries.
 
+use super::delete::require_successor;
 use super::formats::mark::mark_area;
 use super::guests::devices::ask;
 use super::guests::devices::table_of;
 use super::guests::switch_mark::BlockSwitchMark;
 use super::records::Records;
+use crate::domain::VolumeChange;
 use crate::mapper::Request;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::guests::device_name;
@@ -104,7 +106,8 @@ impl<'s, S: Storage> BlockDomains<'s, S> {
     /// Reads one page of the marks and owner records. The domain need not belong to this cluster.
     pub async fn scan(&self, order: &ScanRecords) -> Result<RecordPage, DomainError> {
         let luns = Luns::open_in_pool(self.storage, &order.domain).await?;
-        Ok(record_page(&Scan::read(luns, &self.volume_context)?, order.after))
+        let scan = Scan::read(luns, &self.volume_context)?;
+        Ok(record_page(&if order.is_strict { scan.strict() } else { scan }, order.after))
     }
 }
 
@@ -192,7 +195,7 @@ impl Domain for BlockDomain {
 
     /// Reaches every LUN, because a release of extents takes that as proof that earlier writes have ended.
     async fn report(&self) -> Result<DomainReport, DomainError> {
-        for lun in self.luns.all.iter() {
+        for (_, lun) in self.luns.present() {
             Area::new(lun, 0, BLOCK_BYTES as u64).read()?;
         }
         // A host without a key must still show that it sees the domain. The storage rejects all of its writes.
@@ -204,7 +207,7 @@ impl Domain for BlockDomain {
         }
         let Space { file_system, block_bytes, .. } = self.space().await?;
         // Only the cluster knows how much of it is in use.
-        let total_bytes = self.luns.layout().bytes_of(self.luns.layout().extents);
+        let total_bytes = self.luns.layout().total_bytes();
         let lun_faults = find_faults(&self.luns, self.volume_context.run_dir.is_some())?;
         // The cluster prefers other hosts to one that can only read.
         let is_read_only = lun_faults.iter().any(|fault| fault.kind == LunFaultKind::ReadOnly);
@@ -216,6 +219,7 @@ impl Domain for BlockDomain {
             ownership: None,
             mount: is_read_only.then(|| Mount { read_only: true, ..Mount::default() }),
             lun_faults,
+            missing_luns: self.luns.missing.iter().map(|position| self.luns.layout.extents_on(*position)).collect(),
         })
     }
 
@@ -310,11 +314,16 @@ impl Domain for BlockDomain {
         project_placement(self, order)
     }
 
-    async fn record_growth(&self, target: MetaTarget<'_>, volume: Uuid, bytes: u64) -> Result<(), DomainError> {
+    async fn record_change(
+        &self,
+        target: MetaTarget<'_>,
+        volume: Uuid,
+        change: VolumeChange,
+    ) -> Result<(), DomainError> {
         let slot = self.mapped(target.placement, volume)?.allocation.slot;
-        if let Some(mut metadata) = Slot::read(&self.luns, slot)?.metadata.filter(|known| known.virtual_bytes < bytes) {
-            metadata.virtual_bytes = bytes;
-            metadata.count_operation();
+        if let Some(mut metadata) = Slot::read(&self.luns, slot)?.metadata
+            && metadata.apply(change)
+        {
             self.luns.verify_owner()?;
             write_metadata(&self.luns, slot, &metadata)?;
         }
@@ -341,6 +350,9 @@ impl Domain for BlockDomain {
     }
 
     async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError> {
+        if let Some(successor) = self.root.extents.as_ref().and_then(|extents| extents.successor.as_ref()) {
+            require_successor(&self.luns, successor)?;
+        }
         match order.placement.and_then(|placement| self.map(placement).ok()) {
             Some(map) => delete_placement(&self.luns, &self.volume_context, map, order.erases_foreign_records),
             None => Ok(DeletionReport::default()),

@@ -37,7 +37,7 @@ impl VolumeError {
             Self::Foreign { .. } => (
                 Reason::EvidenceMismatch,
                 "the LUN was restored from a snapshot, or a fenced host, another program or another cluster wrote to it; \
-                 `sdm offline disks` shows what its records say, and `sdm volume repair DISK` clears a record that only keeps a disk from growing",
+                 `sdm domain accept` reads a restored LUN again, and `sdm volume repair DISK` clears a record that only keeps a disk from growing",
             ),
             Self::Lost(_) => (Reason::VolumeMissing, "restore the disk from a backup, or revert it to a snapshot"),
             Self::Mapper(_) => {

@@ -28,7 +28,7 @@ impl<S: Storage> BlockDomains<'_, S> {
     /// `None` if the mapper cannot read the reservations, as on storage that is not SCSI.
     pub async fn check_keys(&self, order: &CheckKeys) -> Result<Option<Vec<LunFault>>, DomainError> {
         let luns = Luns::open(self.storage, &order.domain).await?;
-        if !luns.all[0].properties()?.is_device {
+        if !luns.all[0].properties()?.is_device || !luns.missing.is_empty() {
             return Ok(None);
         }
         let paths = luns.all.iter().map(|lun| lun.path().to_owned()).collect();

@@ -16,10 +16,12 @@
 //! - `disposal`: discards and erases extents.
 //! - `guests`: gives volumes to guests, and takes them back.
 //! - `scan`, `listing`, `recovery`: read all records; report them in pages; copy disks out without a cluster.
+//! - `queries`, `acceptance`, `signature`: read changed LUNs; relabel them; give their records new ids.
 //! - `keys`: the SCSI reservations.
 //! - `handover`: attaches and detaches a volume group.
 //! - `error`: what can be wrong with a volume.
 
+mod acceptance;
 mod attempt;
 mod check;
 mod delete;
@@ -34,9 +36,11 @@ mod keys;
 mod lease;
 mod listing;
 mod projection;
+mod queries;
 mod records;
 mod recovery;
 mod scan;
+mod signature;
 mod volume_context;
 
 pub use domain::BlockDomains;
@@ -45,7 +49,6 @@ pub use guests::devices::map_volumes;
 pub(super) use handover::former_group;
 pub use recovery::OfflineDomain;
 pub use recovery::RecoveryError;
-pub use recovery::StoredDisk;
 
 /// The unit of direct I/O.
 const BLOCK_BYTES: usize = crate::driver::DIRECT_ALIGNMENT;

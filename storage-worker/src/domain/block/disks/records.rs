@@ -49,6 +49,15 @@ impl Claim {
     }
 }
 
+/// Whether a record is absent, or is another one's. Damage does not count.
+pub(super) fn is_lacking<T>(record: Sealed<T>, is_own: impl FnOnce(T) -> bool) -> bool {
+    match record {
+        Sealed::Empty => true,
+        Sealed::Valid(value) => !is_own(value),
+        Sealed::Damaged => false,
+    }
+}
+
 pub(super) fn read_claims(
     luns: &Luns,
     allocation: &Allocation,
@@ -156,6 +165,9 @@ impl<'a> Records<'a> {
 
     /// The claims of the extents that hold the volume's bytes. Fails if the map has other extents there.
     pub fn claims_within(&self, record: &VolumeRecord) -> Result<&[Claim], VolumeError> {
+        if self.allocation.runs.iter().any(|run| self.luns.layout().removed.overlaps(*run)) {
+            return Err(VolumeError::Lost(format!("volume {} had data on a LUN that is lost", self.allocation.volume)));
+        }
         let claims = self.claims.get(..record.extents(self.luns) as usize);
         claims.filter(|claims| !claims.contains(&Claim::Misplaced)).ok_or_else(|| {
             VolumeError::Lost(format!("extents of volume {} are missing or out of order", self.allocation.volume))

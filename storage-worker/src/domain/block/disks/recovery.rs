@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use sdm_proto::human::one_line;
+use sdm_proto::order::StoredDisk;
 use uuid::Uuid;
 
 use super::scan::Publication;
@@ -33,52 +34,15 @@ use crate::order::VolumeRole;
 /// The file in each recovered directory that names the leaf and its format.
 const NOTE: &str = "disk.txt";
 
-/// The longest part of a directory's name that comes from the disk's name.
-const NAME_CHARS_MAX: usize = 128;
-
 /// Guest data is private.
 const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
-/// One published placement of a disk. Its texts come from the LUN and cannot be trusted.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoredDisk {
-    pub placement: Uuid,
-    pub disk: Option<Uuid>,
-    pub name: String,
-    /// Base first, so the last one is the leaf.
-    pub volumes: Vec<Uuid>,
-    /// Of the leaf.
-    pub format: Option<VolumeFormat>,
-    pub virtual_bytes: u64,
-    /// Of all volumes together.
-    pub file_bytes: u64,
-    pub is_template: bool,
-    /// The disk is in the trash, or one of its volumes was marked illegal.
-    pub is_illegal: bool,
-    /// The domain has a later placement of the same disk.
-    pub is_superseded: bool,
-    /// Why it cannot be recovered completely.
-    pub problems: Vec<String>,
-}
-
-impl StoredDisk {
-    /// A name that is unique, and safe in a path and in a shell.
-    pub fn directory_name(&self) -> String {
-        let safe = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' };
-        let name: String = self.name.chars().take(NAME_CHARS_MAX).map(safe).collect();
-        match name.trim_start_matches(['-', '.']) {
-            "" => self.placement.to_string(),
-            name => format!("{name}-{}", self.placement),
-        }
-    }
-
-    fn note(&self) -> String {
-        let leaf = self.volumes.last().map(Uuid::to_string).unwrap_or_default();
-        let format = self.format.map_or("unknown", VolumeFormat::as_str);
-        let problems: String = self.problems.iter().map(|problem| format!("problem: {problem}\n")).collect();
-        format!("name: {}\nleaf: {leaf}\nformat: {format}\n{problems}", one_line(&self.name))
-    }
+fn note_of(disk: &StoredDisk) -> String {
+    let leaf = disk.volumes.last().map(Uuid::to_string).unwrap_or_default();
+    let format = disk.format.map_or("unknown", VolumeFormat::as_str);
+    let problems: String = disk.problems.iter().map(|problem| format!("problem: {problem}\n")).collect();
+    format!("name: {}\nleaf: {leaf}\nformat: {format}\n{problems}", one_line(&disk.name))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +62,7 @@ pub enum RecoveryError {
 
 /// A block domain that is read without a cluster.
 pub struct OfflineDomain {
-    scan: Scan,
+    pub(super) scan: Scan,
 }
 
 impl OfflineDomain {
@@ -157,6 +121,8 @@ impl OfflineDomain {
         let chain: Vec<_> = found.iter().filter_map(|volume| self.scan.metadata(placement, volume)).collect();
         let is_complete = chain.len() == volumes.len();
         let leaf = if is_complete { chain.last() } else { None };
+        let runs = found.iter().flat_map(|volume| &volume.mapped.allocation.runs);
+        let mut parts = runs.flat_map(|run| self.scan.luns.layout.parts_of(*run));
         Some(StoredDisk {
             placement: placement.creator.placement,
             disk,
@@ -168,6 +134,8 @@ impl OfflineDomain {
             is_template: leaf.is_some_and(|leaf| leaf.role == VolumeRole::Shared),
             is_illegal: chain.iter().any(|volume| volume.illegal),
             is_superseded: false,
+            spans_luns: parts.any(|part| part.lun > 0),
+            was_in_use: found.iter().filter_map(|volume| volume.record).any(|record| record.before_guest.is_some()),
             problems,
         })
     }
@@ -186,7 +154,7 @@ impl OfflineDomain {
         }
         target.create_directory(&directory, DIRECTORY_MODE).await?;
         let note = target.open(&directory.join(NOTE)?, OpenHow::create(FILE_MODE)).await?;
-        note.write_at(disk.note().as_bytes(), 0)?;
+        note.write_at(note_of(disk).as_bytes(), 0)?;
         note.sync()?;
         let volumes: Vec<_> = match self.scan.placements.get(&disk.placement) {
             Some(placement) => self.scan.volumes_of(placement).collect(),

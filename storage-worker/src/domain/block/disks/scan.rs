@@ -63,6 +63,8 @@ pub(super) struct ScannedVolume {
     creator: Creator,
     /// It lacks a position, or has two extents for one.
     pub is_broken: bool,
+    /// Only its slot names one of its extents.
+    lacks_owner_record: bool,
     /// Positions and their extents.
     claims: Vec<(u32, u32)>,
 }
@@ -70,7 +72,15 @@ pub(super) struct ScannedVolume {
 impl ScannedVolume {
     fn new(id: Token, volume: Uuid, slot: u32, creator: Creator) -> Self {
         let mapped = MappedVolume { allocation: Allocation { id, volume, slot, runs: Vec::new() }, users: 0 };
-        Self { mapped, record: None, metadata: None, creator, is_broken: false, claims: Vec::new() }
+        Self {
+            mapped,
+            record: None,
+            metadata: None,
+            creator,
+            is_broken: false,
+            lacks_owner_record: false,
+            claims: Vec::new(),
+        }
     }
 }
 
@@ -91,6 +101,14 @@ impl Scan {
         scan.link_marks();
         scan.link_unmarked(damaged_marks);
         Ok(scan)
+    }
+
+    /// Distrusts the extents without an owner record. On a LUN from another instant, they do not have the volume's data.
+    pub fn strict(mut self) -> Self {
+        for volume in self.volumes.values_mut() {
+            volume.is_broken |= volume.lacks_owner_record;
+        }
+        self
     }
 
     /// Reads `count` adjacent entries, of which the first is at the start of `first`.
@@ -189,6 +207,7 @@ impl Scan {
                     && !*is_owned
                 {
                     *is_owned = true;
+                    volume.lacks_owner_record = true;
                     volume.claims.push((position, extent));
                 }
             }
@@ -207,6 +226,8 @@ impl Scan {
             let used = volume.record.map_or(claims.len() as u32, |record| record.extents(&self.luns));
             let positions = claims.iter().map(|(position, _)| *position);
             volume.is_broken = !positions.filter(|position| *position < used).eq(0..used);
+            let removed = &self.luns.layout().removed;
+            volume.is_broken |= claims.iter().any(|(_, extent)| removed.overlaps(ExtentRange::one(*extent)));
             for (_, extent) in claims {
                 volume.mapped.allocation.append(ExtentRange::one(extent));
             }
@@ -307,6 +328,8 @@ impl Scan {
             preallocated: marked.preallocated,
             disk_name: properties.as_ref().map_or(name, |properties| properties.name.clone()),
             disk_description,
+            layer_name: marked.name.clone(),
+            committed: stored.and_then(VolumeMetadata::committed),
         })
     }
 }

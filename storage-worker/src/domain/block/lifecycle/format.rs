@@ -53,13 +53,13 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
     let (layout, owner) = read_in_pool(&first, Some(label.clone()), root)?;
     require_owner(root.domain, owner, Owner::of(root))?;
     let mut labeled = vec![(Arc::clone(&first), label)];
-    for known in &layout.summary.luns[1..] {
+    for (position, known) in layout.summary.luns.iter().enumerate().skip(1) {
         let lun = open_member(storage, &known.path).await?;
         if lun.wwid() != known.wwid {
             return Err(LunError::Replaced { path: known.path.clone(), wwid: known.wwid.clone() }.into());
         }
         match Label::read(&lun)?.filter(is_own) {
-            Some(label) => labeled.push((lun, label)),
+            Some(label) => labeled.push((lun, Label { position, ..label })),
             None => lun.flush()?,
         }
     }
@@ -107,7 +107,7 @@ fn require_unused(layout: &Layout, lun: &Arc<dyn Lun>, position: usize) -> Resul
 }
 
 /// Counts the slots of a table whose first block is not empty.
-fn count_used(lun: &Arc<dyn Lun>, offset: u64, slots: u32, slot_bytes: u64) -> Result<u64, StorageError> {
+pub(super) fn count_used(lun: &Arc<dyn Lun>, offset: u64, slots: u32, slot_bytes: u64) -> Result<u64, StorageError> {
     let end = offset + u64::from(slots) * slot_bytes;
     let mut used = 0;
     for start in (offset..end).step_by(MIB as usize) {
@@ -117,7 +117,7 @@ fn count_used(lun: &Arc<dyn Lun>, offset: u64, slots: u32, slot_bytes: u64) -> R
     Ok(used as u64)
 }
 
-fn wipe(lun: &Arc<dyn Lun>, label: Label) -> Result<(), DomainError> {
+pub(super) fn wipe(lun: &Arc<dyn Lun>, label: Label) -> Result<(), DomainError> {
     // A header that stayed would be found as that of a domain which has only lost its label.
     let header = Header::area(lun, label.header_offset);
     let has_header = label.position == 0 && header.offset.saturating_add(header.bytes) <= lun.bytes();

@@ -32,7 +32,7 @@ pub(in crate::domain::block) fn initialize_empty(luns: &Luns, io_timeout_s: u16)
 }
 
 /// The domain lease and the lockspace, each with its initial content.
-pub(super) fn lease_areas(luns: &Luns, io_timeout_s: u16) -> [(Area, Vec<u8>); 2] {
+pub(in crate::domain::block) fn lease_areas(luns: &Luns, io_timeout_s: u16) -> [(Area, Vec<u8>); 2] {
     let layout = luns.layout();
     let geometry = luns.geometry();
     let domain = luns.domain();

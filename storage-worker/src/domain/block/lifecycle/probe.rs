@@ -23,11 +23,13 @@ pub(in crate::domain::block) fn find_faults(luns: &Luns, needs_mapper: bool) -> 
     if luns.header()?.has_damaged_copy() {
         add(LunFaultKind::HeaderDamaged, 0);
     }
-    let properties = luns.all.iter().map(|lun| lun.properties()).collect::<Result<Vec<_>, _>>()?;
-    if let Some(position) = properties.iter().position(|lun| lun.is_read_only) {
-        add(LunFaultKind::ReadOnly, position);
+    for (position, lun) in luns.present() {
+        if lun.properties()?.is_read_only {
+            add(LunFaultKind::ReadOnly, position);
+            break;
+        }
     }
-    if needs_mapper && properties[0].is_device && !mapper::is_running() {
+    if needs_mapper && luns.all[0].properties()?.is_device && !mapper::is_running() {
         add(LunFaultKind::NoMapper, 0);
     }
     Ok(faults)

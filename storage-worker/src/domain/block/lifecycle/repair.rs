@@ -20,7 +20,7 @@ use crate::order::DomainFinding;
 use crate::order::RepairDomain;
 
 /// sanlock's default. A host states its own timeout when it joins.
-const IO_TIMEOUT_S: u16 = 10;
+pub(in crate::domain::block) const IO_TIMEOUT_S: u16 = 10;
 
 /// Read-only.
 pub(in crate::domain::block) fn find_damage(luns: &Luns) -> Result<Vec<DomainFinding>, DomainError> {

@@ -139,13 +139,7 @@ pub(super) fn is_intact(device: &Arc<dyn Lun>, id: &str) -> Result<bool, Storage
 /// Durably makes a device the physical volume that has this id and these extents, with an empty first metadata area.
 /// `pvcreate` cannot do that while a guest has a volume on the device. sdm's own label stays.
 pub(super) fn restore_label(device: &Arc<dyn Lun>, id: &str, extents: Part) -> Result<(), StorageError> {
-    let mut second = None;
-    for start in (extents.end()..extents.end() + SECOND_AREA_SEARCH_BYTES).step_by(MIB as usize) {
-        second = MetadataArea::read(device, start)?;
-        if second.is_some() {
-            break;
-        }
-    }
+    let second = find_second_area(device, extents)?;
     // A partition table or a file system has its signature here, which would make LVM refuse the device.
     device.zero(BLOCK_BYTES..extents.offset.min(MIB))?;
     let first_bytes = extents.offset - BLOCK_BYTES;
@@ -161,6 +155,23 @@ pub(super) fn restore_label(device: &Arc<dyn Lun>, id: &str, extents: Part) -> R
     block[SECTOR_BYTES..2 * SECTOR_BYTES].copy_from_slice(&label_sector(id, device.bytes(), extents.offset, &areas));
     label_block.write(&block)?;
     device.flush()
+}
+
+/// Like `restore_label`, but it also drops the text of the second metadata area.
+pub(super) fn replace_label(device: &Arc<dyn Lun>, id: &str, extents: Part) -> Result<(), StorageError> {
+    if let Some(area) = find_second_area(device, extents)? {
+        Area::new(device, area.start, BLOCK_BYTES).write(&area_header(area.start, area.bytes(), area.is_ignored()))?;
+    }
+    restore_label(device, id, extents)
+}
+
+fn find_second_area(device: &Arc<dyn Lun>, extents: Part) -> Result<Option<MetadataArea>, StorageError> {
+    for start in (extents.end()..extents.end() + SECOND_AREA_SEARCH_BYTES).step_by(MIB as usize) {
+        if let Some(area) = MetadataArea::read(device, start)? {
+            return Ok(Some(area));
+        }
+    }
+    Ok(None)
 }
 
 /// LVM's `mda_header`, without a text.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::ExtentSet;
+use sdm_proto::block::LUNS_MAX;
 use sdm_proto::human::hex;
 use sdm_proto::reason::Reason;
 use serde::Deserialize;
@@ -29,6 +30,7 @@ use crate::domain::file::Location;
 use crate::domain::file::edited_metadata;
 use crate::domain::file::is_plain_uuid;
 use crate::domain::file::metadata_value;
+use crate::domain::file::metadata_without;
 use crate::driver::Lun;
 
 /// LVM counts in these, whatever the LUN's sector size.
@@ -405,7 +407,9 @@ impl VolumeGroup {
         let mut offset = 0;
         for (position, lun) in luns.layout().luns.iter().enumerate() {
             if position == self.names.len() {
-                self.names.push(format!("new{position}"));
+                let mut names = (position..).map(|number| format!("new{number}"));
+                let unused = names.find(|name| !self.names.contains(name));
+                self.names.extend(unused);
             }
             let volume = self.physical_volumes.entry(self.names[position].clone()).or_insert_with(|| PhysicalVolume {
                 id: derived_id(&self.name, &lun.wwid),
@@ -425,7 +429,47 @@ impl VolumeGroup {
             self.edit_metadata(&[(&format!("PV{position}"), value)])?;
             offset += count;
         }
+        self.remove_lun_tags(self.names.len());
         Ok(())
+    }
+
+    fn remove_lun_tags(&mut self, first: usize) {
+        let keys: Vec<String> = (first..LUNS_MAX).map(|position| format!("PV{position}")).collect();
+        self.set_metadata(&metadata_without(&self.metadata(), &keys, Checksum::Ovirt));
+    }
+
+    /// A logical volume of a claimed group that has extents outside the LUNs, and that `claim` does not replace.
+    pub fn volume_on_missing_lun(&self) -> Option<&String> {
+        let others = self.logical_volumes.iter().filter(|(name, _)| ![POOL, OWNERS].contains(&name.as_str()));
+        others.filter(|(_, volume)| self.parts(volume).is_none()).map(|(name, _)| name).next()
+    }
+
+    /// Gives the group the id and the owner of `luns`, and each physical volume the id that derives from its WWID. A host
+    /// may see the originals too, and LVM refuses to change a group that has duplicates.
+    pub fn relabel(&mut self, luns: &Luns, description: &str) -> Result<(), DomainError> {
+        let name = luns.domain().to_string();
+        if self.name != name {
+            self.id = derived_id(&name, "");
+            self.name = name;
+            self.edit_metadata(&[("SDUUID", self.name.clone()), ("VGUUID", self.id.clone())])?;
+        }
+        for (name, lun) in self.names.iter().zip(&luns.layout().luns) {
+            if let Some(volume) = self.physical_volumes.get_mut(name) {
+                volume.id = derived_id(&self.name, &lun.wwid);
+            }
+        }
+        self.follow_luns(luns)?;
+        self.claim(luns, description)
+    }
+
+    /// Like `on`, but by the ids that sdm gives to the LUNs with these WWIDs.
+    pub fn on_wwids<'w>(mut self, wwids: impl Iterator<Item = &'w String>) -> Option<Self> {
+        let name_of = |wwid: &String| {
+            let id = derived_id(&self.name, wwid);
+            self.physical_volumes.iter().find(|(_, volume)| volume.id == id).map(|(name, _)| name.clone())
+        };
+        self.names = wwids.map(name_of).collect::<Option<_>>()?;
+        Some(self)
     }
 
     /// Removes the logical volumes of disks, whose extents the pool covers while sdm has the domain.

@@ -2,6 +2,7 @@
 
 use super::VolumeGroup;
 use super::physical_volume::read_label;
+use super::physical_volume::replace_label;
 use super::physical_volume::restore_label;
 use super::physical_volume::write_to_file;
 use super::volume_group::system_id;
@@ -53,6 +54,16 @@ impl<'l> GroupWriter<'l> {
             restore_label(&luns.all[position], group.id_of(position), group.extents_of(position))?;
         }
         Ok(())
+    }
+
+    /// Commits a group that has other ids or another system id than the one on the LUNs. `lvm` would refuse to overwrite that.
+    pub fn replace(luns: &Luns, group: &VolumeGroup) -> Result<(), DomainError> {
+        if luns.all[0].properties()?.is_device {
+            for (position, lun) in luns.all.iter().enumerate() {
+                replace_label(lun, group.id_of(position), group.extents_of(position))?;
+            }
+        }
+        GroupWriter::new(luns)?.write(group)
     }
 
     /// Fails unless LVM would commit the group. Each LUN must be a physical volume already. Writes nothing.

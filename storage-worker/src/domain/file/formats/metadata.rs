@@ -121,6 +121,12 @@ pub(crate) fn edited(text: &str, changes: &[(&str, String)], form: Checksum) -> 
     Ok(with_checksum(&keys, form))
 }
 
+pub(crate) fn without(text: &str, removed: &[String], form: Checksum) -> String {
+    let mut keys = keys_of(text);
+    keys.retain(|key, _| *key != CHECKSUM && removed.iter().all(|other| other != key));
+    with_checksum(&keys, form)
+}
+
 pub(crate) fn value(text: &str, key: &str) -> String {
     keys_of(text).remove(key).unwrap_or_default()
 }

@@ -7,6 +7,7 @@ use std::fmt::Write;
 
 use uuid::Uuid;
 
+use crate::domain::VolumeChange;
 use crate::order::FoundMetadata;
 use crate::order::VolumeFormat;
 use crate::order::VolumeRole;
@@ -86,6 +87,9 @@ pub struct VolumeMetadata {
     pub other_keys: BTreeMap<String, String>,
 }
 
+/// The key of [`VolumeChange::CommitOf`]. vdsm ignores it, and earlier releases keep it.
+const COMMIT_KEY: &str = "SDM_COMMIT";
+
 /// GEN wraps after this.
 const GENERATION_MAX: u16 = 999;
 
@@ -107,6 +111,8 @@ pub enum InvalidVolumeMetadata {
 impl From<VolumeMetadata> for FoundMetadata {
     fn from(metadata: VolumeMetadata) -> Self {
         Self {
+            layer_name: None,
+            committed: metadata.committed(),
             format: metadata.format,
             virtual_bytes: metadata.virtual_bytes,
             parent: metadata.parent,
@@ -148,6 +154,28 @@ impl VolumeMetadata {
         let fixed = self.record("");
         let room = RECORD_BYTES_MAX.saturating_sub(fixed.len()).min(DESCRIPTION_BYTES_MAX);
         self.record(&description(&self.disk_name, &self.disk_description, room))
+    }
+
+    /// The volume that was last committed into this one, wholly or partly.
+    pub(crate) fn committed(&self) -> Option<Uuid> {
+        self.other_keys.get(COMMIT_KEY)?.parse().ok()
+    }
+
+    /// Returns whether the metadata has changed.
+    pub(crate) fn apply(&mut self, change: VolumeChange) -> bool {
+        match change {
+            VolumeChange::Grown(bytes) if self.virtual_bytes < bytes => {
+                self.virtual_bytes = bytes;
+                self.count_operation();
+                true
+            }
+            VolumeChange::CommitOf(upper) if self.committed() != Some(upper) => {
+                self.other_keys.insert(COMMIT_KEY.to_owned(), upper.to_string());
+                // The keys of other programs may leave no room.
+                Self::decode(&self.encode()).is_ok_and(|stored| stored.other_keys == self.other_keys)
+            }
+            VolumeChange::Grown(_) | VolumeChange::CommitOf(_) => false,
+        }
     }
 
     /// Counts one more finished data operation, as vdsm does.

@@ -156,6 +156,7 @@ mod tests {
         DomainRoot {
             extents: None,
             header_offsets: Vec::new(),
+            luns: None,
             location: sdm_proto::location::Location::File { path: path.display().to_string(), local: true },
             domain: id(7),
             pool: id(0xA),

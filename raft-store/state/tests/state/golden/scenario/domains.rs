@@ -30,8 +30,10 @@ use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
 use sdm_state::measurement::leaf_to_measure;
+use sdm_state::shared_storage::block;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
+use sdm_state::tables::cluster::restore::Reconcile;
 use sdm_state::tables::cluster::workers::WorkerChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
@@ -209,9 +211,31 @@ pub fn adopted_and_fenced(world: &mut World, session: SessionRef) {
     assert_eq!(world.worker("revoked").keys[&domain].state.as_str(), "revoked");
 }
 
+/// Leaves a domain that has accepted LUNs and is outdated again, with a removed LUN and one that drains and is missing.
+fn changed_luns(world: &mut World, session: SessionRef) {
+    let domain = world.add_block_domain("w1", "changed", 4, 8);
+    world.unreach(session, domain);
+    let accept = world.acceptance(domain);
+    done_by_w1(world, session, accept);
+    let acceptance = block::acceptance(&world.state, domain).expect("an acceptance").token;
+    for step in [Reconcile::Forget { domain }, Reconcile::Mapped { domain }] {
+        world.apply(Command::ReconcileAccepted { domain, acceptance, step });
+    }
+    world.reach(session, domain, 0);
+    done_by_w1(world, session, Spec::Domain(DomainChange::Extend { domain, devices: vec![lun("removed", 2)] }));
+    let removed = world.last_lun(domain);
+    done_by_w1(world, session, Spec::Domain(DomainChange::Reduce { domain, lun: removed, is_lost: false }));
+    done_by_w1(world, session, Spec::Domain(DomainChange::Extend { domain, devices: vec![lun("missing", 2)] }));
+    let lun = world.last_lun(domain);
+    world.miss_lun("w1", domain, &lun);
+    world.begin(Spec::Domain(DomainChange::Drain { domain, lun, is_on: true }));
+    world.apply(Command::ReportOutdated { domain, acceptance: Some(acceptance), evidence: words().into() });
+}
+
 /// Covers creation, growth and a discard that meets a full array. It leaves a retired map, and a leased grant with a
 /// shortage whose release has failed.
 pub fn block_domain(world: &mut World, session: SessionRef) {
+    changed_luns(world, session);
     let domain = world.add_block_domain("w1", "san", 4, 8);
     done_by_w1(world, session, Spec::Domain(DomainChange::Extend { domain, devices: vec![lun("second", 4)] }));
     done_by_w1(world, session, Spec::Domain(DomainChange::Repair { domain }));

@@ -137,6 +137,7 @@ impl Model {
             | Spec::ConvertDisk { .. }
             | Spec::SnapshotDisks { .. }
             | Spec::RenewAnchors { .. }
+            | Spec::RelocateDisk { .. }
             | Spec::ImportIncrement { .. }
             | Spec::Replica { .. }
             | Spec::RevertVm { .. }
@@ -239,6 +240,9 @@ impl Model {
             DomainChange::CreateBlock(_)
             | DomainChange::Extend { .. }
             | DomainChange::Repair { .. }
+            | DomainChange::Drain { .. }
+            | DomainChange::Reduce { .. }
+            | DomainChange::Accept(_)
             | DomainChange::SetDisposal { .. }
             | DomainChange::Discard { .. }
             | DomainChange::SetFencing { .. } => {

@@ -217,6 +217,7 @@ fn build(
             }
             LayerSource::Fresh => storage.add(empty),
             LayerSource::Changes(_) | LayerSource::Received(_) => unreachable!("these histories have no backups"),
+            LayerSource::LinkCopy(_) | LayerSource::Mirror => unreachable!("these histories have no relocations"),
             LayerSource::Bytes { volume } => {
                 let copied = storage.files[number(&id(*volume))?].clone();
                 storage.add(copied)

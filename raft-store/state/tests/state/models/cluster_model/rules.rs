@@ -149,6 +149,7 @@ impl Model {
             Spec::SnapshotVm { .. }
             | Spec::SnapshotDisks { .. }
             | Spec::RenewAnchors { .. }
+            | Spec::RelocateDisk { .. }
             | Spec::ImportIncrement { .. }
             | Spec::Replica { .. }
             | Spec::RevertVm { .. }

@@ -188,6 +188,7 @@ impl ContentsHistory {
             ownership: None,
             mount: None,
             lun_faults: Vec::new(),
+            missing_luns: Vec::new(),
         };
         let items: Vec<DomainReport> = (0..)
             .zip(&domains)

@@ -2,11 +2,12 @@
 //!
 //! ```text
 //! 0        the disk's properties, which projections rewrite, in one sector
-//! 512      the mark, which never changes
+//! 512      the mark, which only an acceptance changes
 //! 28 KiB   the switch mark
 //! ```
 
 use sdm_proto::block::PlacementMap;
+use sdm_proto::order::LayerName;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -44,13 +45,16 @@ pub(in crate::domain::block::disks) struct Mark {
     pub volumes: Vec<MarkedVolume>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::domain::block::disks) struct MarkedVolume {
     pub allocation: Token,
     pub slot: u32,
     pub format: VolumeFormat,
     pub parent: Option<Uuid>,
     pub preallocated: bool,
+    /// As it was when the placement was built.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<LayerName>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,13 +100,31 @@ fn has_bit(bits: u64, index: usize) -> bool {
 impl Mark {
     pub fn new(origin: PlacementMark, map: &PlacementMap, specs: &[VolumeSpec]) -> Result<Self, VolumeError> {
         let mut volumes = Vec::new();
-        for &VolumeSpec { volume, format, parent, preallocated, .. } in specs {
+        for &VolumeSpec { volume, format, parent, preallocated, ref name, .. } in specs {
             let mut allocations = map.volumes.iter().map(|mapped| &mapped.allocation);
             let found = allocations.find(|allocation| allocation.volume == volume);
             let found = found.ok_or_else(|| VolumeError::BadOrder(format!("volume {volume} has no extents")))?;
-            volumes.push(MarkedVolume { allocation: found.id, slot: found.slot, format, parent, preallocated });
+            volumes.push(MarkedVolume {
+                allocation: found.id,
+                slot: found.slot,
+                format,
+                parent,
+                preallocated,
+                name: name.clone(),
+            });
         }
-        Ok(Self { origin, volumes })
+        Ok(Self::fitted(origin, volumes))
+    }
+
+    /// Drops the names if a very long chain has no room for them.
+    pub fn fitted(origin: PlacementMark, volumes: Vec<MarkedVolume>) -> Self {
+        let mut mark = Self { origin, volumes };
+        if seal_within(MARK_KIND, &mark, USED_BYTES - SECTOR_BYTES).is_err() {
+            for volume in &mut mark.volumes {
+                volume.name = None;
+            }
+        }
+        mark
     }
 
     pub fn encode(&self, properties: &DiskProperties) -> Result<Vec<u8>, VolumeError> {
@@ -196,10 +218,11 @@ mod tests {
         };
         let format = VolumeFormat::Qcow2;
         let parent = Some(id);
-        let mark = Mark {
+        let name = Some(LayerName::Snapshot { name: "n".repeat(128), created_unix_ms: u64::MAX });
+        let mark = Mark::fitted(
             origin,
-            volumes: vec![MarkedVolume { allocation, slot: u32::MAX, format, parent, preallocated: true }; 64],
-        };
+            vec![MarkedVolume { allocation, slot: u32::MAX, format, parent, preallocated: true, name }; 64],
+        );
         let volumes = (0..64).map(|index| CatalogVolume { illegal: index == 63, ..CatalogVolume::default() });
         let properties = DiskProperties::new(id, &"€".repeat(200), &VolumeSpec::chain(volumes, true, &[]));
         assert!(properties.is_illegal(63) && !properties.is_illegal(0) && properties.is_shared(0));

@@ -45,6 +45,10 @@ pub(in crate::domain::block::disks) struct OwnerRecord {
 }
 
 impl OwnerRecord {
+    pub fn encode(&self) -> Result<Vec<u8>, VolumeError> {
+        seal_within(KIND, self, SECTOR_BYTES)
+    }
+
     pub fn decode(block: &[u8]) -> Sealed<Self> {
         unseal(KIND, &block[..SECTOR_BYTES])
     }
@@ -113,7 +117,7 @@ pub(in crate::domain::block::disks) fn write_records(
         let mut bytes = Vec::new();
         for position in positions.by_ref().take((area.bytes / RECORD_BYTES) as usize) {
             let record = OwnerRecord { domain, allocation: id, volume, slot, position, creator };
-            bytes.extend(seal_within(KIND, &record, SECTOR_BYTES)?);
+            bytes.extend(record.encode()?);
         }
         area.write(&bytes)?;
     }

@@ -33,13 +33,17 @@ pub(in crate::domain::block::disks) fn has_switched(slot: &Area, placement: Uuid
     Ok(found.filter(|(of, _)| *of == placement).map(|(_, has_switched)| has_switched))
 }
 
+pub(in crate::domain::block::disks) fn encode(placement: Uuid, has_switched: bool) -> Result<Vec<u8>, DomainError> {
+    Ok(seal_within(KIND, &(placement, has_switched), SECTOR_BYTES)?)
+}
+
 #[async_trait]
 impl SwitchMark for BlockSwitchMark {
     async fn claim(&self) -> Result<Winner, DomainError> {
         let found = has_switched(&self.slot, self.placement)?;
         let wanted = self.wanted == Winner::New;
         if found.is_none() {
-            block_of(&self.slot).write(&seal_within(KIND, &(self.placement, wanted), SECTOR_BYTES)?)?;
+            block_of(&self.slot).write(&encode(self.placement, wanted)?)?;
         }
         self.slot.lun.flush()?;
         Ok(if found.unwrap_or(wanted) { Winner::New } else { Winner::Old })

@@ -21,6 +21,7 @@ use sdm_proto::block::ATTACHED_HEADER_OFFSET;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
 use sdm_proto::block::ExtentRange;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::block::VOLUMES_MAX;
 use sdm_proto::human::bytes_text;
 use sdm_proto::reason::Reason;
@@ -100,6 +101,7 @@ pub(super) fn layout_of(group: &VolumeGroup, domain: Uuid, all: &[Arc<dyn Lun>])
         generation: 1,
         summary: BlockLayout {
             extent_bytes,
+            removed: ExtentSet::default(),
             extents: segments.iter().map(|segment| segment.extents).fold(0, u32::saturating_add),
             volume_slots,
             mark_slots: 2 * volume_slots,
@@ -114,6 +116,7 @@ pub(super) fn layout_of(group: &VolumeGroup, domain: Uuid, all: &[Arc<dyn Lun>])
         marks_offset: marks.offset,
         marks_lun: marks.lun,
         segments,
+        pending: None,
     };
     Header::check_size(&layout)?;
     Ok(layout)

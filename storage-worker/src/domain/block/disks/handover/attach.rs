@@ -190,7 +190,7 @@ fn unfinished_claim(
             let message =
                 format!("domain {domain} is not detached: it belongs to cluster {}", owner.unwrap_or_default().cluster);
             let hint = "if `sdm domain list` shows it, it is attached already; otherwise detach it in that cluster, or, if \
-                 that is lost, restore its backup or use `sdm offline recover`";
+                 that is lost, restore its backup or use `sdm domain accept`";
             Err(LunError::refused(Reason::DomainNotDetached, message, hint).into())
         }
     }

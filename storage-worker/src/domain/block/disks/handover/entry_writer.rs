@@ -31,6 +31,7 @@ use sdm_proto::block::RecordedPlacement;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::location::DomainRoot;
+use sdm_proto::order::LayerName;
 use sdm_proto::ovirt::OvirtImage;
 use sdm_proto::ovirt::replacement_id;
 use sdm_proto::token::Token;
@@ -166,6 +167,7 @@ impl<'s> EntryWriter<'s> {
                 format: *format,
                 parent,
                 preallocated: *preallocated,
+                name: (found.owner != entry.id).then_some(LayerName::Borrowed),
             });
             let is_leaf = index + 1 == entry.chain.len();
             let is_illegal = found.illegal || (is_leaf && entry.image.problem.is_some());

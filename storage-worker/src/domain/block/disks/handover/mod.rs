@@ -22,3 +22,4 @@ mod ovirt_volumes;
 mod store;
 
 pub use store::former_group;
+pub use store::keep_group;

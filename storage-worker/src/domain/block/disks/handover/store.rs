@@ -71,6 +71,11 @@ pub fn former_group(luns: &Luns) -> Result<Option<VolumeGroup>, StorageError> {
     Ok(Store::of(luns).original()?.map(|(_, group)| group))
 }
 
+/// Replaces that group, because an acceptance gives its physical volumes other ids.
+pub fn keep_group(luns: &Luns, group: &VolumeGroup) -> Result<(), StorageError> {
+    Store::of(luns).write_original(&Owner::default(), group)
+}
+
 impl Store {
     pub fn of(luns: &Luns) -> Self {
         Self { lun: Arc::clone(&luns.all[0]), leases_offset: luns.layout().leases_offset, domain: luns.domain() }

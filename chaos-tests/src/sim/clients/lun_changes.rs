@@ -1,0 +1,155 @@
+//! Changes the LUNs of the spare domain during faults. In turn, it replaces the LUN that has the spare disk, and has the
+//! domain accept its LUNs, mostly under new WWIDs.
+
+use super::disk_op::Op;
+use super::domain_client::DomainClient;
+use super::domain_client::SPARE;
+use super::domain_client::SPARE_EXTENTS;
+use super::domain_client::SPARE_PATH;
+use super::guest::Content;
+use super::operator::TIMEOUT;
+use super::restore::reconciled;
+use crate::history::Guarantee;
+use crate::workload::Answer;
+use rand::RngExt;
+use sdm_client::services::domains;
+use sdm_client::services::garbage;
+use sdm_proto::wire::v1;
+use sdm_state::tables::catalog::Domain;
+use std::path::Path;
+use tokio::time::Instant;
+
+impl DomainClient<'_> {
+    /// Runs until the faults end. The spare disk must then be unchanged.
+    pub async fn change_luns(mut self, content: Content) {
+        if let Err(why) = self.replace_and_accept().await {
+            self.shared.violated(Guarantee::Serves, format!("a change of the spare domain's LUNs does not end: {why}"));
+        } else if let Err(why) = self.check_spare(&content, 1..=1).await {
+            self.shared.violated(Guarantee::Kept, format!("the spare domain did not survive its LUNs: {why}"));
+        }
+    }
+
+    async fn replace_and_accept(&mut self) -> Result<(), String> {
+        let mut number: u32 = self.random.random_range(0..2);
+        while self.pause().await {
+            number += 1;
+            if number.is_multiple_of(2) {
+                self.replace_lun(number).await?;
+            } else {
+                self.accept_luns().await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn spare_domain(&self) -> Result<Domain, String> {
+        let view = self.shared.applied.newest().ok_or("there is no state")?;
+        let found = view.state.domains.values().find(|domain| domain.name.as_str() == SPARE);
+        found.cloned().ok_or_else(|| "the domain is gone".to_owned())
+    }
+
+    fn spare_luns(&self) -> Result<Vec<String>, String> {
+        let block = self.spare_domain()?.block.ok_or("the domain has no LUNs")?;
+        Ok(block.layout.luns.iter().map(|lun| lun.path.clone()).collect())
+    }
+
+    async fn replace_lun(&mut self, number: u32) -> Result<(), String> {
+        let old = self.spare_luns()?.pop().unwrap_or_default();
+        let new = self.add_lun(SPARE_PATH, &format!("added-{number}"), SPARE_EXTENTS)?;
+        self.extend(SPARE, vec![new]).await?;
+        let mark = |link, header| {
+            let request = v1::DrainLunRequest { header, domain: SPARE.to_owned(), device: old.clone(), cancel: false };
+            async move { domains(link).drain_lun(request).await }
+        };
+        self.insist("lun-marked", SPARE, mark).await?;
+
+        let relocate = Op::Move { disk: SPARE.to_owned(), to: SPARE.to_owned(), keep_sharing: true };
+        let reduce = |link, header| {
+            let request =
+                v1::ReduceDomainRequest { header, domain: SPARE.to_owned(), device: old.clone(), lost: false };
+            async move { domains(link).reduce_domain(request).await }
+        };
+        let mut last_fault = Instant::now();
+        while self.spare_luns()?.contains(&old) {
+            // The move is refused once the disk has left the LUN, and the removal until the old copy is collected.
+            _ = self.perform(relocate.done(), SPARE, |link, header| relocate.clone().ask(link, header)).await;
+            if let Err(why) = self.perform("lun-removed", SPARE, reduce).await {
+                self.wait_to_retry(&mut last_fault, why).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn accept_luns(&mut self) -> Result<(), String> {
+        self.set_active(false).await?;
+        let has_new_wwids = self.random.random_ratio(2, 3);
+        if has_new_wwids {
+            for lun in self.spare_luns()? {
+                self.shared.storage.files.replace_lun_with_copy(Path::new(&lun)).map_err(|error| error.to_string())?;
+            }
+        }
+        let mut last_fault = Instant::now();
+        while let Err(why) = self.accept_and_reconcile().await {
+            self.wait_to_retry(&mut last_fault, why).await?;
+        }
+        self.shared.coverage().add("new-wwids-accepted", u64::from(has_new_wwids));
+        self.set_active(true).await?;
+        self.release_garbage().await
+    }
+
+    /// Does what `sdm domain accept` does.
+    async fn accept_and_reconcile(&mut self) -> Result<(), String> {
+        let accept = |link, header| {
+            let request = v1::AcceptLunsRequest { header, domain: SPARE.to_owned(), ..Default::default() };
+            async move { domains(link).accept_luns(request).await }
+        };
+        self.perform("luns-accepted", SPARE, accept).await?;
+        let (answer, _) = self.members.call(TIMEOUT, reconciled).await;
+        if matches!(&answer, Answer::Done((summary, _)) if summary.failed == 0) {
+            return Ok(());
+        }
+        self.shared.coverage().count("acceptance-interrupted");
+        Err(format!("the reconcile failed: {answer:?}"))
+    }
+
+    async fn set_active(&mut self, is_active: bool) -> Result<(), String> {
+        let activate = |link, header| {
+            let request = v1::ActivateDomainRequest { header, domain: SPARE.to_owned() };
+            async move { domains(link).activate_domain(request).await }
+        };
+        let maintain = |link, header| {
+            let request = v1::MaintainDomainRequest { header, domain: SPARE.to_owned() };
+            async move { domains(link).maintain_domain(request).await }
+        };
+        let mut last_fault = Instant::now();
+        while self.spare_domain()?.state.is_active() != is_active {
+            let outcome = if is_active {
+                self.perform("domain-activated", SPARE, activate).await
+            } else {
+                self.perform("domain-in-maintenance", SPARE, maintain).await
+            };
+            if let Err(why) = outcome {
+                self.wait_to_retry(&mut last_fault, why).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// An acceptance holds the placements that were garbage before it.
+    async fn release_garbage(&mut self) -> Result<(), String> {
+        let domain = self.spare_domain()?.id;
+        let mut last_fault = Instant::now();
+        loop {
+            let view = self.shared.applied.newest().ok_or("there is no state")?;
+            let held = view.state.garbage_in(domain).find(|row| row.held.is_some()).map(|row| row.id);
+            let Some(id) = held else { return Ok(()) };
+            let release = |link, header| {
+                let request = v1::UnholdGarbageRequest { header, id: id.to_string() };
+                async move { garbage(link).unhold_garbage(request).await }
+            };
+            if let Err(why) = self.perform("garbage-released", SPARE, release).await {
+                self.wait_to_retry(&mut last_fault, why).await?;
+            }
+        }
+    }
+}
