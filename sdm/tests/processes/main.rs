@@ -23,6 +23,7 @@ mod history;
 mod images;
 mod imports;
 mod locking;
+mod lun_kills;
 mod luns;
 mod membership;
 mod monitoring;
