@@ -67,16 +67,14 @@ pub fn run(lab: &mut Lab) -> Result<()> {
 pub fn connect_hosts(lab: &Lab) -> Result<()> {
     let fill = format!("truncate -s {LUN_MIB}M /data/lun; qemu-io -f raw -c 'write -P 0xa5 0 {LUN_MIB}M' /data/lun");
     lab.run(Guest::Server, &format!("{fill}; /lab/iscsi serve"))?;
-    for host in Guest::HOSTS {
-        lab.run(host, "/lab/iscsi login")?;
-        // The mapper's devices get its group, which QEMU and sanlock are in.
-        lab.run(
-            host,
-            &format!("setsid setpriv --regid kvm --keep-groups sdm mapper >>/share/mapper-{host}.log 2>&1 &"),
-        )?;
-        start_sanlock(lab, host)?;
-    }
-    Ok(())
+    Guest::HOSTS.into_iter().try_for_each(|host| connect_host(lab, host))
+}
+
+pub fn connect_host(lab: &Lab, host: Guest) -> Result<()> {
+    lab.run(host, "/lab/iscsi login")?;
+    // The mapper's devices get its group, which QEMU and sanlock are in.
+    lab.run(host, &format!("setsid setpriv --regid kvm --keep-groups sdm mapper >>/share/mapper-{host}.log 2>&1 &"))?;
+    start_sanlock(lab, host)
 }
 
 /// The workers are unprivileged.
@@ -160,7 +158,8 @@ fn blocked_bytes(lab: &Lab) -> Result<u64> {
     lab.sdm("domain show san")?["block"]["blocked_bytes"].as_u64().context("the domain shows no blocked space")
 }
 
-fn compare(lab: &Lab, Disk { name }: &Disk) -> Result<()> {
+/// Compares an export of the disk with its model.
+pub fn compare(lab: &Lab, Disk { name }: &Disk) -> Result<()> {
     lab.sdm(&format!("disk export {name} {name}.exported --collapse"))?;
     lab.run_here(&format!("cmp {name}.exported {name}.model; rm {name}.exported")).map(drop)
 }

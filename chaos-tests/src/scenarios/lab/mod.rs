@@ -8,11 +8,14 @@
 //! - `iscsi`: a block domain on an iSCSI LUN
 //! - `thin_guests`: a running VM whose thin disks grow on that LUN
 //! - `scsi_fencing`: that LUN fences a frozen host by SCSI reservations
+//! - `changed_luns`, `array`: LUNs are drained, lost, copied and restored; the commands that do so on the server
 //! - `leases`, `leases_host`: faults on domains with sanlock; the hosts' daemons and their tools
 //! - `ownership`: workers of different users, with and without root squashing
 //! - `replicas`: backups of disks from one export to the other
 //! - `vms`: a running VM, with libvirt and QEMU nested in the hosts
 
+mod array;
+mod changed_luns;
 mod disk;
 mod faults;
 mod iscsi;
@@ -52,6 +55,7 @@ pub enum Group {
     Leases,
     Vms,
     Iscsi,
+    Luns,
 }
 
 const SHORT: [&str; 2] = ["turns", "leases-host-loses-power"];
@@ -86,6 +90,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "vm-host-loses-power", group: Group::Vms, run: vms::host_loses_power },
     Scenario { name: "thin-guests", group: Group::Iscsi, run: thin_guests::run },
     Scenario { name: "scsi-fencing", group: Group::Iscsi, run: scsi_fencing::run },
+    Scenario { name: "changed-luns", group: Group::Luns, run: changed_luns::run },
 ];
 
 /// The domains that `start_on_both_versions` creates.

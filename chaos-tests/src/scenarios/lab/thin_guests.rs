@@ -64,13 +64,19 @@ pub fn run(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-/// Creates the domain `san`, with further options of `sdm domain create`.
-pub fn start(lab: &mut Lab, options: &str) -> Result<Lockspace> {
+/// Starts libvirtd on both hosts, with the devices that the mapper and sanlock need.
+pub fn start_libvirt(lab: &mut Lab) -> Result<()> {
     lab.start_libvirt(&Guest::HOSTS, "--sanlock-plugin")?;
     for host in Guest::HOSTS {
         // A host of libvirt.sh has none of these nodes.
         lab.run(host, "mkdir /dev/mapper; mknod /dev/mapper/control c 10 236; mknod /dev/watchdog c 10 130")?;
     }
+    Ok(())
+}
+
+/// Creates the domain `san`, with further options of `sdm domain create`.
+pub fn start(lab: &mut Lab, options: &str) -> Result<Lockspace> {
+    start_libvirt(lab)?;
     connect_hosts(lab)?;
     lab.start_workers(User::Root)?;
     lab.sdm(&format!("settings set thin_headroom {HEADROOM_MIB}"))?;
