@@ -156,8 +156,14 @@ impl<'s> DomainClient<'s> {
     pub async fn create_block_domain(&mut self, name: &str, directory: &str) -> Result<(), String> {
         let plan = &self.shared.plan;
         let drains = plan.drains() && name != SPARE;
-        let replaces_luns = plan.changes_luns() && name == SPARE;
-        let first_extents = if drains || replaces_luns { UNDRAINED_EXTENTS } else { plan.extents };
+        let first_extents = if drains {
+            UNDRAINED_EXTENTS
+        } else if plan.changes_luns() && name == SPARE {
+            // The spare disk has two volumes, so one is on the LUN that is replaced.
+            1
+        } else {
+            plan.extents
+        };
         let mut devices = vec![self.add_lun(directory, "first", FIRST_LUN_OVERHEAD + first_extents)?];
         if drains {
             for lun in DRAINED_LUNS {

@@ -62,6 +62,8 @@ pub struct OrderLabel {
     pub allocations: Vec<Token>,
     /// The reserve in which a seal may write, whichever host has it.
     pub sealed_reserve: ExtentSet,
+    /// The LUN that it removes from its domain, and wipes.
+    pub removed_lun: Option<String>,
     /// Whether this module knows the rules for this kind of order.
     has_rules: bool,
 }
@@ -142,10 +144,10 @@ impl OrderLabel {
             | Order::AttachDomain(_)
             | Order::AttachLuns(_)
             | Order::RepairDomain(_)
-            | Order::ReduceDomain(_)
             | Order::AcceptLuns(_)
             | Order::RestoreGroup(_)
             | Order::AdoptImages(_) => Self { kind: DOMAIN, ..base },
+            Order::ReduceDomain(order) => Self { kind: DOMAIN, removed_lun: Some(order.path.clone()), ..base },
             Order::MapVolumes(order) => {
                 let allocations = order.volumes.iter().map(|volume| volume.allocation.id).collect();
                 Self { kind: "map", allocations, ..base }

@@ -4,6 +4,7 @@
 //! - An extent of a reserve and its record are written only by the reserve's host, or by a seal.
 //! - A mark is written only for the placement that owns its slot.
 //! - No attempt writes an allocation after a later attempt has.
+//! - A removal wipes its LUN only while that LUN is draining, and no volume and no reserve has one of its extents.
 //! - A detach or an attach writes those places only while the domain is not active. Nothing else writes a detached LUN.
 
 use super::fencing::OrderLabel;
@@ -90,6 +91,19 @@ fn places_of(luns: &Luns, layout: &BlockLayout) -> Vec<(Place, Area)> {
     extents.chain(slots).chain(marks).filter_map(|(place, area)| Some((place, area?))).collect()
 }
 
+fn require_drained(state: &State, domain: DomainId, path: &str) -> Result<(), String> {
+    let row = block::row(state, domain).ok_or("the domain has no LUNs")?;
+    let lun = row.layout.luns.iter().find(|lun| lun.path == path);
+    let closed = lun.and_then(|lun| row.closed_lun(&lun.wwid)).ok_or("an active LUN was wiped")?;
+    let allocations = block::maps_in(state, domain).flat_map(|map| block::allocations(state, map));
+    let allocated = allocations.flat_map(|allocation| &allocation.runs);
+    let reserved = block::reserves_in(state, domain).flat_map(|reserve| reserve.extents.runs());
+    match allocated.chain(reserved).find(|run| closed.extents.overlaps(**run)) {
+        Some(run) => Err(format!("a LUN was wiped while {run:?} had an owner")),
+        None => Ok(()),
+    }
+}
+
 /// Checks the writes of the last step.
 pub fn check(shared: &Shared) {
     let arrived = shared.storage.lun_writes.take_arrived();
@@ -121,6 +135,9 @@ impl LunWriters {
             let is_stray = self.handed_over.contains(&write.lun) && !write.by.changes_domain();
             return if is_stray { Err("a detached domain was written".to_owned()) } else { Ok(()) };
         };
+        if write.by.removed_lun.as_ref() == Some(&write.lun) {
+            return require_drained(state, domain, &write.lun);
+        }
         if write.by.changes_domain() && state.domains.get(&domain).is_some_and(|row| !row.state.is_active()) {
             // An attach derives a new layout.
             self.places.remove(&domain);
