@@ -84,7 +84,7 @@ fn lvcreate_ms(bench: &Bench, device: &str) -> f64 {
 }
 
 /// Creates disks through the API, and returns their number per second.
-fn fill(cluster: &Cluster, numbers: Range<u32>) -> f64 {
+pub fn fill(cluster: &Cluster, numbers: Range<u32>) -> f64 {
     let endpoints: Vec<String> =
         cluster.member_names().iter().map(|name| cluster.address_of(name).to_owned()).collect();
     let (count, begun) = (numbers.len(), Instant::now());

@@ -1,11 +1,13 @@
 //! Benchmarks of real processes. `cargo bench -p sdm -- NAME` runs one, and its module describes its settings.
 //! `SDM_TEST_BINARY=FILE` measures another binary.
 
+mod accept;
 mod adoption;
 mod backup;
 mod block;
 mod busy;
 mod data;
+mod drain;
 mod etcd;
 mod failover;
 mod history;
@@ -25,11 +27,13 @@ use sdm_test_support::benchmark::Benchmark;
 use std::process::ExitCode;
 
 const BENCHMARKS: &[Benchmark] = &[
+    Benchmark { name: "accept", about: "accepting a LUN with a new WWID, and a clone", run: accept::run },
     Benchmark { name: "adoption", about: "attaching and detaching an oVirt domain", run: adoption::run },
     Benchmark { name: "backup", about: "replicas and restores, against virsh and qemu-img", run: backup::run },
     Benchmark { name: "block", about: "a block domain, against LVM and qemu-img", run: block::run },
     Benchmark { name: "busy", about: "requests in a large, busy cluster, against an idle one", run: busy::run },
     Benchmark { name: "data", about: "copies, imports and moves, against qemu-img", run: data::run },
+    Benchmark { name: "drain", about: "draining a LUN or a domain, against a move", run: drain::run },
     Benchmark { name: "failover", about: "recovery from the leader's failure, against etcd", run: failover::run },
     Benchmark { name: "history", about: "queries of a large archive", run: history::run },
     Benchmark { name: "idle", about: "CPU and memory of idle members", run: idle::run },

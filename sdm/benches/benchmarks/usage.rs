@@ -1,4 +1,4 @@
-//! Reads the CPU time and the memory of a process from `/proc`. A process that has ended uses none.
+//! Reads the CPU time, the memory and the writes of a process from `/proc`. A process that has ended uses none.
 
 use sdm_test_processes::children_of;
 
@@ -34,4 +34,11 @@ pub fn memory_mib(pid: u32, field: &str) -> f64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let kib = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().nth(1)?.parse().ok());
     kib.unwrap_or(0.0) / 1024.0
+}
+
+/// The bytes that a process and its descendants, running or reaped, have sent to storage.
+pub fn tree_written_bytes(pid: u32) -> u64 {
+    let counters = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+    let own: Option<u64> = counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
+    own.into_iter().chain(children_of(pid).into_iter().map(tree_written_bytes)).sum()
 }
