@@ -21,6 +21,8 @@ use sdm_proto::order::ScanRecords;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::block::Luns;
 use sdm_storage_worker::domain::block::OfflineDomain;
+use sdm_storage_worker::driver::LunAccess;
+use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::order::Done;
 use sdm_test_worker::SimulatedStorage;
 use std::path::PathBuf;
@@ -118,4 +120,37 @@ async fn only_one_of_two_clusters_accepts_the_luns() {
     let refuse_second = || assert_refused(&fixture.storage, second.clone(), Reason::LayoutWrong, &["have changed"]);
     tokio::join!(biased; layout_after(&fixture.storage, first), refuse_second());
     refuse_second().await;
+}
+
+#[tokio::test]
+async fn reservation_of_the_former_cluster_is_named() {
+    let fixture = Fixture::new().await;
+    let order = Order::AcceptLuns(cloning(&fixture, 70).await);
+    fixture.storage.fail("write", 0, libc::EBADE);
+    assert_refused(&fixture.storage, order, Reason::ReservationWrong, &["SCSI reservation"]).await;
+}
+
+/// The simulated LUN tears no block by itself.
+#[tokio::test(start_paused = true)]
+async fn torn_mark_is_written_again_from_the_journal() {
+    for call in 0.. {
+        let fixture = Fixture::with_snapshot().await;
+        let order = cloning(&fixture, 70).await;
+        let former = fixture.luns().await.mark(1).unwrap().read().unwrap();
+        fixture.storage.cut_power_at(call, None);
+        fixture.run(Order::AcceptLuns(order.clone())).await;
+        assert_eq!(fixture.storage.boots(), 1, "the mark was never rewritten");
+        let luns = Luns::open_unowned(&fixture.storage, &LUNS.map(|(path, _)| PathBuf::from(path))).await.unwrap();
+        let mut mark = luns.mark(1).unwrap();
+        let mut torn = mark.read().unwrap();
+        if torn == former {
+            continue;
+        }
+        torn[600..1024].fill(0xEE);
+        mark.lun = fixture.storage.open_lun(LUNS[0].0.as_ref(), LunAccess::Write).await.unwrap();
+        mark.write(&torn).unwrap();
+        layout_after(&fixture.storage, Order::AcceptLuns(order.clone())).await;
+        contents(&fixture.storage, &order.domain).await;
+        return;
+    }
 }

@@ -31,7 +31,6 @@ use crate::driver::Storage;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::order::AcceptLuns;
 use sdm_proto::reason::Reason;
-use sdm_proto::text::shell_word;
 use std::time::Duration;
 
 /// A LUN has no exclusive write. Of two clusters that write the owner within this time, only the later one continues.
@@ -54,7 +53,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         let has_same_identity = has_same_wwids && found.domain() == luns.domain() && found.owner() == luns.owner();
         let loses_luns = found.header()?.layout().as_ref() != Some(&*found.layout);
         if !has_same_identity || loses_luns || found.layout.pending.is_some() {
-            self.change_identity(&found, &luns, order).await?;
+            self.change_identity(&found, &luns, order).await.map_err(explain_conflict)?;
         }
         luns.verify_owner()?;
         luns.header()?.write_name(&order.description)?;
@@ -67,7 +66,6 @@ impl<S: Storage> BlockDomains<'_, S> {
         if is_new_owner && order.found.needs_absence {
             require_absence(found).await?;
         }
-        require_unreserved(luns)?;
         let group = new_group(found, luns, &order.description)?;
         let signature = found.layout.pending.as_ref().and_then(|pending| pending.signature).or(order.found.signature);
         let wwids = order.found.luns.iter().map(|lun| lun.wwid.clone()).collect();
@@ -105,23 +103,15 @@ impl<S: Storage> BlockDomains<'_, S> {
     }
 }
 
-/// The storage rejects even a flush from a host without a key.
-fn require_unreserved(luns: &Luns) -> Result<(), DomainError> {
-    for lun in luns.all.iter() {
-        match lun.flush() {
-            Err(error) if error.source.raw_os_error() == Some(libc::EBADE) => {
-                let path = shell_word(lun.path());
-                let message = format!("the LUN `{}` has a SCSI reservation that excludes this host", lun.path());
-                let hint = format!(
-                    "if its holders are stopped, clear it and repeat the command: sg_persist --out --register-ignore \
-                     --param-sark=1 {path} && sg_persist --out --clear --param-rk=1 {path}"
-                );
-                return Err(LunError::refused(Reason::ReservationWrong, message, hint).into());
-            }
-            flushed => flushed?,
-        }
+/// A lost cluster leaves its reservations behind, and a retry does not remove them.
+fn explain_conflict(error: DomainError) -> DomainError {
+    if !matches!(&error, DomainError::Storage(error) if error.source.raw_os_error() == Some(libc::EBADE)) {
+        return error;
     }
-    Ok(())
+    let message = format!("a SCSI reservation excludes this host: {error}");
+    let hint = "if its holders are stopped, clear each LUN and repeat the command: sg_persist --out --register-ignore \
+                --param-sark=1 LUN && sg_persist --out --clear --param-rk=1 LUN";
+    LunError::refused(Reason::ReservationWrong, message, hint).into()
 }
 
 fn changed() -> DomainError {
