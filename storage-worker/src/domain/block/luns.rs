@@ -141,7 +141,7 @@ impl Luns {
         let mut positioned = BTreeMap::new();
         for (lun, other) in &given {
             // A LUN without a position was removed, or was added after this copy of the first LUN was made.
-            let position = layout.position_of(&other.wwid);
+            let position = if other.position == 0 { Some(0) } else { layout.position_of(&other.wwid) };
             let is_duplicate = position.is_some_and(|position| positioned.insert(position, lun).is_some());
             if !layout.has_id(other.domain) || is_duplicate {
                 let why = format!("{} is a LUN of another domain, or a copy of another given LUN", lun.path());
