@@ -9,6 +9,7 @@ use super::restored_clusters::states;
 use crate::luns;
 use crate::luns::FoundDomain;
 use crate::luns::Kind;
+use crate::membership::backup::await_reach;
 use sdm_test_cluster::list;
 use sdm_test_cluster::names;
 use sdm_test_cluster::split_arguments;
@@ -171,6 +172,7 @@ fn a_restored_cluster_adopts_half_a_drain_and_links_only_an_equal_copy() {
     let Some(mut fixture) = Fixture::start() else { return };
     fixture.create_family();
     fixture.done("gc run");
+    fixture.cluster.make_domain("vault");
     back_up(&fixture);
     fixture.done("disk move test --to bulk --keep-sharing");
     fixture.done("gc run");
@@ -187,7 +189,7 @@ fn a_restored_cluster_adopts_half_a_drain_and_links_only_an_equal_copy() {
     release(&fixture);
     file.write_all_at(&[9], 1 << 20).unwrap();
     // This move records a checksum, which says nothing about the changed copy.
-    fixture.cluster.make_domain("vault");
+    await_reach(&fixture.sdm, "vault", true);
     fixture.done("disk move web --to vault --keep-sharing");
     assert_eq!(fixture.refused("disk move web --to bulk --keep-sharing").reason(), "SHARED_VOLUME");
     file.write_all_at(&intact, 0).unwrap();
@@ -249,7 +251,7 @@ fn a_lun_from_before_a_move_stops_only_the_disks_that_moved_to_it() {
     fixture.sync();
     fixture.check_domains(&[]);
     fixture.done("domain maintenance san");
-    fixture.sdm.run(&["domain", "accept", "san", "--device", text(&older), "--yes"]);
+    fixture.done(&format!("domain accept san --device {}", text(&older)));
     fixture.done("domain activate san");
     for line in ["disk clone base new", "snapshot create test new"] {
         assert_eq!(fixture.refused(line).reason(), "DISK_ILLEGAL", "{line}");
