@@ -55,8 +55,7 @@ pub fn row(state: &State, domain: DomainId) -> Option<&BlockDomain> {
 
 #[must_use]
 pub fn draining_extents(state: &State, domain: DomainId) -> ExtentSet {
-    let luns = row(state, domain).into_iter().flat_map(|block| &block.draining);
-    luns.flat_map(|lun| lun.extents.runs()).copied().collect()
+    row(state, domain).map(|block| block.union(block.draining.iter().map(|lun| &lun.extents))).unwrap_or_default()
 }
 
 #[must_use]

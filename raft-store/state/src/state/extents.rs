@@ -28,7 +28,7 @@ pub(crate) fn index_pools(state: &mut State, domain: DomainId, block: &BlockDoma
     let all = ExtentRange { first: 0, count: block.layout.extents };
     let closed = match block.outdated {
         Some(_) => ExtentSet::from_iter([all]),
-        None => block.closed_extents().within(all).collect(),
+        None => block.closed_extents(),
     };
     if closed == pools.closed {
         return;

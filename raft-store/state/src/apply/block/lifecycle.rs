@@ -141,7 +141,7 @@ fn domain_with_layout(state: &State, txn: &Txn, result: &LayoutResult) -> Option
         let mut reduced = state.domains.get(domain)?.clone();
         let block = reduced.block.as_mut()?;
         block.layout.luns.retain(|own| own.wwid != lun.wwid);
-        block.layout.removed.insert_all(&lun.extents);
+        block.layout.removed = block.union([&block.layout.removed, &lun.extents]);
         block.draining.retain(|own| own.wwid != lun.wwid);
         block.missing.retain(|own| own.wwid != lun.wwid);
         return result.layout.luns.iter().all(|own| own.wwid != lun.wwid).then_some(reduced);

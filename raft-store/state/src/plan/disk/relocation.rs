@@ -29,7 +29,6 @@ use crate::tables::runs::Uuid;
 use crate::tables::txn::Marker;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
-use sdm_proto::block::ExtentSet;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -68,11 +67,7 @@ pub(in crate::plan) fn plan_relocation(state: &State, disk: DiskId, to: DomainId
 /// The disk's volumes that need no copy, each with a disk that has it in the target. That may be the disk itself.
 fn holders<'s>(state: &'s State, disk: &Disk, to: DomainId) -> BTreeMap<VolumeId, &'s Disk> {
     let block_domain = block::row(state, to);
-    let mut closed = ExtentSet::default();
-    if let Some(row) = block_domain {
-        closed.insert_all(&row.closed_extents());
-        closed.insert_all(&row.layout.removed);
-    }
+    let closed = block_domain.map(|row| row.closed_extents()).unwrap_or_default();
     let mut holders = BTreeMap::new();
     let mut previous = None;
     // A disk that has a volume also has those below it, so in a file domain one disk is the holder of all.

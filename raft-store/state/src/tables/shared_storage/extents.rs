@@ -13,6 +13,7 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::Disposal;
 use sdm_proto::block::ExpectedLuns;
+use sdm_proto::block::ExtentRange;
 use sdm_proto::block::ExtentSet;
 use sdm_proto::block::LunExtents;
 use sdm_proto::block::PlacementMap;
@@ -217,11 +218,14 @@ impl BlockDomain {
     /// The extents of the draining, missing and removed LUNs.
     #[must_use]
     pub fn closed_extents(&self) -> ExtentSet {
-        let mut closed = self.layout.removed.clone();
-        for lun in self.draining.iter().chain(&self.missing) {
-            closed.insert_all(&lun.extents);
-        }
-        closed
+        let luns = self.draining.iter().chain(&self.missing);
+        self.union(luns.map(|lun| &lun.extents).chain([&self.layout.removed]))
+    }
+
+    /// Workers report the sets, so this leaves out extents that the domain lacks.
+    pub(crate) fn union<'a>(&self, sets: impl IntoIterator<Item = &'a ExtentSet>) -> ExtentSet {
+        let all = ExtentRange { first: 0, count: self.layout.extents };
+        sets.into_iter().flat_map(|set| set.within(all)).collect()
     }
 
     #[must_use]
