@@ -113,9 +113,12 @@ pub fn volume_keys(path: &Path) -> BTreeMap<String, String> {
     let lines: Vec<&str> = content.lines().collect();
     let (last, lines) = lines.split_last().expect("a .meta has lines");
     assert_eq!(*last, "EOF", "{content}");
-    let order: Vec<&str> = lines.iter().filter_map(|line| Some(line.split_once('=')?.0)).collect();
+    let mut order: Vec<&str> = lines.iter().filter_map(|line| Some(line.split_once('=')?.0)).collect();
+    // vdsm reads only the keys that it knows. This is the only one that sdm adds.
+    order.retain(|key| *key != "SDM_COMMIT");
     assert_eq!(order, VOLUME_KEYS, "{content}");
     let keys = keys_of(lines);
+    assert!(keys.get("SDM_COMMIT").is_none_or(|id| is_uuid(id)), "{content}");
     let number = |key: &str| keys[key].parse::<u64>().unwrap_or_else(|_| panic!("{key} of {content}"));
     assert!(number("GEN") <= 999 && number("CTIME") > 1_500_000_000 && u32::try_from(number("SEQ")).is_ok());
     assert!(number("CAP") > 0, "{content}");
