@@ -185,8 +185,11 @@ impl DiskClient {
         let requested = Instant::now();
         let end = self.execute(&id, &op).await;
         self.look_for_emptied_trash(&op, &end);
+        // An aborted commit has the effect of a deletion, but the history records the real answer.
+        let aborted =
+            self.last.as_ref().map(|(_, _, known)| known).filter(|known| known.id == id && known.phase != "committed");
         let (kind, response) = match &end {
-            OpOutcome::Committed => ("ok", "committed".to_owned()),
+            OpOutcome::Committed => ("ok", aborted.map_or("committed", |known| &known.reason).to_owned()),
             OpOutcome::Failed(why) => ("fail", why.clone()),
             OpOutcome::Unknown(why) => ("info", why.clone()),
         };
