@@ -6,6 +6,7 @@ use crate::block::fixture::add_thin_disk;
 use crate::block::guests::snapshot;
 use crate::vm::fixture::HOSTS;
 use crate::world::block::lun;
+use crate::world::name;
 use sdm_proto::block::LunExtents;
 use sdm_proto::ids::DomainId;
 use sdm_proto::order::Order;
@@ -69,7 +70,7 @@ fn release_waits_for_a_missing_lun_only_if_its_grant_has_extents_there() {
         let world = &mut fixture.fixture.world;
         let disk = if is_on_missing_lun { add_thin_disk(world, "new", domain) } else { fixture.fixture.disks[0] };
         let txn = world.begin(Spec::ExportDisk { disk });
-        world.apply(Command::Abort { txn, reason: String::new().into() });
+        world.apply(Command::Abort { txn, reason: String::new() });
         for host in HOSTS {
             world.miss_lun(host, domain, &lun);
         }
@@ -90,6 +91,8 @@ fn outdated_domain_allocates_collects_and_repairs_nothing() {
     let world = &mut fixture.fixture.world;
     world.begin(Spec::DeleteDisk { disk: fixture.fixture.disks[2] });
     world.pass(3_600_000);
+    world.begin(Spec::RenameDisk { disk: fixture.fixture.disks[1], name: name("renamed") });
+    assert!(!world.state.projections.is_empty());
     world.apply(Command::Collect { garbage: world.state.garbage_in(domain).map(|row| row.id).collect() });
     assert_eq!(world.state.garbage_in(domain).count(), 2);
     assert!(HOSTS.iter().all(|host| world.assignments(host).is_empty()));
