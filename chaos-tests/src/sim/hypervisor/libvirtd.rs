@@ -136,6 +136,11 @@ impl Libvirtd {
         Ok((name, table))
     }
 
+    /// The device that the volume's link names, whether or not it exists.
+    pub(super) fn linked_device(&self, volume: StableVolume) -> Option<String> {
+        self.run_dir().device_of(LinkName { domain: volume.domain, disk: volume.disk }, &volume.volume.to_string())
+    }
+
     /// The domain's path or LUN, the placement, and the offset on the LUN of a volume's lease.
     fn lease_place(&self, volume: StableVolume) -> Result<(PathBuf, Uuid, Option<u64>), String> {
         if let Ok((_, table)) = self.open_device(volume, LEASE_SUFFIX)

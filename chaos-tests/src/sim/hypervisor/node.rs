@@ -9,6 +9,7 @@ use crate::sim::clients::image::OFFSET;
 use crate::sim::clients::image::ZEROS;
 use crate::sim::clients::overlay::GuestError;
 use crate::sim::storage::open_images::ImageUser;
+use sdm_proto::guests::device_name;
 use sdm_storage_worker::driver::DomainFile;
 use sdm_storage_worker::hypervisor::StableVolume;
 use sdm_test_worker::SimulatedFile;
@@ -102,11 +103,21 @@ impl Node {
         if !is_frozen || !host.shared.plan.drains() {
             return Err(error);
         }
-        match Device::open(host, self.volume) {
-            Ok(copy) if !copy.is_read_only_copy_of(device)? => Err(error),
+        let is_copy = match Device::open(host, self.volume) {
+            Ok(copy) => copy.is_read_only_copy_of(device)?,
             // The link can be ahead of the copy's device. The mirror waits for that device.
-            Ok(_) | Err(_) => Ok(()),
-        }
+            Err(_) => {
+                host.linked_device(self.volume).is_some_and(|name| name != device.name && self.has_device(host, &name))
+            }
+        };
+        if is_copy { Ok(()) } else { Err(error) }
+    }
+
+    /// Whether an allocation of this volume has a device of this name.
+    fn has_device(&self, host: &Libvirtd, name: &str) -> bool {
+        let Some(view) = host.shared.applied.newest() else { return false };
+        let mut allocations = view.state.allocations.values().map(|row| &row.allocation);
+        allocations.any(|own| own.volume == self.volume.volume && device_name(self.volume.domain, own.id) == name)
     }
 
     /// QEMU opens a file again by its path when the file becomes writable.
