@@ -237,7 +237,10 @@ impl DomainInventory {
                     self.replaced.push(row.id);
                     continue;
                 }
-                self.later.insert(row.disk);
+            }
+            let is_in_catalog = image.name.parse().is_ok_and(|id| state.placements.contains(&id));
+            if !is_in_catalog {
+                self.later.extend(image.disk_id.parse::<DiskId>());
             }
             self.placements.push(image);
         }
