@@ -43,6 +43,8 @@ const EXAMPLES: &[&str] = &[
     "cert token revoke|3f9c21d07a5e",
     "cert enroll|TOKEN --name kvm4 --host 10.0.0.14 --dir ./kvm4",
     "domain repair|san1",
+    "domain reduce|san1 --device /dev/disk/by-id/dm-uuid-mpath-36001405e5f6a7b8",
+    "domain accept|san1 --device /dev/disk/by-id/dm-uuid-mpath-36001405c3d4e5f6 --dry-run",
     "domain discard|san1",
     "domain extend|san1 --device /dev/disk/by-id/dm-uuid-mpath-36001405e5f6a7b8",
     "domain set|nfs1 --retention 7d",

@@ -201,9 +201,11 @@ fn require_same_domain(
     let is_repetition = is_accepting(state, domain.id) && count_copies(identity) == 0;
     if request.clone && !is_repetition {
         let message = format!("domain {name} already exists");
-        return Err(
-            Refusal::new(Class::Conflict, Reason::DomainExists, message).hint(format!("give the clone a name of its own; if the array has refreshed the clone {name}, first run `sdm domain forget {name}`"))
+        let hint = format!(
+            "give the clone a name of its own; if the array has refreshed the clone {name}, first \
+             run `sdm domain forget {name}`"
         );
+        return Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint(hint));
     }
     if domain.id != found_id {
         let found = identity.name.escape_debug();

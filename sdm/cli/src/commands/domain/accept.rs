@@ -135,8 +135,12 @@ impl Report for Accepted {
             let disks = plural(held as u64, "disk");
             text += &format!("note: other placements of {disks} are held garbage: sdm gc list --domain {name}\n");
         }
-        let next = if state == "maintenance" { "activate" } else { "check" };
-        text + &format!("domain {name} has accepted the LUNs\nnext: sdm domain {next} {name}\n")
+        let next = if state == "maintenance" {
+            format!("sdm domain activate {name}")
+        } else {
+            format!("sdm domain check {name}")
+        };
+        text + &format!("domain {name} has accepted the LUNs\nnext: {next}\n")
     }
 }
 
