@@ -136,11 +136,13 @@ pub fn replay(release: &str, sdm: &Sdm, name: &str, comparison: Comparison) {
         if let Some(backup) = recorded.pointer_mut("/output/newest_backup") {
             *backup = Value::Null;
         }
-        // In every release, the answer can precede the worker's first report of the new domain's ownership.
-        if text_of(&recorded, "command").starts_with("domain create")
-            && let Some(ownership) = recorded.pointer_mut("/output/domain/ownership")
-        {
-            *ownership = Value::Null;
+        // In every release, the answer can precede the worker's first report of the new domain.
+        if text_of(&recorded, "command").starts_with("domain create") {
+            for reported in ["ownership", "space_age_ms", "storage/hosts/0/mount"] {
+                if let Some(value) = recorded.pointer_mut(&format!("/output/domain/{reported}")) {
+                    *value = Value::Null;
+                }
+            }
         }
         let is_transfer =
             ["disk import", "disk export"].iter().any(|verb| text_of(&recorded, "command").starts_with(verb));
