@@ -126,7 +126,8 @@ pub async fn check_end(shared: &Shared) {
 
 fn root_of(state: &State, domain: &Domain) -> DomainRoot {
     let identity = PoolIdentity { pool: state.meta.pool_id, cluster: state.cluster_id(), epoch: state.meta.epoch };
-    identity.root(domain.id.uuid(), domain.location.clone())
+    // The operator may have erased a label, and not have repaired it yet.
+    DomainRoot { header_offsets: domain.header_offsets(), ..identity.root(domain.id.uuid(), domain.location.clone()) }
 }
 
 async fn compare_records(shared: &Shared, state: &State, root: DomainRoot) -> Result<(), String> {
