@@ -166,6 +166,12 @@ fn map_of_leaf(state: &State, domain: DomainId, placement: PlacementId) -> Optio
     Some(PlacementMap { volumes: vec![leaf], ..map })
 }
 
+/// A seal clears the records of a guest's headroom. The map does not show that if the volume keeps those extents,
+/// or gets them again.
+fn was_sealed(before: &State, after: &State, placement: PlacementId) -> bool {
+    block::grants_on(before, placement).any(|grant| grant.growth().is_some() && !after.grants.contains(&grant.id))
+}
+
 /// Says why the LUNs are older than the state, if they are. The sample was chosen from `before`, and read before `after`.
 #[must_use]
 pub fn evidence_of_restore(before: &State, after: &State, found: &RecordSample) -> Option<String> {
@@ -173,7 +179,7 @@ pub fn evidence_of_restore(before: &State, after: &State, found: &RecordSample) 
     for (placement, count) in &found.lacking {
         let placement = PlacementId::from_uuid(*placement);
         let Some(disk) = settled_disk(after, placement) else { continue };
-        if !block::has_same_map(before, after, placement) {
+        if !block::has_same_map(before, after, placement) || was_sealed(before, after, placement) {
             continue;
         }
         lacking = lacking.saturating_add(*count);

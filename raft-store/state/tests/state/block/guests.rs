@@ -13,7 +13,10 @@ use sdm_proto::block::ExtentRange;
 use sdm_proto::guests::MapMode;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::order::Order;
+use sdm_proto::order::RecordSample;
 use sdm_proto::reason::Reason;
+use sdm_state::shared_storage::block;
+use sdm_state::shared_storage::luns;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::cluster::workers::WorkerChange;
 use sdm_state::tables::runs::BeginKind;
@@ -156,6 +159,27 @@ fn seal_frees_no_extent_that_an_attempt_was_told() {
     let (seal, _) = fixture.seal_of("w1").expect("a seal");
     fixture.answer("w1", &seal);
     assert_eq!(fixture.lengths(0), [4]);
+}
+
+#[test]
+fn records_that_a_seal_has_cleared_are_no_evidence_of_a_restore() {
+    let mut fixture = extended();
+    fixture.report("w1");
+    let before = fixture.fixture.world.state.clone();
+    let placement = before.disks.get(&fixture.fixture.disks[0]).unwrap().placement;
+    let sample = RecordSample { lacking: vec![(placement.uuid(), 2)], marks: Vec::new() };
+    assert!(luns::evidence_of_restore(&before, &before, &sample).is_some());
+
+    fixture.fixture.end("w1", 0, false);
+    fixture.settle();
+    // The next run gets the freed extent again.
+    fixture.fixture.start("w1", 0, &[0], BeginKind::Start);
+    fixture.extend("w1", 0, 1);
+    fixture.report("w1");
+    let after = &fixture.fixture.world.state;
+    assert!(block::has_same_map(&before, after, placement));
+    assert_eq!(luns::evidence_of_restore(&before, after, &sample), None);
+    assert!(luns::evidence_of_restore(after, after, &sample).is_some());
 }
 
 #[test]
