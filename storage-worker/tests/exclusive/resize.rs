@@ -230,6 +230,17 @@ async fn an_image_with_too_small_clusters_does_not_grow() {
 }
 
 #[tokio::test]
+async fn change_of_metadata_removes_the_staging_file_of_a_failed_attempt() {
+    let _alone = ALONE.lock().await;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = disk(directory.path(), VolumeFormat::Raw, MIB).await;
+    let staged = placement_path(&domain, 1).join(format!("{VOLUME}.meta.new-1-463-0"));
+    std::fs::write(&staged, "").expect("written");
+    done(execute(Order::ResizeVolume(resize(&domain, VolumeFormat::Raw, 2 * MIB))).await);
+    assert!(!staged.exists());
+}
+
+#[tokio::test]
 async fn projection_writes_given_values_and_keeps_creation_time() {
     let _alone = ALONE.lock().await;
     let directory = tempfile::tempdir().expect("a temporary directory");

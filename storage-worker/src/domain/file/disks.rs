@@ -18,6 +18,7 @@ use super::placement::empty_volume::skip_if_empty;
 use super::placement::stable_names::StableNames;
 use super::placement::stable_names::read_manifest;
 use super::placement::switch_mark::FileSwitchMark;
+use super::placement::write_meta::clear_staged_metadata;
 use super::placement::write_meta::project_placement;
 use super::placement::write_meta::read_metadata;
 use super::placement::writers::require_no_writer;
@@ -177,6 +178,7 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
             Err(error) => return Err(error),
         };
         if metadata.apply(change) {
+            clear_staged_metadata(self.driver(), &directory).await?;
             self.replace_metadata(&target, volume, &metadata).await?;
         }
         Ok(self.driver().sync_directory(&directory).await?)

@@ -32,7 +32,7 @@ pub async fn project_placement<D: DomainDriver>(
         tracing::warn!(placement = %order.placement, "another program changed the chain; its .meta files are kept");
         return Ok(());
     }
-    clear(domain.driver(), &directory, |name| PlacementFile::of(name) == Some(PlacementFile::NextMetadata)).await?;
+    clear_staged_metadata(domain.driver(), &directory).await?;
     let placed = MetaTarget { placement: order.placement, creator: &order.token, attempt: &order.attempt };
     for spec in &order.volumes {
         // Only the existing file records the creation time, vdsm's operation counter and unknown keys.
@@ -52,6 +52,14 @@ pub async fn project_placement<D: DomainDriver>(
     }
     // Sync even if nothing was written: an earlier call may have died between its rename and its sync.
     Ok(domain.driver().sync_directory(&directory).await?)
+}
+
+/// Removes the staging files that failed attempts have left in a placement.
+pub(crate) async fn clear_staged_metadata<D: DomainDriver>(
+    driver: &D,
+    directory: &EntryPath,
+) -> Result<(), DomainError> {
+    clear(driver, directory, |name| PlacementFile::of(name) == Some(PlacementFile::NextMetadata)).await
 }
 
 /// Whether another program has added a volume or merged the leaf away. The `.meta` files are then the only record of
