@@ -270,6 +270,10 @@ impl Libvirtd {
                 if !self.reaches_storage() || qemu.guest.is_none() || qemu.is_migrating {
                     return None;
                 }
+                // The guest has paused while this call waited, and libvirt never resumes a guest without its leases.
+                if qemu.leases_for(call).len() > leases.len() {
+                    return Some(Err(CallError::Refused("the guest is already running")));
+                }
                 let outcome = qemu.perform(self, caller, call);
                 // A lease that is attached to a paused guest is held too, and makes the next resume fail.
                 if outcome.is_ok() {

@@ -237,7 +237,8 @@ impl Libvirtd {
         for (vm, qemu) in &mut self.host().qemus {
             let had_error = qemu.state == VmState::IoError;
             let has_no_run = || self.shared.applied.newest().is_some_and(|view| !view.state.runs.contains(vm));
-            if qemu.fenced_at.is_none() && !reaches_storage && qemu.has_released_leases() && has_no_run() {
+            qemu.may_be_fenced = qemu.has_released_leases() && (qemu.may_be_fenced || !reaches_storage);
+            if qemu.fenced_at.is_none() && qemu.may_be_fenced && has_no_run() {
                 self.shared.coverage().count("paused-guest-survived-fencing");
                 qemu.fenced_at = Some(self.shared.now());
             }
