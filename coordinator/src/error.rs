@@ -119,7 +119,8 @@ impl MemberError {
             Self::AnotherName { .. } => (
                 Class::Conflict,
                 Reason::AnotherName,
-                "pass that name as --name, or use another --data-dir for a new member",
+                "pass that name as --name, or use another --data-dir for a new member; if you restored a backup \
+                     under another host's name, restore it again with this host's name",
             ),
             Self::LogGone => (
                 Class::Aborted,

@@ -266,7 +266,7 @@ pub enum Reason {
     CheckingIn,
     /// The domain check ended before it was complete.
     CheckBrokeOff,
-    /// The source of an import does not have the SHA-256 that `--checksum` gives.
+    /// The source of an import does not have the checksum that `--checksum` or an OVA's manifest gives.
     /// See also `HASH_MISMATCH` and `HASH_WRONG`.
     ChecksumMismatch,
     /// The clocks of two hosts differ by more than 30 seconds.
@@ -351,7 +351,7 @@ pub enum Reason {
     DomainReleased,
     /// The domain belongs to a pool and cannot be attached.
     DomainTaken,
-    /// The domain is a hosted-engine, ISO or export domain of oVirt, or its version is not 4 or 5.
+    /// oVirt's domain is a hosted-engine, ISO or export domain, is not of version 4 or 5, or has an unsupported LVM layout.
     DomainNotSupported,
     /// The domain has too many disks to be detached.
     DomainTooLarge,
@@ -689,7 +689,7 @@ pub enum Reason {
     NotCaughtUp,
     /// A qcow2 image was not closed cleanly, or closing a session timed out.
     NotClosed,
-    /// The name typed at the confirmation prompt does not match. See also `CONFIRMATION_NEEDED`.
+    /// The answer at the confirmation prompt was not yes, or not the required name. See also `CONFIRMATION_NEEDED`.
     NotConfirmed,
     /// The cluster has not been bootstrapped yet.
     NotFounded,
@@ -1117,7 +1117,7 @@ pub enum Reason {
     WorkerNameInUse,
     /// The worker does not exist.
     WorkerNotFound,
-    /// The worker runs a release that cannot pause or limit jobs.
+    /// The worker runs a release that does not support the operation.
     WorkerTooOld,
     /// A member cannot connect to the worker.
     WorkerUnreachable,
@@ -1131,7 +1131,7 @@ pub enum Reason {
     WrongEpoch,
     /// The call reached, or came from, a different member or worker than expected.
     WrongPeer,
-    /// A member or worker uses another name than its certificate or join token allows.
+    /// The caller uses a name that its certificate or join token does not allow, or acts on an object of another identity.
     WrongPrincipal,
     /// A server's certificate does not have the role of a member or worker that is needed there.
     WrongRole,
