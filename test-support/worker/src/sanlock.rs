@@ -187,6 +187,13 @@ impl SimulatedSanlock {
         self.state().hosts.values().any(|host| host.reset_s.is_some())
     }
 
+    /// Whether the host has not renewed one of its host ids for so long that others may consider it dead.
+    pub fn has_expired(&self, host: &str) -> bool {
+        let state = self.state();
+        let mut records = state.records.values().filter(|record| record.host == host);
+        records.any(|record| record.renewed_s.is_some_and(|at| at + record.dead_after_s() <= state.now_s))
+    }
+
     /// The host loses power. Its daemon runs again after the boot, without lockspaces.
     pub fn reset(&self, host: &str) {
         if let Some(host) = self.state().hosts.get_mut(host) {

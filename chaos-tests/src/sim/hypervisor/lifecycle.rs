@@ -233,12 +233,14 @@ impl Libvirtd {
     /// Advances each process, and starts the hooks that are due.
     pub(super) fn tick(&self) {
         let (mut exits, mut steps, reaches_storage) = (Vec::new(), Vec::new(), self.reaches_storage());
+        let has_expired = self.shared.sanlock.has_expired(&self.name);
         let mut events = Vec::new();
         for (vm, qemu) in &mut self.host().qemus {
             let had_error = qemu.state == VmState::IoError;
             let has_no_run = || self.shared.applied.newest().is_some_and(|view| !view.state.runs.contains(vm));
-            qemu.may_be_fenced = qemu.has_released_leases() && (qemu.may_be_fenced || !reaches_storage);
-            if qemu.fenced_at.is_none() && qemu.may_be_fenced && has_no_run() {
+            qemu.has_outlived_host_id = qemu.has_released_leases() && (qemu.has_outlived_host_id || has_expired);
+            let may_be_fenced = !reaches_storage || qemu.has_outlived_host_id;
+            if qemu.fenced_at.is_none() && may_be_fenced && qemu.has_released_leases() && has_no_run() {
                 self.shared.coverage().count("paused-guest-survived-fencing");
                 qemu.fenced_at = Some(self.shared.now());
             }

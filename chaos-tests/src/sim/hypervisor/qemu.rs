@@ -59,8 +59,8 @@ pub struct Qemu {
     /// libvirt releases the leases whenever the guest pauses.
     pub leases: Vec<(StableVolume, Box<dyn HeldLease>)>,
     pub is_migrating: bool,
-    /// Whether its host has lost the storage since it released its leases. The fencing can follow the storage's return.
-    pub may_be_fenced: bool,
+    /// Whether its host's id has expired since it released its leases. The fencing can follow the storage's return.
+    pub has_outlived_host_id: bool,
     /// When its run ended while it was paused without its leases. It must never run again.
     pub fenced_at: Option<Duration>,
     exit_at: Option<Duration>,
@@ -92,7 +92,7 @@ impl Qemu {
             suspended_at: Duration::ZERO,
             leases: Vec::new(),
             is_migrating: false,
-            may_be_fenced: false,
+            has_outlived_host_id: false,
             fenced_at: None,
             exit_at: None,
             paths_checked: Duration::ZERO,
