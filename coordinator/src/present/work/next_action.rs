@@ -163,6 +163,13 @@ pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
                 .to_owned(),
         );
     }
+    if state.abort_awaits(txn).is_none() && state.abort_awaits_size(txn) {
+        return Some(
+            "a fenced attempt may have grown the volume; the abort would be recorded, and take effect when a worker \
+             has read the volume's size"
+                .to_owned(),
+        );
+    }
     let worker = state.abort_awaits(txn)?;
     let name = state.worker_label(worker);
     let session = state.workers.get(&worker).and_then(Worker::last_session).unwrap_or_default();

@@ -60,6 +60,9 @@ pub struct Work {
     /// An earlier attempt may still hold the storage lease, so the work ends only after a later attempt has held it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub must_take_lease: bool,
+    /// A fenced attempt of a merge in place may have grown its volume without a report. From level 10 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_size_unknown: bool,
     /// Hosts on which an abandoned attempt may still write metadata.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub late: Vec<Pin>,

@@ -7,6 +7,7 @@
 //! - `digests`: adds digests to volumes that had only a BLAKE3.
 //! - `measurements`: records the sizes of leaves that guests write.
 //! - `merge_in_place`: deletes a snapshot without a new file.
+//! - `merge_sizes`: reads the size of a volume before a fenced merge is aborted.
 //! - `pending_merges`: removes the name of a snapshot at once, and merges its volume later.
 //! - `projections`: metadata changes and their `.meta` updates.
 //! - `relocation`: commits a move that keeps shared volumes shared.
@@ -19,6 +20,7 @@ pub(crate) mod commits;
 pub(crate) mod digests;
 pub(crate) mod measurements;
 pub(crate) mod merge_in_place;
+pub(crate) mod merge_sizes;
 pub(crate) mod pending_merges;
 pub(crate) mod projections;
 pub(crate) mod relocation;

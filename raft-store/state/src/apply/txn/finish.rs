@@ -40,6 +40,7 @@ use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::VolumeResult;
 use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
@@ -128,12 +129,14 @@ impl State {
         if self.must_measure_before_abort(txn) && !refusal.is_any(&IMMEDIATE_ABORTS) {
             return self.measure_first(context, id, refusal);
         }
-        if self.work_of(owner).is_some_and(|work| work.must_take_lease) {
+        let awaits_size = self.abort_awaits_size(txn) && !refusal.is_any(&IMMEDIATE_ABORTS);
+        if awaits_size || self.work_of(owner).is_some_and(|work| work.must_take_lease) {
             self.close_attempt(context, owner, &refusal.message.to_string(), leaves_names);
             return self.defer_abort(id, refusal);
         }
         // If reading the size failed, keep the original reason for the abort.
-        let refusal = if txn.is_measuring() { txn.pending_abort.clone().unwrap_or(refusal) } else { refusal };
+        let reads_size = txn.is_measuring() || (self.meta.feature_level >= LEVEL_10 && txn.is_merge_in_place());
+        let refusal = if reads_size { txn.pending_abort.clone().unwrap_or(refusal) } else { refusal };
         self.close_attempt(context, owner, &format!("transaction {id} was aborted: {}", refusal.message), leaves_names);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         if let Some(domain) = self.arriving_for(&txn) {

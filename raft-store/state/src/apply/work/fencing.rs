@@ -12,6 +12,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::guests;
+use crate::apply::disk::merge_sizes;
 use crate::apply::vm::fencing::fence_host;
 use crate::runs::runs_at;
 use crate::shared_storage::block;
@@ -220,6 +221,7 @@ impl State {
     pub(super) fn fence_attempt(&mut self, context: &mut ApplyContext, owner: Owner, evidence: &str) {
         self.settle_in_place(owner);
         self.unpin(owner);
+        merge_sizes::fenced(self, owner);
         self.attempt_failed(context, owner, evidence, true);
     }
 
@@ -237,6 +239,7 @@ impl State {
 
     pub(in crate::apply) fn release_pin(&mut self, context: &mut ApplyContext, owner: Owner, evidence: &str) {
         self.unpin(owner);
+        merge_sizes::fenced(self, owner);
         let Some(mut work) = self.work_of(owner).cloned() else { return };
         // The assignment timeout starts now.
         work.unassigned_since_ms = self.meta.clock_ms;

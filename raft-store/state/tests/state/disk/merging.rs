@@ -256,6 +256,77 @@ fn lost_worker_is_fenced_before_either_stage_continues() {
     }
 }
 
+fn abort(at: &mut Merging) {
+    at.world.apply(Command::Abort { txn: at.id, reason: "no more".into() });
+}
+
+fn fence_w1(at: &mut Merging) {
+    at.world.apply(Command::ExpireSessions { sessions: vec![at.s1] });
+    at.world.begin(Spec::Worker(WorkerChange::ConfirmDown { worker: worker_id("w1"), session: at.s1.id }));
+}
+
+fn kill_attempt(at: &mut Merging) {
+    at.world.report(at.s1, only(&at.world, "w1").token, died());
+}
+
+#[test]
+fn abort_of_a_fenced_merge_records_the_volumes_size() {
+    let histories: [&[fn(&mut Merging)]; 3] =
+        [&[abort, fence_w1], &[fence_w1, abort], &[kill_attempt, abort, fence_w1]];
+    for steps in histories {
+        let mut at = merging();
+        for step in steps {
+            step(&mut at);
+        }
+        at.world.pass(2_000);
+        let settling = only(&at.world, "w2");
+        assert!(matches!(settling.order, Order::MergeInPlace(MergeInPlace { settle_only: true, .. })));
+        let mut report = at.world.answer(&settling).unwrap();
+        let Report::Done { volumes, .. } = &mut report else { panic!("{report:?}") };
+        volumes[0].file_size = 7 << 20;
+        at.world.report(at.s2, settling.token, report);
+        assert_eq!(at.world.refusal_of(at.id).reason, "ABORTED");
+        is_as_before(&at);
+        assert_eq!(at.world.state.volumes.get(&at.chain[2]).unwrap().file_size, 7 << 20);
+    }
+}
+
+#[test]
+fn abort_of_a_fenced_merge_ends_if_the_size_cannot_be_read() {
+    fn lose_w2(at: &mut Merging) {
+        at.world.apply(Command::ExpireSessions { sessions: vec![at.s2] });
+    }
+    fn time_out(at: &mut Merging) {
+        for _ in 0..60 {
+            at.world.pass(60_000);
+        }
+    }
+    fn refuse(at: &mut Merging) {
+        at.world.pass(2_000);
+        let refusal = Refusal::new(Class::Invalid, Reason::Qcow2Invalid, "the header is damaged");
+        at.world.report(at.s2, only(&at.world, "w2").token, Report::Refused(refusal));
+    }
+    let histories: [&[fn(&mut Merging)]; 3] =
+        [&[lose_w2, fence_w1], &[fence_w1, lose_w2, time_out], &[fence_w1, refuse]];
+    for steps in histories {
+        let mut at = merging();
+        abort(&mut at);
+        for step in steps {
+            step(&mut at);
+        }
+        assert_eq!(at.world.refusal_of(at.id).reason, "ABORTED");
+        is_as_before(&at);
+    }
+}
+
+#[test]
+fn abort_of_a_fenced_merge_is_immediate_at_level_9() {
+    let mut at = merging_in(World::founded_at(9));
+    abort(&mut at);
+    fence_w1(&mut at);
+    assert_eq!(at.world.refusal_of(at.id).reason, "ABORTED");
+}
+
 #[test]
 fn low_space_suggests_in_place_merge_only_if_that_fits() {
     let mut at = merging();
