@@ -1,12 +1,10 @@
 //! Reads the size of a volume before its merge in place is aborted, if an attempt was fenced. The result corrects the
-//! catalog and frees spare extents. A wrong size loses no data, so a failed read does not delay the abort.
+//! catalog and frees spare extents. A wrong size loses no data, so a failed read is not repeated.
 
 use crate::state::State;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Txn;
-use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
-use crate::tables::work::Report;
 use crate::tables::work::Work;
 use sdm_proto::feature_level::LEVEL_10;
 
@@ -26,13 +24,5 @@ pub(in crate::apply) fn fenced(state: &mut State, owner: Owner) {
         && let Some(work) = state.work_of(owner).cloned()
     {
         state.put_work(owner, Work { is_size_unknown: true, ..work });
-    }
-}
-
-/// Applies the last report of an attempt.
-pub(in crate::apply) fn reported(state: &mut State, owner: Owner, attempt: &Attempt, report: &Report) {
-    let Some(work) = state.work_of(owner).filter(|work| work.is_size_unknown).cloned() else { return };
-    if attempt.settles || matches!(report, Report::Done { .. }) {
-        state.put_work(owner, Work { is_size_unknown: false, ..work });
     }
 }

@@ -135,7 +135,8 @@ impl State {
             return self.defer_abort(id, refusal);
         }
         // If reading the size failed, keep the original reason for the abort.
-        let reads_size = txn.is_measuring() || (self.meta.feature_level >= LEVEL_10 && txn.is_merge_in_place());
+        let is_merge = self.meta.feature_level >= LEVEL_10 && txn.is_merge_in_place();
+        let reads_size = txn.is_measuring() || (is_merge && refusal.reason != Reason::LockBroken);
         let refusal = if reads_size { txn.pending_abort.clone().unwrap_or(refusal) } else { refusal };
         self.close_attempt(context, owner, &format!("transaction {id} was aborted: {}", refusal.message), leaves_names);
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };

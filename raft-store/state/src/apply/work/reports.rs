@@ -6,7 +6,6 @@ use crate::apply::block::keys;
 use crate::apply::block::lifecycle::commit_layout;
 use crate::apply::block::luns;
 use crate::apply::disk::commits;
-use crate::apply::disk::merge_sizes;
 use crate::apply::disk::pending_merges;
 use crate::apply::gc::collect::hold_foreign_records;
 use crate::apply::live::interruptions;
@@ -224,7 +223,6 @@ impl State {
                 self.settle_earlier_attempts(owner);
             }
             self.settle_in_place(owner);
-            merge_sizes::reported(self, owner, &attempt, report);
         }
         let acting = self.owning_txn(owner);
         let acting = acting.filter(|txn| txn.live_stage().is_some_and(|stage| stage != Stage::Build)).cloned();

@@ -218,6 +218,7 @@ pub struct Event {
 /// | an attempt writes in place, or the work is pinned | It is saved in `pending_abort` and applied after the worker reports or is fenced. Work that has finished by then commits. |
 /// | an earlier attempt may still hold the storage lease | It is saved in `pending_abort` and applied after a later attempt has held the lease. |
 /// | a resize attempt ended without a result | It is saved in `pending_abort`, and one more attempt reads the size. The resize commits if the disk grew. |
+/// | an attempt of a merge in place was fenced while it copied | It is saved in `pending_abort`, and one more attempt reads the size, if a worker can take it. |
 /// | the second stage of a merge in place has started | The stage is retried. It ends early only if the header is unchanged, a volume is missing, or the domain is forgotten. |
 /// | a [live](live) stage needs a result | It is saved in `pending_abort`, and the worker cancels the stage if it still can. Its result decides. |
 /// | a domain attach has taken the domain | It is saved in `pending_abort`, and the transaction first returns the domain. |

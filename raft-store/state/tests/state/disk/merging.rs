@@ -301,13 +301,24 @@ fn abort_of_a_fenced_merge_ends_if_the_size_cannot_be_read() {
             at.world.pass(60_000);
         }
     }
-    fn refuse(at: &mut Merging) {
+    fn assign(at: &mut Merging) {
         at.world.pass(2_000);
+        only(&at.world, "w2");
+    }
+    fn fail(at: &mut Merging) {
+        at.world.report(at.s2, only(&at.world, "w2").token, died());
+    }
+    fn refuse(at: &mut Merging) {
         let refusal = Refusal::new(Class::Invalid, Reason::Qcow2Invalid, "the header is damaged");
         at.world.report(at.s2, only(&at.world, "w2").token, Report::Refused(refusal));
     }
-    let histories: [&[fn(&mut Merging)]; 3] =
-        [&[lose_w2, fence_w1], &[fence_w1, lose_w2, time_out], &[fence_w1, refuse]];
+    let histories: [&[fn(&mut Merging)]; 5] = [
+        &[lose_w2, fence_w1],
+        &[fence_w1, lose_w2, time_out],
+        &[fence_w1, assign, refuse],
+        &[fence_w1, assign, fail],
+        &[fence_w1, assign, lose_w2],
+    ];
     for steps in histories {
         let mut at = merging();
         abort(&mut at);
