@@ -165,10 +165,8 @@ impl State {
         work.retry_at_ms = 0;
         work.unassigned_since_ms = 0;
         let settles = self.is_to_settle(owner);
-        if settles && work.is_size_unknown {
+        if settles {
             work.is_size_unknown = false;
-            // An attempt that only reads the size needs no fencing.
-            work.in_place = work.is_unsettled();
         }
         let mut attempt = Attempt {
             token,

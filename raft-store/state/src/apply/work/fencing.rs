@@ -45,6 +45,7 @@ impl State {
             .is_some_and(|txn| match txn.preparation() {
                 Some(preparation) => preparation == Preparation::RepairRefcounts,
                 None if txn.live().is_some() => txn.needs_result(),
+                None if txn.will_measure_merge() => false,
                 None if txn.commits_down => true,
                 None => txn.spec.describe().in_place.is_some() && !txn.reads_catalog() && !txn.is_measuring(),
             })

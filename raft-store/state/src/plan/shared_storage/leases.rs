@@ -37,7 +37,7 @@ pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
         Owner::Step(id) => {
             let txn = state.txns.get(&id)?;
             // Reading a size needs the lease only as proof that an earlier writer has stopped.
-            let only_measures = txn.is_measuring() && !txn.step.as_ref()?.must_take_lease;
+            let only_measures = (txn.is_measuring() && !txn.step.as_ref()?.must_take_lease) || txn.will_measure_merge();
             if txn.preparation() == Some(Preparation::InitLeases) || txn.reads_catalog() || only_measures {
                 return None;
             }

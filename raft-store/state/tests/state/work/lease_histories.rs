@@ -268,6 +268,6 @@ impl History for LeaseHistory {
 
 #[test]
 fn no_attempt_is_fenced_while_it_can_write() {
-    let driver = Driver { histories: histories::count(48, 200), steps: 100..140, weights: vec![Weights::of(WEIGHTS)] };
+    let driver = Driver { histories: histories::count(96, 200), steps: 100..140, weights: vec![Weights::of(WEIGHTS)] };
     driver.run(|_| LeaseHistory::new()).assert_reached(&["WorkerFenced", "merge in place"]);
 }
