@@ -24,12 +24,19 @@ use crate::fixture::refusal;
 use crate::fixture::text;
 use crate::fixture::tool;
 use sdm_proto::location::DomainRoot;
+use sdm_proto::order::LiveAction;
+use sdm_proto::order::LiveChain;
+use sdm_proto::order::LiveDisk;
+use sdm_proto::order::LiveOrder;
 use sdm_proto::reason::Reason;
+use sdm_storage_worker::domain::Domain;
 use sdm_storage_worker::domain::file::FileDomain;
 use sdm_storage_worker::driver::DomainDriver;
 use sdm_storage_worker::driver::FileStorage;
 use sdm_storage_worker::execute::run_on;
+use sdm_storage_worker::hypervisor::StableVolume;
 use sdm_storage_worker::order::CancelFlag;
+use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::NewPlacement;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
@@ -290,4 +297,36 @@ async fn refusal_after_header_change_does_not_report_unchanged() {
         NewPlacement { volumes: again.placement.volumes, ..placement(&domain, 3, VolumeFormat::Raw, None) };
     let refused = refusal(run_on(&storage, Order::BuildChain(again), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::VolumeInUse, "{refused}");
+}
+
+#[tokio::test]
+async fn size_reported_after_an_interrupted_live_commit_survives_a_power_cut() {
+    let _alone = ALONE.lock().await;
+    let (storage, domain) = stage(&[], CHAINS[2]).await;
+    let placement = Uuid::from_u128(0xF000_0001);
+    let opened = FileDomain::open(&storage, &domain).await.unwrap();
+    opened.change_volume(placement, volume(2)).await.unwrap().extend_to(2 * SIZE).unwrap();
+
+    let layer = |number, qcow2| StableVolume {
+        domain: domain.domain,
+        disk: Uuid::nil(),
+        volume: volume(number),
+        qcow2,
+        block: false,
+    };
+    let old = LiveChain { domain: domain.clone(), placement, layers: vec![layer(2, false), layer(3, true)] };
+    let new = Some(LiveChain { layers: vec![layer(2, false)], ..old.clone() });
+    let order = LiveOrder {
+        action: LiveAction::Commit,
+        disks: vec![LiveDisk { disk: Uuid::nil(), old, new, read_only: false, preallocated: false, leased: false }],
+        volume: Some(volume(2)),
+        run_ended: true,
+        repeated: true,
+        ..Default::default()
+    };
+    let outcome = run_on(&storage, Order::Live(order), OrderContext::silent()).await;
+    let Outcome::Done(Done::Live(report)) = outcome else { panic!("{outcome:?}") };
+    assert_eq!(report.volumes[0].virtual_bytes, 2 * SIZE);
+    storage.crash();
+    assert_eq!(file_of(&storage, &domain, 1, 2).await.len() as u64, 2 * SIZE);
 }

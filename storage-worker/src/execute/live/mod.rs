@@ -151,12 +151,12 @@ pub(super) async fn run_live(
     report.untouched = matches!(report.outcome, LiveOutcome::Unchanged(_)) && live.is_untouched();
     if report.volumes.is_empty() {
         for disk in &order.disks {
-            let chain = match report.outcome {
-                LiveOutcome::Applied => disk.new.as_ref().unwrap_or(&disk.old),
-                LiveOutcome::Unchanged(_) => &disk.old,
+            let sizes = match report.outcome {
+                LiveOutcome::Applied => live.measure(disk.new.as_ref().unwrap_or(&disk.old)).await,
+                LiveOutcome::Unchanged(_) => live.measure_old_chain(disk).await,
                 LiveOutcome::Ready | LiveOutcome::Unknown(_) => break,
             };
-            report.volumes.extend(live.measure(chain).await);
+            report.volumes.extend(sizes);
         }
     }
     Ok(report)
@@ -237,8 +237,25 @@ impl<'l> Live<'l> {
 
     /// Makes what QEMU has written to the chain's leaf durable. It does not reach QEMU's own cache of qcow2 tables.
     async fn sync_leaf(&self, chain: &LiveChain) -> Result<(), OrderError> {
+        self.sync_layer(chain, chain.leaf()).await
+    }
+
+    async fn sync_layer(&self, chain: &LiveChain, layer: StableVolume) -> Result<(), OrderError> {
         let domain = self.domains.open(&chain.domain).await?;
-        Ok(domain.open_volume(chain.placement, chain.leaf().volume).await?.sync()?)
+        Ok(domain.open_volume(chain.placement, layer.volume).await?.sync()?)
+    }
+
+    /// QEMU grows a raw base when it starts a commit, and does not sync the new size. The catalog must not get a size
+    /// that a power cut can undo.
+    async fn measure_old_chain(&self, disk: &LiveDisk) -> Vec<VolumeReport> {
+        let mut sizes = self.measure(&disk.old).await;
+        let [base, _, ..] = disk.old.layers[..] else { return sizes };
+        let is_raw_file = !base.qcow2 && !base.block;
+        if is_raw_file && let Err(error) = self.sync_layer(&disk.old, base).await {
+            tracing::warn!(volume = %base.volume, ?error, "cannot sync a volume, so its size is not reported");
+            sizes.retain(|size| size.volume != base.volume);
+        }
+        sizes
     }
 
     /// The sizes of a chain's volumes. An error must not hold up the result, because the cluster measures again.

@@ -137,7 +137,7 @@ impl Live<'_> {
     async fn measure_both_chains(&self, mut report: LiveReport) -> Result<LiveReport, OrderError> {
         for disk in &self.order.disks {
             let new = new_chain(disk)?;
-            report.volumes.extend(self.measure(&disk.old).await);
+            report.volumes.extend(self.measure_old_chain(disk).await);
             report.volumes.extend(self.measure(new).await.into_iter().filter(|row| row.volume == new.leaf().volume));
         }
         Ok(report)
