@@ -20,6 +20,9 @@ const TIME_TO_END: Duration = Duration::from_secs(9);
 impl Nemesis {
     /// Cuts the power of the shared storage while the workers are down. Some unsynced data may survive.
     pub(super) fn cut_storage(&mut self) {
+        if let Some(nfs) = &self.shared.storage.nfs {
+            nfs.lookups.forget_renames();
+        }
         if self.random.random_range(0..3) == 0 {
             self.shared.storage.files.crash();
         } else {

@@ -91,6 +91,11 @@ impl LookupCache {
         }
     }
 
+    /// A power cut of the storage and of all hosts can undo renames, and no host remembers an old name after it.
+    pub fn forget_renames(&self) {
+        self.lookups().renamed.clear();
+    }
+
     /// A new directory takes the name.
     pub fn created(&self, path: &str) {
         self.lookups().renamed.remove(path);
