@@ -9,6 +9,7 @@ usage() {
 usage: libvirt.sh prepare               download and unpack libvirt, QEMU, sanlock and Pacemaker into $LIBVIRT_DIR, if needed
        libvirt.sh host DIR [OPTION...]  run a host in the foreground; DIR's last component is its name
            --sdm FILE                   install FILE as /usr/bin/sdm, and the package's libvirt hook
+           --fixed-qemu                 run Debian 13's QEMU instead of 10.0.2, whose mirror can miss writes
            --qemu-user USER             run QEMU as USER instead of root
            --sanlock-plugin             make sanlock libvirt's lock manager
            --sanlock                    the same, and run sanlock without a watchdog
@@ -30,6 +31,8 @@ export LIBVIRT_DIR=${LIBVIRT_DIR:-${CARGO_TARGET_DIR:-$SOURCES/../../target}/lib
 PACKAGES=(libvirt-daemon libvirt-daemon-driver-qemu libvirt-daemon-plugin-sanlock libvirt-clients qemu-system-x86
   qemu-utils sanlock swtpm swtpm-tools ovmf pacemaker pacemaker-cli-utils corosync resource-agents libxml2-utils)
 SOCKET=/run/libvirt/libvirt-sock
+# Where a host sees the files of Debian 13's QEMU.
+FIXED_QEMU_ROOT=/run/fixed-qemu
 # Enough for a loaded machine, and for an emulated one.
 TIMEOUT_SECONDS=120
 
@@ -44,30 +47,64 @@ await() {
   done
 }
 
-prepare() {
-  local apt=$LIBVIRT_DIR/apt stamp suite mirror
-  mkdir -p "$LIBVIRT_DIR"
-  exec 9>"$LIBVIRT_DIR/lock" && flock 9
+# Makes apt use only these suites of this machine's mirror, and prefer the last one. Its files are in $LIBVIRT_DIR/apt.
+use_suites() {
+  local apt suite mirror
+  unset APT_CONFIG
+  mirror=$(debian_mirror)
+  mkdir -p "$LIBVIRT_DIR/apt/lists/partial"
+  apt=$(realpath "$LIBVIRT_DIR/apt")
+  for suite in "$@"; do
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main"
+  done >"$apt/sources.list"
+  printf '%s "%s";\n' Dir::Etc::SourceList "$apt/sources.list" Dir::Etc::SourceParts - Dir::State::Lists "$apt/lists" \
+    Dir::Cache "$apt" APT::Default-Release "$suite" APT::Sandbox::User root >"$apt/apt.conf"
+  export APT_CONFIG=$apt/apt.conf
+  apt-get update -qq
+}
+
+prepare_libvirt() {
+  local stamp
   # What must be unpacked depends on what this machine has installed.
   stamp=$(cat - /var/lib/dpkg/status <<<"${PACKAGES[*]}" | cksum)
   if [ "$(cat "$LIBVIRT_DIR/prepared" 2>/dev/null)" = "$stamp" ]; then return; fi
   grep -qx VERSION_CODENAME=bookworm /etc/os-release || die "this machine does not run Debian 12"
   echo "libvirt.sh: unpacking libvirt and QEMU into $LIBVIRT_DIR" >&2
   rm -rf "$LIBVIRT_DIR"/{prepared,capabilities}
-  mkdir -p "$apt/lists/partial" "$LIBVIRT_DIR/capabilities"
-  mirror=$(debian_mirror)
-  for suite in bookworm bookworm-backports; do
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main"
-  done >"$apt/sources.list"
-  apt=$(realpath "$apt")
-  printf '%s "%s";\n' Dir::Etc::SourceList "$apt/sources.list" Dir::Etc::SourceParts - Dir::State::Lists "$apt/lists" \
-    Dir::Cache "$apt" APT::Default-Release bookworm-backports APT::Sandbox::User root >"$apt/apt.conf"
-  export APT_CONFIG=$apt/apt.conf
-  apt-get update -qq
+  mkdir -p "$LIBVIRT_DIR/capabilities"
+  use_suites bookworm bookworm-backports
   unpack "$LIBVIRT_DIR/root" "${PACKAGES[@]}"
   # libvirtd starts each emulator that it finds, to ask for its capabilities.
-  rm -r "$apt" "$LIBVIRT_DIR"/root/usr/bin/{qemu-system-i386,kvm}
+  rm -r "$LIBVIRT_DIR/apt" "$LIBVIRT_DIR"/root/usr/bin/{qemu-system-i386,kvm}
   echo "$stamp" >"$LIBVIRT_DIR/prepared"
+}
+
+# Debian 13's QEMU needs a newer C library than this machine has, so it gets all of its libraries and their loader.
+prepare_fixed_qemu() {
+  local fixed=$LIBVIRT_DIR/fixed-qemu libraries=$FIXED_QEMU_ROOT/usr/lib/x86_64-linux-gnu
+  if [ -e "$fixed/prepared" ]; then return; fi
+  echo "libvirt.sh: unpacking Debian 13's QEMU into $fixed" >&2
+  mkdir -p "$fixed/capabilities"
+  use_suites trixie
+  echo 'Dir::State::status "/dev/null";' >>"$APT_CONFIG"
+  unpack "$fixed/root" qemu-system-x86
+  rm -r "$LIBVIRT_DIR/apt"
+  # The process gets the name of this link.
+  ln -s usr/lib/x86_64-linux-gnu/ld-linux-x86-64.so.2 "$fixed/root/qemu-system-x86_64"
+  cat >"$fixed/wrapper" <<END
+#!/bin/sh
+export QEMU_MODULE_DIR=$libraries/qemu
+exec $FIXED_QEMU_ROOT/qemu-system-x86_64 --library-path $libraries $FIXED_QEMU_ROOT/usr/bin/qemu-system-x86_64 "\$@"
+END
+  chmod 755 "$fixed/wrapper"
+  touch "$fixed/prepared"
+}
+
+prepare() {
+  mkdir -p "$LIBVIRT_DIR"
+  exec 9>"$LIBVIRT_DIR/lock" && flock 9
+  prepare_libvirt
+  prepare_fixed_qemu
 }
 
 overlay() {
@@ -119,6 +156,15 @@ configure() {
 install_sdm() {
   ln -sfn "$1" /usr/bin/sdm
   install -D "$SOURCES/../../packaging/libvirt/sdm" /etc/libvirt/hooks/qemu.d/sdm
+}
+
+# Mounts end with the host, so its next boot can have the other QEMU.
+use_fixed_qemu() {
+  local fixed=$LIBVIRT_DIR/fixed-qemu
+  [ -e "$fixed/prepared" ] || die "Debian 13's QEMU is not unpacked in $fixed; run: libvirt.sh prepare"
+  mount --bind --mkdir "$fixed/root" "$FIXED_QEMU_ROOT"
+  mount --bind "$fixed/wrapper" /usr/bin/qemu-system-x86_64
+  mount --bind "$fixed/capabilities" /var/cache/libvirt/qemu/capabilities
 }
 
 set_qemu_user() {
@@ -182,6 +228,7 @@ boot() {
     while [ $# -gt 0 ]; do
       case $1 in
       --sdm) install_sdm "$(realpath "${2:?--sdm needs a file}")"; shift ;;
+      --fixed-qemu) use_fixed_qemu ;;
       --qemu-user) set_qemu_user "${2:?--qemu-user needs a user}"; shift ;;
       --sanlock-plugin) enable_sanlock_plugin ;;
       --sanlock) enable_sanlock_plugin; start_sanlock ;;
@@ -221,7 +268,7 @@ control_libvirtd() {
 # no command line can run them on the machine itself.
 script_for() {
   echo 'set -euo pipefail'
-  declare -p dir SOURCES LIBVIRT_DIR SOCKET TIMEOUT_SECONDS
+  declare -p dir SOURCES LIBVIRT_DIR FIXED_QEMU_ROOT SOCKET TIMEOUT_SECONDS
   declare -f
   echo "$1 \"\$@\""
 }
