@@ -11,5 +11,8 @@ pub const LEVEL_8: u32 = 8;
 /// The level of release 0.3. It is frozen.
 pub const LEVEL_9: u32 = 9;
 
-/// The level of release 0.4. It may change until that release.
+/// The level of release 0.4. It is frozen.
 pub const LEVEL_10: u32 = 10;
+
+/// The level of release 0.5. It may change until that release.
+pub const LEVEL_11: u32 = 11;

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde::Serialize;
 
 /// Highest feature level that this build supports.
-pub const FEATURE_LEVEL_MAX: u32 = sdm_proto::feature_level::LEVEL_10;
+pub const FEATURE_LEVEL_MAX: u32 = sdm_proto::feature_level::LEVEL_11;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Member {

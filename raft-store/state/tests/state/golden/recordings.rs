@@ -16,7 +16,7 @@ use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use std::path::PathBuf;
 
 /// Frozen recordings: level, BLAKE3 of the log's text, and hash of the replayed state.
-const SETTLED: [(u32, &str, &str); 3] = [
+const SETTLED: [(u32, &str, &str); 4] = [
     (
         7,
         "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
@@ -31,6 +31,11 @@ const SETTLED: [(u32, &str, &str); 3] = [
         9,
         "18eadd3a995ce3e09878e65325d39c0b798576b2805f4578afb3d594f36d48bc",
         "0863cc45c1f14411dd1d66a98c94ade15764ed897d9c79f798836dfa06844201",
+    ),
+    (
+        10,
+        "15e8d30823b66f6ea3f763b60fef1bae3f406ded54f4bac8dd7a34dfa803a387",
+        "a3765a399c142bc79775e4df3126b4168902f3fc946e39565be4bdd3ab7100f3",
     ),
 ];
 
