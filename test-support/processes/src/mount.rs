@@ -62,6 +62,13 @@ impl Mount {
         Self { path: path.to_owned(), daemon: None }
     }
 
+    /// Mounts the file system of a block device. Needs root.
+    pub fn device(device: &str, path: &Path) -> Self {
+        std::fs::create_dir_all(path).expect("the mount point is made");
+        run_tool("mount", &[device.as_ref(), path.as_os_str()]).expect("the device is mounted");
+        Self { path: path.to_owned(), daemon: None }
+    }
+
     /// Bind-mounts a directory read-only over itself. Returns `None` if the host does not allow it.
     pub fn read_only(path: &Path) -> Option<Self> {
         std::fs::create_dir_all(path).expect("the mount point is made");

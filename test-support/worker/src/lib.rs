@@ -4,6 +4,7 @@
 //! - `sanlock`: the lease daemons and watchdogs of several hosts.
 //! - `data_dir`, `run_dir`, `devices`: the worker's own directory, `/run/sdm` and the mapper's devices, in memory.
 //! - `loop_mapper`: the mapper's devices for real guests, as loop devices.
+//! - `slow_device`: a loop device with slow reads.
 //! - `in_process`: I/O processes as tokio tasks.
 
 mod data_dir;
@@ -13,6 +14,7 @@ mod loop_mapper;
 mod lun;
 mod run_dir;
 mod sanlock;
+mod slow_device;
 mod storage;
 mod tree;
 
@@ -25,6 +27,7 @@ pub use lun::DISCARDED;
 pub use run_dir::SimulatedRunDir;
 pub use sanlock::HostConditions;
 pub use sanlock::SimulatedSanlock;
+pub use slow_device::slow_device;
 pub use storage::SimulatedDriver;
 pub use storage::SimulatedFile;
 pub use storage::SimulatedStorage;

@@ -194,7 +194,7 @@ impl MappedDevice {
 }
 
 /// Older kernels give a loop device the size that the file had at its last `stat`.
-fn refresh_size(file: &OwnedFd) {
+pub(crate) fn refresh_size(file: &OwnedFd) {
     run("stat", &["--dereference", &format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd())]);
 }
 
@@ -242,24 +242,8 @@ struct MappedFile(Arc<Mutex<Map>>);
 impl fuser::Filesystem for MappedFile {
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: fuser::ReplyAttr) {
         let table = &self.0.lock().expect("no thread panicked").table;
-        let attributes = FileAttr {
-            ino,
-            size: table.segments.iter().map(|segment| segment.bytes).sum::<u64>() + table.error_bytes,
-            blocks: 0,
-            atime: UNIX_EPOCH,
-            mtime: UNIX_EPOCH,
-            ctime: UNIX_EPOCH,
-            crtime: UNIX_EPOCH,
-            kind: fuser::FileType::RegularFile,
-            perm: 0o600,
-            nlink: 1,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            flags: 0,
-            blksize: 512,
-        };
-        reply.attr(&Duration::ZERO, &attributes);
+        let bytes = table.segments.iter().map(|segment| segment.bytes).sum::<u64>() + table.error_bytes;
+        reply.attr(&Duration::ZERO, &file_attributes(ino, bytes));
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: fuser::ReplyOpen) {
@@ -307,14 +291,34 @@ impl fuser::Filesystem for MappedFile {
     }
 }
 
+pub(crate) fn file_attributes(ino: INodeNo, bytes: u64) -> FileAttr {
+    FileAttr {
+        ino,
+        size: bytes,
+        blocks: 0,
+        atime: UNIX_EPOCH,
+        mtime: UNIX_EPOCH,
+        ctime: UNIX_EPOCH,
+        crtime: UNIX_EPOCH,
+        kind: fuser::FileType::RegularFile,
+        perm: 0o600,
+        nlink: 1,
+        uid: 0,
+        gid: 0,
+        rdev: 0,
+        flags: 0,
+        blksize: 512,
+    }
+}
+
 #[track_caller]
-fn run(tool: &str, arguments: &[&str]) -> String {
+pub(crate) fn run(tool: &str, arguments: &[&str]) -> String {
     let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
     let output = std::process::Command::new(tool).args(arguments).env("PATH", path).output().expect("the tool starts");
     assert!(output.status.success(), "{tool} {arguments:?}: {output:?}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn text(path: &Path) -> &str {
+pub(crate) fn text(path: &Path) -> &str {
     path.to_str().expect("the path is UTF-8")
 }
