@@ -23,15 +23,15 @@ class Guest:
         self.writes = 0
 
     def create_files(self) -> None:
-        """Writes web.xml, and web.qcow2 with the boot sector of the tests' guest and a small file system."""
+        """Writes web.xml, and web.qcow2 with the tests' guest and a small file system."""
         [xml] = code_blocks(read_page("ha-vm"), "xml")
         xml = xml.replace("type='kvm'", "type='qemu'").replace("unit='GiB'>1<", "unit='MiB'>32<")
         (self.work / "share/web.xml").write_text(xml)
 
-        sector = bytearray((REPOSITORY / "sdm/demo-support/src/guest.bin").read_bytes())
-        struct.pack_into("<4xB3xII", sector, PARTITION_TABLE, LINUX_PARTITION, MIB // SECTOR, 8 * MIB // SECTOR)
+        program = bytearray((REPOSITORY / "sdm/demo-support/src/guest.bin").read_bytes())
+        struct.pack_into("<4xB3xII", program, PARTITION_TABLE, LINUX_PARTITION, MIB // SECTOR, 8 * MIB // SECTOR)
         raw = self.work / "web.raw"
-        raw.write_bytes(sector.ljust(9 * MIB, b"\0"))
+        raw.write_bytes(program.ljust(9 * MIB, b"\0"))
         files = self.work / "files"
         (files / "etc").mkdir(parents=True)
         (files / "etc/fstab").write_text(FSTAB + "\n")

@@ -7,6 +7,7 @@
 
 use crate::data::qemu_img;
 use crate::live::GUEST_MIB;
+use crate::live::confined_vm;
 use crate::live::timed;
 use crate::live::write_image;
 use crate::settings::setting;
@@ -234,7 +235,7 @@ impl Bench {
 }
 
 pub fn run() {
-    let Some(rig) = Rig::start(Layout { members: 3, ..Layout::default() }) else { return };
+    let Some(rig) = Rig::start(Layout { members: 3, ..Layout::fixed_qemu() }) else { return };
     let (directory, data_mib) = (rig.cluster.scratch().dir("plain"), setting("SDM_BENCH_MIB", 1024));
     assert!(data_mib >= INCREMENT_MIB, "SDM_BENCH_MIB must be at least {INCREMENT_MIB}");
     let (raw, file) = (directory.join("plain.raw"), directory.join("plain.qcow2"));
@@ -242,7 +243,8 @@ pub fn run() {
     qemu_img("qcow2")("raw", text(&raw), text(&file));
     std::fs::remove_file(raw).expect("the raw image is removed");
     rig.sdm.done(&["disk", "import", text(&file), "--name", "root", "--domain", DOMAIN_1, "--format", "qcow2"]);
-    let (host, ours, by_hand) = (rig.host(HOST_1), rig.vm("ours", &["root"]), rig.vm("by-hand", &[]));
+    let (host, ours, by_hand) =
+        (rig.host(HOST_1), confined_vm(&rig, "ours", &["root"]), confined_vm(&rig, "by-hand", &[]));
     let element = format!(
         "<disk type='file'><driver type='qcow2' cache='none'/><source file='{}'/><target dev='vda' bus='virtio'/></disk>",
         text(&file)

@@ -22,7 +22,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Instant;
 
-/// The guest writes to the start of its disk, which must be empty.
+/// The guest writes only to the start of its disk, which has no other data.
 pub const GUEST_MIB: u64 = 256;
 
 /// Starts are short and noisy, so each round has several.
@@ -53,6 +53,10 @@ fn report(what: &str, pairs: Vec<(f64, f64)>) {
         ours - theirs,
         ours / theirs
     );
+}
+
+pub fn confined_vm(rig: &Rig, name: &str, disks: &[&str]) -> Vm {
+    rig.vm(name, disks).confined_to(GUEST_MIB << 20)
 }
 
 pub fn write_image(path: &Path, data_mib: u64) {
@@ -135,7 +139,7 @@ pub fn run() {
     let file = rig.cluster.scratch().dir("plain").join("plain.raw");
     write_image(&file, setting("SDM_BENCH_MIB", 2048));
     rig.sdm.done(&["disk", "import", text(&file), "--name", "root", "--domain", DOMAIN_1, "--format", "raw"]);
-    let (ours, by_hand) = (rig.vm("ours", &["root"]), rig.vm("by-hand", &[]));
+    let (ours, by_hand) = (confined_vm(&rig, "ours", &["root"]), confined_vm(&rig, "by-hand", &[]));
     let element = format!(
         "<disk type='file'><driver type='raw' cache='none'/><source file='{}'/><target dev='vda' bus='virtio'/></disk>",
         text(&file)

@@ -1,5 +1,8 @@
 //! The host's side of the writing guest in guest.S: its boot disk, its libvirt XML, and the check of its writes.
 
+use crate::batches::Batch;
+use crate::batches::SECTOR_BYTES;
+use crate::model;
 use quick_xml::escape::escape;
 use std::fs::File;
 use std::io;
@@ -8,14 +11,19 @@ use std::path::Path;
 use std::path::PathBuf;
 use uuid::Uuid;
 
+pub use crate::batches::Stamp;
+
 /// guest.S, assembled.
-pub const BOOT_SECTOR: &[u8; 512] = include_bytes!("guest.bin");
+pub const PROGRAM: &[u8] = include_bytes!("guest.bin");
 
 /// The BIOS cannot boot from a disk that is smaller than one cylinder.
 const BOOT_DISK_BYTES: u64 = 1 << 20;
 
-/// The distance between two of the guest's writes. It writes 25 times a second, so 64 MiB last for ten minutes.
-const SLOT_BYTES: u64 = 4096;
+/// Where the program has `sectors_max`.
+const SECTORS_MAX_OFFSET: u64 = 4;
+
+/// On a disk of at least this size, each batch goes to new clusters, so that later ones do not hide its loss.
+pub const LARGE_DISK_BYTES: u64 = 32 << 30;
 
 /// A guest and its files.
 #[derive(Debug, Clone)]
@@ -26,28 +34,32 @@ pub struct Guest {
     serial_log: PathBuf,
 }
 
-/// A write that all data disks acknowledged. The low half is its slot, and the high half identifies the boot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stamp(pub u32);
-
-impl Stamp {
-    /// The offset of its sector.
-    pub fn offset(self) -> u64 {
-        u64::from(self.0 & 0xffff) * SLOT_BYTES
-    }
-}
-
 impl Guest {
     /// Creates the boot disk and an empty serial log in an existing directory, whose path must be absolute.
     pub fn create(name: &str, directory: &Path) -> io::Result<Self> {
-        let boot_disk = directory.join("boot.raw");
-        let serial_log = directory.join("serial.log");
-        let file = File::create(&boot_disk)?;
-        file.write_all_at(BOOT_SECTOR, 0)?;
+        let guest = Self::in_directory(name, directory);
+        let file = File::create(&guest.boot_disk)?;
+        file.write_all_at(PROGRAM, 0)?;
         file.set_len(BOOT_DISK_BYTES)?;
-        File::create(&serial_log)?;
-        let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
-        Ok(Self { name: name.to_owned(), id, boot_disk, serial_log })
+        File::create(&guest.serial_log)?;
+        Ok(guest)
+    }
+
+    /// A guest with a new id, whose files `create` has made in this directory.
+    pub fn in_directory(name: &str, directory: &Path) -> Self {
+        Self {
+            name: name.to_owned(),
+            id: uuid::Builder::from_random_bytes(rand::random()).into_uuid(),
+            boot_disk: directory.join("boot.raw"),
+            serial_log: directory.join("serial.log"),
+        }
+    }
+
+    /// From its next boot on, the guest touches only the first `bytes` of its disks. Each MiB lasts for 20 s.
+    pub fn confine(&self, bytes: u64) -> io::Result<()> {
+        let sectors = u32::try_from(bytes / SECTOR_BYTES).unwrap_or(u32::MAX);
+        let file = File::options().write(true).open(&self.boot_disk)?;
+        file.write_all_at(&sectors.to_le_bytes(), SECTORS_MAX_OFFSET)
     }
 
     /// The XML for `sdm vm start`. The guest writes to all of these sdm disks, which become vda, vdb and so on.
@@ -91,11 +103,21 @@ impl Guest {
         std::fs::read_to_string(&self.serial_log)
     }
 
-    /// The acknowledged writes of all boots, oldest first.
+    /// All batches of all boots, oldest first.
+    pub fn batches(&self) -> io::Result<Vec<Batch>> {
+        Ok(self.output()?.lines().filter_map(Batch::parse).collect())
+    }
+
+    /// The acknowledged writes of all boots, oldest first. Each is a batch of four requests to every data disk.
     pub fn acknowledged(&self) -> io::Result<Vec<Stamp>> {
-        let output = self.output()?;
-        let whole_lines = output.lines().filter(|line| line.len() == 8);
-        Ok(whole_lines.filter_map(|line| u32::from_str_radix(line, 16).ok()).map(Stamp).collect())
+        let batches = self.batches()?;
+        Ok(batches.iter().filter(|batch| batch.is_acknowledged).map(|batch| batch.stamp).collect())
+    }
+
+    /// Those of `writes` that a raw image lacks. The image must equal the disk at some instant, so the result also has
+    /// any other write from before that instant that is damaged. Only the sectors that the guest has touched are read.
+    pub fn missing_writes(&self, image: &Path, writes: &[Stamp]) -> io::Result<Vec<Stamp>> {
+        model::missing(&File::open(image)?, &self.batches()?, writes)
     }
 }
 
@@ -107,18 +129,4 @@ pub fn device(index: usize) -> String {
 /// Makes the guest write to the disk of this element: the BIOS shows it only the disks that have a boot order.
 pub fn data_disk(index: usize, element: &str) -> String {
     element.replace("</disk>", &format!("<boot order='{}'/></disk>", index + 2))
-}
-
-/// The writes that a raw image lacks.
-pub fn missing_writes(image: &Path, writes: &[Stamp]) -> io::Result<Vec<Stamp>> {
-    let image = File::open(image)?;
-    let mut missing = Vec::new();
-    for write in writes {
-        let mut sector = [0; 512];
-        let length = image.read_at(&mut sector, write.offset())?;
-        if sector[..length] != write.0.to_le_bytes().repeat(sector.len() / 4) {
-            missing.push(*write);
-        }
-    }
-    Ok(missing)
 }

@@ -3,8 +3,11 @@
 //! - `process`: a child process and its log.
 //! - `ports`: free ports on the loopback interface.
 //! - `guest`: a guest that writes to its disks, and the check of its writes.
+//! - `batches`, `model`: what the guest reports, and what its disks must then contain.
 
+pub mod batches;
 pub mod guest;
+mod model;
 mod ports;
 mod process;
 

@@ -39,6 +39,10 @@ pub fn ready(test: &str, needs: &[Need]) -> bool {
     false
 }
 
+fn is_libvirt_unpacked() -> bool {
+    ["prepared", "fixed-qemu/prepared"].iter().all(|stamp| libvirt_dir().join(stamp).exists())
+}
+
 fn missing(need: &Need) -> Option<String> {
     match need {
         Need::Tool(name) => find_tool(name).is_none().then(|| format!("{name} is not installed")),
@@ -55,7 +59,7 @@ fn missing(need: &Need) -> Option<String> {
                 linux_guest_dir().display()
             )
         }),
-        Need::Libvirt => (!libvirt_dir().join("prepared").exists()).then(|| {
+        Need::Libvirt => (!is_libvirt_unpacked()).then(|| {
             format!("libvirt is not unpacked in {}; run: chaos-tests/lab/libvirt.sh prepare", libvirt_dir().display())
         }),
     }

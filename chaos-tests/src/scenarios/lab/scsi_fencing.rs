@@ -22,13 +22,14 @@ const IO_TIMEOUT_S: u64 = 5;
 const SILENCE_S: u64 = 3 * IO_TIMEOUT_S + 3;
 const PATHS: usize = 2;
 const DISK_MIB: u64 = 32;
-/// The late write goes to the last MiB of the disk, which the guest does not reach.
+/// The late write goes to the last MiB of the disk, from which the guest is kept.
 const LATE_MIB: u64 = DISK_MIB - 1;
 
 pub fn run(lab: &mut Lab) -> Result<()> {
     let lockspace = thin_guests::start(lab, &format!("--io-timeout {IO_TIMEOUT_S}s"))?;
     let disk = Disk::create(lab, "root", "san", DISK_MIB, "--format raw")?;
     let vm = Vm::with_disks(lab, &["root"])?;
+    vm.confine(LATE_MIB)?;
     vm.start(lab, A)?;
     lab.sdm("domain fencing enable san")?;
     require_keys(lab, &Guest::HOSTS)?;

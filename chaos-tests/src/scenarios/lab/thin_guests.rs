@@ -29,6 +29,7 @@ pub fn run(lab: &mut Lab) -> Result<()> {
     start(lab, "")?;
     let mut disks = [ThinDisk::create(lab, "root", 0)?, ThinDisk::create(lab, "data", 1)?];
     let vm = Vm::with_disks(lab, &["root", "data"])?;
+    vm.confine(GUEST_MIB)?;
     vm.start(lab, A)?;
 
     for _ in 0..2 {

@@ -20,7 +20,7 @@ use sdm_demo_support::guest;
 use sdm_demo_support::guest::Stamp;
 use serde_json::Value;
 
-/// Room for 8,192 writes. The nested guest makes a few a second.
+/// Room for 16,000 writes. The nested guest makes a few a second.
 const DISK_MIB: u64 = 32;
 
 /// The backup cycle on NFS 4.2, a move to NFS 3, and the cycle there.
@@ -96,6 +96,11 @@ impl Vm {
         Ok(Self(guest))
     }
 
+    /// Keeps the guest below this offset of its disks, so that a scenario can use the rest. Call it before `start`.
+    pub fn confine(&self, mib: u64) -> Result<()> {
+        Ok(self.0.confine(mib << 20)?)
+    }
+
     pub fn start(&self, lab: &Lab, host: Guest) -> Result<()> {
         let started = lab.try_sdm_on(host, "vm start /share/vm.xml --timeout 5m")?;
         ensure!(started.code == 0, "the VM did not start on {host}: {}", started.text);
@@ -104,9 +109,9 @@ impl Vm {
         Ok(())
     }
 
-    /// Waits for enough writes to fill more than one qcow2 cluster.
+    /// Waits for a few writes, each of which touches four qcow2 clusters.
     pub fn wait_for_writes(&self, lab: &Lab) -> Result<()> {
-        let goal = self.0.acknowledged()?.len() + 20;
+        let goal = self.0.acknowledged()?.len() + 10;
         lab.wait_until("the guest writes", || Ok(self.0.acknowledged()?.len() >= goal))
     }
 
@@ -154,7 +159,7 @@ impl Vm {
 /// Checks and removes `copy.raw` in the shared directory.
 pub fn verify_copy(lab: &Lab, writes: &[Stamp]) -> Result<()> {
     let copy = lab.share().join("copy.raw");
-    let missing = guest::missing_writes(&copy, writes)?;
+    let missing = guest::Guest::in_directory("vm", &lab.share()).missing_writes(&copy, writes)?;
     ensure!(missing.is_empty(), "{} of {} acknowledged writes are missing: {missing:x?}", missing.len(), writes.len());
     Ok(std::fs::remove_file(copy)?)
 }

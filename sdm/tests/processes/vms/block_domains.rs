@@ -11,6 +11,7 @@ use sdm_test_cluster::rig::HOST_1;
 use sdm_test_cluster::rig::HOST_2;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::LibvirtHost;
+use sdm_test_cluster::rig::Qemu;
 use sdm_test_cluster::rig::RESERVE_EXTENTS;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::rig::Vm;
@@ -22,7 +23,9 @@ use sdm_test_processes::until;
 use serde_json::Value;
 use std::ops::Range;
 
-/// The content of the MiB that a test fills. The guest stays below the first of them.
+/// The guest stays below the MiB that a test fills.
+const GUEST_BYTES: u64 = 16 * MIB;
+/// The content of those MiB.
 const PATTERN: u8 = 0x5a;
 const CLUSTER_BYTES: u64 = 64 << 10;
 
@@ -33,7 +36,7 @@ fn done(rig: &Rig, line: &str) -> Value {
 
 fn thin_vm(rig: &Rig) -> Vm {
     done(rig, "disk create root --domain d1 --size 64M --format qcow2");
-    let vm = rig.vm("web", &["root"]);
+    let vm = rig.vm("web", &["root"]).confined_to(GUEST_BYTES);
     rig.host(HOST_1).start_vm(&vm);
     vm
 }
@@ -114,7 +117,7 @@ fn verify(rig: &Rig, vm: &Vm, filled: Range<u64>) {
 
 #[test]
 fn a_thin_disk_grows_through_snapshots_and_their_deletion() {
-    let Some(rig) = Rig::start(Layout::block()) else { return };
+    let Some(rig) = Rig::start(Layout { qemu: Qemu::Fixed, ..Layout::block() }) else { return };
     let (host, vm) = (rig.host(HOST_1), thin_vm(&rig));
     for (snapshot, mibs) in [("a", 16..36), ("b", 36..42), ("c", 42..43)] {
         fill(host, &vm, mibs);
@@ -147,7 +150,7 @@ fn disks_are_resized_plugged_and_moved_to_a_file_domain_and_back() {
     done(&rig, "disk create root --domain d1 --size 64M --format qcow2");
     done(&rig, "disk create raw --domain d1 --size 16M --format raw");
     done(&rig, "disk create plugged --domain d1 --size 16M --format qcow2");
-    let (host, vm) = (rig.host(HOST_1), rig.vm("web", &["root", "raw"]));
+    let (host, vm) = (rig.host(HOST_1), rig.vm("web", &["root", "raw"]).confined_to(GUEST_BYTES));
     host.start_vm(&vm);
     for (disk, device, mib) in [("raw", "vdb", 24), ("root", "vda", 96)] {
         done(&rig, &format!("disk resize {disk} {mib}M"));
@@ -273,7 +276,7 @@ fn a_start_is_refused_with_an_unsafe_definition_or_without_a_mapper() {
 
 #[test]
 fn an_idle_disk_holds_only_its_headroom_also_after_the_deletion_of_a_snapshot() {
-    let Some(rig) = Rig::start(Layout::block()) else { return };
+    let Some(rig) = Rig::start(Layout { qemu: Qemu::Fixed, ..Layout::block() }) else { return };
     let (host, vm) = (rig.host(HOST_1), thin_vm(&rig));
     vm.await_writes(2);
     host.make_idle(&vm);
@@ -291,7 +294,7 @@ fn an_idle_disk_holds_only_its_headroom_also_after_the_deletion_of_a_snapshot() 
 fn a_full_preallocated_disk_keeps_its_bitmaps() {
     let Some(rig) = Rig::start(Layout::block()) else { return };
     done(&rig, "disk create root --domain d1 --size 24M --format qcow2 --preallocate");
-    let (host, vm) = (rig.host(HOST_1), rig.vm("web", &["root"]));
+    let (host, vm) = (rig.host(HOST_1), rig.vm("web", &["root"]).confined_to(GUEST_BYTES));
     host.start_vm(&vm);
     for day in 0..12 {
         host.virsh(&["checkpoint-create-as", vm.name(), &format!("day{day}")]);
@@ -324,7 +327,7 @@ fn a_lun_is_drained_under_a_linked_clone_that_holds_a_lease() {
     done(&rig, "template make image base --to d1");
     done(&rig, "disk clone base root");
     let host = rig.host(HOST_1);
-    let vm = rig.vm("web", &["root"]);
+    let vm = rig.vm("web", &["root"]).confined_to(GUEST_BYTES);
     host.start_vm(&vm);
     super::leases::await_leased(&rig, &vm);
     fill(host, &vm, 18..20);

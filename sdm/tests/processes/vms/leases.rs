@@ -88,7 +88,7 @@ pub(super) fn await_leased(rig: &Rig, vm: &Vm) {
 
 #[test]
 fn qemu_holds_the_lease_of_the_leaf_through_snapshot_merge_move_and_sync() {
-    let Some(mut rig) = Rig::start(Layout { sanlock: true, ..Layout::default() }) else { return };
+    let Some(mut rig) = Rig::start(Layout { sanlock: true, ..Layout::fixed_qemu() }) else { return };
     let vm = rig.create_vm("web", &["root"]);
     // A volume that is older than the lockspace has no lease file.
     let disk = rig.sdm.done(&["disk", "show", "root"]);

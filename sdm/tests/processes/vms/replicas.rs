@@ -1,14 +1,16 @@
-//! Replicas of a running VM.
+//! Replicas of a running VM. Most tests are about the active commit of a sync, which needs the fixed QEMU.
 
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sdm_test_cluster::items;
 use sdm_test_cluster::names;
+use sdm_test_cluster::rig::DISK_BYTES;
 use sdm_test_cluster::rig::DOMAIN_1;
 use sdm_test_cluster::rig::DOMAIN_2;
 use sdm_test_cluster::rig::HOST_1;
 use sdm_test_cluster::rig::HOST_2;
+use sdm_test_cluster::rig::LARGE_DISK_BYTES;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::LibvirtHost;
 use sdm_test_cluster::rig::Rig;
@@ -26,15 +28,19 @@ pub(super) fn renewals(rig: &Rig) -> Vec<String> {
     listed.iter().map(|txn| text_of(txn, "phase").to_owned()).collect()
 }
 
-fn sync_under_a_guest(layout: Layout) {
+fn sync_under_a_guest(layout: Layout, disk_bytes: u64) {
     let Some(rig) = Rig::start(layout) else { return };
-    let (vm, mut points) = (rig.running_vm("web", &["root", "data"]), Vec::new());
+    let (vm, mut points) = (rig.create_vm_with_size("web", &["root", "data"], disk_bytes), Vec::new());
+    rig.host(HOST_1).start_vm(&vm);
     rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", DOMAIN_2, "--keep", "2"]);
     for round in 0..3 {
         if round == 2 {
             rig.host(HOST_1).kill_qemu(&vm);
             rig.await_run_ended(&vm);
             rig.await_transactions();
+            if !layout.block_first_domain {
+                rig.add_cold_tables(&vm);
+            }
             rig.host(HOST_1).start_vm(&vm);
         }
         let (before, point) = (vm.acknowledged(), rig.sync_and_compare(&["root", "data"]));
@@ -43,9 +49,9 @@ fn sync_under_a_guest(layout: Layout) {
         vm.await_writes(3);
         for (point, before) in points.iter().rev().take(2) {
             let all = vm.acknowledged();
-            let [root, data] = ["r.root", "r.data"].map(|disk| rig.missing_in_snapshot(disk, point, &all));
+            let [root, data] = ["r.root", "r.data"].map(|disk| rig.missing_in_snapshot(&vm, disk, point, &all));
             assert!(!root.is_empty() && before.iter().all(|write| !root.contains(write) && !data.contains(write)));
-            // The guest writes each stamp to one disk after the other.
+            // One write may have been in flight, and complete on only one disk.
             assert!(root.len().abs_diff(data.len()) <= 1, "root lacks {root:x?}, and data lacks {data:x?}");
         }
         let anchors = names(rig.sdm.done(&["disk", "show", "root"])["snapshots"].as_array().expect("a list"));
@@ -58,7 +64,7 @@ fn sync_under_a_guest(layout: Layout) {
 
 #[test]
 fn a_sync_compares_if_somebody_resumes_the_guest_between_the_pivot_and_the_snapshot() {
-    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let Some(rig) = Rig::start(Layout::fixed_qemu()) else { return };
     let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
     rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", DOMAIN_2]);
     rig.sdm.done(&["replica", "sync", "r"]);
@@ -79,7 +85,7 @@ fn a_sync_compares_if_somebody_resumes_the_guest_between_the_pivot_and_the_snaps
 
 #[test]
 fn a_point_has_the_unflushed_writes_that_a_killed_commit_has_left_in_the_anchor() {
-    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let Some(rig) = Rig::start(Layout::fixed_qemu()) else { return };
     let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
     let sdm = |line: &str| rig.sdm.done(&split_arguments(line));
     sdm(&format!("disk create data --domain {DOMAIN_1} --size 4MiB --format raw"));
@@ -105,7 +111,7 @@ fn a_point_has_the_unflushed_writes_that_a_killed_commit_has_left_in_the_anchor(
 
 #[test]
 fn a_sync_fails_without_a_commit_if_another_program_has_changed_a_later_disk() {
-    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let Some(rig) = Rig::start(Layout::fixed_qemu()) else { return };
     let (_vm, host) = (rig.running_vm("web", &["root", "data"]), rig.host(HOST_1));
     rig.sdm.done(&["replica", "create", "r", "--disks", "root,data", "--to", DOMAIN_2]);
     rig.sdm.done(&["replica", "sync", "r"]);
@@ -123,7 +129,7 @@ fn a_sync_fails_without_a_commit_if_another_program_has_changed_a_later_disk() {
 
 #[test]
 fn an_abort_or_a_pause_at_a_ready_commit_leaves_no_anchor_locked() {
-    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let Some(rig) = Rig::start(Layout::fixed_qemu()) else { return };
     let (vm, host) = (rig.running_vm("web", &["root", "data"]), rig.host(HOST_1));
     rig.sdm.done(&["vm", "snapshot", "web", "base"]);
     rig.sdm.done(&["replica", "create", "r", "--disks", "root,data", "--to", DOMAIN_2]);
@@ -165,12 +171,12 @@ fn await_history(rig: &Rig, id: &str, expected: &str) {
 
 #[test]
 fn points_have_all_disks_of_one_instant_and_survive_a_killed_qemu() {
-    sync_under_a_guest(Layout::default());
+    sync_under_a_guest(Layout::fixed_qemu(), LARGE_DISK_BYTES);
 }
 
 #[test]
 fn a_sync_of_a_paused_guest_ends_and_a_later_one_deletes_its_old_anchor() {
-    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let Some(rig) = Rig::start(Layout::fixed_qemu()) else { return };
     let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
     let sync = || {
         rig.sdm.done(&["replica", "sync", "r"]);
@@ -189,7 +195,7 @@ fn a_sync_of_a_paused_guest_ends_and_a_later_one_deletes_its_old_anchor() {
 
 #[test]
 fn a_trim_that_exceeds_the_free_space_does_not_block_the_cleanup() {
-    let Some(rig) = Rig::start(Layout { small_second_domain: Some(96 << 20), ..Layout::default() }) else { return };
+    let Some(rig) = Rig::start(Layout { small_second_domain: Some(96 << 20), ..Layout::fixed_qemu() }) else { return };
     let sdm = |line: &str| rig.sdm.done(&split_arguments(line));
     let guest = |command: &str| {
         let line = format!("qemu-io -d /machine/peripheral/virtio-disk1/virtio-backend \"{command}\"");
@@ -228,14 +234,14 @@ fn a_trim_that_exceeds_the_free_space_does_not_block_the_cleanup() {
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn the_sources_may_be_in_a_block_domain() {
-    sync_under_a_guest(Layout::block());
+    sync_under_a_guest(Layout { block_first_domain: true, ..Layout::fixed_qemu() }, DISK_BYTES);
 }
 
 /// QEMU's monitor and `qemu-io` apply the same random changes to a hot-plugged disk and to a raw file.
 #[test]
 #[ignore = "slow; .ci/long runs it"]
 fn every_point_of_a_running_vm_equals_the_model() {
-    let Some(rig) = Rig::start(Layout::two_hosts()) else { return };
+    let Some(rig) = Rig::start(Layout { hosts: 2, ..Layout::fixed_qemu() }) else { return };
     let sdm = |line: &str| rig.sdm.done(&split_arguments(line));
     let (vm, model) = (rig.running_vm("web", &["root"]), rig.cluster.path("model"));
     rig.cluster.make_domain("nas");

@@ -1,5 +1,6 @@
 //! One libvirt host, as `chaos-tests/lab/libvirt.sh` runs it.
 
+use super::Layout;
 use super::Vm;
 use crate::Cluster;
 use crate::Finished;
@@ -28,6 +29,26 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../chaos-tests/lab
 /// Lines of each log that are shown when a test fails.
 const LINES_SHOWN: usize = 15;
 
+/// The QEMU that a host runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Qemu {
+    /// 10.0.2, whose mirror and active commit miss the guest's writes while they read the leaf's tables.
+    Faulty,
+    /// Debian 13's, which has the fix.
+    Fixed,
+}
+
+impl Default for Qemu {
+    /// The faulty one, unless `SDM_TEST_QEMU` is `fixed`.
+    fn default() -> Self {
+        match std::env::var("SDM_TEST_QEMU").unwrap_or_default().as_str() {
+            "" | "faulty" => Self::Faulty,
+            "fixed" => Self::Fixed,
+            other => panic!("SDM_TEST_QEMU is {other:?}, instead of faulty or fixed"),
+        }
+    }
+}
+
 /// A host has its own /run, /etc, /var, host name and boot id. Dropping it kills all of its processes.
 pub struct LibvirtHost {
     pub name: &'static str,
@@ -38,13 +59,14 @@ pub struct LibvirtHost {
     /// The worker's IP address, which also receives migrations.
     pub address: String,
     sanlock: bool,
+    qemu: Qemu,
     luns: Vec<Arc<LoopDevice>>,
     mapper: Option<LoopMapper>,
     process: Option<Process>,
 }
 
 impl LibvirtHost {
-    pub(super) fn start(cluster: &Cluster, name: &'static str, sanlock: bool, luns: &[Arc<LoopDevice>]) -> Self {
+    pub(super) fn start(cluster: &Cluster, name: &'static str, layout: Layout, luns: &[Arc<LoopDevice>]) -> Self {
         let directory = cluster.scratch().dir(&format!("hosts/{name}"));
         let launcher = [SCRIPT, "run", text(&directory)].map(str::to_owned).to_vec();
         let mut host = Self {
@@ -53,7 +75,8 @@ impl LibvirtHost {
             directory,
             gates: cluster.scratch().dir(&format!("gates/{name}")),
             address: cluster.address_of(name).split(':').next().unwrap_or_default().to_owned(),
-            sanlock,
+            sanlock: layout.sanlock,
+            qemu: layout.qemu,
             luns: luns.to_vec(),
             mapper: None,
             process: None,
@@ -66,6 +89,9 @@ impl LibvirtHost {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", SCRIPT, "host"]).arg(&self.directory).env("LIBVIRT_DIR", libvirt_dir());
         command.arg("--sdm").arg(program().get_program()).args(self.sanlock.then_some("--sanlock"));
+        if self.qemu == Qemu::Fixed {
+            command.arg("--fixed-qemu");
+        }
         let log = self.directory.join("host.log");
         let process = self.process.insert(start_process(command, &log));
         let pid = format!("{}\n", process.pid());

@@ -10,14 +10,19 @@
 //!
 //! - `host`: one libvirt host, and the failpoints of its worker.
 //! - `vm`: one guest, and its acknowledged writes.
+//! - `large_disks`: disks and storage on which a live operation can lose writes.
 //! - `verify`: checks the writes and the storage.
 
 mod host;
+mod large_disks;
 mod verify;
 mod vm;
 
 pub use host::Gate;
 pub use host::LibvirtHost;
+pub use host::Qemu;
+pub use large_disks::BYTES_PER_TABLE;
+pub use sdm_demo_support::guest::LARGE_DISK_BYTES;
 pub use vm::Vm;
 
 use crate::Cluster;
@@ -66,6 +71,9 @@ pub struct Layout {
     pub block_first_domain: bool,
     /// Gives the hosts a second loop device, which is in no domain.
     pub spare_lun: bool,
+    /// Puts the first domain on a file system that takes 2 ms for each read.
+    pub slow_first_domain: bool,
+    pub qemu: Qemu,
 }
 
 impl Default for Layout {
@@ -77,6 +85,8 @@ impl Default for Layout {
             small_second_domain: None,
             block_first_domain: false,
             spare_lun: false,
+            slow_first_domain: false,
+            qemu: Qemu::default(),
         }
     }
 }
@@ -84,6 +94,11 @@ impl Default for Layout {
 impl Layout {
     pub fn two_hosts() -> Self {
         Self { hosts: 2, ..Self::default() }
+    }
+
+    /// For tests of the active commits that sdm avoids on a faulty QEMU.
+    pub fn fixed_qemu() -> Self {
+        Self { qemu: Qemu::Fixed, ..Self::default() }
     }
 
     pub fn block() -> Self {
@@ -95,7 +110,7 @@ impl Layout {
 pub struct Rig {
     // Declared before the cluster, so that they end before its directory is removed.
     hosts: Vec<LibvirtHost>,
-    _mount: Option<Mount>,
+    _mounts: Vec<Mount>,
     layout: Layout,
     /// Its workers are the hosts' workers: `cluster.kill(HOST_1)` kills only the worker.
     pub cluster: Cluster,
@@ -117,7 +132,7 @@ impl Rig {
         let test = thread.name().unwrap_or("a test of VMs");
         let mut needs = vec![Need::Libvirt, Need::Tool("qemu-img"), Need::Tool("setpriv")];
         needs.extend(layout.small_second_domain.map(|_| Need::Device("/dev/loop-control")));
-        if layout.block_first_domain {
+        if layout.block_first_domain || layout.slow_first_domain {
             needs.extend([Need::Device("/dev/loop-control"), Need::Device("/dev/fuse"), Need::Tool("losetup")]);
         }
         (ready(test, &[Need::Root]) && ready(test, &needs)).then(|| Self::start_here(layout, binary))
@@ -130,7 +145,13 @@ impl Rig {
             Cluster::prepare(&Topology { members: layout.members, ..Topology::standard() }.hosts(&workers).http());
         cluster.use_binary(binary.map(Path::to_owned));
         // A host sees only the mounts that are older than itself.
-        let mount = layout.small_second_domain.map(|bytes| Mount::small_ext4(&cluster.path(DOMAIN_2), bytes));
+        let mut mounts = Vec::new();
+        if let Some(bytes) = layout.small_second_domain {
+            mounts.push(Mount::small_ext4(&cluster.path(DOMAIN_2), bytes));
+        }
+        if layout.slow_first_domain {
+            mounts.push(large_disks::mount_slow_storage(&cluster.path(DOMAIN_1)));
+        }
         for name in cluster.member_names() {
             cluster.start_node(&name);
         }
@@ -138,15 +159,14 @@ impl Rig {
         let spare = layout.spare_lun.then(|| Arc::new(create_spare_lun(&cluster.path("spare-lun"))));
         let spare_lun = spare.as_ref().map(|lun| lun.path.clone());
         luns.extend(spare);
-        let hosts: Vec<_> =
-            names.iter().map(|name| LibvirtHost::start(&cluster, name, layout.sanlock, &luns)).collect();
+        let hosts: Vec<_> = names.iter().map(|name| LibvirtHost::start(&cluster, name, layout, &luns)).collect();
         if let Some(binary) = binary {
             for host in &hosts {
                 host.install(binary);
             }
         }
         cluster.await_members(layout.members);
-        let mut rig = Self { sdm: hosts[0].sdm.clone(), hosts, _mount: mount, layout, cluster, spare_lun };
+        let mut rig = Self { sdm: hosts[0].sdm.clone(), hosts, _mounts: mounts, layout, cluster, spare_lun };
         for name in names {
             rig.cluster.add_options(name, &["--vms"]);
             rig.start_worker(name);
@@ -214,7 +234,13 @@ impl Rig {
     /// Like `vm`, and creates the disks in the first domain, raw and sparse.
     #[track_caller]
     pub fn create_vm(&self, name: &str, disks: &[&str]) -> Vm {
-        let size = DISK_BYTES.to_string();
+        self.create_vm_with_size(name, disks, DISK_BYTES)
+    }
+
+    /// Like `create_vm`, with disks of this size.
+    #[track_caller]
+    pub fn create_vm_with_size(&self, name: &str, disks: &[&str], bytes: u64) -> Vm {
+        let size = bytes.to_string();
         for disk in disks {
             self.sdm.done(&["disk", "create", disk, "--domain", DOMAIN_1, "--size", &size, "--format", "raw"]);
         }

@@ -11,7 +11,7 @@ use crate::nothing_is_open;
 use crate::ovirt;
 use crate::text_of;
 use sdm_demo_support::guest::Stamp;
-use sdm_demo_support::guest::missing_writes;
+use sdm_test_processes::Stopped;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
 use sdm_test_processes::try_run;
@@ -44,6 +44,8 @@ impl Rig {
     /// disk in a block domain is exported, so its guest must be off.
     #[track_caller]
     pub fn verify_writes(&self, vm: &Vm) {
+        // Only then are the disks those of one instant.
+        let _stopped = Stopped::new(self.hosts.iter().filter_map(|host| host.qemu_pid(vm)).collect());
         let writes = vm.acknowledged();
         assert!(!writes.is_empty(), "{} has not written anything", vm.name());
         assert!(!vm.output().lines().any(|line| line == "E"), "{} saw an I/O error", vm.name());
@@ -51,9 +53,9 @@ impl Rig {
             let shown = self.cluster.sdm().done(&["disk", "show", disk]);
             let leaf = shown["volumes"].as_array().and_then(|volumes| volumes.last()).expect("a disk has a leaf");
             let missing = if self.is_block(text_of(&shown, "domain")) {
-                missing_writes(&self.export(disk), &writes).expect("the export is readable")
+                vm.missing_writes(&self.export(disk), &writes)
             } else {
-                self.missing_in(leaf, &writes)
+                self.missing_in(vm, leaf, &writes)
             };
             assert!(
                 missing.is_empty(),
@@ -75,12 +77,12 @@ impl Rig {
         image
     }
 
-    /// The writes that a snapshot lacks.
+    /// The writes that a snapshot lacks, as [`Vm::missing_writes`] finds them.
     #[track_caller]
-    pub fn missing_in_snapshot(&self, disk: &str, snapshot: &str, writes: &[Stamp]) -> Vec<Stamp> {
+    pub fn missing_in_snapshot(&self, vm: &Vm, disk: &str, snapshot: &str, writes: &[Stamp]) -> Vec<Stamp> {
         let shown = self.cluster.sdm().done(&["disk", "show", disk]);
         let found = shown["snapshots"].as_array().into_iter().flatten().find(|layer| layer["name"] == snapshot);
-        self.missing_in(found.unwrap_or_else(|| panic!("there is no snapshot {snapshot}: {shown}")), writes)
+        self.missing_in(vm, found.unwrap_or_else(|| panic!("there is no snapshot {snapshot}: {shown}")), writes)
     }
 
     /// Syncs the replica `r`, checks that its new point equals the anchors of these disks, and returns the point.
@@ -97,7 +99,10 @@ impl Rig {
         let export = |disk: &str, snapshot: &str| {
             let image = self.cluster.path(&format!("{disk}.point"));
             let options = ["--snapshot", snapshot, "--format", "raw", "--overwrite", "--wait-lock", "30s"];
-            self.cluster.sdm().done(&[&["disk", "export", disk, text(&image)], &options[..]].concat());
+            let line = [&["disk", "export", disk, text(&image)], &options[..]].concat();
+            // JSON output would make the command hash the holes as well.
+            let exported = self.cluster.sdm().run_for_people(&line);
+            assert_eq!(exported.code, 0, "{exported:?}");
             image
         };
         for disk in disks {
@@ -106,13 +111,13 @@ impl Rig {
         }
     }
 
-    /// Reads a layer and its backing chain with qemu-img.
+    /// Reads a layer and its backing chain with qemu-img, which skips the holes.
     #[track_caller]
-    fn missing_in(&self, layer: &Value, writes: &[Stamp]) -> Vec<Stamp> {
+    fn missing_in(&self, vm: &Vm, layer: &Value, writes: &[Stamp]) -> Vec<Stamp> {
         let copy = tempfile::NamedTempFile::new_in(self.cluster.scratch().path()).expect("a temporary file");
         let (format, path) = (text_of(layer, "format"), text_of(layer, "path"));
         run("qemu-img", &["convert", "--force-share", "-f", format, "-O", "raw", path, text(copy.path())]);
-        missing_writes(copy.path(), writes).expect("the copy is readable")
+        vm.missing_writes(copy.path(), writes)
     }
 
     /// Waits until no transaction is open.

@@ -1,12 +1,16 @@
 //! A writing guest with sdm disks.
 
 use crate::Sdm;
+use sdm_demo_support::batches::ACKNOWLEDGED;
+use sdm_demo_support::batches::Batch;
 use sdm_demo_support::guest;
 use sdm_demo_support::guest::Guest;
 use sdm_demo_support::guest::Stamp;
 use sdm_test_processes::Scratch;
 use sdm_test_processes::text;
 use sdm_test_processes::until;
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering;
@@ -26,6 +30,12 @@ impl Vm {
         let directory = scratch.dir(&format!("vm-{}", NUMBER.fetch_add(1, Ordering::Relaxed)));
         let guest = Guest::create(name, &directory).expect("the guest's files are created");
         Self { guest, disks: disks.iter().map(|disk| (*disk).to_owned()).collect(), directory }
+    }
+
+    /// Keeps the guest within this many bytes at the start of its disks, so that a test can use the rest.
+    pub fn confined_to(self, bytes: u64) -> Self {
+        self.guest.confine(bytes).expect("the boot disk is written");
+        self
     }
 
     pub fn name(&self) -> &str {
@@ -70,9 +80,20 @@ impl Vm {
         self.guest.output().expect("the serial log is readable")
     }
 
-    /// The acknowledged writes of all boots, oldest first.
+    /// The acknowledged writes of all boots, oldest first. Each is a batch of requests to every disk.
     pub fn acknowledged(&self) -> Vec<Stamp> {
         self.guest.acknowledged().expect("the serial log is readable")
+    }
+
+    /// Those of `writes` that a raw image lacks, and any others that keep it from being the disk of one instant.
+    pub fn missing_writes(&self, image: &Path, writes: &[Stamp]) -> Vec<Stamp> {
+        self.guest.missing_writes(image, writes).expect("the image and the serial log are readable")
+    }
+
+    /// The numbers of the clusters that the guest may have changed.
+    pub(super) fn touched_clusters(&self) -> BTreeSet<u64> {
+        let batches = self.guest.batches().expect("the serial log is readable");
+        batches.iter().flat_map(Batch::clusters).collect()
     }
 
     /// Waits for this many more acknowledged writes. The guest makes 25 a second.
@@ -87,7 +108,10 @@ impl Vm {
 
     /// Forgets all but the first `count` acknowledged writes, after a revert has discarded them. The guest must be off.
     pub fn forget_writes_after(&self, count: usize) {
-        let kept: Vec<_> = self.acknowledged().iter().take(count).map(|write| format!("{:08x}\n", write.0)).collect();
-        self.write_file("serial.log", &kept.concat());
+        let output = self.output();
+        let end = output.split_inclusive(ACKNOWLEDGED).take(count).map(str::len).sum();
+        let (kept, forgotten) = output.split_at(end);
+        // The disk may have kept some of the others, so they stay in the log without their acknowledgements.
+        self.write_file("serial.log", &format!("{kept}{}", forgotten.replace(ACKNOWLEDGED, ":")));
     }
 }

@@ -13,7 +13,7 @@ use std::path::Path;
 /// Size of each data extent and of each hole.
 const EXTENT_BYTES: u64 = 16 << 20;
 
-/// Every nth extent is a hole, starting with the first, where the guest of `--vm` writes.
+/// Every nth extent is a hole, starting with the first.
 const HOLE_EVERY: u64 = 4;
 
 const CHUNK_BYTES: usize = 1 << 20;

@@ -8,8 +8,8 @@ use super::steps::DISK;
 use super::steps::failed;
 use super::steps::sdm;
 use crate::output::Failure;
-use sdm_demo_support::guest;
 use sdm_demo_support::guest::Guest;
+use sdm_demo_support::guest::LARGE_DISK_BYTES;
 use sdm_demo_support::guest::Stamp;
 
 const VM: &str = "web";
@@ -29,14 +29,16 @@ pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
     let image = steps::make_image(demo, size).await?;
     steps::import(demo, &image).await?;
 
-    demo.step("Start a VM. Its guest writes numbered sectors, and reports each write that the disk has acknowledged.");
+    demo.step("Start a VM. Its guest writes, zeroes and trims all over the disk, and reports each request.");
     let guest = Guest::create(VM, demo.directory()).map_err(failed)?;
     std::fs::write(demo.path("web.xml"), guest.xml(&[DISK])).map_err(failed)?;
     sdm(demo, "vm start web.xml").await?;
     let before_snapshot = more_writes(demo, &guest).await?;
 
-    demo.step("Take a snapshot of the running VM.");
+    demo.step("Take a snapshot of the running VM, and grow its disk. The guest uses the new space at once.");
     sdm(demo, &format!("vm snapshot {VM} nightly")).await?;
+    let grown = size + LARGE_DISK_BYTES;
+    sdm(demo, &format!("disk resize {DISK} {}G", grown >> 30)).await?;
     more_writes(demo, &guest).await?;
 
     demo.step("Move the disk to the other domain under the guest, and kill the leader during the copy.");
@@ -47,7 +49,7 @@ pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
 
     demo.step("Back up the snapshot beside the guest, and then delete the snapshot.");
     sdm(demo, &format!("disk export {DISK} nightly.raw --snapshot nightly --format raw")).await?;
-    verify(demo, "nightly.raw", &before_snapshot)?;
+    verify(demo, &guest, "nightly.raw", &before_snapshot)?;
     std::fs::remove_file(demo.path("nightly.raw")).map_err(failed)?;
     sdm(demo, &format!("snapshot delete {DISK} nightly --yes")).await?;
     more_writes(demo, &guest).await?;
@@ -55,7 +57,7 @@ pub async fn run(demo: &mut DemoCluster, size: u64) -> Result<(), Failure> {
     demo.step("Cut the VM's power, and verify every write that the guest saw acknowledged.");
     sdm(demo, &format!("vm stop {VM} --force")).await?;
     sdm(demo, &format!("disk export {DISK} final.raw --format raw")).await?;
-    verify(demo, "final.raw", &guest.acknowledged().map_err(failed)?)
+    verify(demo, &guest, "final.raw", &guest.acknowledged().map_err(failed)?)
 }
 
 /// Waits until the guest has written more, and returns all of its writes.
@@ -71,8 +73,8 @@ async fn more_writes(demo: &mut DemoCluster, guest: &Guest) -> Result<Vec<Stamp>
     Ok(writes)
 }
 
-fn verify(demo: &DemoCluster, image: &str, writes: &[Stamp]) -> Result<(), Failure> {
-    let missing = guest::missing_writes(&demo.path(image), writes).map_err(failed)?;
+fn verify(demo: &DemoCluster, guest: &Guest, image: &str, writes: &[Stamp]) -> Result<(), Failure> {
+    let missing = guest.missing_writes(&demo.path(image), writes).map_err(failed)?;
     if !missing.is_empty() {
         return Err(failed(format!("{image} lacks {} of {} acknowledged writes", missing.len(), writes.len())));
     }

@@ -36,7 +36,7 @@ impl Step {
 
 /// Returns the VM, which runs, and where the kill left it.
 pub fn run(rig: &mut Rig, step: &Step, case: &Case) -> (Vm, String) {
-    let vm = rig.running_vm("vm", &["root"]);
+    let vm = rig.running_large_vm("vm", &["root"]);
     // QEMU must hand over the cached tables of a qcow2 leaf.
     rig.sdm.done(&["snapshot", "create", "root", "old"]);
     vm.await_writes(3);

@@ -21,6 +21,7 @@ use sdm_test_cluster::list;
 use sdm_test_cluster::names;
 use sdm_test_cluster::rig::HOST_1;
 use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Qemu;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::rig::Vm;
 use std::fmt;
@@ -142,9 +143,15 @@ impl Case {
         format!("{operation}/{step}/{}/{}", self.victim, if self.is_idle { "idle" } else { "busy" })
     }
 
-    /// The smallest cluster for the case, as its members and hosts. Each further process slows it down.
-    fn size(&self) -> (usize, usize) {
-        (if self.victim == Victim::Leader { 3 } else { 1 }, if matches!(self.step, Step::Migration(_)) { 2 } else { 1 })
+    /// The smallest cluster for the case, as its members, its hosts and their QEMU. Each further process slows it down.
+    fn cluster(&self) -> (usize, usize, Qemu) {
+        let members = if self.victim == Victim::Leader { 3 } else { 1 };
+        match self.step {
+            Step::Disk(..) => (members, 1, Qemu::default()),
+            // On a faulty QEMU, a sync takes ordinary snapshots.
+            Step::Sync(_) => (members, 1, Qemu::Fixed),
+            Step::Migration(_) => (members, 2, Qemu::default()),
+        }
     }
 
     /// Returns what became of the operation, and leaves the domains empty.
@@ -195,18 +202,18 @@ fn selected_cases() -> Vec<Case> {
         cases = cases[cases.len() * (one - 1) / of..cases.len() * one / of].to_vec();
     }
     assert!(!cases.is_empty(), "SDM_VM_KILLS selects no case");
-    cases.sort_by_key(Case::size);
+    cases.sort_by_key(Case::cluster);
     cases
 }
 
 #[test]
 fn no_kill_loses_an_acknowledged_write() {
     let cases = selected_cases();
-    let (mut kept, mut failed) = (None::<((usize, usize), Rig)>, Vec::new());
+    let (mut kept, mut failed) = (None::<((usize, usize, Qemu), Rig)>, Vec::new());
     for (number, case) in (1..).zip(&cases) {
-        let (members, hosts) = case.size();
-        let fitting = kept.take().filter(|(size, _)| *size == case.size()).map(|(_, rig)| rig);
-        let Some(mut rig) = fitting.or_else(|| Rig::start(Layout { members, hosts, ..Layout::default() })) else {
+        let (members, hosts, qemu) = case.cluster();
+        let fitting = kept.take().filter(|(cluster, _)| *cluster == case.cluster()).map(|(_, rig)| rig);
+        let Some(mut rig) = fitting.or_else(|| Rig::start(Layout { members, hosts, qemu, ..Layout::default() })) else {
             return;
         };
         let begun = Instant::now();
@@ -214,7 +221,7 @@ fn no_kill_loses_an_acknowledged_write() {
         // A failure drops the rig, which prints its logs. The next case gets a new one.
         let outcome = match std::panic::catch_unwind(AssertUnwindSafe(move || (case.run(&mut rig), rig))) {
             Ok((outcome, rig)) => {
-                kept = Some((case.size(), rig));
+                kept = Some((case.cluster(), rig));
                 outcome
             }
             Err(_) => {

@@ -5,9 +5,9 @@ use super::Victim;
 use super::assert_runs;
 use super::restart;
 use sdm_test_cluster::request_id;
-use sdm_test_cluster::rig::DISK_BYTES;
 use sdm_test_cluster::rig::DOMAIN_2;
 use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::LARGE_DISK_BYTES;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::rig::Vm;
 use sdm_test_cluster::text_of;
@@ -15,8 +15,8 @@ use sdm_test_cluster::txn_history;
 use sdm_test_processes::until;
 use serde_json::Value;
 
-/// More than one qcow2 cluster, so that each layer has clusters that no other layer has.
-const WRITES_PER_LAYER: usize = 20;
+/// Each write touches four clusters, of which at least one is in no other layer.
+const WRITES_PER_LAYER: usize = 5;
 
 /// After the build and the links, and before the first call to libvirt.
 const BEGUN: &[&str] = &["live.begun"];
@@ -63,9 +63,9 @@ pub static OPERATIONS: &[Operation] = &[
         disks: &["root"],
         plugging: None,
         snapshots: &["old"],
-        command: &["disk", "resize", "root", "128M"],
+        command: &["disk", "resize", "root", "64G"],
         steps: &[BEGUN, &["live.grow.reserved", "live.grow.resized"]],
-        is_done: |disk| disk["virtual_size"] == 2 * DISK_BYTES,
+        is_done: |disk| disk["virtual_size"] == 2 * LARGE_DISK_BYTES,
     },
     Operation {
         name: "pull",
@@ -141,11 +141,15 @@ impl Operation {
         let steps: &'static [&'static [&'static str]] = self.steps;
         steps.iter().flat_map(|group| group.iter().copied())
     }
+
+    fn mirrors_the_leaf(&self) -> bool {
+        self.steps.contains(&SWITCH)
+    }
 }
 
 /// Returns the VM, which runs, and the phase in which the transaction ended.
 pub fn run(rig: &mut Rig, operation: &Operation, step: &str, case: &Case) -> (Vm, String) {
-    let vm = rig.running_vm("vm", operation.disks);
+    let vm = rig.running_large_vm("vm", operation.disks);
     if let Some(is_plugged) = operation.plugging {
         rig.sdm.done(&["disk", "create", "extra", "--domain", DOMAIN_2, "--size", "1M"]);
         if is_plugged {
@@ -158,6 +162,9 @@ pub fn run(rig: &mut Rig, operation: &Operation, step: &str, case: &Case) -> (Vm
         vm.await_writes(WRITES_PER_LAYER);
         snapshots.push((*name, vm.acknowledged()));
         rig.sdm.done(&["snapshot", "create", "root", name]);
+    }
+    if operation.mirrors_the_leaf() {
+        rig.restart_with_cold_tables(&vm);
     }
     vm.await_writes(WRITES_PER_LAYER);
     if case.is_idle {
@@ -199,7 +206,11 @@ pub fn run(rig: &mut Rig, operation: &Operation, step: &str, case: &Case) -> (Vm
         assert_eq!((operation.is_done)(&shown), is_committed, "the transaction is {phase}: {shown}");
         assert!(has_snapshot(&shown, "kept") || !operation.snapshots.contains(&"kept"), "{shown}");
         for (name, writes) in snapshots.iter().filter(|(name, _)| has_snapshot(&shown, name)) {
-            assert_eq!(rig.missing_in_snapshot(disk, name, writes), [], "writes missing in snapshot {name} of {disk}");
+            assert_eq!(
+                rig.missing_in_snapshot(&vm, disk, name, writes),
+                [],
+                "writes missing in snapshot {name} of {disk}"
+            );
         }
     }
     match case.victim {

@@ -13,8 +13,8 @@ use sdm_test_processes::until;
 
 const DISKS: &[&str] = &["root", "data"];
 
-/// More than one qcow2 cluster.
-const WRITES: usize = 20;
+/// Each write touches four clusters.
+const WRITES: usize = 5;
 
 /// A step that each disk has is struck at the first disk.
 pub const STEPS: &[&str] = &[
@@ -32,11 +32,12 @@ pub const STEPS: &[&str] = &[
 
 /// Returns the VM, which runs, and the method of the interrupted sync's point.
 pub fn run(rig: &mut Rig, step: &str, case: &Case) -> (Vm, String) {
-    let vm = rig.running_vm("vm", DISKS);
+    let vm = rig.running_large_vm("vm", DISKS);
     // One anchor is then raw, and the other qcow2.
     rig.sdm.done(&["snapshot", "create", "data", "base"]);
     rig.sdm.done(&["replica", "create", "r", "--vm", "vm", "--to", DOMAIN_2]);
     rig.sdm.done(&["replica", "sync", "r"]);
+    rig.restart_with_cold_tables(&vm);
     vm.await_writes(WRITES);
     if case.is_idle {
         rig.host(HOST_1).make_idle(&vm);
@@ -59,9 +60,9 @@ pub fn run(rig: &mut Rig, step: &str, case: &Case) -> (Vm, String) {
         assert!(matches!(case.victim, Victim::Qemu(_) | Victim::Libvirtd(_)), "{replica}");
     } else {
         rig.compare_with_anchors(DISKS, text_of(point, "name"));
-        let missing = |disk, writes: &[_]| rig.missing_in_snapshot(disk, text_of(point, "name"), writes);
+        let missing = |disk, writes: &[_]| rig.missing_in_snapshot(&vm, disk, text_of(point, "name"), writes);
         assert_eq!([missing("r.root", &before), missing("r.data", &before)], [[], []]);
-        // The guest writes each stamp to one disk after the other.
+        // One write may have been in flight, and complete on only one disk.
         let all = vm.acknowledged();
         assert!(missing("r.root", &all).len().abs_diff(missing("r.data", &all).len()) <= 1, "two instants");
     }

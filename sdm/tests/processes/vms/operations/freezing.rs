@@ -151,7 +151,7 @@ fn a_snapshot_is_taken_whether_or_not_the_guest_can_be_frozen() {
     assert_eq!(agent.take_calls(), ["freeze", "thaw"]);
     let exported = rig.cluster.path("exported");
     rig.sdm.done(&["disk", "export", "root", text(&exported), "--snapshot", "frozen", "--collapse"]);
-    assert_eq!(sdm_demo_support::guest::missing_writes(&exported, &before).expect("it is readable"), []);
+    assert_eq!(vm.missing_writes(&exported, &before), []);
 
     agent.state().refuses = Some("-freeze");
     assert_says(&snapshot(&rig, "busy"), "a file system is busy");
@@ -166,7 +166,7 @@ fn a_snapshot_is_taken_whether_or_not_the_guest_can_be_frozen() {
     host.virsh(&["suspend", vm.name()]);
     assert_says(&snapshot(&rig, "paused"), "the guest is paused");
     assert_eq!(host.state(&vm).as_deref(), Some("paused (user)"));
-    assert_eq!(rig.missing_in_snapshot("data", "paused", &vm.acknowledged()), []);
+    assert_eq!(rig.missing_in_snapshot(&vm, "data", "paused", &vm.acknowledged()), []);
     host.virsh(&["resume", vm.name()]);
     vm.await_writes(3);
     rig.verify(&[&vm]);
@@ -192,7 +192,7 @@ fn a_guest_is_thawed_after_the_workers_death_and_after_a_failed_thaw() {
     rig.cluster.start_node(&member);
     rig.cluster.await_members(1);
     rig.await_transactions();
-    assert_eq!(rig.missing_in_snapshot("data", "first", &vm.acknowledged()[..3]), []);
+    assert_eq!(rig.missing_in_snapshot(&vm, "data", "first", &vm.acknowledged()[..3]), []);
 
     agent.state().refuses = Some("-thaw");
     assert_says(&snapshot(&rig, "second"), "the thaw failed");

@@ -102,7 +102,7 @@ fn a_commit_of_trimmed_ranges_leaves_the_disk_thin() {
         run("qemu-io", &[&["-f", "qcow2"][..], &trim, &[&leaf_path(&rig, disk)]].concat());
         snapshot(&rig, disk, "b");
     }
-    let vm = rig.vm("web", &disks);
+    let vm = rig.vm("web", &disks).confined_to(31 << 20);
     rig.host(HOST_1).start_vm(&vm);
     for disk in disks {
         rig.sdm.done(&["snapshot", "delete", disk, "a"]);

@@ -1,7 +1,8 @@
 //! Tests the deletion of snapshots under a running guest, and the backup cycle.
 
 use crate::membership::backup::restore;
-use sdm_demo_support::guest::missing_writes;
+use sdm_demo_support::batches::CLUSTER_BYTES;
+use sdm_demo_support::batches::REQUESTS_PER_BATCH;
 use sdm_test_cluster::Started;
 use sdm_test_cluster::request_id;
 use sdm_test_cluster::rig::DISK_BYTES;
@@ -23,7 +24,7 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The data of a disk before the guest starts. It is in the second half, which the guest does not reach.
+/// The data of a disk before the guest starts. It is in the second half, from which the guest is kept.
 const DATA_BYTES: u64 = 24 << 20;
 const DATA_OFFSET: u64 = DISK_BYTES / 2;
 const PATTERN: u8 = 0x5a;
@@ -61,7 +62,7 @@ fn vm_with_data(rig: &Rig, disks: &[&str]) -> Vm {
         rig.sdm.done(&["snapshot", "create", disk, "old"]);
         leaf_io(rig, disk, "write");
     }
-    let vm = rig.vm("web", disks);
+    let vm = rig.vm("web", disks).confined_to(DATA_OFFSET);
     rig.host(HOST_1).start_vm(&vm);
     vm
 }
@@ -122,7 +123,7 @@ fn a_commit_a_pull_and_an_active_commit_leave_the_grown_raw_volume() {
     rig.sdm.refused(&["snapshot", "delete", "root", text_of(&a, "id")]).says(3, "SNAPSHOT_NOT_FOUND", &[]);
     let exported = rig.cluster.path("b.raw");
     rig.sdm.done(&["disk", "export", "root", text(&exported), "--snapshot", b_id]);
-    assert_eq!(missing_writes(&exported, &before_b).expect("it is read"), []);
+    assert_eq!(vm.missing_writes(&exported, &before_b), []);
 
     rig.sdm.done(&["snapshot", "delete", "root", "c"]);
     assert_eq!(ids(&rig, "root"), [0, 3].map(|at| chain[at].clone()));
@@ -155,13 +156,13 @@ fn a_commit_a_pull_and_an_active_commit_leave_the_grown_raw_volume() {
 
 #[test]
 fn the_backup_cycle_copies_only_the_changes_and_keeps_the_format() {
-    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let Some(rig) = Rig::start(Layout::fixed_qemu()) else { return };
     let disks = [("raw", &["--format", "raw", "--preallocate"][..]), ("qcow2", &["--format", "qcow2"])];
     for (disk, options) in disks {
         create_disk(&rig, disk, options);
         leaf_io(&rig, disk, "write");
     }
-    let vm = rig.vm("web", &["raw", "qcow2"]);
+    let vm = rig.vm("web", &["raw", "qcow2"]).confined_to(DATA_OFFSET);
     rig.host(HOST_1).start_vm(&vm);
     let exported = rig.cluster.path("backup.raw");
     let form = |disk| {
@@ -178,14 +179,14 @@ fn the_backup_cycle_copies_only_the_changes_and_keeps_the_format() {
                 ["disk", "export", disk, text(&exported), "--snapshot", "nightly", "--format", "raw", "--overwrite"];
             rig.sdm.done(&export);
             assert!(has_data(&exported));
-            assert_eq!(missing_writes(&exported, &before).expect("it is read"), []);
+            assert_eq!(vm.missing_writes(&exported, &before), []);
             let latest = [vm.acknowledged().pop().expect("a write")];
-            assert_ne!(missing_writes(&exported, &latest).expect("it is read"), []);
+            assert_ne!(vm.missing_writes(&exported, &latest), []);
 
             let deleted = rig.sdm.done(&["snapshot", "delete", disk, "nightly"]);
             let copied = deleted["transaction"]["outcome"]["bytes"].as_u64().expect("a number");
-            // Each write makes one cluster dirty, and one more may be in flight.
-            let changed = (vm.acknowledged().len() - before.len() + 1) as u64 * (64 << 10);
+            // Each request makes one cluster dirty, and one more batch may be in flight.
+            let changed = (vm.acknowledged().len() - before.len() + 1) as u64 * REQUESTS_PER_BATCH * CLUSTER_BYTES;
             assert!(copied > 0 && copied <= changed.min(DATA_BYTES / 2), "{copied} bytes for {changed} that changed");
             assert_eq!(form(disk), original);
         }
@@ -199,7 +200,7 @@ fn the_backup_cycle_copies_only_the_changes_and_keeps_the_format() {
 #[test]
 fn death_after_a_finished_merge_under_an_idle_guest_loses_nothing() {
     let Some(rig) = Rig::start(Layout { sanlock: true, ..Layout::default() }) else { return };
-    let (host, vm) = (rig.host(HOST_1), rig.running_vm("web", &["root"]));
+    let (host, vm) = (rig.host(HOST_1), rig.running_large_vm("web", &["root"]));
     snapshot(&rig, &vm, "root", "a");
     snapshot(&rig, &vm, "root", "b");
     for (name, failpoint) in [("b", "live.pull.finished"), ("a", "live.commit.finished")] {
@@ -316,7 +317,7 @@ fn a_slow_backup_does_not_stall_the_guest_and_the_deletion_waits_for_it() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     create_disk(&rig, "root", &["--format", "raw"]);
     leaf_io(&rig, "root", "write");
-    let vm = rig.vm("web", &["root"]);
+    let vm = rig.vm("web", &["root"]).confined_to(DATA_OFFSET);
     rig.host(HOST_1).start_vm(&vm);
     let before = vm.acknowledged();
     snapshot(&rig, &vm, "root", "nightly");
@@ -340,8 +341,8 @@ fn a_slow_backup_does_not_stall_the_guest_and_the_deletion_waits_for_it() {
     rig.sdm.done(&["disk", "export", "copy", text(&copied)]);
     for image in [&exported, &copied] {
         assert!(has_data(image));
-        assert_eq!(missing_writes(image, &before).expect("it is read"), []);
-        assert_eq!(missing_writes(image, &later).expect("it is read"), later);
+        assert_eq!(vm.missing_writes(image, &before), []);
+        assert_eq!(vm.missing_writes(image, &later), later);
     }
 
     // A linked clone shares the snapshot, which must then stay as it is.
@@ -391,7 +392,7 @@ fn a_merge_that_does_not_fit_is_refused_before_it_fills_the_domain() {
     ]);
     rig.sdm.done(&["snapshot", "create", "root", "old"]);
     leaf_io(&rig, "root", "write");
-    let vm = rig.vm("web", &["root"]);
+    let vm = rig.vm("web", &["root"]).confined_to(DATA_OFFSET);
     rig.host(HOST_1).start_vm(&vm);
     assert_eq!(rig.sdm.refused(&["snapshot", "delete", "root", "old"]).reason(), "NO_SPACE");
     // The snapshot is empty, so a pull fits.

@@ -131,7 +131,7 @@ fn a_live_move_keeps_snapshots_sizes_and_allocation() {
     }
     assert!(allocated("thin") < DISK_BYTES / 2, "{} bytes", allocated("thin"));
     assert!(allocated("full") >= 2 * DISK_BYTES, "{} bytes", allocated("full"));
-    assert_eq!(rig.missing_in_snapshot("chain", "first", &before), []);
+    assert_eq!(rig.missing_in_snapshot(&vm, "chain", "first", &before), []);
     rig.collect_garbage();
     vm.await_writes(3);
     assert_eq!(sdm.run(&["domain", "check", DOMAIN_2]).code, 0);
@@ -230,9 +230,10 @@ fn ten_disks_of_one_vm_move_at_once() {
 #[test]
 fn the_mark_decides_when_qemu_dies_around_the_pivot() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
-    let (vm, host) = (rig.create_vm("web", &["root"]), rig.host(HOST_1));
+    let (vm, host) = (rig.create_large_vm("web", &["root"]), rig.host(HOST_1));
     // A qcow2 target lacks writes until it is flushed.
     rig.sdm.done(&["snapshot", "create", "root", "first"]);
+    rig.add_cold_tables(&vm);
     for (step, to, winner) in
         [("noted", DOMAIN_2, DOMAIN_1), ("pivoted", DOMAIN_2, DOMAIN_1), ("marked", DOMAIN_2, DOMAIN_2)]
     {
@@ -320,7 +321,7 @@ fn a_guest_is_not_resumed_after_a_pivot_that_libvirtd_did_not_record_before_it_d
 #[test]
 fn a_worker_that_dies_in_the_switch_finishes_it_without_a_quorum() {
     let Some(mut rig) = Rig::start(Layout::default()) else { return };
-    let vm = rig.running_vm("web", &["root"]);
+    let vm = rig.running_large_vm("web", &["root"]);
     let member = rig.cluster.leader();
     for (step, to) in [("suspended", DOMAIN_2), ("pivoted", DOMAIN_1)] {
         let gate = rig.host(HOST_1).gate(&format!("live.switch.{step}"));

@@ -29,17 +29,17 @@ fn a_snapshot_has_the_earlier_writes_and_two_disks_are_frozen_at_one_instant() {
     vm.await_writes(3);
     let history = txn_history(&rig.sdm, &id).1.join("\n");
     assert!(history.contains("without freezing the guest's file systems"), "{history}");
-    assert_eq!(rig.missing_in_snapshot("root", "one", &before), []);
-    assert_ne!(rig.missing_in_snapshot("root", "one", &vm.acknowledged()), []);
+    assert_eq!(rig.missing_in_snapshot(&vm, "root", "one", &before), []);
+    assert_ne!(rig.missing_in_snapshot(&vm, "root", "one", &vm.acknowledged()), []);
 
     rig.collect_garbage();
     let before = vm.acknowledged();
     rig.sdm.done(&["vm", "snapshot", "web", "both"]);
     vm.await_writes(3);
     let all = vm.acknowledged();
-    let [root, data] = ["root", "data"].map(|disk| rig.missing_in_snapshot(disk, "both", &all));
+    let [root, data] = ["root", "data"].map(|disk| rig.missing_in_snapshot(&vm, disk, "both", &all));
     assert!(!root.is_empty() && before.iter().all(|write| !root.contains(write) && !data.contains(write)));
-    // The guest writes each stamp to one disk after the other.
+    // One write may have been in flight, and complete on only one disk.
     assert!(root.len().abs_diff(data.len()) <= 1, "root lacks {root:x?}, and data lacks {data:x?}");
 
     rig.sdm.refused(&["vm", "snapshot", "web", "one"]).says(4, "SNAPSHOT_EXISTS", &["root"]);
