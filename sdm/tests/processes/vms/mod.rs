@@ -11,6 +11,7 @@ mod hook;
 mod kills;
 mod leases;
 mod linux_guest;
+mod lost_writes;
 mod migration;
 mod operations;
 mod pacemaker;
