@@ -579,7 +579,7 @@ pub enum Reason {
     ReplicaBusy,
     /// A file of a replica is damaged or missing, so the points that need it cannot be restored.
     ReplicaDamaged,
-    /// A comparison found a difference that the increments had missed. The newest point has the right data.
+    /// A comparison found a difference that the increments had missed. The newest point equals the source, but the source itself may have lost writes.
     ReplicaDiverged,
     /// A replica with this name already exists.
     ReplicaExists,
@@ -829,8 +829,12 @@ pub enum Reason {
     Qcow2Truncated,
     /// The qcow2 image uses a feature or size that sdm does not support.
     Qcow2Unsupported,
+    /// A VM's QEMU has a known fault that can damage data, or its worker is too old to guard against one.
+    QemuFault,
     /// The import needs qemu-img, which is not installed on the host that runs the command.
     QemuImgMissing,
+    /// QEMU took too long to read a leaf's tables. Its version misses writes meanwhile, so the guest would have to pause for more than 2 s.
+    QemuScanTooSlow,
     /// The membership change would leave no majority of reachable voters.
     QuorumWouldBeLost,
     /// The member stopped because of a fatal Raft error.
@@ -1121,6 +1125,8 @@ pub enum Reason {
     WorkerTooOld,
     /// A member cannot connect to the worker.
     WorkerUnreachable,
+    /// A disk differs from the leaf that QEMU committed into it, so it may lack writes that its guest had made.
+    WritesLost,
     /// The disk was written or resized after the increment's base.
     WrittenSinceBase,
     /// The increment's base is not the disk's newest snapshot, or `--since` names no earlier snapshot.
