@@ -96,6 +96,8 @@ pub enum Planted {
     RemovedVotes,
     /// A ready mirror is believed to be complete, as in oVirt
     TrustReadyMirror,
+    /// Mirrors and active commits start under a running guest, whatever the QEMU
+    UnguardedScan,
     /// Extents are freed before a lost host has let go of them
     EarlyReuse,
     /// Free extents get a new owner while a lost host may still discard them
@@ -148,6 +150,7 @@ impl Planted {
             Planted::RemovedStays => &["plant.removed-stays=skip"],
             Planted::RemovedVotes => &["plant.removed-stays=skip", "plant.removed-votes=skip"],
             Planted::TrustReadyMirror => &["live.trust-ready-mirror=skip"],
+            Planted::UnguardedScan => &["live.unguarded-scan=skip"],
             Planted::EarlyReuse => &["plant.early-reuse=skip"],
             Planted::LateDiscard => &["plant.late-discard=skip"],
             Planted::DiscardAsZeros => &["plant.discard-as-zeros=skip"],

@@ -9,6 +9,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 pub use sdm_proto::vm::Mirror;
+pub use sdm_proto::vm::QemuBuild;
 pub use sdm_proto::vm::StableVolume;
 pub use sdm_proto::vm::Vm;
 pub use sdm_proto::vm::VmDisk;
@@ -51,6 +52,14 @@ pub struct BlockJob {
     pub total_bytes: u64,
     /// 0 means no limit.
     pub bytes_per_second: u64,
+}
+
+impl BlockJob {
+    /// Whether a copy or an active commit has read all of the leaf's tables. Until then, libvirt shows 0 of 1 bytes. It
+    /// shows 1 of 1 if the leaf is empty.
+    pub fn has_scanned(&self) -> bool {
+        self.total_bytes > 1 || (self.total_bytes == 1 && self.done_bytes == 1)
+    }
 }
 
 /// A call that changes a running VM. It may take effect after its caller has died or timed out. Chains are root first.
@@ -214,6 +223,12 @@ pub trait Hypervisor: Send + Sync + std::fmt::Debug + 'static {
 
     /// Waits for earlier calls on the VM, so it serves as a barrier. `None` follows success and failure alike.
     fn block_job(&self, vm: Uuid, device: String) -> Answer<'_, Option<BlockJob>>;
+
+    /// The build of the VM's own process, which an upgrade of the package does not change.
+    fn qemu(&self, vm: Uuid) -> Answer<'_, QemuBuild>;
+
+    /// The writes that the device has completed for the guest.
+    fn write_count(&self, vm: Uuid, device: String) -> Answer<'_, u64>;
 
     /// The size that the guest sees.
     fn capacity(&self, vm: Uuid, device: String) -> Answer<'_, u64>;

@@ -16,6 +16,7 @@ use futures_util::future::BoxFuture;
 use rustix::process::PidfdFlags;
 use rustix::process::Signal;
 use sdm_proto::net::file_offer::send_descriptor;
+use sdm_proto::vm::Backport;
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::AsFd;
@@ -41,6 +42,35 @@ const SUBCOMMAND: &str = "io-process";
 /// Set for the children of a worker that runs VMs. Its value is libvirt's socket, or empty for the default.
 const LIBVIRT_VARIABLE: &str = "SDM_IO_PROCESS_LIBVIRT";
 
+/// The worker's backports, one in each line.
+const BACKPORTS_VARIABLE: &str = "SDM_IO_PROCESS_QEMU_BACKPORTS";
+
+/// How a worker and its children reach libvirt.
+#[derive(Debug, Clone)]
+struct LibvirtSettings {
+    /// Empty for the default.
+    socket: OsString,
+    backports: Vec<Backport>,
+}
+
+impl LibvirtSettings {
+    fn variables(&self) -> [(&'static str, OsString); 2] {
+        let backports: Vec<String> = self.backports.iter().map(Backport::to_string).collect();
+        [(LIBVIRT_VARIABLE, self.socket.clone()), (BACKPORTS_VARIABLE, backports.join("\n").into())]
+    }
+
+    fn inherited() -> Option<Self> {
+        let backports = std::env::var(BACKPORTS_VARIABLE).unwrap_or_default();
+        let backports = backports.lines().filter_map(|line| line.parse().ok()).collect();
+        Some(Self { socket: std::env::var_os(LIBVIRT_VARIABLE)?, backports })
+    }
+
+    fn hypervisor(self) -> Arc<dyn Hypervisor> {
+        let socket = (!self.socket.is_empty()).then(|| self.socket.into());
+        Arc::new(Libvirt::new(socket).with_backports(self.backports))
+    }
+}
+
 struct Started {
     process: std::process::Child,
     socket: UnixStream,
@@ -57,8 +87,7 @@ struct Request {
 pub struct SpawnedProcesses {
     program: PathBuf,
     arguments: Vec<OsString>,
-    /// The value of [`LIBVIRT_VARIABLE`].
-    libvirt: Option<OsString>,
+    libvirt: Option<LibvirtSettings>,
     spawner: Mutex<Option<mpsc::Sender<Request>>>,
 }
 
@@ -77,8 +106,8 @@ impl SpawnedProcesses {
 
     /// Makes the worker run VMs, through this socket of libvirt or the default one.
     #[must_use]
-    pub fn with_libvirt(self, socket: Option<PathBuf>) -> Self {
-        Self { libvirt: Some(socket.unwrap_or_default().into()), ..self }
+    pub fn with_libvirt(self, socket: Option<PathBuf>, backports: Vec<Backport>) -> Self {
+        Self { libvirt: Some(LibvirtSettings { socket: socket.unwrap_or_default().into(), backports }), ..self }
     }
 
     /// Returns the thread that spawns children, and starts it on first use.
@@ -116,7 +145,7 @@ fn discard(started: Started) {
 fn spawn(
     program: &PathBuf,
     arguments: &[OsString],
-    libvirt: Option<&OsString>,
+    libvirt: Option<&LibvirtSettings>,
     lock: &ChildrenLock,
 ) -> io::Result<Started> {
     let (ours, theirs) = UnixStream::pair()?;
@@ -135,7 +164,7 @@ fn spawn(
         // Only the supervisor reports to systemd.
         .env_remove("NOTIFY_SOCKET")
         .env_remove(LIBVIRT_VARIABLE)
-        .envs(libvirt.map(|socket| (LIBVIRT_VARIABLE, socket)))
+        .envs(libvirt.into_iter().flat_map(LibvirtSettings::variables))
         .stdin(OwnedFd::from(theirs))
         .stdout(lock.share()?.map_or_else(Stdio::null, Stdio::from))
         .stderr(Stdio::inherit());
@@ -211,15 +240,11 @@ impl IoProcesses for SpawnedProcesses {
     }
 
     fn hypervisor(&self) -> Option<Arc<dyn Hypervisor>> {
-        self.libvirt.clone().map(libvirt_at)
+        self.libvirt.clone().map(LibvirtSettings::hypervisor)
     }
 }
 
 /// In a child, the hypervisor that its supervisor uses.
 pub(super) fn inherited_hypervisor() -> Option<Arc<dyn Hypervisor>> {
-    std::env::var_os(LIBVIRT_VARIABLE).map(libvirt_at)
-}
-
-fn libvirt_at(socket: OsString) -> Arc<dyn Hypervisor> {
-    Arc::new(Libvirt::new((!socket.is_empty()).then(|| socket.into())))
+    LibvirtSettings::inherited().map(LibvirtSettings::hypervisor)
 }

@@ -270,6 +270,8 @@ fn suffix(kind: NoteKind) -> &'static str {
         NoteKind::CurrentFirmware => ".firmware",
         NoteKind::FirmwareWatch => ".watch",
         NoteKind::Unreleased => ".unreleased",
+        NoteKind::Scan => ".scan",
+        NoteKind::Switched => ".switched",
     }
 }
 

@@ -56,6 +56,10 @@ pub enum NoteKind {
     FirmwareWatch,
     /// This host has not released the VM's disks.
     Unreleased,
+    /// The disk's block job has missed no write of the guest. It has the disk's id instead of a VM's.
+    Scan,
+    /// A sync has switched the VM's leaves without a gap, so they can be compared with their anchors.
+    Switched,
 }
 
 /// Holds a VM's lock until it is dropped or its process dies.

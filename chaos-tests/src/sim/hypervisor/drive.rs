@@ -22,6 +22,11 @@ const CLUSTER_TIME: Duration = Duration::from_millis(20);
 /// How long a mirror sleeps when it has nothing to copy.
 const MIRROR_SLEEP: Duration = Duration::from_millis(100);
 
+/// How long a mirror scans the leaf's tables. One scan in `SLOW_SCAN_ONE_OF` takes longer than the guest may pause.
+const SCAN_MS: Range<u64> = 0..600;
+const SLOW_SCAN_MS: Range<u64> = 1_800..3_000;
+const SLOW_SCAN_ONE_OF: u32 = 2;
+
 pub enum Work {
     /// Copies the layers from `from` on into the leaf.
     Pull { from: usize },
@@ -40,6 +45,8 @@ pub struct Job {
     is_ready: bool,
     bytes_per_second: u64,
     next: Duration,
+    /// Until then a mirror scans, and a QEMU with the fault does not track the guest's writes.
+    scan_until: Duration,
 }
 
 impl Job {
@@ -52,8 +59,12 @@ impl Job {
         (self.bytes_per_second, self.next) = (bytes_per_second, Duration::ZERO);
     }
 
-    pub fn describe(&self) -> BlockJob {
-        let (done_bytes, left) = ((self.copied * CLUSTER) as u64, (self.dirty.len() * CLUSTER) as u64);
+    pub fn describe(&self, now: Duration) -> BlockJob {
+        let (mut done_bytes, mut left) = ((self.copied * CLUSTER) as u64, (self.dirty.len() * CLUSTER) as u64);
+        // libvirt shows a job without a total as one of a single byte.
+        if now < self.scan_until || done_bytes + left == 0 {
+            (done_bytes, left) = if self.is_ready { (1, 0) } else { (0, 1) };
+        }
         BlockJob {
             kind: self.kind,
             done_bytes,
@@ -72,6 +83,8 @@ pub struct Drive {
     pub job: Option<Job>,
     /// When the guest releases the device.
     pub unplug_at: Option<Duration>,
+    /// The guest's completed writes.
+    pub write_count: u64,
 }
 
 /// Reads a cluster through these layers.
@@ -90,7 +103,7 @@ impl Drive {
         let open = |(at, volume): (usize, _)| Node::open(host, volume, at + 1 == disk.chain.len() && !disk.read_only);
         let chain = disk.chain.iter().copied().enumerate().map(open).collect::<Result<_, _>>()?;
         let (device, bus) = (disk.device.clone(), disk.bus.clone());
-        Ok(Self { device, bus, read_only: disk.read_only, chain, job: None, unplug_at: None })
+        Ok(Self { device, bus, read_only: disk.read_only, chain, job: None, unplug_at: None, write_count: 0 })
     }
 
     fn top(&self) -> usize {
@@ -152,11 +165,15 @@ impl Drive {
     }
 
     /// A write of the guest, within one cluster. A mirror copies it later.
-    pub fn write(&mut self, at: usize, bytes: &[u8]) -> Result<(), GuestError> {
+    pub fn write(&mut self, host: &Libvirtd, at: usize, bytes: &[u8]) -> Result<(), GuestError> {
         let number = at / CLUSTER;
         self.copy_up(number)?;
         self.leaf().write(at, bytes)?;
-        if let Some(job) = self.job.as_mut().filter(|job| job.is_mirror()) {
+        self.write_count += 1;
+        let Some(job) = self.job.as_mut().filter(|job| job.is_mirror()) else { return Ok(()) };
+        if host.has_faulty_qemu() && host.shared.now() < job.scan_until {
+            host.shared.coverage().count("mirror-missed-a-write");
+        } else {
             job.dirty.insert(number);
         }
         Ok(())
@@ -195,14 +212,19 @@ impl Drive {
             }
         }
         let next = host.shared.now();
-        self.job = Some(Job { work, kind, dirty, copied: 0, is_ready: false, bytes_per_second, next });
+        let mut job = Job { work, kind, dirty, copied: 0, is_ready: false, bytes_per_second, next, scan_until: next };
+        if job.is_mirror() {
+            let is_slow = host.has_faulty_qemu() && rand::random_ratio(1, SLOW_SCAN_ONE_OF);
+            job.scan_until += Duration::from_millis(rand::random_range(if is_slow { SLOW_SCAN_MS } else { SCAN_MS }));
+        }
+        self.job = Some(job);
         Ok(())
     }
 
     /// Advances the block job. A full storage ends it, and only the chain shows that it failed.
     pub fn advance_job(&mut self, host: &Libvirtd) -> Result<Option<Step>, GuestError> {
         let now = host.shared.now();
-        let Some(job) = self.job.as_mut().filter(|job| job.next <= now) else { return Ok(None) };
+        let Some(job) = self.job.as_mut().filter(|job| job.next.max(job.scan_until) <= now) else { return Ok(None) };
         let limited = Duration::from_millis((CLUSTER as u64 * 1_000).checked_div(job.bytes_per_second).unwrap_or(0));
         job.next = now + if job.dirty.is_empty() { MIRROR_SLEEP } else { CLUSTER_TIME.max(limited) };
         let outcome = match self.copy_cluster() {

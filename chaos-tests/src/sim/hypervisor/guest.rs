@@ -68,7 +68,7 @@ impl Guest {
         let cluster = rand::random_range(0..drive.leaf().clusters());
         let at = cluster * CLUSTER + rand::random_range(0..SECTORS_PER_CLUSTER) * SECTOR;
         let number = host.shared.hypervisors.writes().issue(drive.disk(), at, now);
-        drive.write(at, &sector_of(number))?;
+        drive.write(host, at, &sector_of(number))?;
         self.unflushed = Some((drive.disk(), number));
         Ok(())
     }

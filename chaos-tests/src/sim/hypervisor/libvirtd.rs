@@ -14,6 +14,7 @@ use crate::sim::clients::vms::RESUMED_VM;
 use crate::sim::shared::Shared;
 use futures_util::FutureExt;
 use sdm_proto::guests::LEASE_SUFFIX;
+use sdm_proto::vm::QemuRelease;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::hypervisor::Answer;
@@ -23,6 +24,7 @@ use sdm_storage_worker::hypervisor::DiskEvent;
 use sdm_storage_worker::hypervisor::Hypervisor;
 use sdm_storage_worker::hypervisor::HypervisorError;
 use sdm_storage_worker::hypervisor::Pause;
+use sdm_storage_worker::hypervisor::QemuBuild;
 use sdm_storage_worker::hypervisor::StableVolume;
 use sdm_storage_worker::hypervisor::Vm;
 use sdm_storage_worker::hypervisor::VmState;
@@ -98,6 +100,11 @@ impl Libvirtd {
 
     pub(super) fn host(&self) -> MutexGuard<'_, Host> {
         self.shared.hypervisors.hosts[&self.name].0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this host's mirrors miss the writes that a guest makes during their scan.
+    pub(super) fn has_faulty_qemu(&self) -> bool {
+        self.shared.hypervisors.faulty_hosts.contains(&self.name)
     }
 
     pub fn run_dir(&self) -> &SimulatedRunDir {
@@ -383,8 +390,18 @@ impl Hypervisor for Libvirtd {
     }
 
     fn block_job(&self, vm: Uuid, device: String) -> Answer<'_, Option<BlockJob>> {
-        in_time(self.look_between_jobs(vm, move |qemu| Ok(qemu.drive(&device)?.job.as_ref().map(|job| job.describe()))))
-            .boxed()
+        let read =
+            move |qemu: &mut Qemu| Ok(qemu.drive(&device)?.job.as_ref().map(|job| job.describe(self.shared.now())));
+        in_time(self.look_between_jobs(vm, read)).boxed()
+    }
+
+    fn qemu(&self, vm: Uuid) -> Answer<'_, QemuBuild> {
+        let release = if self.has_faulty_qemu() { QemuRelease(10, 0, 2) } else { QemuRelease(10, 0, 13) };
+        in_time(self.look_between_jobs(vm, move |_| Ok(QemuBuild::new(release, "", &[])))).boxed()
+    }
+
+    fn write_count(&self, vm: Uuid, device: String) -> Answer<'_, u64> {
+        in_time(self.look_between_jobs(vm, move |qemu| Ok(qemu.drive(&device)?.write_count))).boxed()
     }
 
     fn capacity(&self, vm: Uuid, device: String) -> Answer<'_, u64> {

@@ -108,6 +108,8 @@ struct Host {
 /// The hypervisors of all hosts. They outlive the workers.
 pub struct Hypervisors {
     hosts: BTreeMap<String, (Mutex<Host>, SimulatedRunDir)>,
+    /// Every second host has a QEMU whose mirror misses writes.
+    faulty_hosts: BTreeSet<String>,
     writes: Mutex<GuestWrites>,
     /// The table through which each device was last written, on any host.
     written_tables: Mutex<BTreeMap<String, Table>>,
@@ -128,6 +130,7 @@ impl Hypervisors {
         let hosts = plan.worker_names().into_iter().map(|name| (name, Default::default())).collect();
         Self {
             hosts,
+            faulty_hosts: plan.worker_names().into_iter().skip(plan.seed as usize % 2).step_by(2).collect(),
             writes: Mutex::default(),
             written_tables: Mutex::default(),
             stopping: Mutex::default(),

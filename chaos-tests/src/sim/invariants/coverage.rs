@@ -123,7 +123,7 @@ const DISKS_MUST_COVER: [&str; 70] = [
 ];
 
 /// The coverage points of the workload `vms`, which leaves the others to the other workloads.
-const VMS_MUST_COVER: [&str; 57] = [
+const VMS_MUST_COVER: [&str; 58] = [
     "points-compared",
     "qemu-kill",
     "libvirtd-kill",
@@ -171,6 +171,7 @@ const VMS_MUST_COVER: [&str; 57] = [
     "merged-by-active-commit",
     "anchors-renewed",
     "pivoted-to-a-copy",
+    "mirror-missed-a-write",
     "migration-failed",
     "double-start-refused",
     "start-beside-a-guest-refused",

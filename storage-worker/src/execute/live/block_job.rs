@@ -21,7 +21,7 @@ use crate::order::Progress;
 use crate::order::Refusal;
 
 /// libvirt cannot pause a block job, so a paused job gets the lowest speed.
-const PAUSED_BYTES_PER_SECOND: u64 = 1;
+pub(super) const PAUSED_BYTES_PER_SECOND: u64 = 1;
 
 /// Half the shortest interval between two reports of a domain's free space.
 const GROWTH_INTERVAL: Duration = Duration::from_secs(5);

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sdm_proto::reason::Reason;
+use sdm_proto::vm::QemuFault;
 
 use super::Live;
 use super::cause;
@@ -45,6 +46,12 @@ impl Live<'_> {
             return Ok(LiveOutcome::Unchanged(self.vm_ended()));
         }
         let disks = self.order.disks.iter().map(committed).collect::<Result<Vec<_>, _>>()?;
+        // An ordinary snapshot needs no pause for a scan, and the sync continues with one.
+        if let Some(qemu) = self.faulty_qemu().await? {
+            let started = if self.order.repeated { &disks[..] } else { &[] };
+            let refusal = cause(Reason::QemuFault, qemu.warning(QemuFault::MirrorMissesWrites), "");
+            return self.cancel_commits(started, refusal).await;
+        }
         // Once a job has started, an unknown chain would keep the transaction open until an operator repairs it.
         for disk in disks.iter().skip(1) {
             if self.view(disk).await?.side == Side::Unknown {
@@ -121,7 +128,7 @@ impl Live<'_> {
     async fn cancel_commits(&self, disks: &[LiveDisk], refusal: Refusal) -> Result<LiveOutcome, OrderError> {
         let mut outcome = LiveOutcome::Unchanged(refusal);
         for disk in disks {
-            let mut view = self.view(disk).await?;
+            let mut view = self.cancel_unproven(disk, self.view(disk).await?).await?;
             if view.side == Side::Old && view.mirrors_to_new(disk) {
                 if view.must_pivot() {
                     outcome = LiveOutcome::Ready;

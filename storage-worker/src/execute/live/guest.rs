@@ -37,9 +37,16 @@ const PAUSED_GUEST_POLL: Duration = Duration::from_millis(100);
 /// upgraded while a note exists.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Suspension {
+    /// A flush or a scan. The guest can resume at any point.
     Flush,
-    Switch { disk: Box<LiveDisk>, attempt: String },
-    SwitchLeaves { disks: Vec<LiveDisk>, attempt: String },
+    Switch {
+        disk: Box<LiveDisk>,
+        attempt: String,
+    },
+    SwitchLeaves {
+        disks: Vec<LiveDisk>,
+        attempt: String,
+    },
 }
 
 /// The result of a request to freeze the guest's file systems.
@@ -54,7 +61,7 @@ pub(super) enum Freeze {
     TimedOut(Duration),
 }
 
-fn note_failed(error: io::Error) -> OrderError {
+pub(super) fn note_failed(error: io::Error) -> OrderError {
     failed(&error, "check that /run/sdm on the VM's host is writable and not full")
 }
 

@@ -124,6 +124,9 @@ impl Live<'_> {
         }
         let mut view = self.view(disk).await?;
         let mut may_be_ours = self.order.repeated;
+        if may_be_ours && merge.kind == JobKind::ActiveCommit {
+            view = self.cancel_unproven(disk, view).await?;
+        }
         let mut refusal = None;
         if view.side == Side::Old && view.job.is_none() && !self.order.cancel {
             if self.order.refuses_paused && !self.is_running().await? {
@@ -138,7 +141,12 @@ impl Live<'_> {
                 self.record_commit(disk, &merge).await?;
             }
             let speed = self.starting_speed().await?;
-            refusal = self.try_call(merge.call(view.device.clone(), speed)).await?;
+            let call = merge.call(view.device.clone(), speed);
+            refusal = if merge.kind == JobKind::ActiveCommit {
+                self.start_mirror(disk, &view.device, call).await?
+            } else {
+                self.try_call(call).await?
+            };
             may_be_ours = true;
             step(if merge.kind == JobKind::Pull { "live.pull.started" } else { "live.commit.started" })?;
             view = self.view_again(disk, &view.device).await?;

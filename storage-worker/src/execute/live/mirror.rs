@@ -24,13 +24,13 @@ impl Live<'_> {
             // Only a switch lets the guest leave the old chain.
             return Ok(LiveOutcome::Unchanged(self.vm_ended()));
         }
-        let mut view = self.view(disk).await?;
+        let mut view = self.cancel_unproven(disk, self.view(disk).await?).await?;
         let mut refusal = None;
         if view.side == Side::Old && view.job.is_none() && !self.order.cancel {
             // If an earlier job has written to the target, this one overwrites all of that.
             let bytes_per_second = self.starting_speed().await?;
             let copy = Call::Copy { device: view.device.clone(), target: target.layers.clone(), bytes_per_second };
-            refusal = self.try_call(copy).await?;
+            refusal = self.start_mirror(disk, &view.device, copy).await?;
             step("live.mirror.started")?;
             view = self.view_again(disk, &view.device).await?;
         }

@@ -22,6 +22,7 @@ mod merge;
 mod merge_checks;
 mod mirror;
 mod plug;
+mod scan;
 mod snapshot;
 mod stop;
 mod switch;
@@ -75,6 +76,11 @@ pub const LIVE_STEPS: &[&str] = &[
     "live.snapshot.thawed",
     "live.grow.reserved",
     "live.grow.resized",
+    "live.scan.noted",
+    "live.scan.suspended",
+    "live.scan.started",
+    "live.scan.proven",
+    "live.scan.resumed",
     "live.mirror.started",
     "live.mirror.ready",
     "live.pull.started",
@@ -93,6 +99,7 @@ pub const LIVE_STEPS: &[&str] = &[
     "live.leaves.marked",
     "live.leaves.snapshot",
     "live.leaves.resumed",
+    "live.leaves.comparing",
     "live.flush.noted",
     "live.flush.suspended",
     "live.flush.resumed",

@@ -26,7 +26,6 @@ use super::view::View;
 use crate::domain::SwitchMark;
 use crate::domain::Winner;
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::Call;
 use crate::hypervisor::VmState;
 use crate::order::Failure;
 use crate::order::LiveDisk;
@@ -179,7 +178,7 @@ impl Live<'_> {
             return Ok(None);
         }
         if failpoint::skips(TRUST_READY_MIRROR) {
-            return self.try_call(Call::Pivot { device: view.device }).await;
+            return self.pivot(disk, &view.device).await;
         }
         self.note_suspension(&Suspension::Switch {
             disk: Box::new(disk.clone()),
@@ -210,7 +209,7 @@ impl Live<'_> {
                 return Ok(None);
             }
             step("live.switch.suspended")?;
-            refusal = self.try_call(Call::Pivot { device: view.device.clone() }).await?;
+            refusal = self.pivot(disk, &view.device).await?;
             step("live.switch.pivoted")?;
             view = self.view_again(disk, &view.device).await?;
         }

@@ -256,7 +256,7 @@ impl Live<'_> {
         step("live.leaves.suspended")?;
         let mut pivots = 0;
         for leaf in leaves.iter_mut().filter(|leaf| leaf.position() == Position::Ready) {
-            let refusal = self.try_call(Call::Pivot { device: leaf.view.device.clone() }).await?;
+            let refusal = self.pivot(&leaf.commit, &leaf.view.device).await?;
             step("live.leaves.pivoted")?;
             self.look_again(leaf).await?;
             if refusal.is_none() && leaf.position() == Position::Pivoted {

@@ -1,6 +1,8 @@
 //! One connection to libvirt's daemon. It carries one call at a time.
 
 use super::requests::Procedure;
+use super::requests::QEMU_PROGRAM;
+use super::requests::REMOTE_PROGRAM;
 use super::xdr::Arguments;
 use super::xdr::Values;
 use super::xdr::malformed;
@@ -14,7 +16,6 @@ use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 
-const PROGRAM: u32 = 0x2000_8086;
 const PROTOCOL_VERSION: u32 = 1;
 
 /// The length, program, version, procedure, message type, serial number and status.
@@ -47,7 +48,7 @@ const MODULE_RPC: u32 = 7;
 
 const INSTALL_HINT: &str = "install libvirt (on Debian: `apt install libvirt-daemon-system qemu-system-x86`) and start \
                             it with `systemctl start libvirtd`";
-const ACCESS_HINT: &str = "add this process's user to the group libvirt (`usermod -aG libvirt USER`), then restart the \
+pub(super) const ACCESS_HINT: &str = "add this process's user to the group libvirt (`usermod -aG libvirt USER`), then restart the \
                            service or log in again";
 pub(super) const STATUS_HINT: &str = "check libvirt with `virsh -c qemu:///system list`";
 
@@ -126,12 +127,13 @@ impl Connection {
     ) -> io::Result<Result<Vec<u8>, HypervisorError>> {
         self.serial = self.serial.wrapping_add(1);
         let length = u32::try_from(HEADER_BYTES + arguments.0.len()).unwrap_or(u32::MAX);
-        let header = [length, PROGRAM, PROTOCOL_VERSION, procedure as u32, TYPE_CALL, self.serial, STATUS_OK];
+        let (program, number) = procedure.address();
+        let header = [length, program, PROTOCOL_VERSION, number, TYPE_CALL, self.serial, STATUS_OK];
         let message: Vec<u8> = header.into_iter().flat_map(u32::to_be_bytes).chain(arguments.0).collect();
         self.stream.write_all(&message).await?;
 
         let (header, body) = self.receive().await?;
-        if header[..3] != [procedure as u32, TYPE_REPLY, self.serial] {
+        if header[..3] != [number, TYPE_REPLY, self.serial] {
             return Err(malformed());
         }
         Ok(if header[3] == STATUS_OK { Ok(body) } else { Err(decode_error(&body)?) })
@@ -143,7 +145,8 @@ impl Connection {
         self.stream.read_exact(&mut header).await?;
         let mut header = Values(&header);
         let length = header.u32()? as usize;
-        if [header.u32()?, header.u32()?] != [PROGRAM, PROTOCOL_VERSION]
+        if ![REMOTE_PROGRAM, QEMU_PROGRAM].contains(&header.u32()?)
+            || header.u32()? != PROTOCOL_VERSION
             || !(HEADER_BYTES..=MESSAGE_BYTES_MAX).contains(&length)
         {
             return Err(malformed());

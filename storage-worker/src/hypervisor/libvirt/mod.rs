@@ -18,6 +18,7 @@ use super::Hypervisor;
 use super::HypervisorError;
 use super::JobKind;
 use super::Pause;
+use super::QemuBuild;
 use super::Vm;
 use super::VmState;
 use super::xml;
@@ -26,6 +27,8 @@ use connection::IdleConnection;
 use requests::Procedure;
 use requests::flag;
 use sdm_proto::limits;
+use sdm_proto::vm::Backport;
+use sdm_proto::vm::QemuRelease;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -77,13 +80,20 @@ pub struct Libvirt {
     idle: Mutex<Vec<IdleConnection>>,
     /// The daemon's version at the last connection, or 0.
     last_version: AtomicU64,
+    backports: Vec<Backport>,
 }
 
 impl Libvirt {
     /// Without a socket, it uses that of virtqemud, or else that of libvirtd.
     pub fn new(socket: Option<PathBuf>) -> Self {
         let sockets = socket.map_or_else(|| DEFAULT_SOCKETS.map(PathBuf::from).into(), |socket| vec![socket]);
-        Self { sockets, idle: Mutex::default(), last_version: AtomicU64::new(0) }
+        Self { sockets, idle: Mutex::default(), last_version: AtomicU64::new(0), backports: Vec::new() }
+    }
+
+    /// Makes it believe that these builds of QEMU have these fixes.
+    #[must_use]
+    pub fn with_backports(self, backports: Vec<Backport>) -> Self {
+        Self { backports, ..self }
     }
 
     /// The daemon's version, such as `11.3.0`. It fails for a version that is too old.
@@ -244,6 +254,19 @@ fn decode_job(reply: &mut Values<'_>) -> io::Result<Option<BlockJob>> {
     Ok(is_found.then_some(BlockJob { kind, done_bytes, total_bytes, bytes_per_second }))
 }
 
+/// Whether libvirt has answered, but with a refusal of its own or of an access rule.
+fn is_refusal(error: &HypervisorError) -> bool {
+    matches!(error, HypervisorError::Refused { .. }) || error.hint() == connection::ACCESS_HINT
+}
+
+/// Reads QEMU's reply to `query-version`.
+fn decode_qemu(reply: &str, backports: &[Backport]) -> Option<QemuBuild> {
+    let reply: serde_json::Value = serde_json::from_str(reply).ok()?;
+    let number = |part: &str| u32::try_from(reply["return"]["qemu"][part].as_u64()?).ok();
+    let release = QemuRelease(number("major")?, number("minor")?, number("micro")?);
+    Some(QemuBuild::new(release, reply["return"]["package"].as_str()?, backports))
+}
+
 impl Hypervisor for Libvirt {
     fn active_vms(&self) -> Answer<'_, Vec<Uuid>> {
         Box::pin(self.list(flag::LIST_ACTIVE))
@@ -283,6 +306,28 @@ impl Hypervisor for Libvirt {
     fn block_job(&self, vm: Uuid, device: String) -> Answer<'_, Option<BlockJob>> {
         let arguments = Arguments::of(vm).string(&device).u32(flag::JOB_BYTES);
         Box::pin(self.ask_running(vm, (Procedure::GetBlockJob, arguments), decode_job))
+    }
+
+    // libvirt's own calls tell only the version that is installed.
+    fn qemu(&self, vm: Uuid) -> Answer<'_, QemuBuild> {
+        Box::pin(async move {
+            let arguments = Arguments::of(vm).string(r#"{"execute":"query-version"}"#).u32(0);
+            match self.ask_running(vm, (Procedure::QemuCommand, arguments), |reply| reply.string()).await {
+                Ok(reply) => Ok(decode_qemu(&reply, &self.backports).unwrap_or_else(QemuBuild::unknown)),
+                Err(error) if is_refusal(&error) => {
+                    tracing::warn!(%vm, %error, "cannot ask QEMU for its version");
+                    Ok(QemuBuild::unknown())
+                }
+                Err(error) => Err(error),
+            }
+        })
+    }
+
+    fn write_count(&self, vm: Uuid, device: String) -> Answer<'_, u64> {
+        let arguments = Arguments::of(vm).string(&device);
+        // The count and the bytes of the reads come first.
+        let decode: Decode<u64> = |reply| reply.u64().and(reply.u64()).and(reply.u64());
+        Box::pin(self.ask_running(vm, (Procedure::GetBlockStats, arguments), decode))
     }
 
     fn capacity(&self, vm: Uuid, device: String) -> Answer<'_, u64> {

@@ -9,6 +9,8 @@ use uuid::Uuid;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Procedure {
+    /// The only one of another program, in which it has the number 1.
+    QemuCommand = 0,
     Open = 1,
     Create = 10,
     Destroy = 12,
@@ -17,6 +19,7 @@ pub(super) enum Procedure {
     Resume = 28,
     Shutdown = 33,
     Suspend = 34,
+    GetBlockStats = 64,
     AuthList = 66,
     AuthPolkit = 70,
     GetVersion = 157,
@@ -40,6 +43,16 @@ pub(super) enum Procedure {
     GetGuestTime = 337,
     BlockCopy = 345,
     SetBlockThreshold = 386,
+}
+
+pub(super) const REMOTE_PROGRAM: u32 = 0x2000_8086;
+pub(super) const QEMU_PROGRAM: u32 = 0x2000_8087;
+
+impl Procedure {
+    /// Its program, and its number in that program.
+    pub(super) fn address(self) -> (u32, u32) {
+        if self == Self::QemuCommand { (QEMU_PROGRAM, 1) } else { (REMOTE_PROGRAM, self as u32) }
+    }
 }
 
 /// The flags of the procedures. Without a `BYTES` flag, sizes are in KiB and rates in MiB/s.

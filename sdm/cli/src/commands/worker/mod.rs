@@ -37,6 +37,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::BootClock;
+use sdm_proto::vm::Backport;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::ListWorkersRequest;
 use sdm_storage_worker::WorkerConfig;
@@ -87,6 +88,9 @@ pub struct WorkerCommand {
     /// libvirt's socket, for --vms [default: virtqemud-sock or libvirt-sock in /run/libvirt]
     #[arg(long, value_name = "FILE")]
     libvirt_socket: Option<PathBuf>,
+    /// Comma-separated builds of QEMU that have the fix of a known fault although their version does not, for --vms; `sdm host check` prints the values
+    #[arg(long, value_name = "FAULT=BUILD,...", value_delimiter = ',')]
+    qemu_backports: Vec<Backport>,
     /// Switch the worker to this cluster, after a restore from a backup
     #[arg(long, value_name = "CLUSTER_ID")]
     readmit: Option<String>,
@@ -184,7 +188,7 @@ impl WorkerCommand {
         // I/O processes run in another directory.
         let socket = self.libvirt_socket.as_ref().map(std::path::absolute).transpose();
         match socket.map_err(|error| usage(format!("--libvirt-socket is not a valid path: {error}")))? {
-            socket if self.vms => Ok(SpawnedProcesses::default().with_libvirt(socket)),
+            socket if self.vms => Ok(SpawnedProcesses::default().with_libvirt(socket, self.qemu_backports.clone())),
             Some(_) => Err(usage("--libvirt-socket has no effect without --vms".to_owned())),
             None => Ok(SpawnedProcesses::default()),
         }

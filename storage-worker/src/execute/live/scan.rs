@@ -1,0 +1,235 @@
+//! Starts every copy and active commit, and pivots it, so that no write is lost while QEMU scans the leaf's tables.
+//!
+//! ```text
+//!  note ──► suspend ──► start the job ──► see the scan end ──► check that nothing was written ──► note ──► resume
+//! ```
+//! A QEMU with the fault `MirrorMissesWrites` does not track the guest's writes until the scan ends, and a pivot then drops
+//! them (docs/adr/0042). On such a QEMU, only a job with a note of its scan is pivoted. Any other is cancelled, whoever
+//! started it.
+
+use std::time::Duration;
+
+use sdm_proto::failpoint;
+use sdm_proto::reason::Reason;
+use sdm_proto::vm::QemuFault;
+use tokio::time::Instant;
+
+use super::Live;
+use super::block_job::PAUSED_BYTES_PER_SECOND;
+use super::block_job::POLL_MIN;
+use super::cause;
+use super::guest::Suspension;
+use super::guest::note_failed;
+use super::new_chain;
+use super::step;
+use super::view::Side;
+use super::view::View;
+use crate::execute::classify_error::OrderError;
+use crate::hypervisor::Call;
+use crate::hypervisor::QemuBuild;
+use crate::hypervisor::VmState;
+use crate::order::LiveDisk;
+use crate::order::Refusal;
+use crate::runs::NoteKind;
+
+/// How long after the suspend the guest is resumed without the scan's end. The rest of 2 s is for the last poll and the
+/// resume.
+const SUSPENSION_MAX: Duration = Duration::from_millis(1_500);
+
+/// How long a job may go on reading tables into QEMU's cache. That cache holds 512 tables, which take about half of this
+/// time at 2 ms for each read.
+const WARMING_MAX: Duration = Duration::from_secs(30);
+
+const WARMING_POLL: Duration = Duration::from_millis(50);
+
+/// Plants the belief that every QEMU tracks all writes.
+const UNGUARDED_SCAN: &str = "live.unguarded-scan";
+
+/// How one start of a job has ended.
+enum Scan {
+    /// The guest wrote nothing during the scan, or the job has ended by itself.
+    Complete,
+    /// libvirt did not start the job.
+    Refused(Refusal),
+    /// The guest was resumed before the scan's end, to limit its pause.
+    TooSlow,
+    /// Another program has resumed the guest.
+    Disturbed,
+}
+
+impl Live<'_> {
+    /// The VM's QEMU, unless it is known to track all writes.
+    pub(super) async fn faulty_qemu(&self) -> Result<Option<QemuBuild>, OrderError> {
+        if failpoint::skips(UNGUARDED_SCAN) {
+            return Ok(None);
+        }
+        let qemu = self.hypervisor()?.qemu(self.order.vm).await?;
+        Ok(qemu.has(QemuFault::MirrorMissesWrites).then_some(qemu))
+    }
+
+    /// Sends the call that starts a copy or an active commit. Returns why no job that may be pivoted has started.
+    pub(super) async fn start_mirror(
+        &self,
+        disk: &LiveDisk,
+        device: &str,
+        call: Call,
+    ) -> Result<Option<Refusal>, OrderError> {
+        let Some(qemu) = self.faulty_qemu().await? else { return self.try_call(call).await };
+        let mut is_first = true;
+        loop {
+            let scan = self.scan(disk, device, call.clone()).await?;
+            let may_repeat = match &scan {
+                Scan::Complete => return Ok(None),
+                Scan::Refused(refusal) => return Ok(Some(refusal.clone())),
+                // A second scan is fast if the first has left all tables in QEMU's cache.
+                Scan::TooSlow => is_first && disk.old.leaf().qcow2 && self.warm_tables(disk, device).await?,
+                Scan::Disturbed => is_first,
+            };
+            let view = self.cancel_unproven(disk, self.view_again(disk, device).await?).await?;
+            if !may_repeat || view.side != Side::Old || view.job.is_some() {
+                return Ok(Some(if matches!(scan, Scan::TooSlow) {
+                    self.too_slow(&qemu)
+                } else {
+                    self.overlapped(&qemu)
+                }));
+            }
+            is_first = false;
+        }
+    }
+
+    /// Cancels the transaction's job if it may have missed a write. Returns the view after that.
+    pub(super) async fn cancel_unproven(&self, disk: &LiveDisk, view: View) -> Result<View, OrderError> {
+        let is_ours = view.side == Side::Old && view.mirrors_to_new(disk);
+        if !is_ours || self.pivot_obstacle(disk).await?.is_none() {
+            return Ok(view);
+        }
+        tracing::info!(vm = self.order.vm_name, disk = %disk.disk, "cancelling a block job that may have missed writes");
+        self.cancel_job(disk, view).await
+    }
+
+    /// Pivots the disk's ready job, unless that job may have missed a write. Returns why it was not pivoted.
+    pub(super) async fn pivot(&self, disk: &LiveDisk, device: &str) -> Result<Option<Refusal>, OrderError> {
+        if let Some(obstacle) = self.pivot_obstacle(disk).await? {
+            return Ok(Some(obstacle));
+        }
+        self.try_call(Call::Pivot { device: device.to_owned() }).await
+    }
+
+    async fn pivot_obstacle(&self, disk: &LiveDisk) -> Result<Option<Refusal>, OrderError> {
+        let note = self.run_dir()?.note(NoteKind::Scan, disk.disk).map_err(note_failed)?;
+        if note == Some(scan_note(disk)?) {
+            return Ok(None);
+        }
+        Ok(self.faulty_qemu().await?.map(|qemu| self.overlapped(&qemu)))
+    }
+
+    /// Starts the job under a paused guest, and waits for its scan.
+    async fn scan(&self, disk: &LiveDisk, device: &str, call: Call) -> Result<Scan, OrderError> {
+        // The suspend flushes the leaf, and then has little left to do.
+        if self.is_running().await? {
+            _ = self.sync_leaf(&disk.old).await;
+        }
+        let lock = self.lock_guest().await?;
+        self.run_dir()?.remove_note(NoteKind::Scan, disk.disk).map_err(note_failed)?;
+        let mut deadline = None;
+        if self.is_running().await? {
+            self.note_suspension(&Suspension::Flush)?;
+            step("live.scan.noted")?;
+            let begun = Instant::now();
+            deadline = self.suspend().await?.then_some(begun + SUSPENSION_MAX);
+            step("live.scan.suspended")?;
+        }
+        if deadline.is_none() {
+            // Something else has paused the guest. The scan does not prolong that pause, and must not delay its end.
+            drop(lock);
+            return self.scan_paused(disk, device, call, None).await;
+        }
+        let scan = self.scan_paused(disk, device, call, deadline).await?;
+        self.resume().await?;
+        step("live.scan.resumed")?;
+        self.forget_suspension()?;
+        Ok(scan)
+    }
+
+    async fn scan_paused(
+        &self,
+        disk: &LiveDisk,
+        device: &str,
+        call: Call,
+        deadline: Option<Instant>,
+    ) -> Result<Scan, OrderError> {
+        let write_count = async || self.hypervisor()?.write_count(self.order.vm, device.to_owned()).await;
+        let writes_before = write_count().await?;
+        if let Some(refusal) = self.try_call(call).await? {
+            return Ok(Scan::Refused(refusal));
+        }
+        step("live.scan.started")?;
+        loop {
+            let job = self.hypervisor()?.block_job(self.order.vm, device.to_owned()).await?;
+            let Some(job) = job else { return Ok(Scan::Complete) };
+            if job.has_scanned() {
+                break;
+            }
+            match deadline {
+                Some(deadline) if Instant::now() >= deadline => return Ok(Scan::TooSlow),
+                Some(_) => tokio::time::sleep(POLL_MIN).await,
+                None if self.is_running().await? => return Ok(Scan::Disturbed),
+                None => {
+                    self.heartbeat();
+                    self.wait(WARMING_POLL).await?;
+                }
+            }
+        }
+        // A pause waits for all writes in flight, so the count also shows a guest that was resumed and paused again.
+        if self.state().await? == VmState::Running || write_count().await? != writes_before {
+            return Ok(Scan::Disturbed);
+        }
+        self.run_dir()?.write_note(NoteKind::Scan, disk.disk, &scan_note(disk)?).map_err(note_failed)?;
+        step("live.scan.proven")?;
+        Ok(Scan::Complete)
+    }
+
+    /// Lets a job that will be cancelled finish its scan. Returns whether it has.
+    async fn warm_tables(&self, disk: &LiveDisk, device: &str) -> Result<bool, OrderError> {
+        // The limit does not apply to the scan. It keeps the job from copying, and from becoming ready.
+        self.set_speed(&self.view_again(disk, device).await?, PAUSED_BYTES_PER_SECOND).await?;
+        let begun = Instant::now();
+        while begun.elapsed() < WARMING_MAX {
+            let job = self.hypervisor()?.block_job(self.order.vm, device.to_owned()).await?;
+            let Some(job) = job else { return Ok(false) };
+            if job.has_scanned() {
+                return Ok(true);
+            }
+            self.heartbeat();
+            self.wait(WARMING_POLL).await?;
+        }
+        Ok(false)
+    }
+
+    fn too_slow(&self, qemu: &QemuBuild) -> Refusal {
+        let message = format!(
+            "{}, and it cannot scan the leaf of VM {} within a pause of 2 s",
+            qemu.warning(QemuFault::MirrorMissesWrites),
+            self.order.vm_name
+        );
+        let hint = format!("stop or suspend the VM first; or {}", qemu.upgrade_hint(QemuFault::MirrorMissesWrites));
+        cause(Reason::QemuScanTooSlow, message, hint)
+    }
+
+    fn overlapped(&self, qemu: &QemuBuild) -> Refusal {
+        let message = format!(
+            "the block job was cancelled, because VM {} may have run at its start, when {qemu} can miss writes",
+            self.order.vm_name
+        );
+        cause(
+            Reason::QemuFault,
+            message,
+            "the guest still uses the old chain; repeat the command, and do not resume the VM by hand",
+        )
+    }
+}
+
+/// Names the job by its target's placement, which only one transaction has.
+fn scan_note(disk: &LiveDisk) -> Result<Vec<u8>, OrderError> {
+    Ok(new_chain(disk)?.placement.to_string().into_bytes())
+}
