@@ -90,7 +90,10 @@ const MESSAGES: &[(&str, &[&str])] = &[
     ("Throttle", &["limit_bytes_per_second", "allowed_bytes_per_second", "limited_by", "ignored_by"]),
     ("Transaction", &["job_id", "under_token"]),
     ("Transfer", &[]),
-    ("Vm", &["state_reason", "incoming_worker", "worker", "worker_id", "interrupted_on", "cpus", "memory_bytes"]),
+    (
+        "Vm",
+        &["state_reason", "incoming_worker", "worker", "worker_id", "interrupted_on", "cpus", "memory_bytes", "qemu"],
+    ),
     ("VmDevice", &[]),
     ("VmDisk", &["device"]),
     ("VmDiskLayer", &[]),

@@ -14,6 +14,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 use sdm_proto::vm::Firmware;
+use sdm_proto::vm::QemuBuild;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::GuestState;
 use sdm_proto::wire::internal::v1::begin_run::Kind;
@@ -36,6 +37,9 @@ use sdm_state::tables::runs::RunRequest;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use uuid::Uuid;
+
+/// Several times as long as the names that distributions give their builds of QEMU.
+const PACKAGE_CHARS_MAX: usize = 200;
 
 /// Enough for a begin and an end of every VM of a host. The worker repeats a request that was dropped.
 const QUEUED_MAX: usize = 2 * HOST_RUN_DISKS_MAX;
@@ -141,6 +145,7 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
             return Ok(RunRequest::ReportFirmware { token, firmware });
         }
         Request::Chain(report) => return chain_report(report).map(RunRequest::ReportChain),
+        Request::Qemu(report) => return qemu_report(&report),
         Request::Reserve(encoded) => return reserve_report(&encoded).map(RunRequest::ReportReserve),
         Request::ConfirmLeases(token) => return Ok(RunRequest::ConfirmLeases(parse("token", &token)?)),
         Request::ReportGuest(report) => {
@@ -152,6 +157,7 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
                 GuestState::IoError => Some(Halt::IoError),
                 GuestState::Paused => Some(Halt::Paused),
                 GuestState::Frozen => Some(Halt::Frozen),
+                GuestState::NeedsRestart => Some(Halt::NeedsRestart),
             };
             return Ok(RunRequest::ReportGuest { token: parse("token", &report.token)?, halt });
         }
@@ -188,6 +194,16 @@ fn chain_report(report: v1::ChainReport) -> Result<ChainReport, Refusal> {
         overlays: if fits { report.overlays } else { vec![String::new()] },
         at_end: report.at_end,
     })
+}
+
+fn qemu_report(report: &v1::QemuReport) -> Result<RunRequest, Refusal> {
+    let qemu = QemuBuild {
+        release: report.release.parse().ok(),
+        package: report.package.chars().filter(|letter| !letter.is_control()).take(PACKAGE_CHARS_MAX).collect(),
+        // A later release may know more faults.
+        faults: report.faults.iter().filter_map(|name| name.parse().ok()).collect(),
+    };
+    Ok(RunRequest::ReportQemu { token: parse("token", &report.token)?, qemu })
 }
 
 fn reserve_report(encoded: &[u8]) -> Result<ReserveReport, Refusal> {
@@ -242,6 +258,7 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         Some(Halt::IoError) => GuestState::IoError,
         Some(Halt::Paused) => GuestState::Paused,
         Some(Halt::Frozen) => GuestState::Frozen,
+        Some(Halt::NeedsRestart) => GuestState::NeedsRestart,
     };
     v1::HostRun {
         guest_state: guest_state.into(),
@@ -251,6 +268,7 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         disks: run.disks.iter().map(disk).collect(),
         migrating: run.migrating,
         is_defined: run.is_defined,
+        is_level_11: run.is_level_11,
         leases_confirmed: run.leases_confirmed,
         needs_registration: run.needs_registration,
     }

@@ -20,6 +20,7 @@ use uuid::Uuid;
 fn vm(state: &State, run: &Run) -> v1::Vm {
     let ((word, hint), condition) = (runs::shown_state(state, run), runs::condition(state, run));
     let row = state.definitions.get(&run.id);
+    let qemu = run.sides.first().and_then(|side| side.qemu.as_deref());
     let disks = run.disks.iter().filter_map(|(disk, access)| {
         Some(v1::VmDisk {
             read_only: *access == Access::Read,
@@ -53,6 +54,8 @@ fn vm(state: &State, run: &Run) -> v1::Vm {
         transaction_ids: txns.collect::<BTreeSet<_>>().into_iter().collect(),
         hint: hint.unwrap_or_default(),
         leased: run.sides.first().is_some_and(|side| run.is_covered_by_leases(side)),
+        qemu: qemu.map(ToString::to_string).unwrap_or_default(),
+        qemu_faults: qemu.iter().flat_map(|qemu| &qemu.faults).map(|fault| fault.name().to_owned()).collect(),
         ..row.map(|row| defined(state, row)).unwrap_or_default()
     }
 }

@@ -14,6 +14,7 @@ use crate::tables::gc::audits::AuditOutcome;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::replicas::CheckResult;
+use crate::tables::runs::Halt;
 use crate::tables::runs::RunRequest;
 use crate::tables::shared_storage::leases::LockspaceReports;
 use crate::tables::txn::Spec;
@@ -22,6 +23,7 @@ use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -305,6 +307,8 @@ impl Command {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
+            Self::Run { request: RunRequest::ReportQemu { .. }, .. } => LEVEL_11,
+            Self::Run { request: RunRequest::ReportGuest { halt: Some(Halt::NeedsRestart), .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,
             Self::Run { request: RunRequest::ReportChain(_) | RunRequest::ReportReserve(_), .. } => LEVEL_9,
             Self::RecordChecks { .. } | Self::BeginMerge { .. } | Self::ReportJobSlots { .. } => LEVEL_10,

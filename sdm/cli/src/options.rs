@@ -186,7 +186,8 @@ impl GlobalOptions {
 
     fn new_context(&self, shutdown: Shutdown) -> Result<Context, Failure> {
         let printer = Printer::new(self.output);
-        let context = Context::new(&self.addresses()?, self.secret()?, self.transport()?, printer, shutdown)?;
+        let mut context = Context::new(&self.addresses()?, self.secret()?, self.transport()?, printer, shutdown)?;
+        context.qemu_backports = self.configuration.qemu_backports();
         // After a restore, the file may still list members of the old cluster.
         let readmitted = || Some(("worker.readmit", self.configuration.get("worker.readmit")?.text()));
         if let Some((option, id)) = self.cluster_id.clone().map(|id| ("--cluster-id", id)).or_else(readmitted) {

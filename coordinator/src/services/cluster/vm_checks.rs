@@ -1,6 +1,6 @@
 //! Status warnings about VMs whose disks cannot be released or changed, because their host's worker is lost or does not
 //! drive libvirt, or because QEMU uses an unexpected chain; and about guests that are paused or frozen, or
-//! that died with their host.
+//! that died with their host, or whose QEMU has a known fault.
 
 use super::status_checks::push_warnings;
 use sdm_proto::human::clock_text;
@@ -44,6 +44,7 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     });
     push_warnings(checks, Reason::ChainUnknown, unknown.collect());
     push_warnings(checks, Reason::ForeignChain, runs::foreign_chain::warnings(state).collect());
+    push_warnings(checks, Reason::QemuFault, runs::qemu::warnings(state));
 }
 
 /// The message and the hint for each VM that died with its host.

@@ -20,10 +20,11 @@ pub enum Condition {
 }
 
 impl Condition {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Reported(Halt::Suspended),
         Self::Reported(Halt::NoSpace),
         Self::Reported(Halt::IoError),
+        Self::Reported(Halt::NeedsRestart),
         Self::Reported(Halt::Paused),
         Self::Reported(Halt::Frozen),
         Self::LostInSnapshot,
@@ -53,6 +54,7 @@ impl Condition {
             Self::Reported(Halt::Suspended) => "suspended",
             Self::Reported(Halt::NoSpace) => "no-space",
             Self::Reported(Halt::IoError) => "io-error",
+            Self::Reported(Halt::NeedsRestart) => "needs-restart",
             Self::Reported(Halt::Paused) => "other",
             Self::Reported(Halt::Frozen) | Self::LostInSnapshot => "snapshot",
             Self::LostInSwitch => "switch",
@@ -66,6 +68,9 @@ impl Condition {
             Self::Reported(Halt::Suspended) => "is paused, because it was suspended through libvirt",
             Self::Reported(Halt::NoSpace) => "is paused, because a disk has no space left",
             Self::Reported(Halt::IoError) => "is paused after an I/O error",
+            Self::Reported(Halt::NeedsRestart) => {
+                "is paused, because its I/O fails after each resume although its host reaches the storage"
+            }
             Self::Reported(Halt::Paused) => "is paused by libvirt or QEMU, for example after a crash of the guest",
             Self::Reported(Halt::Frozen) => "is frozen for a snapshot, and its guest agent has not confirmed a thaw",
             Self::LostInSnapshot => "may be frozen, because its worker was lost during a snapshot",
@@ -89,6 +94,11 @@ impl Condition {
             Self::Reported(Halt::IoError) => format!(
                 "find the disk on host {host}: virsh domblkerror {vm}; the guest resumes when that host reaches its \
                  domains again, or with: sdm vm resume {vm}"
+            ),
+            Self::Reported(Halt::NeedsRestart) => format!(
+                "if the storage has space and no bad sectors, QEMU's open files have failed for good, as after an NFS \
+                 server has expired the host's lease; restart the guest, which keeps its flushed writes: `sdm vm stop \
+                 {vm} --force`, then `sdm vm start {vm}`, or with its file if the cluster has no definition"
             ),
             Self::Reported(Halt::Paused) => format!("see the reason on host {host}: virsh domstate --reason {vm}"),
             Self::Reported(Halt::Frozen) => {

@@ -13,6 +13,7 @@ use crate::tables::runs::Halt;
 use crate::tables::runs::RunDisk;
 use crate::tables::runs::Uuid;
 use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -52,6 +53,8 @@ pub struct HostRun {
     pub needs_registration: bool,
     /// Whether the cluster's level allows reports of `halt`.
     pub records_halts: bool,
+    /// Whether it also allows reports of the QEMU process, and of a guest that needs a restart.
+    pub is_level_11: bool,
     pub halt: Option<Halt>,
     pub is_defined: bool,
 }
@@ -102,6 +105,7 @@ pub fn host_runs(state: &State, worker: WorkerId) -> Vec<HostRun> {
             migrating: run.is_migrating(),
             leases_confirmed: side.leases_confirmed,
             records_halts: state.meta.feature_level >= LEVEL_9,
+            is_level_11: state.meta.feature_level >= LEVEL_11,
             halt: side.halt,
             is_defined: state.definitions.contains(&run.id),
             needs_registration: is_from_backup(state, side.token)

@@ -6,6 +6,7 @@
 //! - `guest`: whether a guest is paused or frozen.
 //! - `foreign_chain`: disks whose chain another program has changed under a VM.
 //! - `host`: the stable paths and runs that a worker is told of.
+//! - `qemu`: the known faults of the QEMU that runs a VM.
 //! - `restore`: what a cluster that was restored from a backup cannot know about them.
 
 pub mod conflicts;
@@ -14,6 +15,7 @@ pub(crate) mod fencing;
 pub mod foreign_chain;
 mod guest;
 mod host;
+pub mod qemu;
 mod restore;
 
 pub use definitions::*;

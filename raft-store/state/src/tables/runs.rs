@@ -25,6 +25,7 @@ use sdm_proto::text::shell_word;
 use sdm_proto::token::Token;
 use sdm_proto::vm::Drive;
 use sdm_proto::vm::Firmware;
+use sdm_proto::vm::QemuBuild;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -71,6 +72,9 @@ pub struct RunSide {
     /// Why the guest does not run, as its worker last reported. Set from level 9 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halt: Option<Halt>,
+    /// Its QEMU process, as its worker last reported. Set from level 11 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub qemu: Option<Box<QemuBuild>>,
 }
 
 /// Why a guest does not run, or cannot write.
@@ -86,6 +90,8 @@ pub enum Halt {
     Paused,
     /// Its file systems were frozen for a snapshot, and are not thawed yet.
     Frozen,
+    /// Paused by an I/O error after each resume, although its host reaches the storage. From level 11 on.
+    NeedsRestart,
 }
 
 impl Run {
@@ -153,6 +159,11 @@ pub enum RunRequest {
     ReportFirmware {
         token: Token,
         firmware: Firmware,
+    },
+    /// The QEMU process of the side with this token.
+    ReportQemu {
+        token: Token,
+        qemu: QemuBuild,
     },
 }
 

@@ -24,6 +24,7 @@ use clap::parser::ValueSource;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::Backport;
 use std::ffi::OsString;
 use std::path::Path;
 use std::path::PathBuf;
@@ -129,6 +130,12 @@ impl Configuration {
     /// The value of a key, unless it is unset.
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.values.iter().rfind(|value| value.key.name == name).filter(|value| !value.texts.is_empty())
+    }
+
+    /// The value of `worker.qemu_backports`. The worker itself refuses an invalid entry.
+    pub fn qemu_backports(&self) -> Vec<Backport> {
+        let text = self.get("worker.qemu_backports").map(Value::text).unwrap_or_default();
+        text.split(',').filter_map(|entry| entry.parse().ok()).collect()
     }
 
     fn values_of(&self, section: Section) -> impl Iterator<Item = &Value> {

@@ -27,6 +27,7 @@ use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::Backport;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,6 +40,8 @@ pub struct Context {
     /// Temporary files to remove when the command ends early.
     pub parts: Arc<PartFiles>,
     pub shutdown: Shutdown,
+    /// What the configuration file declares for this host's worker.
+    pub qemu_backports: Vec<Backport>,
     /// The deadline and duration of `--timeout`.
     expires: Option<(Instant, Duration)>,
 }
@@ -55,7 +58,7 @@ impl Context {
         let cluster = Cluster::new(addresses, secret, transport)?;
         let attachment = InFlight::default();
         let parts = Arc::default();
-        Ok(Self { cluster, printer, attachment, parts, shutdown, expires: None })
+        Ok(Self { cluster, printer, attachment, parts, shutdown, qemu_backports: Vec::new(), expires: None })
     }
 
     /// Sets a timeout that starts now.

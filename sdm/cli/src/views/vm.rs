@@ -45,6 +45,8 @@ impl Fields for v1::Vm {
             fields.push(("", format!("the guest {}", self.state_text)));
         }
         fields.push(("host", hosts(self)));
+        fields.extend(unless_empty("emulator", &self.qemu));
+        fields.extend(unless_empty("known faults", &self.qemu_faults.join(", ")));
         fields.push(("definition", if self.defined { "stored in the cluster" } else { "not stored" }.to_owned()));
         fields.extend(unless_empty("firmware state", &self.firmware.join(", ")));
         let needs_leases = self.disks.iter().any(|disk| disk.sanlock && !disk.read_only);

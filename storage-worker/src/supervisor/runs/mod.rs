@@ -12,6 +12,7 @@
 //! - `hook_calls`: answers libvirt's hook.
 //! - `comparison`: ends runs whose VM is gone, and adopts or suspends VMs without a run.
 //! - `guests`: reports paused and frozen guests, and resumes those that were paused for lack of space.
+//! - `qemu`: reports the known faults of each VM's QEMU.
 //! - `chains`: reports chains that another program has changed.
 //! - `firmware`: reports UEFI variables and TPM state.
 //! - `leases`: prepares a VM's sanlock leases, and confirms that QEMU holds them.
@@ -24,6 +25,7 @@ mod hook_calls;
 mod host;
 mod leases;
 mod links;
+mod qemu;
 mod requests;
 
 use super::attempt::AttemptContext;
@@ -71,6 +73,7 @@ impl HostVms {
         let calls = futures_util::future::join(calls, chains::compare(Arc::clone(&host)));
         let calls = futures_util::future::join(calls, super::volumes::run(Arc::clone(&host), context.clone()));
         let calls = futures_util::future::join(calls, firmware::report_changes(Arc::clone(&host)));
+        let calls = futures_util::future::join(calls, qemu::report(Arc::clone(&host)));
         let leases = leases::confirm(Arc::clone(&host));
         let guests = guests::watch(Arc::clone(&host));
         let all = futures_util::future::join4(calls, leases, guests, comparison::run(host));

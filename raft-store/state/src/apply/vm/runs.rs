@@ -73,6 +73,16 @@ pub(in crate::apply) fn request(
             }
             Ok(Reply::Done)
         }
+        RunRequest::ReportQemu { token, qemu } => {
+            let own = runs::runs_at(state, worker).find(|(_, side)| side.token == *token);
+            if let Some(mut run) = own.map(|(run, _)| run.clone()) {
+                for side in run.sides.iter_mut().filter(|side| side.token == *token) {
+                    side.qemu = Some(Box::new(qemu.clone()));
+                }
+                put_run(state, run);
+            }
+            Ok(Reply::Done)
+        }
         RunRequest::ReportGuest { token, halt } => {
             record_halt(state, worker, *token, *halt);
             Ok(Reply::Done)
@@ -158,6 +168,7 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
         leases_confirmed: false,
         leases: BTreeMap::new(),
         halt: None,
+        qemu: None,
     });
     put_run(state, run.clone());
     definitions::run_began(state, run.id, begin.kind);

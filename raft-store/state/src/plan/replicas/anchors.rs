@@ -13,6 +13,7 @@ use crate::plan::replicas::known_replica;
 use crate::plan::replicas::locks::has_reader;
 use crate::plan::vm::live::plan_snapshot_disks;
 use crate::plan::vm::live_merge::Merge;
+use crate::runs::qemu::avoids_active_commit;
 use crate::runs::run_of_disk;
 use crate::state::State;
 use crate::tables::catalog::Snapshot;

@@ -231,6 +231,12 @@ impl Worker {
         self.supports_block_domains() && !self.identity.version.starts_with("0.3.")
     }
 
+    /// It then guards against the faults of QEMU's mirror.
+    #[must_use]
+    pub fn is_0_5_or_later(&self) -> bool {
+        self.is_0_4_or_later() && !self.identity.version.starts_with("0.4.")
+    }
+
     /// Whether the worker may use a domain at this location.
     #[must_use]
     pub fn owns(&self, location: &Location) -> bool {

@@ -3,6 +3,7 @@
 //! - `steps`: runs a step, and reports the results.
 //! - `system`: services, groups and configuration files.
 //! - `vms`: the steps for libvirt, AppArmor and the worker.
+//! - `qemu`: warns of the known faults of the installed QEMU.
 //! - `sanlock`: the steps for sanlock and the watchdog.
 //! - `luns`, `multipath`, `lvm_filter`, `lvm_scan`: the steps for block domains. `devices` finds their LUNs.
 //! - `domains`: creates local domains.
@@ -13,6 +14,7 @@ mod luns;
 mod lvm_filter;
 mod lvm_scan;
 mod multipath;
+mod qemu;
 mod sanlock;
 mod steps;
 mod system;
@@ -120,6 +122,7 @@ impl HostCommand {
         if runs_vms {
             vms::reload_libvirt(&mut steps);
             vms::check_apparmor(&mut steps);
+            qemu::check(&mut steps, &global.configuration);
         }
         // A domain needs the worker.
         if steps.is_prepared() {

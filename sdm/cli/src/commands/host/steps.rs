@@ -20,7 +20,7 @@ pub struct Steps {
 struct Step {
     name: &'static str,
     state: State,
-    /// What a prepared host has.
+    /// What a prepared host has, or what a warning is about.
     requirement: String,
     hint: Option<String>,
 }
@@ -31,6 +31,8 @@ pub enum State {
     Ok,
     Changed,
     Missing,
+    /// The host works, but at a risk.
+    Warning,
 }
 
 impl Steps {
@@ -62,6 +64,11 @@ impl Steps {
         self.record(name, requirement, if is_met { Ok(State::Ok) } else { Err(hint.to_owned()) })
     }
 
+    /// A risk that only the operator can end. The host still counts as prepared.
+    pub fn warn(&mut self, name: &'static str, risk: String, hint: String) {
+        self.items.push(Step { name, state: State::Warning, requirement: risk, hint: Some(hint) });
+    }
+
     /// A requirement that `change` meets.
     pub fn ensure(
         &mut self,
@@ -89,6 +96,7 @@ impl Report for Steps {
                 State::Ok => "ok",
                 State::Changed => "changed",
                 State::Missing => "MISSING",
+                State::Warning => "WARNING",
             };
             text += &format!("{state:<8} {}\n", one_line(requirement));
             if let Some(hint) = hint {

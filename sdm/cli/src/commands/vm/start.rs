@@ -134,7 +134,7 @@ impl StartVm {
         };
         let mut xml = fill(context, &template, id).await?;
         if !self.dry_run {
-            let libvirt = Libvirt::new(self.libvirt_socket.clone());
+            let libvirt = Libvirt::new(self.libvirt_socket.clone()).with_backports(context.qemu_backports.clone());
             for start in 1.. {
                 let Err(error) = libvirt.create(&xml, false).await else { break };
                 // libvirt's messages are translated, so it is asked what it knows about the VM.
@@ -153,6 +153,7 @@ impl StartVm {
                 id = defined.unwrap_or(id);
                 xml = fill(context, &template, id).await?;
             }
+            warn_of_qemu_faults(context, &libvirt, id).await;
         }
         let has_firmware = xml::firmware_files(&text).iter().any(|file| file.path.is_some());
         if has_firmware && !is_stored && !super::vm_of(context, &id.to_string()).await.is_ok_and(|vm| vm.defined) {
@@ -162,6 +163,15 @@ impl StartVm {
             );
         }
         Ok(StartResult { id, name: template.name().to_owned(), xml: self.dry_run.then_some(xml) })
+    }
+}
+
+/// The VM has started, so an error here must not fail the command. `sdm status` has the same warnings.
+async fn warn_of_qemu_faults(context: &Context, libvirt: &Libvirt, vm: Uuid) {
+    let (Ok(qemu), Ok(described)) = (libvirt.qemu(vm).await, libvirt.describe(vm).await) else { return };
+    let qemu = qemu.for_disks(&described.disks);
+    for fault in &qemu.faults {
+        context.printer.warn(&qemu.warning(*fault), &qemu.hint(*fault));
     }
 }
 
