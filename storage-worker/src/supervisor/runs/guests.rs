@@ -36,6 +36,10 @@ const RESUME_AGAIN_MS: u64 = 10_000;
 /// After an error that the probes do not show, such as a bad sector, the time between resumes doubles up to this.
 const RESUME_AGAIN_MAX_MS: u64 = 300_000;
 
+/// After this many resumes in vain, a guest is reported to need a restart (docs/adr/0041). One can fail because the
+/// storage has only just returned.
+const FUTILE_RESUMES_MAX: u32 = 2;
+
 /// As long as a domain's probe may take.
 const PROBE_WAIT_MS: u64 = 6_000;
 
@@ -46,6 +50,10 @@ struct Memory {
     resume_from_ms: u64,
     /// The wait that followed the last resume after an I/O error. 0 once the guest has run for that long.
     backoff_ms: u64,
+    /// The resumes in a row that followed a good probe, and after which the guest was paused at the next round.
+    futile_resumes: u32,
+    /// Whether the last round has resumed the guest after an I/O error.
+    was_resumed: bool,
 }
 
 /// Runs until it is dropped.
@@ -87,9 +95,12 @@ impl Guest<'_> {
     async fn examine(mut self, is_paused: bool, is_frozen: bool) -> (Uuid, Memory) {
         let pause = if is_paused { self.host.hypervisor.pause(self.vm).await } else { Ok(None) };
         let Ok(pause) = pause else { return (self.vm, self.memory) };
+        self.count_futile_resumes(pause == Some(Pause::IoError));
+        let needs_restart = self.memory.futile_resumes >= FUTILE_RESUMES_MAX && self.run.is_level_11;
         let state = match pause {
             Some(Pause::Suspended) => GuestState::Suspended,
             Some(Pause::NoSpace(_)) => GuestState::NoSpace,
+            Some(Pause::IoError) if needs_restart => GuestState::NeedsRestart,
             Some(Pause::IoError) => GuestState::IoError,
             Some(Pause::Other) => GuestState::Paused,
             None if is_frozen => GuestState::Frozen,
@@ -122,6 +133,23 @@ impl Guest<'_> {
         (self.vm, self.memory)
     }
 
+    /// A probe opens new files, so it cannot tell that those of QEMU have failed for good.
+    fn count_futile_resumes(&mut self, has_io_error: bool) {
+        let was_resumed = std::mem::take(&mut self.memory.was_resumed);
+        if !has_io_error {
+            self.memory.futile_resumes = 0;
+        } else if was_resumed {
+            self.memory.futile_resumes = self.memory.futile_resumes.saturating_add(1);
+            if self.memory.futile_resumes == FUTILE_RESUMES_MAX {
+                let vm = &self.run.vm_name;
+                tracing::warn!(
+                    vm,
+                    "the guest's I/O fails although this host reaches its storage; it may need a restart"
+                );
+            }
+        }
+    }
+
     /// Resumes the guest if this host reaches all domains of its disks.
     async fn resume_if_reachable(&mut self) -> Result<(), HypervisorError> {
         let host = self.host;
@@ -133,10 +161,12 @@ impl Guest<'_> {
         let domains: BTreeSet<Uuid> = self.run.disks.iter().filter_map(|disk| disk.domain_id.parse().ok()).collect();
         for domain in domains {
             if self.probe(&view, domain).await.is_none() {
+                self.memory.futile_resumes = 0;
                 return Ok(());
             }
         }
         let resumed = host.resume_after_error(self.vm, || self.owns_disks()).await;
+        self.memory.was_resumed = resumed == Ok(true);
         if resumed != Ok(false) {
             self.memory.backoff_ms = (2 * self.memory.backoff_ms).clamp(RESUME_AGAIN_MS, RESUME_AGAIN_MAX_MS);
             self.memory.resume_from_ms = host.clock.now_ms() + self.memory.backoff_ms;
