@@ -1,7 +1,7 @@
 //! Decides when the volume of a deleted snapshot is merged in the background, and explains why it is not yet.
 //!
 //! The merge is an ordinary deletion on the last disk that uses the volume. It waits until no other disk does, because it
-//! would otherwise copy shared data and free nothing. It never runs under a guest.
+//! would otherwise copy shared data and free nothing. It runs under a guest only for a leaf that sdm itself has frozen.
 
 use crate::index::volume_users::VolumeUser;
 use crate::plan::disk::commits::possible_commit;
@@ -63,7 +63,7 @@ fn obstacle(state: &State, disk: &Disk, volume: &Volume, merge: &PendingMerge) -
     if merge.is_stopped {
         return Some(Obstacle::Stopped);
     }
-    if state.attachments_of(disk.id).next().is_some() {
+    if state.attachments_of(disk.id).next().is_some() && !may_run_under_guest(state, disk, merge) {
         return Some(Obstacle::Attached);
     }
     if state.saved_disks.from_key(&(disk.id, Uuid::nil())).next().is_some_and(|((saved, _), _)| *saved == disk.id) {
@@ -83,6 +83,14 @@ fn obstacle(state: &State, disk: &Disk, volume: &Volume, merge: &PendingMerge) -
     let follows_child = child_merge.is_some_and(|merge| !merge.is_stopped);
     let has_no_turn = state.index.pending_merges.running.len() >= RUNNING_MAX;
     (is_delayed || is_locked || is_synced || follows_child || has_no_turn).then_some(Obstacle::Busy)
+}
+
+/// Another try after a slow scan would only pause the guest again.
+fn may_run_under_guest(state: &State, disk: &Disk, merge: &PendingMerge) -> bool {
+    let was_too_slow = merge.error.as_ref().is_some_and(|error| error.reason == Reason::QemuScanTooSlow);
+    let Some(run) = crate::runs::run_of_disk(state, disk.id) else { return false };
+    let is_host_live = state.workers.get(&run.worker()).is_some_and(Worker::takes_work);
+    merge.under_guest && !was_too_slow && is_host_live && !run.is_migrating()
 }
 
 fn is_locked_as_a_whole(state: &State, domain: DomainId) -> bool {
@@ -143,7 +151,8 @@ pub fn failure(state: &State, volume: &Volume) -> Option<(String, String)> {
     let error = merge.error.as_ref().filter(|error| merge.is_stopped || error.reason != Reason::MergePostponed)?;
     let disk = only_user(state, volume)?;
     let next = if merge.is_stopped { "is stopped" } else { "will be repeated" };
-    let message = format!("the merge of a deleted snapshot of disk {} {next}: {}", disk.name, error.message);
+    let what = if merge.under_guest { "a former leaf" } else { "a deleted snapshot" };
+    let message = format!("the merge of {what} of disk {} {next}: {}", disk.name, error.message);
     let command = merge_command(state, disk, volume);
     let fits = |in_place| {
         let plan = state.dry_run(&Spec::DeleteSnapshot { disk: disk.id, volume: volume.id, in_place }, None);

@@ -13,6 +13,7 @@ use sdm_state::tables::txn::Outcome;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::description::Transfer;
+use sdm_state::tables::txn::live::Live;
 use sdm_state::tables::txn::live::Operation;
 use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Work;
@@ -89,11 +90,21 @@ fn event(event: &Event) -> v1::Event {
     v1::Event { at_ms: event.at_ms, index: event.index, text: event.text.to_string() }
 }
 
+/// What a committed transaction on a running VM has left undone.
+fn warning(live: &Live) -> Option<String> {
+    if live.frozen_leaf.is_some() {
+        let text = "the disk has got an additional qcow2 leaf, because its QEMU scans the former leaf too slowly for a short \
+                    pause; sdm merges the two in the background, and `sdm disk tree` shows whether that is done";
+        return Some(text.to_owned());
+    }
+    live.warning.clone().filter(|_| live.operation == Operation::Snapshot).map(String::from)
+}
+
 fn present_outcome(txn: &Txn, outcome: &Outcome) -> v1::Outcome {
     let snapshot = txn.live().filter(|live| live.operation == Operation::Snapshot);
     v1::Outcome {
         frozen: snapshot.map(|live| live.frozen),
-        warning: snapshot.and_then(|live| live.warning.clone()).unwrap_or_default().into(),
+        warning: txn.live().and_then(warning).unwrap_or_default(),
         attachment: outcome.attachment.map(crate::present::attachment::token),
         worker_id: outcome.worker.map(|id| id.to_string()).unwrap_or_default(),
         domain_id: outcome.domain.map(|id| id.to_string()).unwrap_or_default(),

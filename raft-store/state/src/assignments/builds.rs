@@ -242,7 +242,8 @@ fn require_comparisons(source: &mut SourceChain, layers: &[Layer]) {
 
 /// Whether a live move gives the leaf a new id.
 fn is_new_mirror_target(state: &State, txn: &Txn, layer: &Layer) -> bool {
-    matches!(txn.spec, Spec::RelocateDisk { .. }) && !state.volumes.contains(&layer.volume.id)
+    let is_relocation = matches!(txn.spec, Spec::RelocateDisk { .. }) && !txn.adds_leaf();
+    is_relocation && !state.volumes.contains(&layer.volume.id)
 }
 
 fn layer_source(state: &State, txn: &Txn, layer: &Layer) -> Option<LayerSource> {

@@ -70,7 +70,7 @@ impl State {
             attempt: attempt.token.to_string(),
             ..LiveOrder::default()
         };
-        match txn.spec.describe().live? {
+        match txn.live_form()? {
             LiveForm::Snapshot { freeze, options, .. } => {
                 (order.freeze, order.require_freeze, order.freeze_timeout_ms) =
                     (freeze, options.required, options.timeout_ms)
@@ -97,7 +97,9 @@ impl State {
                 }
                 (order.device, order.bus) = (device.clone(), bus.clone())
             }
-            LiveForm::Move { .. } | LiveForm::Vm(VmChange::Unplug { .. } | VmChange::Resume { .. }) => {}
+            LiveForm::AddLeaf
+            | LiveForm::Move { .. }
+            | LiveForm::Vm(VmChange::Unplug { .. } | VmChange::Resume { .. }) => {}
         }
         order.disks = live.disks.iter().map(|disk| self.live_disk(txn, &order, *disk)).collect::<Option<_>>()?;
         Some((Order::Live(order), None))

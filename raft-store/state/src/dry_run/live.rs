@@ -52,6 +52,7 @@ fn actions(state: &State, spec: &Spec, live: &Live) -> (Vec<String>, usize) {
             };
             (vec![format!("switch {vm} to the new leaf volumes at one instant, {freeze}")], 1)
         }
+        (Operation::AddLeaf, _) => (vec![format!("switch {vm} to a new leaf volume")], 1),
         (Operation::Growth, _) => {
             (vec![format!("have QEMU grow the disk of {vm}; the guest sees the new size at once")], 1)
         }

@@ -325,6 +325,9 @@ pub struct PendingMerge {
     pub retry_at_ms: u64,
     /// Whether the merge is left to an operator.
     pub is_stopped: bool,
+    /// The volume was a leaf that sdm froze for a move or a merge, so it is merged while its VM runs. From level 11 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub under_guest: bool,
 }
 
 impl Volume {

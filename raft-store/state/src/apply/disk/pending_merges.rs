@@ -70,6 +70,12 @@ pub(in crate::apply) fn begin(
 ) -> Result<Reply, Refusal> {
     let Some(spec) = state.volumes.get(&volume).and_then(|row| due_merge(state, row)) else { return Ok(Reply::Done) };
     state.check_open_txns()?;
+    let pending = state.volumes.get(&volume).and_then(|row| row.pending_merge.as_ref());
+    let reason = if pending.is_some_and(|merge| merge.under_guest) {
+        "an operation under the VM has added a leaf"
+    } else {
+        "the snapshot was deleted while clones used it"
+    };
     let begin = Begin {
         id: TxnId::derive("merge", &[volume.bytes(), &context.entropy, &state.meta.applied_index.to_be_bytes()]),
         request_hash: [0; 32],
@@ -77,7 +83,7 @@ pub(in crate::apply) fn begin(
         looked_up_ms: 0,
         unix_ms,
         initiator: "sdm".to_owned(),
-        reason: "the snapshot was deleted while clones used it".to_owned(),
+        reason: reason.to_owned(),
         lock_wait_ms: 0,
         limit: None,
         spec,

@@ -37,7 +37,7 @@ pub(super) fn commit(
 ) -> Outcome {
     let mut outcome = Outcome::default();
     let built = std::mem::take(&mut txn.built);
-    let Some(form) = txn.spec.describe().live else { return outcome };
+    let Some(form) = txn.live_form() else { return outcome };
     match form {
         LiveForm::Vm(change) => outcome = hotplug::commit(state, txn, change),
         LiveForm::Growth { disk, size } => {
@@ -57,7 +57,7 @@ pub(super) fn commit(
                 outcome.bytes = built.volumes.iter().map(|row| row.file_size).fold(0, u64::saturating_add);
             }
         }
-        LiveForm::Snapshot { .. } => {
+        LiveForm::Snapshot { .. } | LiveForm::AddLeaf => {
             for built in built {
                 let Some(chain_plan) = plan::vm::live::chain_plan(state, txn, &built.marker) else { continue };
                 outcome = state.put_built(context, txn, &chain_plan, built.token, &built.volumes);

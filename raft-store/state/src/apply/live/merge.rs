@@ -71,7 +71,7 @@ pub(super) fn change_method(state: &mut State, context: &mut ApplyContext, txn: 
 
 /// Adds how to finish the deletion to the refusal that ends a commit.
 pub(in crate::apply) fn with_remnant_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
-    let Some(Merge { disk, lower, commits: true, .. }) = Merge::of(state, txn) else { return refusal };
+    let Some(Merge { disk, lower, commits: true, .. }) = requested_merge(state, txn) else { return refusal };
     if lower.snapshot.is_some() {
         return refusal;
     }
@@ -80,6 +80,16 @@ pub(in crate::apply) fn with_remnant_hint(state: &State, txn: &Txn, refusal: Ref
         "{before}the snapshot no longer exists, so name its volume to finish the deletion: sdm snapshot delete {} {}",
         disk.name, lower.id
     ))
+}
+
+/// A transaction adds a leaf only after its commit has begun.
+fn requested_merge<'s>(state: &'s State, txn: &Txn) -> Option<Merge<'s>> {
+    if let Spec::DeleteSnapshot { disk, volume, .. } = txn.spec
+        && txn.adds_leaf()
+    {
+        return Merge::new(state, state.disks.get(&disk)?, volume, true);
+    }
+    Merge::of(state, txn)
 }
 
 /// Continues the block job of a run that has ended as a step, in which a worker restores the old backing name. Only a

@@ -1,5 +1,6 @@
 //! Advances a live transaction from stage to stage. Each stage starts in the entry that ends the previous one.
 
+use super::added_leaf;
 use super::effects;
 use super::interruptions;
 use super::merge;
@@ -30,7 +31,7 @@ pub(in crate::apply) fn begin(state: &mut State, context: &mut ApplyContext, mut
     enter(state, context, txn, live.stage);
 }
 
-fn enter(state: &mut State, context: &mut ApplyContext, mut txn: Txn, stage: Stage) {
+pub(super) fn enter(state: &mut State, context: &mut ApplyContext, mut txn: Txn, stage: Stage) {
     if let Some(job) = txn.job.take() {
         state.remove_job(job);
     }
@@ -138,6 +139,9 @@ pub(in crate::apply) fn reported(
                     return enter(state, context, txn, Stage::Build);
                 }
             }
+            if added_leaf::can_help(state, &txn, &cause) {
+                return added_leaf::begin(state, context, txn, &cause);
+            }
             unchanged(state, context, txn, cause);
         }
         // An attempt that was told to cancel reports this only if QEMU has switched already.
@@ -161,6 +165,9 @@ pub(in crate::apply) fn reported(
         LiveOutcome::Applied if stage == Stage::Rollback => abort_now(state, context, txn, vm_stopped("")),
         LiveOutcome::Applied => {
             keep_sizes(&mut txn, &result.volumes);
+            if operation == Operation::AddLeaf {
+                return added_leaf::applied(state, context, txn, &result.volumes);
+            }
             hotplug::record_device(state, &txn, result.device.as_ref());
             if stage == Stage::Snapshot {
                 let text = snapshot_text(is_after_run, result.frozen);

@@ -133,7 +133,7 @@ impl State {
         Ok(at)
     }
 
-    pub(in crate::plan) fn refuse_long_chain(&self, disk: &Disk, more: usize) -> Result<(), Refusal> {
+    pub(crate) fn refuse_long_chain(&self, disk: &Disk, more: usize) -> Result<(), Refusal> {
         let most = self.meta.settings.chain_max;
         let length = (disk.volumes.len() + more) as u64;
         if length <= most {

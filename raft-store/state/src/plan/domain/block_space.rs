@@ -76,7 +76,9 @@ fn new_volumes(state: &State, txn: &Txn) -> Option<(DomainId, Vec<NewVolume>)> {
         let volume = *txn.marker.as_ref()?.volumes.first()?;
         return Some((domain, vec![NewVolume { volume, linked: None, bytes: file_size }]));
     }
-    if let Spec::MoveDisk { disk, to } = txn.spec {
+    if let Spec::MoveDisk { disk, to } = txn.spec
+        && !txn.adds_leaf()
+    {
         let volumes = state.chain(disk).map(|row| NewVolume { volume: row.id, linked: None, bytes: row.file_size });
         return Some((to, volumes.collect()));
     }

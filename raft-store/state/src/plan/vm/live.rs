@@ -8,6 +8,7 @@ use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::LayerSource;
 use crate::plan::chain_plan::leaf_over;
+use crate::plan::chain_plan::linked;
 use crate::plan::chain_plan::new_snapshot;
 use crate::plan::chain_plan::of_disk;
 use crate::plan::disk::relocation;
@@ -22,6 +23,7 @@ use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::PendingMerge;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::cluster::workers::Worker;
@@ -36,6 +38,7 @@ use crate::tables::txn::live::Operation;
 use crate::tables::txn::live::Stage;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
@@ -76,6 +79,7 @@ pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
             };
             (state.runs.get(&change.vm())?, operation, change.disk().into_iter().collect())
         }
+        LiveForm::AddLeaf => return None,
     };
     Some(Live::new(run.id, run.name.clone(), run.worker(), operation, disks))
 }
@@ -141,7 +145,7 @@ pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
         return None;
     }
     let disk = *live.disks.get(txn.built.len())?;
-    match txn.spec.describe().live? {
+    match txn.live_form()? {
         LiveForm::Snapshot { name, .. } => {
             state.marker(txn.id, &Spec::CreateSnapshot { disk, name: name.clone(), description: String::new() }, 0)
         }
@@ -156,6 +160,11 @@ pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
             marker.volumes.retain(|volume| *volume != old_leaf);
             Some(marker)
         }
+        LiveForm::AddLeaf => {
+            let mut volumes = state.disks.get(&disk)?.volumes.clone();
+            volumes.push(VolumeId::derive("leaf", &[txn.id.bytes(), &state.meta.applied_index.to_be_bytes()]));
+            Some(Marker::new(disk, volumes))
+        }
         LiveForm::Growth { .. } | LiveForm::Move { .. } | LiveForm::Vm(_) => state.marker(txn.id, &txn.spec, 0),
     }
 }
@@ -163,7 +172,7 @@ pub(crate) fn marker(state: &State, txn: &Txn, live: &Live) -> Option<Marker> {
 /// The placement that the transaction builds for the marker's disk.
 pub(crate) fn chain_plan(state: &State, txn: &Txn, marker: &Marker) -> Option<ChainPlan> {
     let disk = state.disks.get(&marker.disk?)?;
-    match txn.spec.describe().live? {
+    match txn.live_form()? {
         LiveForm::Snapshot { name, description, .. } => {
             state.chain_plan_of_snapshot(txn, disk, name, description, *marker.volumes.last()?)
         }
@@ -185,6 +194,14 @@ pub(crate) fn chain_plan(state: &State, txn: &Txn, marker: &Marker) -> Option<Ch
             chain_plan.layers.push(Layer { volume: empty, from: LayerSource::Fresh });
             Some(chain_plan)
         }
+        LiveForm::AddLeaf => {
+            let source = state.source_of(disk)?;
+            let mut layers: Vec<Layer> = source.volumes.iter().map(linked).collect();
+            let pending = PendingMerge { under_guest: true, ..PendingMerge::default() };
+            layers.last_mut()?.volume.pending_merge = Some(Box::new(pending));
+            layers.push(leaf_over(txn, &source.volumes, *marker.volumes.last()?, disk.id)?);
+            Some(of_disk(disk, source, layers))
+        }
         LiveForm::Growth { .. } | LiveForm::Vm(_) => None,
     }
 }
@@ -195,7 +212,7 @@ pub(crate) fn work_kind(state: &State, txn: &Txn, live: &Live) -> WorkKind {
     let Some((disk, domain)) = disk.and_then(|disk| Some((disk.id, state.domain_of(disk)?.id))) else {
         return WorkKind::Anywhere;
     };
-    match (live.stage, txn.spec.describe().live) {
+    match (live.stage, txn.live_form()) {
         (Stage::Build | Stage::Mirror, Some(LiveForm::Move { to, .. })) => {
             let marker = txn.built.first().map(|built| &built.marker).or(txn.marker.as_ref());
             let is_copied = |row: &&Volume| marker.is_none_or(|marker| !marker.links.contains_key(&row.id));

@@ -12,6 +12,8 @@ use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
 use crate::plan::chain_plan::QCOW2_SHARE;
 use crate::plan::chain_plan::linked;
 use crate::plan::work_kind::JobPlan;
+use crate::runs::qemu::avoids_active_commit;
+use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::catalog::CHANGE_BYTES_MIN;
 use crate::tables::catalog::Disk;
@@ -53,7 +55,8 @@ impl<'s> Merge<'s> {
         let unrecorded = if lower.parent.is_some() { CHANGE_BYTES_MIN } else { 0 };
         let is_small = lower.allocated_bytes < upper.allocated_bytes.saturating_add(unrecorded);
         let keeps_format = lower.format == Format::Qcow2 && !lower.preallocated;
-        let pulls = in_place || state.is_used_beside(disk, volume) || !keeps_size || (is_small && keeps_format);
+        let prefers_pull = keeps_format && (is_small || pulls_to_avoid_fault(state, &merge));
+        let pulls = in_place || state.is_used_beside(disk, volume) || !keeps_size || prefers_pull;
         // libvirt pulls only into the leaf.
         Some(Self { commits: merge.above.is_some() || !pulls, ..merge })
     }
@@ -61,6 +64,9 @@ impl<'s> Merge<'s> {
     /// The merge that the transaction does, if it is a live deletion or a commit.
     pub fn of(state: &'s State, txn: &Txn) -> Option<Self> {
         let Spec::DeleteSnapshot { disk, volume, .. } = &txn.spec else { return None };
+        if txn.adds_leaf() {
+            return None;
+        }
         let commits = txn.commits_down || txn.live()?.operation == Operation::MergeByCommit;
         Self::new(state, state.disks.get(disk)?, *volume, commits)
     }
@@ -105,7 +111,6 @@ impl<'s> Merge<'s> {
             let hint = format!("{}; or stop the VM first", refusal.hint);
             refusal.hint(hint)
         })?;
-        // A transaction holds its own garbage after a crash. The guest has written such volumes since then.
         let is_kept = |row: &&Garbage| {
             row.held.as_ref().is_some_and(|hold| hold.txn != row.txn) && row.volumes.contains(&self.lower.id)
         };
@@ -175,6 +180,21 @@ impl<'s> Merge<'s> {
         }
         (self.lower.format == Format::Raw || self.lower.preallocated)
             .then_some("the disk stays thin qcow2, and does not get its original format back")
+    }
+}
+
+/// Whether a pull has the space to replace an active commit that would pause the guest.
+fn pulls_to_avoid_fault(state: &State, merge: &Merge<'_>) -> bool {
+    // The leaf above such a volume is new and small, so a pull would copy the whole disk for nothing.
+    let is_below_added_leaf = merge.lower.pending_merge.as_ref().is_some_and(|pending| pending.under_guest);
+    if is_below_added_leaf || !avoids_active_commit(state, merge.disk.id) {
+        return false;
+    }
+    let Some(domain) = state.domain_of(merge.disk) else { return false };
+    let bytes = Merge { commits: false, ..*merge }.reserved_bytes();
+    match block::capacity(state, domain.id) {
+        Some(capacity) => bytes <= capacity.free_bytes,
+        None => state.check_space(domain.id, bytes).is_ok(),
     }
 }
 

@@ -125,6 +125,8 @@ pub enum LiveForm<'s> {
         description: &'s str,
     },
     Vm(&'s VmChange),
+    /// An empty leaf without a snapshot. No request has this form.
+    AddLeaf,
 }
 
 #[derive(Clone, Copy, Debug)]

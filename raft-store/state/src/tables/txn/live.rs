@@ -7,14 +7,17 @@
 //! merge      Build ─▶ Pull or Commit ─▶ Relink ─▶ commit        into the leaf's parent: Commit ─ready─▶ Switch ─▶ Relink
 //! anchors    Build for each disk ─▶ Commit ─ready─▶ Switch ─▶ Relink ─▶ commit      unchanged: Switch ─▶ Rollback ─▶ abort
 //! VM         Stop, Resume, Plug or Unplug ─▶ commit
+//! new leaf   Mirror or Commit ─too slow─▶ Build ─▶ Snapshot ─▶ the move or the merge, from its start
 //! ```
 
 use crate::tables::catalog::Volume;
 use crate::tables::runs::vm_label;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
+use crate::tables::txn::description::LiveForm;
 use crate::tables::work::Attempt;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::refusal::Refusal;
@@ -61,6 +64,9 @@ pub struct Live {
     /// The result of the switch of a `SnapshotByCommit`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub switched: Option<SwitchedLeaves>,
+    /// The leaf that an `AddLeaf` has frozen. A transaction adds at most one leaf.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub frozen_leaf: Option<VolumeId>,
 }
 
 /// How a snapshot treats the freeze of the guest's file systems. Anything but the default needs level 9.
@@ -95,6 +101,8 @@ pub enum Operation {
     Resume,
     /// Commits each leaf into its parent, which then becomes the snapshot below a new leaf (docs/adr/0034).
     SnapshotByCommit,
+    /// Puts an empty leaf on the disk of a move or a merge, which then begins again (docs/adr/0042). From level 11 on.
+    AddLeaf,
 }
 
 /// Except for `Build` and `Rollback`, each stage is the `LiveAction` of the same name. A `SnapshotByCommit` has its own
@@ -124,7 +132,7 @@ impl Operation {
     #[must_use]
     pub fn action(self) -> Stage {
         match self {
-            Self::Snapshot => Stage::Snapshot,
+            Self::Snapshot | Self::AddLeaf => Stage::Snapshot,
             Self::Growth => Stage::Grow,
             Self::Move => Stage::Mirror,
             Self::MergeByPull => Stage::Pull,
@@ -139,7 +147,7 @@ impl Operation {
     /// Whether it gives its disks new placements.
     #[must_use]
     pub fn builds(self) -> bool {
-        matches!(self, Self::Snapshot | Self::Move) || self.is_merge()
+        matches!(self, Self::Snapshot | Self::AddLeaf | Self::Move) || self.is_merge()
     }
 
     /// Whether it takes a volume out of each chain.
@@ -186,6 +194,7 @@ impl Live {
             warning: None,
             before_job: Vec::new(),
             switched: None,
+            frozen_leaf: None,
         }
     }
 
@@ -215,6 +224,17 @@ impl Live {
 }
 
 impl Txn {
+    #[must_use]
+    pub fn adds_leaf(&self) -> bool {
+        self.live().is_some_and(|live| live.operation == Operation::AddLeaf)
+    }
+
+    /// What the VM takes part in now. It differs from the request while the transaction adds a leaf.
+    #[must_use]
+    pub fn live_form(&self) -> Option<LiveForm<'_>> {
+        if self.adds_leaf() { Some(LiveForm::AddLeaf) } else { self.spec.describe().live }
+    }
+
     /// The current stage, if the transaction is live and running.
     #[must_use]
     pub fn live_stage(&self) -> Option<Stage> {

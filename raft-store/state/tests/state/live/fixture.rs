@@ -16,6 +16,8 @@ use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::QemuBuild;
+use sdm_proto::vm::QemuRelease;
 use sdm_proto::vm::StableVolume;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -173,6 +175,21 @@ pub fn report_guest(world: &mut World, halt: Option<Halt>) -> Reply {
     world.apply(Command::Run { session, sequence: world.index, request })
 }
 
+/// The host of [`VM`] reports this release of QEMU.
+pub fn report_qemu(world: &mut World, release: QemuRelease) -> Reply {
+    let side = world.state.runs.get(&VM).expect("a run").sides[0].clone();
+    let session = world.session_of(&world.state.worker_label(side.worker));
+    let request = RunRequest::ReportQemu { token: side.token, qemu: QemuBuild::new(release, "", &[]) };
+    world.apply(Command::Run { session, sequence: world.index, request })
+}
+
+pub const FAULTY_QEMU: QemuRelease = QemuRelease(10, 0, 2);
+pub const FIXED_QEMU: QemuRelease = QemuRelease(10, 0, 13);
+
+pub fn too_slow() -> LiveOutcome {
+    LiveOutcome::Unchanged(refusal(Reason::QemuScanTooSlow))
+}
+
 /// Hosts `w1` and `w2` reach both domains. The VM runs on `w1`, and its disks are in the first domain.
 pub struct LiveFixture {
     pub world: World,
@@ -183,7 +200,10 @@ pub struct LiveFixture {
 
 impl LiveFixture {
     pub fn stopped() -> Self {
-        let mut world = World::founded();
+        Self::stopped_in(World::founded())
+    }
+
+    pub fn stopped_in(mut world: World) -> Self {
         let (w1, first) = world.with_domain("w1", "d1");
         let domains = [first, world.add_domain("w1", w1, "d2")];
         let disks = ["root", "data"].map(|disk| world.add_disk("w1", w1, disk, first));

@@ -183,7 +183,9 @@ impl LiveHistory {
     /// Runs an order as a worker does. With `faults`, the attempt may fail before or after its call.
     fn run(&mut self, order: &LiveOrder, faults: bool, rng: &mut Rng) -> Report {
         self.barrier();
-        let unchanged = LiveOutcome::Unchanged(refusal(Reason::LibvirtRefused));
+        let is_job = matches!(order.action, LiveAction::Mirror | LiveAction::Commit);
+        let cause = if is_job { Reason::QemuScanTooSlow } else { Reason::LibvirtRefused };
+        let unchanged = LiveOutcome::Unchanged(refusal(cause));
         if order.run_ended {
             assert!(!self.is_running, "{order:?}");
             let is_new = order.action == LiveAction::Snapshot
@@ -238,6 +240,9 @@ impl LiveHistory {
                 let stage = self.fixture.txn(txn).live().unwrap().stage;
                 let suffix = if order.run_ended { " after the run" } else { "" };
                 self.coverage.reach(format!("{stage:?}{suffix}"));
+                if self.fixture.txn(txn).adds_leaf() {
+                    self.coverage.reach("AddLeaf");
+                }
                 self.run(order, faults, rng)
             }
             _ if faults && rng.chance(15) => failure(Reason::IoFailed),
@@ -362,6 +367,6 @@ impl History for LiveHistory {
 fn the_catalog_names_a_chain_with_all_writes_whatever_dies() {
     let driver = Driver { histories: histories::count(60, 240), steps: 150..151, weights: vec![Weights::of(WEIGHTS)] };
     let coverage = driver.run(|_| LiveHistory::new());
-    coverage.assert_reached(&["Snapshot", "Rollback", "Grow", "Mirror", "Switch", "Commit", "Relink"]);
+    coverage.assert_reached(&["Snapshot", "Rollback", "Grow", "Mirror", "Switch", "Commit", "Relink", "AddLeaf"]);
     coverage.assert_reached(&["Snapshot after the run", "Mirror after the run", "Switch after the run"]);
 }

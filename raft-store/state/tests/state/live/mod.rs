@@ -4,3 +4,4 @@ pub mod fixture;
 pub mod histories;
 pub mod merges;
 pub mod operations;
+pub mod qemu_faults;

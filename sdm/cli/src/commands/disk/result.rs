@@ -65,6 +65,9 @@ impl DiskResult {
     /// Prints the result, unless the request was a dry run.
     pub async fn print(context: &Context, verb: Verb, txn: Option<v1::Transaction>) -> Result<ExitCode, Failure> {
         let Some(txn) = txn else { return Ok(ExitCode::Done) };
+        if let Some(outcome) = txn.outcome.as_ref().filter(|outcome| !outcome.warning.is_empty()) {
+            context.printer.warn(&outcome.warning, "");
+        }
         context.printer.print(&Self::of(context, verb, txn).await)
     }
 

@@ -1,6 +1,7 @@
 //! The part of the golden scenario that has a running VM.
 
 use crate::block::fixture::add_thin_disk;
+use crate::live::fixture::FAULTY_QEMU;
 use crate::live::fixture::VM;
 use crate::live::fixture::answer;
 use crate::live::fixture::begin_run;
@@ -10,8 +11,10 @@ use crate::live::fixture::failure;
 use crate::live::fixture::refusal;
 use crate::live::fixture::report_chain;
 use crate::live::fixture::report_guest;
+use crate::live::fixture::report_qemu;
 use crate::live::fixture::snapshot_vm;
 use crate::live::fixture::snapshot_vm_with;
+use crate::live::fixture::too_slow;
 use crate::vm::fixture::vm;
 use crate::world::World;
 use crate::world::name;
@@ -70,7 +73,7 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
     operate(world, snapshot_vm("live"), &[LiveOutcome::Unchanged(refusal(Reason::LibvirtRefused)), Applied], "aborted");
     let options = FreezeOptions { required: true, timeout_ms: 5_000 };
     operate(world, snapshot_vm_with("live", options), &[Applied], "committed");
-    for halt in [Some(Halt::NoSpace), None, Some(Halt::Frozen), None] {
+    for halt in [Some(Halt::NoSpace), None, Some(Halt::Frozen), Some(Halt::NeedsRestart), None] {
         assert_eq!(report_guest(world, halt), Reply::Done);
     }
     operate(world, Spec::Vm(VmChange::Unplug { vm: VM, disk: extra, persistent: false }), &[Applied], "committed");
@@ -89,7 +92,12 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
     end_run(world, false);
     operate(world, Spec::ResolveDisk { disk, committed: true }, &[], "committed");
     start(world, BeginKind::Start);
+    assert_eq!(report_qemu(world, FAULTY_QEMU), Reply::Done);
     let txn = world.begin(Spec::MoveDisk { disk, to: domain });
+    for outcome in [too_slow(), Applied] {
+        build(world, txn);
+        answer(world, txn, outcome);
+    }
     build(world, txn);
     world.end_attempt(txn, Some(failure(Reason::LibvirtUnavailable)));
     world.pass(2_000);
