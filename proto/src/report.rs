@@ -124,6 +124,17 @@ pub struct SwitchedLeaves {
     pub disks: Vec<DiskId>,
     /// The guest did not run between the pivots and the snapshot, so the old leaves have all of its changes.
     pub has_no_gap: bool,
+    /// The disks whose anchors were not shown to equal their old leaves. Set only if the order `holds_leaves`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub differences: Vec<LeafDifference>,
+}
+
+/// The result of a comparison of an anchor with the leaf that was committed into it, unless they are equal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeafDifference {
+    pub disk: DiskId,
+    /// The bytes of the sectors that differ. `None` if the volumes could not be read.
+    pub bytes: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

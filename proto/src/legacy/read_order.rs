@@ -333,6 +333,7 @@ impl Reader<'_> {
             cancel: order.cancel,
             repeated: order.repeated,
             volume: read_optional_id(&order.volume_id, "volume")?,
+            holds_leaves: false,
             recorded: order.recorded.iter().map(recorded).collect::<Result<_, Malformed>>()?,
             foreign_volume: order.foreign_volume,
             refuses_paused: false,

@@ -29,6 +29,9 @@ pub struct LiveOrder {
     /// A merge does not start under a paused guest, where it would wait until the guest is resumed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refuses_paused: bool,
+    /// The cluster keeps an old leaf that is reported to differ from its anchor. Below level 11 it would ignore that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub holds_leaves: bool,
     /// The size that a growth asks for.
     pub size: u64,
     pub freeze: bool,

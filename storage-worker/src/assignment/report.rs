@@ -75,7 +75,8 @@ fn done_of(order: &Order, done: order::Done) -> Report {
             let bytes = report.volumes.iter().fold(0, |sum: u64, volume| sum.saturating_add(volume.file_bytes));
             Report::Done { volumes: results(&report.volumes), bytes }
         }
-        order::Done::Live(order::LiveReport { outcome, untouched, frozen, note, device, bytes, volumes, switched }) => {
+        order::Done::Live(report) => {
+            let order::LiveReport { outcome, untouched, frozen, note, device, bytes, volumes, switched } = *report;
             let outcome = match outcome {
                 order::LiveOutcome::Applied => LiveOutcome::Applied,
                 order::LiveOutcome::Ready => LiveOutcome::Ready,

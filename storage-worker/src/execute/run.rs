@@ -115,7 +115,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
             Done::Checked(report.ok_or(OrderError::Stopped)?)
         }
         // Boxed, so that the future of every other order stays small.
-        Order::Live(order) => Done::Live(Box::pin(run_live(domains, order, context)).await?),
+        Order::Live(order) => Done::Live(Box::new(Box::pin(run_live(domains, order, context)).await?)),
         Order::MapVolumes(order) => Done::Mapped(block::map_volumes(storage, order, context.run_dir.as_deref()).await?),
         Order::ChangeKeys(order) => blocks.change_keys(order).await.map(|()| Done::DomainChanged)?,
         Order::CheckKeys(order) => Done::KeysChecked(blocks.check_keys(order).await?),

@@ -15,6 +15,12 @@ impl Chain {
         Ok(if content == Content::Unallocated { length } else { 0 })
     }
 
+    /// The length of the range from `offset` that the tables of the entire chain show as zeros, up to `limit`.
+    pub(crate) fn zeros_at(&mut self, offset: u64, limit: u64) -> Result<u64, FlattenError> {
+        let (content, length) = self.view_at(offset, limit)?;
+        Ok(if matches!(content, Content::Unallocated | Content::Zero) { length } else { 0 })
+    }
+
     /// The first part of `range` in which the flattened layers hold one kind of content.
     pub(crate) fn first_run(&mut self, range: Range<u64>) -> Result<(ClusterKind, Range<u64>), FlattenError> {
         let (content, length) = self.content_at(range.start, range.end - range.start)?;

@@ -74,7 +74,7 @@ pub enum Done {
     Checked(CheckReport),
     /// The sizes of the leaves that could be read.
     Measured(Vec<LeafSizes>),
-    Live(super::LiveReport),
+    Live(Box<super::LiveReport>),
     /// A block domain was created or extended, durably.
     Layout(LayoutResult),
     /// One page of a block domain's marks and owner records.

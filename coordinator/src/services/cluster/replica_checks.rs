@@ -6,8 +6,10 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::coverage::omissions;
 use sdm_state::replicas::health;
+use sdm_state::replicas::lost_writes;
 use sdm_state::tables::replicas::Replica;
 
+use super::status_checks::push_checks;
 use super::status_checks::push_warnings;
 use crate::present;
 
@@ -26,6 +28,7 @@ const CHECKS: [(Reason, Check); 7] = [
 ];
 
 pub(super) fn replica_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
+    push_checks(checks, Reason::WritesLost, "error", lost_writes::errors(state));
     for (reason, check) in CHECKS {
         let warnings: Warnings = state.replicas.values().flat_map(|replica| check(state, replica)).collect();
         push_warnings(checks, reason, warnings);
@@ -112,7 +115,13 @@ fn diverged(_: &State, replica: &Replica) -> Warnings {
         return Vec::new();
     }
     let name = &replica.name;
-    let message =
-        format!("replica {name} differed from its source, so points before the last comparison may have wrong data");
-    vec![(message, format!("check the storage, then: sdm replica sync {name} --compare"))]
+    let message = format!(
+        "replica {name} differed from its source: either the source has lost writes, or points before the last comparison have wrong data"
+    );
+    vec![(
+        message,
+        format!(
+            "hold the last point before that comparison, and check the guest's data, QEMU and the storage; then: sdm replica sync {name} --compare"
+        ),
+    )]
 }

@@ -46,11 +46,15 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
 }
 
 pub(crate) fn push_warnings(checks: &mut Vec<v1::HealthCheck>, code: Reason, all: Vec<(String, String)>) {
+    push_checks(checks, code, "warn", all);
+}
+
+pub(super) fn push_checks(checks: &mut Vec<v1::HealthCheck>, code: Reason, severity: &str, all: Vec<(String, String)>) {
     let more = all.len().saturating_sub(LISTED_MAX);
     let next = all.first().map(|(_, hint)| hint.clone()).unwrap_or_default();
-    checks.extend(all.into_iter().take(LISTED_MAX).map(|(message, hint)| check(code, "warn", message, hint)));
+    checks.extend(all.into_iter().take(LISTED_MAX).map(|(message, hint)| check(code, severity, message, hint)));
     if more > 0 {
-        checks.push(check(code, "warn", format!("and {more} more of these"), next));
+        checks.push(check(code, severity, format!("and {more} more of these"), next));
     }
 }
 

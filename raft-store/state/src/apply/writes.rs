@@ -404,6 +404,11 @@ impl State {
         if garbage.kind == GarbageKind::ClosedAttempt {
             self.index.attempt_garbage.insert((garbage.txn, garbage.id));
         }
+        if garbage.lost_writes.is_some() {
+            self.index.lost_writes.insert(garbage.id);
+        } else {
+            self.index.lost_writes.remove(&garbage.id);
+        }
         let old = self.garbage.get(&garbage.id).map(|old| old.work.clone());
         self.index_work(owner, old, Some(&garbage.work));
         let freed = self.count_trash(garbage.id, garbage.trash.as_deref());
@@ -420,6 +425,7 @@ impl State {
         self.index.waiting_garbage.remove(garbage);
         self.index.garbage_in.remove(&(garbage.place.domain, id));
         self.index.garbage_by_creator.remove(&(garbage.creator, id));
+        self.index.lost_writes.remove(&id);
         self.index.attempt_garbage.remove(&(garbage.txn, id));
         let old = garbage.work.clone();
         self.index_work(Owner::Deletion(id), Some(old), None);

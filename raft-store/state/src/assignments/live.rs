@@ -16,6 +16,7 @@ use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::Operation;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Attempt;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -87,6 +88,7 @@ impl State {
             }
             LiveForm::SnapshotByCommit { .. } => {
                 order.freeze = true;
+                order.holds_leaves = self.meta.feature_level >= LEVEL_11;
                 order.refuses_paused = true;
                 order.recorded = recorded_checksums(self, txn, order.repeated);
             }

@@ -84,6 +84,8 @@ pub(crate) struct Index {
     pub garbage_in: imbl::OrdSet<(DomainId, Token)>,
     /// Garbage by the attempt that created its files.
     pub garbage_by_creator: imbl::OrdSet<(Token, Token)>,
+    /// The garbage that is held for its leaf's lost writes.
+    pub lost_writes: imbl::OrdSet<Token>,
     pub extents: ExtentIndex,
     pub unsettled_keys: UnsettledKeys,
     /// Placements with a projection, assigned or not, by domain.

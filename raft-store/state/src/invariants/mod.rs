@@ -304,6 +304,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.garbage_in == state.index.garbage_in
         && fresh.index.extents == state.index.extents
         && fresh.index.garbage_by_creator == state.index.garbage_by_creator
+        && fresh.index.lost_writes == state.index.lost_writes
         && fresh.index.projecting == state.index.projecting
         && fresh.index.open_by_age == state.index.open_by_age
         && fresh.index.attachments_in == state.index.attachments_in

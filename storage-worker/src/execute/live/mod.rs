@@ -4,6 +4,8 @@
 //!
 //! - `snapshot`, `grow`, `mirror`, `merge`, `switch`, `plug`, `unplug`, `stop`: one action each.
 //! - `commit_leaves`, `switch_leaves`: the two actions of a snapshot by active commits.
+//! - `scan`: starts and pivots copies and active commits, without losing a write to a fault of QEMU.
+//! - `leaf_comparison`: verifies the result of a sync's active commits.
 //! - `merge_checks`: refuses a merge that would lose something.
 //! - `zeros`: keeps a commit from making a thin volume thick.
 //! - `view`: waits for libvirt's earlier calls, and reads a disk's chain.
@@ -17,6 +19,7 @@ mod commit_leaves;
 mod confinement;
 mod grow;
 mod guest;
+mod leaf_comparison;
 mod leases;
 mod merge;
 mod merge_checks;

@@ -1,7 +1,7 @@
 //! Completes the ready active commits of several disks, and puts new leaves on them at one instant.
 //!
 //! ```text
-//!  freeze ──► note ──► suspend ──► pivot each ──► mark each ──► one snapshot ──► resume ──► thaw
+//!  freeze ──► note ──► suspend ──► pivot each ──► mark each ──► one snapshot ──► resume ──► thaw ──► compare
 //! ```
 //! Each disk follows the rule of `switch`: its old chain is complete until its mark exists, and the new one from then on.
 //! The new chain also reads correctly while QEMU still writes below its empty leaf.
@@ -115,7 +115,8 @@ impl Live<'_> {
                 });
             }
         }
-        self.measure_both_chains(report).await
+        let report = self.measure_both_chains(report).await?;
+        if report.outcome == LiveOutcome::Applied { self.compare_leaves(report).await } else { Ok(report) }
     }
 
     /// Decides each disk by its mark, because QEMU is gone.

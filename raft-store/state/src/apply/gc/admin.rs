@@ -63,6 +63,9 @@ impl State {
             }
             (None, _) => None,
         };
+        if row.held.is_none() {
+            row.lost_writes = None;
+        }
         let domain = if row.place.whole_domain { None } else { Some(row.place.domain) };
         self.put_garbage(row);
         Outcome { domain, ..Outcome::default() }

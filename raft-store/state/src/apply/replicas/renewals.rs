@@ -7,14 +7,23 @@ use crate::state::State;
 use crate::state::replicas::put_replica;
 use crate::tables::catalog::Volume;
 use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::garbage::LostWrites;
 use crate::tables::replicas::CommittedLeaf;
+use crate::tables::replicas::Comparison;
 use crate::tables::replicas::LeafPlace;
+use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::DiskId;
+use sdm_proto::names::Name;
 use sdm_proto::token::Token;
+
+// Stored values, not messages: the state hash covers them.
+const HOLD_REASON: &str = "its leaf may have writes that QEMU's active commit has lost";
+const HELD_BY: &str = "sdm";
 
 fn committed_leaf(state: &State, disk: &ReplicaDisk, row: &Volume, place: LeafPlace) -> Option<Box<CommittedLeaf>> {
     let since = newest_point(state, disk)?.origin?;
@@ -24,6 +33,7 @@ fn committed_leaf(state: &State, disk: &ReplicaDisk, row: &Volume, place: LeafPl
 /// Keeps the old leaf for the sync's copy. Call it when a committed transaction has turned its placement into garbage.
 pub(in crate::apply) fn leaf_replaced(state: &mut State, txn: &Txn, source: DiskId, leaf: &Volume, garbage: Token) {
     let Spec::RenewAnchors { replica: name, .. } = &txn.spec else { return };
+    hold_if_different(state, txn, source, garbage);
     let Some((mut replica, row)) = state.replicas.get(name).cloned().zip(state.garbage.get(&garbage).cloned()) else {
         return;
     };
@@ -35,6 +45,32 @@ pub(in crate::apply) fn leaf_replaced(state: &mut State, txn: &Txn, source: Disk
     }
     state.put_garbage(Garbage { reader: Some(name.clone()), ..row });
     put_replica(state, replica);
+}
+
+fn hold_if_different(state: &mut State, txn: &Txn, source: DiskId, garbage: Token) {
+    let Some(switched) = txn.live().and_then(|live| live.switched.as_ref()) else { return };
+    let Some(difference) = switched.differences.iter().find(|difference| difference.disk == source) else { return };
+    let Some(row) = state.garbage.get(&garbage).cloned() else { return };
+    let since_ms = state.meta.clock_ms;
+    let hold = Hold { reason: HOLD_REASON.to_owned(), by: HELD_BY.to_owned(), txn: txn.id, since_ms };
+    let lost_writes = Box::new(LostWrites { difference: *difference, point: None });
+    state.put_garbage(Garbage { held: Some(hold), lost_writes: Some(lost_writes), ..row });
+}
+
+/// Holds a new point that was made from a leaf whose writes the source lacks. The next sync compares, because the point
+/// differs from its anchor.
+pub(super) fn hold_sound_point(state: &mut State, replica: &mut Replica, point: &Name, copies: &[PointCopy]) {
+    for leaf in copies.iter().filter_map(|copy| copy.committed_leaf.as_deref()) {
+        let LeafPlace::Garbage(id) = leaf.place else { continue };
+        let Some(mut garbage) = state.garbage.get(&id).cloned() else { continue };
+        let Some(lost) = &mut garbage.lost_writes else { continue };
+        lost.point = Some(point.clone());
+        state.put_garbage(garbage);
+        replica.must_compare = Some(Comparison::ChangedOutside);
+        if !replica.policy.held.contains(point) {
+            replica.policy.held.push(point.clone());
+        }
+    }
 }
 
 /// Records the anchors that an aborted renewal has left without a name. The cleanup deletes them after the next point.

@@ -11,6 +11,7 @@ use crate::plan::increments::base_of;
 use crate::plan::increments::layers_up_to;
 use crate::plan::replicas::known_replica;
 use crate::plan::replicas::locks::has_reader;
+use crate::plan::replicas::lost_writes;
 use crate::plan::vm::live::plan_snapshot_disks;
 use crate::plan::vm::live_merge::Merge;
 use crate::runs::qemu::avoids_active_commit;
@@ -105,6 +106,9 @@ pub(crate) fn can_renew(state: &State, replica: &Replica, disks: &[DiskId]) -> b
 }
 
 fn can_commit_leaf(state: &State, disk: &ReplicaDisk) -> bool {
+    if avoids_active_commit(state, disk.source) || lost_writes::has_lost_writes(state, disk.source) {
+        return false;
+    }
     let Some(merge) = Merge::of_leaf(state, disk.source) else { return false };
     let position = anchor(state, disk).and_then(|id| own_layer(state, disk.source, id));
     let is_over_anchor = position.and_then(|at| merge.disk.volumes.get(at)) == Some(&merge.lower.id);

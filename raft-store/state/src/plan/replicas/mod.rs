@@ -4,11 +4,13 @@
 //! - `health`: damaged files, sound points, and the files that are due for verification.
 //! - `expiry`: the points that the retention drops, and their merges.
 //! - `locks`: lets syncs and readers of snapshots run beside each other.
+//! - `lost_writes`: the sources that differed from their old leaves after an active commit.
 
 pub mod anchors;
 pub mod expiry;
 pub mod health;
 pub(crate) mod locks;
+pub mod lost_writes;
 
 use std::collections::BTreeSet;
 

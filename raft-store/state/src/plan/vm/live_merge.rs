@@ -112,7 +112,10 @@ impl<'s> Merge<'s> {
             refusal.hint(hint)
         })?;
         let is_kept = |row: &&Garbage| {
-            row.held.as_ref().is_some_and(|hold| hold.txn != row.txn) && row.volumes.contains(&self.lower.id)
+            // A transaction holds its own garbage after a crash. The guest has written such volumes since then.
+            let is_held_by_operator = row.held.as_ref().is_some_and(|hold| hold.txn != row.txn);
+            let is_only_copy = row.lost_writes.as_ref().is_some_and(|lost| lost.point.is_none());
+            (is_held_by_operator || is_only_copy) && row.volumes.contains(&self.lower.id)
         };
         let Some(held) = state.garbage_in(domain.id).find(is_kept) else { return Ok(()) };
         let message = format!("cannot {what} while its VM runs: garbage on hold contains volume {}", self.lower.id);

@@ -15,6 +15,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
 use sdm_proto::names::Name;
+use sdm_proto::report::LeafDifference;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
@@ -105,6 +106,17 @@ pub struct Garbage {
     /// The replica whose sync copies a leaf from here. Nothing deletes the garbage while that sync needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reader: Option<Name>,
+    /// Set while it is held because its leaf may have writes that the disk lacks. From level 11 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_writes: Option<Box<LostWrites>>,
+}
+
+/// What a sync has found when it compared an anchor with the leaf that QEMU had committed into it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LostWrites {
+    pub difference: LeafDifference,
+    /// The restore point that was made from the leaf, and so has all of its writes.
+    pub point: Option<Name>,
 }
 
 /// A deleted disk as it was.
@@ -175,6 +187,7 @@ impl Garbage {
             volumes: Vec::new(),
             has_foreign_records: false,
             reader: None,
+            lost_writes: None,
         }
     }
 

@@ -1,9 +1,11 @@
 //! Syncs under a running VM, which renew their anchors by active commits and copy the old leaves.
 
+use crate::live::fixture::FAULTY_QEMU;
 use crate::live::fixture::LiveFixture;
 use crate::live::fixture::build;
 use crate::live::fixture::end_run;
 use crate::live::fixture::refusal;
+use crate::live::fixture::report_qemu;
 use crate::live::fixture::result;
 use crate::replicas::syncs::commit;
 use crate::replicas::syncs::replica;
@@ -19,13 +21,16 @@ use sdm_proto::order::Changes;
 use sdm_proto::order::LiveAction;
 use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
+use sdm_proto::report::LeafDifference;
 use sdm_state::Command;
 use sdm_state::live::volume_placements;
+use sdm_state::replicas::lost_writes;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::replicas::Comparison;
 use sdm_state::tables::replicas::Method;
 use sdm_state::tables::replicas::ReplicaChange;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::live::LiveOutcome;
 use sdm_state::tables::txn::live::LiveOutcome::Applied;
 use sdm_state::tables::txn::live::LiveOutcome::Ready;
@@ -73,12 +78,16 @@ fn is_renewal(fixture: &LiveFixture, txn: TxnId) -> bool {
 }
 
 fn switch(fixture: &mut LiveFixture, txn: TxnId, disks: &[DiskId], has_no_gap: bool) {
+    report_switch(fixture, txn, SwitchedLeaves { disks: disks.to_vec(), has_no_gap, differences: Vec::new() });
+}
+
+fn report_switch(fixture: &mut LiveFixture, txn: TxnId, switched: SwitchedLeaves) {
     let order = fixture.order(txn);
     assert_eq!(order.action, LiveAction::SwitchLeaves);
-    let is_whole = disks.len() == order.disks.len();
+    let is_whole = switched.disks.len() == order.disks.len();
     let outcome = if is_whole { Applied } else { LiveOutcome::Unchanged(refusal(Reason::BlockJobFailed)) };
     let Report::Live(mut live) = result(&fixture.world.state, &order, outcome) else { unreachable!() };
-    live.switched = Some(SwitchedLeaves { disks: disks.to_vec(), has_no_gap });
+    live.switched = Some(switched);
     fixture.report(txn, Report::Live(live));
 }
 
@@ -289,4 +298,43 @@ fn a_failed_copy_releases_the_old_leaves_and_the_next_sync_compares() {
     begin_sync(&mut fixture);
     finish(&mut fixture);
     assert_eq!(method(&fixture), COMPARED);
+}
+
+#[test]
+fn a_sync_under_a_faulty_qemu_takes_an_ordinary_snapshot() {
+    let mut fixture = synced();
+    report_qemu(&mut fixture.world, FAULTY_QEMU);
+    let txn = begin_sync(&mut fixture);
+    assert!(!is_renewal(&fixture, txn));
+    finish(&mut fixture);
+    assert_eq!(method(&fixture), Method::Increment);
+    assert_clean(&fixture);
+}
+
+#[test]
+fn a_leaf_that_differs_from_its_anchor_is_held_with_its_point_until_an_operator_releases_it() {
+    let mut fixture = synced();
+    let (old, disks) = (fixture.root(), fixture.disks.to_vec());
+    let txn = begin_sync(&mut fixture);
+    fixture.answer(txn, Ready);
+    assert!(fixture.order(txn).holds_leaves);
+    let differences = vec![LeafDifference { disk: old.id, bytes: Some(4096) }];
+    report_switch(&mut fixture, txn, SwitchedLeaves { disks, has_no_gap: true, differences });
+    finish(&mut fixture);
+    fixture.collect();
+    let point = replica(&fixture.world).points.last().unwrap().name.clone();
+    assert_eq!(fixture.is_held(old.placement), Some(true));
+    assert_eq!(replica(&fixture.world).policy.held, std::slice::from_ref(&point));
+    let errors = lost_writes::errors(&fixture.world.state);
+    assert!(errors.len() == 1 && errors[0].1.contains(&format!("--point {point}")), "{errors:?}");
+
+    let txn = begin_sync(&mut fixture);
+    assert!(!is_renewal(&fixture, txn), "that QEMU is not trusted again");
+    finish(&mut fixture);
+    assert_eq!(method(&fixture), Method::Comparison(Comparison::ChangedOutside));
+    assert_eq!(lost_writes::errors(&fixture.world.state), errors);
+
+    let garbage = fixture.world.state.garbage.values().find(|row| row.placement == Some(old.placement)).unwrap().id;
+    commit(&mut fixture.world, Spec::Garbage(GarbageOrder::Unhold { garbage }));
+    assert_eq!(lost_writes::errors(&fixture.world.state), []);
 }

@@ -134,7 +134,10 @@ fn problems(replica: &v1::Replica) -> Vec<(&'static str, String)> {
         ));
     }
     if replica.diverged {
-        fields.push(("diverged", "points before the last comparison may have wrong data".to_owned()));
+        fields.push((
+            "diverged",
+            "the source has lost writes, or points before the last comparison have wrong data".to_owned(),
+        ));
     }
     fields
 }

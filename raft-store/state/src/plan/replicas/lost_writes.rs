@@ -1,0 +1,56 @@
+//! Reports the disks that differed from their old leaves after a sync's active commit.
+
+use crate::state::State;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::LostWrites;
+use sdm_proto::human::bytes_text;
+use sdm_proto::ids::DiskId;
+
+fn all(state: &State) -> impl Iterator<Item = (&Garbage, &LostWrites)> {
+    let rows = state.index.lost_writes.iter().filter_map(|id| state.garbage.get(id));
+    rows.filter_map(|row| Some((row, row.lost_writes.as_deref()?)))
+}
+
+pub(crate) fn has_lost_writes(state: &State, disk: DiskId) -> bool {
+    all(state).any(|(_, lost)| lost.difference.disk == disk)
+}
+
+/// A message and a hint for each old leaf that is still held.
+#[must_use]
+pub fn errors(state: &State) -> Vec<(String, String)> {
+    all(state).map(|(garbage, lost)| (message(state, garbage, lost), hint(garbage, lost))).collect()
+}
+
+fn message(state: &State, garbage: &Garbage, lost: &LostWrites) -> String {
+    let id = lost.difference.disk;
+    let disk = state.disks.get(&id).map_or_else(|| format!("disk {id}"), |disk| format!("disk {}", disk.name));
+    let txn = garbage.txn;
+    match lost.difference.bytes {
+        Some(bytes) => format!(
+            "{disk} lacks {} of its guest's writes, which QEMU's active commit lost in transaction {txn}",
+            bytes_text(bytes)
+        ),
+        None => format!(
+            "{disk} may lack writes of its guest, because it could not be read for the comparison after QEMU's active \
+             commit in transaction {txn}"
+        ),
+    }
+}
+
+fn hint(garbage: &Garbage, lost: &LostWrites) -> String {
+    let id = garbage.id;
+    let recovery = match garbage.reader.as_ref().zip(lost.point.as_ref()) {
+        Some((replica, point)) => format!(
+            "the held point {point} has all writes up to that moment: `sdm replica restore {replica} --point {point} --to \
+             DOMAIN`"
+        ),
+        None => format!(
+            "the old chain has all writes up to that moment: `sdm gc show {id}` names its directory, from which qemu-img \
+             convert can copy its leaf"
+        ),
+    };
+    format!(
+        "stop the VM; {recovery}; copy newer files from the damaged disk; upgrade QEMU and check worker.qemu_backports; \
+         then release the old chain: `sdm gc unhold {id}`"
+    )
+}
