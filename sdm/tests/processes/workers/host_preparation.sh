@@ -9,8 +9,8 @@ mount -t tmpfs -o mode=755 none /run
 mkdir -p /run/{bin,units,dev} && cp -a "$3"/dev/* /run/dev && install "$1" /run/bin/sdm
 mount --bind "$3/srv" /srv && mount --bind "$3/etc" /etc && mount --bind /run/dev /dev
 mount -t tmpfs -o mode=755 none /var/lib
-# This machine's own watchdog must not be detected.
-for path in /sys/class/watchdog /sys/module/watchdog; do [ ! -d $path ] || mount -t tmpfs none $path; done
+# This machine's own watchdog and NFS client must not be detected.
+for path in /sys/class/watchdog /sys/module; do [ ! -d $path ] || mount -t tmpfs none $path; done
 printf '%s:x:%s::/:/bin/false\n' root 0:0 sdm 736:736 libvirt-qemu 737:737 sanlock 738:738 >/etc/passwd
 printf '%s:x:%s:\n' root 0 sdm 736 libvirt-qemu 737 sanlock 738 libvirt 739 >/etc/group
 export PATH=/run/bin:$PATH
@@ -76,6 +76,16 @@ expect 0 "prepare --local-domain /srv/new/fast/" "changed  the user libvirt-qemu
 rm /run/restarts
 expect 0 "prepare --local-domain /srv/new/fast" "this host is prepared"
 [[ $output != *changed* && ! -e /run/restarts ]]
+
+# The NFS client is checked once its module is loaded, and only the operator changes its parameter.
+[[ $output != *NFS* ]]
+parameter=/sys/module/nfs/parameters/recover_lost_locks
+mkdir -p ${parameter%/*} && echo Y >$parameter
+expect 5 "check --no-vms" "MISSING  the NFS client stops a QEMU"
+expect 5 prepare "MISSING  the NFS client stops a QEMU" "echo N >$parameter"
+[ "$(cat $parameter)" = Y ]
+echo N >$parameter
+expect 0 check "ok       the NFS client stops a QEMU"
 
 # A VM that an earlier release started, and the rule that its manual advised.
 vm=6f1c2a0e-8f0b-4c53-9d0e-0d6a2d0f7a11

@@ -6,6 +6,7 @@
 //! - `qemu`: warns of the known faults of the installed QEMU.
 //! - `sanlock`: the steps for sanlock and the watchdog.
 //! - `luns`, `multipath`, `lvm_filter`, `lvm_scan`: the steps for block domains. `devices` finds their LUNs.
+//! - `nfs`: the step for the NFS client.
 //! - `domains`: creates local domains.
 
 mod devices;
@@ -14,6 +15,7 @@ mod luns;
 mod lvm_filter;
 mod lvm_scan;
 mod multipath;
+mod nfs;
 mod qemu;
 mod sanlock;
 mod steps;
@@ -124,6 +126,7 @@ impl HostCommand {
             vms::check_apparmor(&mut steps);
             qemu::check(&mut steps, &global.configuration);
         }
+        nfs::check(&mut steps);
         // A domain needs the worker.
         if steps.is_prepared() {
             for domain in &domains {
