@@ -13,6 +13,7 @@ use std::os::unix::fs::symlink;
 pub const RELEASE_0_1: &str = "ad40abb";
 pub const RELEASE_0_2: &str = "68ed16d";
 pub const RELEASE_0_3: &str = "002d7f1";
+pub const RELEASE_0_4: &str = "5308168";
 
 /// The path of one of a release's fixtures.
 pub fn file(release: &str, name: &str) -> String {

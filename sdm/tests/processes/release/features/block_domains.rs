@@ -8,9 +8,8 @@ use sdm_test_cluster::text_of;
 use serde_json::json;
 use std::path::Path;
 
-#[test]
-fn disks_on_the_lun_have_their_bytes_and_can_be_changed() {
-    let upgraded = UpgradedCluster::start();
+fn disks_on_the_lun_have_their_bytes_and_can_be_changed(release: &str) {
+    let upgraded = UpgradedCluster::start(release);
     for image in ["db", "db@mon", "db@tue", "db@wed"] {
         upgraded.assert_holds(image, image);
     }
@@ -28,9 +27,8 @@ fn disks_on_the_lun_have_their_bytes_and_can_be_changed() {
     nothing_is_open(&upgraded.sdm);
 }
 
-#[test]
-fn a_disk_is_recovered_from_the_lun_without_a_cluster() {
-    let upgraded = UpgradedCluster::unpack();
+fn a_disk_is_recovered_from_the_lun_without_a_cluster(release: &str) {
+    let upgraded = UpgradedCluster::unpack(release);
     let target = upgraded.fixture.cluster.scratch().dir("recovered");
     let lun = upgraded.path("san.lun");
     let recovered =
@@ -43,9 +41,8 @@ fn a_disk_is_recovered_from_the_lun_without_a_cluster() {
     assert!(is_found, "no file in {} has the guest data", directory.display());
 }
 
-#[test]
-fn the_detached_volume_group_attaches_to_another_cluster() {
-    let upgraded = UpgradedCluster::start_new_cluster();
+fn the_detached_volume_group_attaches_to_another_cluster(release: &str) {
+    let upgraded = UpgradedCluster::start_new_cluster(release);
     upgraded.done(&format!("domain attach --device {} --no-sanlock", upgraded.path("shelf.lun")));
     upgraded.await_reach("shelf");
     assert_eq!(upgraded.done("disk show archive")["labels"], json!({"env": "prod"}));
@@ -60,9 +57,8 @@ fn the_detached_volume_group_attaches_to_another_cluster() {
 }
 
 /// No test has a SCSI device, so this follows the key only in the cluster's state.
-#[test]
-fn the_scsi_key_is_kept_and_is_revoked_when_its_host_is_down() {
-    let mut upgraded = UpgradedCluster::unpack();
+fn the_scsi_key_is_kept_and_is_revoked_when_its_host_is_down(release: &str) {
+    let mut upgraded = UpgradedCluster::unpack(release);
     let recorded = upgraded.recorded_text("scsi-key");
     let assert_key = |upgraded: &UpgradedCluster, state: &str| {
         let fencing = upgraded.done("domain show fenced")["block"]["fencing"].clone();
@@ -84,3 +80,11 @@ fn the_scsi_key_is_kept_and_is_revoked_when_its_host_is_down() {
     upgraded.fixture.start_member();
     assert_key(&upgraded, "revoking");
 }
+
+for_each_release!(
+    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4],
+    disks_on_the_lun_have_their_bytes_and_can_be_changed,
+    a_disk_is_recovered_from_the_lun_without_a_cluster,
+    the_detached_volume_group_attaches_to_another_cluster,
+    the_scsi_key_is_kept_and_is_revoked_when_its_host_is_down
+);

@@ -1,19 +1,22 @@
-//! Uses what release 0.3 added, from the archive that `record-features.sh` writes.
+//! Uses what releases 0.3 and 0.4 added, from the archive that `record-features.sh` writes.
 //!
 //! - `block_domains`: disks on a LUN, a detached volume group, and SCSI keys.
+//! - `changed_luns`: a drained LUN and an accepted domain.
 //! - `replicas`: a replica, and increments.
-//! - `definitions`: a VM's definition and its firmware state.
+//! - `restore_points`: a held and a damaged point, and mirrors.
+//! - `definitions`: a VM's definition and its firmware state, and a cloned VM.
 //! - `wwid`: makes an unpacked LUN pass for the recorded one.
 
 mod block_domains;
+mod changed_luns;
 mod definitions;
 mod replicas;
+mod restore_points;
 mod wwid;
 
 use super::answers::Comparison;
 use super::answers::replay;
 use super::fixture::Fixture;
-use super::fixture::RELEASE_0_3;
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Sdm;
 use sdm_test_cluster::Topology;
@@ -34,8 +37,8 @@ struct UpgradedCluster {
 
 impl UpgradedCluster {
     /// Starts no process.
-    fn unpack() -> Self {
-        let fixture = Fixture::unpack_archive(RELEASE_0_3, "features.tar.gz");
+    fn unpack(release: &str) -> Self {
+        let fixture = Fixture::unpack_archive(release, "features.tar.gz");
         for lun in ["san.lun", "fenced.lun"] {
             wwid::update_label(&fixture.cluster.path(lun));
         }
@@ -46,16 +49,16 @@ impl UpgradedCluster {
     }
 
     /// Starts the recorded member and worker.
-    fn start() -> Self {
-        let mut upgraded = Self::unpack();
+    fn start(release: &str) -> Self {
+        let mut upgraded = Self::unpack(release);
         upgraded.fixture.start_member();
         upgraded.start_worker();
         upgraded
     }
 
     /// Starts a new cluster with the empty domains `main` and `spare`, and leaves the recorded one stopped.
-    fn start_new_cluster() -> Self {
-        let upgraded = Self::unpack();
+    fn start_new_cluster(release: &str) -> Self {
+        let upgraded = Self::unpack(release);
         let cluster = Cluster::start(&Topology::standard());
         for domain in ["main", "spare"] {
             cluster.make_domain(domain);
@@ -124,14 +127,18 @@ impl UpgradedCluster {
         serde_json::from_slice(&std::fs::read(file).expect("the manifest exists")).expect("the manifest is JSON")
     }
 
-    /// Checks that a VM has the firmware state that was recorded at a point. No command prints that state, so this reads
-    /// it from the manifest of a new replica.
+    /// The firmware state of a VM that has `disk`. No command prints it, so this reads the manifest of a new replica.
     #[track_caller]
-    fn assert_firmware(&self, vm: &str, disk: &str, point: u32) {
+    fn firmware(&self, vm: &str, disk: &str) -> Value {
         self.done(&format!("replica create probe --vm {vm} --to spare"));
         self.done("replica sync probe");
-        let manifest = self.manifest(&format!("probe.{disk}"));
-        let is_equal = manifest["vm"]["firmware"] == self.recorded_vm(point)["firmware"];
+        self.manifest(&format!("probe.{disk}"))["vm"]["firmware"].clone()
+    }
+
+    /// Checks that a VM has the firmware state that was recorded at a point.
+    #[track_caller]
+    fn assert_firmware(&self, vm: &str, disk: &str, point: u32) {
+        let is_equal = self.firmware(vm, disk) == self.recorded_vm(point)["firmware"];
         assert!(is_equal, "{vm} lacks the firmware state of point {point}");
     }
 
@@ -141,12 +148,16 @@ impl UpgradedCluster {
     }
 }
 
-#[test]
-fn commands_give_the_recorded_answers_and_state_hashes() {
-    let mut upgraded = UpgradedCluster::unpack();
-    replay(RELEASE_0_3, &Sdm::default(), "offline", Comparison::Files);
+fn commands_give_the_recorded_answers_and_state_hashes(release: &str) {
+    let mut upgraded = UpgradedCluster::unpack(release);
+    replay(release, &Sdm::default(), "offline", Comparison::Files);
     upgraded.fixture.start_member();
-    replay(RELEASE_0_3, &upgraded.sdm, "queries", Comparison::RecordedObjects);
+    replay(release, &upgraded.sdm, "queries", Comparison::RecordedObjects);
     upgraded.start_worker();
-    replay(RELEASE_0_3, &upgraded.sdm, "changes", Comparison::NewObjects);
+    replay(release, &upgraded.sdm, "changes", Comparison::NewObjects);
 }
+
+for_each_release!(
+    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4],
+    commands_give_the_recorded_answers_and_state_hashes
+);

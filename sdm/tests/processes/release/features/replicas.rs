@@ -16,9 +16,8 @@ fn points(upgraded: &UpgradedCluster) -> Vec<String> {
     names(upgraded.done("replica show web")["points"].as_array().expect("a replica has points"))
 }
 
-#[test]
-fn each_point_restores() {
-    let upgraded = UpgradedCluster::start();
+fn each_point_restores(release: &str) {
+    let upgraded = UpgradedCluster::start(release);
     let points = points(&upgraded);
     assert_eq!(points.len(), 3, "{points:?}");
     for (number, point) in (1..).zip(&points) {
@@ -31,9 +30,8 @@ fn each_point_restores() {
     upgraded.assert_firmware("web-1", "web-root-1", 1);
 }
 
-#[test]
-fn the_replica_takes_a_further_sync_and_merges_its_points() {
-    let upgraded = UpgradedCluster::start();
+fn the_replica_takes_a_further_sync_and_merges_its_points(release: &str) {
+    let upgraded = UpgradedCluster::start(release);
     let point = upgraded.done("replica sync web")["point"].clone();
     // A sync compares once the recording is 30 days old. It must not distrust the anchor for another reason.
     let is_due = point["method_reason"].as_str().is_some_and(|reason| reason.contains("periodic"));
@@ -56,12 +54,11 @@ fn the_replica_takes_a_further_sync_and_merges_its_points() {
     nothing_is_open(&upgraded.sdm);
 }
 
-#[test]
-fn a_new_cluster_restores_from_the_directory() {
+fn a_new_cluster_restores_from_the_directory(release: &str) {
     if !ready("a restore from a replica's directory", &[Need::Tool("qemu-img")]) {
         return;
     }
-    let upgraded = UpgradedCluster::start_new_cluster();
+    let upgraded = UpgradedCluster::start_new_cluster(release);
     let restore = format!("replica restore web --dir {} --to main", upgraded.path("spare"));
     upgraded.done(&restore);
     for disk in DISKS {
@@ -75,9 +72,8 @@ fn a_new_cluster_restores_from_the_directory() {
     upgraded.assert_holds("web-root-1", "web-root@point-1");
 }
 
-#[test]
-fn the_increments_apply_in_a_new_cluster() {
-    let upgraded = UpgradedCluster::start_new_cluster();
+fn the_increments_apply_in_a_new_cluster(release: &str) {
+    let upgraded = UpgradedCluster::start_new_cluster(release);
     let file = |day: &str| upgraded.path(&format!("increments/{day}.qcow2"));
     upgraded.done(&format!("disk import {} --name db --domain main", file("mon")));
     upgraded.sdm.refused(&["disk", "import", &file("wed"), "--onto", "db"]).says(5, "WRONG_BASE", &["tue"]);
@@ -89,11 +85,19 @@ fn the_increments_apply_in_a_new_cluster() {
     }
 }
 
-#[test]
-fn a_new_increment_applies_to_the_disk_that_the_release_imported() {
-    let upgraded = UpgradedCluster::start();
+fn a_new_increment_applies_to_the_disk_that_the_release_imported(release: &str) {
+    let upgraded = UpgradedCluster::start(release);
     let file = upgraded.path("new.qcow2");
     upgraded.done(&format!("disk export db {file} --snapshot wed --since tue"));
     upgraded.done(&format!("disk import {file} --onto standby"));
     upgraded.assert_holds("standby", "db@wed");
 }
+
+for_each_release!(
+    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4],
+    each_point_restores,
+    the_replica_takes_a_further_sync_and_merges_its_points,
+    a_new_cluster_restores_from_the_directory,
+    the_increments_apply_in_a_new_cluster,
+    a_new_increment_applies_to_the_disk_that_the_release_imported
+);
