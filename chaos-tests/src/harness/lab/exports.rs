@@ -5,12 +5,13 @@ use super::Lab;
 use anyhow::Context;
 use anyhow::Result;
 
-/// The mount options of oVirt's hosts.
-const MOUNT_OPTIONS: &str = "soft,nosharecache,timeo=100,retrans=3,proto=tcp";
+/// The mount options of oVirt's hosts, which also use `soft`.
+const MOUNT_OPTIONS: &str = "nosharecache,timeo=100,retrans=3,proto=tcp";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
     V4_2,
+    V4_1,
     /// Mounted with `nolock`, as oVirt does.
     V3,
 }
@@ -21,6 +22,8 @@ pub struct Export {
     name: &'static str,
     version: Version,
     options: &'static str,
+    /// The mount option `soft` or `hard`.
+    recovery: &'static str,
     /// Its position among the lab's exports, from 1.
     number: usize,
     is_served: bool,
@@ -28,7 +31,7 @@ pub struct Export {
 
 impl Export {
     pub fn new(name: &'static str, version: Version) -> Self {
-        Self { name, version, options: "root_squash", number: 0, is_served: true }
+        Self { name, version, options: "root_squash", recovery: "soft", number: 0, is_served: true }
     }
 
     /// Replaces the export option `root_squash`.
@@ -36,10 +39,15 @@ impl Export {
         Self { options, ..self }
     }
 
+    /// Makes the hosts' calls wait for the server without a time limit.
+    pub fn hard(self) -> Self {
+        Self { recovery: "hard", ..self }
+    }
+
     /// A version 4 client uses one connection for all addresses of a server, so only version 3 gets one per export.
     fn address(&self) -> String {
         match self.version {
-            Version::V4_2 => "10.77.1.3".to_owned(),
+            Version::V4_2 | Version::V4_1 => "10.77.1.3".to_owned(),
             Version::V3 => format!("10.77.1.{}", 10 + self.number),
         }
     }
@@ -63,16 +71,18 @@ impl Lab {
     pub(super) fn mount(&self, host: Guest, export: &Export) -> Result<()> {
         let version = match export.version {
             Version::V4_2 => "nfsvers=4.2",
+            Version::V4_1 => "nfsvers=4.1",
             Version::V3 => "nfsvers=3,nolock",
         };
         let (from, at) = (export.remote_path(), format!("/mnt/{}", export.name));
-        self.run(host, &format!("mkdir -p {at}; mount -t nfs -o {MOUNT_OPTIONS},{version} {from} {at}")).map(drop)
+        let options = format!("{},{MOUNT_OPTIONS},{version}", export.recovery);
+        self.run(host, &format!("mkdir -p {at}; mount -t nfs -o {options} {from} {at}")).map(drop)
     }
 
     /// Starts the NFS server, or applies changes of the exports to it.
     pub fn start_server(&self) -> Result<()> {
         let mut script = ": >/etc/exports\n".to_owned();
-        for export @ Export { name, version, options, number, is_served } in &self.exports {
+        for export @ Export { name, version, options, number, is_served, .. } in &self.exports {
             if *is_served || *version == Version::V3 {
                 let line = format!("/data/{name} 10.77.1.0/24(rw,sync,no_subtree_check,fsid={number},{options})");
                 script += &format!("echo '{line}' >>/etc/exports\n");
@@ -94,8 +104,19 @@ impl Lab {
         self.run(Guest::Server, "/lab/nfsd stop").map(drop)
     }
 
+    /// Makes the server drop a host's version 4 lease and locks, as if the host had been silent for too long.
+    pub fn expire_nfs_lease(&self, host: Guest) -> Result<()> {
+        self.step(&format!("the NFS server expires the lease of {host}"));
+        let script = format!(
+            "clients=$(grep -l '^address: \"10.77.1.{}:' /proc/fs/nfsd/clients/*/info)
+             for info in $clients; do echo expire >${{info%info}}ctl; done",
+            host as u8
+        );
+        self.run(Guest::Server, &script).map(drop)
+    }
+
     /// Takes one export from both hosts, or gives it back. On version 3 its address stops answering, so calls hang
-    /// until they time out. On version 4.2 it is unexported, so calls fail at once.
+    /// until they time out. On version 4 it is unexported, so calls fail at once.
     pub fn set_served(&mut self, name: &str, is_served: bool) -> Result<()> {
         self.step(&format!("the export {name} {}", if is_served { "returns" } else { "is lost" }));
         let export = self.exports.iter_mut().find(|export| export.name == name);

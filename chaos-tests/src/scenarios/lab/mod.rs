@@ -13,6 +13,7 @@
 //! - `ownership`: workers of different users, with and without root squashing
 //! - `replicas`: backups of disks from one export to the other
 //! - `vms`: a running VM, with libvirt and QEMU nested in the hosts
+//! - `lost_locks`: the NFS server expires the lease of that VM's host
 
 mod array;
 mod changed_luns;
@@ -22,6 +23,7 @@ mod iscsi;
 mod job;
 mod leases;
 mod leases_host;
+mod lost_locks;
 mod ownership;
 mod replicas;
 mod scsi_fencing;
@@ -88,6 +90,8 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "vm-backup-and-move", group: Group::Vms, run: vms::backup_and_move },
     Scenario { name: "vm-server-stops", group: Group::Vms, run: vms::server_stops },
     Scenario { name: "vm-host-loses-power", group: Group::Vms, run: vms::host_loses_power },
+    Scenario { name: "vm-loses-locks-soft", group: Group::Vms, run: lost_locks::on_soft_mount },
+    Scenario { name: "vm-loses-locks-hard", group: Group::Vms, run: lost_locks::on_hard_mount },
     Scenario { name: "thin-guests", group: Group::Iscsi, run: thin_guests::run },
     Scenario { name: "scsi-fencing", group: Group::Iscsi, run: scsi_fencing::run },
     Scenario { name: "changed-luns", group: Group::Luns, run: changed_luns::run },
