@@ -10,9 +10,9 @@ use sdm_test_cluster::rig::DOMAIN_1;
 use sdm_test_cluster::rig::DOMAIN_2;
 use sdm_test_cluster::rig::HOST_1;
 use sdm_test_cluster::rig::HOST_2;
-use sdm_test_cluster::rig::LARGE_DISK_BYTES;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::LibvirtHost;
+use sdm_test_cluster::rig::MEDIUM_DISK_BYTES;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::split_arguments;
 use sdm_test_cluster::text_of;
@@ -171,7 +171,7 @@ fn await_history(rig: &Rig, id: &str, expected: &str) {
 
 #[test]
 fn points_have_all_disks_of_one_instant_and_survive_a_killed_qemu() {
-    sync_under_a_guest(Layout::fixed_qemu(), LARGE_DISK_BYTES);
+    sync_under_a_guest(Layout::fixed_qemu(), MEDIUM_DISK_BYTES);
 }
 
 #[test]

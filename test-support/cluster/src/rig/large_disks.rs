@@ -19,6 +19,9 @@ use std::time::Duration;
 /// How much of a disk one qcow2 table maps.
 pub const BYTES_PER_TABLE: u64 = 512 << 20;
 
+/// A disk with many tables, on which the guest still allocates slowly. It suits tests that copy their disks often.
+pub const MEDIUM_DISK_BYTES: u64 = LARGE_DISK_BYTES / 2;
+
 const SLOW_STORAGE_BYTES: u64 = 16 << 30;
 const READ_DELAY: Duration = Duration::from_millis(2);
 

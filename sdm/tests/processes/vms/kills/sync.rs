@@ -6,6 +6,7 @@ use super::assert_runs;
 use super::restart;
 use sdm_test_cluster::rig::DOMAIN_2;
 use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::MEDIUM_DISK_BYTES;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::rig::Vm;
 use sdm_test_cluster::text_of;
@@ -32,7 +33,8 @@ pub const STEPS: &[&str] = &[
 
 /// Returns the VM, which runs, and the method of the interrupted sync's point.
 pub fn run(rig: &mut Rig, step: &str, case: &Case) -> (Vm, String) {
-    let vm = rig.running_large_vm("vm", DISKS);
+    let vm = rig.create_vm_with_size("vm", DISKS, MEDIUM_DISK_BYTES);
+    rig.host(HOST_1).start_vm(&vm);
     // One anchor is then raw, and the other qcow2.
     rig.sdm.done(&["snapshot", "create", "data", "base"]);
     rig.sdm.done(&["replica", "create", "r", "--vm", "vm", "--to", DOMAIN_2]);

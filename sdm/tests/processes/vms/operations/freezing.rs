@@ -116,7 +116,7 @@ fn assert_says(history: &str, expected: &str) {
 
 #[test]
 fn a_sync_renews_its_anchor_while_the_guest_is_frozen() {
-    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let Some(rig) = Rig::start(Layout::fixed_qemu()) else { return };
     let (vm, agent) = running_vm_with_agent(&rig);
     rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", sdm_test_cluster::rig::DOMAIN_2]);
     rig.sdm.done(&["replica", "sync", "r"]);

@@ -200,7 +200,7 @@ fn the_backup_cycle_copies_only_the_changes_and_keeps_the_format() {
 #[test]
 fn death_after_a_finished_merge_under_an_idle_guest_loses_nothing() {
     let Some(rig) = Rig::start(Layout { sanlock: true, ..Layout::default() }) else { return };
-    let (host, vm) = (rig.host(HOST_1), rig.running_large_vm("web", &["root"]));
+    let (host, vm) = (rig.host(HOST_1), rig.running_vm("web", &["root"]));
     snapshot(&rig, &vm, "root", "a");
     snapshot(&rig, &vm, "root", "b");
     for (name, failpoint) in [("b", "live.pull.finished"), ("a", "live.commit.finished")] {
