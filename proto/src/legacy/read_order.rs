@@ -334,6 +334,7 @@ impl Reader<'_> {
             repeated: order.repeated,
             volume: read_optional_id(&order.volume_id, "volume")?,
             holds_leaves: false,
+            distrusts_qemu: false,
             recorded: order.recorded.iter().map(recorded).collect::<Result<_, Malformed>>()?,
             foreign_volume: order.foreign_volume,
             refuses_paused: false,

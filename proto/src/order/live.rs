@@ -32,6 +32,9 @@ pub struct LiveOrder {
     /// The cluster keeps an old leaf that is reported to differ from its anchor. Below level 11 it would ignore that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holds_leaves: bool,
+    /// A sync has found lost writes, so no QEMU counts as fixed until an operator has dealt with them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub distrusts_qemu: bool,
     /// The size that a growth asks for.
     pub size: u64,
     pub freeze: bool,

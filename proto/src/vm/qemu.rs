@@ -91,18 +91,23 @@ impl QemuFault {
 
     fn affects(self, release: QemuRelease) -> bool {
         let facts = self.facts();
-        if release < facts.first_affected || facts.fixed.last().is_some_and(|last| release >= *last) {
+        let is_after_last_fix = facts.fixed.last().is_some_and(|last| release >= *last);
+        if release < facts.first_affected || is_after_last_fix {
             return false;
         }
+        if release.2 >= DEVELOPMENT_MICRO {
+            return true;
+        }
         let fix = facts.fixed.iter().find(|fix| fix.series() == release.series());
-        let has_fix = fix.is_some_and(|fix| release >= *fix);
-        !has_fix || release.2 >= DEVELOPMENT_MICRO
+        fix.is_none_or(|fix| release < *fix)
     }
+}
 
-    /// The nearest later release that has the fix.
-    fn needed_after(self, release: Option<QemuRelease>) -> Option<QemuRelease> {
-        self.facts().fixed.iter().copied().find(|fix| Some(*fix) > release)
-    }
+/// The nearest later release in the table that has none of the faults.
+fn needed_after(release: QemuRelease) -> Option<QemuRelease> {
+    let is_sound = |later: &QemuRelease| !QemuFault::VARIANTS.iter().any(|fault| fault.affects(*later));
+    let fixes = QemuFault::VARIANTS.iter().flat_map(|fault| fault.facts().fixed).copied();
+    fixes.filter(|fix| *fix > release).filter(is_sound).min()
 }
 
 /// An operator's declaration that one build has the fix of a fault. It names the build, because a VM keeps the QEMU with
@@ -208,8 +213,11 @@ impl QemuBuild {
     /// A sentence about one of its faults.
     #[must_use]
     pub fn warning(&self, fault: QemuFault) -> String {
-        let verb = if self.release.is_some() { "" } else { "may have a fault by which it " };
-        format!("{self} {verb}{}", fault.facts().effect)
+        let effect = fault.facts().effect;
+        match self.release {
+            Some(_) => format!("{self} {effect}"),
+            None => format!("the version of QEMU is unknown, and some versions {effect}"),
+        }
     }
 
     /// The upgrade that ends a fault, or the declaration of its backport.
@@ -219,10 +227,10 @@ impl QemuBuild {
             return "let the worker's user send commands to QEMU's monitor through libvirt, and restart the worker"
                 .to_owned();
         };
-        let needed = fault.needed_after(Some(release)).map(|needed| needed.to_string()).unwrap_or_default();
+        let needed = needed_after(release).map_or_else(|| "a later release".to_owned(), |needed| needed.to_string());
         let backport = Backport { fault, build: self.build() }.to_string();
         format!(
-            "upgrade QEMU to {needed} or a later release with the fix, and then restart or migrate its VMs; if this build \
+            "upgrade QEMU to {needed} or another release without known faults, and then restart or migrate its VMs; if this build \
              has the fix, add {} to worker.qemu_backports and restart the worker",
             quoted(&backport)
         )
@@ -273,13 +281,11 @@ mod tests {
     }
 
     #[test]
-    fn the_hint_names_a_release_that_has_the_fix() {
+    fn the_hint_names_a_release_without_faults() {
         for (major, minor, micro) in [(7, 2, 0), (8, 2, 2), (10, 0, 2), (10, 0, 50), (10, 1, 5), (10, 2, 0), (11, 0, 1)]
         {
             let release = QemuRelease(major, minor, micro);
-            for fault in QemuBuild::new(release, "", &[]).faults {
-                assert!(!fault.affects(fault.needed_after(Some(release)).unwrap()), "{release} {fault:?}");
-            }
+            assert_eq!(faults_of(&needed_after(release).unwrap().to_string()), [], "{release}");
         }
         assert!(QemuBuild::new(QemuRelease(10, 1, 5), "", &[]).hint(DiscardCorruptsQcow2).contains("to 10.2.4"));
     }

@@ -18,6 +18,7 @@ use crate::tables::runs::Uuid;
 use crate::tables::txn::Spec;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 
@@ -85,12 +86,22 @@ fn obstacle(state: &State, disk: &Disk, volume: &Volume, merge: &PendingMerge) -
     (is_delayed || is_locked || is_synced || follows_child || has_no_turn).then_some(Obstacle::Busy)
 }
 
-/// Another try after a slow scan would only pause the guest again.
 fn may_run_under_guest(state: &State, disk: &Disk, merge: &PendingMerge) -> bool {
+    // Another try after a slow scan would only pause the guest again.
     let was_too_slow = merge.error.as_ref().is_some_and(|error| error.reason == Reason::QemuScanTooSlow);
+    if !merge.under_guest || was_too_slow {
+        return false;
+    }
     let Some(run) = crate::runs::run_of_disk(state, disk.id) else { return false };
-    let is_host_live = state.workers.get(&run.worker()).is_some_and(Worker::takes_work);
-    merge.under_guest && !was_too_slow && is_host_live && !run.is_migrating()
+    // The switch would keep the disk locked until the guest runs.
+    let is_halted = run.sides.iter().any(|side| side.halt.is_some());
+    let has_guard = state.workers.get(&run.worker()).is_some_and(|host| host.takes_work() && host.is_0_5_or_later());
+    has_guard && !is_halted && !run.is_migrating()
+}
+
+/// Whether sdm itself has begun the transaction, to merge a volume.
+pub(crate) fn is_background_merge(state: &State, txn: TxnId) -> bool {
+    state.index.pending_merges.running.values().any(|id| *id == txn)
 }
 
 fn is_locked_as_a_whole(state: &State, domain: DomainId) -> bool {

@@ -1,6 +1,7 @@
 //! Derives the order for the current stage of a transaction on a running VM.
 
 use super::OrderWithStream;
+use crate::pending_merges::is_background_merge;
 use crate::plan;
 use crate::plan::shared_storage::block_guests;
 use crate::plan::vm::live_merge::Merge;
@@ -68,6 +69,7 @@ impl State {
             run_ended: live.is_after_run(attempt),
             cancel: attempt.settles,
             repeated: self.work_of(Self::work_owner(txn))?.is_repeated(),
+            distrusts_qemu: live.distrusts_qemu,
             attempt: attempt.token.to_string(),
             ..LiveOrder::default()
         };
@@ -81,7 +83,8 @@ impl State {
                 order.volume = Some(volume.uuid());
                 // A later sync can delete the anchor, but no sync follows a removal.
                 let replica = self.index.replica_steps.get(&txn.id).and_then(|name| self.replicas.get(name));
-                order.refuses_paused = replica.is_some_and(|replica| !replica.is_removed);
+                let is_of_sync = replica.is_some_and(|replica| !replica.is_removed);
+                order.refuses_paused = is_of_sync || is_background_merge(self, txn.id);
                 let is_foreign_in = |disk: &DiskId| self.chain(*disk).any(|row| row.id == volume && row.disk != *disk);
                 order.foreign_volume = live.disks.iter().any(is_foreign_in);
                 order.recorded = recorded_checksums(self, txn, order.repeated);

@@ -8,6 +8,7 @@ use crate::tables::runs::Run;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::LiveForm;
 use crate::tables::txn::live::Stage;
+use sdm_proto::vm::QemuFault;
 
 /// Why a guest is or may be paused or frozen, as users see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,10 +18,12 @@ pub enum Condition {
     LostInSnapshot,
     /// The worker was lost in a switch, perhaps between the suspend and the resume.
     LostInSwitch,
+    /// The worker was lost in a block job on a faulty QEMU, perhaps while it paused the guest for the scan.
+    LostInScan,
 }
 
 impl Condition {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Reported(Halt::Suspended),
         Self::Reported(Halt::NoSpace),
         Self::Reported(Halt::IoError),
@@ -29,6 +32,7 @@ impl Condition {
         Self::Reported(Halt::Frozen),
         Self::LostInSnapshot,
         Self::LostInSwitch,
+        Self::LostInScan,
     ];
 
     /// Otherwise the guest is paused.
@@ -58,6 +62,7 @@ impl Condition {
             Self::Reported(Halt::Paused) => "other",
             Self::Reported(Halt::Frozen) | Self::LostInSnapshot => "snapshot",
             Self::LostInSwitch => "switch",
+            Self::LostInScan => "scan",
         }
     }
 
@@ -75,6 +80,7 @@ impl Condition {
             Self::Reported(Halt::Frozen) => "is frozen for a snapshot, and its guest agent has not confirmed a thaw",
             Self::LostInSnapshot => "may be frozen, because its worker was lost during a snapshot",
             Self::LostInSwitch => "may be paused, because its worker was lost while it switched a disk's chain",
+            Self::LostInScan => "may be paused, because its worker was lost in a block job that begins with a pause",
         }
     }
 
@@ -110,6 +116,9 @@ impl Condition {
             Self::LostInSwitch => {
                 format!("start the worker on host {host}, which resumes the guest; do not resume it by hand")
             }
+            Self::LostInScan => {
+                format!("start the worker on host {host}, which resumes the guest, or run there: virsh resume {vm}")
+            }
         }
     }
 }
@@ -128,6 +137,8 @@ pub fn condition(state: &State, run: &Run) -> Option<Condition> {
 /// What the loss of the VM's worker may leave behind.
 pub(crate) fn interrupted(state: &State, run: &Run) -> Option<Condition> {
     let is_own = |txn: &&Txn| txn.live().is_some_and(|live| live.vm == run.id && live.run_ended.is_none());
+    let qemu = run.sides.first().and_then(|side| side.qemu.as_ref());
+    let pauses_for_scans = qemu.is_some_and(|qemu| qemu.has(QemuFault::MirrorMissesWrites));
     state.open_txns_from(0).filter(is_own).find_map(|txn| {
         let has_begun = state.work_of(State::work_owner(txn)).is_none_or(|work| work.attempts > 0);
         if !has_begun {
@@ -139,6 +150,8 @@ pub(crate) fn interrupted(state: &State, run: &Run) -> Option<Condition> {
             Some(Condition::LostInSnapshot)
         } else if stage == Stage::Switch {
             Some(Condition::LostInSwitch)
+        } else if pauses_for_scans && matches!(stage, Stage::Mirror | Stage::Commit) {
+            Some(Condition::LostInScan)
         } else {
             None
         }

@@ -15,11 +15,20 @@ use std::collections::BTreeMap;
 /// The VMs that a warning names. It counts the others.
 const NAMED_MAX: usize = 3;
 
+/// Whether a sync has found lost writes that no operator has dealt with. The table of faults or a declared backport is
+/// then wrong, perhaps on every host.
+pub(crate) fn has_lost_writes(state: &State) -> bool {
+    !state.index.lost_writes.is_empty()
+}
+
 /// Whether a plan should do without an active commit of the disk's leaf. This only chooses the method: a worker of 0.5
 /// asks QEMU itself before it starts a job.
 pub(crate) fn avoids_active_commit(state: &State, disk: DiskId) -> bool {
     if state.meta.feature_level < LEVEL_11 {
         return false;
+    }
+    if has_lost_writes(state) {
+        return run_of_disk(state, disk).is_some();
     }
     let Some(side) = run_of_disk(state, disk).and_then(|run| run.sides.first()) else { return false };
     match &side.qemu {

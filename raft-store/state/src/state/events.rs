@@ -264,7 +264,9 @@ fn chain_change_text(state: &State, new: &Disk) -> String {
     };
     let snapshot = |id: &VolumeId| state.volumes.get(id)?.snapshot.as_ref();
     let newest = new.volumes.iter().rev().nth(1).and_then(snapshot);
-    if let Some(created) = newest.filter(|snapshot| snapshot.txn == txn.id) {
+    if txn.adds_leaf() {
+        "an empty leaf was added".to_owned()
+    } else if let Some(created) = newest.filter(|snapshot| snapshot.txn == txn.id) {
         format!("snapshot {} created", created.name)
     } else if let (Spec::RevertSnapshot { .. } | Spec::RevertVm { .. }, Some(newest)) = (&txn.spec, newest) {
         format!("reverted to snapshot {}", newest.name)

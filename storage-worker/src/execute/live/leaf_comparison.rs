@@ -3,6 +3,7 @@
 //! Both are frozen once the guest writes a new leaf, and they are from one instant if the switch had no gap. The comparison
 //! does not depend on the table of QEMU's faults, so it also finds an unknown fault and a wrongly declared backport.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sdm_proto::human::bytes_text;
@@ -28,15 +29,16 @@ use crate::flatten::Chain;
 use crate::flatten::ChainBuilder;
 use crate::flatten::LayerFormat;
 use crate::hypervisor::StableVolume;
+use crate::order::Failure;
 use crate::order::LiveDisk;
 use crate::order::LiveOutcome;
 use crate::order::LiveReport;
 use crate::order::Refusal;
 use crate::runs::NoteKind;
 
-/// A finding counts only if this many attempts make it. The order of the first may lack the newest extents of a thin
-/// volume, and a read can fail once.
-const ATTEMPTS: u32 = 3;
+/// The attempts after which volumes that cannot be read are reported. Their delays add up to about five minutes. The
+/// storage can fail for a while, and an order can lack the newest extents of a thin volume.
+const READ_ATTEMPTS: u32 = 10;
 
 const CHUNK_BYTES: u64 = 1 << 20;
 const SECTOR_BYTES: usize = 512;
@@ -47,51 +49,64 @@ struct SwitchedNote {
     /// The new placement of the first disk, which only one transaction has.
     placement: Uuid,
     frozen: bool,
-    attempts: u32,
-    differences: Vec<LeafDifference>,
+    /// The attempts that could not read the volumes of a disk.
+    failed_reads: u32,
+    /// The bytes that differ, for each disk that has been compared.
+    compared: BTreeMap<Uuid, u64>,
 }
 
 impl Live<'_> {
-    /// Completes the report of a switch after which all disks have their new leaves.
+    /// Records that the old leaves and the anchors are from one instant, so that a later attempt compares them too.
+    pub(super) fn note_gapless_switch(&self, frozen: bool) -> Result<(), OrderError> {
+        let placement = self.first_placement()?;
+        self.write_switched_note(&SwitchedNote { placement, frozen, failed_reads: 0, compared: BTreeMap::new() })
+    }
+
+    /// Completes the report of a switch.
     pub(super) async fn compare_leaves(&self, mut report: LiveReport) -> Result<LiveReport, OrderError> {
-        let Some(first) = self.order.disks.first() else { return Ok(report) };
-        let placement = new_chain(first)?.placement;
         let switched = report.switched.get_or_insert_default();
-        let mut note = match self.switched_note(placement)? {
-            Some(note) => note,
-            None if switched.has_no_gap => {
-                SwitchedNote { placement, frozen: report.frozen, attempts: 0, differences: Vec::new() }
+        // After a gap the guest may have written into the anchors, so a difference would prove nothing.
+        let note = if report.outcome == LiveOutcome::Applied { self.switched_note()? } else { None };
+        let Some(mut note) = note else {
+            if !switched.disks.is_empty() && report.note.is_empty() {
+                "the switch was interrupted, so the anchors were not compared with the old leaves"
+                    .clone_into(&mut report.note);
             }
-            // The guest may have written into the anchors, so a difference would prove nothing.
-            None => return Ok(report),
+            return Ok(report);
         };
-        self.write_switched_note(&note)?;
         step("live.leaves.comparing")?;
-        if note.attempts < ATTEMPTS {
-            note.differences = self.differences().await?;
-            note.attempts = if note.differences.is_empty() { ATTEMPTS } else { note.attempts + 1 };
-            self.write_switched_note(&note)?;
-        }
-        if let Some(difference) = note.differences.first() {
+        let differences = self.differences(&mut note).await?;
+        if let Some(difference) = differences.first() {
             let finding = self.writes_lost(difference);
-            if note.attempts < ATTEMPTS {
-                return Err(OrderError::Refused(finding));
+            let is_incomplete = note.compared.len() < self.order.disks.len();
+            if is_incomplete && note.failed_reads < READ_ATTEMPTS && !self.order.run_ended {
+                return Err(OrderError::Failed(Failure { message: finding.message, hint: String::new() }));
             }
             tracing::error!(vm = self.order.vm_name, "{}", finding.message);
-            // An unknown chain is what makes an older cluster keep the old leaves and tell an operator.
-            if !self.order.holds_leaves {
+            // An unknown chain makes an older cluster keep the old leaves and tell an operator. The run's end does too.
+            if !self.order.holds_leaves && !self.order.run_ended {
                 return Ok(LiveOutcome::Unknown(finding).into());
             }
             report.note = finding.message;
         }
         switched.has_no_gap = true;
-        switched.differences = note.differences;
+        if self.order.holds_leaves {
+            switched.differences = differences;
+        }
         report.frozen = note.frozen;
         Ok(report)
     }
 
-    fn switched_note(&self, placement: Uuid) -> Result<Option<SwitchedNote>, OrderError> {
-        let content = self.run_dir()?.note(NoteKind::Switched, self.order.vm).map_err(note_failed)?;
+    fn first_placement(&self) -> Result<Uuid, OrderError> {
+        let first = self.order.disks.first().ok_or_else(|| invalid("the order has no disk"))?;
+        Ok(new_chain(first)?.placement)
+    }
+
+    /// After the run, the order may have come to a worker that runs no VMs.
+    fn switched_note(&self) -> Result<Option<SwitchedNote>, OrderError> {
+        let Ok(run_dir) = self.run_dir() else { return Ok(None) };
+        let placement = self.first_placement()?;
+        let content = run_dir.note(NoteKind::Switched, self.order.vm).map_err(note_failed)?;
         let note = content.and_then(|content| serde_json::from_slice::<SwitchedNote>(&content).ok());
         Ok(note.filter(|note| note.placement == placement))
     }
@@ -101,21 +116,38 @@ impl Live<'_> {
         self.run_dir()?.write_note(NoteKind::Switched, self.order.vm, &content).map_err(note_failed)
     }
 
-    async fn differences(&self) -> Result<Vec<LeafDifference>, OrderError> {
+    /// Compares the disks that no earlier attempt has compared, and returns those that are not known to be equal.
+    async fn differences(&self, note: &mut SwitchedNote) -> Result<Vec<LeafDifference>, OrderError> {
         let mut differences = Vec::new();
         for disk in &self.order.disks {
-            let bytes = match self.differing_bytes(disk).await {
-                Ok(0) => continue,
-                Ok(bytes) => Some(bytes),
-                Err(_) if self.context.cancel.is_set() => return Err(OrderError::Stopped),
-                Err(error) => {
-                    tracing::warn!(disk = %disk.disk, ?error, "cannot compare an anchor with the old leaf");
-                    None
-                }
+            let bytes = match note.compared.get(&disk.disk) {
+                Some(bytes) => Some(*bytes),
+                None => self.try_comparison(disk).await?,
             };
-            differences.push(LeafDifference { disk: DiskId::from_uuid(disk.disk), bytes });
+            if let Some(bytes) = bytes {
+                note.compared.insert(disk.disk, bytes);
+            }
+            if bytes != Some(0) {
+                differences.push(LeafDifference { disk: DiskId::from_uuid(disk.disk), bytes });
+            }
         }
+        if note.compared.len() < self.order.disks.len() {
+            note.failed_reads += 1;
+        }
+        self.write_switched_note(note)?;
         Ok(differences)
+    }
+
+    /// `None` if the volumes cannot be read.
+    async fn try_comparison(&self, disk: &LiveDisk) -> Result<Option<u64>, OrderError> {
+        match self.differing_bytes(disk).await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(_) if self.context.cancel.is_set() => Err(OrderError::Stopped),
+            Err(error) => {
+                tracing::warn!(disk = %disk.disk, ?error, "cannot compare an anchor with the old leaf");
+                Ok(None)
+            }
+        }
     }
 
     /// Reads every range that the old leaf holds, from that leaf and through the anchor.
@@ -185,7 +217,7 @@ impl Live<'_> {
             None => format!("disk {disk} of VM {name} cannot be compared with its old leaf; the worker's log says why"),
         };
         let hint = format!(
-            "stop the VM: `sdm vm stop {}`; the old chain then becomes held garbage, and has all writes up to this sync",
+            "stop the VM: `sdm vm stop {}`; the sync then makes a point that has all writes up to its start; hold and restore that point",
             shell_word(name)
         );
         cause(Reason::WritesLost, message, hint)

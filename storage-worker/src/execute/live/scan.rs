@@ -53,6 +53,8 @@ enum Scan {
     Refused(Refusal),
     /// The guest was resumed before the scan's end, to limit its pause.
     TooSlow,
+    /// The suspend alone took that long, so no job was started.
+    SlowSuspend,
     /// Another program has resumed the guest.
     Disturbed,
 }
@@ -64,7 +66,8 @@ impl Live<'_> {
             return Ok(None);
         }
         let qemu = self.hypervisor()?.qemu(self.order.vm).await?;
-        Ok(qemu.has(QemuFault::MirrorMissesWrites).then_some(qemu))
+        let is_faulty = qemu.has(QemuFault::MirrorMissesWrites) || self.order.distrusts_qemu;
+        Ok(is_faulty.then_some(qemu))
     }
 
     /// Sends the call that starts a copy or an active commit. Returns why no job that may be pivoted has started.
@@ -78,20 +81,19 @@ impl Live<'_> {
         let mut is_first = true;
         loop {
             let scan = self.scan(disk, device, call.clone()).await?;
-            let may_repeat = match &scan {
+            let (may_repeat, refusal) = match scan {
                 Scan::Complete => return Ok(None),
-                Scan::Refused(refusal) => return Ok(Some(refusal.clone())),
+                Scan::Refused(refusal) => return Ok(Some(refusal)),
                 // A second scan is fast if the first has left all tables in QEMU's cache.
-                Scan::TooSlow => is_first && disk.old.leaf().qcow2 && self.warm_tables(disk, device).await?,
-                Scan::Disturbed => is_first,
+                Scan::TooSlow if is_first => (self.warm_tables(disk, device).await?, self.too_slow(&qemu)),
+                Scan::TooSlow | Scan::SlowSuspend => (is_first, self.too_slow(&qemu)),
+                Scan::Disturbed => (is_first, self.overlapped(&qemu)),
             };
-            let view = self.cancel_unproven(disk, self.view_again(disk, device).await?).await?;
-            if !may_repeat || view.side != Side::Old || view.job.is_some() {
-                return Ok(Some(if matches!(scan, Scan::TooSlow) {
-                    self.too_slow(&qemu)
-                } else {
-                    self.overlapped(&qemu)
-                }));
+            let view = self.view_again(disk, device).await?;
+            let view = self.cancel_unproven(disk, view).await?;
+            let is_idle = view.side == Side::Old && view.job.is_none();
+            if !may_repeat || !is_idle {
+                return Ok(Some(refusal));
             }
             is_first = false;
         }
@@ -115,7 +117,8 @@ impl Live<'_> {
         self.try_call(Call::Pivot { device: device.to_owned() }).await
     }
 
-    async fn pivot_obstacle(&self, disk: &LiveDisk) -> Result<Option<Refusal>, OrderError> {
+    /// Why the disk's job must not be pivoted.
+    pub(super) async fn pivot_obstacle(&self, disk: &LiveDisk) -> Result<Option<Refusal>, OrderError> {
         let note = self.run_dir()?.note(NoteKind::Scan, disk.disk).map_err(note_failed)?;
         if note == Some(scan_note(disk)?) {
             return Ok(None);
@@ -131,24 +134,32 @@ impl Live<'_> {
         }
         let lock = self.lock_guest().await?;
         self.run_dir()?.remove_note(NoteKind::Scan, disk.disk).map_err(note_failed)?;
-        let mut deadline = None;
-        if self.is_running().await? {
-            self.note_suspension(&Suspension::Flush)?;
-            step("live.scan.noted")?;
-            let begun = Instant::now();
-            deadline = self.suspend().await?.then_some(begun + SUSPENSION_MAX);
-            step("live.scan.suspended")?;
-        }
-        if deadline.is_none() {
+        let Some(suspended_at) = self.suspend_for_scan().await? else {
             // Something else has paused the guest. The scan does not prolong that pause, and must not delay its end.
             drop(lock);
             return self.scan_paused(disk, device, call, None).await;
-        }
-        let scan = self.scan_paused(disk, device, call, deadline).await?;
+        };
+        let scan = self.scan_paused(disk, device, call, Some(suspended_at + SUSPENSION_MAX)).await?;
         self.resume().await?;
+        let pause = suspended_at.elapsed().min(SUSPENSION_MAX);
         step("live.scan.resumed")?;
         self.forget_suspension()?;
+        // The lock is still held, so the scan of another disk cannot add its pause to this one.
+        tokio::time::sleep(pause).await;
         Ok(scan)
+    }
+
+    /// Returns when the pause began, or `None` if the guest was paused already. The caller holds the VM's lock.
+    async fn suspend_for_scan(&self) -> Result<Option<Instant>, OrderError> {
+        if !self.is_running().await? {
+            return Ok(None);
+        }
+        self.note_suspension(&Suspension::Flush)?;
+        step("live.scan.noted")?;
+        let begun = Instant::now();
+        let is_suspended = self.suspend().await?;
+        step("live.scan.suspended")?;
+        Ok(is_suspended.then_some(begun))
     }
 
     async fn scan_paused(
@@ -160,6 +171,9 @@ impl Live<'_> {
     ) -> Result<Scan, OrderError> {
         let write_count = async || self.hypervisor()?.write_count(self.order.vm, device.to_owned()).await;
         let writes_before = write_count().await?;
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Ok(Scan::SlowSuspend);
+        }
         if let Some(refusal) = self.try_call(call).await? {
             return Ok(Scan::Refused(refusal));
         }
@@ -191,6 +205,9 @@ impl Live<'_> {
 
     /// Lets a job that will be cancelled finish its scan. Returns whether it has.
     async fn warm_tables(&self, disk: &LiveDisk, device: &str) -> Result<bool, OrderError> {
+        if !disk.old.leaf().qcow2 {
+            return Ok(false);
+        }
         // The limit does not apply to the scan. It keeps the job from copying, and from becoming ready.
         self.set_speed(&self.view_again(disk, device).await?, PAUSED_BYTES_PER_SECOND).await?;
         let begun = Instant::now();
@@ -212,7 +229,7 @@ impl Live<'_> {
             qemu.warning(QemuFault::MirrorMissesWrites),
             self.order.vm_name
         );
-        let hint = format!("stop or suspend the VM first; or {}", qemu.upgrade_hint(QemuFault::MirrorMissesWrites));
+        let hint = format!("stop the VM first; or {}", qemu.upgrade_hint(QemuFault::MirrorMissesWrites));
         cause(Reason::QemuScanTooSlow, message, hint)
     }
 

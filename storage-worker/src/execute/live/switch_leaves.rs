@@ -116,7 +116,7 @@ impl Live<'_> {
             }
         }
         let report = self.measure_both_chains(report).await?;
-        if report.outcome == LiveOutcome::Applied { self.compare_leaves(report).await } else { Ok(report) }
+        self.compare_leaves(report).await
     }
 
     /// Decides each disk by its mark, because QEMU is gone.
@@ -132,7 +132,8 @@ impl Live<'_> {
                 }
             }
         }
-        self.measure_both_chains(LiveReport { switched: Some(switched), ..outcome.into() }).await
+        let report = self.measure_both_chains(LiveReport { switched: Some(switched), ..outcome.into() }).await?;
+        self.compare_leaves(report).await
     }
 
     async fn measure_both_chains(&self, mut report: LiveReport) -> Result<LiveReport, OrderError> {
@@ -187,6 +188,9 @@ impl Live<'_> {
             return Ok(Some(refusal));
         }
         for leaf in leaves.iter_mut() {
+            if let Some(obstacle) = self.pivot_obstacle(&leaf.commit).await? {
+                return Ok(Some(obstacle));
+            }
             match self.prepare_pivot(leaf).await {
                 Ok(()) => {}
                 Err(OrderError::Stopped) => return Err(OrderError::Stopped),
@@ -225,6 +229,9 @@ impl Live<'_> {
             has_no_gap &= self.full_target(leaf.disk).await.is_none();
         }
         report.switched.get_or_insert_default().has_no_gap = has_no_gap;
+        if has_no_gap {
+            self.note_gapless_switch(report.frozen)?;
+        }
         Ok(refusal)
     }
 

@@ -296,7 +296,8 @@ impl State {
             if self.projections.contains(&old.id) && block::layout(self, domain).is_some() {
                 self.project(context, placement);
             }
-            let evidence = txn.spec.describe().supersedes.unwrap_or("a newer placement replaced it");
+            let cause = if txn.adds_leaf() { Some("an empty leaf was added") } else { txn.spec.describe().supersedes };
+            let evidence = cause.unwrap_or("a newer placement replaced it");
             let id = self.discard(context, &old, txn.id, Kind::Superseded, evidence, 0);
             // `discard` saw the disk's new chain, but the garbage holds the old one.
             if let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() {

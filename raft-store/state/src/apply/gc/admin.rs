@@ -209,7 +209,9 @@ impl State {
         }
         let Owner::Job(id) = owner else { return false };
         let target = self.jobs.get(&id).and_then(|job| job.target);
-        work.attempts > 0
+        // A move that has added a leaf copies the frozen volumes for the second time.
+        let has_added_leaf = self.owning_txn(owner).and_then(Txn::live).is_some_and(|live| live.frozen_leaf.is_some());
+        (work.attempts > 0 || has_added_leaf)
             && !self.needs_result(owner)
             && target.is_some_and(|target| self.check_space(target, 1).is_err())
     }

@@ -88,6 +88,9 @@ impl State {
 
     /// Checks that an attempt of a finished transaction is known not to have committed.
     fn check_not_committed(&self, id: TxnId, txn: &Txn, token: Token) -> Result<(), String> {
+        if txn.live().is_some_and(|live| live.frozen_leaf.is_some()) {
+            return Err(format!("transaction {id} has added a leaf, and may have committed this placement for it"));
+        }
         let Phase::Committed(outcome) = &txn.phase else { return Ok(()) };
         let placement = token.placement(self.cluster_id());
         let by_stage = self.created_by_stage(txn, placement);

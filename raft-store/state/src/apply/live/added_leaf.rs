@@ -10,6 +10,7 @@
 use super::effects;
 use super::stages;
 use crate::apply::ApplyContext;
+use crate::pending_merges::is_background_merge;
 use crate::state::State;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -33,7 +34,7 @@ pub(super) fn can_help(state: &State, txn: &Txn, cause: &Refusal) -> bool {
         return false;
     }
     // Each merge in the background would leave the next one.
-    let is_in_background = state.index.pending_merges.running.values().any(|id| *id == txn.id);
+    let is_in_background = is_background_merge(state, txn.id);
     let disk = live.disks.first().and_then(|disk| state.disks.get(disk));
     !is_in_background && disk.is_some_and(|disk| state.refuse_long_chain(disk, 1).is_ok())
 }
@@ -45,13 +46,16 @@ pub(super) fn begin(state: &mut State, context: &mut ApplyContext, mut txn: Txn,
     let Some(live) = txn.progress.live_mut() else { return };
     let frozen_leaf = live.disks.first().and_then(|disk| state.chain(*disk).last()).map(|leaf| leaf.id);
     let adding = Live::new(live.vm, live.vm_name.clone(), live.worker, Operation::AddLeaf, live.disks.clone());
-    *live = Live { frozen_leaf, ..adding };
+    *live = Live { frozen_leaf, distrusts_qemu: live.distrusts_qemu, ..adding };
     stages::enter(state, context, txn, Stage::Build);
 }
 
 /// Makes the catalog follow QEMU to the new leaf, and continues with the request.
 pub(super) fn applied(state: &mut State, context: &mut ApplyContext, mut txn: Txn, results: &[VolumeResult]) {
+    let disks = txn.live().into_iter().flat_map(|live| &live.disks);
+    let old: Vec<_> = disks.filter_map(|disk| effects::creator_of(state, *disk)).collect();
     effects::commit(state, context, &mut txn, results);
+    effects::hold_losers(state, &mut txn, &old);
     let operation = requested_operation(&txn);
     let Some(live) = txn.progress.live_mut() else { return };
     live.operation = operation;

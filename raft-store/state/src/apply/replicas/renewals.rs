@@ -2,6 +2,7 @@
 
 use crate::plan::replicas::anchors::newest_point;
 use crate::plan::replicas::anchors::writing_side;
+use crate::plan::replicas::lost_writes;
 use crate::plan::vm::live_merge::Merge;
 use crate::state::State;
 use crate::state::replicas::put_replica;
@@ -15,6 +16,7 @@ use crate::tables::replicas::LeafPlace;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
+use crate::tables::replicas::Task;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::DiskId;
@@ -57,14 +59,21 @@ fn hold_if_different(state: &mut State, txn: &Txn, source: DiskId, garbage: Toke
     state.put_garbage(Garbage { held: Some(hold), lost_writes: Some(lost_writes), ..row });
 }
 
-/// Holds a new point that was made from a leaf whose writes the source lacks. The next sync compares, because the point
+/// Holds a new point that was made from a leaf whose writes the source lacks, and fails the sync. The next sync compares, because the point
 /// differs from its anchor.
-pub(super) fn hold_sound_point(state: &mut State, replica: &mut Replica, point: &Name, copies: &[PointCopy]) {
+pub(super) fn hold_sound_point(
+    state: &mut State,
+    replica: &mut Replica,
+    task: &mut Task,
+    point: &Name,
+    copies: &[PointCopy],
+) {
     for leaf in copies.iter().filter_map(|copy| copy.committed_leaf.as_deref()) {
         let LeafPlace::Garbage(id) = leaf.place else { continue };
         let Some(mut garbage) = state.garbage.get(&id).cloned() else { continue };
         let Some(lost) = &mut garbage.lost_writes else { continue };
         lost.point = Some(point.clone());
+        task.error = lost_writes::refusal(state, &garbage);
         state.put_garbage(garbage);
         replica.must_compare = Some(Comparison::ChangedOutside);
         if !replica.policy.held.contains(point) {

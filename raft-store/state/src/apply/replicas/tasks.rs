@@ -347,7 +347,7 @@ fn add_point(state: &mut State, replica: &mut Replica, task: &mut Task, point: &
     replica.sync_error = None;
     if is_level_10 {
         replica.points.push(Point { disks: targets, ..point.clone() });
-        renewals::hold_sound_point(state, replica, &point.name, copies);
+        renewals::hold_sound_point(state, replica, task, &point.name, copies);
         remove_merged_points(state, replica);
         task.progress.expiry = Expiry::AfterSync;
     } else {

@@ -11,7 +11,6 @@ use crate::plan::increments::base_of;
 use crate::plan::increments::layers_up_to;
 use crate::plan::replicas::known_replica;
 use crate::plan::replicas::locks::has_reader;
-use crate::plan::replicas::lost_writes;
 use crate::plan::vm::live::plan_snapshot_disks;
 use crate::plan::vm::live_merge::Merge;
 use crate::runs::qemu::avoids_active_commit;
@@ -106,7 +105,7 @@ pub(crate) fn can_renew(state: &State, replica: &Replica, disks: &[DiskId]) -> b
 }
 
 fn can_commit_leaf(state: &State, disk: &ReplicaDisk) -> bool {
-    if avoids_active_commit(state, disk.source) || lost_writes::has_lost_writes(state, disk.source) {
+    if avoids_active_commit(state, disk.source) {
         return false;
     }
     let Some(merge) = Merge::of_leaf(state, disk.source) else { return false };

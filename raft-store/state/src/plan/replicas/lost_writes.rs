@@ -4,15 +4,19 @@ use crate::state::State;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::LostWrites;
 use sdm_proto::human::bytes_text;
-use sdm_proto::ids::DiskId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 
 fn all(state: &State) -> impl Iterator<Item = (&Garbage, &LostWrites)> {
     let rows = state.index.lost_writes.iter().filter_map(|id| state.garbage.get(id));
     rows.filter_map(|row| Some((row, row.lost_writes.as_deref()?)))
 }
 
-pub(crate) fn has_lost_writes(state: &State, disk: DiskId) -> bool {
-    all(state).any(|(_, lost)| lost.difference.disk == disk)
+/// The error with which the sync ends that has found them.
+pub(crate) fn refusal(state: &State, garbage: &Garbage) -> Option<Refusal> {
+    let lost = garbage.lost_writes.as_deref()?;
+    Some(Refusal::new(Class::Internal, Reason::WritesLost, message(state, garbage, lost)).hint(hint(garbage, lost)))
 }
 
 /// A message and a hint for each old leaf that is still held.
@@ -50,7 +54,7 @@ fn hint(garbage: &Garbage, lost: &LostWrites) -> String {
         ),
     };
     format!(
-        "stop the VM; {recovery}; copy newer files from the damaged disk; upgrade QEMU and check worker.qemu_backports; \
-         then release the old chain: `sdm gc unhold {id}`"
+        "stop the VM; {recovery}; copy newer files from the damaged disk; correct worker.qemu_backports or upgrade QEMU \
+         on all hosts; only then release the old chain: `sdm gc unhold {id}`"
     )
 }

@@ -81,7 +81,8 @@ pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
         }
         LiveForm::AddLeaf => return None,
     };
-    Some(Live::new(run.id, run.name.clone(), run.worker(), operation, disks))
+    let live = Live::new(run.id, run.name.clone(), run.worker(), operation, disks);
+    Some(Live { distrusts_qemu: runs::qemu::has_lost_writes(state), ..live })
 }
 
 /// For an operation that has a live form: refuses an attached disk, unless a VM writes it on one host.

@@ -67,6 +67,9 @@ pub struct Live {
     /// The leaf that an `AddLeaf` has frozen. A transaction adds at most one leaf.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub frozen_leaf: Option<VolumeId>,
+    /// Set if it began while lost writes were reported, so that its worker guards every QEMU.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub distrusts_qemu: bool,
 }
 
 /// How a snapshot treats the freeze of the guest's file systems. Anything but the default needs level 9.
@@ -195,6 +198,7 @@ impl Live {
             before_job: Vec::new(),
             switched: None,
             frozen_leaf: None,
+            distrusts_qemu: false,
         }
     }
 

@@ -3,12 +3,15 @@
 use crate::live::fixture::FAULTY_QEMU;
 use crate::live::fixture::FIXED_QEMU;
 use crate::live::fixture::LiveFixture;
+use crate::live::fixture::VM;
+use crate::live::fixture::assignment_of;
 use crate::live::fixture::build;
 use crate::live::fixture::end_run;
 use crate::live::fixture::report_guest;
 use crate::live::fixture::report_qemu;
 use crate::live::fixture::too_slow;
 use crate::world::World;
+use crate::world::identity;
 use crate::world::name;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::TxnId;
@@ -17,10 +20,15 @@ use sdm_proto::order::LiveAction;
 use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
+use sdm_state::command::OpenSession;
+use sdm_state::command::SessionOwner;
 use sdm_state::pending_merges::due_merge;
+use sdm_state::runs::Condition;
+use sdm_state::runs::condition;
 use sdm_state::runs::qemu::warnings;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::cluster::workers::WorkerIdentity;
 use sdm_state::tables::runs::Halt;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
@@ -41,6 +49,7 @@ fn run(fixture: &mut LiveFixture, txn: TxnId, outcomes: &[LiveOutcome]) -> Vec<L
     let mut actions = Vec::new();
     for outcome in outcomes {
         build(&mut fixture.world, txn);
+        assert!(assignment_of(&fixture.world, txn).is_some(), "{}", fixture.history(txn));
         actions.push(fixture.order(txn).action);
         fixture.answer(txn, outcome.clone());
     }
@@ -73,9 +82,9 @@ fn a_move_with_a_slow_scan_mirrors_an_empty_leaf_which_is_merged_afterwards() {
         assert_eq!((moved.len(), &fixture.root().volumes[..2], &moved[1].snapshot), (3, &before[..], &None));
 
         let merge = begin_merge(&mut fixture, moved[1].id);
-        let actions = run(&mut fixture, merge, &[Ready, Applied, Applied]);
-        assert_eq!(actions, [LiveAction::Commit, LiveAction::Switch, LiveAction::Relink]);
-        assert_eq!(fixture.root().volumes, before);
+        // The former leaf is small, so it is pulled.
+        assert_eq!(run(&mut fixture, merge, &[Applied, Applied]), [LiveAction::Pull, LiveAction::Relink]);
+        assert_eq!(fixture.root().volumes, [before[0], moved[2].id]);
         assert!(chain(&fixture).iter().all(|row| row.pending_merge.is_none()));
     }
 }
@@ -108,10 +117,9 @@ fn only_one_leaf_is_added_and_a_slow_merge_waits_until_the_vm_stops() {
     run(&mut fixture, merge, &[too_slow()]);
     assert_eq!((fixture.world.refusal_of(merge).reason.as_str(), chain(&fixture).len()), ("QEMU_SCAN_TOO_SLOW", 3));
     let mut later = fixture.world.fork();
-    later.state.meta.clock_ms += 60_000;
+    later.pass(60_000);
     assert_eq!(due_merge(&later.state, &chain(&fixture)[1]), None);
     end_run(&mut later, false);
-    later.state.meta.clock_ms += 60_000;
     assert!(due_merge(&later.state, &chain(&fixture)[1]).is_some());
 }
 
@@ -172,10 +180,46 @@ fn a_warning_names_the_needed_release_and_ends_with_the_run() {
     assert_eq!(warnings(&fixture.world.state), []);
     report_qemu(&mut fixture.world, FAULTY_QEMU);
     let found = warnings(&fixture.world.state);
-    assert!(found[0].0.ends_with("it runs VM web on host w1") && found[0].1.contains("to 10.0.9"), "{found:?}");
+    assert!(found[0].0.ends_with("it runs VM web on host w1") && found[0].1.contains("to 10.0.11"), "{found:?}");
     assert!(found.len() == 2 && found[1].1.contains("to 10.0.11"), "{found:?}");
     end_run(&mut fixture.world, false);
     fixture.start("w1");
     report_qemu(&mut fixture.world, FIXED_QEMU);
     assert_eq!(warnings(&fixture.world.state), []);
+}
+
+#[test]
+fn the_added_leaf_is_not_merged_under_a_paused_guest_or_by_a_worker_without_the_guard() {
+    let mut fixture = LiveFixture::new();
+    let txn = fixture.begin(fixture.move_root());
+    run(&mut fixture, txn, &[too_slow(), Applied, Ready, Applied]);
+    let frozen = chain(&fixture)[1].clone();
+    report_guest(&mut fixture.world, Some(Halt::NoSpace));
+    assert_eq!(due_merge(&fixture.world.state, &frozen), None);
+    report_guest(&mut fixture.world, None);
+
+    let mut older = fixture.world.fork();
+    older.lose("w1");
+    let owner = SessionOwner::Worker(WorkerIdentity { version: "0.4.0".into(), ..identity("w1", "old") });
+    let reply = older.apply(Command::OpenSession(OpenSession { owner, ttl_ms: 10_000, nonce: "old".into() }));
+    let Reply::Session { session, .. } = reply else { panic!("{reply:?}") };
+    older.reach(session, fixture.domains[1], 1 << 39);
+    assert_eq!(due_merge(&older.state, &frozen), None);
+    assert!(warnings(&older.state)[0].0.contains("older than 0.5"));
+
+    let merge = begin_merge(&mut fixture, frozen.id);
+    build(&mut fixture.world, merge);
+    assert!(fixture.order(merge).refuses_paused);
+}
+
+#[test]
+fn a_guest_may_be_paused_if_its_worker_is_lost_in_a_mirror_on_a_faulty_qemu() {
+    for (release, expected) in [(FAULTY_QEMU, Some(Condition::LostInScan)), (FIXED_QEMU, None)] {
+        let mut fixture = LiveFixture::new();
+        report_qemu(&mut fixture.world, release);
+        fixture.begin(fixture.move_root());
+        fixture.world.lose("w1");
+        let state = &fixture.world.state;
+        assert_eq!(condition(state, state.runs.get(&VM).unwrap()), expected);
+    }
 }

@@ -325,11 +325,12 @@ fn a_leaf_that_differs_from_its_anchor_is_held_with_its_point_until_an_operator_
     let point = replica(&fixture.world).points.last().unwrap().name.clone();
     assert_eq!(fixture.is_held(old.placement), Some(true));
     assert_eq!(replica(&fixture.world).policy.held, std::slice::from_ref(&point));
+    assert_eq!(replica(&fixture.world).last_task.as_ref().unwrap().error.as_ref().unwrap().reason, Reason::WritesLost);
     let errors = lost_writes::errors(&fixture.world.state);
     assert!(errors.len() == 1 && errors[0].1.contains(&format!("--point {point}")), "{errors:?}");
 
     let txn = begin_sync(&mut fixture);
-    assert!(!is_renewal(&fixture, txn), "that QEMU is not trusted again");
+    assert!(!is_renewal(&fixture, txn) && fixture.order(txn).distrusts_qemu, "no QEMU is trusted again");
     finish(&mut fixture);
     assert_eq!(method(&fixture), Method::Comparison(Comparison::ChangedOutside));
     assert_eq!(lost_writes::errors(&fixture.world.state), errors);
