@@ -14,6 +14,7 @@ use sdm_test_cluster::rig::HOST_1;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::rig::Vm;
+use sdm_test_cluster::rig::pauses_ms;
 use sdm_test_processes::send;
 use sdm_test_processes::text;
 use std::fs::File;
@@ -109,7 +110,7 @@ impl Bench {
         report("move", (0..self.rounds).map(pair).collect());
         send(events.pid(), rustix::process::Signal::INT);
         let events = events.finish().stdout;
-        report("pause", pauses(&events, "ours").zip(pauses(&events, "by-hand")).collect());
+        report("pause", pauses_ms(&events, "ours").into_iter().zip(pauses_ms(&events, "by-hand")).collect());
     }
 
     fn snapshots(&self) {
@@ -124,18 +125,9 @@ impl Bench {
     }
 }
 
-/// The milliseconds from each of a VM's Suspended events to the next Resumed event.
-fn pauses(events: &str, vm: &str) -> impl Iterator<Item = f64> {
-    let times = |event: &str| -> Vec<jiff::Timestamp> {
-        let marker = format!(": event 'lifecycle' for domain '{vm}': {event}");
-        events.lines().filter_map(|line| line.split_once(&marker)?.0.parse().ok()).collect()
-    };
-    times("Suspended").into_iter().zip(times("Resumed")).map(|(from, to)| to.duration_since(from).as_millis_f64())
-}
-
 pub fn run() {
     let sanlock = setting("SDM_BENCH_SANLOCK", 0) == 1;
-    let Some(rig) = Rig::start(Layout { members: 3, sanlock, ..Layout::default() }) else { return };
+    let Some(rig) = Rig::start(Layout { members: 3, sanlock, ..Layout::fixed_qemu() }) else { return };
     let file = rig.cluster.scratch().dir("plain").join("plain.raw");
     write_image(&file, setting("SDM_BENCH_MIB", 2048));
     rig.sdm.done(&["disk", "import", text(&file), "--name", "root", "--domain", DOMAIN_1, "--format", "raw"]);

@@ -16,6 +16,7 @@ mod migration;
 mod operations;
 mod pacemaker;
 mod pauses;
+mod qemu_faults;
 mod replicas;
 mod restores;
 mod runs;

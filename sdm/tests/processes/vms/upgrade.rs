@@ -1,4 +1,4 @@
-//! A rolling upgrade from 0.2 or 0.3 under a writing guest, in the order of docs/operate/upgrades.md.
+//! A rolling upgrade from 0.2 or a later release under a writing guest, in the order of docs/operate/upgrades.md.
 
 use std::path::Path;
 
@@ -56,7 +56,7 @@ fn upgrade_host(rig: &mut Rig, host: &str) {
 }
 
 #[test]
-#[ignore = "needs the binary of 0.2 or 0.3; .ci/long runs it"]
+#[ignore = "needs the binary of 0.2 or a later release; .ci/long runs it"]
 fn a_guest_writes_through_an_upgrade() {
     let Some(older) = older_binary() else { return };
     let layout = Layout { members: 3, sanlock: true, ..Layout::two_hosts() };

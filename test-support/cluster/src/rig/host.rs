@@ -291,6 +291,16 @@ impl LibvirtHost {
     }
 }
 
+/// The time from each of a VM's Suspended events to the next Resumed event, in the output of `virsh event --timestamp`.
+pub fn pauses_ms(events: &str, vm: &str) -> Vec<f64> {
+    let times = |event: &str| -> Vec<jiff::Timestamp> {
+        let marker = format!(": event 'lifecycle' for domain '{vm}': {event}");
+        events.lines().filter_map(|line| line.split_once(&marker)?.0.parse().ok()).collect()
+    };
+    let pauses = times("Suspended").into_iter().zip(times("Resumed"));
+    pauses.map(|(from, to)| to.duration_since(from).as_millis_f64()).collect()
+}
+
 fn print_end(log: &Path) {
     let content = std::fs::read_to_string(log).unwrap_or_default();
     // QEMU's log starts with its command line.

@@ -21,6 +21,7 @@ mod vm;
 pub use host::Gate;
 pub use host::LibvirtHost;
 pub use host::Qemu;
+pub use host::pauses_ms;
 pub use large_disks::BYTES_PER_TABLE;
 pub use large_disks::MEDIUM_DISK_BYTES;
 pub use sdm_demo_support::guest::LARGE_DISK_BYTES;

@@ -38,6 +38,7 @@ const SAMPLE: &[&str] = &[
     "commit/live.flush.suspended/worker/idle",
     "active-commit/live.switch.marked/libvirtd/busy",
     "active-commit/live.switch.resumed/qemu/busy",
+    "move/live.scan.started/worker/busy",
     "move/live.mirror.ready/qemu/busy",
     "move/live.switch.pivoted/worker/busy",
     "sync/live.leaves.pivoted/worker/busy",
@@ -147,6 +148,7 @@ impl Case {
     fn cluster(&self) -> (usize, usize, Qemu) {
         let members = if self.victim == Victim::Leader { 3 } else { 1 };
         match self.step {
+            Step::Disk(_, step) if operations::SCAN.contains(&step) => (members, 1, Qemu::Faulty),
             Step::Disk(..) => (members, 1, Qemu::default()),
             // On a faulty QEMU, a sync takes ordinary snapshots.
             Step::Sync(_) => (members, 1, Qemu::Fixed),

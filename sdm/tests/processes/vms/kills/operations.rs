@@ -21,6 +21,9 @@ const WRITES_PER_LAYER: usize = 5;
 /// After the build and the links, and before the first call to libvirt.
 const BEGUN: &[&str] = &["live.begun"];
 const SNAPSHOT: &[&str] = &["live.snapshot.checked", "live.snapshot.taken", "live.snapshot.thawed"];
+/// Only a faulty QEMU has these.
+pub const SCAN: &[&str] =
+    &["live.scan.noted", "live.scan.suspended", "live.scan.started", "live.scan.proven", "live.scan.resumed"];
 const FLUSH: &[&str] = &["live.flush.noted", "live.flush.suspended", "live.flush.resumed"];
 const SWITCH: &[&str] =
     &["live.switch.noted", "live.switch.suspended", "live.switch.pivoted", "live.switch.marked", "live.switch.resumed"];
@@ -91,7 +94,7 @@ pub static OPERATIONS: &[Operation] = &[
         plugging: None,
         snapshots: &["old"],
         command: &["snapshot", "delete", "root", "old", "--yes"],
-        steps: &[BEGUN, &["live.commit.started", "live.commit.ready"], SWITCH, RELINK],
+        steps: &[BEGUN, SCAN, &["live.commit.started", "live.commit.ready"], SWITCH, RELINK],
         is_done: |disk| layers(disk) == 1,
     },
     Operation {
@@ -101,7 +104,7 @@ pub static OPERATIONS: &[Operation] = &[
         // The leaf is then qcow2, whose tables QEMU does not flush while it is a mirror's target.
         snapshots: &["kept"],
         command: &["disk", "move", "root", "--to", DOMAIN_2],
-        steps: &[BEGUN, &["live.mirror.started", "live.mirror.ready"], SWITCH],
+        steps: &[BEGUN, SCAN, &["live.mirror.started", "live.mirror.ready"], SWITCH],
         is_done: |disk| disk["domain"] == DOMAIN_2,
     },
     Operation {

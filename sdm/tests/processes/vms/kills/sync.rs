@@ -28,6 +28,7 @@ pub const STEPS: &[&str] = &[
     "live.leaves.marked",
     "live.leaves.snapshot",
     "live.leaves.resumed",
+    "live.leaves.comparing",
     "live.relink.done",
 ];
 
