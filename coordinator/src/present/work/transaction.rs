@@ -97,7 +97,10 @@ fn warning(live: &Live) -> Option<String> {
                     pause; sdm merges the two in the background, and `sdm disk tree` shows whether that is done";
         return Some(text.to_owned());
     }
-    live.warning.clone().filter(|_| live.operation == Operation::Snapshot).map(String::from)
+    if live.operation != Operation::Snapshot {
+        return None;
+    }
+    live.warning.clone().map(String::from)
 }
 
 fn present_outcome(txn: &Txn, outcome: &Outcome) -> v1::Outcome {
