@@ -4,8 +4,8 @@
 //!  note ──► suspend ──► start the job ──► see the scan end ──► check that nothing was written ──► note ──► resume
 //! ```
 //! A QEMU with the fault `MirrorMissesWrites` does not track the guest's writes until the scan ends, and a pivot then drops
-//! them (docs/adr/0042). On such a QEMU, only a job with a note of its scan is pivoted. Any other is cancelled, whoever
-//! started it.
+//! them (docs/adr/0042). On such a QEMU, the worker pivots a job only if its note records that the guest wrote nothing
+//! during the scan. The worker cancels every other job, including one that it did not start.
 
 use std::time::Duration;
 
