@@ -1,4 +1,8 @@
 //! Runs all checks on a history.
+//!
+//! An unanswered operation may take effect later or never, but not after a later response in its session. A run fails
+//! if all searches, or more than one in 50, are undecided. A kept history of more than 100,000 events is truncated, and
+//! therefore undecided.
 
 use super::catalog_history::disks_of;
 use super::catalog_model::CatalogModel;

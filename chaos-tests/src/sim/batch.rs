@@ -1,5 +1,18 @@
 //! Runs a batch of seeds in parallel, one child process each, and prints a summary. For each failure it prints the last
 //! events and the command that reproduces it.
+//!
+//! Profile-guided optimization speeds up a large batch without changing its traces. It needs `rustup component add
+//! llvm-tools`.
+//!
+//! ```sh
+//! export CARGO_PROFILE_RELEASE_DEBUG=false HOST=$(rustc --print host-tuple)
+//! RUSTFLAGS="-Cprofile-generate=$PWD/target/profiles" cargo build --release -p chaos-tests --target $HOST
+//! for seed in 1 2 3 5 7 11; do target/$HOST/release/chaos-tests sim-seed $seed --workload disks; done
+//! $(rustc --print sysroot)/lib/rustlib/$HOST/bin/llvm-profdata merge -o target/profile target/profiles
+//! RUSTFLAGS="-Cprofile-use=$PWD/target/profile -Clinker-plugin-lto -Clink-arg=-fuse-ld=lld -Ctarget-cpu=native" \
+//!   cargo build --release -p chaos-tests --target $HOST
+//! target/$HOST/release/chaos-tests sim --seeds 0..10000
+//! ```
 
 use super::child;
 use super::invariants::coverage;

@@ -4,6 +4,10 @@
 //! In each run the cluster forms, clients work under faults, the faults end, and the final state is checked. Some runs
 //! then lose all members and restore a backup.
 //!
+//! Clients take locks, change disks, write to the disks as guests, and change the membership. Clock rates are off by up
+//! to 8.4 %. Some runs use SANLock from the start or switch it on and off, and some detach and attach a domain. In runs
+//! without a restore, one client syncs a replica between its writes, and replays some of the writes as an increment.
+//!
 //! - `batch`, `child`: one child process per seed
 //! - `plan`, `run`, `shared`: a seed's configuration, main loop and shared state
 //! - `hosts`, `storage`: the product on simulated machines, and the storage that workers share

@@ -1,5 +1,10 @@
 //! The configuration that a seed determines before the run: cluster size, latencies, timers, workload and duration. The
 //! nemesis draws the faults during the run.
+//!
+//! A block domain starts with few extents of 1 MiB, so extents are reused all the time and the domain is often full. A
+//! LUN starts full of a marker byte, which no export may show. A power cut of the storage loses some or all of a LUN's
+//! unflushed writes. In the workload `blocks`, guests write only in the file domain, from which their chains move to a
+//! LUN.
 
 use super::clients::domain_client::SPARE;
 use super::clients::operator::DOMAINS;

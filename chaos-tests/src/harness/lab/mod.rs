@@ -2,6 +2,10 @@
 //! The member and the `sdm` commands run on this machine, and the workers run in the hosts. `lab/lab.sh` builds and
 //! boots the guests.
 //!
+//! The storage and the member are on separate networks, so a host can lose either link alone. Unless a scenario says
+//! otherwise, the hosts mount with `soft`, and version 3 also with `nolock`, as oVirt does. The server's lease and
+//! grace times are then 10 s.
+//!
 //! - `guests`: power, links and shell commands
 //! - `exports`: the NFS server and the hosts' mounts
 //! - `cluster`: the member, the workers and `sdm` commands

@@ -1,4 +1,10 @@
 //! A block domain outlives its LUNs and its cluster, on iSCSI with multipath, sanlock and SCSI reservations.
+//!
+//! - A LUN is drained under a writing guest, and then unmapped.
+//! - A LUN that the target withdraws stops only its own disk, and is removed.
+//! - The domain accepts copies with new WWIDs, and notices and accepts a restore.
+//! - A clone works beside its original, and LVM sees no duplicate.
+//! - With fencing disabled, a new cluster takes the domain over, but not while an old host renews its lease.
 
 use super::array::Lun;
 use super::disk::Disk;

@@ -1,4 +1,8 @@
 //! Two hosts share a block domain on an iSCSI LUN with multipath, and one loses its cable and then its power during a copy.
+//!
+//! The workers are unprivileged, and use two paths each, the mapper and sanlock. The other host must finish the copy.
+//! The first host's extents must stay blocked until that host returns or is confirmed down. The LUN's file on the
+//! target must show the discards, stock LVM must read the volume group, and the disks must be recoverable offline.
 
 use super::disk::Disk;
 use super::disk::check_domain;

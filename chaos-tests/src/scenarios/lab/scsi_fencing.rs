@@ -1,4 +1,10 @@
 //! The iSCSI target fences a frozen host by SCSI reservations. LIO's own list of keys is the reference.
+//!
+//! - A host that is only cut off from the members keeps its key and its guest.
+//! - A frozen host is fenced with an abort of its commands, so its write in flight fails. Its VM starts on the other
+//!   host.
+//! - The fenced host gets a new key only after its old guest is destroyed and its devices are closed.
+//! - `sdm domain fencing disable` clears the LUN.
 
 use super::disk::Disk;
 use super::disk::check_domain;

@@ -1,5 +1,8 @@
 //! What sdm must know about NFS: its features, its locks, its caches and its free space. The checks are independent, so
 //! all of them run even if one fails.
+//!
+//! The checks cover the probe and its `nolock` warning, read-only mounts, a QEMU that outlives its attachment, growth
+//! without `fallocate`, a full export, replaced files, holes, copies on the server, and oVirt's metadata and leases.
 
 use super::DOMAINS;
 use super::disk::Disk;

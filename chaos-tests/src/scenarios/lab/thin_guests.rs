@@ -1,6 +1,9 @@
 //! A running VM with thin disks in a block domain, on iSCSI and device-mapper.
 //!
 //! The nested guest writes too slowly to fill extents, so QEMU's monitor adds large writes in another part of each disk.
+//!
+//! Two disks grow over scattered extents, also after a live snapshot, and during and after a migration. No acknowledged
+//! write may be lost. The scenario prints the times of the extensions, and those of `lvextend` with a refresh.
 
 use super::disk::Disk;
 use super::disk::check_domain;

@@ -1,4 +1,12 @@
 //! Runs a series of power cuts against one cluster under load, and verifies the cluster after each.
+//!
+//! Clients take locks and run transactions through every member, and retry three of four lost responses. For each cut:
+//!
+//! 1. After 0.3 to 3 s of load, the file system of one member or of all is shut down without a flush.
+//! 2. The processes run for up to 0.4 s more. Whatever they acknowledge must be durable.
+//! 3. The processes are killed, and restart on the remounted file systems. A second cut can interrupt the recovery.
+//! 4. Each member's hash, locks and transactions are compared with the clients' records.
+//! 5. Each client repeats its last request.
 
 use super::PowerCut;
 use super::Victims;

@@ -1,5 +1,23 @@
 //! libvirt and QEMU on each worker's host, with guests that write to real images on the simulated storage.
 //!
+//! The model has the behavior that makes live operations unsafe:
+//!
+//! - A new qcow2 cluster is lost if QEMU is killed before a flush.
+//! - A guest's flush does not reach the target of a ready mirror.
+//! - A pull or a commit rewrites the backing name before it flushes the data.
+//! - A suspend flushes only a guest that was running.
+//! - On every second host, a mirror or an active commit misses the guest's writes during its scan. Half of those scans
+//!   outlast the guest's pause.
+//! - A call can take effect seconds after its caller has died or timed out. Only a query of the block job or the
+//!   capacity waits for that call.
+//! - A block job disappears after success and failure alike, and continues while libvirtd is dead.
+//! - A resize also shrinks.
+//! - QEMU opens files through the host's stable paths, and opens a file again when it becomes writable.
+//! - QEMU holds no lease while the guest is paused.
+//! - On a LUN, QEMU reads zeros beyond a device's end, and reports write thresholds.
+//!
+//! QEMU's own locks never refuse a start, so that they cannot hide a mistake of the hook. The modules are:
+//!
 //! - `libvirtd`: the worker's interface, whose calls outlive their callers
 //! - `lifecycle`: starts, migrations and exits, with the calls of the hook; kills and reboots
 //! - `qemu`, `guest`: a QEMU process and its guest

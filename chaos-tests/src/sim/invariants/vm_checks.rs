@@ -1,4 +1,16 @@
 //! The checks of the workload `vms`: disks and snapshots against the guests' writes, and the VMs at the end of a run.
+//!
+//! These checks and those in `hypervisor` require the following:
+//!
+//! - After each transaction, the chain that the catalog names has every acknowledged write.
+//! - A snapshot has the writes that were acknowledged before it began, and none from after its end. A snapshot of a VM
+//!   shows all disks at one instant.
+//! - No disk has two writers, and no worker writes a file that QEMU has open. The stable path of each open file leads
+//!   to that file.
+//! - sdm stops a guest only on request, and does not resume a guest that an operator has suspended or whose host was
+//!   fenced.
+//! - After the faults, every transaction ends and no guest is paused or frozen. No run, attachment, link, block job or
+//!   garbage is left over.
 
 use super::extents;
 use crate::history::Guarantee;

@@ -1,6 +1,18 @@
 //! Faults that strike in-place work between two of its writes, or any work on a LUN, and the hosts' watchdogs.
 //!
 //! These faults must last until another host could take over, so they continue after the others have healed.
+//!
+//! While a write is stalled, its host is cut off from the members or also from the storage, loses its sanlock daemon or
+//! its power, or is confirmed down by mistake. These properties must hold:
+//!
+//! - No attempt writes a volume after its successor has opened it, and the guest's data stays correct.
+//! - While a write is in flight, its work stays with its host. After a mistaken `confirm-down`, the lease must stop the
+//!   successor instead.
+//! - If a host with a watchdog loses power during leased work, the other hosts finish the work without an operator.
+//!
+//! The simulated sanlock daemons have sanlock's timing on a clock that runs eight times as fast. One host in three has
+//! no watchdog. In a run with LUNs, no live host is confirmed down, because nothing protects an extent's next owner
+//! from that mistake.
 
 use super::Nemesis;
 use super::between;

@@ -1,4 +1,6 @@
 //! The SCSI reservations of the LUNs, of the type "write exclusive, all registrants". The LUNs in one directory share one.
+//!
+//! A host without a key cannot write, flush or renew its lease, and a revocation aborts the host's writes in flight.
 
 use sdm_proto::order::ChangeKeys;
 use sdm_proto::order::KeyChange;

@@ -1,5 +1,8 @@
 //! The workloads `vms` and `block-vms`: guests keep writing while their disks are changed and they move between hosts.
 //!
+//! There are two busy guests and an idle one. During some migrations of `block-vms`, a guest fills its thin disks while
+//! the source or the target is cut off from the members. After a migration, the guest reads its disks again.
+//!
 //! - `manager`: starts, stops, migrates and restarts a VM, as a cluster manager would
 //! - `operations`: snapshots, growth, merges, moves and hot-plugging
 //! - `requests`: sends a request and follows its transaction
