@@ -9,6 +9,7 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::order;
@@ -82,6 +83,16 @@ pub(crate) fn job_of(state: &State, owner: Owner) -> Option<&Txn> {
     state.txns.get(&state.txn_of(owner)?).filter(|txn| job_work(state, txn).is_some())
 }
 
+/// The domains that the [`job_work`] reads and writes.
+fn job_domains(state: &State, txn: &Txn) -> [Option<DomainId>; 2] {
+    if let Some(job) = txn.job.and_then(|id| state.jobs.get(&id)) {
+        return [job.source, job.target];
+    }
+    // A merge in place stays in the domain of its disk.
+    let disk = txn.spec.describe().disk;
+    [None, disk.and_then(|disk| state.domain_of_disk(disk))]
+}
+
 /// The limits on a job. Only its own applies until a worker has the attempt.
 pub(crate) fn limits_on(state: &State, txn: &Txn) -> BTreeMap<Scope, Rate> {
     let mut limits: BTreeMap<_, _> = txn.limit.map(|rate| (Scope::Job(txn.id), rate)).into_iter().collect();
@@ -89,8 +100,7 @@ pub(crate) fn limits_on(state: &State, txn: &Txn) -> BTreeMap<Scope, Rate> {
     for id in attempt.workers() {
         limits.extend(state.workers.get(&id).and_then(|row| row.limit).map(|rate| (Scope::Worker(id), rate)));
     }
-    let (source, target) = state.domains_of(txn.job.map_or(Owner::Step(txn.id), Owner::Job));
-    for id in [source, target].into_iter().flatten() {
+    for id in job_domains(state, txn).into_iter().flatten() {
         limits.extend(state.domains.get(&id).and_then(|row| row.limit).map(|rate| (Scope::Domain(id), rate)));
     }
     limits

@@ -1,10 +1,10 @@
 //! The replicated state of sdm. `State::apply` makes every cluster decision as a pure function of the state and one log
 //! entry: no clock, randomness, I/O, async, hash order or panic. A refusal is a value.
 //!
-//! A module imports only those that are listed before it.
+//! A module imports only those that are listed before it, and calls no method of `State` that a later one defines.
 //!
 //! - `tables`, `command`: the rows, and the input.
-//! - `index`, `state`: the indexes that are derived from the rows; the tables together, and their queries.
+//! - `index`, `state`: the indexes that are derived from the rows; the tables together, with their queries and writes.
 //! - `encoding`: the stored format.
 //! - `job_control`, `space`, `remedies`: the speed limit of jobs, the sums of sizes per domain, and suggested fixes for
 //!   illegal volumes.

@@ -4,7 +4,6 @@
 //! would otherwise copy shared data and free nothing. It runs under a guest only for a leaf that sdm itself has frozen.
 
 use crate::index::volume_users::VolumeUser;
-use crate::plan::disk::commits::possible_commit;
 use crate::state::State;
 use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Disk;
@@ -51,7 +50,7 @@ pub fn volumes_from(state: &State, first: VolumeId) -> impl Iterator<Item = &Vol
 }
 
 /// The disk that uses the volume, if nothing else does.
-fn only_user<'s>(state: &'s State, volume: &Volume) -> Option<&'s Disk> {
+pub(crate) fn only_user<'s>(state: &'s State, volume: &Volume) -> Option<&'s Disk> {
     let mut users = state.volume_users(volume.id);
     let (Some(VolumeUser::Disk(disk)), None) = (users.next(), users.next()) else { return None };
     state.disks.get(&disk)
@@ -120,7 +119,7 @@ pub fn due_merge(state: &State, volume: &Volume) -> Option<Spec> {
 }
 
 /// A running clone cannot merge the volume of another disk.
-fn merge_command(state: &State, disk: &Disk, volume: &Volume) -> String {
+pub(crate) fn merge_command(state: &State, disk: &Disk, volume: &Volume) -> String {
     let command = format!("sdm snapshot delete {} {}", disk.name, volume.id);
     match crate::runs::run_of_disk(state, disk.id) {
         Some(run) if volume.disk != disk.id => {
@@ -153,32 +152,6 @@ pub fn status_text(state: &State, volume: &Volume) -> Option<String> {
         Some(error) => format!("{status}; last error: {}", error.message),
         None => status,
     })
-}
-
-/// A message and a hint, if the merge has failed and an operator could repeat it.
-#[must_use]
-pub fn failure(state: &State, volume: &Volume) -> Option<(String, String)> {
-    let merge = volume.pending_merge.as_ref()?;
-    let error = merge.error.as_ref().filter(|error| merge.is_stopped || error.reason != Reason::MergePostponed)?;
-    let disk = only_user(state, volume)?;
-    let next = if merge.is_stopped { "is stopped" } else { "will be repeated" };
-    let what = if merge.under_guest { "a former leaf" } else { "a deleted snapshot" };
-    let message = format!("the merge of {what} of disk {} {next}: {}", disk.name, error.message);
-    let command = merge_command(state, disk, volume);
-    let fits = |in_place| {
-        let plan = state.dry_run(&Spec::DeleteSnapshot { disk: disk.id, volume: volume.id, in_place }, None);
-        !plan.is_err_and(|refusal| refusal.reason == Reason::NoSpace)
-    };
-    // An operator's deletion can commit, which the merge in the background never does.
-    let can_commit = || possible_commit(state, disk.id, volume.id).is_some() && fits(false);
-    let hint = if error.reason != Reason::NoSpace || can_commit() {
-        format!("to merge it now: {command}")
-    } else if fits(true) {
-        format!("to merge it now: {command} --in-place")
-    } else {
-        format!("add space to the domain or delete disks in it, then merge it: {command}")
-    };
-    Some((message, hint))
 }
 
 /// The delay after a merge that had `failures` earlier ones.

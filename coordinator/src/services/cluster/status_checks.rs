@@ -12,6 +12,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::dry_run::merge_failure;
 use sdm_state::pending_merges;
 use sdm_state::shared_storage::forecasts::fencing_prefix;
 use sdm_state::tables::catalog::DomainState;
@@ -72,7 +73,7 @@ pub(super) fn mount_notices(state: &State) -> Vec<v1::HealthCheck> {
 
 fn failed_merges(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let volumes = pending_merges::volumes_from(state, VolumeId::default());
-    let failures = volumes.filter_map(|volume| pending_merges::failure(state, volume));
+    let failures = volumes.filter_map(|volume| merge_failure(state, volume));
     push_warnings(checks, Reason::MergeFailed, failures.collect());
 }
 

@@ -10,8 +10,8 @@
 //! - `txn`: the transaction lifecycle.
 //! - `vm`: running VMs.
 //! - `work`: workers and their attempts.
+//! - `removals`: the removal of a disk or a job.
 //! - `timers`: deadlines and retention.
-//! - `writes`: row updates that maintain the indexes.
 
 mod block;
 pub(crate) mod cluster;
@@ -20,12 +20,12 @@ pub(crate) mod domain;
 pub(crate) mod gc;
 pub(crate) mod live;
 pub(crate) mod locks;
+mod removals;
 mod replicas;
 mod timers;
 pub(crate) mod txn;
 pub(crate) mod vm;
 pub(crate) mod work;
-pub(crate) mod writes;
 
 pub(crate) use disk::commits::commit_stages;
 

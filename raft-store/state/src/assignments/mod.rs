@@ -40,8 +40,6 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::DomainRoot;
-use sdm_proto::location::Location;
-use sdm_proto::location::PoolIdentity;
 use sdm_proto::order::Assignment;
 use sdm_proto::order::Order;
 use sdm_proto::order::Stream;
@@ -78,20 +76,6 @@ impl State {
     pub fn uses_ovirt_checksum(&self) -> bool {
         // Below that level, the state does not know which workers are old.
         self.meta.feature_level >= LEVEL_8 && self.workers.values().all(|row| !row.ignores_limits)
-    }
-
-    #[must_use]
-    pub fn root(&self, id: DomainId) -> Option<DomainRoot> {
-        let domain = self.domains.get(&id)?;
-        let luns = domain.block.as_ref().and_then(|block| block.expected_luns(|_| true));
-        Some(DomainRoot { header_offsets: domain.header_offsets(), luns, ..self.root_at(id, domain.location.clone()) })
-    }
-
-    /// The root of a domain that need not be in the catalog.
-    #[must_use]
-    pub fn root_at(&self, id: DomainId, location: Location) -> DomainRoot {
-        let identity = PoolIdentity { pool: self.meta.pool_id, cluster: self.cluster_id(), epoch: self.meta.epoch };
-        identity.root(id.uuid(), location)
     }
 
     /// The order that this worker of the attempt runs, and its transaction.

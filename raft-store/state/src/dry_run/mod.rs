@@ -1,10 +1,14 @@
 //! Describes what an operation would do now. It runs the same planning and checks as a real start and changes nothing.
 //!
 //! - `live`: operations on running VMs.
+//! - `merge_failures`: the advice after a merge in the background has failed.
 //! - `vm_warnings`: the warnings for a change of a VM's definition.
 
 mod live;
+mod merge_failures;
 mod vm_warnings;
+
+pub use merge_failures::merge_failure;
 
 use crate::apply::commit_stages;
 use crate::chain_plan_operations;

@@ -170,12 +170,6 @@ fn up_to(mut chain: Vec<Volume>, volume: Option<VolumeId>) -> Option<Vec<Volume>
 }
 
 impl State {
-    /// The volumes of a disk, root first.
-    pub fn chain(&self, disk: DiskId) -> impl Iterator<Item = &Volume> + '_ {
-        let volumes = self.disks.get(&disk).map(|disk| disk.volumes.as_slice()).unwrap_or_default();
-        volumes.iter().filter_map(|id| self.volumes.get(id))
-    }
-
     /// The chain of the disk, or of one of its snapshots, root first.
     pub(crate) fn seen_chain(&self, disk: DiskId, snapshot: Option<VolumeId>) -> Vec<&Volume> {
         let mut chain: Vec<&Volume> = self.chain(disk).collect();

@@ -71,10 +71,6 @@ impl State {
         self.max_jobs(worker).is_some_and(|max_jobs| self.started_jobs(worker) >= max_jobs)
     }
 
-    pub(crate) fn load_of(&self, worker: WorkerId) -> usize {
-        self.index.by_worker.get(&worker).map_or(0, imbl::OrdSet::len)
-    }
-
     /// Prefers a candidate that can write the domain `written`, then the fewest failures of this work, then for a job
     /// a free slot, then the lowest load, then the lowest id.
     fn least_busy(
@@ -102,11 +98,6 @@ impl State {
             return Some(*domain);
         }
         self.domains_of(owner).1
-    }
-
-    /// The live workers that reach a domain, by rising id.
-    pub fn workers_reaching(&self, domain: DomainId) -> impl Iterator<Item = &Worker> + '_ {
-        self.index.contents.reaching(domain).filter_map(|id| self.workers.get(&id))
     }
 
     /// Whether the work is on a replica, and a worker that gives its files stable names can do it. Otherwise an older one may,

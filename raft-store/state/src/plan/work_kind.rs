@@ -19,6 +19,8 @@ use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::work::Owner;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::location::Location;
 
@@ -216,5 +218,32 @@ impl State {
                 self.chain_plan(txn).map_or(WorkKind::Instant, |chain_plan| chain_plan.work_kind())
             }
         }
+    }
+
+    /// The domains that the work reads and writes, excluding a domain that is being created.
+    pub(crate) fn domains_of(&self, owner: Owner) -> (Option<DomainId>, Option<DomainId>) {
+        match owner {
+            Owner::Step(txn) => match self.txns.get(&txn).map(|txn| self.work_kind(txn)) {
+                Some(WorkKind::Step { domain, .. } | WorkKind::InPlace { domain, .. }) => (None, Some(domain)),
+                _ => (None, None),
+            },
+            Owner::Job(id) => self.jobs.get(&id).map_or((None, None), |job| (job.source, job.target)),
+            Owner::Describe(id) => (None, Some(id)),
+            Owner::Projection(id) => (None, self.domain_of_placement(id)),
+            Owner::Deletion(id) => {
+                let place = self.garbage.get(&id).map(|garbage| &garbage.place);
+                (None, place.filter(|place| !place.whole_domain).map(|place| place.domain))
+            }
+        }
+    }
+
+    pub(crate) fn work_kind_of_resize(&self, disk: DiskId, size: u64) -> WorkKind {
+        let row = self.disks.get(&disk);
+        let Some(domain) = row.and_then(|row| self.domain_of(row)) else { return WorkKind::Instant };
+        let leaf = self.chain(disk).last();
+        // Only a preallocated file needs space now; others grow when a guest writes.
+        let preallocated = leaf.filter(|leaf| leaf.preallocated && (leaf.format == Format::Raw || !self.is_level_7()));
+        let more_bytes = preallocated.map_or(0, |leaf| size.saturating_sub(leaf.virtual_size));
+        WorkKind::InPlace { domain: domain.id, more_bytes, builds: false }
     }
 }

@@ -34,38 +34,25 @@ pub(crate) use restore::is_from_backup;
 pub(crate) use restore::is_link_unknown;
 pub(crate) use restore::is_unreconciled;
 
+pub use crate::state::runs::run_of_attachment;
+pub use crate::state::runs::run_of_disk;
+
 use crate::tables::runs::is_plain;
 pub use crate::tables::runs::vm_label;
 use crate::tables::txn::Txn;
 
 use crate::state::State;
-use crate::tables::attachments::Access;
-use crate::tables::attachments::Attachment;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Resource;
 use crate::tables::runs::Run;
 use crate::tables::runs::RunSide;
 use crate::tables::runs::Uuid;
-use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
-
-/// The run that writes the disk.
-#[must_use]
-pub fn run_of_disk(state: &State, disk: DiskId) -> Option<&Run> {
-    // A disk that has a writer has no readers.
-    let writer = state.attachments_of(disk).next().filter(|attachment| attachment.access == Access::Write)?;
-    run_of_attachment(state, writer)
-}
-
-#[must_use]
-pub fn run_of_attachment<'s>(state: &'s State, attachment: &Attachment) -> Option<&'s Run> {
-    state.runs.get(&attachment.vm()?)
-}
 
 /// The runs that have a side on this host, by rising UUID.
 pub fn runs_at(state: &State, worker: WorkerId) -> impl Iterator<Item = (&Run, &RunSide)> {

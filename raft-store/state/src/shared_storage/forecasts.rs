@@ -6,6 +6,7 @@ use crate::state::State;
 use crate::tables::shared_storage::leases::HostState;
 use crate::tables::shared_storage::leases::Lease;
 use crate::tables::txn::Txn;
+use sdm_proto::ids::TxnId;
 
 /// Whether sanlock will fence the lost holder of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,4 +84,21 @@ pub fn forecast_of(state: &State, txn: &Txn) -> Option<Forecast> {
 #[must_use]
 pub fn fencing_prefix(state: &State, txn: &Txn) -> String {
     forecast_of(state, txn).map(|forecast| format!("{}; ", forecast.describe(state.meta.clock_ms))).unwrap_or_default()
+}
+
+impl State {
+    /// A hint on how to end a running transaction that holds a lock.
+    pub(crate) fn release_hint(&self, id: TxnId) -> String {
+        let worker = self.txns.get(&id).and_then(|txn| self.abort_awaits(txn)).and_then(|id| self.workers.get(&id));
+        match worker.filter(|worker| !worker.is_live()) {
+            Some(lost) => format!(
+                "{}if you are certain that the worker's host is down: sdm worker confirm-down {} --session {} \
+                     --reason TEXT",
+                self.txns.get(&id).map(|txn| fencing_prefix(self, txn)).unwrap_or_default(),
+                lost.identity.name,
+                lost.last_session().unwrap_or_default()
+            ),
+            None => format!("wait, or sdm txn abort {id}"),
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Refuses commands that need a higher feature level than the cluster has.
+//! Queries about the cluster's feature level, and the refusal of commands that need a higher one.
 
 use crate::command::Command;
 use crate::state::State;
@@ -33,5 +33,10 @@ impl State {
             "upgrade the listed members first"
         };
         refusal.hint(hint)
+    }
+
+    /// Whether the cluster may have members of the first release.
+    pub(crate) fn is_level_7(&self) -> bool {
+        self.meta.feature_level <= 7
     }
 }

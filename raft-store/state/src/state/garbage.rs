@@ -1,4 +1,4 @@
-//! Finds garbage by its domain or by the attempt that made it.
+//! Finds garbage by its domain or by the attempt that made it, and says how long the trash is kept.
 
 use crate::state::State;
 use crate::tables::gc::garbage::Garbage;
@@ -24,5 +24,12 @@ impl State {
     pub(crate) fn has_garbage_of(&self, creator: Token) -> bool {
         let mut own = self.index.garbage_by_creator.range((creator, Token::default())..);
         own.next().is_some_and(|(of, _)| *of == creator)
+    }
+
+    /// How long disks that are deleted from this domain can be restored, in milliseconds.
+    #[must_use]
+    pub fn retention_ms(&self, domain: DomainId) -> u64 {
+        let own = self.domains.get(&domain).and_then(|domain| domain.retention_ms);
+        own.unwrap_or(self.meta.settings.retention_ms)
     }
 }

@@ -1,6 +1,7 @@
 //! The tables of the replicated state, the state hash and read-only queries.
 //!
-//! Each child module has the queries and writes of the table of the same name.
+//! Each child module has the queries and writes of the table of the same name. `writes` has the writes of the other
+//! tables.
 
 mod attachments;
 pub(crate) mod audits;
@@ -12,12 +13,15 @@ pub(crate) mod extents;
 mod feature_level;
 mod forgotten_domains;
 mod garbage;
+mod locks;
 pub(crate) mod replicas;
 mod restore;
 pub(crate) mod runs;
 mod state_hashes;
 mod volume_users;
+mod work;
 mod work_index;
+mod writes;
 
 use crate::index::Index;
 use crate::index::deadlines;
@@ -58,7 +62,6 @@ use crate::tables::shared_storage::extents::Reserve;
 use crate::tables::table::Table;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
-use crate::tables::work::Work;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -67,11 +70,13 @@ use sdm_proto::ids::PoolId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::location::DomainRoot;
+use sdm_proto::location::Location;
+use sdm_proto::location::PoolIdentity;
 use sdm_proto::names::Name;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
-use std::collections::BTreeSet;
 use std::ops::Bound;
 
 /// The single row of cluster-wide values.
@@ -276,11 +281,6 @@ impl State {
         Some(self.domain_of(self.disks.get(&id)?)?.id)
     }
 
-    /// The transaction that the work belongs to.
-    pub(crate) fn owning_txn(&self, owner: Owner) -> Option<&Txn> {
-        self.txns.get(&self.txn_of(owner)?)
-    }
-
     /// Transactions that began at or after `began_index`, oldest first.
     pub fn txns_from(&self, began_index: u64) -> impl DoubleEndedIterator<Item = &Txn> + '_ {
         self.index.txns_by_age.range(began_index..).filter_map(|(_, id)| self.txns.get(id))
@@ -354,42 +354,48 @@ impl State {
         &self.index.waiting_garbage
     }
 
-    #[must_use]
-    pub fn work_of(&self, owner: Owner) -> Option<&Work> {
-        match owner {
-            Owner::Step(txn) => self.txns.get(&txn)?.step.as_ref(),
-            Owner::Job(job) => Some(&self.jobs.get(&job)?.work),
-            Owner::Deletion(garbage) => Some(&self.garbage.get(&garbage)?.work),
-            Owner::Projection(placement) => Some(&self.projections.get(&placement)?.work),
-            Owner::Describe(domain) => self.domains.get(&domain)?.describing.as_deref(),
-        }
-    }
-
-    /// The first `BLOCKERS_SHOWN` lock sets that block `requested`.
-    #[must_use]
-    pub fn lock_blockers(&self, requested: &LockSet) -> Vec<u64> {
-        self.index.lock_queues.blockers(requested, crate::tables::locks::BLOCKERS_SHOWN)
-    }
-
-    /// Like `lock_blockers`, but omits the lock sets in `but`, which end before `requested` is granted.
-    pub(crate) fn lock_blockers_except(&self, requested: &LockSet, but: &[(u64, TxnId)]) -> Vec<u64> {
-        let but: BTreeSet<u64> = but.iter().map(|(lock, _)| *lock).collect();
-        let mut found = self.index.lock_queues.blockers(requested, crate::tables::locks::BLOCKERS_SHOWN + but.len());
-        found.retain(|lock| !but.contains(lock));
-        found.truncate(crate::tables::locks::BLOCKERS_SHOWN);
-        found
-    }
-
-    #[must_use]
-    pub fn is_blocked(&self, requested: &LockSet) -> bool {
-        self.index.lock_queues.block(requested)
-    }
-
     /// The domain of a live or trashed placement.
     pub(crate) fn domain_of_placement(&self, id: PlacementId) -> Option<DomainId> {
         if let Some(placement) = self.placements.get(&id) {
             return Some(placement.domain);
         }
         Some(self.trash_at(id)?.placement.domain)
+    }
+
+    /// The volumes of a disk, root first.
+    pub fn chain(&self, disk: DiskId) -> impl Iterator<Item = &Volume> + '_ {
+        let volumes = self.disks.get(&disk).map(|disk| disk.volumes.as_slice()).unwrap_or_default();
+        volumes.iter().filter_map(|id| self.volumes.get(id))
+    }
+
+    /// The child of this volume in a disk's chain.
+    pub(crate) fn child_in_chain(&self, disk: DiskId, volume: VolumeId) -> Option<&Volume> {
+        self.chain(disk).skip_while(|row| row.id != volume).nth(1)
+    }
+
+    /// The snapshots of a disk, oldest first: the frozen volumes of its chain that it made itself and that have a name.
+    pub fn snapshots_of<'a>(&'a self, disk: &'a Disk) -> impl Iterator<Item = &'a Volume> + 'a {
+        let frozen = disk.volumes.len().saturating_sub(1);
+        let rows = disk.volumes.iter().take(frozen).filter_map(|id| self.volumes.get(id));
+        rows.filter(|row| row.disk == disk.id && row.snapshot.is_some())
+    }
+
+    pub(crate) fn snapshot_name_or_id(&self, volume: VolumeId) -> String {
+        let snapshot = self.volumes.get(&volume).and_then(|row| row.snapshot.as_ref());
+        snapshot.map_or_else(|| volume.to_string(), |snapshot| snapshot.name.to_string())
+    }
+
+    #[must_use]
+    pub fn root(&self, id: DomainId) -> Option<DomainRoot> {
+        let domain = self.domains.get(&id)?;
+        let luns = domain.block.as_ref().and_then(|block| block.expected_luns(|_| true));
+        Some(DomainRoot { header_offsets: domain.header_offsets(), luns, ..self.root_at(id, domain.location.clone()) })
+    }
+
+    /// The root of a domain that need not be in the catalog.
+    #[must_use]
+    pub fn root_at(&self, id: DomainId, location: Location) -> DomainRoot {
+        let identity = PoolIdentity { pool: self.meta.pool_id, cluster: self.cluster_id(), epoch: self.meta.epoch };
+        identity.root(id.uuid(), location)
     }
 }

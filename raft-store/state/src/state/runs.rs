@@ -1,6 +1,9 @@
-//! Stores runs, and forgets saved memory that no longer fits a disk.
+//! Stores and finds runs, and forgets saved memory that no longer fits a disk.
 
 use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::attachments::Attachment;
+use crate::tables::catalog::Placement;
 use crate::tables::runs::Run;
 use crate::tables::runs::Uuid;
 use sdm_proto::ids::DiskId;
@@ -30,4 +33,31 @@ pub(crate) fn forget_saves(state: &mut State, disk: DiskId) {
     for key in own.collect::<Vec<_>>() {
         state.saved_disks.remove(&key);
     }
+}
+
+/// The run that writes the disk.
+#[must_use]
+pub fn run_of_disk(state: &State, disk: DiskId) -> Option<&Run> {
+    // A disk that has a writer has no readers.
+    let writer = state.attachments_of(disk).next().filter(|attachment| attachment.access == Access::Write)?;
+    run_of_attachment(state, writer)
+}
+
+#[must_use]
+pub fn run_of_attachment<'s>(state: &'s State, attachment: &Attachment) -> Option<&'s Run> {
+    state.runs.get(&attachment.vm()?)
+}
+
+/// Records that QEMU holds no lease for a disk that has moved to a domain without SANLock.
+pub(crate) fn follow_placement(state: &mut State, placement: &Placement) {
+    let leased = run_of_disk(state, placement.disk).filter(|run| run.is_leased(placement.disk));
+    let Some(run) = leased else { return };
+    if state.domains.get(&placement.domain).is_some_and(|domain| domain.sanlock.is_some()) {
+        return;
+    }
+    let mut run = run.clone();
+    for side in &mut run.sides {
+        side.leased.remove(&placement.disk);
+    }
+    put_run(state, run);
 }

@@ -25,11 +25,6 @@ pub(in crate::apply) const ADOPTED: &str = " orphans are garbage now";
 const HASHING_PAUSED: u64 = 1 << 63;
 
 impl State {
-    /// Whether the cluster may have members of the first release.
-    pub(crate) fn is_level_7(&self) -> bool {
-        self.meta.feature_level <= 7
-    }
-
     pub(in crate::apply) fn pause_hashing(&mut self) {
         self.meta.settings.state_hash_every |= HASHING_PAUSED;
         if !self.hashes.is_empty() {

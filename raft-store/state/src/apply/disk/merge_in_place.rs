@@ -11,17 +11,8 @@
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7;
 use crate::apply::live::interruptions;
-use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
-use crate::plan::chain_plan::QCOW2_SHARE;
-use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::commits::merge_marker;
-use crate::plan::disk::volumes::in_place_volume;
-use crate::plan::work_kind::WorkKind;
 use crate::state::State;
-use crate::state::replicas::holding_replica;
-use crate::tables::catalog::Volume;
-use crate::tables::locks::Owner as LockOwner;
-use crate::tables::locks::Resource;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
@@ -29,7 +20,6 @@ use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::VolumeResult;
-use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
@@ -38,48 +28,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-/// Divisor for the worst-case metadata overhead: 8 table bytes and 2 refcount bytes per 512-byte cluster, plus the
-/// refcounts of that metadata, rounded up.
-const SMALLEST_CLUSTERS_SHARE: u64 = 32;
-
-/// Worst-case fixed overhead: data, a table and refcounts rounded up to 2 MiB clusters, plus a rewritten 8 MiB refcount
-/// table.
-const LARGEST_CLUSTERS_BYTES: u64 = 16 << 20;
-
-impl Txn {
-    #[must_use]
-    pub fn is_merge_in_place(&self) -> bool {
-        let copies_up = matches!(self.spec, Spec::DeleteSnapshot { in_place: true, .. }) && self.live().is_none();
-        copies_up || self.commits_down
-    }
-
-    /// Whether the rebase has been assigned, after which the merge cannot be rolled back.
-    pub(crate) fn is_irreversible(&self) -> bool {
-        let has_begun = self.step.as_ref().is_some_and(|step| step.attempts > 0);
-        self.is_merge_in_place() && self.stage() > 0 && has_begun && matches!(self.phase, Phase::Running)
-    }
-}
-
 impl State {
-    /// The child of this volume in a disk's chain.
-    pub(crate) fn child_in_chain(&self, disk: DiskId, volume: VolumeId) -> Option<&Volume> {
-        self.chain(disk).skip_while(|row| row.id != volume).nth(1)
-    }
-
-    /// The expected and the maximum growth of the child. They differ for data that is compressed or stored in units
-    /// smaller than the child's clusters.
-    fn merged_bytes(&self, disk: DiskId, volume: VolumeId) -> (u64, u64) {
-        let Some(row) = self.chain(disk).find(|row| row.id == volume) else { return (0, 0) };
-        let with = |bytes: u64, share: u64, fixed: u64| bytes.saturating_add(bytes / share).saturating_add(fixed);
-        let most = with(row.virtual_size, SMALLEST_CLUSTERS_SHARE, LARGEST_CLUSTERS_BYTES);
-        if self.meta.feature_level >= LEVEL_10 && holding_replica(self, disk).is_some() {
-            // A prune is for a full domain, so only what is certain counts. The worker counts the clusters before it writes.
-            let child_bytes = self.child_in_chain(disk, volume).map_or(0, |child| child.allocated_bytes);
-            return (row.allocated_bytes.saturating_sub(child_bytes), most);
-        }
-        (with(row.allocated_bytes, QCOW2_SHARE, QCOW2_FIXED_BYTES).min(most), most)
-    }
-
     #[must_use]
     pub fn may_be_aborted(&self, txn: &Txn) -> bool {
         self.check_abortable(txn).is_ok()
@@ -108,46 +57,6 @@ impl State {
         )))
     }
 
-    /// The domain whose published files the transaction merges in place, if any.
-    fn merges_in(&self, txn: &Txn) -> Option<DomainId> {
-        match self.work_kind(txn) {
-            WorkKind::InPlace { domain, .. } => Some(domain),
-            WorkKind::Instant
-            | WorkKind::Anywhere
-            | WorkKind::AtPath { .. }
-            | WorkKind::Step { .. }
-            | WorkKind::Job(_) => None,
-        }
-    }
-
-    /// Whether forgetting the domain ends the transaction. This applies only if an abort cannot end it.
-    fn ends_with_domain(&self, txn: &Txn, id: DomainId) -> bool {
-        if let Some(live) = txn.live()
-            && txn.needs_result()
-        {
-            let is_idle = self.work_of(Self::work_owner(txn)).is_some_and(|work| work.attempt.is_none());
-            return live.run_ended.is_some() && is_idle && self.index.contents.reaching(id).next().is_none();
-        }
-        let has_no_other_end = txn.is_irreversible() || txn.pending_abort.is_some();
-        if !matches!(txn.phase, Phase::Running) || !has_no_other_end || self.merges_in(txn) != Some(id) {
-            return false;
-        }
-        // Reachable storage is not lost: the worker will report or be confirmed down.
-        self.index.contents.reaching(id).next().is_none()
-    }
-
-    /// Transactions that end when this domain is forgotten, each with its locks: at most as many as may be open.
-    pub(crate) fn ending_with_domain(&self, id: DomainId) -> Vec<(u64, TxnId)> {
-        let of = |lock: &u64| match self.locks.get(lock)?.owner {
-            LockOwner::Txn(txn) => Some(txn),
-            LockOwner::Session(_) => None,
-        };
-        let locks = self.index.lock_queues.at(&Resource::Domain(id)).into_iter();
-        let locks = locks.filter_map(|lock| Some((lock, of(&lock)?)));
-        let ends = |txn: &TxnId| self.txns.get(txn).is_some_and(|txn| self.ends_with_domain(txn, id));
-        locks.filter(|(_, txn)| ends(txn)).collect()
-    }
-
     /// Aborts those transactions. Late writes are harmless, because the domain is no longer used.
     pub(in crate::apply) fn end_with_domain(&mut self, context: &mut ApplyContext, id: DomainId) {
         let name = self.domains.get(&id).map_or_else(|| id.to_string(), |domain| domain.name.to_string());
@@ -169,43 +78,6 @@ impl State {
         let Some(mut txn) = self.txns.get(&id).filter(|txn| !txn.phase.is_final()).cloned() else { return };
         self.note(&mut txn, format!("aborted: {refusal}"));
         self.end(context, txn, Phase::Aborted(refusal));
-    }
-
-    pub(crate) fn work_kind_of_merge(&self, txn: &Txn, disk: DiskId, volume: VolumeId) -> WorkKind {
-        let Some(domain) = self.disks.get(&disk).and_then(|row| self.domain_of(row)) else { return WorkKind::Instant };
-        let builds = txn.stage() > 0;
-        let more_bytes = if builds { 0 } else { self.merged_bytes(disk, volume).0 };
-        WorkKind::InPlace { domain: domain.id, more_bytes, builds }
-    }
-
-    /// The volume whose backing file this stage changes.
-    pub(crate) fn rebased(&self, txn: &Txn) -> Option<VolumeId> {
-        if !txn.is_merge_in_place() || txn.stage() == 0 {
-            return None;
-        }
-        let volume = match commit_of(self, txn) {
-            Some(merge) => merge.rebased(),
-            None => in_place_volume(self, txn),
-        };
-        volume.map(|volume| volume.id)
-    }
-
-    /// Whether the next attempt only syncs the writes of earlier attempts, or cancels a live stage.
-    pub(crate) fn is_to_settle(&self, owner: Owner) -> bool {
-        let txn = self.owning_txn(owner);
-        txn.is_some_and(|txn| {
-            txn.is_cancelling() || (txn.is_merge_in_place() && txn.stage() == 0 && txn.pending_abort.is_some())
-        })
-    }
-
-    /// Whether the running attempt should be asked to stop. A sync-only attempt is short and must finish.
-    pub(crate) fn is_to_stop(&self, owner: Owner) -> bool {
-        let attempt = self.work_of(owner).and_then(|work| work.attempt.as_ref());
-        // A live step is short too, and a stop could leave the guest frozen.
-        let stage = self.txn_of(owner).and_then(|id| self.txns.get(&id)?.live_stage());
-        attempt.is_some_and(|attempt| !attempt.settles)
-            && self.is_to_settle(owner)
-            && stage.is_none_or(|stage| stage.is_block_job())
     }
 
     /// Describes the storage operations for a dry run.
@@ -239,11 +111,6 @@ impl State {
         let snapshot = self.snapshot_name_or_id(*volume);
         let hint = refusal.hint.clone();
         refusal.hint(format!("{hint}; or merge it in place: sdm snapshot delete {} {snapshot} --in-place", row.name))
-    }
-
-    pub(crate) fn snapshot_name_or_id(&self, volume: VolumeId) -> String {
-        let snapshot = self.volumes.get(&volume).and_then(|row| row.snapshot.as_ref());
-        snapshot.map_or_else(|| volume.to_string(), |snapshot| snapshot.name.to_string())
     }
 
     /// Finishes stage 0 and starts the rebase, unless an abort is pending.

@@ -8,14 +8,6 @@ use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::feature_level::LEVEL_10;
 
-impl Txn {
-    /// Whether the next attempt only reads the size. It then needs neither fencing nor a lease.
-    pub(crate) fn will_measure_merge(&self) -> bool {
-        self.pending_abort.is_some()
-            && self.step.as_ref().is_some_and(|work| work.is_size_unknown && !work.is_unsettled())
-    }
-}
-
 impl State {
     /// Whether an abort would wait for a worker to read the size.
     #[must_use]

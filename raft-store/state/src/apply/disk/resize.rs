@@ -3,7 +3,6 @@
 
 use crate::apply::ApplyContext;
 use crate::plan::disk::volumes::in_place_volume;
-use crate::plan::work_kind::WorkKind;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::catalog::Format;
@@ -105,16 +104,6 @@ impl State {
             self.note_txn(txn.id, format!("the disk has grown to {} bytes and keeps that size", larger.virtual_size));
             self.commit_resize(context, disk, None, volumes);
         }
-    }
-
-    pub(crate) fn work_kind_of_resize(&self, disk: DiskId, size: u64) -> WorkKind {
-        let row = self.disks.get(&disk);
-        let Some(domain) = row.and_then(|row| self.domain_of(row)) else { return WorkKind::Instant };
-        let leaf = self.chain(disk).last();
-        // Only a preallocated file needs space now; others grow when a guest writes.
-        let preallocated = leaf.filter(|leaf| leaf.preallocated && (leaf.format == Format::Raw || !self.is_level_7()));
-        let more_bytes = preallocated.map_or(0, |leaf| size.saturating_sub(leaf.virtual_size));
-        WorkKind::InPlace { domain: domain.id, more_bytes, builds: false }
     }
 
     /// Clears the recorded hash, which is invalid from the first in-place attempt on.

@@ -9,11 +9,9 @@ use crate::state::State;
 use crate::tables::gc::garbage::DeletionStart;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Hold;
-use crate::tables::locks::Resource;
 use crate::tables::reply::Reply;
 use crate::tables::work::Owner;
 use sdm_proto::feature_level::LEVEL_10;
-use sdm_proto::ids::DomainId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
@@ -49,13 +47,6 @@ impl State {
     #[must_use]
     pub fn is_garbage_blocked(&self, garbage: &Garbage) -> bool {
         garbage.placement.is_some_and(|placement| grants::is_granted(self, placement)) || is_read_by_sync(self, garbage)
-    }
-
-    /// Whether the domain is locked exclusively, as for a deletion or a detach.
-    #[must_use]
-    pub fn is_domain_locked(&self, domain: DomainId) -> bool {
-        // Feature level 1 never locks a domain exclusively.
-        self.index.lock_queues.is_held_exclusively(&Resource::Domain(domain))
     }
 
     pub(in crate::apply) fn collect(

@@ -7,18 +7,10 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Trashed;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
-use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
 use sdm_proto::token::Token;
 
 impl State {
-    /// How long disks that are deleted from this domain can be restored, in milliseconds.
-    #[must_use]
-    pub fn retention_ms(&self, domain: DomainId) -> u64 {
-        let own = self.domains.get(&domain).and_then(|domain| domain.retention_ms);
-        own.unwrap_or(self.meta.settings.retention_ms)
-    }
-
     /// The rows that a restore needs, or `None` without retention. Call this before the rows are removed.
     pub(in crate::apply) fn trashed(&self, disk: &Disk, retention_ms: u64) -> Option<Box<Trashed>> {
         if retention_ms == 0 {

@@ -186,14 +186,6 @@ impl State {
         Err(precondition(Reason::FenceRequired, message).hint(hint).blocker("worker", name, state))
     }
 
-    /// Whether an operator confirmed the worker down as of `session`. A reboot or a reaped process needs no check here,
-    /// because the entry that reports it also ends the attempts.
-    #[must_use]
-    pub fn fenced(&self, worker: sdm_proto::ids::WorkerId, session: u64) -> bool {
-        let down = self.workers.get(&worker).and_then(|row| row.confirmed_down.as_ref());
-        down.is_some_and(|down| down.session >= session)
-    }
-
     /// The worker that may be writing for the transaction, and the session in which it got the work.
     #[must_use]
     pub fn writer_of(&self, txn: &Txn) -> Option<(sdm_proto::ids::WorkerId, u64)> {

@@ -187,32 +187,6 @@ impl State {
         )
     }
 
-    /// A resource as users name it.
-    #[must_use]
-    pub fn resource_name(&self, resource: &Resource) -> String {
-        match resource {
-            Resource::Domain(id) => {
-                self.domains.get(id).map_or_else(|| resource.to_string(), |domain| format!("domain/{}", domain.name))
-            }
-            Resource::Disk(id) => {
-                self.disks.get(id).map_or_else(|| resource.to_string(), |disk| format!("disk/{}", disk.name))
-            }
-            Resource::Name(_) | Resource::User(_) => resource.to_string(),
-        }
-    }
-
-    /// The first few resources of a lock set, as users name them.
-    #[must_use]
-    pub fn describe_lock_resources(&self, lock: &LockSet) -> String {
-        const SHOWN: usize = 3;
-        let mut words: Vec<String> =
-            lock.resources.keys().take(SHOWN).map(|resource| self.resource_name(resource)).collect();
-        if lock.resources.len() > SHOWN {
-            words.push(format!("{} more", lock.resources.len() - SHOWN));
-        }
-        words.join(", ")
-    }
-
     /// All resources with their modes, in the syntax of `sdm lock acquire`.
     fn format_lock_set(&self, lock: &LockSet) -> String {
         let words = lock.resources.iter().map(|(resource, mode)| format!("{}:{mode}", self.resource_name(resource)));
@@ -238,15 +212,6 @@ impl State {
     #[must_use]
     pub fn waiter_count(&self, lock: &LockSet) -> usize {
         self.index.lock_queues.behind(lock, COUNTED_MAX).len()
-    }
-
-    /// The lock sets that hold or wait for a resource, holders first, each in the order of their requests.
-    #[must_use]
-    pub fn locks_at(&self, resource: &Resource) -> Vec<&LockSet> {
-        let mut found: Vec<&LockSet> =
-            self.index.lock_queues.at(resource).into_iter().filter_map(|id| self.locks.get(&id)).collect();
-        found.sort_by_key(|lock| (lock.granted.is_none(), lock.id));
-        found
     }
 
     /// The lock sets of a session, in the order of their requests.

@@ -31,18 +31,7 @@ use sdm_proto::refusal::Refusal;
 /// The reason for a session that its holder closed.
 const CLOSED: &str = "it closed its session";
 
-fn expired(session: SessionRef) -> Refusal {
-    Refusal::new(Class::Precondition, Reason::SessionExpired, format!("session {} has ended", session.id))
-        .hint("open a new session; the old session's locks were released")
-}
-
 impl State {
-    /// The session, if the reference has its current epoch.
-    pub(crate) fn live_session(&self, session: SessionRef) -> Result<&Session, Refusal> {
-        let found = self.sessions.get(&session.id).filter(|found| found.epoch == session.epoch);
-        found.ok_or_else(|| expired(session))
-    }
-
     pub(in crate::apply) fn open_session(
         &mut self,
         context: &mut ApplyContext,

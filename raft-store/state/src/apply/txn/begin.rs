@@ -36,7 +36,6 @@ use crate::tables::locks::Granted;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::reply::Reply;
-use crate::tables::sessions::Holder;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
@@ -239,63 +238,6 @@ impl State {
             self.put_lock(requested);
             self.put_txn(txn);
         }
-    }
-
-    /// Describes the owners of the first few lock sets.
-    pub(crate) fn describe_locks(&self, locks: &[u64]) -> String {
-        let named = locks.iter().take(3).filter_map(|id| self.locks.get(id));
-        let mut words: Vec<String> =
-            named.map(|lock| format!("{} (lock {})", self.describe_lock_owner(lock), lock.id)).collect();
-        if locks.len() > words.len() {
-            words.push(format!("{} more", locks.len() - words.len()));
-        }
-        words.join(", ")
-    }
-
-    #[must_use]
-    pub fn describe_lock_owner(&self, lock: &LockSet) -> String {
-        match lock.owner {
-            LockOwner::Txn(id) => format!("transaction {id}, {}", lock.why),
-            LockOwner::Session(id) => match self.sessions.get(&id).map(|session| &session.holder) {
-                Some(Holder::Client(label)) if !label.is_empty() => {
-                    let why = if lock.why.is_empty() { String::new() } else { format!(", {}", lock.why) };
-                    format!("session {id} ({label}{why})")
-                }
-                _ => format!("session {id}, {}", lock.why),
-            },
-        }
-    }
-
-    /// Whether a lock set is held or waiting, and for how many seconds.
-    pub(crate) fn lock_state_and_age(&self, lock: &LockSet) -> (&'static str, u64) {
-        let (state, since) = lock.granted.map_or(("asked for", lock.requested_ms), |granted| ("held", granted.at_ms));
-        (state, self.meta.clock_ms.saturating_sub(since) / 1000)
-    }
-
-    /// The refusal for a lock conflict, with each blocker's owner and age.
-    #[must_use]
-    pub fn locked_refusal(&self, what: &str, blockers: &[u64]) -> Refusal {
-        let message = format!("cannot {what}: it is locked by {}", self.describe_locks(blockers));
-        let hint = match blockers.first() {
-            Some(first) => {
-                format!(
-                    "wait for the lock (--wait-lock 5m), or see its holder and the safe options: sdm lock \
-                         explain {first}"
-                )
-            }
-            None => "wait for the lock (--wait-lock 5m), or inspect it: sdm lock list, sdm txn list".to_owned(),
-        };
-        let mut refusal = Refusal::new(Class::Precondition, Reason::Locked, message).hint(hint);
-        for lock in blockers.iter().filter_map(|id| self.locks.get(id)) {
-            let (state, seconds) = self.lock_state_and_age(lock);
-            let what = format!(", on {}", self.describe_lock_resources(lock));
-            refusal = refusal.blocker(
-                "lock",
-                lock.id.to_string(),
-                format!("{state} for {seconds} s by {}{what}", self.describe_lock_owner(lock)),
-            );
-        }
-        refusal
     }
 
     /// Creates the marker, the reservation and the work once the locks are held. The checks run again, because the

@@ -37,7 +37,6 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Attempt;
-use crate::tables::work::Owner;
 use crate::tables::work::VolumeResult;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_10;
@@ -98,11 +97,6 @@ impl State {
     pub(in crate::apply) fn refuse(&mut self, context: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
         self.note(&mut txn, format!("refused: {refusal}"));
         self.end(context, txn, Phase::Refused(refusal));
-    }
-
-    /// The owner of the transaction's current step or job.
-    pub(crate) fn work_owner(txn: &Txn) -> Owner {
-        txn.job.map_or(Owner::Step(txn.id), Owner::Job)
     }
 
     /// Aborts a running or waiting transaction; the source of a move or an export was never

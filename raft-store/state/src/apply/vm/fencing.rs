@@ -10,11 +10,9 @@ use crate::runs;
 use crate::runs::fencing::covering_leases;
 use crate::runs::fencing::leased_domains;
 use crate::runs::fencing::written_domains;
-use crate::shared_storage::lockspaces;
 use crate::shared_storage::reservations;
 use crate::state::State;
 use crate::state::runs::put_run;
-use crate::tables::catalog::Placement;
 use crate::tables::events::Kind;
 use crate::tables::runs::Run;
 use crate::tables::runs::RunSide;
@@ -69,20 +67,6 @@ pub(in crate::apply) fn forget_evidence(state: &mut State) {
         }
         put_run(state, run);
     }
-}
-
-/// Records that QEMU holds no lease for a disk that has moved to a domain without SANLock.
-pub(crate) fn follow_placement(state: &mut State, placement: &Placement) {
-    let leased = runs::run_of_disk(state, placement.disk).filter(|run| run.is_leased(placement.disk));
-    let Some(run) = leased else { return };
-    if lockspaces::enabled(state, placement.domain).is_some() {
-        return;
-    }
-    let mut run = run.clone();
-    for side in &mut run.sides {
-        side.leased.remove(&placement.disk);
-    }
-    put_run(state, run);
 }
 
 /// Ends the sides whose host sanlock shows to be gone from the lockspaces of all their leases, or whose keys are revoked.

@@ -26,7 +26,6 @@ use crate::tables::work::Work;
 use sdm_proto::failpoint;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
-use sdm_proto::ids::WorkerId;
 
 impl State {
     pub(crate) fn put_work(&mut self, owner: Owner, work: Work) {
@@ -64,15 +63,6 @@ impl State {
         }
     }
 
-    /// The transaction of this work, if it has one.
-    pub(crate) fn txn_of(&self, owner: Owner) -> Option<TxnId> {
-        match owner {
-            Owner::Step(id) => Some(id),
-            Owner::Job(id) => self.jobs.get(&id).map(|job| job.txn),
-            Owner::Deletion(_) | Owner::Projection(_) | Owner::Describe(_) => None,
-        }
-    }
-
     /// Whether the work is a live stage that only a worker's result ends.
     pub(crate) fn needs_result(&self, owner: Owner) -> bool {
         self.owning_txn(owner).is_some_and(Txn::needs_result)
@@ -83,12 +73,6 @@ impl State {
     pub fn attempt(&self, token: sdm_proto::token::Token) -> Option<(Owner, &Attempt)> {
         let owner = *self.index.attempts.get(&token)?;
         Some((owner, self.work_of(owner)?.attempt.as_ref()?))
-    }
-
-    /// The worker's name, or its id if the worker is unknown.
-    #[must_use]
-    pub fn worker_label(&self, id: WorkerId) -> String {
-        self.workers.get(&id).map_or_else(|| id.to_string(), |worker| worker.identity.name.to_string())
     }
 
     /// Appends to a transaction's history. A full history drops a middle entry, to keep its start and end.
@@ -227,12 +211,6 @@ impl State {
     /// The pause after the work's latest failure.
     pub(in crate::apply) fn backoff_ms(&self, work: &Work) -> u64 {
         self.backoff_after(work.counted_attempts())
-    }
-
-    pub(crate) fn backoff_after(&self, failures: u32) -> u64 {
-        let settings = &self.meta.settings;
-        let doublings = failures.saturating_sub(1).min(32);
-        settings.retry_first_ms.saturating_mul(1 << doublings).min(settings.retry_max_ms)
     }
 
     /// Whether a client sends or receives the data.

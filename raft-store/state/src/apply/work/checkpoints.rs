@@ -9,7 +9,6 @@ use crate::tables::work::Checkpoint;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::feature_level::LEVEL_8;
-use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 
@@ -67,13 +66,6 @@ impl State {
         let wait_ms = wait_ms.min(self.meta.settings.unassigned_max_ms / 2);
         checkpoint.awaited_until_ms = if waits { now.saturating_add(wait_ms) } else { 0 };
         self.put_work(owner, Work { checkpoint: Some(checkpoint), ..work });
-    }
-
-    /// The worker that a job waits for. A drained or removed worker is not waited for.
-    #[must_use]
-    pub fn awaited_worker(&self, work: &Work) -> Option<WorkerId> {
-        let checkpoint = work.checkpoint.as_ref().filter(|checkpoint| checkpoint.awaited_until_ms > 0)?;
-        self.workers.get(&checkpoint.worker).filter(|worker| worker.draining.is_none()).map(|_| checkpoint.worker)
     }
 
     /// Gives the job to another worker. The wait goes on if none can take it, or if the job is paused.

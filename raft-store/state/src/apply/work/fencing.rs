@@ -16,7 +16,6 @@ use crate::apply::disk::merge_sizes;
 use crate::apply::vm::fencing::fence_host;
 use crate::runs::runs_at;
 use crate::shared_storage::block;
-use crate::shared_storage::forecasts::fencing_prefix;
 use crate::state::State;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::cluster::workers::WorkerIdentity;
@@ -81,32 +80,6 @@ impl State {
         self.put_txn(txn);
     }
 
-    /// The worker that must report or be fenced before an abort takes effect.
-    #[must_use]
-    pub fn abort_awaits(&self, txn: &Txn) -> Option<WorkerId> {
-        if txn.phase.is_final() {
-            return None;
-        }
-        let work = self.work_of(txn.job.map_or(Owner::Step(txn.id), Owner::Job))?;
-        let writer = if work.in_place { work.attempt.as_ref().map(|attempt| attempt.worker) } else { None };
-        writer.or(work.pinned.as_ref().map(|pin| pin.worker))
-    }
-
-    /// A hint on how to end a running transaction that holds a lock.
-    pub(crate) fn release_hint(&self, id: TxnId) -> String {
-        let worker = self.txns.get(&id).and_then(|txn| self.abort_awaits(txn)).and_then(|id| self.workers.get(&id));
-        match worker.filter(|worker| !worker.is_live()) {
-            Some(lost) => format!(
-                "{}if you are certain that the worker's host is down: sdm worker confirm-down {} --session {} \
-                     --reason TEXT",
-                self.txns.get(&id).map(|txn| fencing_prefix(self, txn)).unwrap_or_default(),
-                lost.identity.name,
-                lost.last_session().unwrap_or_default()
-            ),
-            None => format!("wait, or sdm txn abort {id}"),
-        }
-    }
-
     /// Clears the in-place flag after the attempt reported or its worker was fenced.
     pub(crate) fn settle_in_place(&mut self, owner: Owner) {
         let Some(mut work) = self.work_of(owner).filter(|work| work.in_place).cloned() else { return };
@@ -135,19 +108,6 @@ impl State {
     pub(in crate::apply) fn settle_earlier_attempts(&mut self, owner: Owner) {
         let Some(work) = self.work_of(owner).filter(|work| work.is_unsettled()).cloned() else { return };
         self.put_work(owner, Work { pinned: None, must_take_lease: false, ..work });
-    }
-
-    /// The worker that the next attempt is pinned to, unless it has been fenced.
-    pub(crate) fn pin_of(&self, work: &Work) -> Option<WorkerId> {
-        let pin = work.pinned.as_ref()?;
-        let row = self.workers.get(&pin.worker)?;
-        (row.identity.boot_id == pin.boot_id && !self.fenced(pin.worker, pin.session)).then_some(pin.worker)
-    }
-
-    /// Transactions whose next attempt is pinned to this worker.
-    pub(crate) fn txns_pinned_to(&self, worker: WorkerId) -> impl Iterator<Item = TxnId> + '_ {
-        let pinned = move |owner: &Owner| self.work_of(*owner).and_then(|work| self.pin_of(work)) == Some(worker);
-        self.index.pending.iter().filter(move |owner| pinned(owner)).filter_map(|owner| self.txn_of(*owner))
     }
 
     /// Refuses a worker whose data directory moved to another machine while the old machine may still write.

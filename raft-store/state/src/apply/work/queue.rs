@@ -6,7 +6,6 @@ use crate::state::State;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use sdm_proto::feature_level::LEVEL_8;
-use sdm_proto::ids::WorkerId;
 
 /// The most attempts that a worker is sent. Every release of the worker accepts this many.
 const SENT_MAX: usize = 256;
@@ -18,11 +17,6 @@ const SENT_MAX_FOR_JOBS: usize = 192;
 const _: () = assert!(SENT_MAX <= sdm_proto::limits::ASSIGNMENTS_MAX);
 
 impl State {
-    /// The number of the worker's attempts that are not queued.
-    pub(crate) fn sent_to(&self, worker: WorkerId) -> usize {
-        self.load_of(worker).saturating_sub(self.index.queue.len_at(worker))
-    }
-
     fn has_room(&self, lane: &Lane) -> bool {
         let most = if lane.is_job { SENT_MAX_FOR_JOBS } else { SENT_MAX };
         [Some(lane.worker), lane.source_worker].into_iter().flatten().all(|worker| self.sent_to(worker) < most)

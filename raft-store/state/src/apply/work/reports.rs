@@ -13,7 +13,6 @@ use crate::apply::live::stages;
 use crate::apply::replicas;
 use crate::apply::work::lease_fencing::wait_for_lease;
 use crate::command::SessionRef;
-use crate::plan::work_kind::WorkKind;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::cluster::workers::DomainProbe;
@@ -36,7 +35,6 @@ use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::human::plural;
-use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -162,23 +160,6 @@ impl State {
         if since != attempt.unreachable_since_ms {
             attempt.unreachable_since_ms = since;
             self.put_attempt(owner, attempt);
-        }
-    }
-
-    /// The domains that the work reads and writes, excluding a domain that is being created.
-    pub(crate) fn domains_of(&self, owner: Owner) -> (Option<DomainId>, Option<DomainId>) {
-        match owner {
-            Owner::Step(txn) => match self.txns.get(&txn).map(|txn| self.work_kind(txn)) {
-                Some(WorkKind::Step { domain, .. } | WorkKind::InPlace { domain, .. }) => (None, Some(domain)),
-                _ => (None, None),
-            },
-            Owner::Job(id) => self.jobs.get(&id).map_or((None, None), |job| (job.source, job.target)),
-            Owner::Describe(id) => (None, Some(id)),
-            Owner::Projection(id) => (None, self.domain_of_placement(id)),
-            Owner::Deletion(id) => {
-                let place = self.garbage.get(&id).map(|garbage| &garbage.place);
-                (None, place.filter(|place| !place.whole_domain).map(|place| place.domain))
-            }
         }
     }
 

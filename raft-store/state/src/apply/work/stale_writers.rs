@@ -53,17 +53,6 @@ impl State {
         Some(Pin { worker: attempt.worker, session, boot_id: row.identity.boot_id.clone(), lease: attempt.lease })
     }
 
-    /// A stale writer of this work that reaches the domain and did not fail the last attempt.
-    pub(crate) fn late_writer_reaching(&self, work: &Work, domain: DomainId) -> Option<WorkerId> {
-        let is_available = |late: &&Pin| {
-            let row = self.workers.get(&late.worker);
-            // A draining worker counts too: no other worker can clear its entry.
-            work.failed_at.last() != Some(&late.worker)
-                && row.is_some_and(|row| row.reaches(domain) && row.identity.boot_id == late.boot_id)
-        };
-        work.late.iter().find(is_available).map(|late| late.worker)
-    }
-
     /// Records a successful write. Returns whether it is final; otherwise another attempt is scheduled.
     pub(crate) fn finish_metadata_write(&mut self, owner: Owner, attempt: &Attempt, wanted_index: u64) -> bool {
         let Some(mut work) = self.work_of(owner).cloned() else { return false };
@@ -130,19 +119,6 @@ impl State {
         let least = Owner::Step(sdm_proto::ids::TxnId::default());
         let own = self.index.late_writers.range((worker, least)..).take_while(|(of, _)| *of == worker);
         own.map(|(_, owner)| *owner).collect()
-    }
-
-    /// Describes the first stale writer and how to clear it.
-    #[must_use]
-    pub fn describe_stale_writer(&self, owner: Owner) -> Option<String> {
-        let late = self.work_of(owner)?.late.first()?;
-        let name = self.worker_label(late.worker);
-        let session = self.workers.get(&late.worker).and_then(crate::tables::cluster::workers::Worker::last_session);
-        let session = session.unwrap_or(late.session);
-        Some(format!(
-            "an abandoned attempt on worker {name} may still write: restart the worker, or, if you are \
-                 certain that its host is down: sdm worker confirm-down {name} --session {session} --reason WHY"
-        ))
     }
 }
 

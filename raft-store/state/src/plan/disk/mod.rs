@@ -2,6 +2,7 @@
 //!
 //! - `changes`, `snapshots`, `clones`, `attachments`: plans by kind of request.
 //! - `commits`: where a stopped disk's snapshot can be deleted by a commit.
+//! - `merge_in_place`: the space and the volumes of the stages of a merge in place.
 //! - `relocation`: a move that keeps shared volumes shared.
 //! - `sharing`: checks for shared volumes.
 //! - `snapshot_ids`: the volume of the snapshot that a request names.
@@ -13,6 +14,7 @@ pub(super) mod changes;
 pub(super) mod clones;
 pub(crate) mod commits;
 pub(crate) mod flatten;
+pub(crate) mod merge_in_place;
 pub(crate) mod relocation;
 pub(super) mod sharing;
 pub(crate) mod snapshot_ids;

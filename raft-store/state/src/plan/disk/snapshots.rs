@@ -300,11 +300,4 @@ impl State {
     pub fn snapshot_named<'a>(&'a self, disk: &'a Disk, name: &Name) -> Option<&'a Volume> {
         self.snapshots_of(disk).find(|row| row.snapshot.as_ref().is_some_and(|snapshot| snapshot.name == *name))
     }
-
-    /// The snapshots of a disk, oldest first: the frozen volumes of its chain that it made itself and that have a name.
-    pub fn snapshots_of<'a>(&'a self, disk: &'a Disk) -> impl Iterator<Item = &'a Volume> + 'a {
-        let frozen = disk.volumes.len().saturating_sub(1);
-        let rows = disk.volumes.iter().take(frozen).filter_map(|id| self.volumes.get(id));
-        rows.filter(|row| row.disk == disk.id && row.snapshot.is_some())
-    }
 }

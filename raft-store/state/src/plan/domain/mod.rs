@@ -6,6 +6,7 @@
 //! - `luns`: the drain, the removal and the acceptance of LUNs.
 //! - `attached_catalog`: checks for the rows of an attached domain.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
+//! - `stuck_txns`: the transactions that end when a domain is forgotten.
 //! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
 
 pub(crate) mod attached_catalog;
@@ -16,3 +17,4 @@ pub mod handback;
 mod luns;
 pub(crate) mod ovf_store;
 pub(super) mod sanlock;
+mod stuck_txns;

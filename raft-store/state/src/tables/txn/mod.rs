@@ -1,7 +1,7 @@
 //! Transactions: the specification, phase and history of each metadata operation. Finished ones are kept so that a
 //! retried request id gets the same result. `spec` lists the operations, `domain_spec` and `gc_spec` hold those on
 //! domains and garbage, and `live` the stages on a running VM. `description` states the facts of each operation, `groups` divides them,
-//! `progress` how far a transaction has come, and `stored` the encoding of its row.
+//! `progress` how far a transaction has come, `merge` how it merges layers, and `stored` the encoding of its row.
 //!
 //! ```text
 //!            locks free                 report of the winning attempt
@@ -16,6 +16,7 @@ pub mod domain_spec;
 pub mod gc_spec;
 mod groups;
 pub mod live;
+mod merge;
 mod progress;
 mod spec;
 mod stored;

@@ -22,6 +22,7 @@ use sdm_state::State;
 use sdm_state::command::AcquireLocks;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
+use sdm_state::dry_run::merge_failure;
 use sdm_state::invariants;
 use sdm_state::pending_merges;
 use sdm_state::tables::attachments::Access;
@@ -237,7 +238,7 @@ fn begin_merge(world: &mut World, volume: VolumeId) -> Option<TxnId> {
 }
 
 fn warning(state: &State, volume: VolumeId) -> Option<(String, String)> {
-    pending_merges::failure(state, state.volumes.get(&volume)?)
+    merge_failure(state, state.volumes.get(&volume)?)
 }
 
 /// Lets the delay after a failure pass.

@@ -1,13 +1,12 @@
-//! The only functions that change rows. Each updates the indexes and emits events. Callers validate the change.
+//! The functions that change rows. Each updates the indexes and emits events. Callers validate the change.
 
-use crate::apply::vm::fencing::follow_placement;
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
 use crate::state::State;
 use crate::state::extents::index_pools;
 use crate::state::extents::mark_changed;
-use crate::state::runs::forget_saves;
+use crate::state::runs::follow_placement;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::Placement;
@@ -32,7 +31,6 @@ use crate::tables::work::Owner;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
-use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
@@ -190,20 +188,6 @@ impl State {
         self.disks.put(disk.id, disk);
     }
 
-    pub(crate) fn remove_disk(&mut self, id: DiskId, reason: &str) {
-        if let Some(disk) = self.disks.get(&id) {
-            let name = disk.name.clone();
-            self.index.disk_names.remove(&name);
-            self.index.unmeasured_disks.remove(&id);
-            self.index.foreign_chains.remove(&id);
-            self.index.volume_users.change(VolumeUser::Disk(id), &disk.volumes, &[]);
-            self.emit_disk_gone_event(&name, id, reason);
-            forget_saves(self, id);
-            super::replicas::disk_removed(self, id);
-        }
-        self.disks.remove(&id);
-    }
-
     pub(crate) fn put_volume(&mut self, mut volume: Volume) {
         // An older member would drop these fields, and its rows would differ.
         if self.meta.feature_level < LEVEL_8 {
@@ -338,17 +322,6 @@ impl State {
         let old = self.jobs.get(&job.id).map(|old| old.work.clone());
         self.index_work(Owner::Job(job.id), old, Some(&job.work));
         self.jobs.put(job.id, job);
-    }
-
-    pub(crate) fn remove_job(&mut self, id: u64) {
-        self.drop_checkpoint(Owner::Job(id));
-        let Some(job) = self.jobs.get(&id) else { return };
-        self.index.contents.unpromise(job);
-        let txn = job.txn;
-        let old = job.work.clone();
-        self.touch(Touched::Txn(txn));
-        self.index_work(Owner::Job(id), Some(old), None);
-        self.jobs.remove(&id);
     }
 
     pub(crate) fn put_forgotten(&mut self, forgotten: Forgotten) {
