@@ -67,7 +67,9 @@ pub(crate) fn present_finding(
     }
     // QEMU writes frozen volumes and backing names in a merge, before the catalog follows.
     let merges = |state: &State| {
-        txn_of_disk(state, disk.id).and_then(|txn| txn.live()).is_some_and(|live| live.operation.is_merge())
+        txn_of_disk(state, disk.id)
+            .and_then(|txn| txn.live())
+            .is_some_and(|live| live.operation.merge_method().is_some())
     };
     if reason == Some(Reason::FormatWrong) && (merges(before) || merges(after)) {
         return None;

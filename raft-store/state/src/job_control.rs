@@ -4,6 +4,7 @@
 
 use crate::index::shares::Shares;
 use crate::state::State;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
@@ -52,7 +53,7 @@ impl Txn {
 #[must_use]
 pub fn job_work<'s>(state: &'s State, txn: &'s Txn) -> Option<&'s Work> {
     let merges =
-        txn.is_merge_in_place() && txn.stage() == 0 && txn.pending_abort.is_none() && txn.phase == Phase::Running;
+        txn.merge_stage() == Some(MergeStage::Write) && txn.pending_abort.is_none() && txn.phase == Phase::Running;
     match txn.job {
         Some(id) => state.jobs.get(&id).map(|job| &job.work),
         None if merges => txn.step.as_ref(),

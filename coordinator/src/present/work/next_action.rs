@@ -13,6 +13,7 @@ use sdm_state::shared_storage::forecasts;
 use sdm_state::shared_storage::forecasts::Forecast;
 use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::cluster::workers::Worker;
+use sdm_state::tables::txn::MergeMethod;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
@@ -112,7 +113,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
             "after ownership of the domain is released"
         } else if txn.needs_result() {
             "unless QEMU has finished the operation by then, in which case it is committed"
-        } else if txn.commits_down
+        } else if txn.merges_by(MergeMethod::CommitDown)
             && let Spec::DeleteSnapshot { disk, volume, .. } = txn.spec
         {
             commands.push(suggest("finish the deletion afterwards", format!("sdm snapshot delete {disk} {volume}")));
@@ -127,7 +128,7 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         if txn.live_stage().is_some_and(Stage::can_cancel) {
             commands.push(suggest(&format!("abort the transaction: {effect}"), format!("sdm txn abort {}", txn.id)));
         }
-    } else if txn.commits_down && txn.preparation().is_none() && state.may_be_aborted(txn) {
+    } else if txn.merges_by(MergeMethod::CommitDown) && txn.preparation().is_none() && state.may_be_aborted(txn) {
         let purpose = "abort the transaction: the disk keeps its content, but a snapshot that has lost its name does not \
                        return; the abort takes effect when the worker reports or is fenced";
         commands.push(suggest(purpose, format!("sdm txn abort {}", txn.id)));

@@ -119,7 +119,7 @@ impl State {
             self.live_chain(built.domain, id, built.placement, layers.iter().map(|layer| &layer.volume))
         });
         // QEMU writes into the leaf, except in a commit.
-        let commit = Merge::on_disk(self, txn, id).filter(|merge| merge.commits);
+        let commit = Merge::on_disk(self, txn, id).filter(|merge| merge.method.is_commit());
         let written = commit.map(|merge| merge.lower).or(rows.last());
         let run = self.runs.get(&order.vm);
         let leaf_domain = DomainId::from_uuid(new.as_ref().unwrap_or(&old).domain.domain);

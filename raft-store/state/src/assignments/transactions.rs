@@ -8,6 +8,8 @@ use crate::plan::disk::volumes::hashed_volume;
 use crate::plan::increments::export_form;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::txn::MergeMethod;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -52,11 +54,12 @@ impl State {
                 self.create_order(txn, attempt, *domain, description)?
             }
             Spec::ResizeDisk { disk, size } => self.resize_order(txn, attempt, *disk, *size)?,
-            Spec::DeleteSnapshot { disk, volume, in_place: true } if txn.stage() == 0 => {
-                self.merge_order(attempt, *disk, *volume)?
-            }
-            Spec::DeleteSnapshot { disk, volume, .. } if txn.commits_down && txn.stage() == 0 => {
-                self.commit_order(txn, attempt, *disk, *volume)?
+            Spec::DeleteSnapshot { disk, volume, .. } if txn.merge_stage() == Some(MergeStage::Write) => {
+                if txn.merges_by(MergeMethod::CommitDown) {
+                    self.commit_order(txn, attempt, *disk, *volume)?
+                } else {
+                    self.merge_order(attempt, *disk, *volume)?
+                }
             }
             Spec::Noop { .. } => Order::Noop,
             Spec::ImportDisk { name, domain, format, file_size, allocated_bytes } => {

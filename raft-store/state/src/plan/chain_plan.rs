@@ -16,6 +16,8 @@ use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Inheritance;
 use crate::tables::txn::Marker;
+use crate::tables::txn::MergeMethod;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::Stages;
@@ -294,12 +296,6 @@ impl State {
         if txn.live().is_some() {
             return super::vm::live::chain_plan(self, txn, marker);
         }
-        if let Some(merge) = commit_of(self, txn) {
-            if txn.stage() == 0 {
-                return None;
-            }
-            return Some(of_disk(merge.disk, self.source_of(merge.disk)?, merge.layers(self)));
-        }
         if let Spec::RelocateDisk { to, .. } = txn.spec {
             return relocation::chain_plan(self, marker, to);
         }
@@ -365,18 +361,7 @@ impl State {
                 increments::import_chain_plan(self, txn, marker, increment, *allocated_bytes)
             }
             Spec::AddPoint { domain, point, .. } => increments::point_chain_plan(self, txn, marker, *domain, point),
-            Spec::DeleteSnapshot { disk, volume, in_place: false } => {
-                let disk = self.disks.get(disk)?;
-                let source = self.source_of(disk)?;
-                let layers = merged(txn, &source.volumes, *volume)?;
-                Some(of_disk(disk, source, layers))
-            }
-            Spec::DeleteSnapshot { disk, volume, in_place: true } if txn.stage() > 0 => {
-                let disk = self.disks.get(disk)?;
-                let source = self.source_of(disk)?;
-                let layers = left_out(&source.volumes, *volume)?;
-                Some(of_disk(disk, source, layers))
-            }
+            Spec::DeleteSnapshot { disk, volume, .. } => chain_plan_of_merge(self, txn, *disk, *volume),
             Spec::RevertVm { disks, snapshots, .. } => {
                 let (disk, volume) = revert_target(self, disks, snapshots, txn.stage())?;
                 let disk = self.disks.get(&disk)?;
@@ -387,7 +372,6 @@ impl State {
                 self.built_over(txn, disk, self.source_of(disk)?, Some(*volume), new_volume)
             }
             Spec::FlattenDisk { .. }
-            | Spec::DeleteSnapshot { .. }
             | Spec::SnapshotVm { .. }
             | Spec::RenewAnchors { .. }
             | special_operations!()
@@ -475,6 +459,22 @@ pub(super) fn of_disk(disk: &Disk, source: Source, layers: Vec<Layer>) -> ChainP
         layers,
         source: Some(source),
     }
+}
+
+/// The placement that the current stage builds when a stopped disk's snapshot is deleted.
+fn chain_plan_of_merge(state: &State, txn: &Txn, disk: DiskId, volume: VolumeId) -> Option<ChainPlan> {
+    if txn.merge_stage() == Some(MergeStage::Write) {
+        return None;
+    }
+    let disk = state.disks.get(&disk)?;
+    let source = state.source_of(disk)?;
+    let layers = match txn.merge_method()? {
+        MergeMethod::Copy => merged(txn, &source.volumes, volume)?,
+        MergeMethod::CopyUp => left_out(&source.volumes, volume)?,
+        MergeMethod::CommitDown => commit_of(state, txn)?.layers(state),
+        MergeMethod::LivePull | MergeMethod::LiveCommit | MergeMethod::LiveCommitLeaves => return None,
+    };
+    Some(of_disk(disk, source, layers))
 }
 
 /// The chain with a volume merged into its child. The child keeps its id and virtual size, so the layers above stay

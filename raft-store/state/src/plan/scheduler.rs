@@ -13,6 +13,7 @@ use crate::state::State;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::jobs::Job;
 use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::txn::MergeMethod;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -128,7 +129,7 @@ impl State {
         };
         let needs_new = self.owning_txn(owner).is_some_and(|txn| super::replicas::needs_new_worker(self, &txn.spec));
         let skips_leaf = self.owning_txn(owner).is_some_and(|txn| unwritten_base(self, &txn.spec).is_some());
-        let commits_down = self.owning_txn(owner).is_some_and(|txn| txn.commits_down);
+        let commits_down = self.owning_txn(owner).is_some_and(|txn| txn.merges_by(MergeMethod::CommitDown));
         let relocates = self.owning_txn(owner).is_some_and(|txn| matches!(txn.spec, Spec::RelocateDisk { .. }));
         let changes_luns = self
             .owning_txn(owner)

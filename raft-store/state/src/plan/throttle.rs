@@ -8,6 +8,7 @@ use crate::job_control::has_open_job;
 use crate::job_control::old_worker_of;
 use crate::state::State;
 use crate::tables::throttle::ThrottleChange;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
@@ -90,7 +91,7 @@ pub(crate) fn check_limit(state: &State, txn: &Txn) -> Result<(), Refusal> {
     check_rate(txn.limit)?;
     let domain = match state.work_kind(txn) {
         WorkKind::Job(job) => job.target.or(job.source),
-        WorkKind::InPlace { domain, .. } if txn.is_merge_in_place() && txn.stage() == 0 => Some(domain),
+        WorkKind::InPlace { domain, .. } if txn.merge_stage() == Some(MergeStage::Write) => Some(domain),
         WorkKind::Instant
         | WorkKind::Anywhere
         | WorkKind::AtPath { .. }

@@ -15,6 +15,8 @@ use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
+use crate::tables::txn::MergeMethod;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -122,7 +124,7 @@ fn work_kind_of_commit(state: &State, txn: &Txn, merge: &Merge<'_>) -> WorkKind 
             ..JobPlan::default()
         });
     }
-    let builds = txn.stage() > 0;
+    let builds = txn.merge_stage() == Some(MergeStage::Relink);
     let more_bytes = if builds || has_begun(merge) { 0 } else { merge.reserved_bytes() };
     WorkKind::InPlace { domain, more_bytes, builds }
 }
@@ -185,7 +187,7 @@ impl State {
                 })
             }
             Spec::ResizeDisk { disk, size } => self.work_kind_of_resize(*disk, *size),
-            Spec::DeleteSnapshot { disk, volume, in_place: true } => self.work_kind_of_merge(txn, *disk, *volume),
+            Spec::DeleteSnapshot { disk, volume, .. } if txn.merges_by(MergeMethod::CopyUp) => self.work_kind_of_merge(txn, *disk, *volume),
             Spec::Noop { .. } => WorkKind::Anywhere,
             Spec::Domain(DomainChange::Attach(attach)) => {
                 WorkKind::AtPath { location: attach.location(), makes: false }

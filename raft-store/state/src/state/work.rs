@@ -2,6 +2,7 @@
 
 use crate::state::State;
 use crate::tables::cluster::workers::Worker;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
 use crate::tables::work::Pin;
@@ -134,7 +135,7 @@ impl State {
     pub(crate) fn is_to_settle(&self, owner: Owner) -> bool {
         let txn = self.owning_txn(owner);
         txn.is_some_and(|txn| {
-            txn.is_cancelling() || (txn.is_merge_in_place() && txn.stage() == 0 && txn.pending_abort.is_some())
+            txn.is_cancelling() || (txn.merge_stage() == Some(MergeStage::Write) && txn.pending_abort.is_some())
         })
     }
 

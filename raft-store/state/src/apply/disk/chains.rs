@@ -22,6 +22,7 @@ use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
 use crate::tables::txn::Built;
 use crate::tables::txn::Inheritance;
+use crate::tables::txn::MergeMethod;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Progress;
@@ -88,7 +89,7 @@ impl State {
             return false;
         }
         let Some(txn) = self.txns.get(&id) else { return false };
-        let (Spec::DeleteSnapshot { in_place: false, .. }, Some(job)) = (&txn.spec, txn.job) else { return false };
+        let (Some(MergeMethod::Copy), Some(job)) = (txn.merge_method(), txn.job) else { return false };
         let layers = self.chain_plan(txn).map(|chain_plan| chain_plan.layers).unwrap_or_default();
         if !layers.iter().any(|layer| layer.volume.format == Format::Raw && layer.from != LayerSource::Link) {
             return false;

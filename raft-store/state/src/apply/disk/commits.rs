@@ -16,6 +16,8 @@ use crate::replicas::must_not_copy;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::events::Kind;
+use crate::tables::txn::MergeMethod;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Progress;
@@ -78,7 +80,7 @@ fn check_stages(state: &State, [write, link]: &[Txn; 2]) -> Result<(), Refusal> 
 
 /// Refuses the copy that a sync would make of a whole disk.
 pub(in crate::apply) fn check_copy(state: &State, txn: &Txn) -> Result<(), Refusal> {
-    if txn.commits_down || !must_not_copy(state, txn) {
+    if txn.merges_by(MergeMethod::CommitDown) || !must_not_copy(state, txn) {
         return Ok(());
     }
     let message = "the old anchor stays, because deleting it now would copy the whole disk";
@@ -180,5 +182,5 @@ pub(in crate::apply) fn is_first_switch(state: &State, id: TxnId) -> bool {
     let Some(txn) = state.txns.get(&id) else { return false };
     let drops_leaf = commit_of(state, txn).is_some_and(|merge| merge.rebased().is_none());
     let is_first = txn.step.as_ref().is_some_and(|step| step.attempts == 1);
-    drops_leaf && txn.stage() > 0 && is_first
+    drops_leaf && txn.merge_stage() == Some(MergeStage::Relink) && is_first
 }

@@ -13,6 +13,7 @@ use crate::apply::cluster::level7;
 use crate::apply::live::interruptions;
 use crate::plan::disk::commits::merge_marker;
 use crate::state::State;
+use crate::tables::txn::MergeMethod;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
@@ -126,7 +127,7 @@ impl State {
             row.file_size = result.file_size;
             row.allocated_bytes = result.allocated_bytes;
             // A commit does not write a volume that has kept its checksums.
-            if !txn.commits_down {
+            if !txn.merges_by(MergeMethod::CommitDown) {
                 row = row.without_checksums();
             }
             self.put_volume(row);

@@ -10,6 +10,7 @@ use crate::tables::catalog::RAW_BLOCK_BYTES;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::locks::BLOCKERS_SHOWN;
+use crate::tables::txn::MergeMethod;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Progress;
@@ -109,7 +110,7 @@ impl State {
     /// Clears the recorded hash, which is invalid from the first in-place attempt on.
     pub(in crate::apply) fn forget_hash_of_written(&mut self, txn: &Txn) {
         // The check of a commit has decided whether the lower volume keeps its checksums.
-        if txn.commits_down && self.rebased(txn).is_none() {
+        if txn.merges_by(MergeMethod::CommitDown) && self.rebased(txn).is_none() {
             return;
         }
         if let Some(row) = in_place_volume(self, txn).filter(|row| row.has_known_data()).cloned() {

@@ -4,6 +4,7 @@ use crate::apply::ApplyContext;
 use crate::plan::vm::live_merge::Merge;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::txn::MergeMethod;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
@@ -18,7 +19,7 @@ pub(super) fn before_job(state: &mut State, txn: &mut Txn) {
     let mut overwritten = Vec::new();
     for merge in Merge::all(state, txn) {
         rebased.extend(merge.rebased().cloned());
-        if merge.commits {
+        if merge.method.is_commit() {
             overwritten.push(merge.lower.clone());
         }
     }
@@ -63,7 +64,8 @@ pub(super) fn change_method(state: &mut State, context: &mut ApplyContext, txn: 
         return false;
     };
     live.operation = other.operation();
-    let text = format!("merging by a {} instead: {}", if other.commits { "commit" } else { "pull" }, cause.message);
+    let method = if other.method.is_commit() { "commit" } else { "pull" };
+    let text = format!("merging by a {method} instead: {}", cause.message);
     state.discard_built(context, txn, &text);
     state.note(txn, text);
     true
@@ -71,8 +73,8 @@ pub(super) fn change_method(state: &mut State, context: &mut ApplyContext, txn: 
 
 /// Adds how to finish the deletion to the refusal that ends a commit.
 pub(in crate::apply) fn with_remnant_hint(state: &State, txn: &Txn, refusal: Refusal) -> Refusal {
-    let Some(Merge { disk, lower, commits: true, .. }) = requested_merge(state, txn) else { return refusal };
-    if lower.snapshot.is_some() {
+    let Some(Merge { disk, lower, method, .. }) = requested_merge(state, txn) else { return refusal };
+    if !method.is_commit() || lower.snapshot.is_some() {
         return refusal;
     }
     let before = if refusal.hint.is_empty() { String::new() } else { format!("{}; ", refusal.hint) };
@@ -87,7 +89,7 @@ fn requested_merge<'s>(state: &'s State, txn: &Txn) -> Option<Merge<'s>> {
     if let Spec::DeleteSnapshot { disk, volume, .. } = txn.spec
         && txn.adds_leaf()
     {
-        return Merge::new(state, state.disks.get(&disk)?, volume, true);
+        return Merge::new(state, state.disks.get(&disk)?, volume, MergeMethod::LiveCommit);
     }
     Merge::of(state, txn)
 }

@@ -115,7 +115,10 @@ pub(in crate::apply) fn reported(
         let stopped = is_after_run.then(|| snapshot_text(true, false).into());
         live.warning = Some(result.note.clone()).filter(|note| !note.is_empty()).or(stopped);
     }
-    if operation.is_merge() && stage.is_block_job() && matches!(outcome, LiveOutcome::Applied | LiveOutcome::Ready) {
+    if operation.merge_method().is_some()
+        && stage.is_block_job()
+        && matches!(outcome, LiveOutcome::Applied | LiveOutcome::Ready)
+    {
         live.done_bytes = live.done_bytes.saturating_add(result.bytes);
     }
     if let Some(switched) = &result.switched {
@@ -174,7 +177,7 @@ pub(in crate::apply) fn reported(
                 state.note(&mut txn, text);
             }
             let has_run = txn.live().is_some_and(|live| live.run_ended.is_none());
-            if operation.is_merge() && stage != Stage::Relink && has_run {
+            if operation.merge_method().is_some() && stage != Stage::Relink && has_run {
                 state.note(&mut txn, "QEMU has merged the volumes");
                 return enter(state, context, txn, Stage::Relink);
             }

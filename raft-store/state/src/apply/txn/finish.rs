@@ -29,6 +29,8 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
 use crate::tables::reply::Reply;
+use crate::tables::txn::MergeMethod;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Preparation;
@@ -57,7 +59,7 @@ const IMMEDIATE_ABORTS: [Reason; 2] = [Reason::NoWorker, Reason::LockBroken];
 impl State {
     /// Records the outcome. Locks, jobs and names must be dealt with already.
     pub(crate) fn finish(&mut self, mut txn: Txn, mut phase: Phase) {
-        if txn.commits_down
+        if txn.merges_by(MergeMethod::CommitDown)
             && let Phase::Aborted(refusal) = phase
         {
             phase = Phase::Aborted(with_remnant_hint(self, &txn, refusal));
@@ -222,7 +224,7 @@ impl State {
         if txn.preparation() == Some(Preparation::InitLeases) {
             return leases_initialized(self, context, txn);
         }
-        if txn.is_merge_in_place() && txn.stage() == 0 {
+        if txn.merge_stage() == Some(MergeStage::Write) {
             return self.merged_in_place(context, txn, attempt, volumes);
         }
         if txn.stage() + 1 < self.stages(&txn.spec) {

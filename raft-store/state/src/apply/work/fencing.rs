@@ -20,6 +20,7 @@ use crate::state::State;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::cluster::workers::WorkerIdentity;
 use crate::tables::txn::Fencing;
+use crate::tables::txn::MergeMethod;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Txn;
 use crate::tables::work::Owner;
@@ -45,7 +46,7 @@ impl State {
                 Some(preparation) => preparation == Preparation::RepairRefcounts,
                 None if txn.live().is_some() => txn.needs_result(),
                 None if txn.will_measure_merge() => false,
-                None if txn.commits_down => true,
+                None if txn.merges_by(MergeMethod::CommitDown) => true,
                 None => txn.spec.describe().in_place.is_some() && !txn.reads_catalog() && !txn.is_measuring(),
             })
     }

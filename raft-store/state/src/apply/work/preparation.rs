@@ -3,11 +3,12 @@
 
 use crate::apply::ApplyContext;
 use crate::plan::disk::volumes::frozen_leaf;
+use crate::plan::disk::volumes::in_place_volume;
 use crate::state::State;
+use crate::tables::txn::MergeMethod;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Txn;
-use crate::tables::txn::description::InPlace;
 use crate::tables::work::Owner;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::TxnId;
@@ -16,12 +17,14 @@ use sdm_proto::refusal::Refusal;
 
 /// The preparation with which a transaction starts.
 pub(in crate::apply) fn first_preparation(state: &State, txn: &Txn) -> Option<Preparation> {
-    if txn.commits_down {
-        return Some(Preparation::CheckCommit);
+    match txn.merge_method()? {
+        MergeMethod::CommitDown => Some(Preparation::CheckCommit),
+        MergeMethod::CopyUp => {
+            let has_hash = in_place_volume(state, txn)?.has_checksum();
+            (has_hash && state.meta.feature_level >= LEVEL_8).then_some(Preparation::VerifyHash)
+        }
+        MergeMethod::Copy | MergeMethod::LivePull | MergeMethod::LiveCommit | MergeMethod::LiveCommitLeaves => None,
     }
-    let Some(InPlace::ChildOf(disk, volume)) = txn.spec.describe().in_place else { return None };
-    let has_hash = state.child_in_chain(disk, volume)?.has_checksum();
-    (has_hash && state.meta.feature_level >= LEVEL_8).then_some(Preparation::VerifyHash)
 }
 
 impl State {

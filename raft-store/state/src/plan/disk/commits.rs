@@ -13,6 +13,8 @@ use crate::tables::catalog::Volume;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::txn::Marker;
+use crate::tables::txn::MergeMethod;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
@@ -32,7 +34,7 @@ pub fn is_commit_target(state: &State, volume: &Volume) -> bool {
 
 /// The commit into this volume, if the catalog knows nothing against it.
 pub(crate) fn possible_commit(state: &State, disk: DiskId, volume: VolumeId) -> Option<Merge<'_>> {
-    let merge = Merge::new(state, state.disks.get(&disk)?, volume, true)?;
+    let merge = Merge::new(state, state.disks.get(&disk)?, volume, MergeMethod::CommitDown)?;
     if !is_commit_target(state, merge.lower) || run_of_disk(state, disk).is_some() {
         return None;
     }
@@ -78,15 +80,15 @@ pub(crate) fn linking_garbage<'s>(state: &'s State, merge: &Merge<'s>) -> impl I
 
 /// The commit that the transaction does on a stopped disk.
 pub(crate) fn commit_of<'s>(state: &'s State, txn: &Txn) -> Option<Merge<'s>> {
-    if txn.commits_down { Merge::of(state, txn) } else { None }
+    if txn.merges_by(MergeMethod::CommitDown) { Merge::of(state, txn) } else { None }
 }
 
 /// The marker of the current stage of a snapshot's deletion.
 pub(crate) fn merge_marker(state: &State, txn: &Txn) -> Option<Marker> {
     let Some(merge) = commit_of(state, txn) else { return state.marker(txn.id, &txn.spec, txn.stage()) };
-    let volumes = match txn.stage() {
-        0 => vec![merge.lower.id],
-        _ => merge.layers(state).iter().map(|layer| layer.volume.id).collect(),
+    let volumes = match txn.merge_stage()? {
+        MergeStage::Write => vec![merge.lower.id],
+        MergeStage::Relink => merge.layers(state).iter().map(|layer| layer.volume.id).collect(),
     };
     Some(Marker::new(merge.disk.id, volumes))
 }

@@ -7,6 +7,7 @@ use crate::plan::disk::volumes::in_place_volume;
 use crate::plan::work_kind::WorkKind;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
@@ -37,14 +38,14 @@ impl State {
 
     pub(crate) fn work_kind_of_merge(&self, txn: &Txn, disk: DiskId, volume: VolumeId) -> WorkKind {
         let Some(domain) = self.disks.get(&disk).and_then(|row| self.domain_of(row)) else { return WorkKind::Instant };
-        let builds = txn.stage() > 0;
+        let builds = txn.merge_stage() == Some(MergeStage::Relink);
         let more_bytes = if builds { 0 } else { self.merged_bytes(disk, volume).0 };
         WorkKind::InPlace { domain: domain.id, more_bytes, builds }
     }
 
     /// The volume whose backing file this stage changes.
     pub(crate) fn rebased(&self, txn: &Txn) -> Option<VolumeId> {
-        if !txn.is_merge_in_place() || txn.stage() == 0 {
+        if txn.merge_stage() != Some(MergeStage::Relink) {
             return None;
         }
         let volume = match commit_of(self, txn) {

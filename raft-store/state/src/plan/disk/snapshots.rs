@@ -65,7 +65,7 @@ pub(crate) fn defers_merge(state: &State, disk: DiskId, volume: VolumeId, in_pla
         return false;
     }
     let Some(merge) = Merge::choose(state, disk, volume, in_place) else { return false };
-    let commits = merge.commits && run_of_disk(state, disk.id).is_some();
+    let commits = merge.method.is_commit() && run_of_disk(state, disk.id).is_some();
     let written = if commits { merge.lower } else { merge.upper };
     let copies_shared = state.is_used_beside(disk, merge.lower.id);
     state.is_used_beside(disk, written.id) || (copies_shared && !has_room_for_copy(state, disk, &merge))

@@ -3,6 +3,7 @@
 use crate::plan::disk::commits::commit_of;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::txn::MergeStage;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -12,7 +13,7 @@ use sdm_proto::ids::DiskId;
 /// The volume that the transaction's current stage writes in place, or makes writable.
 pub(crate) fn in_place_volume<'s>(state: &'s State, txn: &Txn) -> Option<&'s Volume> {
     if let Some(merge) = commit_of(state, txn) {
-        let rebased = if txn.stage() > 0 { merge.rebased() } else { None };
+        let rebased = if txn.merge_stage() == Some(MergeStage::Relink) { merge.rebased() } else { None };
         return rebased.or(Some(merge.lower));
     }
     match txn.spec.describe().in_place? {

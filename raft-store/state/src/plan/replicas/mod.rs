@@ -12,6 +12,7 @@ pub mod health;
 pub(crate) mod locks;
 pub mod lost_writes;
 
+use crate::tables::txn::MergeMethod;
 use std::collections::BTreeSet;
 
 use sdm_proto::human::plural;
@@ -270,7 +271,7 @@ fn check_holds(state: &State, replica: &Replica, change: &PolicyChange) -> Resul
     }
     // Any other merge is planned again before it commits, so a hold stops it.
     let step = replica.task.as_ref().and_then(|task| state.txns.get(&task.step?));
-    if !change.hold.is_empty() && step.is_some_and(|txn| txn.is_merge_in_place() && !txn.commits_down) {
+    if !change.hold.is_empty() && step.is_some_and(|txn| txn.merges_by(MergeMethod::CopyUp)) {
         return Err(busy(name, "is being pruned"));
     }
     Ok(())

@@ -22,6 +22,7 @@ use crate::tables::catalog::RAW_BLOCK_BYTES;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::gc::garbage::Garbage;
+use crate::tables::txn::MergeMethod;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Operation;
@@ -41,13 +42,13 @@ pub(crate) struct Merge<'s> {
     pub upper: &'s Volume,
     /// V, unless U is the leaf.
     above: Option<&'s Volume>,
-    pub commits: bool,
+    pub method: MergeMethod,
 }
 
 impl<'s> Merge<'s> {
     /// The merge that a deletion would do now. `None` if the volume is not frozen.
     pub fn choose(state: &'s State, disk: &'s Disk, volume: VolumeId, in_place: bool) -> Option<Self> {
-        let merge = Self::new(state, disk, volume, true)?;
+        let merge = Self::new(state, disk, volume, MergeMethod::LiveCommit)?;
         let Self { lower, upper, .. } = merge;
         // A raw file is padded to whole blocks, which would change the size that the guest sees.
         let keeps_size = lower.format == Format::Qcow2 || upper.virtual_size.is_multiple_of(RAW_BLOCK_BYTES);
@@ -58,31 +59,36 @@ impl<'s> Merge<'s> {
         let prefers_pull = keeps_format && (is_small || pulls_to_avoid_fault(state, &merge));
         let pulls = in_place || state.is_used_beside(disk, volume) || !keeps_size || prefers_pull;
         // libvirt pulls only into the leaf.
-        Some(Self { commits: merge.above.is_some() || !pulls, ..merge })
+        if pulls && merge.above.is_none() {
+            return Some(Self { method: MergeMethod::LivePull, ..merge });
+        }
+        Some(merge)
     }
 
     /// The merge that the transaction does, if it is a live deletion or a commit.
     pub fn of(state: &'s State, txn: &Txn) -> Option<Self> {
         let Spec::DeleteSnapshot { disk, volume, .. } = &txn.spec else { return None };
-        if txn.adds_leaf() {
-            return None;
+        let method = txn.merge_method()?;
+        match method {
+            MergeMethod::CommitDown | MergeMethod::LivePull | MergeMethod::LiveCommit => {
+                Self::new(state, state.disks.get(disk)?, *volume, method)
+            }
+            MergeMethod::Copy | MergeMethod::CopyUp | MergeMethod::LiveCommitLeaves => None,
         }
-        let commits = txn.commits_down || txn.live()?.operation == Operation::MergeByCommit;
-        Self::new(state, state.disks.get(disk)?, *volume, commits)
     }
 
     /// The active commit of the disk's leaf into its parent.
     pub fn of_leaf(state: &'s State, disk: DiskId) -> Option<Self> {
         let parent = state.chain(disk).last()?.parent?;
-        Self::new(state, state.disks.get(&disk)?, parent, true)
+        Self::new(state, state.disks.get(&disk)?, parent, MergeMethod::LiveCommitLeaves)
     }
 
-    /// The merge that the transaction does on one of its disks.
+    /// The merge that QEMU does on one of the transaction's disks.
     pub fn on_disk(state: &'s State, txn: &Txn, disk: DiskId) -> Option<Self> {
-        if txn.live()?.operation == Operation::SnapshotByCommit {
-            Self::of_leaf(state, disk)
-        } else {
-            Self::of(state, txn)
+        match txn.merge_method()? {
+            MergeMethod::LiveCommitLeaves => Self::of_leaf(state, disk),
+            MergeMethod::LivePull | MergeMethod::LiveCommit => Self::of(state, txn),
+            MergeMethod::Copy | MergeMethod::CopyUp | MergeMethod::CommitDown => None,
         }
     }
 
@@ -92,18 +98,18 @@ impl<'s> Merge<'s> {
         disks.filter_map(|disk| Self::on_disk(state, txn, *disk)).collect()
     }
 
-    pub fn new(state: &'s State, disk: &'s Disk, volume: VolumeId, commits: bool) -> Option<Self> {
+    pub fn new(state: &'s State, disk: &'s Disk, volume: VolumeId, method: MergeMethod) -> Option<Self> {
         let mut rows = state.chain(disk.id).skip_while(|row| row.id != volume);
-        Some(Self { disk, lower: rows.next()?, upper: rows.next()?, above: rows.next(), commits })
+        Some(Self { disk, lower: rows.next()?, upper: rows.next()?, above: rows.next(), method })
     }
 
     pub fn operation(&self) -> Operation {
-        if self.commits { Operation::MergeByCommit } else { Operation::MergeByPull }
+        if self.method.is_commit() { Operation::MergeByCommit } else { Operation::MergeByPull }
     }
 
     /// Refuses to commit into a volume that anything else needs.
     pub fn check(&self, state: &State, what: &str) -> Result<(), Refusal> {
-        if !self.commits {
+        if !self.method.is_commit() {
             return Ok(());
         }
         let Some(domain) = state.domain_of(self.disk) else { return Ok(()) };
@@ -127,20 +133,25 @@ impl<'s> Merge<'s> {
     /// The other way to merge with the leaf, if it can keep the bitmaps or internal snapshots that this one would lose.
     /// The format decides, so the other way has no alternative in turn.
     pub fn alternative(self, state: &State, in_place: bool) -> Option<Self> {
-        let other = Self { commits: self.lower.format == Format::Qcow2, ..self };
+        let method = match self.lower.format {
+            Format::Qcow2 => MergeMethod::LiveCommit,
+            Format::Raw => MergeMethod::LivePull,
+        };
+        let other = Self { method, ..self };
         let may_commit = || !in_place && !state.is_used_beside(other.disk, other.lower.id);
-        let is_possible = other.above.is_none() && (!other.commits || may_commit()) && other.check(state, "").is_ok();
-        (is_possible && other.commits != self.commits).then_some(other)
+        let is_possible =
+            other.above.is_none() && (!other.method.is_commit() || may_commit()) && other.check(state, "").is_ok();
+        (is_possible && other.method != self.method).then_some(other)
     }
 
     /// The layer whose backing name QEMU rewrites before it flushes. An active commit has none.
     pub fn rebased(&self) -> Option<&'s Volume> {
-        if self.commits { self.above } else { Some(self.upper) }
+        if self.method.is_commit() { self.above } else { Some(self.upper) }
     }
 
     /// The volume that leaves the chain, and the one that receives its data.
     pub fn source_and_target(&self) -> (&'s Volume, &'s Volume) {
-        if self.commits { (self.upper, self.lower) } else { (self.lower, self.upper) }
+        if self.method.is_commit() { (self.upper, self.lower) } else { (self.lower, self.upper) }
     }
 
     /// The new chain. All of its volumes are links.
@@ -149,7 +160,7 @@ impl<'s> Merge<'s> {
         let mut layers: Vec<Layer> = Vec::new();
         for row in state.chain(self.disk.id).filter(|row| row.id != source.id) {
             let mut row = Volume { parent: layers.last().map(|layer| layer.volume.id), ..row.clone() };
-            if self.commits && row.id == target.id {
+            if self.method.is_commit() && row.id == target.id {
                 row.virtual_size = source.virtual_size;
                 row.pending_merge.clone_from(&source.pending_merge);
                 row.snapshot =
@@ -176,7 +187,7 @@ impl<'s> Merge<'s> {
 
     /// What a dry run warns of.
     pub fn warning(&self) -> Option<&'static str> {
-        if self.commits {
+        if self.method.is_commit() {
             return Some(
                 "the snapshot is destroyed when the writing starts; an abort leaves its volume without a name",
             );
@@ -194,7 +205,7 @@ fn pulls_to_avoid_fault(state: &State, merge: &Merge<'_>) -> bool {
         return false;
     }
     let Some(domain) = state.domain_of(merge.disk) else { return false };
-    let bytes = Merge { commits: false, ..*merge }.reserved_bytes();
+    let bytes = Merge { method: MergeMethod::LivePull, ..*merge }.reserved_bytes();
     match block::capacity(state, domain.id) {
         Some(capacity) => bytes <= capacity.free_bytes,
         None => state.check_space(domain.id, bytes).is_ok(),

@@ -150,13 +150,7 @@ impl Operation {
     /// Whether it gives its disks new placements.
     #[must_use]
     pub fn builds(self) -> bool {
-        matches!(self, Self::Snapshot | Self::AddLeaf | Self::Move) || self.is_merge()
-    }
-
-    /// Whether it takes a volume out of each chain.
-    #[must_use]
-    pub fn is_merge(self) -> bool {
-        matches!(self, Self::MergeByPull | Self::MergeByCommit | Self::SnapshotByCommit)
+        matches!(self, Self::Snapshot | Self::AddLeaf | Self::Move) || self.merge_method().is_some()
     }
 }
 

@@ -21,6 +21,8 @@ mod progress;
 mod spec;
 mod stored;
 
+pub use merge::MergeMethod;
+pub use merge::MergeStage;
 pub use progress::DiscardProgress;
 pub use progress::Progress;
 pub use spec::PartialExport;
@@ -283,7 +285,7 @@ pub struct Txn {
     pub adopted_orphans: Option<u64>,
     /// Set from level 8 on, if the transaction builds on existing volumes.
     pub inheritance: Option<Inheritance>,
-    /// Whether it deletes a stopped disk's snapshot by writing the layer above into it. Set from level 10 on.
+    /// The stored form of [`MergeMethod::CommitDown`]; read it through [`Txn::merge_method`]. Set from level 10 on.
     pub commits_down: bool,
     /// Whether its job is paused. Like the limit, it is kept here because the job may not exist yet.
     pub paused: bool,
