@@ -41,17 +41,35 @@ pub(in crate::apply) fn commit_change(
     name: &Name,
     change: &ReplicaChange,
 ) {
-    if let Some(mut replica) = state.replicas.get(name).cloned().or_else(|| new_replica(state, &txn, name, change)) {
-        let running = replica.task.as_ref().and_then(|task| task.step);
-        apply_change(state, &mut replica, new_task(&txn, running), &txn, change);
-        let is_removed = replica.is_removed;
-        put_replica(state, replica);
-        if let Some(step) = running.filter(|step| is_removed && is_obsolete(state, name, *step)) {
-            let refusal = Refusal::new(Class::Aborted, Reason::Aborted, format!("replica {name} is being removed"));
-            state.abort(context, step, refusal, true);
-        }
+    let replica = match state.replicas.get(name) {
+        Some(replica) => Some(replica.clone()),
+        None => new_replica(state, &txn, name, change),
+    };
+    if let Some(replica) = replica {
+        change_replica(state, context, replica, &txn, change);
     }
     state.end(context, txn, Phase::Committed(Outcome::default()));
+}
+
+fn change_replica(
+    state: &mut State,
+    context: &mut ApplyContext,
+    mut replica: Replica,
+    txn: &Txn,
+    change: &ReplicaChange,
+) {
+    let running_step = replica.task.as_ref().and_then(|task| task.step);
+    let task = new_task(txn, running_step);
+    apply_change(state, &mut replica, task, txn, change);
+    let name = replica.name.clone();
+    let is_removed = replica.is_removed;
+    put_replica(state, replica);
+
+    let Some(step) = running_step else { return };
+    if is_removed && is_obsolete(state, &name, step) {
+        let refusal = Refusal::new(Class::Aborted, Reason::Aborted, format!("replica {name} is being removed"));
+        state.abort(context, step, refusal, true);
+    }
 }
 
 /// Whether a removal aborts the step. An aborted deletion of an anchor would only have to be repeated.
@@ -188,12 +206,26 @@ fn new_replica(state: &State, txn: &Txn, name: &Name, change: &ReplicaChange) ->
 /// The local time, such as `2026-12-24-020000`, with a number if a snapshot has that name already.
 fn point_name(state: &State, replica: &Replica, local_s: u64) -> Option<Name> {
     let time = utc_text(local_s.saturating_mul(1000)).replace('T', "-").replace([':', 'Z'], "");
-    let disks = replica.disks.iter().flat_map(|disk| disk.target.into_iter().chain([disk.source]));
-    let taken: BTreeSet<&Name> =
-        disks.flat_map(|disk| state.chain(disk)).filter_map(|row| Some(&row.snapshot.as_ref()?.name)).collect();
-    let numbered = (2..taken.len() + 2).map(|number| format!("{time}-{number}"));
-    let mut names = std::iter::once(time.clone()).chain(numbered).filter_map(|text| text.parse::<Name>().ok());
-    names.find(|name| {
-        !taken.contains(name) && derived_name(&replica.name, name).is_some_and(|anchor| !taken.contains(&anchor))
-    })
+    let taken = snapshot_names(state, replica);
+    for number in 1..=taken.len() + 1 {
+        let text = if number == 1 { time.clone() } else { format!("{time}-{number}") };
+        let Ok(name) = text.parse::<Name>() else { continue };
+        let Some(anchor) = derived_name(&replica.name, &name) else { continue };
+        if !taken.contains(&name) && !taken.contains(&anchor) {
+            return Some(name);
+        }
+    }
+    None
+}
+
+/// The names of the snapshots of the replica's disks and of their sources.
+fn snapshot_names<'s>(state: &'s State, replica: &Replica) -> BTreeSet<&'s Name> {
+    let mut names = BTreeSet::new();
+    for disk in &replica.disks {
+        for id in disk.target.into_iter().chain([disk.source]) {
+            let snapshots = state.chain(id).filter_map(|row| row.snapshot.as_ref());
+            names.extend(snapshots.map(|snapshot| &snapshot.name));
+        }
+    }
+    names
 }

@@ -34,24 +34,29 @@ use std::collections::BTreeSet;
 pub fn needed_lockspace(state: &State, owner: Owner) -> Option<Lockspace<'_>> {
     match owner {
         Owner::Describe(domain) => enabled(state, domain),
-        Owner::Step(id) => {
-            let txn = state.txns.get(&id)?;
-            // Reading a size needs the lease only as proof that an earlier writer has stopped.
-            let only_measures = (txn.is_measuring() && !txn.step.as_ref()?.must_take_lease) || txn.will_measure_merge();
-            if txn.preparation() == Some(Preparation::InitLeases) || txn.reads_catalog() || only_measures {
-                return None;
-            }
-            // A discard changes no metadata of its domain.
-            if txn.discard().is_some() {
-                return None;
-            }
-            if let Spec::Domain(change) = &txn.spec {
-                return new_lockspace(state, txn).or_else(|| enabled(state, change.domain()));
-            }
-            enabled(state, state.placements.get(&written_volume(state, txn)?.0)?.domain)
-        }
+        Owner::Step(id) => lockspace_of_step(state, state.txns.get(&id)?),
         Owner::Job(_) | Owner::Deletion(_) | Owner::Projection(_) => None,
     }
+}
+
+fn lockspace_of_step<'s>(state: &'s State, txn: &'s Txn) -> Option<Lockspace<'s>> {
+    // Reading a size needs the lease only as proof that an earlier writer has stopped.
+    if txn.is_measuring() && !txn.step.as_ref()?.must_take_lease {
+        return None;
+    }
+    let only_reads = txn.will_measure_merge() || txn.reads_catalog();
+    if only_reads || txn.preparation() == Some(Preparation::InitLeases) {
+        return None;
+    }
+    // A discard changes no metadata of its domain.
+    if txn.discard().is_some() {
+        return None;
+    }
+    if let Spec::Domain(change) = &txn.spec {
+        return new_lockspace(state, txn).or_else(|| enabled(state, change.domain()));
+    }
+    let (placement, _) = written_volume(state, txn)?;
+    enabled(state, state.placements.get(&placement)?.domain)
 }
 
 /// The volume that the transaction changes in place.
@@ -125,13 +130,27 @@ pub fn watched_hosts(state: &State) -> BTreeSet<(DomainId, u32)> {
 
 /// Refuses a transaction that needs a lease which no worker can take.
 pub(crate) fn check_start(state: &State, txn: &Txn) -> Result<(), Refusal> {
-    let written = || state.domain_of_placement(written_volume(state, txn)?.0);
-    let domain = txn.spec.describe().leased_domain.or_else(written);
-    let needed = new_lockspace(state, txn).or_else(|| enabled(state, domain?));
+    let Some(lockspace) = lockspace_at_start(state, txn) else { return Ok(()) };
     // A failure to join a lockspace that is off is left over from an earlier try.
-    let may_try = |off| joiners(state, off).any(|worker| worker.takes_work() && !worker.ignores_limits);
-    if needed.filter(|lockspace| enabled(state, lockspace.domain).is_none()).is_some_and(may_try) {
+    let is_disabled = enabled(state, lockspace.domain).is_none();
+    if is_disabled && has_able_joiner(state, lockspace) {
         return Ok(());
     }
-    needed.map_or(Ok(()), |lockspace| check_joinable(state, lockspace))
+    check_joinable(state, lockspace)
+}
+
+/// The lockspace that the transaction turns on, or that of the domain in which it takes a lease.
+fn lockspace_at_start<'s>(state: &'s State, txn: &'s Txn) -> Option<Lockspace<'s>> {
+    if let Some(lockspace) = new_lockspace(state, txn) {
+        return Some(lockspace);
+    }
+    if let Some(domain) = txn.spec.describe().leased_domain {
+        return enabled(state, domain);
+    }
+    let (placement, _) = written_volume(state, txn)?;
+    enabled(state, state.domain_of_placement(placement)?)
+}
+
+fn has_able_joiner(state: &State, lockspace: Lockspace<'_>) -> bool {
+    joiners(state, lockspace).any(|worker| worker.takes_work() && !worker.ignores_limits)
 }
