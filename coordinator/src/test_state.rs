@@ -59,6 +59,7 @@ pub(crate) fn identity(label: &str) -> WorkerIdentity {
         boot_id: "boot-1".to_owned(),
         process_nonce: format!("nonce-{label}"),
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        feature_level: 0,
     }
 }
 

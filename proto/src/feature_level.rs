@@ -1,5 +1,5 @@
 //! Feature levels select the behaviour of `apply`. The state holds the cluster's level, and each build supports the
-//! levels from [`FEATURE_LEVEL_MIN`] to `FEATURE_LEVEL_MAX`. The leader checks a command's level before it appends the
+//! levels from [`FEATURE_LEVEL_MIN`] to [`FEATURE_LEVEL_MAX`]. The leader checks a command's level before it appends the
 //! entry, `apply` checks it again, and the envelope records it so that an older build stops with a clear error.
 
 /// The level of release 0.1. Lower levels belong to unsupported development builds.
@@ -16,3 +16,6 @@ pub const LEVEL_10: u32 = 10;
 
 /// The level of release 0.5. It may change until that release.
 pub const LEVEL_11: u32 = 11;
+
+/// The highest level that this build supports. Members and workers report it.
+pub const FEATURE_LEVEL_MAX: u32 = LEVEL_11;

@@ -6,6 +6,7 @@ use super::hello::CheckedHello;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::ownership::check_name;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
@@ -19,6 +20,7 @@ use sdm_state::State;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::command::SessionRef;
+use sdm_state::tables::cluster::workers::WorkerIdentity;
 
 #[derive(Debug)]
 pub(super) struct Admitted {
@@ -46,7 +48,7 @@ pub(super) async fn admit(core: &Core, newcomers: &Newcomers, hello: CheckedHell
     let open = OpenSession {
         // The nonce gives each process one session, which a repeated hello finds again.
         nonce: hello.identity.process_nonce.clone(),
-        owner: SessionOwner::Worker(hello.identity),
+        owner: SessionOwner::Worker(identity_to_record(&view.state, hello.identity)),
         ttl_ms: u64::try_from(limits::SESSION_TTL.as_millis()).unwrap_or(u64::MAX),
     };
     let answered = call.propose(Command::OpenSession(open)).await?;
@@ -89,6 +91,14 @@ fn check_cluster(state: &State, remembered: &str, member: &str) -> Result<(), Re
         "check --coordinators; if this cluster was restored from a backup of the worker's cluster, \
                  restart the worker with --readmit {own}"
     )))
+}
+
+/// Below level 11 the worker's level is left out, because older members would drop it and their rows would differ.
+fn identity_to_record(state: &State, mut identity: WorkerIdentity) -> WorkerIdentity {
+    if state.meta.feature_level < LEVEL_11 {
+        identity.feature_level = 0;
+    }
+    identity
 }
 
 /// Whether the process that sent the hello holds this session.
@@ -151,6 +161,15 @@ mod tests {
         assert!(!is_live(&sample.state, &hello("nonce-a"), other_epoch));
         sample.lose("a");
         assert!(!is_live(&sample.state, &hello("nonce-a"), session));
+    }
+
+    #[test]
+    fn the_level_of_a_worker_is_recorded_from_level_11_on() {
+        let reported = WorkerIdentity { feature_level: 12, ..identity("a") };
+        for (cluster_level, recorded_level) in [(7, 0), (10, 0), (11, 12)] {
+            let sample = Sample::at_level(cluster_level);
+            assert_eq!(identity_to_record(&sample.state, reported.clone()).feature_level, recorded_level);
+        }
     }
 
     #[test]

@@ -123,6 +123,7 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
         boot_id: hello.boot_id,
         process_nonce: hello.process_nonce,
         version: hello.version,
+        feature_level: hello.feature_level,
     };
     Ok(CheckedHello {
         identity,
@@ -205,6 +206,7 @@ mod tests {
             boot_id: identity.boot_id,
             process_nonce: identity.process_nonce,
             version: identity.version,
+            feature_level: 0,
             cluster_id: String::new(),
             session_id: String::new(),
             session_epoch: 0,
@@ -221,6 +223,14 @@ mod tests {
         assert_eq!((first.identity.id, first.session), (identity("a").id, None));
         let resumed = check(v1::Hello { session_id: "12".into(), session_epoch: 12, ..hello() }, None).unwrap();
         assert_eq!(resumed.session, Some(SessionRef { id: 12, epoch: 12 }));
+    }
+
+    #[test]
+    fn the_identity_has_the_reported_level() {
+        for feature_level in [0, 11, 12] {
+            let checked = check(v1::Hello { feature_level, ..hello() }, None).unwrap();
+            assert_eq!(checked.identity.feature_level, feature_level);
+        }
     }
 
     #[test]

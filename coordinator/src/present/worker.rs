@@ -2,6 +2,7 @@
 
 use super::attachment;
 use super::domain_label;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -55,7 +56,7 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
             reason: down.reason.clone(),
         }),
         limit_bytes_per_second: Rate::to_wire(worker.limit),
-        ignores_limits: worker.ignores_limits,
+        ignores_limits: !worker.supports(LEVEL_8),
         max_jobs: worker.max_jobs,
         started_jobs: u32::try_from(state.started_jobs(identity.id)).unwrap_or(u32::MAX),
         host_id: worker.host_id,

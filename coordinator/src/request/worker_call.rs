@@ -4,6 +4,7 @@ use crate::consensus::core::Core;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::batches::batches;
 use sdm_proto::block::GrantedExtents;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
@@ -102,7 +103,7 @@ pub(crate) fn addresses<'a>(workers: impl Iterator<Item = &'a Worker>) -> Vec<Wo
 /// Live workers whose paths cover the domain, whether or not they reach it.
 pub(crate) fn owners(state: &State, domain: &Domain) -> Vec<WorkerAddress> {
     // A worker of release 0.3 cannot tell accepted LUNs from the former ones.
-    let is_able = |worker: &&Worker| worker.is_0_4_or_later() || block::acceptance(state, domain.id).is_none();
+    let is_able = |worker: &&Worker| worker.supports(LEVEL_10) || block::acceptance(state, domain.id).is_none();
     addresses(state.workers.values().filter(|worker| worker.is_live() && worker.owns(&domain.location)).filter(is_able))
 }
 

@@ -135,6 +135,7 @@ async fn a_worker_gets_the_same_work_again_over_a_new_stream() {
 async fn a_job_on_a_worker_of_the_first_release_cannot_be_paused() {
     let fixture = Fixture::open().await;
     let mut old = hello("a");
+    old.feature_level = 0;
     old.obeys_limits = false;
     let mut worker = FakeWorker::connect(&fixture, old).await.unwrap();
     set_up(&fixture, &mut worker).await;

@@ -307,6 +307,9 @@ impl Command {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         match self {
+            Self::OpenSession(OpenSession { owner: SessionOwner::Worker(worker), .. }) if worker.feature_level > 0 => {
+                LEVEL_11
+            }
             Self::Run { request: RunRequest::ReportQemu { .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { halt: Some(Halt::NeedsRestart), .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,

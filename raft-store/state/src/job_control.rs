@@ -10,6 +10,7 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
@@ -76,7 +77,7 @@ pub fn txn_of_job(state: &State, id: u64) -> Option<&Txn> {
 }
 
 pub(crate) fn ignores_limits(state: &State, worker: WorkerId) -> bool {
-    state.workers.get(&worker).is_some_and(|row| row.ignores_limits)
+    state.workers.get(&worker).is_some_and(|row| !row.supports(LEVEL_8))
 }
 
 /// The transaction, if this work moves its data.

@@ -15,6 +15,7 @@ use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::runs::Uuid;
 use crate::tables::txn::Spec;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
@@ -94,7 +95,7 @@ fn may_run_under_guest(state: &State, disk: &Disk, merge: &PendingMerge) -> bool
     let Some(run) = crate::runs::run_of_disk(state, disk.id) else { return false };
     // The switch would keep the disk locked until the guest runs.
     let is_halted = run.sides.iter().any(|side| side.halt.is_some());
-    let has_guard = state.workers.get(&run.worker()).is_some_and(|host| host.takes_work() && host.is_0_5_or_later());
+    let has_guard = state.workers.get(&run.worker()).is_some_and(|host| host.takes_work() && host.supports(LEVEL_11));
     has_guard && !is_halted && !run.is_migrating()
 }
 

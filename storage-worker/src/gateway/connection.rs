@@ -15,6 +15,7 @@ use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::auth::PeerIdentity;
+use sdm_proto::feature_level::FEATURE_LEVEL_MAX;
 use sdm_proto::limits;
 use sdm_proto::location::PoolIdentity;
 use sdm_proto::net::Transport;
@@ -305,6 +306,7 @@ impl Gateway {
             cluster_id: self.settings.data_dir.membership().map(|of| of.cluster_id).unwrap_or_default(),
             session_id,
             session_epoch,
+            feature_level: FEATURE_LEVEL_MAX,
             obeys_limits: true,
             runs_vms: self.settings.runs_vms,
             encoded_orders: true,

@@ -15,6 +15,7 @@ use crate::request::worker_call::WorkerAddress;
 use crate::services::domain::sanlock;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PoolId;
 use sdm_proto::names::Name;
@@ -268,11 +269,11 @@ pub(super) async fn read_catalog(
     state.refuse_suspended()?;
     refuse_known(state, id)?;
     let is_block = !request.devices.is_empty();
-    let is_able = |worker: &&Worker| worker.takes_work() && (!is_block || worker.supports_block_domains());
+    let is_able = |worker: &&Worker| worker.takes_work() && (!is_block || worker.supports(LEVEL_9));
     let owners = || state.workers.values().filter(is_able).filter(|worker| worker.owns_path(&request.path));
     // An old worker takes a directory without a mark for a damaged one. The state refuses the attach if all are old.
-    let has_new = owners().any(|worker| !worker.ignores_limits);
-    let owners = worker_call::addresses(owners().filter(|worker| !has_new || !worker.ignores_limits));
+    let has_new = owners().any(|worker| worker.supports(LEVEL_8));
+    let owners = worker_call::addresses(owners().filter(|worker| !has_new || worker.supports(LEVEL_8)));
     let no_owner = || {
         Refusal::new(
             Class::Precondition,

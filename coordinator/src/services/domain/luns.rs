@@ -8,6 +8,7 @@ use crate::request::mutation::RequestHash;
 use crate::request::resolve;
 use crate::request::worker_call;
 use sdm_proto::block::LunExtents;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DomainId;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::order::LunAnswer;
@@ -95,7 +96,7 @@ pub(super) async fn query(
     query: LunQuery,
 ) -> Result<LunAnswer, Refusal> {
     let owners =
-        state.workers.values().filter(|row| row.is_live() && row.is_0_4_or_later() && row.owns(&domain.location));
+        state.workers.values().filter(|row| row.is_live() && row.supports(LEVEL_10) && row.owns(&domain.location));
     let mut owners: Vec<_> = owners.collect();
     owners.sort_by_key(|row| !row.reaches(DomainId::from_uuid(domain.domain)));
     let message = format!("no live worker of this release may use the path {}", domain.location);

@@ -43,7 +43,7 @@ pub(super) async fn probe(core: &Core, domain: &Domain, summary: &mut v1::Domain
 /// Returns the result of the first worker that has one, or else the reason of the last worker.
 async fn ask(core: &Core, state: &State, domain: &Domain) -> Result<(WorkerId, StorageProbe, String), String> {
     let mut workers: Vec<_> = state.workers_reaching(domain.id).collect();
-    workers.sort_by_key(|worker| (worker.ignores_limits, worker.is_read_only(domain.id), !worker.takes_work()));
+    workers.sort_by_key(|worker| (!worker.supports(LEVEL_8), worker.is_read_only(domain.id), !worker.takes_work()));
     let mut error = "no live worker reaches the domain".to_owned();
     for (worker, address) in worker_call::addresses(workers.into_iter()) {
         let request = wire::CheckPlacementsRequest { probe: true, ..check_request(state, domain, Vec::new()) };

@@ -113,6 +113,7 @@ impl Operations {
             boot_id: "boot".to_owned(),
             process_nonce: "nonce".to_owned(),
             version: "bench".to_owned(),
+            feature_level: 0,
         };
         self.worker = self.open("hello", SessionOwner::Worker(identity));
         let probe = |domain: &DomainId| DomainProbe {

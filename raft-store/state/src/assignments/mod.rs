@@ -75,7 +75,7 @@ impl State {
     #[must_use]
     pub fn uses_ovirt_checksum(&self) -> bool {
         // Below that level, the state does not know which workers are old.
-        self.meta.feature_level >= LEVEL_8 && self.workers.values().all(|row| !row.ignores_limits)
+        self.meta.feature_level >= LEVEL_8 && self.workers.values().all(|row| row.supports(LEVEL_8))
     }
 
     /// The order that this worker of the attempt runs, and its transaction.

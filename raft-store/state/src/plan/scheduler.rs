@@ -19,6 +19,9 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
@@ -108,7 +111,7 @@ impl State {
             return false;
         }
         let (source, Some(target)) = self.domains_of(owner) else { return false };
-        let mut workers = self.workers_reaching(target).filter(|row| row.takes_work() && row.is_0_4_or_later());
+        let mut workers = self.workers_reaching(target).filter(|row| row.takes_work() && row.supports(LEVEL_10));
         workers.any(|row| source.is_none_or(|domain| row.reaches(domain)))
     }
 
@@ -135,19 +138,20 @@ impl State {
             .owning_txn(owner)
             .is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::Reduce { .. } | DomainChange::Accept(_))));
         let needs_0_4 = changes_luns || relocates || skips_leaf || commits_down || block::is_long_disposal(self, owner);
+        let supports = |id: &WorkerId, level| self.workers.get(id).is_some_and(|worker| worker.supports(level));
         let is_too_old = |id: &WorkerId| {
             (ignores_limits(self, *id) && (is_throttled() || initializes()))
-                || (needs_new && !self.workers.get(id).is_some_and(Worker::supports_block_domains))
-                || (needs_0_4 && !self.workers.get(id).is_some_and(Worker::is_0_4_or_later))
+                || (needs_new && !supports(id, LEVEL_9))
+                || (needs_0_4 && !supports(id, LEVEL_10))
         };
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let prefers_new = self.prefers_stable_names(owner);
-        let is_passed_over = |id: &WorkerId| prefers_new && !self.workers.get(id).is_some_and(Worker::is_0_4_or_later);
+        let is_passed_over = |id: &WorkerId| prefers_new && !supports(id, LEVEL_10);
         let fresh = |id: &WorkerId| !work.excluded.contains(id) && suits(id) && !is_passed_over(id);
         let owns = |id: &WorkerId, location: &Location| {
-            self.workers.get(id).is_some_and(|worker| {
-                worker.owns(location) && (!location.is_block() || worker.supports_block_domains())
-            })
+            self.workers
+                .get(id)
+                .is_some_and(|worker| worker.owns(location) && (!location.is_block() || worker.supports(LEVEL_9)))
         };
         let reaches = |id: &WorkerId, domain| self.workers.get(id).is_some_and(|worker| worker.reaches(domain));
         let alone = |worker| Choice { worker, source_worker: None };
@@ -246,8 +250,8 @@ impl State {
     /// Refuses an owner or mode for a new domain if only workers of the first release could create it.
     pub(crate) fn check_ownership_request(&self, path: &str, ownership: &OwnershipRequest) -> Result<(), Refusal> {
         let workers = self.workers.values().filter(|row| row.takes_work() && row.owns_path(path));
-        match workers.min_by_key(|row| row.ignores_limits) {
-            Some(row) if row.ignores_limits && !ownership.is_default() => {
+        match workers.min_by_key(|row| !row.supports(LEVEL_8)) {
+            Some(row) if !row.supports(LEVEL_8) && !ownership.is_default() => {
                 let message =
                     format!("worker {} runs a release that cannot set a domain's owner or mode", row.identity.name);
                 Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message)

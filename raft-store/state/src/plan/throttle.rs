@@ -10,6 +10,7 @@ use crate::state::State;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::MergeStage;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -36,7 +37,7 @@ pub(super) fn plan_throttle(state: &State, change: &ThrottleChange) -> Result<Pl
         ThrottleChange::LimitWorker { worker, limit } => {
             check_rate(limit)?;
             let row = state.known_worker(worker)?;
-            if row.ignores_limits && limit.is_some() {
+            if !row.supports(LEVEL_8) && limit.is_some() {
                 return Err(too_old(state, worker));
             }
             let name = &row.identity.name;
@@ -100,7 +101,7 @@ pub(crate) fn check_limit(state: &State, txn: &Txn) -> Result<(), Refusal> {
     };
     let workers = domain.into_iter().flat_map(|id| state.workers_reaching(id)).filter(|row| row.takes_work());
     // A worker that obeys limits sorts first.
-    match workers.map(|row| (row.ignores_limits, row.identity.id)).min() {
+    match workers.map(|row| (!row.supports(LEVEL_8), row.identity.id)).min() {
         Some((true, worker)) => Err(too_old(state, worker)),
         _ => Ok(()),
     }

@@ -3,7 +3,6 @@
 use super::run_of_disk;
 use super::vm_label;
 use crate::state::State;
-use crate::tables::cluster::workers::Worker;
 use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
@@ -33,7 +32,7 @@ pub(crate) fn avoids_active_commit(state: &State, disk: DiskId) -> bool {
     let Some(side) = run_of_disk(state, disk).and_then(|run| run.sides.first()) else { return false };
     match &side.qemu {
         Some(qemu) => qemu.has(QemuFault::MirrorMissesWrites),
-        None => !state.workers.get(&side.worker).is_some_and(Worker::is_0_5_or_later),
+        None => !state.workers.get(&side.worker).is_some_and(|worker| worker.supports(LEVEL_11)),
     }
 }
 
@@ -44,7 +43,7 @@ pub fn warnings(state: &State) -> Vec<(String, String)> {
     let mut unguarded = BTreeMap::<WorkerId, Vec<String>>::new();
     for run in state.runs.values() {
         let Some(side) = run.sides.first() else { continue };
-        if !state.workers.get(&side.worker).is_some_and(Worker::is_0_5_or_later) {
+        if !state.workers.get(&side.worker).is_some_and(|worker| worker.supports(LEVEL_11)) {
             unguarded.entry(side.worker).or_default().push(vm_label(&run.name));
         }
         let Some(qemu) = side.qemu.as_deref() else { continue };

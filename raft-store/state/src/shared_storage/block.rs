@@ -19,6 +19,7 @@ use sdm_proto::block::ExtentSet;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RANGES_MAX;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DomainId;
@@ -116,7 +117,7 @@ pub fn is_busy_deleting(state: &State, domain: DomainId) -> bool {
 /// Whether the work discards or erases for longer than a step may. That takes a worker of 0.4. If the domain has none,
 /// a deletion goes without its discard, but not without its erasure.
 pub(crate) fn is_long_disposal(state: &State, owner: Owner) -> bool {
-    let has_new_worker = |domain| state.workers_reaching(domain).any(|row| row.takes_work() && row.is_0_4_or_later());
+    let has_new_worker = |domain| state.workers_reaching(domain).any(|row| row.takes_work() && row.supports(LEVEL_10));
     let disposes = |domain| disposal(state, domain).erases || has_new_worker(domain);
     match owner {
         Owner::Deletion(id) => {
@@ -314,7 +315,7 @@ pub fn release_hint(state: &State, worker: WorkerId) -> String {
              --session {} --reason TEXT",
             lost.last_session().unwrap_or_default()
         ),
-        None if state.workers.get(&worker).is_some_and(|row| !row.supports_block_domains()) => {
+        None if state.workers.get(&worker).is_some_and(|row| !row.supports(LEVEL_9)) => {
             format!("upgrade worker {name}")
         }
         None => {

@@ -15,6 +15,7 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
 use sdm_proto::block::BlockLayout;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
 use sdm_proto::order;
@@ -89,7 +90,7 @@ impl Worker {
     /// Why this live worker cannot join the domain's lockspace. `None` if it has joined or may still join.
     #[must_use]
     pub fn join_error(&self, domain: DomainId) -> Option<Refusal> {
-        if self.ignores_limits {
+        if !self.supports(LEVEL_8) {
             let refusal = Refusal::new(Class::Precondition, Reason::WorkerTooOld, "its release has no SANLock support");
             return Some(refusal.hint("upgrade the worker"));
         }

@@ -16,7 +16,6 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
-use crate::tables::cluster::workers::Worker;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
@@ -31,6 +30,7 @@ use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::VolumeResult;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
@@ -108,7 +108,7 @@ impl State {
     pub(in crate::apply) fn freeze_for_old_workers(&mut self, spec: &Spec) {
         let Some(disk) = unwritten_base(self, spec).and(spec.describe().disk) else { return };
         let Some(domain) = self.domain_of_disk(disk) else { return };
-        if !self.workers_reaching(domain).all(Worker::is_0_4_or_later) {
+        if !self.workers_reaching(domain).all(|worker| worker.supports(LEVEL_10)) {
             self.mark_leaf_written(disk);
         }
     }

@@ -27,7 +27,9 @@ use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::domain_spec::DomainContents;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -350,7 +352,8 @@ impl State {
     pub(super) fn exclude_old_workers(&mut self, id: DomainId) {
         let Some(domain) = self.domains.get(&id).filter(|domain| !domain.from_ovirt).cloned() else { return };
         self.put_domain(Domain { from_ovirt: true, ..domain });
-        for mut worker in self.workers.values().filter(|worker| worker.ignores_limits).cloned().collect::<Vec<_>>() {
+        for mut worker in self.workers.values().filter(|worker| !worker.supports(LEVEL_8)).cloned().collect::<Vec<_>>()
+        {
             if let Some(probe) = worker.domains.get_mut(&id) {
                 probe.error = Some(TOO_OLD.to_owned());
                 self.put_worker(worker);
@@ -361,13 +364,13 @@ impl State {
     /// Why a worker does not count as reaching a domain, whatever its probe says.
     pub(in crate::apply) fn too_old_for(&self, worker: &Worker, id: DomainId) -> Option<String> {
         let domain = self.domains.get(&id)?;
-        if domain.block.is_some() && !worker.supports_block_domains() {
+        if domain.block.is_some() && !worker.supports(LEVEL_9) {
             return Some("its release has no block domains; upgrade the worker".to_owned());
         }
         // It would write to the former LUNs, if its paths still lead to them.
-        if domain.block.as_ref().is_some_and(|block| block.acceptance.is_some()) && !worker.is_0_4_or_later() {
+        if domain.block.as_ref().is_some_and(|block| block.acceptance.is_some()) && !worker.supports(LEVEL_10) {
             return Some("its release cannot verify accepted LUNs; upgrade the worker".to_owned());
         }
-        (worker.ignores_limits && domain.from_ovirt).then(|| TOO_OLD.to_owned())
+        (!worker.supports(LEVEL_8) && domain.from_ovirt).then(|| TOO_OLD.to_owned())
     }
 }

@@ -10,7 +10,6 @@ use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
-use crate::tables::cluster::workers::Worker;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::txn::Marker;
 use crate::tables::txn::MergeMethod;
@@ -47,7 +46,7 @@ pub(crate) fn possible_commit(state: &State, disk: DiskId, volume: VolumeId) -> 
         return None;
     }
     let mut workers = state.workers_reaching(state.domain_of_disk(disk)?);
-    workers.all(Worker::is_0_4_or_later).then_some(merge)
+    workers.all(|worker| worker.supports(LEVEL_10)).then_some(merge)
 }
 
 fn has_one_size(merge: &Merge<'_>) -> bool {

@@ -29,6 +29,7 @@ use crate::tables::runs::Uuid;
 use crate::tables::txn::Marker;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -128,7 +129,7 @@ pub(in crate::plan) fn chain_plan(state: &State, marker: &Marker, to: DomainId) 
 
 /// Whether the transaction is a relocation that the worker's release cannot run.
 pub(in crate::plan) fn is_too_old(txn: &Txn, worker: &Worker) -> bool {
-    matches!(txn.spec, Spec::RelocateDisk { .. }) && !worker.is_0_4_or_later()
+    matches!(txn.spec, Spec::RelocateDisk { .. }) && !worker.supports(LEVEL_10)
 }
 
 /// The checks that must not abort a relocation whose copy is complete.
@@ -156,14 +157,14 @@ fn check_workers(state: &State, disk: &Disk, from: &Domain, to: &Domain) -> Resu
     state.check_reachable(from.id)?;
     state.check_reachable(to.id)?;
     let common = state.workers_reaching(from.id).filter(|worker| worker.takes_work() && worker.reaches(to.id));
-    let Some(newest) = common.max_by_key(|worker| worker.is_0_4_or_later()) else {
+    let Some(newest) = common.max_by_key(|worker| worker.supports(LEVEL_10)) else {
         let message = format!("no live worker reaches both {} and {}", from.name, to.name);
         return Err(Refusal::new(Class::Precondition, Reason::NoCommonWorker, message).hint(format!(
             "start a worker that reaches both domains; a disk that shares no volume needs none: sdm disk move {} --to {}",
             disk.name, to.name
         )));
     };
-    if newest.is_0_4_or_later() {
+    if newest.supports(LEVEL_10) {
         return Ok(());
     }
     let message = format!("worker {} is too old for a move that keeps sharing", newest.identity.name);

@@ -7,6 +7,8 @@ use crate::tables::cluster::workers::Worker;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::InPlace;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
@@ -27,7 +29,7 @@ pub fn check_worker_release(state: &State, txn: &Txn) -> Result<(), Refusal> {
         return Ok(());
     };
     let owners = || state.workers.values().filter(|worker| worker.takes_work() && worker.owns(&location));
-    let is_able = |worker: &Worker| !worker.ignores_limits && (!location.is_block() || worker.supports_block_domains());
+    let is_able = |worker: &Worker| worker.supports(LEVEL_8) && (!location.is_block() || worker.supports(LEVEL_9));
     if owners().next().is_none() || owners().any(is_able) {
         return Ok(());
     }

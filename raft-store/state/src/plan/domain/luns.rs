@@ -17,6 +17,7 @@ use crate::tables::locks::Resource;
 use crate::tables::txn::domain_spec::AcceptDomain;
 use sdm_proto::block::Lun;
 use sdm_proto::block::LunExtents;
+use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Blocker;
@@ -123,7 +124,7 @@ fn refuse_blocked(blockers: Vec<Blocker>, message: String, hint: &str) -> Result
 
 /// A worker of release 0.3 would no longer reach the domain.
 fn refuse_old_workers(state: &State, domain: &Domain) -> Result<(), Refusal> {
-    let Some(old) = state.workers_reaching(domain.id).find(|row| !row.is_0_4_or_later()) else { return Ok(()) };
+    let Some(old) = state.workers_reaching(domain.id).find(|row| !row.supports(LEVEL_10)) else { return Ok(()) };
     let message = format!("worker {} is too old for a change of the LUNs of domain {}", old.identity.name, domain.name);
     Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade the worker"))
 }

@@ -18,7 +18,6 @@ use crate::runs::run_of_disk;
 use crate::state::State;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
-use crate::tables::cluster::workers::Worker;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::replicas::CommittedLeaf;
 use crate::tables::replicas::LeafPlace;
@@ -93,7 +92,7 @@ pub(crate) fn own_layer(state: &State, disk: DiskId, id: VolumeId) -> Option<usi
 /// Whether the sync can renew the anchors of these disks, which have one writer.
 pub(crate) fn can_renew(state: &State, replica: &Replica, disks: &[DiskId]) -> bool {
     let host = disks.first().and_then(|disk| state.workers.get(&run_of_disk(state, *disk)?.worker()));
-    if state.meta.feature_level < LEVEL_10 || !host.is_some_and(Worker::is_0_4_or_later) {
+    if state.meta.feature_level < LEVEL_10 || !host.is_some_and(|worker| worker.supports(LEVEL_10)) {
         return false;
     }
     // After a failed copy the old leaves are gone, and the next sync must compare. An ordinary snapshot keeps the anchor.

@@ -13,6 +13,7 @@ pub(crate) mod locks;
 pub mod lost_writes;
 
 use crate::tables::txn::MergeMethod;
+use sdm_proto::feature_level::LEVEL_9;
 use std::collections::BTreeSet;
 
 use sdm_proto::human::plural;
@@ -416,9 +417,7 @@ pub(crate) fn needs_new_worker(state: &State, spec: &Spec) -> bool {
 
 /// Refuses work that needs a new worker, if there is none.
 pub(crate) fn check_workers(state: &State, spec: &Spec) -> Result<(), Refusal> {
-    if !needs_new_worker(state, spec)
-        || state.workers.values().any(|row| row.takes_work() && row.supports_block_domains())
-    {
+    if !needs_new_worker(state, spec) || state.workers.values().any(|row| row.takes_work() && row.supports(LEVEL_9)) {
         return Ok(());
     }
     let message = "no live worker runs a release that supports increments and replicas";

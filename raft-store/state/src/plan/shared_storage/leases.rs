@@ -21,6 +21,7 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::live::Stage;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
@@ -152,5 +153,5 @@ fn lockspace_at_start<'s>(state: &'s State, txn: &'s Txn) -> Option<Lockspace<'s
 }
 
 fn has_able_joiner(state: &State, lockspace: Lockspace<'_>) -> bool {
-    joiners(state, lockspace).any(|worker| worker.takes_work() && !worker.ignores_limits)
+    joiners(state, lockspace).any(|worker| worker.takes_work() && worker.supports(LEVEL_8))
 }

@@ -34,6 +34,7 @@ use crate::tables::runs::Uuid;
 use crate::tables::runs::VM_NAME_BYTES_MAX;
 use crate::tables::txn::Spec;
 use crate::tables::txn::description::LeafUse;
+use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits::RUN_DISKS_MAX;
@@ -82,7 +83,7 @@ fn check_disks(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
     let host = state.known_worker(worker)?;
     check_sides(state, worker, begin)?;
     let has_firmware = state.definitions.get(&begin.vm).is_some_and(|row| !row.firmware.0.is_empty());
-    if has_firmware && begin.kind != BeginKind::Found && !host.supports_block_domains() {
+    if has_firmware && begin.kind != BeginKind::Found && !host.supports(LEVEL_9) {
         let message = format!("the worker of host {} is too old to keep the VM's firmware state", host.identity.name);
         return Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade that host"));
     }

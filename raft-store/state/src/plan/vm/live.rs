@@ -1,5 +1,8 @@
 //! Plans transactions on running VMs: which requests are live, what each stage builds, and where it runs.
 
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_10;
 use std::collections::BTreeSet;
 
 use crate::index::extents::Room;
@@ -250,15 +253,15 @@ pub(crate) fn suits(state: &State, txn: &Txn, live: &Live, worker: &Worker) -> b
         None if live.stage == Stage::Build && relocation::is_too_old(txn, worker) => false,
         // The host must be able to cancel a job whose target is unreachable.
         None => worker.is_live() && (live.stage != Stage::Build || reaches_all()),
-        Some(_) if live.operation == Operation::SnapshotByCommit && !worker.is_0_4_or_later() => false,
-        Some(_) => worker.is_live() && !worker.ignores_limits && reaches_all(),
+        Some(_) if live.operation == Operation::SnapshotByCommit && !worker.supports(LEVEL_10) => false,
+        Some(_) => worker.is_live() && worker.supports(LEVEL_8) && reaches_all(),
     }
 }
 
 /// Refuses to start unless the run's host can do all stages.
 pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), Refusal> {
     let host = check_host(state, live)?;
-    let lacks_support = txn.spec.describe().needs_new_worker && !host.supports_block_domains();
+    let lacks_support = txn.spec.describe().needs_new_worker && !host.supports(LEVEL_9);
     if lacks_support || relocation::is_too_old(txn, host) {
         let message = format!("the worker of host {} is too old for this operation", host.identity.name);
         return Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade that worker"));

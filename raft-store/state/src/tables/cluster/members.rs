@@ -1,11 +1,10 @@
 //! Member rows: ids that are never reused, unique names and supported feature levels. Raft tracks the voters.
 
+pub use sdm_proto::feature_level::FEATURE_LEVEL_MAX;
+
 use sdm_proto::names::Name;
 use serde::Deserialize;
 use serde::Serialize;
-
-/// Highest feature level that this build supports.
-pub const FEATURE_LEVEL_MAX: u32 = sdm_proto::feature_level::LEVEL_11;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Member {

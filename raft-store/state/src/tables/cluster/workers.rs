@@ -4,6 +4,10 @@ use crate::tables::shared_storage::leases::LockspaceReports;
 use crate::tables::shared_storage::reservations::HostKey;
 use sdm_proto::block::LunExtents;
 use sdm_proto::block::LunFault;
+use sdm_proto::feature_level::LEVEL_8;
+use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
@@ -33,6 +37,10 @@ pub struct WorkerIdentity {
     pub process_nonce: String,
     /// The release of its program.
     pub version: String,
+    /// The highest feature level whose work it can do; read it through [`Worker::supports`]. It is 0 if the worker is
+    /// older than 0.5, or registered below level 11.
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub feature_level: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -57,7 +65,7 @@ pub struct Worker {
     /// The limit for the sum of its jobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Rate>,
-    /// Set if its process is of a release that cannot pause or limit jobs.
+    /// Set if its process is of a release that cannot pause or limit jobs. Read it through [`Worker::supports`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_limits: bool,
     /// Set if its process keeps stable paths and drives libvirt.
@@ -219,22 +227,28 @@ impl Worker {
         self.mount(domain).is_some_and(|mount| mount.read_only)
     }
 
-    /// An older release could never release a grant. Only the version shows that from the first entry of a session on.
+    /// Whether its release can do the work of this feature level. This is the only place that infers a release.
     #[must_use]
-    pub fn supports_block_domains(&self) -> bool {
-        !["0.1.", "0.2."].iter().any(|release| self.identity.version.starts_with(release))
-    }
-
-    /// It then gives a replica's files stable names, and can renew anchors by active commits.
-    #[must_use]
-    pub fn is_0_4_or_later(&self) -> bool {
-        self.supports_block_domains() && !self.identity.version.starts_with("0.3.")
-    }
-
-    /// It then guards against the faults of QEMU's mirror.
-    #[must_use]
-    pub fn is_0_5_or_later(&self) -> bool {
-        self.is_0_4_or_later() && !self.identity.version.starts_with("0.4.")
+    pub fn supports(&self, level: u32) -> bool {
+        if self.identity.feature_level > 0 {
+            return level <= self.identity.feature_level;
+        }
+        // Members of 0.4 read only the flag for this level, and only the version for the later ones.
+        if level == LEVEL_8 {
+            return !self.ignores_limits;
+        }
+        let version = &self.identity.version;
+        let highest_level = if version.starts_with("0.1.") || version.starts_with("0.2.") {
+            LEVEL_8
+        } else if version.starts_with("0.3.") {
+            LEVEL_9
+        } else if version.starts_with("0.4.") {
+            LEVEL_10
+        } else {
+            // A later release that registered before the cluster could record its level.
+            LEVEL_11
+        };
+        level <= highest_level
     }
 
     /// Whether the worker may use a domain at this location.

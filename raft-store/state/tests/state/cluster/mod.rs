@@ -6,3 +6,4 @@ pub mod levels;
 pub mod members;
 pub mod restore;
 pub mod settings;
+pub mod worker_levels;

@@ -87,6 +87,7 @@ pub fn identity(worker: &str, process: &str) -> WorkerIdentity {
         boot_id: "boot".into(),
         process_nonce: process.into(),
         version: "test".into(),
+        feature_level: 0,
     }
 }
 
