@@ -1,9 +1,9 @@
 //! `sdm job`: shows and controls the long-running, data-moving parts of transactions.
 
 use super::txn;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::list_all;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -148,7 +148,7 @@ impl ChangeJob {
     ) -> Result<ExitCode, Failure> {
         require_job_control(context).await?;
         let label = format!("change job {}", self.name.job);
-        let Some(txn) = self.change.carry_out(context, header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, header, &label, ask).await? else { return Ok(ExitCode::Done) };
         // The user's name for the job may select another one by now.
         let job = job_of(context, txn.objects.first().unwrap_or(&self.name.job)).await.ok();
         context.printer.print(&JobResult { transaction: txn, job })

@@ -85,7 +85,7 @@ macro_rules! change {
     ($context:expr, $method:ident, $request:expr) => {{
         let request = $request;
         let ask = async |link| ClusterServiceClient::new(link).$method(request.clone()).await;
-        $context.attachment.set(Begun::Change("sdm member list".to_owned()));
+        $context.in_flight.set(Begun::Change("sdm member list".to_owned()));
         let mut answer = $context.cluster.call(ask).await?;
         answer.voters.sort_unstable();
         $context.printer.print(&answer)

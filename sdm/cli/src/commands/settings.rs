@@ -1,7 +1,7 @@
 //! `sdm settings`: shows and changes the limits and timeouts that the whole cluster shares.
 
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

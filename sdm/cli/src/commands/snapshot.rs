@@ -206,7 +206,7 @@ impl DeleteSnapshot {
         self.confirmed.review(&header, &send).await?;
         let label = format!("delete snapshot {} of {}", self.snapshot, self.disk);
         let ask = send(header.clone());
-        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        let txn = self.change.submit_call(context, &header, &label, ask).await?;
         DiskResult::print(context, Verb::Change, txn).await
     }
 }
@@ -230,7 +230,7 @@ impl RevertSnapshot {
         self.confirmed.review(&header, &send).await?;
         let label = format!("revert {} to {}", self.disk, self.snapshot);
         let ask = send(header.clone());
-        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        let txn = self.change.submit_call(context, &header, &label, ask).await?;
         DiskResult::print(context, Verb::Change, txn).await
     }
 }

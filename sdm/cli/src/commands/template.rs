@@ -127,7 +127,7 @@ impl DeleteTemplate {
         self.confirmed.review_deletion(context, &request.template, &header, &send).await?;
         let label = format!("delete template {}", self.template);
         let ask = send(header.clone());
-        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        let txn = self.change.submit_call(context, &header, &label, ask).await?;
         DiskResult::print(context, Verb::Delete, txn).await
     }
 }

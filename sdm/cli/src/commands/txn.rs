@@ -151,7 +151,7 @@ pub(super) async fn abort(context: &Context, id: String, reason: String, dry_run
             context.cluster.call(async |link| services::transactions(link).abort_transaction(request.clone()).await);
         return context.printer.print(&DryRunResult { dry_run, would: answer.await?.would });
     }
-    context.attachment.set(Begun::Change(format!("sdm txn show {id}")));
+    context.in_flight.set(Begun::Change(format!("sdm txn show {id}")));
     let txn = abort_transaction(&context.cluster, &id, &reason).await?;
     match txn.phase.as_str() {
         "aborted" | "refused" => context.printer.print(&Aborted(txn)),
@@ -176,7 +176,7 @@ fn abort_recorded(txn: v1::Transaction) -> Failure {
 pub(super) async fn watch(context: &Context, id: &str) -> Result<ExitCode, Failure> {
     let answer = transaction_of(context, id).await?;
     let txn = answer.transaction.ok_or_else(|| not_found(id))?;
-    context.attachment.set(Begun::Transaction(id.to_owned()));
+    context.in_flight.set(Begun::Transaction(id.to_owned()));
     let label = txn.summary.clone();
     let ended = wait_for_outcome(&context.cluster, txn, &label, context.printer.format).await?;
     context.printer.print(&Watched(ended))
@@ -196,7 +196,7 @@ const RUNS: Reason = Reason::TxnRunning;
 
 async fn retry(context: &Context, id: String, dry_run: bool) -> Result<ExitCode, Failure> {
     let request = RetryTransactionRequest { id: id.clone(), initiator: initiator(), dry_run, ..Default::default() };
-    context.attachment.set(Begun::Change(format!("sdm txn show {id}")));
+    context.in_flight.set(Begun::Change(format!("sdm txn show {id}")));
     let retry = async |link| services::transactions(link).retry_transaction(request.clone()).await;
     let answer = context.cluster.call_without_id(RUNS, dry_run, retry).await;
     let Some(answer) = answer.map_err(|failure| failure.of_request(&id))? else {

@@ -106,7 +106,7 @@ impl SetLegality {
             }
             Ok::<_, sdm_client::Error>(response)
         };
-        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        let txn = self.change.submit_call(context, &header, &label, ask).await?;
         DiskResult::print(context, Verb::Change, txn).await
     }
 }

@@ -154,18 +154,18 @@ mod tests {
 
     #[test]
     fn repeatable_change_is_reported_as_uncertain() {
-        let attachment = InFlight::default();
-        attachment.set(Begun::Change("sdm member list".into()));
-        let failure = attachment.interrupted();
+        let in_flight = InFlight::default();
+        in_flight.set(Begun::Change("sdm member list".into()));
+        let failure = in_flight.interrupted();
         assert_eq!(failure.refusal.message.as_str(), "interrupted; it is unknown whether the change was applied");
         assert!(failure.refusal.hint.as_str().contains("sdm member list"), "{failure:?}");
     }
 
     #[test]
     fn unconfirmed_request_is_not_reported_as_continuing() {
-        let attachment = InFlight::default();
-        attachment.set(Begun::Requested("6b1e".into()));
-        let failure = attachment.interrupted();
+        let in_flight = InFlight::default();
+        in_flight.set(Begun::Requested("6b1e".into()));
+        let failure = in_flight.interrupted();
         assert_eq!(failure.refusal.message.as_str(), "interrupted; it is unknown whether transaction 6b1e has started");
         assert!(failure.refusal.hint.as_str().contains("--request-id 6b1e"));
     }
@@ -182,9 +182,9 @@ mod tests {
 
     #[test]
     fn continuing_operation_is_named_with_a_hint() {
-        let attachment = InFlight::default();
-        attachment.set(Begun::Transaction("6b1e".into()));
-        let failure = attachment.timed_out(Duration::from_secs(30));
+        let in_flight = InFlight::default();
+        in_flight.set(Begun::Transaction("6b1e".into()));
+        let failure = in_flight.timed_out(Duration::from_secs(30));
         assert_eq!(failure.exit_code.number(), 9);
         assert_eq!(failure.refusal.message.as_str(), "timed out after 30s; transaction 6b1e continues");
         assert_eq!(failure.refusal.hint.as_str(), "check: sdm txn show 6b1e; abort it: sdm txn abort 6b1e");

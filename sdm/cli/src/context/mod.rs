@@ -36,7 +36,7 @@ pub struct Context {
     pub cluster: Cluster,
     pub printer: Printer,
     /// What continues in the cluster if the command ends early.
-    pub attachment: InFlight,
+    pub in_flight: InFlight,
     /// Temporary files to remove when the command ends early.
     pub parts: Arc<PartFiles>,
     pub shutdown: Shutdown,
@@ -56,9 +56,9 @@ impl Context {
         shutdown: Shutdown,
     ) -> Result<Self, Failure> {
         let cluster = Cluster::new(addresses, secret, transport)?;
-        let attachment = InFlight::default();
+        let in_flight = InFlight::default();
         let parts = Arc::default();
-        Ok(Self { cluster, printer, attachment, parts, shutdown, qemu_backports: Vec::new(), expires: None })
+        Ok(Self { cluster, printer, in_flight, parts, shutdown, qemu_backports: Vec::new(), expires: None })
     }
 
     /// Sets a timeout that starts now.
@@ -74,19 +74,19 @@ impl Context {
         if failure.exit_code != ExitCode::Interrupted {
             return failure;
         }
-        let Some(id) = self.attachment.transfer() else { return failure };
+        let Some(id) = self.in_flight.transfer() else { return failure };
         let ended = tokio::select! {
             ended = try_abort(&self.cluster, &id, Reason::Interrupted.as_ref()) => ended,
             () = self.shutdown.clone().requested_times(2) => false,
         };
-        if ended { self.attachment.interrupted_and_aborted(&id) } else { failure }
+        if ended { self.in_flight.interrupted_and_aborted(&id) } else { failure }
     }
 
     /// Completes on Ctrl-C or `--timeout`, with a failure that says what continues.
     pub async fn cancelled(&self) -> Failure {
         tokio::select! {
-            () = self.shutdown.clone().requested() => self.attachment.interrupted(),
-            (timeout, diagnosis) = self.expired() => with_diagnosis(self.attachment.timed_out(timeout), diagnosis),
+            () = self.shutdown.clone().requested() => self.in_flight.interrupted(),
+            (timeout, diagnosis) = self.expired() => with_diagnosis(self.in_flight.timed_out(timeout), diagnosis),
         }
     }
 

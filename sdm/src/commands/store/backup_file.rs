@@ -228,7 +228,7 @@ pub(super) async fn restore(command: RestoreBackup, context: &Context) -> Result
         address: address.clone(),
         sdm_version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    context.attachment.set(Begun::Directory(command.data_dir.display().to_string()));
+    context.in_flight.set(Begun::Directory(command.data_dir.display().to_string()));
     let restored = restore_backup(backup, &command.data_dir, plan).await.map_err(|error| not_restored(&error))?;
     context.printer.print(&RestoredCluster {
         data_dir: command.data_dir.display().to_string(),

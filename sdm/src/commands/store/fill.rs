@@ -76,7 +76,7 @@ pub(super) async fn run(command: FillBench, context: &Context) -> Result<ExitCod
         "this member is for measuring only: its catalog is synthetic and has no storage",
         "never let a worker or another member join its cluster",
     );
-    context.attachment.set(Begun::Directory(command.data_dir.display().to_string()));
+    context.in_flight.set(Begun::Directory(command.data_dir.display().to_string()));
     let snapshot_bytes = tokio::select! {
         seeded = seed(&command, found.clone(), &listen) => seeded?,
         cancelled = context.cancelled() => return Err(cancelled),

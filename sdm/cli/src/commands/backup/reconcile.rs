@@ -188,7 +188,7 @@ impl ReconcileCluster {
             domain: String::new(),
         };
         if !self.dry_run {
-            context.attachment.set(Begun::Change("sdm backup reconcile --dry-run".to_owned()));
+            context.in_flight.set(Begun::Change("sdm backup reconcile --dry-run".to_owned()));
         }
         let Reconciled { summary, domains, disks, .. } = reconcile(context, &request).await?;
         let failure = domain_failure(&domains, self.dry_run)
@@ -217,7 +217,7 @@ impl ReconcileCluster {
     async fn release(&self, context: &Context) -> Result<ExitCode, Failure> {
         let request = v1::ReleaseSuspensionRequest { without: self.without.clone() };
         let ask = async |link| services::backups(link).release_suspension(request.clone()).await;
-        context.attachment.set(Begun::Change("sdm status".to_owned()));
+        context.in_flight.set(Begun::Change("sdm status".to_owned()));
         let released = context.cluster.call(ask).await?;
         context.printer.print(&Released { suspended: false, epoch: released.epoch, revision: released.revision })
     }

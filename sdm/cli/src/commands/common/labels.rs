@@ -1,6 +1,6 @@
 //! The label arguments of commands. Each first checks the feature level, because an older member would ignore them.
 
-use super::submit::require_level;
+use super::feature_level::require_level;
 use crate::context::Context;
 use crate::output::Failure;
 use sdm_proto::feature_level::LEVEL_8;

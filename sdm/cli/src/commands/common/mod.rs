@@ -1,12 +1,14 @@
 //! Code that several commands share.
 //!
 //! - `mutation_args` and `confirm` are the options of mutations; `submit` and `wait` start one and wait for it.
+//! - `feature_level` refuses a request that the cluster's members are too old for.
 //! - `labels` parses labels and label filters; `list` reads paged lists, and `history` has the filters and gap reports of `txn` and `events`.
 //! - `listening` and `data_dir` check the addresses and classify the directory errors of members and workers.
 //! - `timers` has the options for Raft's timers.
 
 pub mod confirm;
 pub mod data_dir;
+pub(crate) mod feature_level;
 pub(crate) mod history;
 pub(crate) mod labels;
 pub(crate) mod list;

@@ -1,8 +1,8 @@
 //! Submits a mutation, and then waits for its outcome or prints the plan of a dry run.
 
 use crate::commands::common::Mutation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::wait_for_outcome;
-use crate::commands::status::status_of;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::context::repeat_hint;
@@ -13,7 +13,6 @@ use sdm_client::MutationResponse;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use std::future::Future;
 use tonic::Response;
@@ -49,20 +48,22 @@ impl<M: clap::Args> Change<M> {
         if self.waiting.no_wait { 0 } else { OUTCOME_WAIT_MS }
     }
 
-    /// Submits the mutation and waits for its outcome, unless `--no-wait` is set. Returns `None` after a dry run.
-    pub async fn carry_out<A: MutationResponse>(
+    /// Runs the call that submits the mutation, and waits for the outcome unless `--no-wait` is set. Returns `None`
+    /// after a dry run.
+    pub async fn submit_call<A: MutationResponse>(
         &self,
         context: &Context,
         header: &v1::MutationHeader,
         label: &str,
-        ask: impl Future<Output = Result<A, sdm_client::Error>>,
+        call: impl Future<Output = Result<A, sdm_client::Error>>,
     ) -> Result<Option<v1::Transaction>, Failure> {
-        let id = &header.request_id;
-        let Some(txn) = begin(context, header, Begun::Transaction(id.clone()), ask).await? else { return Ok(None) };
-        self.waiting.outcome(context, txn, label).await.map(Some)
+        let once_accepted = Begun::Transaction(header.request_id.clone());
+        let Some(txn) = begin(context, header, once_accepted, call).await? else { return Ok(None) };
+        let txn = self.waiting.outcome(context, txn, label).await?;
+        Ok(Some(txn))
     }
 
-    /// Like `carry_out`, for a mutation that is one call.
+    /// Like `submit_call`, for a caller that needs nothing from the response but the transaction.
     pub async fn submit<A: MutationResponse + Send, F>(
         &self,
         context: &Context,
@@ -73,67 +74,52 @@ impl<M: clap::Args> Change<M> {
     where
         F: Future<Output = Result<Response<A>, Status>> + Send,
     {
-        self.carry_out(context, header, label, context.cluster.call(send)).await
+        self.submit_call(context, header, label, context.cluster.call(send)).await
     }
 }
 
-/// Submits a mutation and records it as in flight. Returns `None` after printing the plan of a dry run.
+/// Submits a mutation, and records it as in flight: first as requested, and then as `once_accepted`. Returns `None` after
+/// printing the plan of a dry run.
 pub async fn begin<A: MutationResponse>(
     context: &Context,
     header: &v1::MutationHeader,
-    begun: Begun,
-    ask: impl Future<Output = Result<A, sdm_client::Error>>,
+    once_accepted: Begun,
+    call: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<Option<v1::Transaction>, Failure> {
     if header.limit_bytes_per_second > 0 {
         require_level(context, "rate limits", LEVEL_8).await?;
     }
     if header.dry_run {
-        return show_plan(context, ask).await.map(|()| None);
+        let plan = plan_of(call.await?)?;
+        context.printer.print(&DryRunView::from(plan))?;
+        return Ok(None);
     }
     let id = &header.request_id;
-    // Record it first, because the transaction can start even if the response is lost.
-    context.attachment.set(Begun::Requested(id.clone()));
-    match ask.await.map(MutationResponse::into_parts) {
-        Ok((Some(txn), _)) => {
-            context.attachment.set(begun);
-            Ok(Some(txn))
-        }
-        Ok((None, _)) => {
-            let message = "the member's response contains no transaction";
-            Err(Failure::new(Class::Internal, Reason::EmptyAnswer, message).of_request(id))
-        }
-        Err(error) => {
-            let mut failure = Failure::from(error);
-            if failure.refusal.class == Class::Unavailable {
-                failure.refusal.hint = format!("{}; then {}", failure.refusal.hint, repeat_hint(id)).into();
-            }
-            Err(failure.of_request(id))
-        }
-    }
+    // The transaction can start even if the response is lost.
+    context.in_flight.set(Begun::Requested(id.clone()));
+    let response = call.await.map_err(|error| request_failure(error, id))?;
+    let (txn, _plan) = response.into_parts();
+    let Some(txn) = txn else {
+        let message = "the member's response contains no transaction";
+        return Err(Failure::new(Class::Internal, Reason::EmptyAnswer, message).of_request(id));
+    };
+    context.in_flight.set(once_accepted);
+    Ok(Some(txn))
 }
 
-/// Refuses a request below the feature level that it needs, because an older member would ignore its new fields.
-pub async fn require_level(context: &Context, what: &str, needed: u32) -> Result<(), Failure> {
-    let level = status_of(context).await?.feature_level;
-    if level >= needed {
-        return Ok(());
+/// If the cluster was unavailable, the transaction may have started, so the hint says how to repeat the request.
+fn request_failure(error: sdm_client::Error, id: &str) -> Failure {
+    let mut failure = Failure::from(error);
+    if failure.refusal.class == Class::Unavailable {
+        failure.refusal.hint = format!("{}; then {}", failure.refusal.hint, repeat_hint(id)).into();
     }
-    let message = format!("{what} need feature level {needed}, but the cluster is at level {level}");
-    let refusal = Refusal::new(Class::Unsupported, Reason::FeatureLevel, message);
-    Err(refusal.hint("upgrade all members (sdm status)").into())
-}
-
-async fn show_plan<A: MutationResponse>(
-    context: &Context,
-    ask: impl Future<Output = Result<A, sdm_client::Error>>,
-) -> Result<(), Failure> {
-    context.printer.print(&DryRunView::from(plan_of(ask.await?)?)).map(|_| ())
+    failure.of_request(id)
 }
 
 /// The plan in the response to a dry run.
 pub fn plan_of(response: impl MutationResponse) -> Result<v1::DryRun, Failure> {
-    let missing = || Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no plan");
-    response.into_parts().1.ok_or_else(missing)
+    let (_txn, plan) = response.into_parts();
+    plan.ok_or_else(|| Failure::new(Class::Internal, Reason::EmptyAnswer, "the member's response contains no plan"))
 }
 
 impl Waiting {
@@ -148,7 +134,9 @@ impl Waiting {
             return wait_for_outcome(&context.cluster, txn, label, context.printer.format).await;
         }
         // A repeated request may find the transaction already ended.
-        sdm_client::outcome_of(&txn).unwrap_or(Ok(()))?;
+        if let Some(outcome) = sdm_client::outcome_of(&txn) {
+            outcome?;
+        }
         Ok(txn)
     }
 }

@@ -78,20 +78,18 @@ impl Report for AttachmentResult {
         if let Some(unfinished) = self.transaction.unfinished() {
             return unfinished;
         }
-        match &self.attachment {
-            Some(at) => format!(
-                "disk {} is attached {} to host {}   token {}{}\n{}   {}\n{}next: sdm disk detach {0} --host {2}\n",
-                at.disk,
-                if at.access() == v1::AttachmentAccess::Write { "read-write" } else { "read-only" },
-                at.worker,
-                at.token.map(|token| token.to_string()).unwrap_or_default(),
-                self.transaction.mark(),
-                at.path,
-                at.format,
-                if at.stable_path.is_empty() { String::new() } else { format!("stable path: {}\n", at.stable_path) }
-            ),
-            None => self.transaction.done(),
+        let Some(attachment) = &self.attachment else { return self.transaction.done() };
+        let v1::Attachment { disk, worker, path, format, stable_path, .. } = attachment;
+        let access = if attachment.access() == v1::AttachmentAccess::Write { "read-write" } else { "read-only" };
+        let token = attachment.token.map(|token| token.to_string()).unwrap_or_default();
+        let mark = self.transaction.mark();
+        let mut text = format!("disk {disk} is attached {access} to host {worker}   token {token}{mark}\n");
+        text += &format!("{path}   {format}\n");
+        if !stable_path.is_empty() {
+            text += &format!("stable path: {stable_path}\n");
         }
+        text += &format!("next: sdm disk detach {disk} --host {worker}\n");
+        text
     }
 }
 
@@ -115,27 +113,29 @@ impl AttachDisk {
             session_id,
             session_epoch: 0,
         };
-        let given = RefCell::new(None);
+        let returned_attachment = RefCell::new(None);
         let attach = async |link| AttachmentServiceClient::new(link).attach_disk(request.clone()).await;
-        let ask = async {
-            let answer = context.cluster.call(attach).await?;
-            given.replace(answer.attachment.clone());
-            Ok(answer)
+        let call = async {
+            let response = context.cluster.call(attach).await?;
+            returned_attachment.replace(response.attachment.clone());
+            Ok(response)
         };
         let label = format!("attach {}", self.disk);
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
-        let mut attachment = given.take();
+        let Some(txn) = self.change.submit_call(context, &header, &label, call).await? else {
+            return Ok(ExitCode::Done);
+        };
+        let mut attachment = returned_attachment.take();
         if attachment.is_none() {
             // The request waited for its lock, so the first response did not contain the attachment.
-            let token = txn.outcome.as_ref().and_then(|outcome| outcome.attachment);
-            let known =
-                attachments(context, &request.disk, &request.worker).await.map(|list| list.items).unwrap_or_default();
-            attachment = known.into_iter().find(|at| token.is_some() && at.token == token);
+            attachment = attachment_of(context, &request, &txn).await;
         }
         // Without a mapper, the attachment's path does not exist.
-        let block = domain_of_disk(context, &request.disk).await.ok().and_then(|domain| domain.block);
-        for warning in block.into_iter().flat_map(|block| block.warnings) {
-            context.printer.warn(&warning.message, &warning.hint);
+        if let Ok(domain) = domain_of_disk(context, &request.disk).await
+            && let Some(block) = domain.block
+        {
+            for warning in block.warnings {
+                context.printer.warn(&warning.message, &warning.hint);
+            }
         }
         context.printer.print(&AttachmentResult { transaction: txn, attachment })
     }
@@ -156,15 +156,17 @@ impl DetachDisk {
             stopped: self.stopped,
         };
         let detach = async |link| AttachmentServiceClient::new(link).detach_disk(request.clone()).await;
-        let ask = async {
-            let answer = context.cluster.call(detach).await?;
-            if let Some(warning) = &answer.warning {
+        let call = async {
+            let response = context.cluster.call(detach).await?;
+            if let Some(warning) = &response.warning {
                 context.printer.warn(&warning.message, &warning.hint);
             }
-            Ok(answer)
+            Ok(response)
         };
         let label = format!("detach {}", self.disk);
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, &header, &label, call).await? else {
+            return Ok(ExitCode::Done);
+        };
         context.printer.print(&AttachmentResult { transaction: txn, attachment: None })
     }
 }
@@ -173,8 +175,19 @@ impl ListAttachments {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let disk = parse_optional_reference("DISK", self.disk.as_deref())?;
         let worker = parse_optional_reference("--host", self.host.as_deref())?;
-        context.printer.print(&attachments(context, &disk, &worker).await?.sorted_by(|at| &at.disk))
+        context.printer.print(&attachments(context, &disk, &worker).await?.sorted_by(|attachment| &attachment.disk))
     }
+}
+
+/// The attachment that the transaction created. A failed query returns `None`, because the disk is attached anyway.
+async fn attachment_of(
+    context: &Context,
+    request: &v1::AttachDiskRequest,
+    txn: &v1::Transaction,
+) -> Option<v1::Attachment> {
+    let token = txn.outcome.as_ref()?.attachment?;
+    let list = attachments(context, &request.disk, &request.worker).await.ok()?;
+    list.items.into_iter().find(|attachment| attachment.token == Some(token))
 }
 
 async fn attachments(context: &Context, disk: &str, worker: &str) -> Result<List<v1::Attachment>, Failure> {

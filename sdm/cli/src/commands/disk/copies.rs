@@ -155,7 +155,9 @@ impl CloneDisk {
             chosen.set((answer.kind(), answer.kind_reason.clone()));
             Ok(answer)
         };
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, &header, &label, ask).await? else {
+            return Ok(ExitCode::Done);
+        };
         let (kind, why) = chosen.into_inner();
         let result = DiskResult::of(context, Verb::Clone, txn).await.cloned(kind_name(kind), &why);
         context.printer.print(&result)

@@ -4,8 +4,8 @@ use super::result::DiskResult;
 use super::result::Verb;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -73,7 +73,7 @@ impl DeleteDisk {
         self.confirmed.review_deletion(context, &request.disk, &header, &send).await?;
         let label = format!("delete {}", self.disk);
         let ask = send(header.clone());
-        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        let txn = self.change.submit_call(context, &header, &label, ask).await?;
         DiskResult::print(context, Verb::Delete, txn).await
     }
 }

@@ -22,8 +22,8 @@ use tokio::signal::unix::SignalKind;
 use tokio::signal::unix::signal;
 
 use crate::commands::common::JobMutation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::begin;
-use crate::commands::common::submit::require_level;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -183,7 +183,7 @@ impl ServeDisk {
         // The reader is dropped, so the export commits.
         match tokio::time::timeout(COMMIT_TIMEOUT, export).await {
             Ok(ended) => Ok(ended.map(|_| ExitCode::Done)?),
-            Err(_) => Err(context.attachment.interrupted()),
+            Err(_) => Err(context.in_flight.interrupted()),
         }
     }
 }

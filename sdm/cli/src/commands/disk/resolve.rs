@@ -55,7 +55,9 @@ impl ResolveDisk {
         }
         let label = format!("resolve {}", self.disk);
         let ask = send(header.clone());
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, &header, &label, ask).await? else {
+            return Ok(ExitCode::Done);
+        };
         if txn.outcome.is_some() {
             remove_overlays(context, &disk);
         }

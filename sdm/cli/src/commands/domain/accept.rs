@@ -4,9 +4,9 @@ use super::devices::parse_devices;
 use crate::commands::backup::reconcile::domain_failure;
 use crate::commands::backup::reconcile::reconcile;
 use crate::commands::backup::recovery_view::recovery_text;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::plan_of;
-use crate::commands::common::submit::require_level;
 use crate::commands::domain::domain_of;
 use crate::context::Begun;
 use crate::context::Context;
@@ -172,7 +172,7 @@ impl AcceptLuns {
         let Some(outcome) = accepted.transaction.as_ref().and_then(|txn| txn.outcome.clone()) else {
             return context.printer.print(&accepted);
         };
-        context.attachment.set(Begun::Change(format!("sdm domain show {}", shell_word(&self.domain))));
+        context.in_flight.set(Begun::Change(format!("sdm domain show {}", shell_word(&self.domain))));
         let request = v1::ReconcileRequest { domain: outcome.domain_id.clone(), ..Default::default() };
         let reconciled = reconcile(context, &request).await?;
         if let Some(refusal) = domain_failure(&reconciled.domains, false) {

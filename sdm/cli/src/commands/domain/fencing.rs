@@ -2,8 +2,8 @@
 
 use super::DomainResult;
 use super::domain_of;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

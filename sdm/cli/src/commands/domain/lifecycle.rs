@@ -6,9 +6,9 @@ use super::domain_of;
 use super::sanlock::SanlockOptions;
 use super::sanlock::require_sanlock_level;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::plan_of;
-use crate::commands::common::submit::require_level;
 use crate::commands::disk::disks_in;
 use crate::commands::status::status_of;
 use crate::context::Context;
@@ -219,7 +219,9 @@ impl MaintainDomain {
             Ok(answer)
         };
         let label = format!("put {} into maintenance", self.domain);
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, &header, &label, ask).await? else {
+            return Ok(ExitCode::Done);
+        };
         let still_running = running.take();
 
         context.printer.print(&MaintenanceResult { transaction: txn, domain: self.domain, still_running })
@@ -424,7 +426,9 @@ impl AttachDomain {
             let images = if plan.steps.is_empty() { Vec::new() } else { survey(context, &request).await? };
             return context.printer.print(&AttachPlanView::new(plan, images));
         }
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, &header, &label, ask).await? else {
+            return Ok(ExitCode::Done);
+        };
         let id = txn.outcome.as_ref().map_or(&request.domain_id, |outcome| &outcome.domain_id);
         let domain = domain_of(context, id).await.ok();
         if let Some(domain) = &domain {

@@ -21,8 +21,8 @@ mod reduce;
 mod repair;
 pub(crate) mod sanlock;
 
+use super::common::feature_level::require_level;
 use super::common::submit::Change;
-use super::common::submit::require_level;
 use super::disk::disk_of;
 use super::domain::check::CheckDomain;
 use super::domain::create::CreateDomain;

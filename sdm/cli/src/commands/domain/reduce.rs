@@ -2,8 +2,8 @@
 
 use super::DomainResult;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -48,7 +48,7 @@ impl ReduceDomain {
             self.confirmed.review(&header, &send).await?;
         }
         let txn =
-            self.change.carry_out(context, &header, &format!("reduce {}", self.domain), send(header.clone())).await?;
+            self.change.submit_call(context, &header, &format!("reduce {}", self.domain), send(header.clone())).await?;
         DomainResult::print(context, txn, &request.domain).await
     }
 }

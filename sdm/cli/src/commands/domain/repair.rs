@@ -1,8 +1,8 @@
 //! `sdm domain repair`: rewrites the labels, the header and LVM's metadata on the LUNs of a block domain.
 
 use super::DomainResult;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;

@@ -1,8 +1,8 @@
 //! `sdm domain sanlock enable` and `disable`, and the SANLock parts of `create` and `attach`.
 
 use super::DomainResult;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -87,7 +87,7 @@ async fn enable(
     let header = request.header.clone().unwrap_or_default();
     let enable = async |link| DomainServiceClient::new(link).enable_sanlock(request.clone()).await;
     let label = format!("enable SANLock for {}", request.domain);
-    change.carry_out(context, &header, &label, context.cluster.call(enable)).await
+    change.submit_call(context, &header, &label, context.cluster.call(enable)).await
 }
 
 /// Runs the second transaction of `domain create --sanlock`. Enabling is idempotent, so it needs no stable request id.
@@ -123,7 +123,7 @@ impl SanlockCommand {
                 let request = v1::DisableSanlockRequest { header: Some(header.clone()), domain: domain.clone() };
                 let disable = async |link| DomainServiceClient::new(link).disable_sanlock(request.clone()).await;
                 let label = format!("disable SANLock for {domain}");
-                change.carry_out(context, &header, &label, context.cluster.call(disable)).await?
+                change.submit_call(context, &header, &label, context.cluster.call(disable)).await?
             }
         };
         DomainResult::print(context, txn, &domain).await

@@ -113,7 +113,7 @@ impl AuditDomain {
         };
         if apply {
             self.confirmed.ask(&format!("delete the orphans that the audit finds in {}", self.domain), &[]).await?;
-            context.attachment.set(Begun::Change(format!("sdm gc list --domain {}", self.domain)));
+            context.in_flight.set(Begun::Change(format!("sdm gc list --domain {}", self.domain)));
         }
         let ask = async |link| services::garbage(link).audit_domain(request.clone()).await;
         let mut stream = context.cluster.call(ask).await?;

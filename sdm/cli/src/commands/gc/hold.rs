@@ -67,7 +67,9 @@ impl HoldGarbage {
         let request = v1::HoldGarbageRequest { header: Some(header.clone()), id: self.id.clone() };
         let ask = context.cluster.call(async |link| GcServiceClient::new(link).hold_garbage(request.clone()).await);
         let label = format!("hold {}", self.id);
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, &header, &label, ask).await? else {
+            return Ok(ExitCode::Done);
+        };
         print_done(context, txn, format!("garbage {} is on hold (to release it: sdm gc unhold {0})", self.id))
     }
 }
@@ -87,7 +89,9 @@ impl UnholdGarbage {
         let request = v1::UnholdGarbageRequest { header: Some(header.clone()), id: self.id.clone() };
         let ask = context.cluster.call(async |link| GcServiceClient::new(link).unhold_garbage(request.clone()).await);
         let label = format!("unhold {}", self.id);
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, &header, &label, ask).await? else {
+            return Ok(ExitCode::Done);
+        };
         print_done(context, txn, format!("released the hold on garbage {}", self.id))
     }
 }

@@ -157,7 +157,7 @@ impl RunCollection {
             held = listed.items.iter().filter(|item| item.state == "held").map(|item| item.id.clone()).collect();
             blocked = blocked_of(&listed.items);
             let request = v1::RunCollectionRequest { domain: self.domain()? };
-            context.attachment.set(Begun::Collection);
+            context.in_flight.set(Begun::Collection);
             let ask = async |link| services::garbage(link).run_collection(request.clone()).await;
             let assigned = context.cluster.call(ask).await?;
             revision = assigned.revision;

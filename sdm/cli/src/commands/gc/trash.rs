@@ -130,7 +130,9 @@ impl RestoreTrash {
         let request = v1::RestoreTrashRequest { header: Some(header.clone()), id: self.id.clone(), name };
         let ask = context.cluster.call(async |link| GcServiceClient::new(link).restore_trash(request.clone()).await);
         let label = format!("restore {}", self.id);
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, &header, &label, ask).await? else {
+            return Ok(ExitCode::Done);
+        };
         let done = format!("done: {}", txn.summary);
         print_done(context, txn, done)
     }
@@ -153,7 +155,9 @@ impl PurgeTrash {
         self.confirmed.review(&header, &send).await?;
         let ask = send(header.clone());
         let label = if self.all { "purge the trash".to_owned() } else { format!("purge {}", self.ids.join(" ")) };
-        let Some(txn) = self.change.carry_out(context, &header, &label, ask).await? else { return Ok(ExitCode::Done) };
+        let Some(txn) = self.change.submit_call(context, &header, &label, ask).await? else {
+            return Ok(ExitCode::Done);
+        };
         let again = if self.all { " (to see what remains: sdm gc trash list)" } else { "" };
         let done = format!("done: {}{again}", txn.summary);
         print_done(context, txn, done)

@@ -96,7 +96,7 @@ impl ReleaseLock {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let session = self.session.as_deref().map(session_of).transpose()?;
         let request = v1::ReleaseLockOfRequest { id: self.id.clone(), session, dry_run: self.dry_run };
-        context.attachment.set(Begun::Change(format!("sdm lock show {}", self.id)));
+        context.in_flight.set(Begun::Change(format!("sdm lock show {}", self.id)));
         let release = async |link| LockServiceClient::new(link).release_lock_of(request.clone()).await;
         let answer = context.cluster.call_without_id(GONE, self.dry_run, release).await?;
         let done = if answer.is_some() { "released" } else { GONE_ALREADY };
@@ -114,7 +114,7 @@ impl BreakLock {
             initiator: initiator(),
             dry_run: self.dry_run,
         };
-        context.attachment.set(Begun::Change(format!("sdm lock show {}", self.id)));
+        context.in_flight.set(Begun::Change(format!("sdm lock show {}", self.id)));
         let break_it = async |link| LockServiceClient::new(link).break_lock(request.clone()).await;
         let answer = context.cluster.call_without_id(GONE, self.dry_run, break_it).await?;
         let done = if answer.is_some() { "broken" } else { GONE_ALREADY };

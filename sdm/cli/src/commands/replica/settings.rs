@@ -24,8 +24,8 @@ use super::tasks::lost_points;
 use super::tasks::task_failure;
 use super::tasks::warn_of_omissions;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -260,7 +260,7 @@ impl SetReplica {
         if self.prune {
             self.confirmed.review(&header, &send).await?;
         }
-        let changed = self.change.carry_out(context, &header, "change the replica", send(header.clone())).await?;
+        let changed = self.change.submit_call(context, &header, "change the replica", send(header.clone())).await?;
         let mut expired = Vec::new();
         if let Some(txn) = &changed
             && self.prune
@@ -317,7 +317,7 @@ impl HoldPoint {
             request.unhold.push(point);
         }
         let send = send_settings(context, &request, header.clone());
-        let changed = self.change.carry_out(context, &header, "change the hold", send).await?;
+        let changed = self.change.submit_call(context, &header, "change the hold", send).await?;
         ReplicaResult::print(context, &self.replica, changed, Vec::new()).await
     }
 }

@@ -104,7 +104,7 @@ pub(super) async fn follow(
     name: &str,
     txn: &v1::Transaction,
 ) -> Result<Option<v1::Replica>, Failure> {
-    context.attachment.set(Begun::ReplicaTask(name.to_owned()));
+    context.in_flight.set(Begun::ReplicaTask(name.to_owned()));
     let mut pause = POLL_INTERVAL;
     loop {
         let replica = match replica_of(context, name).await {
@@ -241,7 +241,7 @@ impl RemoveReplica {
         };
         self.confirmed.review(&header, &send).await?;
         let Some(transaction) =
-            self.change.carry_out(context, &header, "promote the replica", send(header.clone())).await?
+            self.change.submit_call(context, &header, "promote the replica", send(header.clone())).await?
         else {
             return Ok(ExitCode::Done);
         };
@@ -263,7 +263,7 @@ impl RemoveReplica {
         };
         self.confirmed.review(&header, &send).await?;
         let Some(transaction) =
-            self.change.carry_out(context, &header, "delete the replica", send(header.clone())).await?
+            self.change.submit_call(context, &header, "delete the replica", send(header.clone())).await?
         else {
             return Ok(ExitCode::Done);
         };

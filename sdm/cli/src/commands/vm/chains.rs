@@ -5,9 +5,9 @@ use super::notes;
 use super::vm_of;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::plan_of;
-use crate::commands::common::submit::require_level;
 use crate::commands::status_of;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -112,7 +112,7 @@ async fn for_each_disk<A: MutationResponse>(
     }
     for DiskChange { disk, header, label } in &parts {
         let ask = send(disk.disk_id.clone(), header.clone());
-        transactions.extend(Change::<JobMutation>::default().carry_out(context, header, label, ask).await?);
+        transactions.extend(Change::<JobMutation>::default().submit_call(context, header, label, ask).await?);
     }
     let is_dry_run = transactions.len() < parts.len();
     Ok((!is_dry_run).then_some(DiskResults { transactions }))
@@ -213,7 +213,7 @@ impl RevertVm {
             }
             Ok(_) | Err(_) => self.confirmed.review(&header, &send).await?,
         }
-        let txn = self.change.carry_out(context, &header, "revert the VM", send(header.clone())).await?;
+        let txn = self.change.submit_call(context, &header, "revert the VM", send(header.clone())).await?;
         notes::print(context, txn.map(VmResult::of), notes)
     }
 

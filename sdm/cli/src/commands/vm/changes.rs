@@ -1,8 +1,8 @@
 //! `sdm vm stop`, `resume`, `attach`, `detach`, `insert`, `eject` and `snapshot`.
 
 use super::notes;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::commands::snapshot::name_of_now;
 use crate::commands::snapshot::warn_of_freeze;
 use crate::context::Context;
@@ -158,7 +158,7 @@ impl StopVm {
         let header = self.change.mutation.header()?;
         let request = v1::StopVmRequest { header: Some(header.clone()), vm: self.vm, force: self.force };
         let ask = context.cluster.call(async |link| services::vms(link).stop_vm(request.clone()).await);
-        carry_out(context, &self.change, &header, &format!("stop {}", request.vm), ask).await
+        submit_call(context, &self.change, &header, &format!("stop {}", request.vm), ask).await
     }
 }
 
@@ -179,7 +179,7 @@ impl AttachVmDisk {
             bus: self.bus.unwrap_or_default().to_ascii_lowercase(),
         };
         let ask = context.cluster.call(async |link| services::vms(link).attach_vm_disk(request.clone()).await);
-        carry_out(context, &self.change, &header, &format!("attach {}", self.disk), ask).await
+        submit_call(context, &self.change, &header, &format!("attach {}", self.disk), ask).await
     }
 }
 
@@ -193,7 +193,7 @@ impl DetachVmDisk {
         let request =
             v1::DetachVmDiskRequest { header: Some(header.clone()), vm: self.vm, disk, persistent: self.persistent };
         let ask = context.cluster.call(async |link| services::vms(link).detach_vm_disk(request.clone()).await);
-        carry_out(context, &self.change, &header, &format!("detach {}", self.disk), ask).await
+        submit_call(context, &self.change, &header, &format!("detach {}", self.disk), ask).await
     }
 }
 
@@ -202,7 +202,7 @@ impl ResumeVm {
         let header = self.change.mutation.header()?;
         let request = v1::ResumeVmRequest { header: Some(header.clone()), vm: self.vm };
         let ask = context.cluster.call(async |link| services::vms(link).resume_vm(request.clone()).await);
-        carry_out(context, &self.change, &header, &format!("resume {}", request.vm), ask).await
+        submit_call(context, &self.change, &header, &format!("resume {}", request.vm), ask).await
     }
 }
 
@@ -259,7 +259,7 @@ impl SnapshotVm {
         };
         let ask = context.cluster.call(async |link| services::vms(link).snapshot_vm(request.clone()).await);
         let label = one_line(&format!("snapshot {name} of {}", request.vm));
-        let txn = self.change.carry_out(context, &header, &label, ask).await?;
+        let txn = self.change.submit_call(context, &header, &label, ask).await?;
         let vm = super::vm_of(context, &request.vm).await;
         let notes = vm.map(|vm| notes::left_out(&vm, "not in the snapshot", |_| true)).unwrap_or_default();
         let Some(txn) = txn else { return notes::print(context, None::<VmResult>, notes) };
@@ -275,13 +275,15 @@ impl SnapshotVm {
     }
 }
 
-pub(super) async fn carry_out<A: MutationResponse>(
+pub(super) async fn submit_call<A: MutationResponse>(
     context: &Context,
     change: &Change,
     header: &v1::MutationHeader,
     label: &str,
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<ExitCode, Failure> {
-    let Some(txn) = change.carry_out(context, header, &one_line(label), ask).await? else { return Ok(ExitCode::Done) };
+    let Some(txn) = change.submit_call(context, header, &one_line(label), ask).await? else {
+        return Ok(ExitCode::Done);
+    };
     context.printer.print(&VmResult::of(txn))
 }

@@ -1,13 +1,13 @@
 //! `sdm vm define`, `undefine` and `xml`, and the definition of a VM that is imported or restored.
 
-use super::changes::carry_out;
+use super::changes::submit_call;
 use super::notes;
 use super::schema;
 use super::schema::Validity;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -151,7 +151,7 @@ pub async fn define(
     if request.only_new {
         notes::warn(context, &warnings(&header, async |header| send(context, request, header).await).await);
     }
-    let txn = change.carry_out(context, &header, "define the VM", send(context, request, header.clone())).await?;
+    let txn = change.submit_call(context, &header, "define the VM", send(context, request, header.clone())).await?;
     warn_of_own_paths(context, &request.xml);
     let Some(transaction) = txn else { return Ok(None) };
     Ok(Some(Defined::new(context, transaction, vm).await))
@@ -297,7 +297,7 @@ impl UndefineVm {
             context.cluster.call(async |link| services::vms(link).undefine_vm(request.clone()).await).await
         };
         self.confirmed.review(&header, &send).await?;
-        carry_out(context, &self.change, &header, "undefine the VM", send(header.clone())).await
+        submit_call(context, &self.change, &header, "undefine the VM", send(header.clone())).await
     }
 }
 

@@ -7,8 +7,8 @@ use super::schema;
 use super::schema::Validity;
 use super::start::read_file;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -108,7 +108,7 @@ impl EditVm {
         };
         let header = self.change.mutation.header()?;
         let warnings = definitions::warnings(&header, &send).await;
-        let txn = self.change.carry_out(context, &header, "edit the VM", send(header.clone())).await?;
+        let txn = self.change.submit_call(context, &header, "edit the VM", send(header.clone())).await?;
         let Some(transaction) = txn else { return Ok(ExitCode::Done) };
         notes::warn(context, &warnings);
         definitions::warn_of_own_paths(context, &request.xml);

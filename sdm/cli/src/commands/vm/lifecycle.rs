@@ -1,14 +1,14 @@
 //! `sdm vm rename`, `delete` and `acknowledge`.
 
 use super::changes::VmResult;
-use super::changes::carry_out;
+use super::changes::submit_call;
 use super::definitions;
 use super::notes;
 use super::vm_of;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::list_all;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -63,7 +63,7 @@ impl RenameVm {
             "the disks keep their names; change a Pacemaker resource or an sdm-vm@ unit that has the old name"
                 .to_owned(),
         );
-        let txn = self.change.carry_out(context, &header, "rename the VM", send(header.clone())).await?;
+        let txn = self.change.submit_call(context, &header, "rename the VM", send(header.clone())).await?;
         notes::print(context, txn.map(VmResult::of), notes)
     }
 }
@@ -84,7 +84,7 @@ impl DeleteVm {
             Ok(vm) => remaining_parts(context, &vm).await?,
             Err(_) => Vec::new(),
         };
-        let txn = self.change.carry_out(context, &header, "delete the VM", send(header.clone())).await?;
+        let txn = self.change.submit_call(context, &header, "delete the VM", send(header.clone())).await?;
         notes::print(context, txn.map(VmResult::of), notes)
     }
 }
@@ -109,6 +109,6 @@ impl AcknowledgeVm {
         require_level(context, "acknowledgements", LEVEL_10).await?;
         let request = v1::AcknowledgeVmRequest { header: Some(header.clone()), vm: self.vm };
         let ask = context.cluster.call(async |link| services::vms(link).acknowledge_vm(request.clone()).await);
-        carry_out(context, &self.change, &header, "acknowledge the VM", ask).await
+        submit_call(context, &self.change, &header, "acknowledge the VM", ask).await
     }
 }

@@ -174,7 +174,7 @@ async fn finish<A: MutationResponse>(
     (header, label, worker): (&v1::MutationHeader, &str, Option<&str>),
     ask: impl Future<Output = Result<A, sdm_client::Error>>,
 ) -> Result<ExitCode, Failure> {
-    let Some(txn) = change.carry_out(context, header, label, ask).await? else { return Ok(ExitCode::Done) };
+    let Some(txn) = change.submit_call(context, header, label, ask).await? else { return Ok(ExitCode::Done) };
     context.printer.print(&result_of(context, txn, worker).await)
 }
 

@@ -17,7 +17,7 @@ use self::report::DrainReport;
 use super::DomainResult;
 use super::domain_of;
 use crate::commands::common::JobMutation;
-use crate::commands::common::submit::require_level;
+use crate::commands::common::feature_level::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -59,7 +59,7 @@ impl DrainDomain {
         let to = self.to.as_deref().map(|text| parse_reference("--to", text)).transpose()?;
         require_level(context, "drains", LEVEL_10).await?;
         let domain = domain_of(context, &domain).await?;
-        context.attachment.set_repeatable();
+        context.in_flight.set_repeatable();
         let report = match self.device.map(|device| lun::path_of(&domain, device)) {
             Some(device) if self.mark_only || self.cancel => {
                 let txn = lun::set_mark(context, &header, &domain, &device, self.cancel).await?;

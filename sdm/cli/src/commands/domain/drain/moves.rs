@@ -81,7 +81,7 @@ impl Moves<'_> {
         };
         let list = async |link| services::transactions(link).list_transactions(request.clone()).await;
         for txn in self.context.cluster.call(list).await?.items {
-            self.context.attachment.set(Begun::Transaction(txn.id.clone()));
+            self.context.in_flight.set(Begun::Transaction(txn.id.clone()));
             let label = txn.summary.clone();
             // After a failure, its disk is listed again.
             _ = wait_for_outcome(&self.context.cluster, txn, &label, self.context.printer.format).await;

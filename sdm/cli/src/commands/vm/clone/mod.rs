@@ -11,8 +11,8 @@ use super::notes;
 use super::start;
 use crate::commands::ImportDisk;
 use crate::commands::common::JobMutation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::common::submit::require_level;
 use crate::commands::txn::remembered_transaction;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -255,7 +255,7 @@ impl Cloner<'_> {
             let header = part.header()?;
             let label = format!("clone {} to {name}", source.disk.disk);
             let ask = self.send(source, name, header.clone());
-            let txn = <Change>::default().carry_out(self.context, &header, &label, ask).await?;
+            let txn = <Change>::default().submit_call(self.context, &header, &label, ask).await?;
             if is_new && let Some(outcome) = txn.and_then(|txn| txn.outcome) {
                 created.push(outcome.disk_id);
             }

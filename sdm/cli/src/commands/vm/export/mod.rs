@@ -9,7 +9,7 @@ use super::ovf;
 use super::vm_of;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
-use crate::commands::common::submit::require_level;
+use crate::commands::common::feature_level::require_level;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
