@@ -15,7 +15,7 @@ use super::block_domain::LUN;
 use super::block_on;
 use crate::fixture;
 
-// The fields of a sealed record.
+// The fields of a checksummed record.
 const LENGTH_OFFSET: usize = 12;
 const BODY_OFFSET: usize = 20;
 

@@ -4,8 +4,7 @@ use sdm_proto::order::DetachDomain;
 use sdm_proto::order::InspectDomain;
 use sdm_proto::order::InspectLuns;
 use sdm_storage_worker::domain::block::Area;
-use sdm_storage_worker::domain::block::checksummed::seal;
-use sdm_storage_worker::domain::block::checksummed::unseal;
+use sdm_storage_worker::domain::block::checksummed;
 use sdm_storage_worker::order::Done;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::Outcome;
@@ -34,18 +33,21 @@ fn detached() -> (BlockDomain, Area) {
     let detach = DetachDomain { domain: domain.root.clone(), catalog: catalog.to_string(), attempt: String::new() };
     fixture::done(domain.run(Order::DetachDomain(detach)));
     let lun = domain.luns.extent(0).expect("an extent").lun;
-    let offset = unseal(b"SDM_VGAT", &Area::new(&lun, 4096, 4096).read().expect("the pointer is read")).valid();
+    let offset =
+        checksummed::decode(b"SDM_VGAT", &Area::new(&lun, 4096, 4096).read().expect("the pointer is read")).valid();
     (domain, Area::new(&lun, offset.expect("a pointer"), 64 << 10))
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let text = unseal::<String>(TEXT_KIND, &detached().1.read().expect("the text is read"));
+    let text = checksummed::decode::<String>(TEXT_KIND, &detached().1.read().expect("the text is read"));
     vec![text.valid().expect("a text").into()]
 }
 
 pub fn run(input: &[u8]) -> bool {
     SAMPLE.with(|(domain, area)| {
-        let Some(text) = seal(TEXT_KIND, &String::from_utf8_lossy(input), area.bytes as usize) else { return false };
+        let Some(text) = checksummed::encode(TEXT_KIND, &String::from_utf8_lossy(input), area.bytes as usize) else {
+            return false;
+        };
         area.write(&text).and_then(|()| area.lun.flush()).expect("the text is written");
         let inspect = InspectDomain {
             domain: domain.root.clone(),

@@ -9,8 +9,8 @@
 
 use super::record::RecordError;
 use super::record::named;
-use super::record::seal;
-use super::record::unseal;
+use super::record::verified_body;
+use super::record::with_checksum;
 use crate::encoding::get_log_id;
 use crate::encoding::get_u64;
 use crate::encoding::put_log_id;
@@ -62,13 +62,13 @@ impl LogMetadata {
 
     /// Encodes the value for a database key or a witness slot.
     pub(crate) fn value(&self, key: &[u8]) -> Vec<u8> {
-        seal(key, &self.body())
+        with_checksum(key, &self.body())
     }
 
     /// Decodes the value of a key.
     pub(crate) fn read(key: &[u8], value: &[u8]) -> Result<Self, RecordError> {
         let malformed = || RecordError::Malformed(named(key));
-        let (version, mut body) = unseal(key, value)?.split_first().ok_or_else(malformed)?;
+        let (version, mut body) = verified_body(key, value)?.split_first().ok_or_else(malformed)?;
         if *version != VERSION {
             return Err(RecordError::Version { record: named(key), version: *version });
         }
@@ -153,10 +153,10 @@ mod tests {
         assert_eq!(LogMetadata::read(b"mx", &value), Err(RecordError::Checksum("mx".to_owned())));
         let mut newer = metadata.body();
         newer[0] = VERSION + 1;
-        let newer = LogMetadata::read(keys::METADATA, &seal(keys::METADATA, &newer));
+        let newer = LogMetadata::read(keys::METADATA, &with_checksum(keys::METADATA, &newer));
         assert_eq!(newer, Err(RecordError::Version { record: "mm".to_owned(), version: VERSION + 1 }));
         for length in 0..metadata.body().len() {
-            let short = seal(keys::METADATA, &metadata.body()[..length]);
+            let short = with_checksum(keys::METADATA, &metadata.body()[..length]);
             assert!(LogMetadata::read(keys::METADATA, &short).is_err(), "{length}");
         }
     }

@@ -104,12 +104,12 @@ fn checksum(key: &[u8], body: &[u8]) -> u32 {
 }
 
 /// Prefixes a body with its checksum, which also covers the key.
-pub(crate) fn seal(key: &[u8], body: &[u8]) -> Vec<u8> {
-    seal_parts(key, [body, &[]])
+pub(crate) fn with_checksum(key: &[u8], body: &[u8]) -> Vec<u8> {
+    parts_with_checksum(key, [body, &[]])
 }
 
-/// Like `seal`, for a body in two parts.
-fn seal_parts(key: &[u8], parts: [&[u8]; 2]) -> Vec<u8> {
+/// Like `with_checksum`, for a body in two parts.
+fn parts_with_checksum(key: &[u8], parts: [&[u8]; 2]) -> Vec<u8> {
     let mut value = Vec::with_capacity(4 + parts.iter().map(|part| part.len()).sum::<usize>());
     value.extend_from_slice(&[0; 4]);
     for part in parts {
@@ -122,7 +122,7 @@ fn seal_parts(key: &[u8], parts: [&[u8]; 2]) -> Vec<u8> {
 }
 
 /// Verifies the checksum of a value and returns its body.
-pub(crate) fn unseal<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], RecordError> {
+pub(crate) fn verified_body<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], RecordError> {
     let (sum, body) = value.split_first_chunk::<4>().ok_or_else(|| RecordError::Malformed(named(key)))?;
     if u32::from_le_bytes(*sum) != checksum(key, body) {
         return Err(RecordError::Checksum(named(key)));
@@ -252,7 +252,7 @@ pub(crate) fn chunks(index: u64, frame: &[u8]) -> Vec<([u8; 11], Vec<u8>)> {
     numbered
         .map(|(number, bytes)| {
             let key = keys::chunk(index, number);
-            (key, seal_parts(&key, [&total.to_le_bytes(), bytes]))
+            (key, parts_with_checksum(&key, [&total.to_le_bytes(), bytes]))
         })
         .collect()
 }
@@ -271,7 +271,7 @@ impl Assembly {
     pub(crate) fn take(&mut self, key: &[u8], value: &[u8]) -> Result<Option<(u64, Vec<u8>)>, RecordError> {
         let malformed = || RecordError::Malformed(named(key));
         let (index, number) = keys::parse(key).ok_or_else(malformed)?;
-        let (total, bytes) = unseal(key, value)?.split_first_chunk::<2>().ok_or_else(malformed)?;
+        let (total, bytes) = verified_body(key, value)?.split_first_chunk::<2>().ok_or_else(malformed)?;
         let total = u16::from_le_bytes(*total);
         if number == 0 {
             self.finish()?;
@@ -308,9 +308,9 @@ mod tests {
 
     #[test]
     fn a_record_under_another_key_is_refused() {
-        let value = seal(keys::METADATA, b"body");
-        assert_eq!(unseal(keys::METADATA, &value), Ok(b"body".as_slice()));
-        assert_eq!(unseal(keys::OWNER, &value), Err(RecordError::Checksum("mo".to_owned())));
+        let value = with_checksum(keys::METADATA, b"body");
+        assert_eq!(verified_body(keys::METADATA, &value), Ok(b"body".as_slice()));
+        assert_eq!(verified_body(keys::OWNER, &value), Err(RecordError::Checksum("mo".to_owned())));
     }
 
     #[test]
@@ -356,7 +356,7 @@ mod tests {
         for bit in 0..value.len() * 8 {
             let mut flipped = value.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(unseal(&key, &flipped).is_err(), "bit {bit}");
+            assert!(verified_body(&key, &flipped).is_err(), "bit {bit}");
         }
     }
 

@@ -165,7 +165,7 @@ pub(crate) fn recover(database: &dyn LogDatabase, owner: &str) -> Result<Recover
         match key {
             keys::METADATA => metadata = Some(LogMetadata::read(key, value)?),
             keys::OWNER => {
-                let owner = record::unseal(key, value)?;
+                let owner = record::verified_body(key, value)?;
                 recorded_owner = Some(String::from_utf8_lossy(owner).into_owned());
             }
             _ => {}

@@ -272,7 +272,7 @@ mod tests {
         Witness::create(&*files, &metadata(3)).expect("made");
         let mut newer = metadata(3).value(SLOT_KEY).split_off(4);
         newer[0] = 99;
-        let newer = super::super::record::seal(SLOT_KEY, &newer);
+        let newer = super::super::record::with_checksum(SLOT_KEY, &newer);
         damage(&dir, |bytes| bytes[2..2 + newer.len()].copy_from_slice(&newer));
         let refused = witnessed(&*files).expect_err("newer");
         assert!(matches!(refused, RecoveryError::Record(RecordError::Version { version: 99, .. })), "{refused}");

@@ -117,7 +117,7 @@ impl Writer {
         self.put_marks(&mut batch);
         // Written after the metadata, so that a torn batch leaves an unowned log rather than a corrupt one.
         if let Some(owner) = &start.owner {
-            batch.put(keys::OWNER, record::seal(keys::OWNER, owner.as_bytes()));
+            batch.put(keys::OWNER, record::with_checksum(keys::OWNER, owner.as_bytes()));
         }
         self.database.commit(batch).await?;
         self.witness.durable(&self.metadata);

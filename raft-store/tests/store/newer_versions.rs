@@ -142,7 +142,7 @@ async fn newer_level_snapshot_is_refused_and_left_unchanged() {
         bytes[row + 2] = newer;
     };
     let unchanged = with_snapshot(|_| ()).await;
-    open(&unchanged.start(), 1).await.expect("sealed as it was written");
+    open(&unchanged.start(), 1).await.expect("it has the checksum that was written");
     for machine in [with_snapshot(in_header).await, with_snapshot(in_first_row).await] {
         let before = contents(&machine);
         let refused = open(&machine.start(), 1).await.expect_err("a newer snapshot").to_string();

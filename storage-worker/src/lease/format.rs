@@ -99,7 +99,7 @@ pub fn lockspace(geometry: Geometry, domain: Uuid, io_timeout_s: u16) -> LeaseFi
     let mut sector = record(HOST, geometry, domain);
     put(&mut sector, field::HOSTS_MAX, &1_u64.to_le_bytes());
     put(&mut sector, field::IO_TIMEOUT, &io_timeout_s.to_le_bytes());
-    seal(&mut sector);
+    put_checksum(&mut sector);
     LeaseFile { offset: 0, data: sector.repeat(geometry.hosts_max() as usize), file_bytes: geometry.alignment_bytes }
 }
 
@@ -119,7 +119,7 @@ fn resource(geometry: Geometry, domain: Uuid, name: &str, offset: u64) -> LeaseF
     put(&mut data, field::HOSTS, &hosts);
     put(&mut data, field::HOSTS_MAX, &hosts);
     put(&mut data, field::NAME, name.as_bytes());
-    seal(&mut data);
+    put_checksum(&mut data);
     data.extend(REQUEST.iter().flat_map(|number| number.to_le_bytes()));
     LeaseFile { offset, data, file_bytes: offset + geometry.alignment_bytes }
 }
@@ -152,7 +152,7 @@ fn put(sector: &mut [u8], offset: usize, bytes: &[u8]) {
     sector[offset..offset + bytes.len()].copy_from_slice(bytes);
 }
 
-fn seal(sector: &mut [u8]) {
+fn put_checksum(sector: &mut [u8]) {
     let checksum = checksum(&sector[..field::CHECKSUM]);
     put(sector, field::CHECKSUM, &checksum.to_le_bytes());
 }

@@ -8,7 +8,7 @@ use super::reservations::Reservations;
 use crate::sim::invariants::fencing::OrderLabel;
 use rustix::io::Errno;
 use sdm_proto::order::ChangeKeys;
-use sdm_storage_worker::domain::block::checksummed::unseal;
+use sdm_storage_worker::domain::block::checksummed;
 use sdm_storage_worker::driver::Lun;
 use sdm_storage_worker::driver::LunProperties;
 use sdm_storage_worker::driver::StorageError;
@@ -84,7 +84,7 @@ impl LunWrites {
             self.writes().conflicts += 1;
             return Err(StorageError::new("write", lun.path(), Errno::BADE.into()));
         }
-        let mark = bytes.as_ref().and_then(|bytes| unseal::<(Uuid, bool)>(b"SDM_SWCH", bytes).valid());
+        let mark = bytes.as_ref().and_then(|bytes| checksummed::decode::<(Uuid, bool)>(b"SDM_SWCH", bytes).valid());
         let switched = mark.map(|(placement, _)| placement);
         match bytes {
             Some(bytes) => lun.write_at(&bytes, range.start)?,

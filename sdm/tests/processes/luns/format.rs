@@ -149,7 +149,7 @@ impl Area {
 
     /// `None` if the area is zero. After the kind come a version, the length, a checksum and MessagePack.
     #[track_caller]
-    fn unseal<T: DeserializeOwned>(&self, kind: &str) -> Option<T> {
+    fn decode<T: DeserializeOwned>(&self, kind: &str) -> Option<T> {
         let bytes = self.read();
         if bytes == vec![0; bytes.len()] {
             return None;
@@ -164,8 +164,8 @@ impl FoundDomain {
     #[track_caller]
     pub fn read(first: &Path) -> Self {
         let area = |offset, bytes| Area::new(first, offset, bytes);
-        let label: Label = area(4 * SECTOR, SECTOR).unseal("SDM_LUN").expect("a label");
-        let layout: Layout = area(label.header_offset + 4 * BLOCK, 6 * BLOCK).unseal("SDM_AREA").expect("a layout");
+        let label: Label = area(4 * SECTOR, SECTOR).decode("SDM_LUN").expect("a label");
+        let layout: Layout = area(label.header_offset + 4 * BLOCK, 6 * BLOCK).decode("SDM_AREA").expect("a layout");
         let Summary { extent_bytes, volume_slots, mark_slots, luns } = &layout.summary;
         let mut found = Self { placements: BTreeMap::new(), volumes: BTreeMap::new(), free: Vec::new() };
         for Segment { lun, records_lun, records_offset, data_offset, extents } in &layout.segments {
@@ -182,15 +182,15 @@ impl FoundDomain {
         }
         for slot in 0..*volume_slots {
             let offset = layout.metadata_offset + MIB + slot * 2 * BLOCK + BLOCK;
-            let Some(record) = area(offset, SECTOR).unseal::<VolumeRecord>("SDM_VOLM") else { continue };
+            let Some(record) = area(offset, SECTOR).decode::<VolumeRecord>("SDM_VOLM") else { continue };
             let volume = found.volumes.get_mut(&slot).unwrap_or_else(|| panic!("slot {slot} has no extent"));
             assert_eq!(record.volume.to_string(), volume.id, "the volume in slot {slot}, and in its owner records");
             volume.bytes = Some(record.bytes);
         }
         let area = |offset, bytes| Area::new(&luns[layout.marks_lun].path, offset, bytes);
         for offset in (0..*mark_slots).map(|slot| layout.marks_offset + slot * 8 * BLOCK) {
-            let Some(DiskProperties { name }) = area(offset, SECTOR).unseal("SDM_DISK") else { continue };
-            let mark: Mark = area(offset + SECTOR, 7 * BLOCK).unseal("SDM_MARK").expect("a mark");
+            let Some(DiskProperties { name }) = area(offset, SECTOR).decode("SDM_DISK") else { continue };
+            let mark: Mark = area(offset + SECTOR, 7 * BLOCK).decode("SDM_MARK").expect("a mark");
             let slots = mark.volumes.iter().map(|volume| volume.slot).collect();
             let earlier = found.placements.insert(mark.origin.placement.to_string(), FoundPlacement { name, slots });
             assert!(earlier.is_none(), "placement {} has two marks", mark.origin.placement);
@@ -200,7 +200,7 @@ impl FoundDomain {
 
     #[track_caller]
     fn add_extent(&mut self, extent: Extent) {
-        let Some(OwnerRecord { volume, slot, position }) = extent.record.unseal("SDM_EXTN") else {
+        let Some(OwnerRecord { volume, slot, position }) = extent.record.decode("SDM_EXTN") else {
             return self.free.push(extent);
         };
         let new = FoundVolume { id: volume.to_string(), bytes: None, extents: BTreeMap::new() };

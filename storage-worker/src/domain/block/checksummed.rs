@@ -1,5 +1,4 @@
 //! Encodes a value with a checksum, so that a torn write or another program's data is never taken for it.
-//! This is unrelated to the seal of a thin volume.
 //!
 //! ```text
 //! kind (8 bytes) | version | length | CRC-32C of all other fields | MessagePack | zeros up to a multiple of 4 KiB
@@ -20,14 +19,14 @@ const CHECKSUM_OFFSET: usize = 16;
 const BODY_OFFSET: usize = 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Sealed<T> {
+pub enum Decoded<T> {
     /// All bytes are zero.
     Empty,
     Valid(T),
     Damaged,
 }
 
-impl<T> Sealed<T> {
+impl<T> Decoded<T> {
     pub fn valid(self) -> Option<T> {
         match self {
             Self::Valid(value) => Some(value),
@@ -37,7 +36,7 @@ impl<T> Sealed<T> {
 }
 
 /// `None` if the result has more than `bytes_max` bytes before it is padded. Up to 512 bytes are written atomically.
-pub fn seal(kind: &[u8; 8], value: &impl Serialize, bytes_max: usize) -> Option<Vec<u8>> {
+pub fn encode(kind: &[u8; 8], value: &impl Serialize, bytes_max: usize) -> Option<Vec<u8>> {
     let body = rmp_serde::to_vec_named(value).ok().filter(|body| BODY_OFFSET + body.len() <= bytes_max)?;
     let head = [&kind[..], &VERSION.to_le_bytes(), &u32::try_from(body.len()).ok()?.to_le_bytes()].concat();
     let mut bytes = vec![0; (BODY_OFFSET + body.len()).next_multiple_of(DIRECT_ALIGNMENT)];
@@ -47,15 +46,15 @@ pub fn seal(kind: &[u8; 8], value: &impl Serialize, bytes_max: usize) -> Option<
 }
 
 /// Ignores what follows a valid value.
-pub fn unseal<T: DeserializeOwned>(kind: &[u8; 8], bytes: &[u8]) -> Sealed<T> {
-    match decode(kind, bytes) {
-        Some(value) => Sealed::Valid(value),
-        None if is_filled_with(bytes, 0) => Sealed::Empty,
-        None => Sealed::Damaged,
+pub fn decode<T: DeserializeOwned>(kind: &[u8; 8], bytes: &[u8]) -> Decoded<T> {
+    match decode_valid(kind, bytes) {
+        Some(value) => Decoded::Valid(value),
+        None if is_filled_with(bytes, 0) => Decoded::Empty,
+        None => Decoded::Damaged,
     }
 }
 
-fn decode<T: DeserializeOwned>(kind: &[u8; 8], bytes: &[u8]) -> Option<T> {
+fn decode_valid<T: DeserializeOwned>(kind: &[u8; 8], bytes: &[u8]) -> Option<T> {
     let number = |offset: usize| Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?));
     if !bytes.starts_with(kind) || number(8)? != VERSION {
         return None;
@@ -77,7 +76,7 @@ pub(super) fn is_filled_with(bytes: &[u8], byte: u8) -> bool {
 }
 
 /// Reads only as much of the area as its value needs. `None` if it has no valid one.
-pub(super) fn read_sealed<T: DeserializeOwned>(area: &Area, kind: &[u8; 8]) -> Result<Option<T>, StorageError> {
+pub(super) fn read_value<T: DeserializeOwned>(area: &Area, kind: &[u8; 8]) -> Result<Option<T>, StorageError> {
     let block_bytes = DIRECT_ALIGNMENT as u64;
     if area.bytes < block_bytes || area.offset.saturating_add(area.bytes) > area.lun.bytes() {
         return Ok(None);
@@ -88,13 +87,13 @@ pub(super) fn read_sealed<T: DeserializeOwned>(area: &Area, kind: &[u8; 8]) -> R
     }
     let Some(length) = first[12..].first_chunk() else { return Ok(None) };
     let bytes = (BODY_OFFSET as u64 + u64::from(u32::from_le_bytes(*length))).next_multiple_of(block_bytes);
-    Ok(decode(kind, &Area { bytes: bytes.min(area.bytes), ..area.clone() }.read()?))
+    Ok(decode_valid(kind, &Area { bytes: bytes.min(area.bytes), ..area.clone() }.read()?))
 }
 
 /// Writes durably. It fails if the value does not fit.
-pub(super) fn write_sealed(area: &Area, kind: &[u8; 8], value: &impl Serialize) -> Result<(), StorageError> {
+pub(super) fn write_value(area: &Area, kind: &[u8; 8], value: &impl Serialize) -> Result<(), StorageError> {
     let too_large = || StorageError::new("write", area.lun.path(), std::io::Error::other("the data exceeds its area"));
-    area.write(&seal(kind, value, area.bytes as usize).ok_or_else(too_large)?)?;
+    area.write(&encode(kind, value, area.bytes as usize).ok_or_else(too_large)?)?;
     area.lun.flush()
 }
 
@@ -104,15 +103,15 @@ mod tests {
 
     #[test]
     fn any_changed_byte_damages_a_value() {
-        let bytes = seal(b"SDM_TEST", &"text", 25).expect("it fits");
-        assert_eq!((bytes.len(), seal(b"SDM_TEST", &"text", 24)), (4096, None));
-        assert_eq!(unseal(b"SDM_TEST", &bytes), Sealed::Valid("text".to_owned()));
-        assert_eq!(unseal::<String>(b"SDM_ELSE", &bytes), Sealed::Damaged);
-        assert_eq!(unseal::<String>(b"SDM_TEST", &[0; 4096]), Sealed::Empty);
+        let bytes = encode(b"SDM_TEST", &"text", 25).expect("it fits");
+        assert_eq!((bytes.len(), encode(b"SDM_TEST", &"text", 24)), (4096, None));
+        assert_eq!(decode(b"SDM_TEST", &bytes), Decoded::Valid("text".to_owned()));
+        assert_eq!(decode::<String>(b"SDM_ELSE", &bytes), Decoded::Damaged);
+        assert_eq!(decode::<String>(b"SDM_TEST", &[0; 4096]), Decoded::Empty);
         for index in 0..25 {
             let mut changed = bytes.clone();
             changed[index] ^= 1;
-            assert_eq!(unseal::<String>(b"SDM_TEST", &changed), Sealed::Damaged, "byte {index}");
+            assert_eq!(decode::<String>(b"SDM_TEST", &changed), Decoded::Damaged, "byte {index}");
         }
     }
 }

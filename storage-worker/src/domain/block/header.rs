@@ -13,8 +13,7 @@ use uuid::Uuid;
 
 use super::Area;
 use super::LunError;
-use super::checksummed::seal;
-use super::checksummed::unseal;
+use super::checksummed;
 use super::layout::Layout;
 use crate::domain::DomainError;
 use crate::driver::Lun;
@@ -109,7 +108,7 @@ impl Header {
 
     /// Fails if the layout cannot be written.
     pub fn check_size(layout: &Layout) -> Result<(), LunError> {
-        LAYOUT.seal(layout).map(|_| ())
+        LAYOUT.encode(layout).map(|_| ())
     }
 
     pub fn write_owner(&self, owner: &Owner) -> Result<(), DomainError> {
@@ -125,7 +124,7 @@ impl Header {
     }
 
     fn copies<T: DeserializeOwned>(&self, field: &Field) -> impl Iterator<Item = Option<T>> {
-        field.places.iter().map(|place| unseal(field.kind, &self.bytes[place.clone()]).valid())
+        field.places.iter().map(|place| checksummed::decode(field.kind, &self.bytes[place.clone()]).valid())
     }
 
     /// Durably writes both copies. One that holds the current value is overwritten last.
@@ -133,13 +132,13 @@ impl Header {
     where
         T: Serialize + DeserializeOwned + PartialEq,
     {
-        let sealed = field.seal(value)?;
+        let encoded = field.encode(value)?;
         let mut places: Vec<_> = self.copies(field).map(|copy| copy == current).zip(field.places).collect();
         places.sort_by_key(|(is_current, _)| *is_current);
         // The current value may be one that an earlier attempt did not flush.
         self.area.lun.flush()?;
         for (_, place) in places {
-            self.area.lun.write_at(&sealed, self.area.offset + place.start as u64)?;
+            self.area.lun.write_at(&encoded, self.area.offset + place.start as u64)?;
             self.area.lun.flush()?;
         }
         Ok(())
@@ -147,8 +146,8 @@ impl Header {
 }
 
 impl Field {
-    fn seal(&self, value: &impl Serialize) -> Result<Vec<u8>, LunError> {
+    fn encode(&self, value: &impl Serialize) -> Result<Vec<u8>, LunError> {
         let why = "the domain's header has no room for so many additions, or for such long paths";
-        seal(self.kind, value, self.places[0].len()).ok_or_else(|| LunError::BadLayout(why.to_owned()))
+        checksummed::encode(self.kind, value, self.places[0].len()).ok_or_else(|| LunError::BadLayout(why.to_owned()))
     }
 }

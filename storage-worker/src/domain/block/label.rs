@@ -11,9 +11,8 @@ use uuid::Uuid;
 
 use super::Area;
 use super::LunError;
-use super::checksummed::Sealed;
-use super::checksummed::seal;
-use super::checksummed::unseal;
+use super::checksummed;
+use super::checksummed::Decoded;
 use super::layout::Layout;
 use crate::domain::DomainError;
 use crate::driver::DIRECT_ALIGNMENT;
@@ -53,10 +52,10 @@ impl Label {
             return Ok(None);
         }
         let block = label_block(lun).read()?;
-        match unseal(KIND, &block[OFFSET..]) {
-            Sealed::Valid(label) => Ok(Some(label)),
-            Sealed::Damaged if block[OFFSET..].starts_with(KIND) => Err(LunError::damaged(lun.path(), "label").into()),
-            Sealed::Damaged | Sealed::Empty => Ok(None),
+        match checksummed::decode(KIND, &block[OFFSET..]) {
+            Decoded::Valid(label) => Ok(Some(label)),
+            Decoded::Damaged if block[OFFSET..].starts_with(KIND) => Err(LunError::damaged(lun.path(), "label").into()),
+            Decoded::Damaged | Decoded::Empty => Ok(None),
         }
     }
 
@@ -91,7 +90,7 @@ impl Label {
     }
 
     fn encode(&self, lun: &Arc<dyn Lun>) -> Result<Vec<u8>, LunError> {
-        seal(KIND, self, BYTES).ok_or_else(|| LunError::unsuitable(lun.path(), "its WWID is too long"))
+        checksummed::encode(KIND, self, BYTES).ok_or_else(|| LunError::unsuitable(lun.path(), "its WWID is too long"))
     }
 }
 

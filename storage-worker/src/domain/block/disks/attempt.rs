@@ -27,7 +27,7 @@ use super::lease::initialize_lease;
 use crate::domain::Attempt;
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::file::VolumeMetadata;
 use crate::driver::DomainFile;
 use crate::driver::StorageErrorKind;
@@ -58,7 +58,7 @@ impl<'d> BlockAttempt<'d> {
         };
         let token = order.token.parse().map_err(|error| VolumeError::BadOrder(format!("{error}")))?;
         // An earlier run of this attempt was interrupted while it wrote the mark.
-        if MarkSlot::read_own(&domain.luns, map)?.mark != Sealed::Empty {
+        if MarkSlot::read_own(&domain.luns, map)?.mark != Decoded::Empty {
             mark_area(&domain.luns, map)?.zero()?;
             domain.luns.flush()?;
         }

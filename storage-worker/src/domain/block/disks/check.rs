@@ -11,7 +11,7 @@ use super::lease::has_lease;
 use super::records::Claim;
 use super::records::Records;
 use crate::domain::DomainError;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::check::Check;
 use crate::domain::check::PlacementCheck;
 use crate::order::ExpectedPlacement;
@@ -73,9 +73,9 @@ impl BlockDomain {
         let map = self.map(expected.placement)?;
         let MarkSlot { mark, properties } = MarkSlot::read_own(&self.luns, map)?;
         match mark {
-            Sealed::Valid(mark) => require_token(&mark.origin, &expected.token)?,
-            Sealed::Damaged => return Ok(metadata_wrong("its mark is damaged")),
-            Sealed::Empty => {
+            Decoded::Valid(mark) => require_token(&mark.origin, &expected.token)?,
+            Decoded::Damaged => return Ok(metadata_wrong("its mark is damaged")),
+            Decoded::Empty => {
                 let mut is_repairable = map.slot.is_some();
                 for mapped in &map.volumes {
                     is_repairable &= !Records::read(&self.luns, &mapped.allocation)?.is_empty();
@@ -104,7 +104,7 @@ impl BlockDomain {
         let Records { slot, claims, .. } = Records::read(&self.luns, &mapped.allocation)?;
         let bytes = spec.unrounded_bytes.or(spec.virtual_bytes).unwrap_or(0);
         Ok(match slot.metadata {
-            None if slot.record == Sealed::Empty => None,
+            None if slot.record == Decoded::Empty => None,
             None => metadata_wrong("its .meta text is damaged"),
             Some(found) if found.virtual_bytes < bytes || found.format != spec.format => {
                 metadata_wrong("its .meta text differs from the catalog in CAP or FORMAT")

@@ -53,7 +53,7 @@ use crate::domain::SwitchMark;
 use crate::domain::Winner;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::block::lifecycle::probe::find_faults;
 use crate::domain::block::lifecycle::repair::find_damage;
 use crate::domain::check::check_placements;
@@ -226,7 +226,7 @@ impl Domain for BlockDomain {
     async fn published(&self, order: &NewPlacement) -> Result<Option<Vec<VolumeReport>>, DomainError> {
         let Ok(map) = self.map(order.placement) else { return Ok(None) };
         // A mark without the properties, or a damaged one, is an interrupted write.
-        let MarkSlot { mark: Sealed::Valid(mark), properties: Some(_) } = MarkSlot::read_own(&self.luns, map)? else {
+        let MarkSlot { mark: Decoded::Valid(mark), properties: Some(_) } = MarkSlot::read_own(&self.luns, map)? else {
             return Ok(None);
         };
         require_token(&mark.origin, &order.token)?;
@@ -245,9 +245,9 @@ impl Domain for BlockDomain {
 
     async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError> {
         match MarkSlot::read_own(&self.luns, self.map(placement)?)?.mark {
-            Sealed::Valid(mark) => require_token(&mark.origin, token).map(|()| mark.origin),
-            Sealed::Damaged => Err(VolumeError::Damaged(format!("the mark of placement {placement}")).into()),
-            Sealed::Empty => Err(DomainError::PlacementMissing(placement.to_string())),
+            Decoded::Valid(mark) => require_token(&mark.origin, token).map(|()| mark.origin),
+            Decoded::Damaged => Err(VolumeError::Damaged(format!("the mark of placement {placement}")).into()),
+            Decoded::Empty => Err(DomainError::PlacementMissing(placement.to_string())),
         }
     }
 

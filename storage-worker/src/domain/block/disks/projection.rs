@@ -31,7 +31,7 @@ use crate::domain::PlacementMark;
 use crate::domain::block::Area;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::file::VolumeMetadata;
 use crate::order::ProjectPlacement;
 use crate::order::VolumeFormat;
@@ -48,10 +48,10 @@ pub(super) fn project_placement(domain: &BlockDomain, order: &ProjectPlacement) 
     let luns = &domain.luns;
     let map = domain.map(order.placement)?;
     let found = MarkSlot::read_own(luns, map)?;
-    if let Sealed::Valid(mark) = &found.mark {
+    if let Decoded::Valid(mark) = &found.mark {
         require_token(&mark.origin, &order.token)?;
     }
-    if found.mark == Sealed::Empty {
+    if found.mark == Decoded::Empty {
         require_no_unmerged_layer(domain, order)?;
     }
     let mut failure = None;
@@ -65,12 +65,12 @@ pub(super) fn project_placement(domain: &BlockDomain, order: &ProjectPlacement) 
     }
     let properties = DiskProperties::new(order.placement, &order.disk_name, &order.volumes);
     let mark = match found.mark {
-        Sealed::Valid(_) if found.properties.as_ref() == Some(&properties) => None,
-        Sealed::Valid(mark) => Some(mark),
-        Sealed::Empty if failure.is_some() || map.slot.is_none() => {
+        Decoded::Valid(_) if found.properties.as_ref() == Some(&properties) => None,
+        Decoded::Valid(mark) => Some(mark),
+        Decoded::Empty if failure.is_some() || map.slot.is_none() => {
             return Err(DomainError::PlacementMissing(order.placement.to_string()));
         }
-        Sealed::Empty | Sealed::Damaged => Some(rebuilt_mark(domain, order, map, &creators)?),
+        Decoded::Empty | Decoded::Damaged => Some(rebuilt_mark(domain, order, map, &creators)?),
     };
     if let Some(mark) = mark {
         luns.verify_owner()?;
@@ -114,8 +114,8 @@ fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeS
     let allocation = &mapped.allocation;
     let records = Records::read(luns, &mapped.allocation)?;
     let record = match records.slot.record {
-        Sealed::Valid(record) => record,
-        Sealed::Empty | Sealed::Damaged => rebuilt_record(domain, order.placement, spec, mapped, &records)?,
+        Decoded::Valid(record) => record,
+        Decoded::Empty | Decoded::Damaged => rebuilt_record(domain, order.placement, spec, mapped, &records)?,
     };
     let used = records.claims_within(&record)?.len() as u32;
     luns.verify_owner()?;
@@ -123,7 +123,7 @@ fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeS
     if record.before_guest.is_none() {
         repair_owner_records(luns, &records, used, record.creator)?;
     }
-    if records.slot.record != Sealed::Valid(record) {
+    if records.slot.record != Decoded::Valid(record) {
         record.write(luns, allocation)?;
     }
     let known = records.slot.metadata.as_ref();

@@ -12,7 +12,7 @@ use crate::domain::DomainError;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
 use crate::domain::block::Owner;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::block::layout::Layout;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::lifecycle::reduce;
@@ -178,7 +178,7 @@ fn read_sample(luns: &Luns, maps: &[PlacementMap], free_mark_slots: &[u32]) -> R
         }
     }
     for area in free_mark_slots.iter().filter_map(|slot| luns.mark(*slot)) {
-        let Sealed::Valid(mark) = MarkSlot::decode(&area.read()?).mark else { continue };
+        let Decoded::Valid(mark) = MarkSlot::decode(&area.read()?).mark else { continue };
         let Ok(token) = mark.origin.token.parse::<Token>() else { continue };
         // A host of the cluster before a restore may still have written a mark. Adopted placements have epoch 0.
         if mark.origin.cluster == luns.owner().cluster || token.epoch == 0 {

@@ -15,7 +15,7 @@ use super::formats::slot::VolumeRecord;
 use crate::domain::DomainError;
 use crate::domain::block::Luns;
 use crate::domain::block::RECORD_BYTES;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 
 /// What an owner record means for the allocation that has its extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,11 +50,11 @@ impl Claim {
 }
 
 /// Whether a record is absent, or is another one's. Damage does not count.
-pub(super) fn is_lacking<T>(record: Sealed<T>, is_own: impl FnOnce(T) -> bool) -> bool {
+pub(super) fn is_lacking<T>(record: Decoded<T>, is_own: impl FnOnce(T) -> bool) -> bool {
     match record {
-        Sealed::Empty => true,
-        Sealed::Valid(value) => !is_own(value),
-        Sealed::Damaged => false,
+        Decoded::Empty => true,
+        Decoded::Valid(value) => !is_own(value),
+        Decoded::Damaged => false,
     }
 }
 
@@ -69,13 +69,13 @@ pub(super) fn read_claims(
         for block in area.read()?.chunks(RECORD_BYTES as usize) {
             let position = positions.start + claims.len() as u32;
             claims.push(match OwnerRecord::decode(block) {
-                Sealed::Empty => Claim::Empty,
-                Sealed::Damaged => Claim::Damaged,
-                Sealed::Valid(record) if (record.domain, record.allocation, record.volume) != own => {
+                Decoded::Empty => Claim::Empty,
+                Decoded::Damaged => Claim::Damaged,
+                Decoded::Valid(record) if (record.domain, record.allocation, record.volume) != own => {
                     Claim::Foreign(record)
                 }
-                Sealed::Valid(record) if record.position != position => Claim::Misplaced,
-                Sealed::Valid(record) => Claim::Own(record.creator),
+                Decoded::Valid(record) if record.position != position => Claim::Misplaced,
+                Decoded::Valid(record) => Claim::Own(record.creator),
             });
         }
     }
@@ -116,12 +116,12 @@ pub(super) fn require_no_other_volume(luns: &Luns, allocation: &Allocation) -> R
 
 fn require_own_slot(slot: &Slot, allocation: &Allocation) -> Result<(), VolumeError> {
     match slot.record {
-        Sealed::Valid(record) if (record.allocation, record.volume) != (allocation.id, allocation.volume) => {
+        Decoded::Valid(record) if (record.allocation, record.volume) != (allocation.id, allocation.volume) => {
             let what = format!("the slot {} of volume {}", allocation.slot, allocation.volume);
             let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
             Err(VolumeError::Foreign { what, owner })
         }
-        Sealed::Valid(_) | Sealed::Empty | Sealed::Damaged => Ok(()),
+        Decoded::Valid(_) | Decoded::Empty | Decoded::Damaged => Ok(()),
     }
 }
 
@@ -143,24 +143,24 @@ impl<'a> Records<'a> {
     pub fn read(luns: &'a Luns, allocation: &'a Allocation) -> Result<Self, DomainError> {
         let mut slot = Slot::read(luns, allocation.slot)?;
         // A guest's host may have extended the volume since the order was derived.
-        if let Sealed::Valid(record @ VolumeRecord { before_guest: Some(_), .. }) = &mut slot.record {
+        if let Decoded::Valid(record @ VolumeRecord { before_guest: Some(_), .. }) = &mut slot.record {
             *record = record.with_length(record.bytes.min(luns.layout().bytes_of(allocation.extent_count())));
         }
         require_own_slot(&slot, allocation)?;
         let claims = read_claims(luns, allocation, 0..allocation.extent_count())?;
-        let used = if let Sealed::Valid(record) = slot.record { record.extents(luns) as usize } else { claims.len() };
+        let used = if let Decoded::Valid(record) = slot.record { record.extents(luns) as usize } else { claims.len() };
         require_no_foreign(allocation, 0, &claims[..used.min(claims.len())])?;
         Ok(Self { luns, allocation, slot, claims })
     }
 
     /// The highest position that has a record, plus one.
-    pub fn recorded(&self) -> u32 {
+    pub fn owner_records_end(&self) -> u32 {
         self.claims.iter().rposition(|claim| *claim != Claim::Empty).map_or(0, |position| position as u32 + 1)
     }
 
     /// Whether the volume was never written, or is deleted.
     pub fn is_empty(&self) -> bool {
-        self.slot.record == Sealed::Empty && self.recorded() == 0
+        self.slot.record == Decoded::Empty && self.owner_records_end() == 0
     }
 
     /// The claims of the extents that hold the volume's bytes. Fails if the map has other extents there.
@@ -176,7 +176,7 @@ impl<'a> Records<'a> {
 
     /// The volume record, if all records within its length are as they should be.
     pub fn verified(&self) -> Result<VolumeRecord, VolumeError> {
-        let Sealed::Valid(record) = self.slot.record else {
+        let Decoded::Valid(record) = self.slot.record else {
             return Err(VolumeError::Damaged(format!("the record of volume {}", self.allocation.volume)));
         };
         let claims = self.claims_within(&record)?;

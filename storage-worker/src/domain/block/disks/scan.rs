@@ -26,7 +26,7 @@ use crate::domain::block::Luns;
 use crate::domain::block::MARK_BYTES;
 use crate::domain::block::METADATA_BYTES;
 use crate::domain::block::RECORD_BYTES;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::file::VolumeMetadata;
 use crate::order::FoundMetadata;
 
@@ -141,9 +141,9 @@ impl Scan {
             |slot, bytes| {
                 let MarkSlot { mark, properties } = MarkSlot::decode(bytes);
                 match mark {
-                    Sealed::Empty => {}
-                    Sealed::Damaged => damaged.push((slot, properties.map(|properties| properties.placement))),
-                    Sealed::Valid(mark) => {
+                    Decoded::Empty => {}
+                    Decoded::Damaged => damaged.push((slot, properties.map(|properties| properties.placement))),
+                    Decoded::Valid(mark) => {
                         let placement = mark.origin.placement;
                         let cluster = mark.origin.cluster;
                         let creator =
@@ -167,15 +167,15 @@ impl Scan {
             Self::read_table(&self.volume_context, Some(table), (run.count, RECORD_BYTES), |index, block| {
                 let extent = run.first + index;
                 let record = OwnerRecord::decode(block);
-                owned.push(matches!(record, Sealed::Valid(record) if record.domain == domain));
+                owned.push(matches!(record, Decoded::Valid(record) if record.domain == domain));
                 match record {
-                    Sealed::Empty => {}
-                    Sealed::Valid(record) if record.domain == domain => {
+                    Decoded::Empty => {}
+                    Decoded::Valid(record) if record.domain == domain => {
                         let new = || ScannedVolume::new(record.allocation, record.volume, record.slot, record.creator);
                         let volume = self.volumes.entry(record.allocation).or_insert_with(new);
                         volume.claims.push((record.position, extent));
                     }
-                    Sealed::Valid(_) | Sealed::Damaged => match self.damaged.last_mut() {
+                    Decoded::Valid(_) | Decoded::Damaged => match self.damaged.last_mut() {
                         Some(last) if last.end() == extent => last.count += 1,
                         _ => self.damaged.push(ExtentRange::one(extent)),
                     },
@@ -191,7 +191,7 @@ impl Scan {
         let entries = (self.luns.layout().volume_slots, METADATA_BYTES);
         Self::read_table(&self.volume_context, self.luns.metadata(0), entries, |index, bytes| {
             let Slot { metadata, record, runs } = Slot::decode(bytes);
-            let Sealed::Valid(record) = record else {
+            let Decoded::Valid(record) = record else {
                 if let Some(metadata) = metadata {
                     unrecorded.insert(index, metadata);
                 }

@@ -26,9 +26,8 @@ use crate::domain::block::Luns;
 use crate::domain::block::MARK_BYTES;
 use crate::domain::block::METADATA_BYTES;
 use crate::domain::block::RECORD_BYTES;
-use crate::domain::block::checksummed::Sealed;
-use crate::domain::block::checksummed::read_sealed;
-use crate::domain::block::checksummed::write_sealed;
+use crate::domain::block::checksummed;
+use crate::domain::block::checksummed::Decoded;
 use crate::lease::format;
 use crate::volume::qcow2;
 use crate::volume::qcow2::Qcow2Error;
@@ -120,7 +119,7 @@ impl Signature<'_> {
             let mut bytes = chunk.read()?;
             let mut is_changed = false;
             for block in bytes.chunks_exact_mut(RECORD_BYTES as usize) {
-                let Sealed::Valid(former) = OwnerRecord::decode(block) else { continue };
+                let Decoded::Valid(former) = OwnerRecord::decode(block) else { continue };
                 if former.domain != self.former_domain || former.creator.cluster == self.id {
                     continue;
                 }
@@ -148,7 +147,7 @@ impl Signature<'_> {
         let entries = (luns.layout().volume_slots, METADATA_BYTES);
         Scan::read_table(self.volume_context, luns.metadata(0), entries, |_, bytes| slots.push(Slot::decode(bytes)))?;
         for (slot, Slot { metadata, record, runs }) in (0..).zip(slots) {
-            let Sealed::Valid(mut record) = record else { continue };
+            let Decoded::Valid(mut record) = record else { continue };
             self.volume_context.check_in()?;
             luns.verify_owner()?;
             if record.creator.cluster != self.id {
@@ -182,14 +181,14 @@ impl Signature<'_> {
         let journal = self.luns.on_first(self.luns.layout.header_offset + JOURNAL_OFFSET, JOURNAL_BYTES);
         // The entry may be one that an earlier attempt did not flush.
         self.luns.flush()?;
-        let interrupted = read_sealed::<JournalEntry>(&journal, JOURNAL_KIND)?;
+        let interrupted = checksummed::read_value::<JournalEntry>(&journal, JOURNAL_KIND)?;
         if let Some(entry) = interrupted.filter(|entry| entry.mark.origin.cluster == self.id) {
             self.write_mark(&entry)?;
         }
         let mut former_marks = Vec::new();
         let entries = (self.luns.layout().mark_slots, MARK_BYTES);
         Scan::read_table(self.volume_context, self.luns.mark(0), entries, |slot, bytes| {
-            if let MarkSlot { mark: Sealed::Valid(mark), properties } = MarkSlot::decode(bytes)
+            if let MarkSlot { mark: Decoded::Valid(mark), properties } = MarkSlot::decode(bytes)
                 && mark.origin.cluster != self.id
             {
                 former_marks.push((slot, mark, properties));
@@ -204,7 +203,7 @@ impl Signature<'_> {
             properties.placement = mark.origin.placement;
             let entry = JournalEntry { slot, mark, properties, has_switched };
             self.luns.verify_owner()?;
-            write_sealed(&journal, JOURNAL_KIND, &entry)?;
+            checksummed::write_value(&journal, JOURNAL_KIND, &entry)?;
             self.write_mark(&entry)?;
         }
         Ok(())

@@ -5,8 +5,7 @@
 use std::sync::Arc;
 
 use crate::domain::block::Area;
-use crate::domain::block::checksummed::read_sealed;
-use crate::domain::block::checksummed::write_sealed;
+use crate::domain::block::checksummed;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::layout::Part;
 use crate::driver::DIRECT_ALIGNMENT;
@@ -74,7 +73,7 @@ pub(super) fn read_texts(lun: &Arc<dyn Lun>) -> Result<Vec<String>, StorageError
     if !lun.properties()?.is_device {
         let Some(offset) = read_pointer(lun)? else { return Ok(Vec::new()) };
         let area = Area::new(lun, offset, lun.bytes().saturating_sub(offset).min(TEXT_BYTES_MAX));
-        let text: Option<String> = read_sealed(&area, TEXT_KIND)?;
+        let text: Option<String> = checksummed::read_value(&area, TEXT_KIND)?;
         return Ok(text.into_iter().collect());
     }
     let Some(label) = read_label(lun)? else { return Ok(Vec::new()) };
@@ -203,7 +202,7 @@ fn label_sector(id: &str, device_bytes: u64, extents_offset: u64, areas: &[[u64;
 }
 
 fn read_pointer(file: &Arc<dyn Lun>) -> Result<Option<u64>, StorageError> {
-    read_sealed(&Area::new(file, BLOCK_BYTES, BLOCK_BYTES), POINTER_KIND)
+    checksummed::read_value(&Area::new(file, BLOCK_BYTES, BLOCK_BYTES), POINTER_KIND)
 }
 
 /// Atomically and durably replaces the text of a plain file whose extents begin at `end`.
@@ -213,6 +212,6 @@ pub(super) fn write_to_file(file: &Arc<dyn Lun>, end: u64, text: &str) -> Result
     let offset = if read_pointer(file)? == Some(first) { first + bytes } else { first };
     // The current pointer may be one that an earlier attempt did not flush.
     file.flush()?;
-    write_sealed(&Area::new(file, offset, bytes), TEXT_KIND, &text)?;
-    write_sealed(&Area::new(file, BLOCK_BYTES, BLOCK_BYTES), POINTER_KIND, &offset)
+    checksummed::write_value(&Area::new(file, offset, bytes), TEXT_KIND, &text)?;
+    checksummed::write_value(&Area::new(file, BLOCK_BYTES, BLOCK_BYTES), POINTER_KIND, &offset)
 }

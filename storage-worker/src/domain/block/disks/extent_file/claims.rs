@@ -17,23 +17,23 @@ use sdm_proto::block::WantedExtents;
 impl ExtentFile {
     /// Gives the first `count` positions their owner records, and asks for the extents that are missing.
     pub(super) fn claim(&self, state: &mut State, count: u32) -> Result<(), DomainError> {
-        if count <= state.claimed {
+        if count <= state.claimed_extents {
             return Ok(());
         }
         if count > state.allocation.extent_count() {
             state.allocation = self.request_extents(&state.allocation, count)?;
         }
-        let positions = state.claimed..count;
+        let positions = state.claimed_extents..count;
         let claims = read_claims(&self.luns, &state.allocation, positions.clone())?;
         require_no_stray(&state.allocation, positions.start, &claims)?;
         // A restored cluster takes the domain over and then scans it. The first check keeps records out of the extents
         // that it found free. The second one proves that its scan sees these records.
         self.luns.verify_owner()?;
-        state.recorded = state.recorded.max(count);
+        state.owner_records_end = state.owner_records_end.max(count);
         state.needs_flush = true;
-        write_records(&self.luns, &state.allocation, positions, state.record.creator)?;
+        write_records(&self.luns, &state.allocation, positions, state.next_record.creator)?;
         self.luns.verify_owner()?;
-        state.claimed = count;
+        state.claimed_extents = count;
         Ok(())
     }
 
@@ -57,19 +57,19 @@ impl ExtentFile {
     /// An order that has changed nothing may be running without fencing, and must not do that.
     pub(super) fn unclaim(&self, state: &mut State) -> Result<(), DomainError> {
         let is_writer = state.access == Access::Published && state.is_changed;
-        let Some(stored) = state.stored else { return Ok(()) };
-        let used = stored.extents(&self.luns);
-        if !is_writer || used >= state.recorded {
+        let Some(record) = state.record_on_lun else { return Ok(()) };
+        let used = record.extents(&self.luns);
+        if !is_writer || used >= state.owner_records_end {
             return Ok(());
         }
-        let claims = read_claims(&self.luns, &state.allocation, used..state.recorded)?;
+        let claims = read_claims(&self.luns, &state.allocation, used..state.owner_records_end)?;
         let kept = used + claims.iter().rposition(Claim::is_stray).map_or(0, |index| index as u32 + 1);
         self.luns.verify_owner()?;
-        state.claimed = used;
+        state.claimed_extents = used;
         state.needs_flush = true;
-        record_areas(&self.luns, &state.allocation, kept..state.recorded)?.iter().try_for_each(Area::zero)?;
+        record_areas(&self.luns, &state.allocation, kept..state.owner_records_end)?.iter().try_for_each(Area::zero)?;
         self.flush(state)?;
-        state.recorded = kept;
+        state.owner_records_end = kept;
         Ok(())
     }
 }

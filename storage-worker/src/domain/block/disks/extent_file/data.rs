@@ -32,8 +32,8 @@ impl ExtentFile {
             return Err(StorageError::of_kind("write", &self.entry, StorageErrorKind::TooLarge).into());
         }
         self.claim(&mut state, self.luns.layout().extents_for(end))?;
-        let length = state.record.bytes;
-        let used = (state.record.bytes % BLOCK) as usize;
+        let length = state.next_record.bytes;
+        let used = (state.next_record.bytes % BLOCK) as usize;
         if end > length && used > 0 {
             // A power failure can have kept a write to the rest of the last block, and lost the length.
             let mut block = vec![0; BLOCK_BYTES];
@@ -47,9 +47,9 @@ impl ExtentFile {
         }
         if !state.is_changed {
             state.is_changed = true;
-            state.record.changes = state.record.changes.wrapping_add(1);
+            state.next_record.changes = state.next_record.changes.wrapping_add(1);
         }
-        state.record.bytes = length.max(end);
+        state.next_record.bytes = length.max(end);
         state.needs_flush = true;
         Ok(state)
     }
@@ -105,7 +105,7 @@ impl ExtentFile {
 
     pub(super) fn read(&self, buffer: &mut [u8], offset: u64) -> Result<usize, DomainError> {
         let _io = self.io.read().unwrap_or_else(PoisonError::into_inner);
-        let length = self.state()?.record.bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
+        let length = self.state()?.next_record.bytes.saturating_sub(offset).min(buffer.len() as u64) as usize;
         let buffer = &mut buffer[..length];
         let skipped = (offset % BLOCK) as usize;
         let is_aligned = skipped == 0 && length.is_multiple_of(BLOCK_BYTES);

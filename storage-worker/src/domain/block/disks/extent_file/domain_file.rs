@@ -19,12 +19,12 @@ impl DomainFile for ExtentFile {
         let state = self.state()?;
         Ok(EntryStat {
             kind: EntryKind::File,
-            bytes: state.record.bytes,
+            bytes: state.next_record.bytes,
             // The cluster frees the extents beyond this, so it must cover each extent that has an owner record.
-            allocated_bytes: self.luns.layout().bytes_of(state.recorded),
+            allocated_bytes: self.luns.layout().bytes_of(state.owner_records_end),
             // A LUN has no links and no times. The users and the count of changes stand in for them.
             links: self.users.into(),
-            modified: state.record.changes,
+            modified: state.next_record.changes,
             ownership: Default::default(),
         })
     }
@@ -66,7 +66,7 @@ impl DomainFile for ExtentFile {
 
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
         let state = self.state()?;
-        Ok(state.initialized.first_in(offset..state.record.bytes))
+        Ok(state.initialized.first_in(offset..state.next_record.bytes))
     }
 
     /// The ranges that `next_data` skips read as zeros, but they have their extents.

@@ -33,7 +33,7 @@ use crate::copy::is_zero;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::block::disks::BLOCK_BYTES;
 use crate::domain::block::disks::VolumeError;
 use crate::domain::block::disks::formats::owner_record::Creator;
@@ -79,16 +79,16 @@ pub(super) struct ExtentFile {
 struct State {
     allocation: Allocation,
     access: Access,
-    /// What the next sync stores.
-    record: VolumeRecord,
-    /// What the slot holds, if that is known.
-    stored: Option<VolumeRecord>,
+    /// The volume record that the next sync writes.
+    next_record: VolumeRecord,
+    /// The volume record in the slot. `None` if that is unknown.
+    record_on_lun: Option<VolumeRecord>,
     /// The whole blocks that hold this volume's data or zeros.
     initialized: RangeSet,
-    /// The positions below this have their owner records.
-    claimed: u32,
-    /// No position from here on has a record. An earlier attempt may have claimed more than this one.
-    recorded: u32,
+    /// The number of extents, counted from the first, that are known to have this volume's owner records.
+    claimed_extents: u32,
+    /// No extent from this position on has an owner record. It exceeds `claimed_extents` if an earlier attempt got further.
+    owner_records_end: u32,
     /// The I/O since the domain's owner was verified. `None` for a reader that accepts any owner.
     unverified_bytes: Option<u64>,
     is_changed: bool,
@@ -98,18 +98,18 @@ struct State {
 }
 
 impl ExtentFile {
-    /// A file for reading. The caller vouches for the map and the record.
+    /// A file for reading. The caller has verified the map and the record.
     pub fn new(luns: &Luns, volume_context: &VolumeContext, mapped: &MappedVolume, record: VolumeRecord) -> Self {
         let mut initialized = RangeSet::default();
         initialized.insert(0..record.initialized_bytes);
         let state = State {
             allocation: mapped.allocation.clone(),
             access: Access::Read,
-            record,
-            stored: Some(record),
+            next_record: record,
+            record_on_lun: Some(record),
             initialized,
-            claimed: record.extents(luns),
-            recorded: record.extents(luns),
+            claimed_extents: record.extents(luns),
+            owner_records_end: record.extents(luns),
             unverified_bytes: None,
             is_changed: false,
             needs_flush: false,
@@ -136,7 +136,7 @@ impl ExtentFile {
         }
         let file = Self::new(luns, volume_context, mapped, records.verified()?);
         let mut state = file.state()?;
-        state.recorded = records.recorded();
+        state.owner_records_end = records.owner_records_end();
         state.unverified_bytes = Some(0);
         drop(state);
         Ok(file)
@@ -154,14 +154,14 @@ impl ExtentFile {
         let file = Self::new(luns, volume_context, mapped, VolumeRecord::new(&mapped.allocation, 0, creator));
         let mut state = file.state()?;
         state.access = Access::Unpublished;
-        state.stored = None;
-        state.claimed = 0;
-        state.recorded = records.recorded();
+        state.record_on_lun = None;
+        state.claimed_extents = 0;
+        state.owner_records_end = records.owner_records_end();
         state.unverified_bytes = Some(0);
         file.claim(&mut state, 1)?;
         // A checkpoint or a mark of that attempt must not outlive the data that it describes.
-        if records.slot.record != Sealed::Empty {
-            file.store(&mut state)?;
+        if records.slot.record != Decoded::Empty {
+            file.write_record(&mut state)?;
             file.flush(&mut state)?;
         }
         drop(state);
@@ -177,12 +177,12 @@ impl ExtentFile {
     }
 
     pub fn creator(&self) -> Result<Creator, StorageError> {
-        Ok(self.state()?.record.creator)
+        Ok(self.state()?.next_record.creator)
     }
 
     /// Durable with the next sync.
     pub fn take_over(&self, creator: Creator) -> Result<(), StorageError> {
-        self.state()?.record.creator = creator;
+        self.state()?.next_record.creator = creator;
         self.allow(Access::Unpublished)
     }
 
@@ -193,16 +193,16 @@ impl ExtentFile {
         state.access = Access::Published;
         self.zero_gaps(&mut state)?;
         // Only a checkpoint leads to a record without a mark, and a volume that was never synced has none.
-        if state.stored.is_some() {
+        if state.record_on_lun.is_some() {
             self.flush(&mut state)?;
         }
-        self.store(&mut state)
+        self.write_record(&mut state)
     }
 
     /// Ends a guest's use of the volume, which gets this length. Durable when it returns, and so is what was erased.
     pub fn seal(&self, bytes: u64) -> Result<(), DomainError> {
         let mut state = self.state()?;
-        state.record = VolumeRecord { before_guest: None, ..state.record.with_length(bytes) };
+        state.next_record = VolumeRecord { before_guest: None, ..state.next_record.with_length(bytes) };
         state.access = Access::Published;
         state.is_changed = true;
         state.needs_flush = true;
@@ -235,7 +235,7 @@ impl ExtentFile {
     }
 
     pub fn bytes_and_allocation(&self) -> Result<(u64, Allocation), StorageError> {
-        self.state().map(|state| (state.record.bytes, state.allocation.clone()))
+        self.state().map(|state| (state.next_record.bytes, state.allocation.clone()))
     }
 
     fn state(&self) -> Result<MutexGuard<'_, State>, StorageError> {
@@ -262,11 +262,11 @@ impl ExtentFile {
     /// The caller holds `io` exclusively. A little zeroing is never cancelled, so that an order can sync before it stops.
     fn zero_gaps(&self, state: &mut State) -> Result<(), DomainError> {
         let end = match state.access {
-            Access::Published => state.record.bytes.next_multiple_of(BLOCK),
+            Access::Published => state.next_record.bytes.next_multiple_of(BLOCK),
             Access::Unpublished | Access::Read => state.initialized.end(),
         };
         // An earlier sync that did not finish has cleared its claims.
-        self.claim(state, state.record.extents(&self.luns))?;
+        self.claim(state, state.next_record.extents(&self.luns))?;
         let zero = if self.luns.disposal.discards { Area::zero_thinly } else { Area::zero };
         let mut unreported = 0;
         while let Some(gap) = state.initialized.first_gap(end) {
@@ -281,12 +281,14 @@ impl ExtentFile {
             self.count_io(state, chunk.end - chunk.start)?;
             state.needs_flush = true;
             if !failpoint::skips("plant.not-zeroed") {
-                self.locate(state, chunk.clone())?.iter().try_for_each(|(_, area)| zero(area))?;
+                for (_, area) in &self.locate(state, chunk.clone())? {
+                    zero(area)?;
+                }
             }
             unreported += chunk.end - chunk.start;
             state.initialized.insert(chunk);
         }
-        state.record.initialized_bytes = end;
+        state.next_record.initialized_bytes = end;
         Ok(())
     }
 
@@ -302,13 +304,13 @@ impl ExtentFile {
         flushed
     }
 
-    /// Writes the record if it has changed.
-    fn store(&self, state: &mut State) -> Result<(), DomainError> {
-        if state.stored != Some(state.record) {
-            state.stored = None;
+    /// Writes the volume record if it has changed.
+    fn write_record(&self, state: &mut State) -> Result<(), DomainError> {
+        if state.record_on_lun != Some(state.next_record) {
+            state.record_on_lun = None;
             state.needs_flush = true;
-            state.record.write(&self.luns, &state.allocation)?;
-            state.stored = Some(state.record);
+            state.next_record.write(&self.luns, &state.allocation)?;
+            state.record_on_lun = Some(state.next_record);
         }
         Ok(())
     }
@@ -321,9 +323,10 @@ impl ExtentFile {
         self.flush(&mut state)?;
         if zeroed.is_ok() {
             self.count_io(&mut state, VERIFY_BYTES)?;
-            self.store(&mut state)?;
+            self.write_record(&mut state)?;
             self.flush(&mut state)?;
         }
-        self.unclaim(&mut state).and(zeroed)
+        self.unclaim(&mut state)?;
+        zeroed
     }
 }

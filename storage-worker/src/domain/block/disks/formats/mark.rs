@@ -20,8 +20,8 @@ use crate::domain::PlacementMark;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::MARK_BYTES;
-use crate::domain::block::checksummed::Sealed;
-use crate::domain::block::checksummed::unseal;
+use crate::domain::block::checksummed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::block::disks::BLOCK_BYTES;
 use crate::domain::block::disks::SECTOR_BYTES;
 use crate::domain::block::disks::VolumeError;
@@ -138,7 +138,7 @@ impl Mark {
 
 #[derive(Debug)]
 pub(in crate::domain::block::disks) struct MarkSlot {
-    pub mark: Sealed<Mark>,
+    pub mark: Decoded<Mark>,
     pub properties: Option<DiskProperties>,
 }
 
@@ -147,7 +147,7 @@ impl MarkSlot {
     pub fn read(luns: &Luns, map: &PlacementMap) -> Result<Self, DomainError> {
         match map.slot {
             Some(_) => Ok(Self::decode(&mark_area(luns, map)?.read()?)),
-            None => Ok(Self { mark: Sealed::Empty, properties: None }),
+            None => Ok(Self { mark: Decoded::Empty, properties: None }),
         }
     }
 
@@ -155,24 +155,24 @@ impl MarkSlot {
     pub fn read_own(luns: &Luns, map: &PlacementMap) -> Result<Self, DomainError> {
         let slot = Self::read(luns, map)?;
         match &slot.mark {
-            Sealed::Valid(Mark { origin, .. }) if origin.placement != map.placement => {
+            Decoded::Valid(Mark { origin, .. }) if origin.placement != map.placement => {
                 let what = format!("the mark slot of placement {}", map.placement);
                 Err(VolumeError::Foreign { what, owner: format!("placement {}", origin.placement) }.into())
             }
-            Sealed::Valid(_) | Sealed::Empty | Sealed::Damaged => Ok(slot),
+            Decoded::Valid(_) | Decoded::Empty | Decoded::Damaged => Ok(slot),
         }
     }
 
     pub fn decode(bytes: &[u8]) -> Self {
         // An interrupted write may have left later blocks.
         if is_zero(&bytes[..BLOCK_BYTES]) {
-            return Self { mark: Sealed::Empty, properties: None };
+            return Self { mark: Decoded::Empty, properties: None };
         }
-        let mark = unseal::<Mark>(MARK_KIND, &bytes[SECTOR_BYTES..USED_BYTES]).valid();
+        let mark = checksummed::decode::<Mark>(MARK_KIND, &bytes[SECTOR_BYTES..USED_BYTES]).valid();
         let mark = mark.filter(|mark| mark.volumes.len() == mark.origin.volumes.len());
         let is_own = |found: &DiskProperties| mark.as_ref().is_none_or(|mark| mark.origin.placement == found.placement);
-        let properties = unseal(PROPERTIES_KIND, &bytes[..SECTOR_BYTES]).valid().filter(is_own);
-        Self { mark: mark.map_or(Sealed::Damaged, Sealed::Valid), properties }
+        let properties = checksummed::decode(PROPERTIES_KIND, &bytes[..SECTOR_BYTES]).valid().filter(is_own);
+        Self { mark: mark.map_or(Decoded::Damaged, Decoded::Valid), properties }
     }
 }
 
@@ -231,6 +231,6 @@ mod tests {
         assert!(bytes.len() <= USED_BYTES);
         bytes.resize(MARK_BYTES as usize, 0xAA);
         let found = MarkSlot::decode(&bytes);
-        assert_eq!((found.mark, found.properties), (Sealed::Valid(mark), Some(properties)));
+        assert_eq!((found.mark, found.properties), (Decoded::Valid(mark), Some(properties)));
     }
 }

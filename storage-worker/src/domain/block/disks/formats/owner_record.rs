@@ -13,9 +13,8 @@ use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::RECORD_BYTES;
-use crate::domain::block::checksummed::Sealed;
-use crate::domain::block::checksummed::seal;
-use crate::domain::block::checksummed::unseal;
+use crate::domain::block::checksummed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::block::disks::SECTOR_BYTES;
 use crate::domain::block::disks::VolumeError;
 
@@ -49,8 +48,8 @@ impl OwnerRecord {
         seal_within(KIND, self, SECTOR_BYTES)
     }
 
-    pub fn decode(block: &[u8]) -> Sealed<Self> {
-        unseal(KIND, &block[..SECTOR_BYTES])
+    pub fn decode(block: &[u8]) -> Decoded<Self> {
+        checksummed::decode(KIND, &block[..SECTOR_BYTES])
     }
 }
 
@@ -130,5 +129,5 @@ pub(in crate::domain::block::disks) fn seal_within(
     bytes_max: usize,
 ) -> Result<Vec<u8>, VolumeError> {
     let too_large = || VolumeError::BadOrder(format!("a record needs more than {bytes_max} bytes"));
-    seal(kind, value, bytes_max).ok_or_else(too_large)
+    checksummed::encode(kind, value, bytes_max).ok_or_else(too_large)
 }

@@ -22,9 +22,8 @@ use super::owner_record::seal_within;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
-use crate::domain::block::checksummed::Sealed;
-use crate::domain::block::checksummed::seal;
-use crate::domain::block::checksummed::unseal;
+use crate::domain::block::checksummed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::block::disks::BLOCK_BYTES;
 use crate::domain::block::disks::SECTOR_BYTES;
 use crate::domain::block::disks::VolumeError;
@@ -86,7 +85,7 @@ impl VolumeRecord {
         let mut block = seal_within(RECORD_KIND, self, SECTOR_BYTES)?;
         let runs = runs_at(allocation, 0..self.extents(luns));
         let runs: Vec<(u32, u32)> = runs.iter().map(|run| (run.first, run.count)).collect();
-        if let Some(runs) = seal(RUNS_KIND, &(allocation.id, runs), BLOCK_BYTES - SECTOR_BYTES) {
+        if let Some(runs) = checksummed::encode(RUNS_KIND, &(allocation.id, runs), BLOCK_BYTES - SECTOR_BYTES) {
             block[SECTOR_BYTES..].copy_from_slice(&runs[..BLOCK_BYTES - SECTOR_BYTES]);
         }
         let slot = slot_area(luns, allocation.slot)?;
@@ -97,7 +96,7 @@ impl VolumeRecord {
 #[derive(Debug)]
 pub(in crate::domain::block::disks) struct Slot {
     pub metadata: Option<VolumeMetadata>,
-    pub record: Sealed<VolumeRecord>,
+    pub record: Decoded<VolumeRecord>,
     /// Empty if they are not stored.
     pub runs: Vec<ExtentRange>,
 }
@@ -110,14 +109,14 @@ impl Slot {
     pub fn decode(bytes: &[u8]) -> Self {
         let (text, block) = bytes.split_at(BLOCK_BYTES);
         let text = text.split(|byte| *byte == 0).next().and_then(|text| str::from_utf8(text).ok());
-        let record = match unseal::<VolumeRecord>(RECORD_KIND, &block[..SECTOR_BYTES]) {
-            Sealed::Valid(record) if !record.is_consistent() => Sealed::Damaged,
+        let record = match checksummed::decode::<VolumeRecord>(RECORD_KIND, &block[..SECTOR_BYTES]) {
+            Decoded::Valid(record) if !record.is_consistent() => Decoded::Damaged,
             record => record,
         };
         let mut runs = Vec::new();
         if let Some((allocation, stored)) =
-            unseal::<(Token, Vec<(u32, u32)>)>(RUNS_KIND, &block[SECTOR_BYTES..]).valid()
-            && matches!(record, Sealed::Valid(record) if record.allocation == allocation)
+            checksummed::decode::<(Token, Vec<(u32, u32)>)>(RUNS_KIND, &block[SECTOR_BYTES..]).valid()
+            && matches!(record, Decoded::Valid(record) if record.allocation == allocation)
         {
             runs.extend(stored.into_iter().map(|(first, count)| ExtentRange { first, count }));
         }

@@ -5,7 +5,7 @@
 
 use crate::domain::DomainError;
 use crate::domain::block::Area;
-use crate::domain::block::checksummed::unseal;
+use crate::domain::block::checksummed;
 use crate::domain::block::disks::BLOCK_BYTES;
 use crate::domain::block::disks::SECTOR_BYTES;
 use crate::domain::block::disks::formats::mark::USED_BYTES;
@@ -29,7 +29,7 @@ fn block_of(slot: &Area) -> Area {
 
 /// `None` if the placement has no switch mark.
 pub(in crate::domain::block::disks) fn has_switched(slot: &Area, placement: Uuid) -> Result<Option<bool>, DomainError> {
-    let found = unseal::<(Uuid, bool)>(KIND, &block_of(slot).read()?).valid();
+    let found = checksummed::decode::<(Uuid, bool)>(KIND, &block_of(slot).read()?).valid();
     Ok(found.filter(|(of, _)| *of == placement).map(|(_, has_switched)| has_switched))
 }
 

@@ -16,7 +16,7 @@ use crate::domain::block::LunError;
 use crate::domain::block::Luns;
 use crate::domain::block::MARK_BYTES;
 use crate::domain::block::Owner;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::block::disks::BLOCK_BYTES;
 use crate::domain::block::disks::formats::slot::slot_area;
 use crate::domain::block::header::Header;
@@ -392,7 +392,7 @@ fn clear_tables(inventory: &Inventory<'_>) -> Result<(), DomainError> {
         let marks = Area { bytes: u64::from(luns.layout().mark_slots) * MARK_BYTES, ..first };
         marks.zero()?;
     }
-    for (slot, _) in (0..).zip(&inventory.slots).filter(|(_, slot)| slot.record != Sealed::Empty) {
+    for (slot, _) in (0..).zip(&inventory.slots).filter(|(_, slot)| slot.record != Decoded::Empty) {
         let area = slot_area(luns, slot)?;
         Area::new(&area.lun, area.offset + BLOCK_BYTES as u64, BLOCK_BYTES as u64).write(&[0])?;
     }

@@ -6,7 +6,7 @@ use super::store::KeptCatalog;
 use crate::domain::DomainError;
 use crate::domain::block::Luns;
 use crate::domain::block::METADATA_BYTES;
-use crate::domain::block::checksummed::Sealed;
+use crate::domain::block::checksummed::Decoded;
 use crate::domain::block::disks::extent_file::ExtentFile;
 use crate::domain::block::disks::formats::owner_record::Creator;
 use crate::domain::block::disks::formats::slot::Slot;
@@ -220,7 +220,7 @@ impl<'c> Inventory<'c> {
         let image = image.parse().map_err(|_| "no tag names its image")?;
         let slot = &self.slots[slot.ok_or("no tag names a metadata slot of its own")? as usize];
         let stored = slot.metadata.clone().ok_or("its metadata slot is empty or invalid")?;
-        let recorded = if let Sealed::Valid(record) = slot.record { Some(record.volume) } else { None };
+        let recorded = if let Decoded::Valid(record) = slot.record { Some(record.volume) } else { None };
         let ids = [Some(stored.image), stored.parent, recorded].into_iter().flatten();
         self.replaced.extend(ids.filter_map(|id| self.originals.get(&id)));
         let parent = stored.parent.map(|id| self.original(id));

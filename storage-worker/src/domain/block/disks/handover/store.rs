@@ -11,8 +11,7 @@ use crate::domain::block::Area;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
 use crate::domain::block::Owner;
-use crate::domain::block::checksummed::read_sealed;
-use crate::domain::block::checksummed::write_sealed;
+use crate::domain::block::checksummed;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::lvm::VolumeGroup;
 use crate::domain::file::Catalog;
@@ -87,13 +86,13 @@ impl Store {
 
     /// The group from before the last attach, and the cluster that attached it. That is nil once a detach has begun.
     pub fn original(&self) -> Result<Option<(Owner, VolumeGroup)>, StorageError> {
-        let stored: Option<(Owner, String)> = read_sealed(&self.original_area(), ORIGINAL_KIND)?;
+        let stored: Option<(Owner, String)> = checksummed::read_value(&self.original_area(), ORIGINAL_KIND)?;
         let parsed = stored.and_then(|(owner, text)| Some((owner, VolumeGroup::parse(&text)?)));
         Ok(parsed.filter(|(_, group)| group.name == self.domain.to_string()))
     }
 
     pub fn write_original(&self, claimer: &Owner, group: &VolumeGroup) -> Result<(), StorageError> {
-        write_sealed(&self.original_area(), ORIGINAL_KIND, &(claimer, group.text()))
+        checksummed::write_value(&self.original_area(), ORIGINAL_KIND, &(claimer, group.text()))
     }
 
     /// Keeps any cluster from taking the group for that of an unfinished attach. A repair can still read it.
@@ -115,7 +114,7 @@ impl Store {
 
     /// Records that the commit of this group is no change by another program.
     pub fn expect_commit(&self, group: &VolumeGroup) -> Result<(), StorageError> {
-        write_sealed(&self.seqno_area(), SEQNO_KIND, &(group.seqno + 1))
+        checksummed::write_value(&self.seqno_area(), SEQNO_KIND, &(group.seqno + 1))
     }
 
     pub fn write_section(&self, section: u32, text: &str) -> Result<(), DomainError> {
@@ -128,7 +127,7 @@ impl Store {
             )
         })?;
         let section = Section { domain: self.domain, text: text.to_owned() };
-        Ok(write_sealed(&area, SECTION_KIND, &section)?)
+        Ok(checksummed::write_value(&area, SECTION_KIND, &section)?)
     }
 
     pub fn catalog(&self) -> Result<KeptCatalog, StorageError> {
@@ -140,7 +139,7 @@ impl Store {
             };
             if kept.texts.is_empty() {
                 last = catalog.sections;
-                kept.seqno = read_sealed(&self.seqno_area(), SEQNO_KIND)?.unwrap_or(0);
+                kept.seqno = checksummed::read_value(&self.seqno_area(), SEQNO_KIND)?.unwrap_or(0);
             }
             kept.contents.append(catalog.contents);
             kept.texts.push(text);
@@ -151,7 +150,7 @@ impl Store {
     /// Returns a section of the catalog and its text. `None` if it is missing, damaged or of another domain.
     fn read_section(&self, index: u32) -> Result<Option<(Catalog, String)>, StorageError> {
         let Some(area) = self.section_area(index) else { return Ok(None) };
-        let Some(section) = read_sealed::<Section>(&area, SECTION_KIND)? else { return Ok(None) };
+        let Some(section) = checksummed::read_value::<Section>(&area, SECTION_KIND)? else { return Ok(None) };
         if section.domain != self.domain {
             return Ok(None);
         }
