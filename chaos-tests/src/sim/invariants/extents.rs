@@ -25,8 +25,6 @@ use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::shared_storage::extents::ExtentMap;
 use sdm_state::tables::shared_storage::reservations::KeyState;
-use sdm_state::tables::txn::Phase;
-use sdm_state::tables::txn::Spec;
 use sdm_storage_worker::domain::block::Luns;
 use sdm_storage_worker::driver::LunAccess;
 use sdm_storage_worker::driver::Storage;
@@ -78,17 +76,7 @@ pub fn check_state(shared: &Shared, state: &State) {
         };
         shared.lun_writers().may_keep_spare.extend(known.filter(is_written));
     }
-    for txn in state.txns.values().filter(|txn| matches!(txn.phase, Phase::Aborted(_))) {
-        if txn.commits_down
-            && let Spec::DeleteSnapshot { volume, .. } = txn.spec
-        {
-            shared.lun_writers().may_be_longer.insert(volume);
-        }
-        if let Spec::DeleteSnapshot { disk, volume, in_place: true } = txn.spec {
-            let children = state.volumes.values().filter(|row| row.disk == disk && row.parent == Some(volume));
-            shared.lun_writers().may_be_longer.extend(children.map(|row| row.id));
-        }
-    }
+    shared.lun_writers().aborted_merges.observe(state, &shared.storage.journal);
     let is_lost = |worker| state.workers.get(&worker).is_some_and(|row| !row.is_live());
     let mut blocked = state.domains.values().flat_map(|domain| block::blocked_space(state, domain.id));
     let is_blocked = blocked.any(|blocked| blocked.bytes > 0 && is_lost(blocked.worker));
@@ -241,7 +229,7 @@ pub async fn files_of(
         // A seal may have shortened the volume since the client's call.
         let row = state.volumes.get(&id).filter(|_| shared.plan.workload.has_vms());
         let mut file_size = row.map_or(volume.file_size, |row| row.file_size);
-        let may_be_longer = shared.lun_writers().may_be_longer.contains(&id);
+        let may_be_longer = shared.lun_writers().aborted_merges.may_be_longer(id);
         if is_growing {
             bytes = read_growing(shared, &luns, map.domain, allocation).await?;
         } else if may_be_longer {

@@ -244,6 +244,8 @@ struct Entries {
     deleted: Vec<String>,
     /// The latest attempt that opened each volume to write in place.
     writers: BTreeMap<(String, String), Token>,
+    /// The attempts that have completed a merge in place, or have read its size.
+    merged: BTreeSet<Token>,
     changes: u64,
     repairs: u64,
     sent: u64,
@@ -278,6 +280,14 @@ impl Journal {
             let latest = entries.writers.entry(volume.clone()).or_insert(attempt);
             *latest = attempt.max(*latest);
         }
+    }
+
+    pub fn note_merged(&self, by: &OrderLabel) {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).merged.extend(by.attempt);
+    }
+
+    pub fn has_merged(&self, attempt: Token) -> bool {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).merged.contains(&attempt)
     }
 
     pub fn count_repair(&self) {

@@ -7,6 +7,7 @@
 //! - A removal wipes its LUN only while that LUN is draining, and no volume and no reserve has one of its extents.
 //! - A detach or an attach writes those places only while the domain is not active. Nothing else writes a detached LUN.
 
+use super::aborted_merges::AbortedMerges;
 use super::fencing::OrderLabel;
 use crate::history::Guarantee;
 use crate::sim::shared::Shared;
@@ -16,7 +17,6 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::ids::DomainId;
-use sdm_proto::ids::VolumeId;
 use sdm_proto::token::Token;
 use sdm_state::State;
 use sdm_state::shared_storage::block;
@@ -71,8 +71,7 @@ pub struct LunWriters {
     handed_over: BTreeSet<String>,
     /// The allocations that another attempt knew while they were written or sealed. Their spare extents then stay, without records.
     pub may_keep_spare: BTreeSet<Token>,
-    /// The volumes that an aborted merge in place may have grown without a report.
-    pub may_be_longer: BTreeSet<VolumeId>,
+    pub aborted_merges: AbortedMerges,
 }
 
 /// Opens the LUNs of a domain without faults.

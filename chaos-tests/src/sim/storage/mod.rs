@@ -299,6 +299,9 @@ impl Runner {
         let uses_luns = recovers || order.domains().iter().any(|root| root.location.is_block());
         let running = async move {
             let outcome = execute::run_on(&storage, order, context).await;
+            if matches!(outcome, Outcome::Done(Done::Merged(_))) {
+                watched.storage.journal.note_merged(&watched.label);
+            }
             match watched.catch_up("write", "a volume").await {
                 Ok(()) => outcome,
                 Err(error) => Outcome::Failed(Failure { message: error.to_string(), hint: String::new() }),
