@@ -1,7 +1,8 @@
 //! Pauses a copy while it is in progress, without relying on timing.
 //!
 //! The I/O process is stopped once its temporary directory contains data. The rename of that directory ends the copy,
-//! so the copy counts as paused only if the directory still exists after the process has stopped.
+//! so the copy counts as paused only if the directory still exists after the process has stopped. The collector also
+//! uses temporary directories, so the name must have the token of the copy's attempt.
 
 use super::Cluster;
 use super::Sdm;
@@ -12,6 +13,7 @@ use sdm_test_processes::Stopped;
 use sdm_test_processes::children_of;
 use sdm_test_processes::text;
 use sdm_test_support::TIMEOUT;
+use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -58,7 +60,7 @@ pub fn hold_move(cluster: &Cluster, sdm: &Sdm, worker: &str, disk: &str, from: &
     for _ in 0..TRIES {
         let id = request_id(sdm);
         let begin = || sdm.start(&["disk", "move", disk, "--to", to.domain, "--request-id", &id]);
-        if let Some(held) = hold_in_the_middle(cluster, worker, to.dir, begin) {
+        if let Some(held) = hold_in_the_middle(cluster, worker, to.dir, &id, begin) {
             let (txn, _) = txn_history(sdm, &id);
             assert_eq!((&txn["phase"], &txn["attempt"]["worker"]), (&"running".into(), &worker.into()), "{txn}");
             return (id, held);
@@ -75,7 +77,7 @@ pub fn hold_import(cluster: &Cluster, worker: &str, file: &Path, name: &str, to:
     for _ in 0..TRIES {
         let id = request_id(&sdm);
         let begin = || sdm.start(&import_line(file, name, to.domain, &id));
-        if let Some(held) = hold_in_the_middle(cluster, worker, to.dir, begin) {
+        if let Some(held) = hold_in_the_middle(cluster, worker, to.dir, &id, begin) {
             return (id, held);
         }
         sdm.done(&["disk", "delete", name]);
@@ -118,14 +120,15 @@ pub fn dot_names(domain: &Path) -> BTreeSet<String> {
 /// Starts a command that creates a placement in the domain, and pauses its copy on the worker. If the copy completes
 /// first, waits for the command and returns `None`.
 #[track_caller]
-pub fn hold_in_the_middle(
+fn hold_in_the_middle(
     cluster: &Cluster,
     worker: &str,
     domain: &Path,
+    request_id: &str,
     begin: impl FnOnce() -> Started,
 ) -> Option<Held> {
     let worker = cluster.pid(worker);
-    let known = dot_names(domain);
+    let mut known = dot_names(domain);
     let mut command = begin();
     let begun = Instant::now();
     loop {
@@ -134,7 +137,10 @@ pub fn hold_in_the_middle(
             let pids = children_of(worker).into_iter().filter(|pid| writes_to(*pid, &temporary_name)).collect();
             let stopped = Stopped::new(pids);
             if !stopped.pids().is_empty() && dot_names(domain).contains(&temporary_name) {
-                return Some(Held { command, stopped, temporary_name });
+                if is_name_of_attempt(cluster, request_id, &temporary_name) {
+                    return Some(Held { command, stopped, temporary_name });
+                }
+                known.insert(temporary_name);
             }
         }
         if !command.is_running() {
@@ -144,6 +150,14 @@ pub fn hold_in_the_middle(
         assert!(begun.elapsed() < TIMEOUT, "the copy neither began nor ended");
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Whether the temporary name belongs to the running attempt of the request's transaction.
+fn is_name_of_attempt(cluster: &Cluster, request_id: &str, temporary_name: &str) -> bool {
+    let shown = cluster.sdm().run(&["txn", "show", request_id]);
+    // The collector can be at work before the transaction begins.
+    let Ok(txn) = serde_json::from_str::<Value>(&shown.stdout) else { return false };
+    txn["attempt"]["token"].as_str().is_some_and(|token| temporary_name.starts_with(&format!(".sdm-{token}-")))
 }
 
 /// Whether the process has a file in that directory open. This excludes the worker's probe processes.
