@@ -529,6 +529,7 @@ impl DiskClient {
     /// Requests an abort. The transaction may still commit.
     async fn abort(&mut self, id: &str) {
         let call = |channel| {
+            self.shared.lun_writers().aborted_merges.count_abort_request(id);
             let request = v1::AbortTransactionRequest {
                 id: id.to_owned(),
                 reason: "aborted by the simulation".to_owned(),

@@ -1,11 +1,12 @@
 //! Finds the volumes whose size in the catalog may be too low after an aborted merge in place.
 //!
 //! An attempt reports the size in its result. So the catalog must have the right size unless the merge's last attempt
-//! failed, was refused or was fenced.
+//! failed, was refused or was fenced, or a repeated abort closed that attempt.
 
 use super::fencing::Journal;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use sdm_state::State;
@@ -18,6 +19,9 @@ use std::collections::BTreeSet;
 #[derive(Debug)]
 struct LastAttempt {
     token: Token,
+    worker: WorkerId,
+    /// The result is lost if the worker restarts before it reports.
+    session: Option<u64>,
     /// The error of the attempts before it. The state replaces that error if this attempt fails.
     earlier_error: Option<Text>,
 }
@@ -25,6 +29,8 @@ struct LastAttempt {
 #[derive(Debug, Default)]
 pub struct AbortedMerges {
     last_attempts: BTreeMap<TxnId, LastAttempt>,
+    /// How often the clients have sent the abort of each transaction.
+    abort_requests: BTreeMap<String, u32>,
     unreported: BTreeSet<VolumeId>,
 }
 
@@ -37,10 +43,19 @@ impl AbortedMerges {
             } else if let Some(work) = &txn.step
                 && let Some(attempt) = &work.attempt
             {
-                let last = LastAttempt { token: attempt.token, earlier_error: work.last_error.clone() };
+                let last = LastAttempt {
+                    token: attempt.token,
+                    worker: attempt.worker,
+                    session: session_of(state, attempt.worker),
+                    earlier_error: work.last_error.clone(),
+                };
                 self.last_attempts.insert(txn.id, last);
             }
         }
+    }
+
+    pub fn count_abort_request(&mut self, txn: &str) {
+        *self.abort_requests.entry(txn.to_owned()).or_default() += 1;
     }
 
     /// Whether an attempt may have grown the volume without reporting its size.
@@ -50,11 +65,17 @@ impl AbortedMerges {
 
     fn note_abort(&mut self, state: &State, txn: &Txn, journal: &Journal) {
         let Some(last) = self.last_attempts.remove(&txn.id) else { return };
-        let has_reported_size = journal.has_merged(last.token) && txn.last_error == last.earlier_error;
-        if !has_reported_size {
+        let has_failed = !journal.has_merged(last.token) || txn.last_error != last.earlier_error;
+        let has_restarted = session_of(state, last.worker) != last.session;
+        let is_abort_repeated = self.abort_requests.get(&txn.id.to_string()).is_some_and(|count| *count > 1);
+        if has_failed || has_restarted || is_abort_repeated {
             self.unreported.extend(written_volumes(state, txn));
         }
     }
+}
+
+fn session_of(state: &State, worker: WorkerId) -> Option<u64> {
+    state.workers.get(&worker)?.last_session()
 }
 
 /// The volumes that a snapshot's deletion writes in place.

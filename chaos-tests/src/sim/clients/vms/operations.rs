@@ -88,6 +88,7 @@ impl Operations {
         }
         if choice == 0 {
             let abort = |link| {
+                shared.lun_writers().aborted_merges.count_abort_request(&id);
                 let reason = "aborted by the simulation".to_owned();
                 let request = v1::AbortTransactionRequest { id: id.clone(), reason, dry_run: false };
                 async move { transactions(link).abort_transaction(request).await }
