@@ -161,15 +161,35 @@ fn a_deletion_with_2000_cold_tables_adds_a_leaf_and_ends_as_the_raw_volume() {
     assert_eq!(disk["format"], "raw");
 }
 
-#[test]
-fn a_sync_finds_the_writes_that_a_wrongly_trusted_qemu_has_lost_and_its_point_has_them() {
-    let Some(mut rig) = slow_rig() else { return };
+/// A running guest with the replica `r`, whose next sync loses writes because the guard trusts a faulty QEMU.
+fn guest_with_an_unguarded_replica(rig: &mut Rig) -> Vm {
     let vm = rig.create_vm_with_size("web", &["root"], TABLES * BYTES_PER_TABLE);
     rig.sdm.done(&["replica", "create", "r", "--disks", "root", "--to", DOMAIN_2]);
     rig.sdm.done(&["replica", "sync", "r"]);
     rig.add_cold_tables(&vm);
     rig.host(HOST_1).start_vm(&vm);
-    declare_backport(&mut rig);
+    declare_backport(rig);
+    vm
+}
+
+#[test]
+fn a_sync_finds_lost_writes_although_the_vm_stops_and_the_worker_restarts_before_the_comparison() {
+    let Some(mut rig) = slow_rig() else { return };
+    guest_with_an_unguarded_replica(&mut rig);
+    let gate = rig.host(HOST_1).gate("live.leaves.comparing");
+    let syncing = rig.sdm.start(&["replica", "sync", "r"]);
+    gate.await_reached();
+    rig.host(HOST_1).virsh(&["destroy", "web"]);
+    rig.restart_worker(HOST_1);
+    gate.open();
+    assert_eq!(syncing.finish().refusal().reason(), "WRITES_LOST");
+    assert_eq!(checks(&rig, "WRITES_LOST").len(), 1);
+}
+
+#[test]
+fn a_sync_finds_the_writes_that_a_wrongly_trusted_qemu_has_lost_and_its_point_has_them() {
+    let Some(mut rig) = slow_rig() else { return };
+    let vm = guest_with_an_unguarded_replica(&mut rig);
     let gate = rig.host(HOST_1).gate("live.leaves.noted");
     let syncing = rig.sdm.start(&["replica", "sync", "r"]);
     gate.await_reached();
