@@ -4,6 +4,8 @@
 mod json;
 
 use prost::Message;
+use prost_types::FileDescriptorProto;
+use prost_types::FileDescriptorSet;
 use std::error::Error;
 use std::path::PathBuf;
 
@@ -44,12 +46,23 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(FILES, ["."])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("sdm_descriptor.bin"), descriptors.encode_to_vec())?;
+    std::fs::write(out.join("sdm_services.bin"), only_services(&descriptors).encode_to_vec())?;
     json::with_serialize(tonic_prost_build::configure()).bytes(".").compile_fds(descriptors)?;
     for package in ["sdm.v1.rs", "sdm.internal.v1.rs"] {
         let path = out.join(package);
         std::fs::write(&path, with_unary_calls_as_bytes(&std::fs::read_to_string(&path)?)?)?;
     }
     Ok(())
+}
+
+/// The services and their methods, without messages and comments.
+fn only_services(descriptors: &FileDescriptorSet) -> FileDescriptorSet {
+    let files = descriptors.file.iter().map(|file| FileDescriptorProto {
+        package: file.package.clone(),
+        service: file.service.clone(),
+        ..FileDescriptorProto::default()
+    });
+    FileDescriptorSet { file: files.collect() }
 }
 
 /// Makes the generated clients use `src/wire/unary.rs`. tonic has no option that changes only unary calls.

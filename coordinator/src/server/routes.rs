@@ -41,7 +41,7 @@ macro_rules! guarded {
 pub(crate) fn standard(health: &HealthReporter) -> Routes {
     let health =
         tonic_health::pb::health_server::HealthServer::new(HealthService::from_health_reporter(health.clone()));
-    reflection::MEMBER.reflection.clone().add_service(health)
+    reflection::MEMBER.reflection_routes().add_service(health)
 }
 
 pub(crate) fn all(core: &Core, health: &HealthReporter) -> Routes {

@@ -22,3 +22,6 @@ pub mod internal {
 
 /// Descriptors of both packages, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/sdm_descriptor.bin"));
+
+/// Like [`DESCRIPTORS`] with only the services, so that a starting process decodes little.
+pub const SERVICE_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/sdm_services.bin"));

@@ -61,7 +61,7 @@ const STANDARD: [(&str, bool); 4] = [
 /// The sorted paths of all methods, and whether each is unary.
 static METHODS: LazyLock<Vec<(String, bool)>> = LazyLock::new(|| {
     let mut methods = STANDARD.map(|(path, unary)| (path.to_owned(), unary)).to_vec();
-    for file in FileDescriptorSet::decode(wire::DESCRIPTORS).unwrap_or_default().file {
+    for file in FileDescriptorSet::decode(wire::SERVICE_DESCRIPTORS).unwrap_or_default().file {
         for service in &file.service {
             methods.extend(service.method.iter().map(|method| {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());

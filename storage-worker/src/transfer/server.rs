@@ -50,7 +50,7 @@ impl TransferServer {
             health.set_service_status(service, ServingStatus::Serving).await;
         }
         sdm_server::grpc::counted_server(self.metrics)
-            .add_routes(reflection::WORKER.reflection.clone())
+            .add_routes(reflection::WORKER.reflection_routes())
             .add_service(InterceptedService::new(transfers, Guard::public(self.secret.clone())))
             .add_service(InterceptedService::new(data, Guard::internal(self.secret, self.identity)))
             .add_service(health_service)
