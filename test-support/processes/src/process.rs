@@ -27,6 +27,13 @@ pub fn spawn(command: Command) -> Child {
     on_spawner_thread(command, Command::spawn)
 }
 
+/// Cargo adds directories to the library path that no child needs. Searching them slows each start of a program.
+pub(crate) fn without_cargo_libraries(command: &mut Command) -> &mut Command {
+    const PATH: &str = "LD_LIBRARY_PATH";
+    let has_own_path = command.get_envs().any(|(name, _)| name == PATH);
+    if has_own_path { command } else { command.env_remove(PATH) }
+}
+
 /// Calls `start` on the thread that outlives every test. Panics if it fails.
 fn on_spawner_thread<T: Send + 'static>(
     mut command: Command,
@@ -42,6 +49,7 @@ fn on_spawner_thread<T: Send + 'static>(
         });
         jobs
     });
+    without_cargo_libraries(&mut command);
     let shown = format!("{command:?}");
     let (answer, answered) = mpsc::channel();
     let job = move || _ = answer.send(start(&mut command));

@@ -1,5 +1,6 @@
 //! Runs external tools.
 
+use crate::process::without_cargo_libraries;
 use anyhow::Context;
 use anyhow::Result;
 use anyhow::ensure;
@@ -50,7 +51,7 @@ fn checked_stdout(tool: &str, arguments: &[&OsStr]) -> Result<String> {
 
 fn output(tool: &str, arguments: &[&OsStr]) -> Result<Output> {
     let program = find_tool(tool).with_context(|| format!("{tool} is not installed"))?;
-    let output = Command::new(program).args(arguments).env("LC_ALL", "C").output();
+    let output = without_cargo_libraries(&mut Command::new(program)).args(arguments).env("LC_ALL", "C").output();
     output.with_context(|| format!("running {tool} {arguments:?}"))
 }
 
