@@ -33,10 +33,12 @@ fn the_page_follows_the_cluster_without_a_reload() {
         return;
     }
     let mut cluster = Cluster::start(&Topology::three_members().http());
-    cluster.make_domain("nfs1");
     let (sdm, browser) = (cluster.sdm(), Browser::start());
     browser.open(&cluster.url("node-a", "/"));
     browser.await_text("#health", "Healthy");
+    // From here on the page may warn that this machine's disk is low on space.
+    cluster.make_domain("nfs1");
+    browser.await_text("#domains", "nfs1");
     browser.await_text("#live", "Live");
     browser.run(
         "window.marker = 1; document.querySelector('#domains a').focus(); scrollTo(0, 40);
@@ -59,8 +61,11 @@ fn the_page_follows_the_cluster_without_a_reload() {
         let label = browser.run("return document.querySelector('.graph').ariaLabel").to_string();
         if label.contains("now 0 B/s") { Err(label) } else { Ok(()) }
     });
-    let check = &sdm.done(&["status"])["checks"][0];
-    assert_eq!(browser.text("#health code"), text_of(check, "hint"));
+    let status = sdm.done(&["status"]);
+    let mut checks = status["checks"].as_array().into_iter().flatten();
+    let drained = checks.find(|check| text_of(check, "message").contains("host-1")).expect("a check names the worker");
+    let hints = browser.run("return [...document.querySelectorAll('#health code')].map(code => code.textContent)");
+    assert!(hints.as_array().is_some_and(|hints| hints.contains(&drained["hint"])), "{hints}");
     assert_eq!(browser.run(reader), before);
     assert_clean(&browser);
     waiting.kill();
