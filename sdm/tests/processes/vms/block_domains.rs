@@ -327,7 +327,8 @@ fn a_lun_is_drained_under_a_linked_clone_that_holds_a_lease() {
     done(&rig, "template make image base --to d1");
     done(&rig, "disk clone base root");
     let host = rig.host(HOST_1);
-    // The mirror fails if the guest allocates more than the rig's tiny headroom before its target is first extended.
+    // A mirror fails if it fills its target before the target grows. With the rig's tiny headroom, that takes milliseconds.
+    done(&rig, "settings set thin_headroom 16");
     let vm = rig.vm("web", &["root"]).confined_to(2 * EXTENT_BYTES);
     host.start_vm(&vm);
     super::leases::await_leased(&rig, &vm);
