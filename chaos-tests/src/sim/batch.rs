@@ -61,8 +61,8 @@ pub struct Batch {
     pub base: PathBuf,
 }
 
-/// The time limit for one seed on a busy machine. Exceeding it is a violation.
-const CHILD_TIME: Duration = Duration::from_secs(900);
+/// A seed that takes this long hangs. `.ci/run` gives the seeds only the CPU time that its other steps leave.
+const CHILD_TIME: Duration = Duration::from_secs(3_600);
 
 /// The last line of a child's output.
 #[derive(Clone, Debug, Default, Deserialize)]
