@@ -96,7 +96,7 @@ fn state_round_trips_through_rows_and_each_row_affects_hash() {
     let entries = scenario().entries;
     let mut state = State::default();
     let mut seen = BTreeSet::new();
-    // Check each row only once: its effect on the hash does not depend on other rows.
+    // Check each row only once and alone: its effect on the hash does not depend on other rows.
     let mut counted = BTreeSet::new();
     for (at, entry) in entries.iter().enumerate() {
         state.apply(at as u64 + 1, entry);
@@ -105,11 +105,12 @@ fn state_round_trips_through_rows_and_each_row_affects_hash() {
         let back = State::from_rows(rows.iter().cloned()).expect("rows decode");
         assert_eq!(tables(&back), whole, "after {entry}");
         seen.extend(whole.into_iter().filter(|(_, text)| !text.ends_with("{},")).map(|(name, _)| name));
-        for missing in (1..rows.len()).filter(|at| counted.insert(rows[*at].clone())) {
-            let without = rows.iter().enumerate().filter(|(at, _)| *at != missing).map(|(_, row)| row.clone());
-            let less = State::from_rows(without).expect("rows decode");
-            let is_event = less.events.len() < state.events.len();
-            assert_eq!(less.hash() == state.hash(), is_event, "row {missing} after {entry}");
+        let meta = &rows[0];
+        let empty = State::from_rows([meta.clone()].into_iter()).expect("rows decode").hash();
+        for (at, row) in rows.iter().enumerate().skip(1).filter(|(_, row)| counted.insert((*row).clone())) {
+            let alone = State::from_rows([meta.clone(), row.clone()].into_iter()).expect("rows decode");
+            let is_event = alone.events.len() == 1;
+            assert_eq!(alone.hash() == empty, is_event, "row {at} after {entry}");
         }
     }
     let all: BTreeSet<String> = tables(&State::default()).into_keys().collect();
