@@ -19,6 +19,7 @@
 //! Modules:
 //! - `store`, `reader`: openraft's interfaces. `tail`: the newest entries, in memory.
 //! - `queue`, `writer`: the write path.
+//! - `sync_times`: how long the disk takes.
 //! - `keys`, `record`, `metadata`: the stored bytes.
 //! - `recovery`, `witness`: verification at startup.
 //! - `fresh`: the empty log of a seeded directory.
@@ -31,6 +32,7 @@ mod reader;
 mod record;
 mod recovery;
 mod store;
+mod sync_times;
 mod tail;
 mod witness;
 mod writer;
@@ -41,6 +43,7 @@ pub use record::RecordError;
 pub use recovery::RecoveryError;
 pub use store::FirstEntry;
 pub use store::LogStore;
+pub use sync_times::SyncTimes;
 
 pub(crate) use fresh::empty_log_after;
 pub(crate) use recovery::Recovered;

@@ -9,6 +9,7 @@ use super::queue::Write;
 use super::reader::LogReader;
 use super::record;
 use super::recovery::Recovered;
+use super::sync_times::SyncTimes;
 use super::tail::Tail;
 use super::witness::Witness;
 use super::witness::WitnessHandle;
@@ -55,6 +56,7 @@ pub struct LogStore {
     growth: SnapshotTrigger,
     first_entry: FirstEntry,
     syncs: Histogram,
+    times: SyncTimes,
 }
 
 impl LogStore {
@@ -70,9 +72,11 @@ impl LogStore {
         let tail = Arc::new(Mutex::new(recovered.tail()));
         let (queue, waiting) = mpsc::channel(QUEUE_WRITES_MAX);
         let start = recovered.start();
+        let times = witness.times.clone();
         let (witness, following) = WitnessHandle::start(witness, fatal.clone());
         disk.execution.start("sdm-log-witness", following)?;
-        let writer = Writer::new(disk.log.clone(), waiting, tail.clone(), fatal.clone(), witness, &start);
+        let writer =
+            Writer::new(disk.log.clone(), waiting, tail.clone(), fatal.clone(), witness, times.clone(), &start);
         let syncs = writer.syncs.clone();
         disk.execution.start("sdm-log-writer", writer.run(start))?;
         Ok(LogStore {
@@ -85,6 +89,7 @@ impl LogStore {
             growth,
             first_entry,
             syncs,
+            times,
         })
     }
 
@@ -92,6 +97,12 @@ impl LogStore {
     #[must_use]
     pub fn sync_durations(&self) -> Histogram {
         self.syncs.clone()
+    }
+
+    /// The current measurements of the disk.
+    #[must_use]
+    pub fn sync_times(&self) -> SyncTimes {
+        self.times.clone()
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {
@@ -165,6 +176,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         self.fatal.check()?;
         let vote = *vote;
+        // The winner of an election commits the vote that is already durable. Both forms refuse the same leaders, so
+        // the next batch can store the new form. On a slow disk, a wait would block Raft until the leader's lease ends.
+        if vote.committed && self.tail().vote == Some(Vote { committed: false, ..vote }) {
+            self.tail().vote = Some(vote);
+            return Ok(());
+        }
+        let _timed = self.times.vote.begin();
         let (done, finished) = oneshot::channel();
         self.queue(None, |_, _| Write::Vote { vote, done }).await?;
         self.finished(finished).await?;

@@ -8,6 +8,7 @@
 use super::metadata::LogMetadata;
 use super::record::RecordError;
 use super::recovery::RecoveryError;
+use super::sync_times::SyncTimes;
 use crate::disk::Files;
 use crate::disk::FixedFile;
 use crate::disk::WITNESS_FILE;
@@ -59,6 +60,7 @@ pub(crate) struct Witness {
     metadata: LogMetadata,
     /// The slot that the next write goes to: never the one that holds `metadata`.
     next: usize,
+    pub(super) times: SyncTimes,
 }
 
 impl Witness {
@@ -86,7 +88,9 @@ impl Witness {
             }
         }
         match newest {
-            Some((place, metadata)) => Ok(Some(Witness { file, metadata, next: (place + 1) % SLOTS })),
+            Some((place, metadata)) => {
+                Ok(Some(Witness { file, metadata, next: (place + 1) % SLOTS, times: SyncTimes::default() }))
+            }
             None => Err(RecoveryError::WitnessDamaged(damage)),
         }
     }
@@ -99,7 +103,7 @@ impl Witness {
         }
         file.sync()?;
         files.publish(TEMPORARY, WITNESS_FILE)?;
-        Ok(Witness { file: files.open_fixed(WITNESS_FILE)?, metadata: *metadata, next: 0 })
+        Ok(Witness { file: files.open_fixed(WITNESS_FILE)?, metadata: *metadata, next: 0, times: SyncTimes::default() })
     }
 
     pub(crate) fn metadata(&self) -> &LogMetadata {
@@ -111,6 +115,11 @@ impl Witness {
         if metadata.batch <= self.metadata.batch {
             return Ok(());
         }
+        self.write_slot(metadata)
+    }
+
+    fn write_slot(&mut self, metadata: &LogMetadata) -> io::Result<()> {
+        let _timed = self.times.witness.begin();
         failpoint::hit("witness.write.before")?;
         self.file.write_at(&slot(metadata), (self.next * SLOT_BYTES) as u64)?;
         if !failpoint::skips("witness.fdatasync") {
@@ -170,6 +179,16 @@ fn write_behind(witness: &Mutex<Witness>, vote_waits: &AtomicBool, metadata: &Lo
     witness.lock().unwrap_or_else(PoisonError::into_inner).write(metadata)
 }
 
+/// Writes the last metadata again, only to measure the disk.
+fn write_again(witness: &Mutex<Witness>, vote_waits: &AtomicBool) -> io::Result<()> {
+    if vote_waits.load(Ordering::Relaxed) {
+        return Ok(());
+    }
+    let mut witness = witness.lock().unwrap_or_else(PoisonError::into_inner);
+    let metadata = witness.metadata;
+    witness.write_slot(&metadata)
+}
+
 /// Writes the newest metadata periodically, and once more after the writer exits.
 async fn follow_behind(
     witness: Arc<Mutex<Witness>>,
@@ -178,10 +197,16 @@ async fn follow_behind(
     vote_waits: Arc<AtomicBool>,
     fatal: Fatal,
 ) {
+    let probes = witness.lock().unwrap_or_else(PoisonError::into_inner).times.probes.clone();
     let mut open = true;
     while open {
-        open = newest.changed().await.is_ok();
-        if open {
+        let mut is_probe = false;
+        tokio::select! {
+            biased;
+            changed = newest.changed() => open = changed.is_ok(),
+            () = probes.notified() => is_probe = true,
+        }
+        if open && !is_probe {
             // Only the writer's exit ends this pause early. Waking for every durable batch would be costly under load.
             let _ = tokio::time::timeout(WRITTEN_EVERY, ended.changed()).await;
         }
@@ -189,7 +214,10 @@ async fn follow_behind(
         if fatal.check().is_err() {
             return;
         }
-        let written = write_behind(&witness, &vote_waits, &metadata);
+        let mut written = write_behind(&witness, &vote_waits, &metadata);
+        if is_probe && written.is_ok() {
+            written = write_again(&witness, &vote_waits);
+        }
         if let Err(error) = written {
             fatal.fail("writing the log's witness", error);
             return;

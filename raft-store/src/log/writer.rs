@@ -10,12 +10,14 @@ use super::metadata::LogMetadata;
 use super::queue::Queued;
 use super::queue::Write;
 use super::record;
+use super::sync_times::SyncTimes;
 use super::tail::Tail;
 use super::witness::WitnessHandle;
 use crate::disk::Batch;
 use crate::disk::LogDatabase;
 use crate::fatal::Fatal;
 use crate::types::LogId;
+use crate::types::Vote;
 use sdm_proto::failpoint;
 use sdm_server::metrics::Histogram;
 use sdm_server::metrics::latency_histogram;
@@ -49,6 +51,7 @@ pub(crate) struct Writer {
     taken: u64,
     /// The time to write and sync each batch.
     pub(crate) syncs: Histogram,
+    times: SyncTimes,
 }
 
 /// The writer's initial state.
@@ -70,6 +73,7 @@ impl Writer {
         tail: Arc<Mutex<Tail>>,
         fatal: Fatal,
         witness: WitnessHandle,
+        times: SyncTimes,
         start: &Start,
     ) -> Self {
         let purge = start.purge.clone();
@@ -83,6 +87,7 @@ impl Writer {
             purge,
             taken: 0,
             syncs: latency_histogram(),
+            times,
         }
     }
 
@@ -191,7 +196,9 @@ impl Writer {
         }
         failpoint::hit("log.append.before")?;
         let begun = Instant::now();
+        let timed = self.times.log.begin();
         self.database.commit(batch).await?;
+        drop(timed);
         self.syncs.observe(begun.elapsed().as_secs_f64());
         failpoint::hit("log.append.after")?;
         if votes {
@@ -211,6 +218,11 @@ impl Writer {
     fn batch(&mut self, writes: &mut [Queued]) -> Batch {
         self.taken = writes.last().map_or(self.taken, |newest| newest.number);
         self.metadata.committed = self.metadata.committed.max(self.hint());
+        // See `LogStore::save_vote`.
+        let vote = self.tail.lock().unwrap_or_else(PoisonError::into_inner).vote;
+        if vote == self.metadata.vote.map(|stored| Vote { committed: true, ..stored }) {
+            self.metadata.vote = vote;
+        }
         let mut batch = Batch::default();
         let mut brought = 0;
         let mut truncated_from = None;

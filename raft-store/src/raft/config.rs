@@ -57,8 +57,8 @@ pub fn raft_config(cluster: &str, timing: RaftTiming) -> Result<Arc<Config>, Con
     let config = Config {
         cluster_name: cluster.to_owned(),
         heartbeat_interval: timing.heartbeat_ms,
-        // A call gets three quarters of the minimum. The maximum is also the leader's lease, and openraft's own timer
-        // waits for the lease and then a random timeout. That timer is only the fallback for `silence_timeout`.
+        // The maximum is also the leader's lease, and openraft's own timer waits for the lease and then a random
+        // timeout. That timer is only the fallback for `silence_timeout`.
         election_timeout_min: timing.election_ms * 4 / 3,
         election_timeout_max: timing.election_ms * 2,
         install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
@@ -90,7 +90,6 @@ mod tests {
     #[test]
     fn the_default_timing_is_valid_and_the_dangerous_defaults_are_off() {
         let config = raft_config("c", RaftTiming::default()).expect("valid");
-        assert!(config.election_timeout_min >= 1_000, "a vote's answer takes up to four syncs");
         assert_eq!(config.enable_leader_restore, Some(false));
         assert_eq!(config.enable_pre_vote, Some(true));
         assert!(config.purge_batch_size >= 1_000);
