@@ -66,11 +66,12 @@ fn without_leader(address: &str, status: &v1::GetStatusResponse) -> Option<Skipp
     if status.has_quorum && !status.leader.is_empty() {
         return None;
     }
-    let voters = || status.members.iter().filter(|member| matches!(member.role.as_str(), "leader" | "follower"));
+    let voters = || status.members.iter().filter(|member| member.is_voter());
     let reached = voters().filter(|member| member.reachable).count();
     let all = voters().count();
     let message = format!("{} reaches {reached} of {all} voters and knows no leader with a quorum", status.answered_by);
-    let refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message);
+    let hint = status.quorum_check().map(|check| check.hint.clone()).unwrap_or_default();
+    let refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message).hint(hint);
     Some(Skipped { address: address.to_owned(), refusal, alive: true })
 }
 
@@ -80,12 +81,13 @@ mod tests {
 
     #[test]
     fn a_member_without_a_leader_is_reported_as_no_quorum() {
-        let status = v1::GetStatusResponse { answered_by: "b".into(), ..Default::default() };
+        let check = v1::HealthCheck { code: "NO_QUORUM".into(), hint: "a sync takes 9s".into(), ..Default::default() };
+        let status = v1::GetStatusResponse { answered_by: "b".into(), checks: vec![check], ..Default::default() };
         let isolated = without_leader("b:1", &status).unwrap();
         let refusal = unavailable(&[isolated, Skipped::silent("a:1", DIAGNOSIS_TIMEOUT)]).refusal;
         assert_eq!((refusal.reason.as_str(), refusal.blockers.len()), ("NO_QUORUM", 2));
         assert!(refusal.message.as_str().starts_with("no leader"), "{refusal}");
-        assert!(refusal.hint.as_str().contains("start the members"), "{refusal}");
+        assert_eq!(refusal.hint.as_str(), "a sync takes 9s");
         let healthy = v1::GetStatusResponse { has_quorum: true, leader: "a".into(), ..status };
         assert!(without_leader("b:1", &healthy).is_none());
     }

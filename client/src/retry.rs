@@ -6,6 +6,7 @@ use crate::ErrorKind;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::stale::STALE_HINT;
 use sdm_proto::status::from_status;
 use sdm_proto::tls::handshake_failure;
 use std::error::Error as StdError;
@@ -96,9 +97,12 @@ pub(crate) fn unavailable(skipped: &[Skipped]) -> Error {
     let total = skipped.len();
     let any = |reason: Reason| skipped.iter().any(|endpoint| endpoint.refusal.reason == reason);
     let responded = format!("{alive} of {total} {} responded", if total == 1 { "endpoint" } else { "endpoints" });
-    let (reason, message, hint) = if any(Reason::NoQuorum) {
-        let hint = "start the members that are down; `sdm status` shows what the reachable members know";
-        (Reason::NoQuorum, format!("no leader: {responded}, and none can reach a majority"), hint)
+    let without_quorum = skipped.iter().find(|endpoint| endpoint.refusal.reason == Reason::NoQuorum);
+    let (reason, message, hint) = if let Some(endpoint) = without_quorum {
+        // The member has measured the cause. This client has its own option for stale reads.
+        let hint = endpoint.refusal.hint.as_str().trim_end_matches(STALE_HINT);
+        let hint = if hint.is_empty() { "`sdm status` shows the state of each member" } else { hint };
+        (Reason::NoQuorum, format!("no leader: {responded}, and none got an answer from a majority"), hint)
     } else if any(Reason::WrongCluster) {
         let hint = "start the members of the expected cluster, or list them in --endpoints; to use the other cluster \
                     instead, pass its id with --cluster-id";

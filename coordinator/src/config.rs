@@ -53,6 +53,8 @@ pub struct MemberConfig {
     pub start: Start,
     /// Stays a learner: it never votes.
     pub stay_learner: bool,
+    /// Votes, but hands the leadership to another member when it can.
+    pub is_witness: bool,
     /// The cluster secret. Without one, the member listens only on loopback.
     pub secret: ClusterSecret,
     /// How connections are made.
@@ -84,6 +86,7 @@ impl MemberConfig {
             data_dir: data_dir.into(),
             start,
             stay_learner: false,
+            is_witness: false,
             secret: ClusterSecret::default(),
             transport: Arc::new(TcpTransport),
             clock: Arc::new(BootClock),

@@ -72,6 +72,25 @@ tests:
           - {labels: '{alertname="SdmSlowLogSync"}', value: 1}
           - {labels: '{alertname="SdmDataDirLowSpace"}', value: 1}
 
+  - name: members that answer but do not count
+    interval: 1m
+    input_series:
+      - {series: 'sdm_raft_peer_replicating{instance="a",peer="c"}', values: '1 0x10'}
+      - {series: 'sdm_raft_peer_reachable{instance="a",peer="c"}', values: '1x11'}
+      - {series: 'sdm_raft_peer_replicating{instance="b",peer="c"}', values: '1 0x10'}
+      - {series: 'sdm_raft_peer_reachable{instance="b",peer="c"}', values: '1x11'}
+      - {series: 'sdm_wal_unfinished_fsync_seconds{instance="c"}', values: '0+60x10'}
+      - {series: 'sdm_health_check_active{instance="a",check="MEMBERS_DISCONNECTED",severity="warn"}', values: '_ 1x10'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="SdmMemberNotReplicating"}', value: 1}
+          - {labels: '{alertname="SdmMembersDisconnected"}', value: 1}
+          - {labels: '{alertname="SdmLogSyncStalled"}', value: 1}
+
   - name: a lost worker
     interval: 1m
     input_series:

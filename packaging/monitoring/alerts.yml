@@ -42,7 +42,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The cluster has no leader with a quorum, and serves no requests.
-          hint: "`sdm status` lists the unreachable members. Start them or fix the network until a majority runs."
+          hint: "`sdm status` names the cause, such as members that are down, stalled disks or broken links."
       - alert: SdmMemberNotReady
         expr: sdm_raft_has_leader == 0 and ignoring (instance) max without (instance) (sdm_raft_has_leader) == 1
         for: 2m
@@ -59,6 +59,26 @@ groups:
           hint: >-
             Start the member or fix the network. If it is permanently lost, start a new member and run
             `sdm member replace {{ $labels.peer }} --with NEW`.
+      - alert: SdmMemberNotReplicating
+        expr: min without (instance) (sdm_raft_peer_replicating and sdm_raft_peer_reachable == 1) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.peer }} answers, but does not store the leader's entries.
+          hint: "`sdm status` names the cause. Stop no other member until it is fixed."
+      - alert: SdmMembersDisconnected
+        expr: max without (instance, severity) (sdm_health_check_active{check="MEMBERS_DISCONNECTED"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A member cannot reach another one, so they may not be able to replace the leader.
+          hint: "`sdm status` names both members. Check the firewall and the route between them."
+      - alert: SdmLogSyncStalled
+        expr: sdm_wal_unfinished_fsync_seconds > 30
+        labels: {severity: critical}
+        annotations:
+          summary: A log sync at {{ $labels.instance }} has not finished for {{ $value | humanizeDuration }}.
+          hint: Check the disk and the file system of the data directory, and the kernel's log.
       - alert: SdmMemberLagging
         expr: max without (instance) (sdm_raft_peer_lag_entries) > 10000
         for: 5m

@@ -271,6 +271,8 @@ pub enum Reason {
     ChecksumMismatch,
     /// The clocks of two hosts differ by more than 30 seconds.
     ClockSkew,
+    /// No leader confirmed the status in time, but the quorum is not known to be lost. See also `NO_QUORUM`.
+    ClusterSlow,
     /// Some garbage could not be deleted.
     CollectionFailed,
     /// The program to run under the lock was not found.
@@ -609,16 +611,25 @@ pub enum Reason {
     MapperUnavailable,
     /// A placement's ownership mark is missing or does not match the catalog.
     MarkWrong,
+    /// A voter cannot reach another voter, although both run.
+    MembersDisconnected,
     /// Another membership change is in progress.
     MembershipChanging,
     /// Raft rejected the membership change.
     MembershipRefused,
-    /// The member has not yet applied the log entries that it needs to answer.
+    /// The member has not yet applied the log entries that it needs to answer, or does not keep up with the leader.
     MemberBehind,
+    /// The syncs of a member's disk are so slow that they delay changes and elections. See also `MEMBER_DISK_STALLED`.
+    MemberDiskSlow,
+    /// A sync of a member's disk does not finish, so the member does not count towards the quorum.
+    /// See also `MEMBER_DISK_SLOW`.
+    MemberDiskStalled,
     /// A member with this name or address already exists.
     MemberExists,
     /// The member's gRPC server failed, or its Raft settings are invalid.
     MemberFailed,
+    /// The member is a witness, which does not stay the leader.
+    MemberIsWitness,
     /// The member does not exist.
     MemberNotFound,
     /// The data directory cannot be inspected while its member is running.

@@ -77,6 +77,12 @@ impl SimulatedNetwork {
         self.changes.send_modify(|n| *n += 1);
     }
 
+    /// Cuts the connections that `from` opens to `to`, as a firewall on `to` does. Those that `to` opens still work.
+    pub fn block(&self, from: &str, to: &str) {
+        self.links().cut.insert((from.to_owned(), to.to_owned()));
+        self.changes.send_modify(|n| *n += 1);
+    }
+
     /// How many connections a host tried to make so far over links that were cut.
     #[must_use]
     pub fn tried_over_cuts(&self, host: &str) -> u64 {

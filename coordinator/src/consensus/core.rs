@@ -5,6 +5,8 @@ use crate::consensus::coalesce::Coalescer;
 use crate::consensus::display_clock::DisplayClock;
 use crate::consensus::forward::Forwarder;
 use crate::consensus::forward::leader_silence::LeaderSilence;
+use crate::consensus::health::links::Links;
+use crate::consensus::health::replication::LogEnds;
 use crate::consensus::identity_check::LocalIdentity;
 use crate::consensus::keepalive::Leases;
 use crate::consensus::keepalive::Renewal;
@@ -12,6 +14,7 @@ use crate::consensus::leadership::Leadership;
 use crate::consensus::observations::Observations;
 use crate::consensus::peers::Peers;
 use crate::consensus::proposal_metrics::ProposalMetrics;
+use crate::consensus::reachability::PING_TIME;
 use crate::consensus::reachability::Reachability;
 use crate::consensus::staleness::LastRead;
 use crate::consensus::stop_reason::StopReason;
@@ -24,6 +27,7 @@ use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::limits;
 use sdm_proto::names::Name;
 use sdm_proto::net::Transport;
 use sdm_proto::refusal::Refusal;
@@ -37,6 +41,7 @@ use sdm_raft_store::SnapshotDirectory;
 use sdm_raft_store::StateView;
 use sdm_raft_store::ViewHandle;
 use sdm_raft_store::log::LogReader;
+use sdm_raft_store::log::SyncTimes;
 use sdm_server::metrics::Histogram;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -47,6 +52,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::Mutex;
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -98,6 +104,10 @@ pub(crate) struct Inner {
     pub node_id: NodeId,
     /// The highest feature level that this member reports.
     pub feature_level_max: u32,
+    /// Whether this member prefers not to lead.
+    pub is_witness: bool,
+    /// How long a health check waits for another member.
+    pub ping_timeout: Duration,
     pub raft: Raft,
     pub view: ViewHandle,
     pub snapshots: SnapshotDirectory,
@@ -116,12 +126,15 @@ pub(crate) struct Inner {
     pub reads: Coalescer<(), LogId>,
     pub renewals: Coalescer<Vec<SessionRef>, Renewal>,
     pub reachability: Reachability,
+    pub links: Links,
+    pub log_ends: LogEnds,
     pub last_read: LastRead,
     /// The last report of `background::backups`. `None` if this member takes no scheduled backups.
     pub backups: watch::Sender<Option<MemberBackups>>,
     pub proposals: ProposalMetrics,
     /// The time to write and sync each batch of the log.
     pub log_syncs: Histogram,
+    pub sync_times: SyncTimes,
     /// The last sums of `background::domain_totals`.
     pub domain_totals: watch::Sender<Arc<DomainTotals>>,
     /// The sessions of workers that connected to this member and accept plain text. Empty without TLS.
@@ -273,6 +286,19 @@ impl Core {
     #[must_use]
     pub fn closing(&self) -> &CancellationToken {
         &self.inner.closing
+    }
+
+    /// How long `sdm status` and `/readyz` wait for other members. Once the quorum is lost, they answer quickly.
+    pub(crate) fn status_timeout(&self) -> Duration {
+        if self.inner.last_read.has_failed_for(limits::LEADER_WAIT) { PING_TIME } else { self.inner.ping_timeout }
+    }
+
+    /// Whether a voter prefers not to lead, as far as this member knows.
+    pub(crate) fn is_witness(&self, id: NodeId) -> bool {
+        if id == self.node_id() {
+            return self.inner.is_witness;
+        }
+        self.inner.links.status_of(id).is_some_and(|status| status.is_witness)
     }
 
     pub(crate) fn raft(&self) -> &Raft {

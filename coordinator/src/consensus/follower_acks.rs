@@ -2,7 +2,8 @@
 //! entry has lost data or runs on an old copy of its data directory. openraft would panic on that, so the conflict is
 //! hidden from it, and the follower is stopped at its next check-in.
 //!
-//! It also tracks when each follower last confirmed the leadership, for linearizable reads.
+//! It also tracks when each follower last confirmed the leadership, for linearizable reads, and whether the follower
+//! can call the leader.
 
 use openraft::errors::RPCError;
 use openraft::raft::AppendError;
@@ -31,11 +32,13 @@ struct Follower {
     lost: Option<LogId>,
     /// When the newest request that the follower accepted was sent.
     confirmed: Option<Instant>,
+    /// From its last answer to a heartbeat.
+    cannot_reach_leader: bool,
 }
 
 impl Follower {
     fn new(vote: Vote) -> Self {
-        Self { vote, acknowledged: None, lost: None, confirmed: None }
+        Self { vote, acknowledged: None, lost: None, confirmed: None, cannot_reach_leader: false }
     }
 }
 
@@ -96,6 +99,24 @@ impl Acknowledgements {
     pub fn followers_since(&self, leader: LeaderId, since: Instant) -> BTreeSet<NodeId> {
         let follows = |follower: &Follower| follower.vote.leader_id == leader && follower.confirmed >= Some(since);
         self.followers().iter().filter(|(_, follower)| follows(follower)).map(|(id, _)| *id).collect()
+    }
+
+    /// The last entry that a follower has acknowledged to `leader`, and when its last accepted request was sent.
+    pub fn latest(&self, id: NodeId, leader: LeaderId) -> (Option<LogId>, Option<Instant>) {
+        match self.followers().get(&id) {
+            Some(follower) if follower.vote.leader_id == leader => (follower.acknowledged, follower.confirmed),
+            _ => (None, None),
+        }
+    }
+
+    pub fn set_cannot_reach_leader(&self, id: NodeId, vote: Vote, cannot_reach_leader: bool) {
+        self.with(id, vote, |follower| follower.cannot_reach_leader = cannot_reach_leader);
+    }
+
+    /// The followers that have told `leader` that their calls do not reach it.
+    pub fn cut_off_from(&self, leader: LeaderId) -> BTreeSet<NodeId> {
+        let is_cut_off = |follower: &Follower| follower.vote.leader_id == leader && follower.cannot_reach_leader;
+        self.followers().iter().filter(|(_, follower)| is_cut_off(follower)).map(|(id, _)| *id).collect()
     }
 
     /// The index of an entry that the follower acknowledged and then lost.

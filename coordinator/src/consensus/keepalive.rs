@@ -21,6 +21,7 @@ use crate::consensus::read;
 use sdm_proto::failpoint;
 use sdm_proto::limits;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::runtime::IS_DEBUG_BUILD;
 use sdm_proto::wire::internal::v1::KeepAliveRequest;
 use sdm_proto::wire::internal::v1::KeepAliveResponse;
 use sdm_proto::wire::internal::v1::SessionKey;
@@ -103,7 +104,7 @@ impl Watched {
         while let Some((id, session)) = state.sessions.from_key(&self.newest.saturating_add(1)).next() {
             self.newest = *id;
             // This scan would miss a session that is resumed under the same id, but that never happens.
-            debug_assert_eq!(session.epoch, *id, "a session keeps the epoch that it was opened with");
+            assert!(!IS_DEBUG_BUILD || session.epoch == *id, "a session keeps the epoch that it was opened with");
             self.set(session.reference(), Lease::given(now_ms, session.ttl_ms));
         }
         if self.leases.len() > 2 * state.sessions.len() + ENDED_MAX {

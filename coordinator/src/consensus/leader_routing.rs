@@ -2,6 +2,7 @@
 //! does not answer.
 
 use crate::consensus::core::Core;
+use crate::consensus::health::own_status;
 use crate::consensus::leadership::Leadership;
 use crate::consensus::reachability;
 use crate::consensus::reachability::PING_TIME;
@@ -91,6 +92,16 @@ fn refuse_outsider(core: &Core) -> Result<(), Refusal> {
         .hint("try another endpoint until this member has been admitted"))
 }
 
+/// Refuses requests while Raft waits for a stalled disk, because this member learns of no new leader until then.
+fn refuse_stalled(core: &Core) -> Result<(), Refusal> {
+    if !core.inner.sync_times.is_saving_vote() || !own_status::has_stalled(core) {
+        return Ok(());
+    }
+    let message = format!("a sync of the disk of member {} does not finish", core.member_name());
+    Err(Refusal::new(Class::Unavailable, Reason::MemberDiskStalled, message)
+        .hint("use another endpoint, and check the disk and the file system of this member's data directory"))
+}
+
 fn leader_of(core: &Core, leadership: &Leadership) -> Option<Leader> {
     match (leadership.own, leadership.remote_leader()) {
         (Some(own), _) => Some(Leader::Here(own)),
@@ -108,7 +119,7 @@ pub(crate) fn report_time(deadline: Instant) -> Duration {
 /// Retries `attempt` on the leader until it succeeds, is refused, or the deadline passes.
 ///
 /// # Errors
-/// The attempt's refusal; NOT_A_MEMBER_YET; MEMBER_STOPPING; NO_QUORUM at the deadline.
+/// The attempt's refusal; NOT_A_MEMBER_YET; MEMBER_STOPPING; MEMBER_DISK_STALLED; NO_QUORUM at the deadline.
 pub(crate) async fn at_leader<T, F>(core: &Core, deadline: Instant, attempt: impl Fn(Leader) -> F) -> Result<T, Refusal>
 where
     F: Future<Output = Attempt<T>>,
@@ -117,6 +128,7 @@ where
         return Err(stopping_because(core, &reason));
     }
     refuse_outsider(core)?;
+    refuse_stalled(core)?;
     let begun = Instant::now();
     let deadline = core.inner.reachability.held_until(deadline, begun);
     let report_time = report_time(deadline);

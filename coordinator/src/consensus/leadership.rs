@@ -66,6 +66,10 @@ impl Leadership {
         (self.leader, self.own) == (other.leader, other.own) && self.remote_leader() == other.remote_leader()
     }
 
+    pub fn is_voter(&self, id: NodeId) -> bool {
+        self.raft_members.get(&id).is_some_and(|member| member.voter)
+    }
+
     pub fn leader_name(&self) -> Option<&str> {
         self.raft_members.get(&self.leader?).map(|member| member.node.name.as_str())
     }

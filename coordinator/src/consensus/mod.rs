@@ -5,6 +5,7 @@
 //! - `leadership`, `leader_routing`, `coalesce`: track the leader, send requests to it, and batch them.
 //! - `staleness`: the label of an answer that no leader has confirmed.
 //! - `peers`, `reachability`: connections to other members, and pings.
+//! - `health`: which members count towards the quorum, and why there is none.
 //! - `stopwatch`, `display_clock`: the cluster clock, for log entries and for display.
 //! - `divergence`, `identity_check`, `follower_acks`, `second_cluster`: detect a member that must stop.
 //! - `observations`: problems that only this member sees, for `sdm status`.
@@ -17,6 +18,7 @@ pub(crate) mod display_clock;
 pub(crate) mod divergence;
 pub(crate) mod follower_acks;
 pub(crate) mod forward;
+pub(crate) mod health;
 pub(crate) mod identity_check;
 pub(crate) mod keepalive;
 pub(crate) mod leader_routing;

@@ -1,7 +1,11 @@
 //! Pings the other members in parallel, for `sdm status` and to name the unreachable members when there is no quorum.
 
 use crate::consensus::core::Core;
+use crate::consensus::health::diagnosis;
+use crate::consensus::health::own_status::LEADER;
+use crate::consensus::health::survey::Survey;
 use crate::consensus::peers::within;
+use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -19,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// The timeout of a ping, which needs little work from the peer.
+/// The shortest timeout of a ping, which needs little work from the peer. See `RaftTiming::ping_timeout`.
 pub(crate) const PING_TIME: Duration = Duration::from_secs(1);
 
 /// How long a ping result is reused, because many requests fail at once when the quorum is lost.
@@ -30,6 +34,19 @@ pub(crate) struct Ping {
     pub id: NodeId,
     pub node: MemberNode,
     pub answer: Result<PingResponse, Refusal>,
+    /// Unlike a refused connection, a timeout does not show that the member is down.
+    pub has_timed_out: bool,
+}
+
+/// What a ping asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// The role, and the measurements for Raft.
+    Brief,
+    /// Also whether the peer has lost this leader.
+    HasLost(NodeId),
+    /// All that `sdm status` shows.
+    Full,
 }
 
 /// How long a finding of lost quorum stays valid.
@@ -90,7 +107,7 @@ impl Reachability {
             tracing::trace!(age = ?at.elapsed(), "reachability is recent");
             return Arc::clone(pings);
         }
-        let pings = Arc::new(ping_all(core, time).await);
+        let pings = Arc::new(ping_all(core, Detail::Brief, time).await);
         *last = Some((Instant::now(), Arc::clone(&pings)));
         pings
     }
@@ -115,28 +132,40 @@ pub(crate) fn others(core: &Core) -> BTreeMap<NodeId, MemberNode> {
 }
 
 /// Pings all other members in parallel.
-pub(crate) async fn ping_all(core: &Core, time: Duration) -> Vec<Ping> {
+pub(crate) async fn ping_all(core: &Core, detail: Detail, time: Duration) -> Vec<Ping> {
     let pings = others(core).into_iter().map(|(id, node)| async move {
-        let answer = ping(core, id, &node.address, 0, time).await;
-        Ping { id, node, answer }
+        let begun = Instant::now();
+        let answer = ping(core, id, &node.address, detail, time).await;
+        let has_timed_out = answer.is_err() && begun.elapsed() >= time.min(limits::CONNECT_TIMEOUT);
+        Ping { id, node, answer, has_timed_out }
     });
     futures_util::future::join_all(pings).await
 }
 
 /// Whether a peer has lost the leader too. A timeout counts as no.
 pub(crate) async fn has_lost(core: &Core, id: NodeId, node: &MemberNode, leader: NodeId, time: Duration) -> bool {
-    ping(core, id, &node.address, leader, time).await.is_ok_and(|answer| answer.leader_lost)
+    ping(core, id, &node.address, Detail::HasLost(leader), time).await.is_ok_and(|answer| answer.leader_lost)
 }
 
 /// Whether a peer answers in time that it leads.
 pub(crate) async fn leads(core: &Core, id: NodeId, address: &str, time: Duration) -> bool {
-    ping(core, id, address, 0, time).await.is_ok_and(|answer| answer.role == "leader")
+    ping(core, id, address, Detail::Brief, time).await.is_ok_and(|answer| answer.role == LEADER)
 }
 
-/// `leader` is the member that the peer should probe, or 0 for none.
-async fn ping(core: &Core, id: NodeId, address: &str, leader: NodeId, time: Duration) -> Result<PingResponse, Refusal> {
+pub(crate) async fn ping(
+    core: &Core,
+    id: NodeId,
+    address: &str,
+    detail: Detail,
+    time: Duration,
+) -> Result<PingResponse, Refusal> {
+    let request = match detail {
+        Detail::Brief => PingRequest { leader: 0, brief: true },
+        Detail::HasLost(leader) => PingRequest { leader, brief: true },
+        Detail::Full => PingRequest { leader: 0, brief: false },
+    };
     let mut client = core.inner.peers.member(id, address)?;
-    match tokio::time::timeout(time, client.ping(within(PingRequest { leader }, time))).await {
+    match tokio::time::timeout(time, client.ping(within(request, time))).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(from_status(&status)),
         Err(_) => {
@@ -174,11 +203,10 @@ pub(crate) fn address_change_hint(core: &Core) -> Option<String> {
 pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refusal>, time: Duration) -> Refusal {
     let pings = core.inner.reachability.recent(core, time).await;
     let leadership = core.inner.leadership.borrow().clone();
-    let votes = |id: NodeId| leadership.raft_members.get(&id).is_some_and(|member| member.voter);
     let voters = leadership.raft_members.values().filter(|member| member.voter).count();
     let (answered, silent): (Vec<&Ping>, Vec<&Ping>) =
-        pings.iter().filter(|ping| votes(ping.id)).partition(|ping| ping.answer.is_ok());
-    let reached = answered.len() + usize::from(votes(core.node_id()));
+        pings.iter().filter(|ping| leadership.is_voter(ping.id)).partition(|ping| ping.answer.is_ok());
+    let reached = answered.len() + usize::from(leadership.is_voter(core.node_id()));
     let needed = voters / 2 + 1;
     let names: Vec<String> = silent.iter().map(|ping| named(&ping.node.name, ping.id)).collect();
     let who = if names.is_empty() { String::new() } else { format!(", but not {}", names.join(", ")) };
@@ -195,11 +223,9 @@ pub(crate) async fn no_quorum(core: &Core, waited: Duration, last: Option<&Refus
     // Another process may be listening at the leader's address, which starting a member would not fix.
     let other = last.filter(|last| last.class == Class::Denied && !last.hint.is_empty());
     let other = other.map_or_else(String::new, |last| format!("{}; ", last.hint));
-    let moved = if reached < needed { address_change_hint(core).unwrap_or_default() } else { String::new() };
-    let mut refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message).hint(format!(
-        "{other}{moved}a majority of the voters ({needed} of {voters}) must be running and connected: start the \
-             listed members or fix the network; `sdm status` shows which members are reachable",
-    ));
+    let remedy = diagnosis::remedy(core, &Survey::of(core, &pings));
+    let hint = format!("{other}{remedy}; `sdm status` shows the state of each member");
+    let mut refusal = Refusal::new(Class::Unavailable, Reason::NoQuorum, message).hint(hint);
     for ping in pings.iter() {
         if let Err(error) = &ping.answer {
             refusal = refusal.blocker(

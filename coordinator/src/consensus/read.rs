@@ -42,13 +42,19 @@ pub(crate) async fn read(core: &Core, deadline: Instant) -> Result<Arc<StateView
         return Ok(core.view());
     }
     let begun = Instant::now();
+    let view = read_confirmed(core, begun, deadline).await;
+    match view {
+        Ok(_) => core.inner.last_read.record_success(),
+        Err(_) => core.inner.last_read.record_failure(begun),
+    }
+    view
+}
+
+async fn read_confirmed(core: &Core, begun: Instant, deadline: Instant) -> Result<Arc<StateView>, Refusal> {
     let at = confirmed(core, deadline).await?;
     let applied = tokio::time::timeout_at(deadline, core.inner.view.wait_applied(at.index));
     match unless_stopping(core, applied).await? {
-        Ok(view) => {
-            core.inner.last_read.record();
-            Ok(view)
-        }
+        Ok(view) => Ok(view),
         Err(_) => {
             let own = core.view().applied_index().unwrap_or_default();
             let message = format!(

@@ -3,6 +3,9 @@
 mod page;
 
 use crate::consensus::core::Core;
+use crate::consensus::health::diagnosis;
+use crate::consensus::health::own_status;
+use crate::consensus::health::survey::Survey;
 use crate::consensus::reachability::PING_TIME;
 use crate::metrics::MemberMetrics;
 use crate::server::readiness::ReadinessGate;
@@ -31,15 +34,25 @@ pub(crate) fn router(core: &Core, gate: &ReadinessGate, metrics: Arc<MemberMetri
         .merge(page::router(core))
 }
 
-/// A member is ready if it can serve a linearizable read.
+/// A member is ready if its disk works and it can serve a linearizable read.
 async fn readiness(core: &Core, gate: &ReadinessGate) -> Result<(), &'static str> {
     if !gate.is_open() {
         return Err("the member waits for its admission to the cluster");
     }
-    match core.read(Instant::now() + PING_TIME).await {
+    if own_status::has_stalled(core) {
+        return Err("a sync of the member's disk does not finish");
+    }
+    match core.read(Instant::now() + core.status_timeout()).await {
         Ok(_) => Ok(()),
         Err(refusal) if refusal.reason == Reason::MemberBehind => Err("the member is catching up with the leader"),
         Err(refusal) if refusal.reason == Reason::MemberStopping => Err("the member is stopping"),
-        Err(_) => Err("no quorum: the member reaches no leader that a majority follows"),
+        Err(_) => {
+            let survey = Survey::of(core, &core.inner.reachability.recent(core, PING_TIME).await);
+            if diagnosis::is_quorum_lost(core, &survey) {
+                Err("no quorum: the member reaches no leader that a majority follows")
+            } else {
+                Err("slow: no leader confirmed a read in time")
+            }
+        }
     }
 }

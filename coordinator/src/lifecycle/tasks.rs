@@ -24,6 +24,9 @@ use crate::consensus::divergence;
 use crate::consensus::forward::Forwarder;
 use crate::consensus::forward::leader_probe;
 use crate::consensus::forward::leader_silence::LeaderSilence;
+use crate::consensus::health::links;
+use crate::consensus::health::links::Links;
+use crate::consensus::health::replication::LogEnds;
 use crate::consensus::identity_check;
 use crate::consensus::identity_check::LocalIdentity;
 use crate::consensus::identity_check::LogAtStart;
@@ -96,7 +99,8 @@ impl Tasks {
         opened.replay().await.map_err(|error| not_started(&opened.fatal, &error))?;
         let begin = read_log_at_start(&mut opened).await.map_err(|error| not_started(&opened.fatal, &error))?;
         let local = LocalIdentity { begin, ..local };
-        let network = PeerNetwork::new(peers.clone(), opened.view.clone());
+        let sync_times = opened.log_store.sync_times();
+        let network = PeerNetwork::new(peers.clone(), opened.view.clone(), sync_times.clone());
         let node_id = opened.identity.node_id;
         let log = opened.log_store.get_log_reader().await;
         let log_syncs = opened.log_store.sync_durations();
@@ -116,6 +120,8 @@ impl Tasks {
                 name: config.name.clone(),
                 node_id,
                 feature_level_max: config.feature_level_max,
+                is_witness: config.is_witness,
+                ping_timeout: config.timing.ping_timeout(),
                 raft: raft.clone(),
                 view: opened.view,
                 snapshots: opened.snapshots,
@@ -132,10 +138,13 @@ impl Tasks {
                 reads,
                 renewals,
                 reachability: Reachability::default(),
+                links: Links::default(),
+                log_ends: LogEnds::default(),
                 last_read: LastRead::default(),
                 backups: watch::Sender::default(),
                 proposals: ProposalMetrics::default(),
                 log_syncs,
+                sync_times,
                 domain_totals: watch::Sender::default(),
                 plain_text_workers: Mutex::default(),
                 observations: Observations::default(),
@@ -156,6 +165,7 @@ impl Tasks {
             keepalive::round(renewing_core.clone(), sessions, deadline)
         }));
         loops.spawn(timekeeper::run(core.clone()));
+        loops.spawn(membership::step_down::run(core.clone()));
         loops.spawn(display_clock::run(core.clone()));
         loops.spawn(divergence::run(core.clone()));
         loops.spawn(archiver::run(core.clone()));
@@ -175,6 +185,7 @@ impl Tasks {
     pub fn serve(&mut self, health: HealthReporter) {
         self.loops.spawn(server::health::run(self.core.clone(), health));
         self.loops.spawn(version_report::run(self.core.clone()));
+        self.loops.spawn(links::run(self.core.clone()));
         self.loops.spawn(Collector::new(self.core.clone()).run());
         self.loops.spawn(leaf_sizes::run(self.core.clone()));
         self.loops.spawn(merges::run(self.core.clone()));

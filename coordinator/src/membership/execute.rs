@@ -6,9 +6,11 @@ use super::quorum::Reach;
 use super::quorum::keep_majority;
 use super::transfer_leader;
 use crate::consensus::core::Core;
+use crate::consensus::health::survey::Condition;
+use crate::consensus::health::survey::Survey;
 use crate::consensus::leader_routing::not_leader;
 use crate::consensus::propose::write_here;
-use crate::consensus::reachability;
+use crate::consensus::reachability::Detail;
 use crate::consensus::reachability::PING_TIME;
 use crate::membership::admission;
 use openraft::ChangeMembers;
@@ -133,9 +135,19 @@ impl ChangeContext<'_> {
     }
 
     async fn reach(&self) -> Reach {
-        let pings = reachability::ping_all(self.core, PING_TIME).await;
-        let silent = pings.iter().filter_map(|ping| Some((ping.id, ping.answer.as_ref().err()?.message.to_string())));
-        let mut reach = Reach { silent: silent.collect(), ..Reach::default() };
+        let mut reach = Reach::default();
+        for member in Survey::take(self.core, Detail::Brief, PING_TIME).await.members {
+            let id = member.ping.id;
+            let is_voter = self.membership.voters.contains(&id);
+            match member.condition() {
+                Condition::Unreachable => _ = reach.silent.insert(id, member.problem()),
+                Condition::Stalled | Condition::Behind if is_voter => {
+                    reach.not_replicating.insert(id, member.problem());
+                }
+                // A learner's lag is checked before its promotion.
+                Condition::Stalled | Condition::Behind | Condition::Ok => {}
+            }
+        }
         reach.names = self.membership.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
         reach
     }
@@ -401,7 +413,14 @@ impl ChangeContext<'_> {
             return Err(Refusal::new(Class::Precondition, Reason::NotAVoter, message)
                 .hint(format!("`sdm member promote {name}` makes it a voter")));
         }
-        if let Some(why) = self.reach().await.silent.get(&to) {
+        if self.core.is_witness(to) {
+            let message = format!("{name} is a witness, and would hand the leadership back");
+            return Err(
+                Refusal::new(Class::Precondition, Reason::MemberIsWitness, message).hint("choose another member")
+            );
+        }
+        let reach = self.reach().await;
+        if let Some(why) = reach.silent.get(&to) {
             let message = format!("{name} is unreachable: {why}");
             return Err(
                 Refusal::new(Class::Precondition, Reason::MemberUnreachable, message).hint("choose another member")
@@ -409,6 +428,10 @@ impl ChangeContext<'_> {
         }
         // Writes stop until the successor has the entire log, and a transfer cannot be cancelled.
         self.caught_up(to, transfer_leader::LAG_ENTRIES_MAX).await?;
+        if let Some(why) = reach.not_replicating.get(&to) {
+            let message = format!("{name} cannot become the leader: {why}");
+            return Err(Refusal::new(Class::Precondition, Reason::NotCaughtUp, message).hint("choose another member"));
+        }
         if transfer_leader::transfer(self.core, to).await {
             return Ok(self.answer(true, format!("{name} is now the leader")));
         }

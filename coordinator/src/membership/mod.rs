@@ -15,6 +15,7 @@
 //! - `current`: the current Raft membership, and changes that are conditional on it.
 //! - `quorum`: refuses changes that would lose the quorum.
 //! - `reconciler`: finishes interrupted changes.
+//! - `step_down`: gives up a leadership that another member would hold better.
 //! - `transfer_leader`: picks a successor and hands leadership to it.
 
 pub(crate) mod admission;
@@ -22,6 +23,7 @@ mod current;
 mod execute;
 mod quorum;
 pub(crate) mod reconciler;
+pub(crate) mod step_down;
 mod transfer_leader;
 
 pub(crate) use current::CurrentMembership;

@@ -1,4 +1,4 @@
-//! Checks that a membership change leaves a reachable majority of voters.
+//! Checks that a membership change leaves a working majority of voters.
 
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -13,6 +13,8 @@ pub(super) struct Reach {
     pub names: BTreeMap<NodeId, String>,
     /// The unreachable members, each with its error.
     pub silent: BTreeMap<NodeId, String>,
+    /// The voters that answer but do not replicate, each with its measurement.
+    pub not_replicating: BTreeMap<NodeId, String>,
 }
 
 impl Reach {
@@ -25,12 +27,13 @@ impl Reach {
         names.join(", ")
     }
 
-    pub fn answers(&self, id: NodeId) -> bool {
-        !self.silent.contains_key(&id)
+    fn problem(&self, id: NodeId) -> Option<String> {
+        let unreachable = self.silent.get(&id).map(|why| format!("unreachable: {why}"));
+        unreachable.or_else(|| self.not_replicating.get(&id).cloned())
     }
 }
 
-/// Refuses a change that leaves `voters` without a reachable majority. `doing` names the change, as in "removing c".
+/// Refuses a change that leaves `voters` without a working majority. `doing` names the change, as in "removing c".
 pub(super) fn keep_majority(doing: &str, voters: &BTreeSet<NodeId>, reach: &Reach) -> Result<(), Refusal> {
     if voters.is_empty() {
         let message = format!("{doing} would leave the cluster without a voter");
@@ -39,25 +42,24 @@ pub(super) fn keep_majority(doing: &str, voters: &BTreeSet<NodeId>, reach: &Reac
                  (`sdm member replace`)",
         ));
     }
-    let (answering, silent): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|id| reach.answers(**id));
+    let (answering, silent): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|id| reach.problem(**id).is_none());
     let needed = voters.len() / 2 + 1;
     if answering.len() >= needed {
         return Ok(());
     }
     let who = if answering.is_empty() { "none".to_owned() } else { reach.list(&answering) };
     let message = format!(
-        "{doing} would lose the quorum: it needs {needed} of {} voters (reachable: {who}; unreachable: {})",
+        "{doing} would lose the quorum: it needs {needed} of {} voters (working: {who}; not working: {})",
         voters.len(),
         reach.list(&silent),
     );
     let mut refusal = Refusal::new(Class::Precondition, Reason::QuorumWouldBeLost, message).hint(format!(
-        "start {} first, or first remove members that are permanently lost (`sdm member remove`); if the \
+        "start or repair {} first, or first remove members that are permanently lost (`sdm member remove`); if the \
              majority is permanently lost, `sdm backup restore` creates a new cluster",
         reach.list(&silent)
     ));
     for id in silent {
-        let why = reach.silent.get(&id).cloned().unwrap_or_default();
-        refusal = refusal.blocker("member", reach.name(id), format!("unreachable: {why}"));
+        refusal = refusal.blocker("member", reach.name(id), reach.problem(id).unwrap_or_default());
     }
     Err(refusal)
 }
@@ -68,7 +70,8 @@ mod tests {
 
     fn reach(silent: &[NodeId]) -> Reach {
         let names = ["a", "b", "c", "d", "e"].iter().zip(1..).map(|(name, id)| (id, (*name).to_owned())).collect();
-        Reach { names, silent: silent.iter().map(|id| (*id, "Connection refused".to_owned())).collect() }
+        let silent = silent.iter().map(|id| (*id, "Connection refused".to_owned())).collect();
+        Reach { names, silent, ..Reach::default() }
     }
 
     fn left(voters: &[NodeId], silent: &[NodeId]) -> Result<(), Refusal> {
@@ -84,11 +87,12 @@ mod tests {
         assert_eq!(refusal.reason, "QUORUM_WOULD_BE_LOST");
         assert_eq!(
             refusal.message.as_str(),
-            "removing c would lose the quorum: it needs 2 of 2 voters (reachable: a; unreachable: b)"
+            "removing c would lose the quorum: it needs 2 of 2 voters (working: a; not working: b)"
         );
         assert_eq!(refusal.blockers.len(), 1);
         assert!(
-            refusal.hint.as_str().contains("start b first") && refusal.hint.as_str().contains("sdm backup restore"),
+            refusal.hint.as_str().contains("start or repair b first")
+                && refusal.hint.as_str().contains("sdm backup restore"),
             "{refusal}"
         );
         assert!(left(&[1, 2, 3, 4], &[3, 4]).is_err(), "half is no majority");

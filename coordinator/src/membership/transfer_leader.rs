@@ -1,6 +1,7 @@
 //! Transfers leadership to a chosen successor, so that the cluster does not wait for an election timeout.
 
 use crate::consensus::core::Core;
+use crate::consensus::health::STALLED_SYNC;
 use openraft::Instant;
 use openraft::async_runtime::WatchReceiver;
 use sdm_raft_store::NodeId;
@@ -17,7 +18,8 @@ const HEARD_WITHIN: Duration = Duration::from_secs(1);
 /// fraction of an election timeout. Writes stop until the successor has them.
 pub(super) const LAG_ENTRIES_MAX: u64 = 1_000;
 
-/// The recently heard voter with the longest log, if this member is the leader. `None` if all are far behind.
+/// The recently heard voter with the longest log, if this member is the leader. A witness is the last choice. `None` if
+/// all are far behind or have stalled.
 pub(crate) fn successor(core: &Core) -> Option<NodeId> {
     core.leadership().borrow().own?;
     let metrics = core.raft().metrics();
@@ -31,7 +33,13 @@ pub(crate) fn successor(core: &Core) -> Option<NodeId> {
     let fit = followers.filter(|(id, _)| **id != metrics.id && voters.contains(id) && heard(id));
     let last = metrics.last_log_index.unwrap_or_default();
     let fit = fit.filter(|(_, matched)| matched.is_some_and(|at| at.index + LAG_ENTRIES_MAX >= last));
-    fit.max_by_key(|(_, matched)| matched.map(|at| at.index)).map(|(id, _)| *id)
+    let fit = fit.filter(|(id, _)| !has_stalled(core, **id));
+    fit.max_by_key(|(id, matched)| (!core.is_witness(**id), matched.map(|at| at.index))).map(|(id, _)| *id)
+}
+
+fn has_stalled(core: &Core, id: NodeId) -> bool {
+    let status = core.inner.links.status_of(id).unwrap_or_default();
+    Duration::from_millis(status.unfinished_sync_ms) >= STALLED_SYNC
 }
 
 /// Transfers leadership to `to`, and returns whether it succeeded. `to` must not be far behind, because a transfer

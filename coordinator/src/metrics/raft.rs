@@ -33,6 +33,11 @@ pub(super) fn collect(scrape: &mut Scrape, core: &Core, status: &v1::GetStatusRe
     inner.proposals.collect(scrape);
     let help = "The time to write and sync one batch of the log";
     scrape.histogram("sdm_wal_fsync_duration_seconds", help, &inner.log_syncs);
+    let help = "The age of the oldest sync of the log that has not finished";
+    scrape.gauge("sdm_wal_unfinished_fsync_seconds", help, inner.sync_times.unfinished().as_secs_f64());
+    if let Some(failures) = status.tolerated_failures {
+        scrape.gauge("sdm_raft_tolerated_failures", "How many more voters can fail", u64::from(failures));
+    }
 
     let state = |member: &v1::Member| if member.reachable { "reachable" } else { "unreachable" };
     let members = status.members.iter().map(|member| ([&*member.role, state(member)], 1_u64));
@@ -41,9 +46,15 @@ pub(super) fn collect(scrape: &mut Scrape, core: &Core, status: &v1::GetStatusRe
     let peers = || status.members.iter().filter(|member| member.id != 0 && member.id != core.node_id());
     let reachable = peers().map(|peer| ([&*peer.name], u64::from(peer.reachable)));
     scrape.gauges("sdm_raft_peer_reachable", "Whether another member answers this one", ["peer"], reachable);
-    // The lag of an unreachable member is known only to a leader that has replicated to it.
+    if status.has_quorum {
+        let replicating = peers().map(|peer| ([&*peer.name], u64::from(peer.state == "ok")));
+        let help = "Whether another member is reachable and durably acknowledges the leader's entries";
+        scrape.gauges("sdm_raft_peer_replicating", help, ["peer"], replicating);
+    }
+    // The lag of an unreachable member is known only if the leader has replicated to it.
     let matched = log.replication.unwrap_or_default();
-    let is_known = |peer: &&v1::Member| peer.reachable || matched.get(&peer.id).is_some_and(Option::is_some);
+    let is_known =
+        |peer: &&v1::Member| peer.reachable || peer.lag > 0 || matched.get(&peer.id).is_some_and(Option::is_some);
     let lags = peers().filter(is_known).map(|peer| ([&*peer.name], peer.lag));
     scrape.gauges("sdm_raft_peer_lag_entries", "Committed entries that another member lacks", ["peer"], lags);
 }

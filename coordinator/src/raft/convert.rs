@@ -174,7 +174,7 @@ pub(crate) fn append_response(result: &AppendResult<TypeConfig>) -> wire::Append
         Err(AppendError::Conflict { log_id: _, hint: _ }) => WireResult::Conflict(wire::Empty {}),
         Err(AppendError::HigherVote(higher)) => WireResult::HigherVote(vote(higher)),
     };
-    wire::AppendResponse { result: Some(result), knows_news: true }
+    wire::AppendResponse { result: Some(result), knows_news: true, cannot_reach_leader: false }
 }
 
 /// The entries that a request in flight covers: (the one before them, the last one).
@@ -299,7 +299,11 @@ mod tests {
     /// Releases up to 0.3 answer a heartbeat without a log id.
     #[test]
     fn success_without_a_log_id_acknowledges_the_whole_request() {
-        let response = wire::AppendResponse { result: Some(WireResult::Success(wire::Empty {})), knows_news: true };
+        let response = wire::AppendResponse {
+            result: Some(WireResult::Success(wire::Empty {})),
+            knows_news: true,
+            cannot_reach_leader: false,
+        };
         assert_eq!(read_append_response(range(&request()), &response).unwrap(), Ok(Some(id(4, 11))));
     }
 

@@ -41,6 +41,7 @@ use sdm_raft_store::SnapshotFile;
 use sdm_raft_store::TypeConfig;
 use sdm_raft_store::ViewHandle;
 use sdm_raft_store::Vote;
+use sdm_raft_store::log::SyncTimes;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -52,16 +53,21 @@ use tonic::Status;
 /// The longest backoff for an unreachable peer. A peer that returns is contacted within this time.
 const RETRY_MAX: Duration = Duration::from_millis(800);
 
+/// The deadline of heartbeats and votes. openraft uses a late answer, and a vote can wait for five syncs of a slow
+/// disk. The keepalives of HTTP/2 end a call to a silent peer earlier.
+const CALL_TIME: Duration = Duration::from_secs(20);
+
 /// Makes this member's connections for openraft.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerNetwork {
     peers: Peers,
     view: ViewHandle,
+    sync_times: SyncTimes,
 }
 
 impl PeerNetwork {
-    pub fn new(peers: Peers, view: ViewHandle) -> Self {
-        Self { peers, view }
+    pub fn new(peers: Peers, view: ViewHandle, sync_times: SyncTimes) -> Self {
+        Self { peers, view, sync_times }
     }
 
     fn client(&self, target: NodeId, node: &MemberNode, purpose: Purpose) -> PeerClient {
@@ -69,6 +75,7 @@ impl PeerNetwork {
         PeerClient {
             peers: self.peers.clone(),
             view: self.view.clone(),
+            sync_times: self.sync_times.clone(),
             target,
             address: node.address.clone(),
             purpose,
@@ -98,6 +105,7 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
 pub(crate) struct PeerClient {
     peers: Peers,
     view: ViewHandle,
+    sync_times: SyncTimes,
     target: NodeId,
     address: String,
     purpose: Purpose,
@@ -123,16 +131,15 @@ impl PeerClient {
     /// Waits for a response until the deadline, which includes the time to connect.
     async fn answer<T>(
         &self,
-        time: Duration,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, RPCError<TypeConfig>> {
-        let reason = match tokio::time::timeout(time, call).await {
+        let reason = match tokio::time::timeout(CALL_TIME, call).await {
             Ok(Ok(response)) => {
                 self.peers.reached(self.target, &self.address);
                 return Ok(response.into_inner());
             }
             Ok(Err(status)) => format!("member {} at {}: {}", self.target, self.address, status.message()),
-            Err(_) => format!("member {} at {} did not answer within {time:?}", self.target, self.address),
+            Err(_) => format!("member {} at {} did not answer within {CALL_TIME:?}", self.target, self.address),
         };
         self.peers.missed(self.target, &reason);
         Err(RPCError::Unreachable(unreachable(reason)))
@@ -145,12 +152,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
-        let request = within(convert::append(&rpc)?, option.soft_ttl());
+        let request = within(convert::append(&rpc)?, CALL_TIME);
         let sent = Instant::now();
-        let response = self.answer(option.soft_ttl(), client.append(request)).await?;
+        let response = self.answer(client.append(request)).await?;
+        self.peers.acknowledgements().set_cannot_reach_leader(self.target, rpc.vote, response.cannot_reach_leader);
         let response = convert::read_append_response(convert::range(&rpc), &response)?;
         self.peers.acknowledgements().on_answer(self.target, Some(rpc.vote), Some(sent), Ok(response))
     }
@@ -190,22 +198,27 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
-        let request = within(convert::vote_request(&rpc), option.soft_ttl());
-        let response = self.answer(option.soft_ttl(), client.vote(request)).await?;
+        let request = within(convert::vote_request(&rpc), CALL_TIME);
+        let response = self.answer(client.vote(request)).await?;
         Ok(convert::read_vote_response(&response)?)
     }
 
+    /// openraft starts its election timer before a vote is durable. With slow syncs, that timer would end each election
+    /// just before its result. So a member that has just voted neither asks for a pre-vote nor grants one.
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.sync_times.has_just_voted() {
+            return Err(RPCError::Unreachable(unreachable("the last election may not have ended yet")));
+        }
         let mut client = self.client()?;
-        let request = within(convert::vote_request(&rpc), option.soft_ttl());
-        let response = self.answer(option.soft_ttl(), client.pre_vote(request)).await?;
+        let request = within(convert::vote_request(&rpc), CALL_TIME);
+        let response = self.answer(client.pre_vote(request)).await?;
         Ok(convert::read_vote_response(&response)?)
     }
 
@@ -232,7 +245,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client()?;
         let request = wire::TransferLeaderRequest {
@@ -240,7 +253,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             to_node_id: *req.to_node_id(),
             last_log_id: req.last_log_id().map(convert::log_id),
         };
-        self.answer(option.soft_ttl(), client.transfer_leader(within(request, option.soft_ttl()))).await?;
+        self.answer(client.transfer_leader(within(request, CALL_TIME))).await?;
         Ok(Ok(()))
     }
 }

@@ -91,8 +91,9 @@ impl RaftService for RaftServer {
     async fn append(&self, request: Request<wire::AppendRequest>) -> Result<Response<wire::AppendResponse>, Status> {
         let request = convert::read_append(request.get_ref()).inspect_err(|error| end_for_newer(&self.core, error))?;
         self.core.inner.leader_silence.reset();
+        let cannot_reach_leader = self.core.inner.links.is_broken(request.vote.leader_id.node_id);
         let response = self.core.inner.raft.append_entries(request).await.map_err(stopped)?;
-        Ok(Response::new(convert::append_response(&response)))
+        Ok(Response::new(wire::AppendResponse { cannot_reach_leader, ..convert::append_response(&response) }))
     }
 
     type StreamAppendStream = BoxStream<'static, Result<wire::AppendResponse, Status>>;
@@ -148,7 +149,9 @@ impl RaftService for RaftServer {
 
     async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
         let request = convert::read_vote_request(request.get_ref(), self.own_vote())?;
-        let response = self.core.inner.raft.pre_vote(request).await.map_err(stopped)?;
+        let mut response = self.core.inner.raft.pre_vote(request).await.map_err(stopped)?;
+        // See `PeerClient::pre_vote`.
+        response.vote_granted &= !self.core.inner.sync_times.has_just_voted();
         Ok(Response::new(convert::vote_response(&response)))
     }
 

@@ -7,6 +7,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::stale::STALE_HEADER;
+use sdm_proto::stale::STALE_HINT;
 use sdm_proto::stale::Staleness;
 use sdm_proto::status::to_status;
 use sdm_proto::tls::with_caller;
@@ -95,6 +96,6 @@ pub(crate) fn with_hint(refusal: Refusal) -> Refusal {
     if refusal.reason != Reason::NoQuorum || SCOPE.try_with(|_| ()).is_err() {
         return refusal;
     }
-    let hint = format!("{}; to read this member's own state, send the header {STALE_HEADER}: true", refusal.hint);
+    let hint = format!("{}{STALE_HINT}", refusal.hint);
     refusal.hint(hint)
 }

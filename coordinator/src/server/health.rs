@@ -34,7 +34,7 @@ pub(crate) async fn run(core: Core, reporter: HealthReporter) {
         loop {
             leadership.borrow_and_update();
             // A linearizable read: a leader is known, a quorum follows it, this member is up to date.
-            let serves = core.read(Instant::now() + PROBE_TIME).await.is_ok();
+            let serves = core.read(Instant::now() + PROBE_TIME.max(core.inner.ping_timeout)).await.is_ok();
             if serves != served {
                 tracing::info!(serves, "health status changed");
                 let status = if serves { ServingStatus::Serving } else { ServingStatus::NotServing };

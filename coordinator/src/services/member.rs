@@ -3,6 +3,8 @@
 
 use crate::consensus::core::Core;
 use crate::consensus::forward;
+use crate::consensus::health::links;
+use crate::consensus::health::own_status;
 use crate::consensus::identity_check;
 use crate::consensus::keepalive;
 use crate::consensus::peers::node_id_of;
@@ -14,7 +16,6 @@ use crate::membership::admission;
 use crate::request::ownership::check_name;
 use crate::services::certificate::checks::tls_status;
 use crate::services::cluster::host_checks;
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use sdm_proto::auth::Caller;
 use sdm_proto::auth::Guard;
@@ -30,7 +31,6 @@ use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::AddMember;
 use sdm_state::encoding::envelope;
-use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::Response;
@@ -69,34 +69,6 @@ fn refused(refusal: Refusal) -> Status {
     to_status(&refusal)
 }
 
-/// A leader without a quorum acknowledgement for this long is not reported as leader. This covers several heartbeats,
-/// even with a busy disk.
-const QUORUM_ACK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Whether this member is the leader and a majority has acknowledged it recently.
-fn leads(core: &Core) -> bool {
-    let alone = {
-        let leadership = core.leadership().borrow();
-        if leadership.own.is_none() {
-            return false;
-        }
-        leadership.raft_members.values().filter(|raft_member| raft_member.voter).count() <= 1
-    };
-    let acked = core.raft().data_metrics().borrow_watched().last_quorum_acked;
-    alone || acked.is_some_and(|at| at.elapsed() < QUORUM_ACK_TIMEOUT)
-}
-
-/// The role that this member reports to others.
-pub(crate) fn role(core: &Core) -> &'static str {
-    let leads = leads(core);
-    let leadership = core.leadership().borrow();
-    match leadership.raft_members.get(&core.node_id()) {
-        _ if leads => "leader",
-        Some(raft_member) if raft_member.voter => "follower",
-        _ => "learner",
-    }
-}
-
 /// This member's current status.
 pub(crate) fn ping(core: &Core) -> wire::PingResponse {
     let view = core.view();
@@ -108,20 +80,18 @@ pub(crate) fn ping(core: &Core) -> wire::PingResponse {
         node_id: core.node_id(),
         applied_index,
         committed_index: committed.map_or(applied_index, |id| id.index.max(applied_index)),
-        term: leadership.term,
         leader_id: leadership.leader.unwrap_or_default(),
-        role: String::new(),
         version: crate::config::VERSION.to_owned(),
         feature_level_max: core.inner.feature_level_max,
         state: Some(state_hash(view.state.applied_index(), view.state.hash())),
         hashes: view.state.hashes.values().map(|point| state_hash(point.index, point.own)).collect(),
-        leader_lost: false,
         observations: core.inner.observations.current(core.clock().now_ms()),
         archive: history::status::of(core),
         backups: crate::background::backups::report(core),
         tls: tls_status(core, &view.state),
         host: Some(wire::HostStatus::now(&**core.transport())),
         worker_checks: host_checks::of_workers(core, &view.state),
+        ..own_status::brief(core)
     }
 }
 
@@ -167,10 +137,14 @@ impl MemberService for MemberApi {
 
     async fn ping(&self, request: Request<wire::PingRequest>) -> Result<Response<wire::PingResponse>, Status> {
         self.member(&request)?;
-        let leader = request.get_ref().leader;
-        let leader_lost = leader != 0 && forward::leader_probe::has_lost(&self.core, leader).await;
-        let role = role(&self.core).to_owned();
-        Ok(Response::new(wire::PingResponse { role, leader_lost, ..ping(&self.core) }))
+        let wire::PingRequest { leader, brief } = *request.get_ref();
+        // A release before 0.5 never asks for a brief answer, but waits only briefly if it names a leader.
+        if brief || leader != 0 {
+            let leader_lost = leader != 0 && forward::leader_probe::has_lost(&self.core, leader).await;
+            return Ok(Response::new(wire::PingResponse { leader_lost, ..own_status::brief(&self.core) }));
+        }
+        links::confirm_broken(&self.core).await;
+        Ok(Response::new(ping(&self.core)))
     }
 
     async fn search_archive(

@@ -111,7 +111,7 @@ async fn has_lost(cluster: &Cluster, name: &str, leader: &str) -> bool {
     let credentials = leader.credentials_internal(format!("member/{}", requested.node_id()));
     let channel = channel(&transport, &format!("{name}:7400")).unwrap();
     let mut client = MemberServiceClient::with_interceptor(channel, credentials);
-    client.ping(wire::PingRequest { leader: leader.node_id() }).await.unwrap().into_inner().leader_lost
+    client.ping(wire::PingRequest { leader: leader.node_id(), brief: true }).await.unwrap().into_inner().leader_lost
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,7 +3,7 @@
 //!
 //! - `cluster`: a fixture with several members on a network that can be partitioned.
 //! - `fixture`: a fixture with one member and fake workers.
-//! - `member_*`, `failover`: Raft, membership and time.
+//! - `member_*`, `failover`, `partial_faults`: Raft, membership and time.
 //! - `gateway_*`: worker sessions and assignments.
 //! - `services_*`: the public API.
 
@@ -19,6 +19,7 @@ mod member_identity;
 mod member_joining;
 mod member_states;
 mod member_time;
+mod partial_faults;
 mod services_attach;
 mod services_disk;
 mod services_dispatch;

@@ -176,8 +176,8 @@ async fn change_that_loses_quorum_is_refused_with_names_and_counts() {
     cluster.leader("a").await;
     let refusal = remove(&mut cluster, "a", "b").await.unwrap_err();
     assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Precondition, "QUORUM_WOULD_BE_LOST"));
-    assert!(refusal.message.as_str().contains("it needs 2 of 2 voters (reachable: a; unreachable: c)"), "{refusal}");
-    assert!(refusal.hint.as_str().contains("start c first"), "{refusal}");
+    assert!(refusal.message.as_str().contains("it needs 2 of 2 voters (working: a; not working: c)"), "{refusal}");
+    assert!(refusal.hint.as_str().contains("start or repair c first"), "{refusal}");
     // The dead member can be removed, and then the other one.
     assert!(remove(&mut cluster, "b", "c").await.unwrap().changed);
     voters_are(&mut cluster, "a", &["a", "b"]).await;

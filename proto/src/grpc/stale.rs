@@ -13,6 +13,9 @@ use tonic::metadata::MetadataValue;
 /// The request header. The value `true` asks for a stale read.
 pub const STALE_HEADER: &str = "sdm-stale";
 
+/// The end of the hint of a read that has failed for lack of a quorum.
+pub const STALE_HINT: &str = "; to read this member's own state, send the header sdm-stale: true";
+
 const MEMBER: &str = "sdm-stale-member";
 const REVISION: &str = "sdm-stale-revision";
 const WITHOUT_LEADER: &str = "sdm-stale-without-leader-ms";

@@ -2,6 +2,7 @@
 
 use crate::human::bytes_text;
 use crate::human::plural;
+use crate::reason::Reason;
 use crate::wire::v1;
 use std::fmt;
 
@@ -88,11 +89,43 @@ impl v1::StorageLease {
     }
 }
 
+impl v1::Member {
+    /// Whether it is the leader or a follower.
+    #[must_use]
+    pub fn is_voter(&self) -> bool {
+        matches!(self.role.as_str(), "leader" | "follower")
+    }
+
+    /// Its state, also if a member of a release before 0.5 has answered. Empty for an announced member.
+    #[must_use]
+    pub fn state_text(&self) -> &str {
+        if !self.state.is_empty() || self.role == "announced" {
+            &self.state
+        } else if self.reachable {
+            "ok"
+        } else {
+            "unreachable"
+        }
+    }
+}
+
 impl v1::GetStatusResponse {
+    /// The check that says why `has_quorum` is false.
+    #[must_use]
+    pub fn quorum_check(&self) -> Option<&v1::HealthCheck> {
+        self.checks.iter().find(|check| check.code == Reason::NoQuorum || check.code == Reason::ClusterSlow)
+    }
+
+    /// Whether the quorum is lost. A status that was only not confirmed in time does not prove that.
+    #[must_use]
+    pub fn has_lost_quorum(&self) -> bool {
+        !self.has_quorum && self.quorum_check().is_none_or(|check| check.code == Reason::NoQuorum)
+    }
+
     /// "ok", "warn" or "error".
     #[must_use]
     pub fn health(&self) -> &'static str {
-        if !self.has_quorum || self.checks.iter().any(|check| check.severity == "error") {
+        if self.has_lost_quorum() || self.checks.iter().any(|check| check.severity == "error") {
             "error"
         } else if self.checks.is_empty() {
             "ok"
@@ -116,8 +149,12 @@ impl v1::GetStatusResponse {
     /// How many more voters can fail, such as "tolerates 1 failure".
     #[must_use]
     pub fn tolerance_text(&self) -> String {
-        let votes = Votes::of(self.members.iter().map(|member| (member.role.as_str(), member.reachable)));
-        match votes.spare() {
+        if !self.has_quorum && !self.has_lost_quorum() {
+            return "tolerance unknown".to_owned();
+        }
+        // A member of a release before 0.5 measures only which members it reaches.
+        let tolerated = self.tolerated_failures.map(|failures| failures as usize);
+        match tolerated.or_else(|| Votes::of(&self.members).spare()) {
             Some(spare) if self.has_quorum => format!("tolerates {}", plural(spare as u64, "failure")),
             _ => "no quorum".to_owned(),
         }
@@ -141,10 +178,10 @@ pub struct Votes {
 }
 
 impl Votes {
-    /// Takes each member's role, and whether it is reachable.
-    pub fn of<'a>(members: impl Iterator<Item = (&'a str, bool)> + Clone) -> Self {
-        let voters = members.filter(|(role, _)| matches!(*role, "leader" | "follower"));
-        Self { voters: voters.clone().count(), reachable: voters.filter(|(_, reachable)| *reachable).count() }
+    #[must_use]
+    pub fn of(members: &[v1::Member]) -> Self {
+        let voters = members.iter().filter(|member| member.is_voter());
+        Self { voters: voters.clone().count(), reachable: voters.filter(|member| member.reachable).count() }
     }
 
     /// How many more voters can fail before the quorum is lost; `None` if it is already lost.

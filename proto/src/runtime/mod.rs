@@ -16,3 +16,7 @@ pub use buffer::Buffer;
 pub use clock::BootClock;
 pub use clock::Clock;
 pub use clock::unix_ms;
+
+/// Whether this is a debug build. Large crates use it instead of `debug_assert!`, because their debug assertions are
+/// off: the standard library's would slow down their build (docs/adr/0021).
+pub const IS_DEBUG_BUILD: bool = cfg!(debug_assertions);

@@ -5,15 +5,13 @@ use std::time::Duration;
 /// Timers of Raft, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// Interval between the leader's heartbeats. A follower must answer within three quarters of it.
+    /// Interval between the leader's heartbeats.
     pub heartbeat_ms: u64,
-    /// How long a candidate waits for votes. All other timeouts derive from it.
+    /// How long a candidate waits before it tries again. All other timeouts derive from it.
     pub election_ms: u64,
 }
 
 impl Default for RaftTiming {
-    /// A vote can take four syncs: a batch in progress and the vote, each with its witness. One second allows 250 ms per
-    /// sync. With less, a cluster on slow disks might never elect a leader.
     fn default() -> Self {
         RaftTiming { heartbeat_ms: 200, election_ms: 1_000 }
     }
@@ -24,5 +22,11 @@ impl RaftTiming {
     #[must_use]
     pub fn silence_timeout(self) -> Duration {
         Duration::from_millis(self.election_ms * 3 / 4)
+    }
+
+    /// How long a health check waits for a member. The upper limit is below the timeouts of clients and of Prometheus.
+    #[must_use]
+    pub fn ping_timeout(self) -> Duration {
+        Duration::from_millis(self.election_ms.clamp(1_000, 5_000))
     }
 }

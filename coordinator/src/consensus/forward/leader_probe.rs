@@ -44,8 +44,8 @@ const ANSWER_PROBE_TIME: Duration = Duration::from_millis(100);
 const ASKING_TIME: Duration = Duration::from_secs(1);
 const ASKING_PAUSE: Duration = Duration::from_millis(25);
 
-/// Members start elections this far apart, in id order, to avoid split votes. The first has won by then, unless its log
-/// is behind.
+/// Members start elections this far apart to avoid split votes, in id order and with witnesses last. The first has won
+/// by then, unless its log is behind.
 const TURN: Duration = Duration::from_millis(80);
 
 /// The pause before asking again, so that the other members can notice the loss.
@@ -242,7 +242,9 @@ async fn start_election(core: &Core, gone: NodeId) {
     let turn = {
         let leadership = core.inner.leadership.borrow();
         let voters = leadership.raft_members.iter().filter(|(id, member)| member.voter && **id != gone);
-        voters.map(|(id, _)| *id).position(|id| id == core.node_id())
+        let mut voters: Vec<NodeId> = voters.map(|(id, _)| *id).collect();
+        voters.sort_by_key(|id| core.is_witness(*id));
+        voters.iter().position(|id| *id == core.node_id())
     };
     // A learner waits for the others.
     let Some(turn) = turn.and_then(|turn| u32::try_from(turn).ok()) else { return };

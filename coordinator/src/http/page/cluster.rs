@@ -24,7 +24,7 @@ use sdm_state::runs;
 pub(super) fn members(context: &Context, window: Window) -> Markup {
     let status = &context.report.status;
     let mut members: Vec<_> = status.members.iter().collect();
-    members.sort_by_key(|member| (member.reachable, &member.name));
+    members.sort_by_key(|member| (member.state == "ok", &member.name));
     let rows = window.of(members).map(|member| {
         let is_announced = member.role == "announced";
         let cells = [
@@ -33,9 +33,9 @@ pub(super) fn members(context: &Context, window: Window) -> Markup {
                 small { (member.address) @if !member.version.is_empty() { " · v" (member.version) } }
                 (note(&member.error))
             },
-            html! { @if member.role == "leader" { strong { "leader" } } @else { (member.role) } },
+            html! { @if member.role == "leader" { strong { "leader" } } @else { (member.role) } @if member.witness { small { "witness" } } },
             html! { @if member.reachable { (count(member.lag)) } @else { "-" } },
-            html! { @if member.reachable { (badge("ok")) } @else if !is_announced { (badge("unreachable")) } },
+            badge(&member.state),
         ];
         (member.name.clone(), cells)
     });

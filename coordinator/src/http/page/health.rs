@@ -18,8 +18,8 @@ pub(super) fn headline(context: &Context) -> &'static str {
     match status.health() {
         "ok" => "Healthy",
         "warn" => "Needs attention",
-        _ if status.has_quorum => "Unhealthy",
-        _ => "No quorum",
+        _ if status.has_lost_quorum() => "No quorum",
+        _ => "Unhealthy",
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) fn figures(context: &Context) -> Markup {
     let report = context.report;
     let members = &report.status.members;
     let counts = report.status.counts.unwrap_or_default();
-    let reachable = members.iter().filter(|member| member.reachable).count();
+    let working = members.iter().filter(|member| member.state == "ok").count();
     let provisioned = report.totals.values().map(|sums| sums.provisioned_bytes).fold(0, u64::saturating_add);
     let running = report.jobs.iter().filter(|job| job.state == "running").count();
     let garbage = report.garbage.total.clone().unwrap_or_default();
@@ -91,15 +91,21 @@ pub(super) fn figures(context: &Context) -> Markup {
     let tiles = [
         ("vms", "VMs", of(count(vms.running), count(vms.all)), vms_detail),
         ("hosts", "Hosts", of(count(counts.workers_live), count(counts.workers)), live),
-        ("members", "Members", of(count(reachable), count(members.len())), "reachable".to_owned()),
+        ("members", "Members", of(count(working), count(members.len())), "working".to_owned()),
         ("disks", "Disks", html! { (count(counts.disks)) }, format!("{} provisioned", bytes_text(provisioned))),
         ("jobs", "Throughput", html! { (report.throughput.current()) }, plural(running as u64, "running job")),
         ("garbage", "Garbage", html! { (bytes_text(garbage.bytes)) }, plural(garbage.count, "item")),
     ];
+    let is_degraded = |path: &str| match path {
+        "vms" => vms.needing_attention > 0,
+        "hosts" => counts.workers_live < counts.workers,
+        "members" => working < members.len(),
+        _ => false,
+    };
     html! {
         section.figures id="figures" aria-label="Key figures" tabindex="-1" {
             @for (path, label, value, detail) in tiles {
-                a href=(path) { span { (label) } " " strong { (value) } " " small { (detail) } }
+                a.warn[is_degraded(path)] href=(path) { span { (label) } " " strong { (value) } " " small { (detail) } }
             }
         }
     }

@@ -162,7 +162,7 @@ pub(super) fn document(context: &Context, page: &Page) -> String {
                 }
                 main id="content" data-source=[&page.source] data-version=(version) {
                     h1 { (page.title) }
-                    @if !status.has_quorum {
+                    @if status.has_lost_quorum() {
                         p.banner id="no-quorum" role="alert" {
                             strong { "No quorum." }
                             " This is the last state known to member " (status.answered_by) ". It may be stale, and no "

@@ -1,6 +1,10 @@
 //! The `ClusterService` handlers. Status also answers without a quorum, and then reports that it may be stale.
 
 use super::block_checks::draining_notices;
+use super::member_checks::member_checks;
+use super::member_checks::quorum_check;
+use super::member_checks::voter_count_check;
+use super::members::members;
 use super::status_checks::confirmed_down;
 use super::worker_checks::observed_checks;
 use super::worker_checks::replaced;
@@ -9,9 +13,9 @@ use crate::background::domain_totals;
 use crate::background::version_report;
 use crate::consensus::core::Core;
 use crate::consensus::divergence;
-use crate::consensus::leadership::Leadership;
-use crate::consensus::reachability;
-use crate::consensus::reachability::PING_TIME;
+use crate::consensus::health::survey::Survey;
+use crate::consensus::health::survey::SurveyedMember;
+use crate::consensus::reachability::Detail;
 use crate::consensus::reachability::Ping;
 use crate::history;
 use crate::membership;
@@ -25,8 +29,6 @@ use crate::services::cluster::host_checks::host_checks;
 use crate::services::cluster::space_checks::space_checks;
 use crate::services::cluster::status_checks::mount_notices;
 use crate::services::cluster::status_checks::operator_checks;
-use crate::services::member;
-use openraft::async_runtime::WatchReceiver;
 use sdm_proto::human::hex;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
@@ -36,12 +38,9 @@ use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::change_membership_request::Change;
 use sdm_proto::wire::v1;
-use sdm_raft_store::NodeId;
 use sdm_raft_store::StateView;
 use sdm_state::State;
 use sdm_state::tables::catalog::Domain;
-use sdm_state::tables::cluster::members::AnnouncedMember;
-use std::sync::Arc;
 use tokio::time::Instant;
 
 pub(crate) async fn get_status(core: &Core, _: v1::GetStatusRequest) -> Result<v1::GetStatusResponse, Refusal> {
@@ -50,12 +49,19 @@ pub(crate) async fn get_status(core: &Core, _: v1::GetStatusRequest) -> Result<v
 
 pub(crate) async fn status(core: &Core) -> v1::GetStatusResponse {
     let began_unix_ms = unix_ms();
-    let (read, pings) = tokio::join!(core.read(Instant::now() + PING_TIME), reachability::ping_all(core, PING_TIME));
-    let has_quorum = read.is_ok();
+    let time = core.status_timeout();
+    let (read, survey) = tokio::join!(core.read(Instant::now() + time), Survey::take(core, Detail::Full, time));
+    let is_confirmed = read.is_ok();
+    let has_quorum = is_confirmed && survey.can_commit();
     let view = read.unwrap_or_else(|_| stale::own_view(core));
-    let leadership = core.leadership().borrow().clone();
-    let members = members(core, &leadership, &view, &pings);
-    let mut checks = checks(core, &leadership, has_quorum, &members, &view.state);
+    let others = survey.members.iter().filter(|member| member.ping.id != core.node_id());
+    let pings: Vec<Ping> = others.map(|member| member.ping.clone()).collect();
+    let members = members(core, &survey, &view.state);
+    let mut checks = Vec::from_iter(quorum_check(core, &survey, is_confirmed));
+    member_checks(&survey, has_quorum, &mut checks);
+    voter_count_check(&members, &mut checks);
+    worker_checks(&view.state, &mut checks);
+    illegal_check(&view.state, &mut checks);
     let shown = core.display_state(&view.state);
     state_checks(&view, &shown, &mut checks);
     let others = pings.iter().filter_map(|ping| ping.answer.as_ref().ok()?.backups.clone());
@@ -77,8 +83,9 @@ pub(crate) async fn status(core: &Core) -> v1::GetStatusResponse {
         feature_level: meta.feature_level,
         clock_ms: core.display_clock_ms(&view.state),
         has_quorum,
-        leader: leader_name(&members),
-        term: leadership.term,
+        tolerated_failures: has_quorum.then(|| survey.tolerated_failures()),
+        leader: survey.leader.and_then(|id| survey.member(id)).map_or("", SurveyedMember::name).to_owned(),
+        term: survey.leadership.term,
         answered_by: core.member_name().to_string(),
         state_hash: hex(&view.state.hash()),
         counts: Some(counts(&view.state)),
@@ -97,10 +104,9 @@ pub(crate) async fn list_members(
     request: v1::ListMembersRequest,
 ) -> Result<v1::ListMembersResponse, Refusal> {
     let page = Page::parse("members", request.page.as_ref())?;
-    let pings = reachability::ping_all(core, PING_TIME).await;
-    let leadership = core.leadership().borrow().clone();
+    let survey = Survey::take(core, Detail::Full, core.status_timeout()).await;
     let view = stale::own_view(core);
-    let members = members(core, &leadership, &view, &pings);
+    let members = members(core, &survey, &view.state);
     // Announced members have no id yet, and sort last.
     let place =
         |(at, member): (usize, v1::Member)| (if member.id == 0 { u64::MAX - at as u64 } else { member.id }, member);
@@ -186,176 +192,6 @@ async fn change(core: &Core, change: Change) -> Result<v1::ChangeMembershipRespo
     })
 }
 
-const LEADER: &str = "leader";
-const ANNOUNCED: &str = "announced";
-
-/// The role of a member that has joined but is not in the Raft membership yet.
-const JOINING: &str = "joining";
-
-/// The leader's name.
-fn leader_name(members: &[v1::Member]) -> String {
-    members.iter().find(|member| member.role == LEADER).map(|member| member.name.clone()).unwrap_or_default()
-}
-
-/// The member that reports itself as leader with a majority. If two do, the one with the later term.
-fn leader_of(core: &Core, own_term: u64, pings: &[Ping]) -> Option<NodeId> {
-    let answers = pings.iter().filter_map(|ping| Some((ping.id, ping.answer.as_ref().ok()?)));
-    let others = answers.filter(|(_, answer)| answer.role == LEADER).map(|(id, answer)| (answer.term, id));
-    let own = (member::role(core) == LEADER).then(|| (own_term, core.node_id()));
-    others.chain(own).max().map(|(_, id)| id)
-}
-
-/// All members, including unreachable, joining and announced ones.
-fn members(core: &Core, leadership: &Leadership, view: &Arc<StateView>, pings: &[Ping]) -> Vec<v1::Member> {
-    let own = member::ping(core);
-    let answers = pings.iter().filter_map(|ping| ping.answer.as_ref().ok());
-    let committed = answers.map(|answer| answer.committed_index).chain([own.committed_index]).max().unwrap_or_default();
-    let leader = leader_of(core, leadership.term, pings);
-    let matched = core.raft().data_metrics().borrow_watched().replication.clone().unwrap_or_default();
-    let role = |id: NodeId| match leadership.raft_members.get(&id) {
-        _ if leader == Some(id) => LEADER,
-        Some(raft_member) if raft_member.voter => "follower",
-        Some(_) => "learner",
-        None => JOINING,
-    };
-    let own_address = leadership.raft_members.get(&core.node_id()).map(|raft_member| raft_member.node.address.clone());
-    let (hash_index, state_hash) = last_hash(&own);
-    let mut members = vec![v1::Member {
-        name: core.member_name().to_string(),
-        id: core.node_id(),
-        address: own_address.unwrap_or_default(),
-        role: role(core.node_id()).to_owned(),
-        reachable: true,
-        applied_index: own.applied_index,
-        lag: committed.saturating_sub(own.applied_index),
-        version: own.version,
-        feature_level_max: own.feature_level_max,
-        hash_index,
-        state_hash,
-        error: String::new(),
-    }];
-    for ping in pings {
-        let mut row = v1::Member {
-            name: ping.node.name.clone(),
-            id: ping.id,
-            address: ping.node.address.clone(),
-            role: role(ping.id).to_owned(),
-            version: view.state.members.get(&ping.id).map(|known| known.version.clone()).unwrap_or_default(),
-            feature_level_max: view.state.members.get(&ping.id).map_or(0, |known| known.feature_level_max),
-            ..v1::Member::default()
-        };
-        match &ping.answer {
-            Ok(answer) => {
-                row.reachable = true;
-                row.applied_index = answer.applied_index;
-                row.lag = committed.saturating_sub(answer.applied_index);
-                row.version.clone_from(&answer.version);
-                row.feature_level_max = answer.feature_level_max;
-                (row.hash_index, row.state_hash) = last_hash(answer);
-            }
-            Err(refusal) => {
-                // Only the leader knows how much of the log an unreachable member has.
-                let reached = matched.get(&ping.id).copied().flatten();
-                row.lag = reached.map_or(0, |at| committed.saturating_sub(at.index));
-                row.error = refusal.message.to_string();
-            }
-        }
-        if !leadership.raft_members.contains_key(&ping.id) && row.error.is_empty() {
-            "not in the Raft membership: the member is being admitted or removed".clone_into(&mut row.error);
-        }
-        members.push(row);
-    }
-    members.sort_by_key(|member| member.id);
-    members.extend(view.state.meta.announced_members.iter().map(announced));
-    members
-}
-
-/// A member that was announced and has not joined yet.
-fn announced(expected: &AnnouncedMember) -> v1::Member {
-    let role = if expected.learner { "learner" } else { "voter" };
-    v1::Member {
-        name: expected.name.to_string(),
-        address: expected.address.clone(),
-        role: ANNOUNCED.to_owned(),
-        error: format!("has not joined yet; will be a {role}"),
-        ..v1::Member::default()
-    }
-}
-
-/// The index and hash of the member's latest state hash point.
-fn last_hash(answer: &wire::PingResponse) -> (u64, String) {
-    let last = answer.hashes.last();
-    last.map(|point| (point.index, hex(&point.hash))).unwrap_or_default()
-}
-
-/// Whether the member is announced or joining.
-fn is_pending(member: &v1::Member) -> bool {
-    member.role == ANNOUNCED || member.role == JOINING
-}
-
-fn checks(
-    core: &Core,
-    leadership: &Leadership,
-    has_quorum: bool,
-    members: &[v1::Member],
-    state: &State,
-) -> Vec<v1::HealthCheck> {
-    let mut checks = Vec::new();
-    let voters = leadership.raft_members.values().filter(|raft_member| raft_member.voter).count();
-    if !has_quorum {
-        let answered_by = core.member_name();
-        let message = format!("no leader confirmed this status: it comes from member {answered_by} and may be stale");
-        let votes = |member: &&v1::Member| member.reachable && member.role != "learner" && !is_pending(member);
-        let needed = voters / 2 + 1;
-        let there = members.iter().filter(votes).count();
-        let hint = if there >= needed {
-            format!(
-                "{there} of {voters} voters are reachable, which is enough to elect a leader; retry in a few \
-                     seconds"
-            )
-        } else {
-            let moved = reachability::address_change_hint(core).unwrap_or_default();
-            format!(
-                "{moved}{needed} of {voters} voters must be running and reach each other; start the missing ones. Until \
-                 then, read with --stale. If they are permanently lost, run `sdm backup create FILE --stale` and \
-                 restore that backup"
-            )
-        };
-        checks.push(check(Reason::NoQuorum, "error", message, hint));
-    }
-    for member in members.iter().filter(|member| !member.reachable && member.role != ANNOUNCED) {
-        let message = format!("member {} at {} is unreachable: {}", member.name, member.address, member.error);
-        let lost = if has_quorum {
-            format!(
-                "`sdm member remove {0}`, or start a member with --learner and run `sdm member replace {0} --with NEW`",
-                member.name
-            )
-        } else {
-            "run `sdm member remove` once a majority is running; if a majority cannot be recovered, `sdm \
-             backup create FILE --stale` and `sdm backup restore`"
-                .to_owned()
-        };
-        let hint =
-            format!("start the member with its data directory, or fix the network; if it is permanently lost: {lost}");
-        checks.push(check(Reason::MemberUnreachable, "warn", message, hint));
-    }
-    if voters == 1 {
-        let message = "the cluster has only one voter: losing that member loses the cluster".to_owned();
-        let hint = "add two members with `sdm join` or `sdm coordinator --join`";
-        checks.push(check(Reason::SingleVoter, "warn", message, hint));
-    } else if voters > 0 && voters % 2 == 0 && !members.iter().any(is_pending) {
-        let message = format!("the cluster has {voters} voters, which tolerate no more failures than {}", voters - 1);
-        let hint = match members.iter().find(|member| member.role == "learner" && member.reachable) {
-            Some(learner) => format!("give the learner a vote: `sdm member promote {}`", learner.name),
-            None => "add one member, or remove one: `sdm member remove NAME`".to_owned(),
-        };
-        checks.push(check(Reason::EvenVoters, "warn", message, hint));
-    }
-    worker_checks(state, &mut checks);
-    illegal_check(state, &mut checks);
-    checks
-}
-
 fn state_checks(view: &StateView, shown: &State, checks: &mut Vec<v1::HealthCheck>) {
     if let Err(refusal) = view.state.refuse_suspended() {
         checks.push(check(refusal.reason, "error", refusal.message.into(), refusal.hint));
@@ -404,9 +240,13 @@ fn worker_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
             continue;
         }
         let message = format!("worker {} is lost: it did not renew its lease", worker.identity.name);
-        let readmit = match state.meta.restored {
-            Some(_) => format!("; if it served the cluster before the restore, add --readmit {}", state.cluster_id()),
-            None => String::new(),
+        // A session's id is the index of the entry that opened it.
+        let last_session = worker.last_session().unwrap_or_default();
+        let is_readmitted = state.meta.restored.as_ref().is_none_or(|restored| last_session > restored.index);
+        let readmit = if is_readmitted {
+            String::new()
+        } else {
+            format!("; it served the cluster before the restore, so add --readmit {}", state.cluster_id())
         };
         let hint =
             format!("start the worker with its data directory (last address: {}){readmit}", worker.identity.address);

@@ -1,9 +1,10 @@
 //! `ClusterService`: status and membership.
 //!
-//! - `api`: the gRPC handlers, and the health checks of members, workers and domains.
+//! - `api`: the gRPC handlers, and the health checks of workers and domains.
 //! - `backup_checks`: health checks for scheduled backups.
 //! - `block_checks`: health checks for the blocked space, slots and extent maps of block domains.
 //! - `host_checks`: health checks for clocks and CAs that differ among hosts.
+//! - `members`, `member_checks`: the list of members, and the health checks of the quorum and of each member.
 //! - `replica_checks`, `sanlock_checks`: health checks for lockspaces, watchdogs and leases.
 //! - `space_checks`: health checks for low space and overcommit.
 //! - `status_checks`: health checks for maintenance, draining, fencing and audits.
@@ -14,6 +15,8 @@ mod api;
 mod backup_checks;
 pub(crate) mod block_checks;
 pub(crate) mod host_checks;
+mod member_checks;
+mod members;
 mod replica_checks;
 mod sanlock_checks;
 pub(crate) mod space_checks;

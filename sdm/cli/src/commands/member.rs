@@ -127,7 +127,7 @@ impl MemberCommand {
 }
 
 fn is_only_voter(members: &[v1::Member], who: &str) -> bool {
-    let mut voters = members.iter().filter(|member| ["leader", "follower"].contains(&member.role.as_str()));
+    let mut voters = members.iter().filter(|member| member.is_voter());
     let Some(voter) = voters.next() else { return false };
     let is_alone = voters.next().is_none();
     is_alone && (voter.name == who || who.parse() == Ok(voter.id))
@@ -138,10 +138,10 @@ async fn list(context: &Context) -> Result<ExitCode, Failure> {
         services::cluster(link).list_members(v1::ListMembersRequest { page }).await
     });
     let list = list.await?.sorted_by(|member| &member.name);
-    let votes = Votes::of(list.items.iter().map(|member| (member.role.as_str(), member.reachable)));
+    let votes = Votes::of(&list.items);
     if votes.spare().is_none() {
-        let message = format!("NO QUORUM: the responding member reaches {votes}; no changes are possible");
-        context.printer.warn(&message, "start the members that are down, or fix the network between them");
+        let message = format!("the responding member reaches only {votes}, which is no majority");
+        context.printer.warn(&message, "`sdm status` shows whether the quorum is lost, and why");
     }
     context.printer.print(&list)
 }

@@ -80,9 +80,8 @@ async fn wait_for_leader(context: &Context, timeout: Duration) -> Result<GetStat
 
 fn without_leader(status: &GetStatusResponse) -> Failure {
     let message = format!("{} is reachable, but the cluster has no leader with a quorum", status.answered_by);
-    Refusal::new(Class::Unavailable, Reason::NoQuorum, message)
-        .hint("start the members that are down; to list them, run: sdm status")
-        .into()
+    let hint = status.quorum_check().map_or("`sdm status` shows the state of each member", |check| &check.hint);
+    Refusal::new(Class::Unavailable, Reason::NoQuorum, message).hint(hint).into()
 }
 
 /// Returns the status from a member with a quorum, or else the most recent one.

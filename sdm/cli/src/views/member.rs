@@ -14,13 +14,8 @@ impl Row for v1::Member {
             self.name.clone(),
             self.id.to_string(),
             self.address.clone(),
-            self.role.clone(),
-            match (self.reachable, self.role.as_str()) {
-                (true, _) => "ok",
-                (false, "announced") => "-",
-                (false, _) => "unreachable",
-            }
-            .to_owned(),
+            if self.witness { format!("{} (witness)", self.role) } else { self.role.clone() },
+            or_dash(self.state_text()),
             number(self.applied_index),
             number(self.lag),
             or_dash(&self.version),

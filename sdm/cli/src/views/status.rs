@@ -47,7 +47,7 @@ impl StatusView {
 
     fn header(&self) -> String {
         let mut text = String::new();
-        if !self.status.has_quorum {
+        if self.status.has_lost_quorum() {
             let from = &self.status.answered_by;
             _ = writeln!(text, "NO QUORUM: showing the last state known to {from}; no changes are possible");
         }
@@ -67,8 +67,7 @@ impl StatusView {
 
     fn members_text(&self) -> String {
         let learners = self.status.members.iter().filter(|member| member.role == "learner").count();
-        let voters =
-            self.status.members.iter().filter(|member| ["leader", "follower"].contains(&member.role.as_str())).count();
+        let voters = self.status.members.iter().filter(|member| member.is_voter()).count();
         let expected = match self.status.members.len() - voters - learners {
             0 => String::new(),
             some => format!(", {some} expected"),

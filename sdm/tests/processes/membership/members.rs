@@ -224,3 +224,21 @@ fn existing_data_directory_overrides_startup_options() {
     refused.says(refused.code, refused.reason(), &[text(&empty)]);
     assert!(refused.hint().contains("--bootstrap"), "{refused:?}");
 }
+
+#[test]
+fn a_timeout_is_reported_as_slowness_until_changes_would_fail() {
+    let cluster = Cluster::start(&Topology::three_members().hosts(&[]));
+    let sdm = cluster.sdm_at(&["node-a"]);
+    until("the member has a quorum", || {
+        (sdm.done(&["status"])["has_quorum"] == true).then_some(()).ok_or_else(String::new)
+    });
+    let paused = Stopped::new(vec![cluster.pid("node-b"), cluster.pid("node-c")]);
+    let first = sdm.done(&["status"]);
+    assert_eq!((&first["health"], &first["checks"][0]["code"]), (&"warn".into(), &"CLUSTER_SLOW".into()), "{first}");
+    until("the quorum counts as lost", || {
+        let status = sdm.done(&["status"]);
+        let is_lost = status["health"] == "error" && status["checks"][0]["code"] == "NO_QUORUM";
+        if is_lost { Ok(()) } else { Err(status.to_string()) }
+    });
+    paused.resume();
+}
