@@ -15,6 +15,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
+use sdm_state::dry_run::fencing::released_by_fencing;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::cluster::workers::WorkerChange;
 use sdm_state::tables::throttle::ThrottleChange;
@@ -81,11 +82,13 @@ pub(crate) async fn confirm_worker_down(
     })?;
     let hash = RequestHash::of("worker-confirm-down").text("worker", &request.worker).number("session", session);
     let mut blocked = Vec::new();
+    let mut released = Vec::new();
     let resolve = |state: &_| {
         // Another worker may have the same name by now.
         let had = |worker: &Worker| worker.last_session() == Some(session);
         let worker = resolve::worker_where(state, &request.worker, had)?.identity.id;
         blocked = present::block::blocked_by(state, worker);
+        released = released_by_fencing(state, worker);
         Ok(Spec::Worker(WorkerChange::ConfirmDown { worker, session }))
     };
     let mut result = Mutation::parse(request.header, hash)?.begin(core, resolve).await?;
@@ -93,6 +96,7 @@ pub(crate) async fn confirm_worker_down(
         let step = |space: &v1::BlockedSpace| {
             format!("unblock {} of domain {}, for collection and reuse", space.amount_text(), space.domain)
         };
+        plan.steps.extend(released);
         plan.steps.extend(blocked.iter().map(step));
     }
     Ok(result)

@@ -4,6 +4,7 @@
 //! - `merge_failures`: the advice after a merge in the background has failed.
 //! - `vm_warnings`: the warnings for a change of a VM's definition.
 
+pub mod fencing;
 mod live;
 mod merge_failures;
 mod vm_warnings;

@@ -149,6 +149,8 @@ fn worker_wrongly_confirmed_down_truncates_nothing() {
     sdm.refused(&confirm).says(2, "REASON_NEEDED", &["reason"]);
     let old = ["worker", "confirm-down", "host-1", "--session", "1", "--reason", "x"];
     sdm.refused(&old).says(5, "WRONG_SESSION", &["host-1"]);
+    let plan = sdm.done(&[&confirm[..], &reason[..], &["--dry-run"]].concat()).to_string();
+    assert!(plan.contains(&format!("release transaction {id}")) && plan.contains("is aborted"), "{plan}");
 
     sdm.done(&[&confirm[..], &reason[..]].concat());
     let aborted = growing.finish();

@@ -213,7 +213,7 @@ impl State {
         }
     }
 
-    fn in_place_at(&self, worker: WorkerId) -> Vec<Owner> {
+    pub(crate) fn in_place_at(&self, worker: WorkerId) -> Vec<Owner> {
         self.attempts_of(worker).map(|(_, owner)| owner).filter(|owner| self.writes_in_place(*owner)).collect()
     }
 }
