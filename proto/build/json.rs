@@ -77,7 +77,7 @@ const MESSAGES: &[(&str, &[&str])] = &[
     ("Reserve", &[]),
     ("ScsiFencing", &[]),
     ("ScsiKey", &[]),
-    ("RevokeCertificateResponse", &[]),
+    ("RevokeCertificateResponse", &["issued_until_unix"]),
     ("Setting", &[]),
     ("Snapshot", &[]),
     ("Standing", &[]),

@@ -16,6 +16,7 @@ use serde::Deserialize;
 use serde::Serialize;
 use std::io;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 use uuid::Uuid;
 
@@ -150,6 +151,12 @@ impl IdentityFile {
         };
         self.disk.blocking(write).await.map_err(failed)
     }
+}
+
+/// Reads the identity in a data directory that a member may be using. `None` if it is absent or unreadable.
+#[must_use]
+pub fn peek(data_dir: &Path) -> Option<Identity> {
+    decode(&std::fs::read(data_dir.join(IDENTITY_FILE)).ok()?).ok()
 }
 
 fn read_all(files: &Arc<dyn Files>) -> io::Result<Option<Vec<u8>>> {

@@ -8,10 +8,12 @@ use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::refusal::Class;
 use sdm_proto::tls::Tls;
+use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::Revocations;
 use sdm_state::State;
 use sdm_state::certificates::key_of;
 use sdm_state::tables::cluster::certificates::CertificateChange;
+use sdm_state::tables::cluster::certificates::RevokedPrincipal;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,12 +27,21 @@ const RETRY: Duration = Duration::from_secs(1);
 pub(crate) fn revocations(state: &State) -> Revocations {
     let revoked = state.certificates.values().filter(|row| row.revoked.is_some());
     let (serials, ids) = revoked.map(|row| (row.facts.serial.clone(), row.facts.id())).unzip();
-    Revocations { serials, ids }
+    let principal = |(principal, row): (&String, &RevokedPrincipal)| wire::RevokedPrincipal {
+        principal: principal.clone(),
+        issued_until_unix: row.issued_until_unix,
+    };
+    Revocations { serials, ids, principals: state.revoked_principals.iter().map(principal).collect() }
+}
+
+/// Changes whenever the revocations do. It is cheap to compute after each entry.
+pub(crate) fn revocations_version(state: &State) -> [[u64; 4]; 2] {
+    [state.certificates.sum(false), state.revoked_principals.sum(false)]
 }
 
 /// Applies the stored revocations at once, before the member serves any call, and returns the task.
 pub(crate) fn start(core: Core, tls: Tls) -> impl Future<Output = ()> {
-    tls.revoke(revocations(&core.view().state).ids);
+    tls.revoke(revocations(&core.view().state));
     async move {
         let members = || core.view().state.members.values().map(|member| member.address.clone()).collect();
         tokio::select! {
@@ -46,9 +57,9 @@ async fn follow_revocations(core: &Core, tls: &Tls) {
     let mut known = None;
     loop {
         applied.mark_unchanged();
-        let sum = core.view().state.certificates.sum(false);
+        let sum = revocations_version(&core.view().state);
         if known.replace(sum) != Some(sum) {
-            tls.revoke(revocations(&core.view().state).ids);
+            tls.revoke(revocations(&core.view().state));
         }
         if applied.changed().await.is_err() {
             return;

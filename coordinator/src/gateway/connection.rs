@@ -16,6 +16,7 @@ use super::reports::is_recorded;
 use super::runs::RunQueue;
 use super::wakeups::Wakeups;
 use crate::background::certificates::revocations;
+use crate::background::certificates::revocations_version;
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
 use futures_util::future::BoxFuture;
@@ -26,6 +27,7 @@ use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::runtime::IS_DEBUG_BUILD;
 use sdm_proto::status::to_status;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1::GatewayMessage;
@@ -117,8 +119,8 @@ pub(super) struct Connection {
     look_at_set: bool,
     /// The member addresses that were last sent to the worker.
     sent_members: Vec<String>,
-    /// The checksum of the certificate table when the revocations were last sent.
-    sent_certificates: [u64; 4],
+    /// The version of the revocations that were last sent.
+    sent_certificates: [[u64; 4]; 2],
     sent: Option<FullSet>,
     /// The set is resent even if unchanged, because the worker waits for one that includes its proposal. This member has
     /// applied a proposal when it has the answer.
@@ -175,7 +177,7 @@ impl Connection {
             answers: VecDeque::from([Out::Welcome(admitted.welcome)]),
             look_at_set: true,
             sent_members: Vec::new(),
-            sent_certificates: [0; 4],
+            sent_certificates: Default::default(),
             sent: None,
             must_repeat: false,
             unread_until: None,
@@ -355,7 +357,9 @@ impl Connection {
         if self.sent.as_ref().is_some_and(|sent| sent.set != set) {
             let index = tracker.state().applied_index();
             tracing::error!(event = "wakeup_missed", worker = %self.worker, index, "a worker's assignments were outdated, and are sent now; this is a bug in sdm");
-            debug_assert!(false, "worker {} missed a wake-up by entry {index}", self.worker);
+            if IS_DEBUG_BUILD {
+                panic!("worker {} missed a wake-up by entry {index}", self.worker);
+            }
             self.look_at_set = true;
         }
     }
@@ -485,7 +489,7 @@ impl Connection {
             permit.send(Ok(GatewayMessage { message: Some(message) }));
             return;
         }
-        let certificates = state.certificates.sum(false);
+        let certificates = revocations_version(state);
         if std::mem::replace(&mut self.sent_certificates, certificates) != certificates {
             let message = Out::Revocations(revocations(state));
             permit.send(Ok(GatewayMessage { message: Some(message) }));

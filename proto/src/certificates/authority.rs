@@ -70,7 +70,8 @@ impl Authority {
         directory::refuse_existing(dir, CA)?;
         directory::refuse_existing(dir, CA_KEY)?;
         let key = KeyPair::generate().map_err(failed)?;
-        let mut params = parameters(&format!("sdm CA {}", hex(&random::<4>()?)), unix_now(), LIFETIME_MAX)?;
+        let mut params =
+            parameters(&format!("{}{}", certificate::OWN_CA_PREFIX, hex(&random::<4>()?)), unix_now(), LIFETIME_MAX)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(failed)?;
@@ -152,7 +153,13 @@ impl Authority {
 
     /// Signs a successor with the same key, principal, hosts and lifetime, and returns it with its PEM text.
     pub fn renew(&self, old: &CertificateInfo) -> Result<(CertificateInfo, String), Refusal> {
-        let (new, signed) = self.sign(&old.public_key, &old.principal, &old.hosts, old.lifetime().min(LIFETIME_MAX))?;
+        self.renew_at(unix_now(), old)
+    }
+
+    /// Like `renew`, on a host whose clock shows `now_unix`.
+    pub fn renew_at(&self, now_unix: u64, old: &CertificateInfo) -> Result<(CertificateInfo, String), Refusal> {
+        let lifetime = old.lifetime().min(LIFETIME_MAX);
+        let (new, signed) = self.sign_at(now_unix, &old.public_key, &old.principal, &old.hosts, lifetime)?;
         Ok((new, signed.certificate_pem))
     }
 

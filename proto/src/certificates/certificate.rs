@@ -23,6 +23,9 @@ pub(crate) const ROLE_PREFIX: &str = "sdm-";
 /// A new certificate is valid from this many seconds ago, so that hosts whose clocks are behind accept it.
 pub(crate) const BACKDATE_S: u64 = 15 * 60;
 
+/// The start of the common name of each CA that sdm creates.
+pub(crate) const OWN_CA_PREFIX: &str = "sdm CA ";
+
 /// The limit of RFC 5280. Serial numbers are stored in the replicated state.
 const SERIAL_BYTES_MAX: usize = 20;
 
@@ -99,6 +102,13 @@ impl CertificateInfo {
             |name: &String| LOOPBACK_HOSTS.contains(&name.as_str()) || *name == role_host(self.principal.role);
         let is_named = self.hosts.iter().any(|name| name.eq_ignore_ascii_case(&host));
         (!is_named && !self.hosts.iter().all(is_standard)).then_some(host)
+    }
+
+    /// When it was signed, in seconds since 1970. Only sdm's own CA is known to backdate its certificates.
+    #[must_use]
+    pub fn issued_unix(&self) -> u64 {
+        let is_backdated = self.issuer.strip_prefix("CN=").is_some_and(|name| name.starts_with(OWN_CA_PREFIX));
+        if is_backdated { self.not_before.saturating_add(BACKDATE_S) } else { self.not_before }
     }
 
     /// The time from issue to expiry.

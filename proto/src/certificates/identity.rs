@@ -8,6 +8,7 @@ use super::directory::CA;
 use super::directory::CA_KEY;
 use super::directory::CERTIFICATE;
 use super::directory::KEY;
+use super::revocations::Revoked;
 use super::unix_now;
 use super::verifier;
 use super::verifier::PROVIDER;
@@ -18,6 +19,7 @@ use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
 use crate::wire::internal::v1::CaNames;
+use crate::wire::internal::v1::Revocations;
 use rustls::CertificateError;
 use rustls::ClientConfig;
 use rustls::RootCertStore;
@@ -29,7 +31,6 @@ use rustls::pki_types::pem::PemObject;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
@@ -49,7 +50,7 @@ pub struct Tls(Arc<Shared>);
 struct Shared {
     dir: PathBuf,
     loaded: Mutex<(Versions, Arc<Loaded>)>,
-    revoked: watch::Sender<BTreeSet<String>>,
+    revoked: watch::Sender<Revoked>,
     seen: Mutex<BTreeMap<String, Arc<CertificateInfo>>>,
     has_seen: Notify,
 }
@@ -62,11 +63,6 @@ fn versions(dir: &Path) -> Versions {
         let metadata = std::fs::metadata(dir.join(file)).ok()?;
         Some((metadata.ino(), metadata.ctime(), metadata.ctime_nsec(), metadata.len()))
     })
-}
-
-/// A revocation without an issuer applies to the serial number of every CA.
-pub(crate) fn is_revoked(revoked: &BTreeSet<String>, certificate: &CertificateInfo) -> bool {
-    revoked.contains(&certificate.serial) || revoked.contains(&certificate.id())
 }
 
 /// The contents of the files at one time.
@@ -285,23 +281,18 @@ impl Tls {
     }
 
     pub(crate) fn refuse_revoked(&self, certificate: &CertificateInfo) -> Result<(), Refusal> {
-        if !is_revoked(&self.0.revoked.borrow(), certificate) {
+        if !self.0.revoked.borrow().contains(certificate) {
             return Ok(());
         }
         Err(verifier::refusal_of(&CertificateError::Revoked.into(), &certificate.principal.to_string()))
     }
 
-    /// Refuses the certificates with these ids from now on, and closes their connections. A revocation is never undone, so the
-    /// list from a member that is behind does no harm.
-    pub fn revoke(&self, ids: impl IntoIterator<Item = String>) {
-        self.0.revoked.send_if_modified(|revoked| {
-            let before = revoked.len();
-            revoked.extend(ids);
-            revoked.len() > before
-        });
+    /// Refuses these certificates from now on, and closes their connections.
+    pub fn revoke(&self, revocations: Revocations) {
+        self.0.revoked.send_if_modified(|revoked| revoked.add(revocations));
     }
 
-    pub(crate) fn revocations(&self) -> watch::Receiver<BTreeSet<String>> {
+    pub(crate) fn revocations(&self) -> watch::Receiver<Revoked> {
         self.0.revoked.subscribe()
     }
 
@@ -324,8 +315,9 @@ impl Tls {
 /// The hint for a member or worker that cannot renew its certificate.
 #[must_use]
 pub fn replacement_steps(Principal { role, name }: &Principal, host: &str, dir: &str) -> String {
+    let witness = if *role == Role::Member { " (for a witness, with --witness instead of --role)" } else { "" };
     format!(
-        "have an admin run `sdm cert token create --role {role} --name {name}`. On the {role}'s host, move {dir} away, \
+        "have an admin run `sdm cert token create --role {role} --name {name}`{witness}. On the {role}'s host, move {dir} away, \
          run `sdm cert enroll TOKEN --host {host} --dir {dir}`, give the new directory the old one's owner, and start \
          the {role}"
     )

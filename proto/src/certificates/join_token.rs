@@ -1,7 +1,7 @@
 //! A join token: one string with all that a new host or user needs to obtain a certificate.
 //!
 //! After the prefix comes URL-safe base64 of a checksum (4 bytes), the CA's fingerprint (32), the secret (16), and
-//! three lines of text: the roles, the name and the endpoints.
+//! three lines of text: the roles, the name and the endpoints. A token for a witness has the fourth line `witness`.
 
 use super::verifier::random;
 use crate::principal::Role;
@@ -14,6 +14,8 @@ use std::str::FromStr;
 
 const PREFIX: &str = "sdm1.";
 
+const WITNESS_LINE: &str = "witness";
+
 #[derive(Clone)]
 pub struct JoinToken {
     /// The addresses of the members when the token was created.
@@ -22,6 +24,8 @@ pub struct JoinToken {
     pub roles: Vec<Role>,
     /// The name that the token is for. If `None`, its holder chooses the name.
     pub name: Option<String>,
+    /// Whether the token is for a member that prefers not to lead.
+    pub is_witness: bool,
     pub(crate) ca_fingerprint: [u8; 32],
     pub(crate) secret: [u8; 16],
 }
@@ -34,7 +38,7 @@ impl JoinToken {
         roles: Vec<Role>,
         name: Option<String>,
     ) -> Result<Self, Refusal> {
-        Ok(Self { endpoints, roles, name, ca_fingerprint, secret: random()? })
+        Ok(Self { endpoints, roles, name, is_witness: false, ca_fingerprint, secret: random()? })
     }
 
     /// The hash of the secret, which is all that the cluster stores.
@@ -48,7 +52,10 @@ impl JoinToken {
     pub fn encode(&self) -> String {
         let roles: Vec<String> = self.roles.iter().map(Role::to_string).collect();
         let name = self.name.as_deref().unwrap_or_default();
-        let text = format!("{}\n{name}\n{}", roles.join(","), self.endpoints.join(","));
+        let mut text = format!("{}\n{name}\n{}", roles.join(","), self.endpoints.join(","));
+        if self.is_witness {
+            text = format!("{text}\n{WITNESS_LINE}");
+        }
         let body = [&self.ca_fingerprint[..], &self.secret[..], text.as_bytes()].concat();
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([&checksum(&body)[..], &body[..]].concat()))
     }
@@ -62,7 +69,8 @@ impl JoinToken {
         let roles = lines.next()?.split(',').map(|role| role.parse().ok()).collect::<Option<_>>()?;
         let name = Some(lines.next()?.to_owned()).filter(|name| !name.is_empty());
         let endpoints = lines.next()?.split(',').map(str::to_owned).collect();
-        Some(Self { endpoints, roles, name, ca_fingerprint: *ca_fingerprint, secret: *secret })
+        let is_witness = lines.next() == Some(WITNESS_LINE);
+        Some(Self { endpoints, roles, name, is_witness, ca_fingerprint: *ca_fingerprint, secret: *secret })
     }
 }
 

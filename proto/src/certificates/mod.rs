@@ -1,7 +1,7 @@
 //! Certificates and identities, without connections. `tls` describes their use, and exports the public names.
 //!
 //! - `certificate`, `authority`, `directory`: reading, signing and storing certificates.
-//! - `identity`: a loaded identity, which follows its files and knows the revocations.
+//! - `identity`, `revocations`: a loaded identity, which follows its files and knows the revocations.
 //! - `verifier`, `handshake`: the check of a peer's certificate, and its result.
 //! - `join_token`: the token with which a host obtains its first certificates.
 
@@ -11,6 +11,7 @@ pub(crate) mod directory;
 pub(crate) mod handshake;
 pub(crate) mod identity;
 pub(crate) mod join_token;
+pub(crate) mod revocations;
 pub(crate) mod verifier;
 
 pub use authority::Authority;

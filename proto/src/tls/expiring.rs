@@ -2,7 +2,6 @@
 
 use crate::certificates::CertificateInfo;
 use crate::certificates::Tls;
-use crate::certificates::identity::is_revoked;
 use futures_util::future::BoxFuture;
 use std::io;
 use std::pin::Pin;
@@ -33,7 +32,7 @@ impl<S: Unpin> Expiring<S> {
         let tls = tls.clone();
         let end = async move {
             let mut revocations = tls.revocations();
-            let revoked = async { revocations.wait_for(|revoked| is_revoked(revoked, &certificate)).await.is_ok() };
+            let revoked = async { revocations.wait_for(|revoked| revoked.contains(&certificate)).await.is_ok() };
             let expired = async {
                 while !certificate.remaining().is_zero() {
                     tokio::time::sleep(certificate.remaining().min(RECHECK)).await;

@@ -317,6 +317,7 @@ impl Command {
             Self::RecordChecks { .. } | Self::BeginMerge { .. } | Self::ReportJobSlots { .. } => LEVEL_10,
             Self::ReconcileAccepted { .. } | Self::ReportOutdated { .. } => LEVEL_10,
             Self::Reconcile(Reconcile::Forget { .. }) => LEVEL_10,
+            Self::Certificates(change) if change.needs_level_11() => LEVEL_11,
             Self::Certificates(change) if change.needs_level_9() => LEVEL_9,
             Self::Begin(begin) if begin.limit.is_some() || !begin.labels.is_empty() => {
                 begin.spec.describe().level.max(LEVEL_8)

@@ -188,6 +188,7 @@ impl GlobalOptions {
         let printer = Printer::new(self.output);
         let mut context = Context::new(&self.addresses()?, self.secret()?, self.transport()?, printer, shutdown)?;
         context.qemu_backports = self.configuration.qemu_backports();
+        context.configuration_file.clone_from(&self.configuration.file);
         // After a restore, the file may still list members of the old cluster.
         let readmitted = || Some(("worker.readmit", self.configuration.get("worker.readmit")?.text()));
         if let Some((option, id)) = self.cluster_id.clone().map(|id| ("--cluster-id", id)).or_else(readmitted) {

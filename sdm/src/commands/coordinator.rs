@@ -42,9 +42,20 @@ pub(super) async fn resolve(command: &CoordinatorCommand, global: &GlobalOptions
     let name = parse_name("--name", &command.name)?;
     let backups = backup_schedule::resolve(&command.backups, &command.data_dir)?;
     let mut config = MemberConfig::new(name, listen, command.data_dir.clone(), start);
+    config.is_witness = command.witness;
     config.timing = command.timers.resolve()?;
     config.archive = archive_settings::resolve(&command.archive)?;
     Ok(MemberConfig { http_listen, advertise, stay_learner: command.learner, backups, secret, transport, ..config })
+}
+
+/// Refuses a data directory that holds a member of another name, as the start would.
+pub(super) fn check_data_dir(config: &MemberConfig) -> Result<(), Failure> {
+    match sdm_raft_store::identity::peek(&config.data_dir) {
+        Some(identity) if identity.name != config.name.as_str() => {
+            Err(failure_of(MemberError::AnotherName { found: identity.name, requested: config.name.to_string() }))
+        }
+        _ => Ok(()),
+    }
 }
 
 pub async fn run(command: CoordinatorCommand, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {

@@ -235,7 +235,7 @@ impl Gateway {
                 }
                 Some(gateway_message::Message::Revocations(revoked)) => {
                     if let Some(tls) = self.settings.transport.tls() {
-                        tls.revoke(if revoked.ids.is_empty() { revoked.serials } else { revoked.ids });
+                        tls.revoke(revoked);
                     }
                 }
                 Some(gateway_message::Message::SessionEnded(ended)) => {

@@ -3,7 +3,9 @@
 use super::actor;
 use super::addresses_of;
 use super::authority;
+use super::issue_time;
 use super::present;
+use super::revoked_until;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::certificates::facts_of;
@@ -16,6 +18,7 @@ use sdm_proto::tls;
 use sdm_proto::tls::CertificateInfo;
 use sdm_proto::tls::Principal;
 use sdm_proto::wire::v1;
+use sdm_state::State;
 use sdm_state::certificates::key_of;
 use sdm_state::tables::cluster::certificates::CertificateChange;
 use std::time::Duration;
@@ -33,8 +36,10 @@ pub(crate) async fn issue_certificate(
         seconds => Duration::from_secs(seconds),
     };
     let key = tls::requested_key(&request.request_pem)?;
-    let (certificate, identity) = authority.sign(&key, &principal, &request.hosts, lifetime)?;
-    let certificate = facts_of(&certificate, core.view().state.meta.feature_level);
+    let view = Call::begin(core).read().await?;
+    let now_unix = issue_time(&view.state, &principal);
+    let (certificate, identity) = authority.sign_at(now_unix, &key, &principal, &request.hosts, lifetime)?;
+    let certificate = facts_of(&certificate, view.state.meta.feature_level);
     propose(core, CertificateChange::Issue { certificate, by: actor() }).await?;
     Ok(v1::IssueCertificateResponse { identity: Some(identity) })
 }
@@ -48,6 +53,7 @@ pub(crate) async fn renew_certificate(
     let view = Call::begin(core).read().await?;
     let state = &view.state;
     let level = view.state.meta.feature_level;
+    refuse_revoked(state, &old)?;
     // The holder cannot choose hosts: it gets only the one at which the cluster calls it.
     let addresses = addresses_of(state, &old.principal);
     if !request.address.is_empty() && !addresses.contains(&request.address.as_str()) {
@@ -56,14 +62,25 @@ pub(crate) async fn renew_certificate(
     }
     let mut moved = CertificateInfo::clone(&old);
     moved.hosts.extend(addresses.iter().filter_map(|address| old.missing_host(address)));
-    let (new, certificate_pem) = match authority.renew(&moved) {
+    let now_unix = issue_time(state, &old.principal);
+    let (new, certificate_pem) = match authority.renew_at(now_unix, &moved) {
         // A host that cannot be added must not let the certificate expire.
-        Err(_) if request.address.is_empty() => authority.renew(&old),
+        Err(_) if request.address.is_empty() => authority.renew_at(now_unix, &old),
         renewed => renewed,
     }?;
-    let old = key_of(state, &facts_of(&old, level));
-    propose(core, CertificateChange::Renew { old, certificate: facts_of(&new, level) }).await?;
+    let key = key_of(state, &facts_of(&old, level));
+    let view = propose(core, CertificateChange::Renew { old: key, certificate: facts_of(&new, level) }).await?;
+    // The state checks only certificates that have a row, and a revocation may have committed meanwhile.
+    refuse_revoked(&view.state, &old)?;
     Ok(v1::RenewCertificateResponse { certificate_pem })
+}
+
+fn refuse_revoked(state: &State, certificate: &CertificateInfo) -> Result<(), Refusal> {
+    if certificate.issued_unix() > revoked_until(state, &certificate.principal) {
+        return Ok(());
+    }
+    let message = format!("the certificate of {} was revoked", certificate.principal);
+    Err(Refusal::new(Class::Denied, Reason::CertificateRevoked, message))
 }
 
 pub(crate) async fn list_certificates(

@@ -7,12 +7,11 @@ use crate::services::cluster::status_checks::push_warnings;
 use sdm_proto::reason::Reason;
 use sdm_proto::tls;
 use sdm_proto::tls::Principal;
-use sdm_proto::tls::Role;
 use sdm_proto::wire::internal::v1::TlsStatus;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::plan::certificates::last_certificates;
 use sdm_state::tables::cluster::certificates::CertificateFacts;
-use std::collections::BTreeMap;
 use std::sync::PoisonError;
 
 const DAY_S: u64 = 86_400;
@@ -70,29 +69,22 @@ fn plain_text(members: Vec<(String, Option<TlsStatus>)>) -> Vec<(String, String)
     processes.into_iter().map(|process| (message(process), hint.to_owned())).collect()
 }
 
-/// The last certificate of each principal, if it needs attention: that of a member or worker of the cluster until it is
-/// replaced, and that of a client until it has expired.
+/// The last certificate of each principal, if it has expired or expires soon.
 fn due(state: &State, now: u64) -> impl Iterator<Item = &CertificateFacts> {
-    let mut last: BTreeMap<&Principal, &CertificateFacts> = BTreeMap::new();
-    for facts in state.certificates.values().filter(|row| row.revoked.is_none()).map(|row| &row.facts) {
-        let known = last.entry(&facts.principal).or_insert(facts);
-        if facts.expires_unix > known.expires_unix {
-            *known = facts;
-        }
-    }
-    last.into_values().filter(move |facts| {
-        let name = facts.principal.name.as_str();
-        facts.expires_unix <= now + CERTIFICATE_WARNING_S.min(facts.lifetime_ms / 4000)
-            && match facts.principal.role {
-                Role::Member => state.members.values().any(|member| member.name.as_str() == name),
-                Role::Worker => state.workers.values().any(|worker| worker.identity.name.as_str() == name),
-                _ => facts.expires_unix > now,
-            }
-    })
+    let last = last_certificates(state).into_iter().map(|row| &row.facts);
+    last.filter(move |facts| facts.expires_unix <= now + CERTIFICATE_WARNING_S.min(facts.lifetime_ms / 4000))
 }
 
 fn warning(state: &State, facts: &CertificateFacts, now: u64) -> (String, String) {
     let (principal @ Principal { role, name }, date) = (&facts.principal, tls::date_text(facts.expires_unix));
+    if facts.expires_unix <= now && !role.is_server() {
+        let hint = format!(
+            "if it is in /etc/sdm/tls on a member's host, run `sdm cert renew --all` there; otherwise create a new \
+             identity with `sdm cert issue {name} --role {role} --dir NEW_DIR`, and put that directory in place of the \
+             old one; if it is unused: sdm cert revoke {principal}"
+        );
+        return (format!("the certificate of {principal} expired at {date}"), hint);
+    }
     if facts.expires_unix <= now {
         let addresses = addresses_of(state, principal);
         let host = addresses.first().and_then(|address| address.rsplit_once(':')).map_or("HOST", |(host, _)| host);
@@ -105,7 +97,10 @@ fn warning(state: &State, facts: &CertificateFacts, now: u64) -> (String, String
     let hint = if role.is_server() {
         format!("automatic renewal has not succeeded; check that {role} {name} is running, and read its log")
     } else {
-        format!("run `sdm cert renew` with that identity; if it is unused: sdm cert revoke {principal}")
+        format!(
+            "run `sdm cert renew` with that identity; if it is in /etc/sdm/tls, read `journalctl -u sdm-renew` on its \
+             host; if it is unused: sdm cert revoke {principal}"
+        )
     };
     (format!("the certificate of {principal} expires at {date}"), hint)
 }

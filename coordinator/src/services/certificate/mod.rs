@@ -32,7 +32,22 @@ fn authority(core: &Core) -> Result<Arc<Authority>, Refusal> {
         Refusal::new(Class::Precondition, Reason::TlsNotEnabled, "this member runs without TLS")
             .hint("create a CA with `sdm cert ca DIR`; `sdm cert --help` shows the next steps")
     };
-    core.transport().tls().ok_or_else(no_tls)?.authority()
+    let authority = core.transport().tls().ok_or_else(no_tls)?.authority();
+    if authority.is_err() && core.inner.is_witness {
+        // This class makes clients try the next member.
+        let message = format!("member {} is a witness, and cannot sign certificates", core.member_name());
+        return Err(Refusal::new(Class::Unavailable, Reason::NoCaKey, message).hint("use another member as endpoint"));
+    }
+    authority
+}
+
+/// The time of issue of a new certificate. It is after the principal's revocation, even if this member's clock is behind.
+fn issue_time(state: &State, principal: &Principal) -> u64 {
+    tls::unix_now().max(revoked_until(state, principal) + 1)
+}
+
+fn revoked_until(state: &State, principal: &Principal) -> u64 {
+    state.revoked_principals.get(&principal.to_string()).map_or(0, |row| row.issued_until_unix)
 }
 
 /// The addresses of the members or workers that act as this principal.

@@ -9,6 +9,7 @@ use crate::request::certificates::facts_of;
 use crate::request::certificates::propose;
 use crate::request::mutation::REASON_BYTES_MAX;
 use crate::request::mutation::check_length;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -23,6 +24,10 @@ use sdm_state::tables::cluster::certificates::CertificateChange;
 use sdm_state::tables::cluster::certificates::CertificateFacts;
 use sdm_state::tables::cluster::certificates::Revocation;
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The principal that `sdm init` creates for the first host.
+const FIRST_ADMIN: &str = "admin/admin";
 
 pub(crate) async fn revoke_certificate(
     core: &Core,
@@ -47,19 +52,44 @@ pub(crate) async fn revoke_certificate(
         )));
     }
     if !request.force && principal.role.is_server() {
-        protect_member(&view.state, &principal, is_selected)?;
+        protect_member(&view.state, &principal, only.as_ref())?;
     }
     let revocation = Revocation { by: actor(), reason: request.reason };
+    let issued_until_unix = (only.is_none() && level >= LEVEL_11).then(tls::unix_now);
     let change = match only.clone() {
         Some(certificate) => CertificateChange::Revoke { certificate, revocation },
-        None => CertificateChange::RevokePrincipal { principal: principal.clone(), revocation },
+        None => CertificateChange::RevokePrincipal { principal: principal.clone(), revocation, issued_until_unix },
     };
     let view = propose(core, change).await?;
+    // Certificates state whole seconds, and one that is signed elsewhere after this call must be later.
+    if issued_until_unix == Some(tls::unix_now()) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
     let rows = || certificates_of(&view.state, &principal);
     Ok(v1::RevokeCertificateResponse {
         revoked: rows().filter(|row| is_selected(&row.facts)).map(present).collect(),
         remaining: rows().filter(|row| is_valid(row)).map(present).collect(),
+        principal: principal.to_string(),
+        issued_until_unix: issued_until_unix.unwrap_or_default(),
+        host_clients: if only.is_none() { host_clients(&view.state, &principal) } else { Vec::new() },
     })
+}
+
+/// The clients that the manual creates on the host of a member or worker, such as `admin/kvm3` and
+/// `fence/pacemaker-kvm3`. The cluster does not know which host has `admin/admin`.
+fn host_clients(state: &State, server: &Principal) -> Vec<String> {
+    if !server.role.is_server() {
+        return Vec::new();
+    }
+    let suffix = format!("-{}", server.name);
+    let mut found = BTreeSet::new();
+    for client in state.certificates.values().filter(|row| is_valid(row)).map(|row| &row.facts.principal) {
+        let is_named = client.name == server.name || client.name.ends_with(&suffix);
+        if !client.role.is_server() && (is_named || client.to_string() == FIRST_ADMIN) {
+            found.insert(client.to_string());
+        }
+    }
+    found.into_iter().collect()
 }
 
 /// Returns the principal, and one of its certificates if the target is a serial number.
@@ -81,9 +111,17 @@ fn find(state: &State, target: &str) -> Result<(Principal, Option<CertificateFac
     match Vec::from_iter(named).as_slice() {
         &[principal] => Ok((principal.clone(), None)),
         [] => {
+            // A restored cluster does not know the principals that were created after its backup.
+            if state.meta.feature_level >= LEVEL_11
+                && let Some((role, name)) = target.split_once('/')
+                && let Ok(role) = role.parse()
+            {
+                return Ok((Principal::new(role, name)?, None));
+            }
             let message = format!("the cluster knows no certificate with the serial number or name {target:.128}");
             Err(Refusal::new(Class::NotFound, Reason::CertificateNotFound, message).hint(
-                "see `sdm cert list`; revoke a certificate that is not listed with `sdm cert revoke --file cert.pem`",
+                "see `sdm cert list`; revoke a certificate that is not listed by its ROLE/NAME, or with \
+                 `sdm cert revoke --file cert.pem`",
             ))
         }
         several => {
@@ -96,15 +134,18 @@ fn find(state: &State, target: &str) -> Result<(Principal, Option<CertificateFac
 
 /// A member uses its newest certificate, and keeps older connections open with its earlier one. `sdm serve` also
 /// stops the member when the worker of the same name is refused.
-fn protect_member(
-    state: &State,
-    principal: &Principal,
-    is_selected: impl Fn(&CertificateFacts) -> bool,
-) -> Result<(), Refusal> {
+fn protect_member(state: &State, principal: &Principal, only: Option<&CertificateFacts>) -> Result<(), Refusal> {
     let name = &principal.name;
     let newest = certificates_of(state, principal).filter(|row| is_valid(row)).max_by_key(|row| row.recorded_ms);
     let is_member = state.members.values().any(|member| member.name.as_str() == name);
-    if !is_member || !newest.is_some_and(|row| is_selected(&row.facts)) {
+    let is_in_use = match (newest, only) {
+        (Some(newest), Some(only)) => only.is_same(&newest.facts),
+        (Some(_), None) => true,
+        (None, Some(_)) => false,
+        // The member may use a certificate that is not recorded yet.
+        (None, None) => principal.role == Role::Member && certificates_of(state, principal).next().is_none(),
+    };
+    if !is_member || !is_in_use {
         return Ok(());
     }
     let effect = match principal.role {

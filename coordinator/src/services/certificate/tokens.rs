@@ -3,6 +3,7 @@
 use super::actor;
 use super::api::needs_tls;
 use super::authority;
+use super::issue_time;
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::certificates::facts_of;
@@ -37,6 +38,10 @@ pub(crate) async fn create_join_token(
     request: v1::CreateJoinTokenRequest,
 ) -> Result<v1::CreateJoinTokenResponse, Refusal> {
     let roles = roles_of(request.roles.iter())?;
+    let is_witness = request.witness;
+    if is_witness && roles != [Role::Member] {
+        return Err(Refusal::new(Class::Invalid, Reason::BadRole, "a token for a witness has only the role member"));
+    }
     let name = Some(request.name).filter(|name| !name.is_empty());
     for role in &roles {
         match &name {
@@ -60,8 +65,9 @@ pub(crate) async fn create_join_token(
     // This member is known to be up.
     members.sort_by_key(|member| member.id != core.node_id());
     let endpoints = members.into_iter().map(|member| member.address.clone()).collect();
-    let token = JoinToken::new(fingerprint, endpoints, roles.clone(), name.clone())?;
-    let grant = Grant { hash: token.hash(), roles, name };
+    let mut token = JoinToken::new(fingerprint, endpoints, roles.clone(), name.clone())?;
+    token.is_witness = is_witness;
+    let grant = Grant { hash: token.hash(), roles, name, is_witness };
     let view = propose(core, CertificateChange::CreateToken { grant, ttl_ms, by: actor() }).await?;
     Ok(v1::CreateJoinTokenResponse {
         token: token.encode(),
@@ -111,7 +117,7 @@ pub(crate) async fn enroll(core: &Core, request: Request<v1::EnrollRequest>) -> 
     let hash = request.token.parse::<JoinToken>()?.hash();
     // The caller is anonymous, so nothing is signed before its token is known.
     let view = Call::begin(core).read().await?;
-    usable_token(&view.state, &hash)?;
+    let is_witness = usable_token(&view.state, &hash)?.grant.is_witness;
     let authority = authority(core)?;
     let roles = roles_of(request.requests.iter().map(|signing| &signing.role))?;
     let mut keys = blake3::Hasher::new();
@@ -121,7 +127,12 @@ pub(crate) async fn enroll(core: &Core, request: Request<v1::EnrollRequest>) -> 
         let principal = Principal::new(role, &request.name)?;
         let key = tls::requested_key(&signing.request_pem)?;
         keys.update(role.to_string().as_bytes()).update(&key);
-        let (certificate, identity) = authority.sign(&key, &principal, &request.hosts, tls::LIFETIME_DEFAULT)?;
+        let now_unix = issue_time(&view.state, &principal);
+        let (certificate, mut identity) =
+            authority.sign_at(now_unix, &key, &principal, &request.hosts, tls::LIFETIME_DEFAULT)?;
+        if is_witness {
+            identity.ca_key_pem.clear();
+        }
         certificates.push(facts_of(&certificate, view.state.meta.feature_level));
         identities.push(identity);
     }
@@ -148,6 +159,7 @@ fn present(row: &certificates::JoinToken, clock_ms: u64) -> v1::JoinToken {
         name: row.grant.name.clone().unwrap_or_default(),
         state: state.to_owned(),
         remaining_ms,
+        witness: row.grant.is_witness,
         created_by: row.created_by.clone(),
         used_by: row.used.as_ref().map(|used| used.name.clone()).unwrap_or_default(),
     }

@@ -58,6 +58,7 @@ pub(super) fn workers_of_changed_rows(state: &State, other: &State) -> BTreeSet<
         forgotten: _,
         certificates: _,
         join_tokens: _,
+        revoked_principals: _,
         gc_plans: _,
         hashes: _,
         events: _,

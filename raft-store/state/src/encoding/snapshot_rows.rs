@@ -17,6 +17,7 @@ use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::cluster::certificates::Certificate;
 use crate::tables::cluster::certificates::JoinToken;
+use crate::tables::cluster::certificates::RevokedPrincipal;
 use crate::tables::cluster::certificates::token_id;
 use crate::tables::cluster::members::Member;
 use crate::tables::cluster::state_hashes::HashPoint;
@@ -76,6 +77,7 @@ enum Row {
     Replica(Box<Replica>),
     Definition(Box<DefinedVm>),
     VmVersion(Box<VmVersion>),
+    RevokedPrincipal(RevokedPrincipal),
 }
 
 /// A decoded row. Decoding needs no state, so it can run on a separate thread.
@@ -129,6 +131,7 @@ enum RowRef<'a> {
     Replica(&'a Replica),
     Definition(&'a DefinedVm),
     VmVersion(&'a VmVersion),
+    RevokedPrincipal(&'a RevokedPrincipal),
 }
 
 impl RowRef<'_> {
@@ -178,6 +181,7 @@ impl State {
             .chain(self.replicas.values().map(RowRef::Replica))
             .chain(self.definitions.values().map(RowRef::Definition))
             .chain(self.vm_versions.values().map(RowRef::VmVersion))
+            .chain(self.revoked_principals.values().map(RowRef::RevokedPrincipal))
             .map(|row| encode_row(row.reader_level(), &row))
     }
 
@@ -227,6 +231,7 @@ impl State {
             Row::Forgotten(forgotten) => self.put_forgotten(forgotten),
             Row::Certificate(row) => self.certificates.put(row.facts.id(), row),
             Row::JoinToken(row) => self.join_tokens.put(token_id(&row.grant.hash), row),
+            Row::RevokedPrincipal(row) => self.revoked_principals.put(row.principal.to_string(), row),
             Row::Run(run) => put_run(self, run),
             Row::SavedDisk(row) => self.saved_disks.put((row.disk, row.vm), row),
             Row::Allocation(row) => extents::put_allocation(self, row),

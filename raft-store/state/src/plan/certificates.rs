@@ -10,11 +10,14 @@ use crate::tables::cluster::certificates::JOIN_TOKENS_MAX;
 use crate::tables::cluster::certificates::JoinToken;
 use crate::tables::cluster::certificates::TokenUse;
 use crate::tables::cluster::certificates::token_id;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::principal::Principal;
 use sdm_proto::principal::Role;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 /// The live certificates that a principal can obtain without an admin, so that it cannot fill the table. Automatic
 /// renewal needs two.
@@ -50,7 +53,15 @@ pub fn check(state: &State, change: &CertificateChange) -> Result<(), Refusal> {
         }
         // A full table must not prevent a revocation.
         CertificateChange::Revoke { certificate, .. } => check_room(state, [certificate], 2 * CERTIFICATES_MAX),
-        CertificateChange::RevokePrincipal { .. } => Ok(()),
+        CertificateChange::RevokePrincipal { principal, issued_until_unix, .. } => {
+            let adds_row = issued_until_unix.is_some() && !state.revoked_principals.contains(&principal.to_string());
+            if !adds_row || state.revoked_principals.len() < CERTIFICATES_MAX {
+                return Ok(());
+            }
+            let message = format!("the limit of {CERTIFICATES_MAX} revoked names is reached");
+            Err(Refusal::new(Class::Exhausted, Reason::TooManyCertificates, message)
+                .hint("revoke each certificate by its serial number, which `sdm cert list` shows"))
+        }
         CertificateChange::CreateToken { .. } => {
             if state.join_tokens.values().filter(|row| row.is_kept(state.meta.clock_ms)).count() < JOIN_TOKENS_MAX {
                 return Ok(());
@@ -78,6 +89,32 @@ pub fn key_of(state: &State, facts: &CertificateFacts) -> String {
 /// The certificates of a principal.
 pub fn certificates_of<'a>(state: &'a State, principal: &'a Principal) -> impl Iterator<Item = &'a Certificate> {
     state.certificates.values().filter(move |row| row.facts.principal == *principal)
+}
+
+/// The certificate of each principal that expires last, unless it is revoked or belongs to a removed host. Something
+/// depends on each of them, so `sdm status` reports their expiry.
+#[must_use]
+pub fn last_certificates(state: &State) -> Vec<&Certificate> {
+    let mut last: BTreeMap<&Principal, &Certificate> = BTreeMap::new();
+    for row in state.certificates.values().filter(|row| row.revoked.is_none()) {
+        let known = last.entry(&row.facts.principal).or_insert(row);
+        if row.facts.expires_unix > known.facts.expires_unix {
+            *known = row;
+        }
+    }
+    last.retain(|principal, _| !principal.role.is_server() || is_host(state, principal));
+    last.into_values().collect()
+}
+
+/// The keys of the rows to prune. From level 11, a principal's last certificate stays until it is replaced or revoked.
+pub(crate) fn obsolete(state: &State) -> Vec<String> {
+    let old = state.certificates.iter().filter(|(_, row)| !row.is_kept(state.meta.clock_ms));
+    let mut keys: Vec<String> = old.map(|(key, _)| key.clone()).collect();
+    if state.meta.feature_level >= LEVEL_11 && !keys.is_empty() {
+        let last: BTreeSet<String> = last_certificates(state).iter().map(|row| row.facts.id()).collect();
+        keys.retain(|key| !last.contains(key));
+    }
+    keys
 }
 
 /// The token whose secret has this hash, if it has neither expired nor been revoked.
@@ -127,12 +164,16 @@ fn check_enrollment(
 
 /// A running host may have no recorded certificate yet, or may still use the shared secret.
 fn is_taken(state: &State, principal: &Principal) -> bool {
-    let is_host = match principal.role {
+    is_host(state, principal) || certificates_of(state, principal).any(|row| row.is_live(state.meta.clock_ms))
+}
+
+/// Whether a member or worker of the cluster acts as this principal.
+fn is_host(state: &State, principal: &Principal) -> bool {
+    match principal.role {
         Role::Member => state.members.values().any(|member| member.name.as_str() == principal.name),
         Role::Worker => state.workers.values().any(|worker| worker.identity.name.as_str() == principal.name),
         Role::Admin | Role::Operator | Role::Viewer | Role::Fence => false,
-    };
-    is_host || certificates_of(state, principal).any(|row| row.is_live(state.meta.clock_ms))
+    }
 }
 
 fn check_share(state: &State, new: &CertificateFacts) -> Result<(), Refusal> {
@@ -152,10 +193,11 @@ fn check_room<'a>(
     limit: usize,
 ) -> Result<(), Refusal> {
     let new = certificates.into_iter().filter(|facts| !state.certificates.contains(&key_of(state, facts))).count();
-    if new == 0 || new + state.certificates.values().filter(|row| row.is_kept(state.meta.clock_ms)).count() <= limit {
+    if new == 0 || new + state.certificates.len() - obsolete(state).len() <= limit {
         return Ok(());
     }
     let message = format!("the limit of {limit} certificates is reached");
-    Err(Refusal::new(Class::Exhausted, Reason::TooManyCertificates, message)
-        .hint("a certificate stops counting about a week after it expires"))
+    Err(Refusal::new(Class::Exhausted, Reason::TooManyCertificates, message).hint(
+        "revoke expired certificates; one that is replaced or revoked stops counting about a week after it expires",
+    ))
 }

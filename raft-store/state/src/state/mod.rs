@@ -32,6 +32,7 @@ use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::cluster::certificates::Certificate;
 use crate::tables::cluster::certificates::JoinToken;
+use crate::tables::cluster::certificates::RevokedPrincipal;
 use crate::tables::cluster::members::AnnouncedMember;
 use crate::tables::cluster::members::Member;
 use crate::tables::cluster::members::RemovedMember;
@@ -161,6 +162,8 @@ pub struct State {
     pub forgotten: Table<DomainId, Forgotten>,
     /// Certificates, by serial number.
     pub certificates: Table<String, Certificate>,
+    /// Revocations by name, by `ROLE/NAME`.
+    pub revoked_principals: Table<String, RevokedPrincipal>,
     /// Join tokens, by id.
     pub join_tokens: Table<String, JoinToken>,
     /// Recent garbage collection plans, by the index of the entry that made them.
@@ -236,6 +239,7 @@ impl State {
             ("replicas", self.replicas.len(), self.replicas.sum(with_text)),
             ("definitions", self.definitions.len(), self.definitions.sum(with_text)),
             ("vm versions", self.vm_versions.len(), self.vm_versions.sum(with_text)),
+            ("revoked principals", self.revoked_principals.len(), self.revoked_principals.sum(with_text)),
         ];
         for (name, _, sum) in later.iter().filter(|(_, rows, _)| *rows > 0) {
             hasher.update(name.as_bytes());

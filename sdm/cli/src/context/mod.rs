@@ -28,6 +28,7 @@ use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Backport;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -42,6 +43,7 @@ pub struct Context {
     pub shutdown: Shutdown,
     /// What the configuration file declares for this host's worker.
     pub qemu_backports: Vec<Backport>,
+    pub configuration_file: Option<PathBuf>,
     /// The deadline and duration of `--timeout`.
     expires: Option<(Instant, Duration)>,
 }
@@ -58,7 +60,16 @@ impl Context {
         let cluster = Cluster::new(addresses, secret, transport)?;
         let in_flight = InFlight::default();
         let parts = Arc::default();
-        Ok(Self { cluster, printer, in_flight, parts, shutdown, qemu_backports: Vec::new(), expires: None })
+        Ok(Self {
+            cluster,
+            printer,
+            in_flight,
+            parts,
+            shutdown,
+            qemu_backports: Vec::new(),
+            configuration_file: None,
+            expires: None,
+        })
     }
 
     /// Sets a timeout that starts now.

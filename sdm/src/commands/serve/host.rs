@@ -68,7 +68,7 @@ pub fn add_defaults(configuration: &mut Configuration) {
 }
 
 impl Host {
-    /// Validates the values of these sections, without changing a file or opening a port or a data directory.
+    /// Validates the values of these sections, without changing a file, opening a port or locking a data directory.
     pub async fn check(mut configuration: Configuration, sections: &[Section]) -> Result<Self, Failure> {
         add_defaults(&mut configuration);
         let mut member = None;
@@ -83,6 +83,7 @@ impl Host {
             match command {
                 Command::Server(ServerCommand::Coordinator(command)) => {
                     let config = coordinator::resolve(&command, &global).await.map_err(located)?;
+                    coordinator::check_data_dir(&config).map_err(located)?;
                     let address = config.advertise.as_ref().unwrap_or(&config.listen);
                     let identity =
                         Identity::check(&*config.transport, Role::Member, config.name.as_str(), address, None);

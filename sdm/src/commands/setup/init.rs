@@ -79,11 +79,12 @@ async fn create(host: &NewHost, tokens: u8) -> Result<Initialized, Failure> {
     }
     let token = |_| JoinToken::new(authority.fingerprint(), vec![host.address(Role::Member)], host.roles.clone(), None);
     let tokens = (0..tokens).map(token).collect::<Result<Vec<_>, _>>()?;
-    let grant = |token: &JoinToken| Grant { hash: token.hash(), roles: token.roles.clone(), name: None };
+    let grant =
+        |token: &JoinToken| Grant { hash: token.hash(), roles: token.roles.clone(), name: None, is_witness: false };
     let join_tokens = tokens.iter().map(grant).collect();
     prepare_first_start(&layout.data_dir(Role::Member), FirstStart::Bootstrap { certificates, join_tokens }).await?;
     Ok(Initialized {
-        host: host.complete(Some(Role::Admin), &[], false)?,
+        host: host.complete(Some(Role::Admin), &[], &[])?,
         admin_identity: layout.identity(Role::Admin),
         tokens: tokens.iter().map(JoinToken::encode).collect(),
     })

@@ -81,8 +81,11 @@ async fn join(command: JoinCommand, global: &GlobalOptions) -> Result<ExitCode, 
     let identities: Vec<_> = host.roles.iter().map(|role| (*role, layout.identity(*role))).collect();
     let hosts = std::slice::from_ref(&host.host);
     tls::enroll(&token, host.name.as_str(), hosts, &identities).await.map_err(with_start_hint)?;
+    let mut member_flags = Vec::new();
+    member_flags.extend(command.learner.then_some("learner"));
+    member_flags.extend(token.is_witness.then_some("witness"));
     // The keys are kept, and with the same keys the token can be used again.
-    let completed = host.complete(has_member.then_some(Role::Member), &token.endpoints, command.learner);
+    let completed = host.complete(has_member.then_some(Role::Member), &token.endpoints, &member_flags);
     let undo = |_: &Failure| {
         for (_, dir) in &identities {
             _ = std::fs::remove_file(dir.join("cert.pem"));

@@ -487,3 +487,96 @@ fn root_sets_up_the_system_places_for_the_service_user() {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
 }
+
+#[test]
+fn two_hosts_and_a_witness_survive_the_loss_of_a_host() {
+    let fixture = Fixture::new();
+    let tokens = fixture.init();
+    let first = serve::ready(fixture.start("a"));
+    fixture.set_up("b", &["join", &tokens[0]]).result();
+    let token = fixture.on("a", "cert token create --witness").result();
+    fixture.set_up("w", &["join", text_of(&token, "token")]).result();
+    assert!(
+        !fixture.scratch.join("w/tls/member/ca-key.pem").exists() && !fixture.scratch.join("w/tls/worker").exists()
+    );
+    let _hosts = ["b", "w"].map(|name| fixture.start(name));
+    fixture.await_hosts(3, 2);
+    let await_status = |wanted: &dyn Fn(&Value) -> bool| {
+        until("the status is as expected", || {
+            let status: Value = serde_json::from_str(&fixture.on("w", "status").stdout).unwrap_or_default();
+            if wanted(&status) { Ok(status) } else { Err(status.to_string()) }
+        })
+    };
+    let status = await_status(&|status| status["tolerated_failures"] == 1);
+    assert_eq!(status["members"][2]["witness"], true, "{status}");
+    until("the leader knows the witness", || {
+        let transfer = fixture.on("a", "member transfer-leader --to w");
+        if transfer.stderr.contains("MEMBER_IS_WITNESS") { Ok(()) } else { Err(format!("{transfer:?}")) }
+    });
+
+    // The witness passes a request for a certificate on to a member that has the CA's key.
+    let [second, witness] = [1, 2].map(|at| text_of(&status["members"][at], "address").to_owned());
+    let admin = fixture.scratch.join("a/tls/admin");
+    let through_witness = format!("--tls-dir {} --endpoints {witness},{second}", text(&admin));
+    drop(first);
+    await_status(&|status| status["has_quorum"] == true && status["leader"] == "b");
+    let ann = fixture.scratch.join("ann");
+    fixture.on("w", &format!("cert issue ann --role viewer --dir {} {through_witness}", text(&ann))).result();
+    fixture.on("w", &format!("cert renew --endpoints {second}")).result();
+}
+
+#[test]
+fn an_expired_identity_is_reported_until_the_host_renews_it_or_it_is_revoked() {
+    let fixture = Fixture::new();
+    fixture.init();
+    let _host = serve::ready(fixture.start("a"));
+    let expired = || {
+        let checks = fixture.on("a", "status").result()["checks"].as_array().cloned().unwrap_or_default();
+        let expired = checks.iter().filter(|check| check["code"] == "CERTIFICATE_EXPIRED");
+        expired.map(|check| text_of(check, "message").to_owned()).collect::<Vec<_>>()
+    };
+    let await_expired = |count: usize| {
+        until(
+            "status reports the expiry",
+            || if expired().len() == count { Ok(()) } else { Err(expired().join("; ")) },
+        );
+    };
+    let issue = |name: &str, dir: &str, lifetime: &str| {
+        let dir = fixture.scratch.join("a/tls").join(dir);
+        fixture.on("a", &format!("cert issue {name} --role fence --dir {} --lifetime {lifetime}", text(&dir))).result();
+    };
+    issue("pacemaker-a", "fence", "1s");
+    issue("leaked", "leaked", "1s");
+    issue("moved", "fence.old", "1s");
+    await_expired(3);
+    fixture.on("a", "cert revoke fence/leaked").result();
+    await_expired(2);
+
+    let before = ["admin", "fence", "leaked", "fence.old"].map(|dir| fixture.certificate("a", dir));
+    fixture.on("a", "cert renew --all").refusal().says(6, "CERTIFICATE_EXPIRED", &["fence/leaked", "revoked"]);
+    let after = ["admin", "fence", "leaked", "fence.old"].map(|dir| fixture.certificate("a", dir));
+    assert_eq!([0, 1, 2, 3].map(|at| before[at] != after[at]), [false, true, false, false]);
+
+    // An identity that is due, but has not expired: it was issued 300 days ago.
+    for dir in ["fence", "leaked"] {
+        std::fs::remove_dir_all(fixture.scratch.join("a/tls").join(dir)).unwrap();
+    }
+    let (admin, day) = (&before[0], 86_400);
+    let authority = Authority::open(&fixture.scratch.join("a/tls/member")).unwrap();
+    let (_, aged) = authority.renew_at(unix_now() - 300 * day, admin).unwrap();
+    std::fs::write(fixture.scratch.join("a/tls/admin/cert.pem"), aged).unwrap();
+    assert_eq!(fixture.on("a", "cert renew --all").result()["renewed"][0]["name"], "admin");
+    assert!(fixture.certificate("a", "admin").remaining() > Duration::from_secs(364 * day));
+}
+
+#[test]
+fn config_check_refuses_the_data_directory_of_another_member() {
+    let fixture = Fixture::new();
+    fixture.init();
+    serve::stop(serve::ready(fixture.start("a")));
+    let other = fixture.scratch.join("other");
+    let ca = fixture.scratch.join("a/tls/member");
+    fixture.on("a", &format!("cert issue z --role member --dir {} --ca-dir {}", text(&other), text(&ca))).result();
+    let renamed = format!("config check --set member.name=z --set member.tls_dir={}", text(&other));
+    fixture.on("a", &renamed).refusal().says(4, "ANOTHER_NAME", &[]);
+}

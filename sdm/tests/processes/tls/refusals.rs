@@ -133,6 +133,43 @@ fn revocation_ends_open_streams_at_members_and_workers() {
 }
 
 #[test]
+fn a_revocation_by_name_refuses_earlier_certificates_that_the_cluster_has_never_seen() {
+    let cluster = Cluster::start(&Topology::standard().tls());
+    let admin = cluster.sdm();
+    let unseen = cluster.identity(Role::Operator, "ci");
+    let revoked = admin.run(&["cert", "revoke", "operator/ci"]);
+    assert!(revoked.code == 0 && revoked.stderr.contains("has seen no certificate"), "{revoked:?}");
+    await_refusal(&cluster.sdm_with(unseen.clone()), "CERTIFICATE_REVOKED");
+    cluster.sdm_with(unseen.clone()).refused(&["cert", "renew"]).says(DENIED, "CERTIFICATE_REVOKED", &[]);
+    let runtime = runtime();
+    until("the worker refuses it too", || {
+        let answer = runtime.block_on(async {
+            let mut transfers = TransferServiceClient::new(channel(&cluster, "host-1", &unseen));
+            transfers.get_transfer_features(v1::GetTransferFeaturesRequest::default()).await
+        });
+        match answer.map_err(|status| from_status(&status).reason) {
+            Err(reason) if reason == "CERTIFICATE_REVOKED" => Ok(()),
+            answer => Err(format!("{answer:?}")),
+        }
+    });
+
+    // Later certificates work at once, whether the cluster signs them or not.
+    let ca = cluster.ca_dir();
+    for (dir, options) in [("signed-inside", &[][..]), ("signed-outside", &["--ca-dir", text(&ca)])] {
+        let dir = cluster.path(dir);
+        admin.done(&[&["cert", "issue", "ci", "--role", "operator", "--dir", text(&dir)], options].concat());
+        cluster.sdm_with(dir).done(&["disk", "list"]);
+    }
+
+    for (name, role) in [("kvm3", "admin"), ("pacemaker-kvm3", "fence"), ("kvm33", "admin"), ("admin", "admin")] {
+        let dir = cluster.path(&format!("{role}-{name}"));
+        admin.done(&["cert", "issue", name, "--role", role, "--dir", text(&dir)]);
+    }
+    let clients = &admin.done(&["cert", "revoke", "member/kvm3"])["host_clients"];
+    assert_eq!(*clients, serde_json::json!(["admin/admin", "admin/kvm3", "fence/pacemaker-kvm3"]));
+}
+
+#[test]
 fn revocations_survive_a_restart_and_a_restore_and_no_key_is_stored() {
     let mut cluster = Cluster::start(&Topology::standard().hosts(&[]).tls());
     let (admin, identity) = (cluster.sdm(), cluster.identity(Role::Viewer, "vic"));

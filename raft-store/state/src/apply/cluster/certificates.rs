@@ -2,15 +2,18 @@
 
 use crate::plan::certificates::check;
 use crate::plan::certificates::key_of;
+use crate::plan::certificates::obsolete;
 use crate::state::State;
 use crate::tables::cluster::certificates::Certificate;
 use crate::tables::cluster::certificates::CertificateChange;
 use crate::tables::cluster::certificates::CertificateFacts;
 use crate::tables::cluster::certificates::JoinToken;
 use crate::tables::cluster::certificates::Revocation;
+use crate::tables::cluster::certificates::RevokedPrincipal;
 use crate::tables::cluster::certificates::token_id;
 use crate::tables::events::Kind;
 use crate::tables::reply::Reply;
+use sdm_proto::principal::Principal;
 use sdm_proto::refusal::Refusal;
 
 pub(in crate::apply) fn change_certificates(state: &mut State, change: &CertificateChange) -> Result<Reply, Refusal> {
@@ -38,9 +41,12 @@ pub(in crate::apply) fn change_certificates(state: &mut State, change: &Certific
             record(state, certificate, "");
             revoke(state, &key_of(state, certificate), revocation);
         }
-        CertificateChange::RevokePrincipal { principal, revocation } => {
+        CertificateChange::RevokePrincipal { principal, revocation, issued_until_unix } => {
             for (key, _) in state.certificates.clone().iter().filter(|(_, row)| row.facts.principal == *principal) {
                 revoke(state, key, revocation);
+            }
+            if let Some(issued_until_unix) = *issued_until_unix {
+                revoke_principal(state, principal, revocation, issued_until_unix);
             }
         }
         CertificateChange::CreateToken { grant, ttl_ms, by } => {
@@ -62,8 +68,8 @@ pub(in crate::apply) fn change_certificates(state: &mut State, change: &Certific
 
 fn prune(state: &mut State) {
     let clock_ms = state.meta.clock_ms;
-    for (serial, _) in state.certificates.clone().iter().filter(|(_, row)| !row.is_kept(clock_ms)) {
-        state.certificates.remove(serial);
+    for key in obsolete(state) {
+        state.certificates.remove(&key);
     }
     for (id, _) in state.join_tokens.clone().iter().filter(|(_, row)| !row.is_kept(clock_ms)) {
         state.join_tokens.remove(id);
@@ -91,18 +97,32 @@ fn record(state: &mut State, facts: &CertificateFacts, by: &str) {
 
 fn revoke(state: &mut State, key: &String, revocation: &Revocation) {
     let Some(row) = state.certificates.get(key).filter(|row| row.revoked.is_none()).cloned() else { return };
-    let (principal, Revocation { by, reason }) = (&row.facts.principal, revocation);
-    let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-    let text = format!("of {principal}, revoked by {by}{reason}");
+    let principal = &row.facts.principal;
+    let text = revocation_text(principal, revocation);
     state.emit_event(Kind::CertificateRevoked, format!("cert/{}", row.facts.serial), None, text);
     // Repeating the enrollment would certify the revoked key again.
     for (id, token) in state.join_tokens.clone().iter() {
         let has_enrolled = token.used.as_ref().is_some_and(|used| used.name == principal.name);
         if has_enrolled && token.grant.roles.contains(&principal.role) && token.expires_ms > state.meta.clock_ms {
-            revoke_token(state, id, by);
+            revoke_token(state, id, &revocation.by);
         }
     }
     state.certificates.put(key.clone(), Certificate { revoked: Some(revocation.clone()), ..row });
+}
+
+fn revoke_principal(state: &mut State, principal: &Principal, revocation: &Revocation, issued_until_unix: u64) {
+    let key = principal.to_string();
+    if state.revoked_principals.get(&key).is_some_and(|row| row.issued_until_unix >= issued_until_unix) {
+        return;
+    }
+    let text = format!("all {}", revocation_text(principal, revocation));
+    state.emit_event(Kind::CertificateRevoked, format!("cert/{key}"), None, text);
+    state.revoked_principals.put(key, RevokedPrincipal { principal: principal.clone(), issued_until_unix });
+}
+
+fn revocation_text(principal: &Principal, Revocation { by, reason }: &Revocation) -> String {
+    let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    format!("of {principal}, revoked by {by}{reason}")
 }
 
 fn revoke_token(state: &mut State, id: &String, by: &str) {

@@ -69,7 +69,7 @@ impl Certificate {
         self.revoked.is_none() && clock_ms < self.recorded_ms.saturating_add(self.facts.lifetime_ms)
     }
 
-    /// Whether the row is still needed. An expired certificate is listed for a while: for an hour, which covers
+    /// Whether the row is recent. An expired certificate is listed for a while: for an hour, which covers
     /// differences between clocks, and for its lifetime again, up to a week.
     #[must_use]
     pub fn is_kept(&self, clock_ms: u64) -> bool {
@@ -86,6 +86,15 @@ pub struct Revocation {
     pub reason: String,
 }
 
+/// Refuses the earlier certificates of a principal, also those without a row. It is never pruned, because the lifetime
+/// of such a certificate is unknown.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RevokedPrincipal {
+    pub principal: Principal,
+    /// The latest time of issue that is refused, in seconds since 1970.
+    pub issued_until_unix: u64,
+}
+
 /// What a join token grants.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Grant {
@@ -94,6 +103,9 @@ pub struct Grant {
     pub roles: Vec<Role>,
     /// The only name that may enroll; `None` allows any.
     pub name: Option<String>,
+    /// Whether the member gets its identity without the CA's key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_witness: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -151,6 +163,9 @@ pub enum CertificateChange {
     RevokePrincipal {
         principal: Principal,
         revocation: Revocation,
+        /// The time of the request, which also revokes the certificates that have no row. `None` below level 11.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        issued_until_unix: Option<u64>,
     },
     CreateToken {
         grant: Grant,
@@ -164,6 +179,20 @@ pub enum CertificateChange {
 }
 
 impl CertificateChange {
+    /// Whether it has a field that release 0.4 would ignore.
+    pub(crate) fn needs_level_11(&self) -> bool {
+        match self {
+            Self::RevokePrincipal { issued_until_unix, .. } => issued_until_unix.is_some(),
+            Self::CreateToken { grant, .. } => grant.is_witness,
+            Self::Observe { .. }
+            | Self::Issue { .. }
+            | Self::Renew { .. }
+            | Self::Enroll { .. }
+            | Self::Revoke { .. }
+            | Self::RevokeToken { .. } => false,
+        }
+    }
+
     /// Whether it has a certificate's issuer or the role `fence`, which release 0.2 does not know.
     pub(crate) fn needs_level_9(&self) -> bool {
         let is_new = |facts: &CertificateFacts| !facts.issuer.is_empty() || facts.principal.role == Role::Fence;

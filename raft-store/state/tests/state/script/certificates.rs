@@ -1,4 +1,4 @@
-//! Script commands for certificates and join tokens. Each prints the rows of both tables.
+//! Script commands for certificates and join tokens. Each prints the rows of their tables.
 
 use super::Script;
 use super::refusal_words;
@@ -39,10 +39,19 @@ pub fn certificate_change(words: &[&str]) -> Option<Change> {
         ["cert", "issue", serial, holder] => Change::Issue { certificate: facts(serial, holder), by },
         ["cert", "renew", old, serial, holder] => Change::Renew { old: old.into(), certificate: facts(serial, holder) },
         ["cert", "revoke", serial, holder] => Change::Revoke { certificate: facts(serial, holder), revocation },
-        ["cert", "revoke", holder] => Change::RevokePrincipal { principal: principal(holder), revocation },
+        ["cert", "revoke", holder] => {
+            Change::RevokePrincipal { principal: principal(holder), revocation, issued_until_unix: None }
+        }
+        ["cert", "revoke", holder, "until", time] => {
+            Change::RevokePrincipal { principal: principal(holder), revocation, issued_until_unix: time.parse().ok() }
+        }
         ["token", "create", token, role, ref name @ ..] => {
             let (roles, name) = (vec![role.parse().expect("a role")], name.first().map(ToString::to_string));
-            Change::CreateToken { grant: Grant { hash: hash(token), roles, name }, ttl_ms: HOUR_MS, by }
+            Change::CreateToken {
+                grant: Grant { hash: hash(token), roles, name, is_witness: false },
+                ttl_ms: HOUR_MS,
+                by,
+            }
         }
         ["token", "revoke", token] => Change::RevokeToken { id: token_id(&hash(token)), by },
         ["token", "use", token, "key", key, serial, holder] => {
@@ -82,6 +91,9 @@ impl Script {
             let condition = if row.revoked.is_some() { "revoked" } else { live };
             let issuer = if row.facts.issuer.is_empty() { String::new() } else { format!("@{}", row.facts.issuer) };
             _ = writeln!(out, "  cert {}{issuer} of {}: {condition}", row.facts.serial, row.facts.principal);
+        }
+        for (principal, row) in state.revoked_principals.iter() {
+            _ = writeln!(out, "  {principal}: revoked until {}", row.issued_until_unix);
         }
         for row in state.join_tokens.values() {
             let used = row.used.as_ref().map_or("unused".to_owned(), |used| format!("used by {}", used.name));

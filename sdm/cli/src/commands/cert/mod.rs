@@ -1,5 +1,7 @@
-//! `sdm cert`: creates the CA, and issues, lists, renews and revokes certificates. `token` has the join tokens.
+//! `sdm cert`: creates the CA, and issues, lists and revokes certificates. `renew` renews them, and `token` has the
+//! join tokens.
 
+mod renew;
 mod token;
 
 pub use token::read_token;
@@ -53,7 +55,7 @@ pub enum CertCommand {
         all: bool,
     },
     /// Renew the certificate in --tls-dir, keeping its key; members and workers do this automatically
-    Renew,
+    Renew(renew::Renew),
     /// Permanently revoke certificates and close their connections
     Revoke(Revoke),
     /// Manage join tokens, with which new hosts and users obtain their certificates
@@ -88,7 +90,7 @@ pub struct Issue {
 
 #[derive(Args, Debug)]
 pub struct Revoke {
-    /// A serial number, or NAME or ROLE/NAME for all certificates of that principal
+    /// A serial number, or NAME or ROLE/NAME for all certificates that this principal has been issued so far
     #[arg(required_unless_present = "file", conflicts_with = "file")]
     target: Option<String>,
     /// Revoke the certificate in this file, even if the cluster has never seen it
@@ -116,7 +118,7 @@ impl CertCommand {
             }
             Self::Issue(issue) => issue.run(context).await,
             Self::List { all } => list(context, all).await,
-            Self::Renew => renew(context).await,
+            Self::Renew(renew) => renew.run(context).await,
             Self::Revoke(revoke) => revoke.run(context).await,
             Self::Token(command) => command.run(context).await,
             Self::Enroll(enroll) => enroll.run(context).await,
@@ -177,21 +179,19 @@ async fn list(context: &Context, all: bool) -> Result<ExitCode, Failure> {
     context.printer.print(&list)
 }
 
-async fn renew(context: &Context) -> Result<ExitCode, Failure> {
-    let identity = context.cluster.tls().ok_or_else(|| {
-        Refusal::new(Class::Invalid, Reason::Usage, "there is no identity to renew")
-            .hint("pass its directory with --tls-dir (or SDM_TLS_DIR)")
-    })?;
-    let ask = async |link| services::certificates(link).renew_certificate(v1::RenewCertificateRequest::default()).await;
-    let certificate = identity.replace_certificate(&context.cluster.call(ask).await?.certificate_pem)?;
-    context.printer.print(&IdentityView::new(identity.dir(), &certificate))
-}
-
 impl Report for v1::RevokeCertificateResponse {
     fn text(&self) -> String {
         let principal = |item: &v1::Certificate| format!("{}/{}", item.role, item.name);
         let line = |item: &v1::Certificate| format!("Revoked certificate {} of {}.\n", item.serial, principal(item));
         let mut text: String = self.revoked.iter().map(line).collect();
+        if self.issued_until_unix > 0 {
+            let until = tls::date_text(self.issued_until_unix);
+            text += &format!("Every certificate of {} that was issued until {until} is refused.\n", self.principal);
+        }
+        if !self.host_clients.is_empty() {
+            let clients = self.host_clients.join(", ");
+            text += &format!("These identities stay valid. If that host has one of them, revoke it too: {clients}\n");
+        }
         if let Some(principal) = self.remaining.first().map(principal) {
             let left = plural(self.remaining.len() as u64, "valid certificate");
             text += &format!("{principal} still has {left}. To revoke all: sdm cert revoke {principal}\n");
@@ -209,7 +209,12 @@ impl Revoke {
             force: self.force,
         };
         let ask = async |link| services::certificates(link).revoke_certificate(request.clone()).await;
-        context.printer.print(&context.cluster.call(ask).await?)
+        let response = context.cluster.call(ask).await?;
+        if response.revoked.is_empty() {
+            let message = format!("the cluster has seen no certificate of {}", response.principal);
+            context.printer.warn(&message, "check the spelling with `sdm cert list`");
+        }
+        context.printer.print(&response)
     }
 }
 

@@ -31,7 +31,7 @@ pub enum TokenCommand {
     /// Create a single-use join token
     ///
     /// The token contains a secret, the members' addresses and the fingerprint of the CA. A token for a member also
-    /// grants the CA's key, so treat it like an admin's identity.
+    /// grants the CA's key, unless it is for a witness, so treat it like an admin's identity.
     Create(Create),
     /// List join tokens, without their secrets
     List,
@@ -47,6 +47,9 @@ pub struct Create {
     /// The role to grant: viewer, operator, admin, fence, member or worker; a host that runs both needs member,worker
     #[arg(long, value_name = "ROLE,...", value_delimiter = ',', default_value = "member,worker")]
     role: Vec<String>,
+    /// For a witness: a host with only a member, which prefers not to lead and does not get the CA's key
+    #[arg(long, conflicts_with = "role")]
+    witness: bool,
     /// The only name that may use the token; required for all roles but member and worker
     #[arg(long)]
     name: Option<String>,
@@ -69,7 +72,7 @@ impl Report for NewToken {
         let command = if is_host { format!("sdm join {token}") } else { format!("sdm cert enroll {token} --dir DIR") };
         format!(
             "Created join token {id} ({}). It can be used once, within {}. On the new host, run:\n\n  {command}\n",
-            roles.join(" and "),
+            if self.record.witness { "witness".to_owned() } else { roles.join(" and ") },
             age_text(remaining_ms.next_multiple_of(1000)),
         )
     }
@@ -78,13 +81,25 @@ impl Report for NewToken {
 impl TokenCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
-            Self::Create(Create { role: roles, name, ttl }) => {
+            Self::Create(Create { role, witness, name, ttl }) => {
+                let roles = if witness { vec![Role::Member.to_string()] } else { role };
                 // The API reads 0 as the default.
                 let ttl_ms = milliseconds(parse_duration("--ttl", &ttl)?).max(1);
-                let request = v1::CreateJoinTokenRequest { roles, name: name.unwrap_or_default(), ttl_ms };
+                let request = v1::CreateJoinTokenRequest { roles, name: name.unwrap_or_default(), ttl_ms, witness };
                 let ask = async |link| services::certificates(link).create_join_token(request.clone()).await;
                 let v1::CreateJoinTokenResponse { token, record } = context.cluster.call(ask).await?;
-                context.printer.print(&NewToken { token, record: record.unwrap_or_default() })
+                let record = record.unwrap_or_default();
+                // An older member ignores the request for a witness, and its token would grant the CA's key.
+                if witness && !record.witness {
+                    let message = "the member that answered is too old to create a token for a witness";
+                    return Err(Refusal::new(Class::Precondition, Reason::FeatureLevel, message)
+                        .hint(format!(
+                            "upgrade all members; the token is not shown: sdm cert token revoke {}",
+                            record.id
+                        ))
+                        .into());
+                }
+                context.printer.print(&NewToken { token, record })
             }
             Self::List => {
                 let list = list_all(context, async |link, page| {

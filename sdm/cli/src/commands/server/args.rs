@@ -75,6 +75,9 @@ pub struct CoordinatorCommand {
     /// Stay a learner, which replicates the state and serves requests but does not vote
     #[arg(long)]
     pub learner: bool,
+    /// Be a witness, which votes and stores the state but hands the leadership to another member
+    #[arg(long)]
+    pub witness: bool,
     /// HOST:PORT at which other hosts reach this member [default: the --listen address]
     #[arg(long, value_name = "ADDR")]
     pub advertise: Option<String>,

@@ -144,7 +144,13 @@ impl NewHost {
     }
 
     /// Writes the configuration. Commands use `identity`, and contact this host's member and then `members`.
-    pub fn complete(&self, identity: Option<Role>, members: &[String], is_learner: bool) -> Result<HostView, Failure> {
+    /// `member_flags` are the keys of the member's section that are true.
+    pub fn complete(
+        &self,
+        identity: Option<Role>,
+        members: &[String],
+        member_flags: &[&str],
+    ) -> Result<HostView, Failure> {
         let layout = &self.layout;
         let address = |role| self.roles.contains(&role).then(|| self.address(role));
         let endpoints =
@@ -173,7 +179,7 @@ impl NewHost {
                 text += "# The copies to run at once. Each takes up to 128 MiB of memory.\n";
                 _ = writeln!(text, "# max_jobs = {}", sdm_proto::limits::JOB_SLOTS_DEFAULT);
             } else {
-                text += if is_learner { "learner = true\n" } else { "" };
+                text.extend(member_flags.iter().map(|flag| format!("{flag} = true\n")));
                 text += "# Serves the status page and the metrics.\n# http_listen = \"127.0.0.1:7480\"\n";
             }
         }

@@ -28,6 +28,7 @@ pub fn certificates(world: &mut World) {
         "token revoke 1",
         "cert revoke worker/w1",
         "cert observe a1@ca member/m2",
+        "cert revoke operator/ci until 1700000000",
     ] {
         let change = certificate_change(&line.split(' ').collect::<Vec<_>>()).expect("a command");
         assert_eq!(world.apply(Command::Certificates(change)), sdm_state::Reply::Done, "{line}");
