@@ -77,6 +77,12 @@ impl LoopFs {
         Ok(PowerSwitch { root })
     }
 
+    /// Blocks all writes until the result is dropped.
+    pub fn freeze(&self) -> Result<Frozen<'_>> {
+        run_tool("fsfreeze", &["--freeze".as_ref(), self.mount_point.as_os_str()])?;
+        Ok(Frozen(self))
+    }
+
     /// Mounts it, which replays its journal.
     pub fn mount(&mut self) -> Result<()> {
         if !self.mounted {
@@ -105,6 +111,18 @@ impl Drop for LoopFs {
     fn drop(&mut self) {
         if let Err(error) = self.unmount() {
             eprintln!("chaos-tests: cannot unmount {}: {error:#}", self.mount_point.display());
+        }
+    }
+}
+
+/// A frozen file system.
+#[derive(Debug)]
+pub struct Frozen<'a>(&'a LoopFs);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = run_tool("fsfreeze", &["--unfreeze".as_ref(), self.0.mount_point.as_os_str()]) {
+            eprintln!("chaos-tests: cannot thaw {}: {error:#}", self.0.mount_point.display());
         }
     }
 }

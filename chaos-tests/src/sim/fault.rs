@@ -18,6 +18,10 @@ pub enum Fault {
     Held(Vec<(String, String)>),
     /// A member whose syncs take this long.
     SlowDisk(String, Duration),
+    /// A member whose syncs do not finish.
+    StalledDisk(String),
+    /// A member whose port is blocked, while the connections that it opens still work.
+    BlockedPort(String, Firewall),
     /// A worker whose calls of the storage hang.
     HungStorage(String),
     /// A domain in which every worker's calls hang.
@@ -62,6 +66,13 @@ pub enum DiskFault {
     Power(u64, Crash),
 }
 
+/// What a firewall does to the packets for a blocked port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Firewall {
+    Drops,
+    Rejects,
+}
+
 pub const KILL_OF_ALL: &str = "kill-of-all";
 
 pub const KILL_OF_MAJORITY: &str = "kill-of-majority";
@@ -90,6 +101,8 @@ impl Fault {
             Fault::Slow(..) => "slow-links",
             Fault::Held(_) => "held-messages",
             Fault::SlowDisk(..) => "slow-disk",
+            Fault::StalledDisk(_) => "stalled-disk",
+            Fault::BlockedPort(..) => "blocked-port",
             Fault::HungStorage(_) => "hung-storage",
             Fault::HungDomain(_) => "hung-domain",
             Fault::FailingStorage(..) => "failing-storage",

@@ -119,6 +119,8 @@ pub enum Planted {
     ZerosDropped,
     /// A sync finds its anchor by name instead of by id
     BaseByName,
+    /// The status counts every voter that answers a ping
+    CountPings,
 }
 
 impl Planted {
@@ -164,6 +166,7 @@ impl Planted {
             Planted::NoErrorSegment => &["plant.no-error-segment=skip"],
             Planted::ZerosDropped => &["plant.zeros-dropped=skip"],
             Planted::BaseByName => &["plant.base-by-name=skip"],
+            Planted::CountPings => &["plant.count-pings=skip"],
         }
     }
 
@@ -398,6 +401,11 @@ impl Plan {
     pub fn changes_luns(&self) -> bool {
         let is_spare_unused = !self.reattaches && !self.apart && !self.restores;
         self.workload == Workload::Blocks && is_spare_unused && self.planted.is_none()
+    }
+
+    /// Whether the run ends with a drill. Workers would add nothing to it, and would make it slow.
+    pub fn has_drill(&self) -> bool {
+        self.workload == Workload::Locks
     }
 
     pub fn has_luns(&self) -> bool {

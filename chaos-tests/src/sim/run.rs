@@ -3,6 +3,7 @@
 
 use super::clients;
 use super::clients::Expectations;
+use super::clients::drill;
 use super::clients::membership_client;
 use super::clients::operator;
 use super::clients::restore;
@@ -209,6 +210,10 @@ fn register(sim: &mut Sim<'static>, shared: &Arc<Shared>, expectations: &Expecta
         let (shared, host, expectations) = (shared.clone(), name.clone(), expectations.clone());
         sim.host(name.as_str(), move || clients::host(host.clone(), number, shared.clone(), expectations.clone()));
     }
+    if shared.plan.has_drill() {
+        let shared = shared.clone();
+        sim.host(drill::NAME, move || drill::host(shared.clone()));
+    }
     let changing = shared.clone();
     sim.host(membership_client::NAME, move || membership_client::host(changing.clone()));
     let (shared, expected_disks) = (shared.clone(), expectations.expected_disks.clone());
@@ -249,7 +254,7 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
                 shared.enter(Phase::Healing);
             }
             Phase::Healing if *shared.finished.borrow() == client_hosts && nemesis.is_idle() => {
-                shared.enter(Phase::Checking);
+                shared.enter(if shared.plan.has_drill() { Phase::Drilling } else { Phase::Checking });
             }
             Phase::Healing if since >= FINISH_TIME => {
                 shared.violated(Guarantee::Serves, "the clients did not finish after the faults ended");

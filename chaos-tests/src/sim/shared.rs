@@ -1,6 +1,7 @@
 //! The state that the simulated hosts share with the main loop: history, phase, leader, coverage and simulated devices.
 
 use super::clients::restore::Restoration;
+use super::fault::Fault;
 use super::hosts::network::NetworkCuts;
 use super::hosts::roster::Roster;
 use super::hypervisor::Hypervisors;
@@ -37,6 +38,8 @@ pub enum Phase {
     Working,
     /// The faults have ended, and clients finish their operations.
     Healing,
+    /// The drill checks that the cluster tolerates what its status reports.
+    Drilling,
     /// The final checks run.
     Checking,
     /// All members are lost, and a backup is restored.
@@ -86,6 +89,8 @@ pub struct Shared {
     pub hypervisors: Hypervisors,
     /// A worker that the operator is to confirm down, rightly or not.
     pub to_confirm_down: watch::Sender<Option<String>>,
+    /// The faults that the drill has ordered from the nemesis.
+    pub drill_faults: watch::Sender<Vec<Fault>>,
     pub restoration: Restoration,
     pub applied: AppliedStates,
     roster: Mutex<Roster>,
@@ -120,6 +125,7 @@ impl Shared {
             storage,
             sanlock,
             to_confirm_down: watch::Sender::new(None),
+            drill_faults: watch::Sender::default(),
             restoration: Restoration::default(),
             applied: AppliedStates::default(),
             roster,

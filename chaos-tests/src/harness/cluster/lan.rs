@@ -98,6 +98,20 @@ impl Lan {
         lose((0..self.hosts.len()).filter(|other| *other != host).map(|other| (host, other)))
     }
 
+    /// Drops the packets that other hosts send to this host's port.
+    pub fn block_port(&self, host: usize) -> Result<()> {
+        let rules = format!(
+            "add chain bridge chaos blocked {{ type filter hook forward priority 3; }}
+             add rule bridge chaos blocked ip daddr {} tcp dport {PORT} drop",
+            address(host)
+        );
+        run_tool("nft", &[rules.as_ref()])
+    }
+
+    pub fn unblock_port(&self) -> Result<()> {
+        run_tool("nft", &["flush chain bridge chaos blocked; delete chain bridge chaos blocked".as_ref()])
+    }
+
     /// Drops one packet in ten between hosts.
     pub fn lose_packets(&self) -> Result<()> {
         let rules = format!(

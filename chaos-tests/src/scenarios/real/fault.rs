@@ -41,6 +41,8 @@ pub enum Fault {
     LeaderInMinority,
     /// Drop all packets that the leader sends
     UnheardLeader,
+    /// Drop the packets for the leader's port, while its own connections still work
+    BlockedPort,
     /// Limit all links to 50 kilobytes per second
     SlowLinks,
     /// Drop one packet in ten
@@ -61,6 +63,8 @@ pub enum Fault {
     ClocksJump,
     /// Fill the leader's disk until it exits
     FullDisk,
+    /// Freeze the file system of the leader or of a follower
+    FrozenDisk,
     /// Exhaust the leader's file descriptors
     NoDescriptors,
     /// Kill the copying worker with its I/O processes, and restart it
@@ -70,9 +74,10 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 17] = [
         Self::LeaderInMinority,
         Self::UnheardLeader,
+        Self::BlockedPort,
         Self::SlowLinks,
         Self::LossyLinks,
         Self::LateLinks,
@@ -83,6 +88,7 @@ impl Fault {
         Self::PausedLeader,
         Self::ClocksJump,
         Self::FullDisk,
+        Self::FrozenDisk,
         Self::NoDescriptors,
         Self::KilledWorker,
         Self::PausedWorker,
@@ -108,6 +114,7 @@ impl fmt::Display for Fault {
         f.write_str(match self {
             Self::LeaderInMinority => "leader in a minority",
             Self::UnheardLeader => "unheard leader",
+            Self::BlockedPort => "blocked port",
             Self::SlowLinks => "slow links",
             Self::LossyLinks => "lossy links",
             Self::LateLinks => "late links",
@@ -118,6 +125,7 @@ impl fmt::Display for Fault {
             Self::PausedLeader => "paused leader",
             Self::ClocksJump => "clocks that jump",
             Self::FullDisk => "full disk",
+            Self::FrozenDisk => "frozen disk",
             Self::NoDescriptors => "no descriptors",
             Self::KilledWorker => "killed worker",
             Self::PausedWorker => "paused worker",
@@ -163,6 +171,7 @@ impl Testbed<'_> {
         let hit = match fault {
             Fault::LeaderInMinority => self.leader_alone(&id, &copying, random)?,
             Fault::UnheardLeader => self.leader_unheard(&id)?,
+            Fault::BlockedPort => self.leader_is_blocked(&id)?,
             Fault::SlowLinks => self.links_are_slow(&mut members, &id)?,
             Fault::LossyLinks => self.links_are_lossy(&mut members, &id)?,
             Fault::LateLinks => self.links_are_late(&mut members, &id)?,
@@ -173,6 +182,7 @@ impl Testbed<'_> {
             Fault::PausedLeader => self.leader_stands_still(&id)?,
             Fault::ClocksJump => self.clocks_jump(&mut members, &id, random)?,
             Fault::FullDisk => self.leader_has_no_space(&mut members, &id)?,
+            Fault::FrozenDisk => self.disk_is_frozen(&id, random)?,
             Fault::NoDescriptors => self.leader_has_no_descriptors(&mut members, &id)?,
             Fault::KilledWorker => self.worker_is_killed(&mut members, &id, &copying)?,
             Fault::PausedWorker => self.worker_stands_still(&mut members, &id, &copying)?,
@@ -218,6 +228,28 @@ impl Testbed<'_> {
     pub(super) fn worker(&self, copying: &v1::Attempt) -> Result<usize> {
         let number = (0..self.cluster.workers.len()).find(|number| worker_name(*number) == copying.worker);
         number.with_context(|| format!("there is no worker {:?}", copying.worker))
+    }
+
+    /// Records a violation unless the other members stop counting this one, and have another leader.
+    pub(super) fn await_not_counted(&self, number: usize, state: &str) -> Result<()> {
+        let name = self.cluster.nodes.get(number).context("no such member")?.name();
+        let (_, others) = self.without(number)?;
+        let begun = Instant::now();
+        loop {
+            let answer = self.runtime.block_on(verify::status(&others));
+            if let Ok(status) = &answer
+                && status.tolerated_failures == Some(0)
+                && status.leader != name
+                && status.members.iter().any(|member| member.name == name && member.state == state)
+            {
+                return Ok(());
+            }
+            if begun.elapsed() >= LED_WITHIN {
+                self.history.violated(Guarantee::Serves, format!("{name} is not reported as {state}: {answer:?}"));
+                return Ok(());
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// The number of the leader, according to the first of these members that has a quorum.

@@ -37,7 +37,7 @@ use testbed::MEMBERS;
 use testbed::Testbed;
 use testbed::WORKERS;
 
-const TOOLS: [&str; 5] = ["ip", "nft", "nsenter", "tc", "unshare"];
+const TOOLS: [&str; 6] = ["fsfreeze", "ip", "nft", "nsenter", "tc", "unshare"];
 
 /// How often a fault is retried if it comes too late to affect the move.
 const TRIES: usize = 5;
@@ -59,7 +59,7 @@ impl Real {
         if let Some(tool) = TOOLS.iter().find(|tool| find_tool(tool).is_none()) {
             return Ok(requirements::skipped(
                 "real",
-                &format!("{tool} is not installed (packages iproute2, nftables)"),
+                &format!("{tool} is not installed (packages iproute2, nftables, util-linux)"),
             ));
         }
         if let Some(why) = requirements::missing(&run, &[FsKind::Ext4]) {

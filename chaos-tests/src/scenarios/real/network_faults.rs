@@ -51,6 +51,18 @@ impl Testbed<'_> {
         Ok(open && successor != leader)
     }
 
+    /// Blocks the leader's port for the other hosts. Its heartbeats still arrive, so it must hand over.
+    pub(super) fn leader_is_blocked(&mut self, id: &str) -> Result<bool> {
+        let leader = self.leader(&self.members(0)?)?;
+        let (_, mut others) = self.without(leader)?;
+        let open = self.is_open(&mut others, id);
+        self.lan.block_port(leader)?;
+        self.is_moved(&mut others, id);
+        self.await_not_counted(leader, "unreachable")?;
+        self.lan.unblock_port()?;
+        Ok(open)
+    }
+
     /// Limits the bandwidth of all links.
     pub(super) fn links_are_slow(&mut self, members: &mut Endpoints, id: &str) -> Result<bool> {
         let open = self.is_open(members, id);

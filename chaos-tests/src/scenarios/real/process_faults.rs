@@ -108,6 +108,18 @@ impl Testbed<'_> {
         Ok(open)
     }
 
+    /// Freezes a member's file system until the move has finished and the status has reported it.
+    pub(super) fn disk_is_frozen(&mut self, id: &str, random: &mut StdRng) -> Result<bool> {
+        let leader = self.leader(&self.members(0)?)?;
+        let number = (leader + random.random_range(0..2)) % self.cluster.nodes.len();
+        let (_, mut others) = self.without(number)?;
+        let open = self.is_open(&mut others, id);
+        let _frozen = self.cluster.nodes.get(number).context("no such member")?.fs().freeze()?;
+        self.is_moved(&mut others, id);
+        self.await_not_counted(number, "stalled")?;
+        Ok(open)
+    }
+
     /// Exhausts the leader's file descriptors. It may keep running or exit. Afterwards the limit is lifted, or it is
     /// restarted as a service manager would do.
     pub(super) fn leader_has_no_descriptors(&mut self, members: &mut Endpoints, id: &str) -> Result<bool> {

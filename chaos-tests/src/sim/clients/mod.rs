@@ -2,6 +2,7 @@
 //!
 //! - `disk_client`, `disk_op`, `expected_disks`: disk operations and the expected catalog
 //! - `domain_client`: enables and disables SANLock, detaches and attaches a domain, adds LUNs
+//! - `drill`: kills as many members as the status tolerates, after a partial fault
 //! - `lun_changes`: replaces a domain's LUNs, and accepts copies of them
 //! - `job_control`: pauses and rate limits
 //! - `machine`, `guest`, `image`, `overlay`: virtual machines that attach disks and write to them
@@ -16,6 +17,7 @@
 pub(crate) mod disk_client;
 pub(crate) mod disk_op;
 pub(crate) mod domain_client;
+pub(crate) mod drill;
 pub(crate) mod expected_disks;
 pub(crate) mod guest;
 pub(crate) mod image;

@@ -1,8 +1,9 @@
 //! Runs the product's members and workers on simulated hosts, which can be crashed and restarted.
 //!
-//! - `network`: simulated transport and clocks
+//! - `network`, `firewall`: simulated transport and clocks
 //! - `roster`: which machines should run a member
 
+pub(crate) mod firewall;
 pub(crate) mod network;
 pub(crate) mod roster;
 

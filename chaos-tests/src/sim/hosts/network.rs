@@ -1,5 +1,7 @@
 //! Simulated implementations of `Transport` and `Clock`, on turmoil's links and time.
 
+use super::firewall::Filtered;
+use super::firewall::Firewalls;
 use crate::harness::libc_overrides;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -18,7 +20,10 @@ use std::time::Duration;
 /// The directed links that drop all messages, and the machines without power. turmoil reports a dropped connection
 /// attempt as refused, but only a reachable machine can refuse, so `SimTransport` hangs instead.
 #[derive(Clone, Debug, Default)]
-pub struct NetworkCuts(Arc<Mutex<Lost>>);
+pub struct NetworkCuts {
+    lost: Arc<Mutex<Lost>>,
+    pub firewalls: Firewalls,
+}
 
 #[derive(Debug, Default)]
 struct Lost {
@@ -28,16 +33,16 @@ struct Lost {
 
 impl NetworkCuts {
     pub fn set_links(&self, links: BTreeSet<(String, String)>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).links = links;
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner).links = links;
     }
 
     pub fn links(&self) -> BTreeSet<(String, String)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).links.clone()
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner).links.clone()
     }
 
     /// Cuts or restores a machine's power.
     pub fn set_powered_off(&self, host: &str, powered_off: bool) {
-        let mut lost = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         if powered_off {
             lost.powered_off.insert(host.to_owned());
         } else {
@@ -46,7 +51,7 @@ impl NetworkCuts {
     }
 
     fn answers(&self, from: &str, to: &str) -> bool {
-        let lost = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         let way = |a: &str, b: &str| !lost.links.contains(&(a.to_owned(), b.to_owned()));
         way(from, to) && way(to, from) && !lost.powered_off.contains(to)
     }
@@ -73,8 +78,12 @@ impl Transport for SimTransport {
         let (from, cuts) = (self.host.clone(), self.cuts.clone());
         async move {
             let (to, _) = address.rsplit_once(':').ok_or_else(|| invalid(&address))?;
+            let firewalls = cuts.firewalls.clone();
+            std::future::poll_fn(|cx| firewalls.poll_pass(to, io::ErrorKind::ConnectionRefused, cx)).await?;
             match turmoil::net::TcpStream::connect(address.as_str()).await {
-                Ok(stream) if cuts.answers(&from, to) => Ok(Connection::new(stream, address)),
+                Ok(stream) if cuts.answers(&from, to) => {
+                    Ok(Connection::new(Filtered { stream, host: to.to_owned(), firewalls }, address))
+                }
                 Err(error) if cuts.answers(&from, to) => Err(error),
                 // A real connection attempt would hang too.
                 _ => std::future::pending().await,

@@ -7,7 +7,9 @@ pub fn covering_seeds(workload: Workload) -> u64 {
     if matches!(workload, Workload::Vms | Workload::Blocks | Workload::BlockVms) { 30 } else { 50 }
 }
 
-const MUST_COVER: [&str; 38] = [
+const MUST_COVER: [&str; 40] = [
+    "blocked-port",
+    "stalled-disk",
     "leader-in-minority",
     "partition",
     "one-way",
@@ -257,7 +259,9 @@ const BLOCK_VMS_MUST_COVER: [&str; 10] = [
 
 /// Rare coverage points are enforced only for batches of at least this size.
 const SELDOM_SEEDS: u64 = 400;
-const SELDOM: [&str; 20] = [
+const SELDOM: [&str; 22] = [
+    "blocked-port",
+    "stalled-disk",
     "block-job-failed",
     "struck-after-a-commit",
     "restarted-after-confirm-down",
@@ -282,7 +286,7 @@ const SELDOM: [&str; 20] = [
 
 pub fn of(workload: Workload) -> Vec<&'static str> {
     match workload {
-        Workload::Locks => MUST_COVER.to_vec(),
+        Workload::Locks => [&MUST_COVER[..], &["tolerance-read", "tolerated-members-killed"]].concat(),
         Workload::Disks => [&MUST_COVER[..], &DISKS_MUST_COVER].concat(),
         Workload::Vms => VMS_MUST_COVER.to_vec(),
         Workload::BlockVms => BLOCK_VMS_MUST_COVER.to_vec(),

@@ -5,6 +5,7 @@ use super::between;
 use super::millis;
 use crate::sim::fault::DiskFault;
 use crate::sim::fault::Fault;
+use crate::sim::fault::Firewall;
 use crate::sim::fault::HOST_POWER_CUT;
 use crate::sim::fault::KILL_OF_ALL;
 use crate::sim::fault::KILL_OF_MAJORITY;
@@ -49,14 +50,16 @@ impl Nemesis {
         let fault = match choice {
             0..10 => self.leader_in_minority()?,
             10..18 => self.split_members(),
-            18..26 => self.one_way()?,
+            18..23 => self.one_way()?,
+            23..26 => self.blocked_port(),
             26..32 => self.bridge()?,
             32..36 => self.cut_off_client(),
             36..48 => self.crash_member()?,
             48..53 => self.crash_all()?,
             53..60 => self.slow_links(),
             60..65 => self.held_links()?,
-            65..70 => self.slow_disk(),
+            65..68 => self.slow_disk(),
+            68..70 => Fault::StalledDisk(self.leader_or_any()),
             70..80 => self.sick_disk()?,
             80..85 => self.flapping(),
             85..91 => self.rolling_restart()?,
@@ -108,6 +111,18 @@ impl Nemesis {
         let out = self.random.random_range(0..2) == 0;
         let links = others.map(|other| if out { (victim.clone(), other) } else { (other, victim.clone()) });
         Some(Fault::Cut("one-way", links.collect()))
+    }
+
+    fn leader_or_any(&mut self) -> String {
+        let members = self.members();
+        match self.shared.leader() {
+            Some(leader) if self.random.random() => leader,
+            _ => pick(&mut self.random, &members).clone(),
+        }
+    }
+
+    fn blocked_port(&mut self) -> Fault {
+        Fault::BlockedPort(self.leader_or_any(), *pick(&mut self.random, &[Firewall::Drops, Firewall::Rejects]))
     }
 
     /// Either two halves joined by one member, or a ring in which every member reaches a different majority.

@@ -22,6 +22,7 @@ use crate::sim::hypervisor::Libvirtd;
 use crate::sim::invariants::log_probe;
 use crate::sim::plan::MEMBER_PORT;
 use crate::sim::plan::Plan;
+use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
 use rand::RngExt;
 use rand::SeedableRng;
@@ -116,6 +117,9 @@ impl Nemesis {
         self.run_watchdogs(sim, now);
         self.strike_in_place(sim, now);
         self.shared.storage.deliver();
+        if *self.shared.phase.borrow() == Phase::Drilling {
+            self.follow_drill(sim, now);
+        }
         if !self.shared.works() {
             return;
         }
@@ -147,6 +151,19 @@ impl Nemesis {
             self.start_targeted(sim, now);
         } else if let Some((fault, time)) = self.draw() {
             self.start(sim, fault, now, time);
+        }
+    }
+
+    /// Keeps exactly the faults active that the drill has ordered.
+    fn follow_drill(&mut self, sim: &mut Sim<'_>, now: Duration) {
+        let ordered = self.shared.drill_faults.borrow().clone();
+        for over in self.active.extract_if(.., |active| !ordered.contains(&active.fault)).collect::<Vec<_>>() {
+            self.undo(sim, &over.fault);
+        }
+        for fault in ordered {
+            if !self.active.iter().any(|active| active.fault == fault) {
+                self.start(sim, fault, now, Duration::MAX);
+            }
         }
     }
 
@@ -320,6 +337,12 @@ impl Nemesis {
                     sim.hold(a.as_str(), b.as_str());
                 }
             }
+            Fault::BlockedPort(member, how) => self.shared.cuts.firewalls.block(member, *how),
+            Fault::StalledDisk(member) => {
+                if let Some(disk) = self.shared.disks.get(member) {
+                    disk.hold_syncs();
+                }
+            }
             Fault::SlowDisk(member, time) => {
                 if let Some(disk) = self.shared.disks.get(member) {
                     disk.slow_syncs(*time);
@@ -382,6 +405,12 @@ impl Nemesis {
                             sim.partition_oneway(from.as_str(), to.as_str());
                         }
                     }
+                }
+            }
+            Fault::BlockedPort(member, _) => self.shared.cuts.firewalls.unblock(member),
+            Fault::StalledDisk(member) => {
+                if let Some(disk) = self.shared.disks.get(member) {
+                    disk.release_syncs();
                 }
             }
             Fault::SlowDisk(member, _) => {
