@@ -5,6 +5,7 @@ use sdm_proto::digest::DigestTree;
 use sdm_proto::digest::NodeHash;
 use sdm_proto::digest::hash_block;
 use sdm_proto::runtime::Buffer;
+use sdm_proto::runtime::IS_DEBUG_BUILD;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -299,7 +300,7 @@ impl Stream {
         target.sync().map_err(failed)?;
         target.write_at(unit.get(..TARGET_CLUSTER_BYTES).unwrap_or_default(), 0).map_err(failed)?;
         target.sync().map_err(failed)?;
-        debug_assert!(index == 0 || file_bytes > UNIT_BYTES as u64);
+        assert!(!IS_DEBUG_BUILD || index == 0 || file_bytes > UNIT_BYTES as u64);
         digest.add(0, hash_block(header));
         let blake3 = tree.map(|mut tree| {
             // The root merge involves the first unit, and is known only now that the size is final.

@@ -41,6 +41,7 @@ use std::time::Duration;
 
 use sdm_proto::failpoint;
 use sdm_proto::reason::Reason;
+use sdm_proto::runtime::IS_DEBUG_BUILD;
 
 use super::classify_error::OrderError;
 use super::classify_error::failed;
@@ -301,7 +302,7 @@ fn new_chain(disk: &LiveDisk) -> Result<&LiveChain, OrderError> {
 
 /// Ends a step. The name must be in [`LIVE_STEPS`].
 fn step(name: &str) -> Result<(), OrderError> {
-    debug_assert!(LIVE_STEPS.contains(&name), "{name}");
+    assert!(!IS_DEBUG_BUILD || LIVE_STEPS.contains(&name), "{name}");
     failpoint::hit(name).map_err(|error| failed(&error, ""))
 }
 
