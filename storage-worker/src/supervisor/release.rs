@@ -15,6 +15,9 @@ use sdm_proto::report::Report;
 /// The pause after a failed probe.
 const PROBE_AGAIN_MS: u64 = 1_000;
 
+/// How long a block job waits for the reserve from which its target grows. In a full domain, the job may fit without it.
+const GROWTH_WAIT_MS: u64 = 5_000;
+
 impl Attempt {
     pub(super) async fn release(&self, order: &ReleaseExtents, domain: &DomainProcess) {
         let target = WriteTarget::Attempt(order.attempt);
@@ -64,6 +67,16 @@ impl Attempt {
             {
                 let disks: Vec<_> = order.disks.iter().map(|disk| disk.disk).collect();
                 volumes.require_devices(&disks, false).await.map_err(report::refused)?;
+                // A block job fails if it fills its target before that grows.
+                let starts_job = [LiveAction::Mirror, LiveAction::Pull, LiveAction::Commit, LiveAction::CommitLeaves];
+                if starts_job.contains(&order.action) {
+                    let clock = &self.context.clock;
+                    tokio::select! {
+                        biased;
+                        () = volumes.await_planned_sizes(&disks) => {}
+                        () = clock.sleep_until(clock.now_ms() + GROWTH_WAIT_MS) => {}
+                    }
+                }
             }
             Ok(())
         };

@@ -276,6 +276,23 @@ impl Volumes {
         Ok(())
     }
 
+    /// Waits until the thin volumes of the disks have the size that the cluster has planned. Without a reserve, it never ends.
+    pub async fn await_planned_sizes(&self, disks: &[Uuid]) {
+        let is_short = |domain: &DomainVolumes| {
+            let usage = &domain.reserve_usage;
+            let volumes = usage.assigned.volumes.iter();
+            let mut named = volumes.filter(|volume| volume.disks.iter().any(|disk| disks.contains(disk)));
+            named.any(|volume| usage.is_below_minimum(volume))
+        };
+        let mut progress = self.progress.subscribe();
+        loop {
+            let must_wait = self.domains().values().any(is_short);
+            if !must_wait || progress.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Waits until this host no longer extends the allocations, and has removed their devices unless it still needs them.
     pub async fn await_release(&self, id: Uuid, allocations: &[Token]) {
         let is_left = |domain: &DomainVolumes| allocations.iter().any(|allocation| domain.has_leftover(*allocation));

@@ -103,6 +103,12 @@ impl ReserveUsage {
         }
     }
 
+    /// Whether the device of a thin volume is still smaller than the cluster has planned.
+    pub fn is_below_minimum(&self, volume: &HostVolume) -> bool {
+        let MapMode::Thin { min_extents, .. } = volume.mode else { return false };
+        self.loaded.get(&volume.allocation.id).is_none_or(|loaded| loaded.allocation.extent_count() < min_extents)
+    }
+
     /// It has only extensions whose records are durable, because the target of a migration maps what the cluster knows.
     pub fn report(&self) -> Option<ReserveReport> {
         let is_loaded = |extension: &&Extension| {
@@ -187,6 +193,19 @@ mod tests {
         usage.spend(&[(token(101), 3)].into());
         assert_eq!(extents(&usage, 0), [1, 10, 15]);
         assert_eq!(usage.returned.runs(), [ExtentRange { first: 11, count: 4 }]);
+    }
+
+    #[test]
+    fn a_volume_has_its_minimum_only_once_the_extension_is_loaded() {
+        let mut assigned = assigned();
+        assigned.volumes[0].mode = MapMode::Thin { grant: token(101), min_extents: 4 };
+        let volume = assigned.volumes[0].clone();
+        let mut usage = ReserveUsage::new(assigned);
+        usage.loaded.insert(token(1), volume.clone());
+        usage.spend(&BTreeMap::new());
+        assert!(usage.is_below_minimum(&volume));
+        usage.loaded.insert(token(1), usage.extended(&volume));
+        assert!(!usage.is_below_minimum(&volume));
     }
 
     #[test]
