@@ -37,7 +37,7 @@ pub(crate) async fn issue_certificate(
     };
     let key = tls::requested_key(&request.request_pem)?;
     let view = Call::begin(core).read().await?;
-    let now_unix = issue_time(&view.state, &principal);
+    let now_unix = issue_time(&view.state, &principal)?;
     let (certificate, identity) = authority.sign_at(now_unix, &key, &principal, &request.hosts, lifetime)?;
     let certificate = facts_of(&certificate, view.state.meta.feature_level);
     propose(core, CertificateChange::Issue { certificate, by: actor() }).await?;
@@ -62,7 +62,7 @@ pub(crate) async fn renew_certificate(
     }
     let mut moved = CertificateInfo::clone(&old);
     moved.hosts.extend(addresses.iter().filter_map(|address| old.missing_host(address)));
-    let now_unix = issue_time(state, &old.principal);
+    let now_unix = issue_time(state, &old.principal)?;
     let (new, certificate_pem) = match authority.renew_at(now_unix, &moved) {
         // A host that cannot be added must not let the certificate expire.
         Err(_) if request.address.is_empty() => authority.renew_at(now_unix, &old),

@@ -27,6 +27,9 @@ use sdm_state::State;
 use sdm_state::tables::cluster::certificates::Certificate;
 use std::sync::Arc;
 
+/// A certificate is backdated by 15 minutes, so one that is signed this far ahead is valid at once.
+const CLOCK_BEHIND_MAX_S: u64 = 600;
+
 fn authority(core: &Core) -> Result<Arc<Authority>, Refusal> {
     let no_tls = || {
         Refusal::new(Class::Precondition, Reason::TlsNotEnabled, "this member runs without TLS")
@@ -42,8 +45,16 @@ fn authority(core: &Core) -> Result<Arc<Authority>, Refusal> {
 }
 
 /// The time of issue of a new certificate. It is after the principal's revocation, even if this member's clock is behind.
-fn issue_time(state: &State, principal: &Principal) -> u64 {
-    tls::unix_now().max(revoked_until(state, principal) + 1)
+fn issue_time(state: &State, principal: &Principal) -> Result<u64, Refusal> {
+    let now = tls::unix_now();
+    let until = revoked_until(state, principal);
+    if until < now + CLOCK_BEHIND_MAX_S {
+        return Ok(now.max(until + 1));
+    }
+    let message =
+        format!("{principal} is revoked until {}, which is ahead of this member's clock", tls::date_text(until));
+    Err(Refusal::new(Class::Precondition, Reason::ClockSkew, message)
+        .hint("correct this member's clock; if the clock was wrong at the revocation, use another name"))
 }
 
 fn revoked_until(state: &State, principal: &Principal) -> u64 {

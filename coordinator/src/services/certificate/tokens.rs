@@ -127,7 +127,7 @@ pub(crate) async fn enroll(core: &Core, request: Request<v1::EnrollRequest>) -> 
         let principal = Principal::new(role, &request.name)?;
         let key = tls::requested_key(&signing.request_pem)?;
         keys.update(role.to_string().as_bytes()).update(&key);
-        let now_unix = issue_time(&view.state, &principal);
+        let now_unix = issue_time(&view.state, &principal)?;
         let (certificate, mut identity) =
             authority.sign_at(now_unix, &key, &principal, &request.hosts, tls::LIFETIME_DEFAULT)?;
         if is_witness {

@@ -23,6 +23,7 @@ pub(in crate::apply) fn change_certificates(state: &mut State, change: &Certific
         CertificateChange::Observe { certificates } => {
             for facts in certificates {
                 record(state, facts, "");
+                revoke_if_earlier(state, facts);
             }
         }
         CertificateChange::Issue { certificate, by } => record(state, certificate, by),
@@ -118,6 +119,15 @@ fn revoke_principal(state: &mut State, principal: &Principal, revocation: &Revoc
     let text = format!("all {}", revocation_text(principal, revocation));
     state.emit_event(Kind::CertificateRevoked, format!("cert/{key}"), None, text);
     state.revoked_principals.put(key, RevokedPrincipal { principal: principal.clone(), issued_until_unix });
+}
+
+/// A member may record a certificate that connected just before its principal was revoked.
+fn revoke_if_earlier(state: &mut State, facts: &CertificateFacts) {
+    let Some(revoked) = state.revoked_principals.get(&facts.principal.to_string()) else { return };
+    if facts.expires_unix.saturating_sub(facts.lifetime_ms / 1000) <= revoked.issued_until_unix {
+        let revocation = Revocation { by: "the revocation of its name".to_owned(), reason: String::new() };
+        revoke(state, &key_of(state, facts), &revocation);
+    }
 }
 
 fn revocation_text(principal: &Principal, Revocation { by, reason }: &Revocation) -> String {

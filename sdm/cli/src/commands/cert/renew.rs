@@ -59,6 +59,11 @@ impl Renew {
 }
 
 async fn renew(cluster: &Cluster, identity: &Tls) -> Result<CertificateInfo, Failure> {
+    // The cluster records the new certificate, and then no longer reports the expiry of the old one.
+    tempfile::tempfile_in(identity.dir()).map_err(|error| {
+        let message = format!("cannot write to {}: {error}", identity.dir().display());
+        Refusal::new(Class::Precondition, Reason::BadTlsDir, message).hint("check the directory's owner and free space")
+    })?;
     let ask = async |link| services::certificates(link).renew_certificate(v1::RenewCertificateRequest::default()).await;
     Ok(identity.replace_certificate(&cluster.call(ask).await?.certificate_pem)?)
 }
@@ -114,14 +119,22 @@ async fn renew_if_due(context: &Context, dir: &Path, member_dir: &Path) -> Resul
     let identity = Tls::open(dir)?;
     let old = identity.certificate();
     // Members and workers renew their own certificates.
-    if old.principal.role.is_server() || old.remaining() > old.lifetime() / 3 {
+    if old.principal.role.is_server() {
         return Ok(None);
     }
     let addresses: Vec<_> = context.cluster.per_endpoint().iter().map(|member| member.address().to_owned()).collect();
-    if old.remaining().is_zero() {
-        return replace_expired(&addresses, &identity, member_dir).await.map(Some);
-    }
-    renew(&Cluster::connect_tls(&addresses, &identity)?, &identity).await.map(Some)
+    let cluster = Cluster::connect_tls(&addresses, &identity)?;
+    let renewed = if old.remaining().is_zero() {
+        Some(replace_expired(&addresses, &identity, member_dir).await?)
+    } else if old.remaining() <= old.lifetime() / 3 {
+        return renew(&cluster, &identity).await.map(Some);
+    } else {
+        None
+    };
+    // The cluster learns of a certificate that it has not signed, or has lost in a restore, only when that connects.
+    let ask = async |link| services::workers(link).list_workers(v1::ListWorkersRequest::default()).await;
+    _ = cluster.try_call(ask).await;
+    Ok(renewed)
 }
 
 /// The cluster refuses an expired certificate, as after months without power. The host's member has the CA's key, and
@@ -150,9 +163,5 @@ async fn replace_expired(addresses: &[String], identity: &Tls, member_dir: &Path
     if !listed.iter().any(|row| row.serial == old.serial && row.state == "expired") {
         return Err(expired("it was revoked or replaced, or the cluster has never seen it").into());
     }
-    let new = identity.replace_certificate(&authority.renew(&old)?.1)?;
-    // The cluster records a certificate when it is first used, and only then stops reporting the expiry.
-    let ask = async |link| services::cluster(link).list_members(v1::ListMembersRequest::default()).await;
-    _ = Cluster::connect_tls(addresses, identity)?.call(ask).await;
-    Ok(new)
+    Ok(identity.replace_certificate(&authority.renew(&old)?.1)?)
 }
