@@ -63,7 +63,8 @@ pub async fn foreign_endpoints(cluster: &Cluster, cluster_id: &str) -> Vec<(Stri
 
 /// Describes a member that knows no leader with a quorum.
 fn without_leader(address: &str, status: &v1::GetStatusResponse) -> Option<Skipped> {
-    if status.has_quorum && !status.leader.is_empty() {
+    let is_only_slow = !status.has_quorum && !status.has_lost_quorum();
+    if is_only_slow || (status.has_quorum && !status.leader.is_empty()) {
         return None;
     }
     let voters = || status.members.iter().filter(|member| member.is_voter());

@@ -34,7 +34,7 @@ pub(crate) fn router(core: &Core, gate: &ReadinessGate, metrics: Arc<MemberMetri
         .merge(page::router(core))
 }
 
-/// A member is ready if its disk works and it can serve a linearizable read.
+/// A member is ready if its disk works, it can serve a linearizable read, and a majority stores changes.
 async fn readiness(core: &Core, gate: &ReadinessGate) -> Result<(), &'static str> {
     if !gate.is_open() {
         return Err("the member waits for its admission to the cluster");
@@ -42,17 +42,17 @@ async fn readiness(core: &Core, gate: &ReadinessGate) -> Result<(), &'static str
     if own_status::has_stalled(core) {
         return Err("a sync of the member's disk does not finish");
     }
-    match core.read(Instant::now() + core.status_timeout()).await {
-        Ok(_) => Ok(()),
+    let reading = core.read(Instant::now() + core.status_timeout());
+    let (read, pings) = tokio::join!(reading, core.inner.reachability.recent(core, PING_TIME));
+    let survey = Survey::of(core, &pings);
+    match read {
+        Ok(_) if survey.can_commit() => Ok(()),
+        Ok(_) => Err("no quorum: no majority of the voters stores the leader's entries"),
         Err(refusal) if refusal.reason == Reason::MemberBehind => Err("the member is catching up with the leader"),
         Err(refusal) if refusal.reason == Reason::MemberStopping => Err("the member is stopping"),
-        Err(_) => {
-            let survey = Survey::of(core, &core.inner.reachability.recent(core, PING_TIME).await);
-            if diagnosis::is_quorum_lost(core, &survey) {
-                Err("no quorum: the member reaches no leader that a majority follows")
-            } else {
-                Err("slow: no leader confirmed a read in time")
-            }
+        Err(_) if diagnosis::is_quorum_lost(core, &survey) => {
+            Err("no quorum: the member reaches no leader that a majority follows")
         }
+        Err(_) => Err("slow: no leader confirmed a read in time"),
     }
 }

@@ -145,7 +145,7 @@ impl ChangeContext<'_> {
                     reach.not_replicating.insert(id, member.problem());
                 }
                 // A learner's lag is checked before its promotion.
-                Condition::Stalled | Condition::Behind | Condition::Ok => {}
+                Condition::Stalled | Condition::Behind | Condition::Unknown | Condition::Ok => {}
             }
         }
         reach.names = self.membership.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();

@@ -19,7 +19,7 @@ const CHECKS_PER_PING: u32 = 2;
 /// A cause must last for this many checks. Followers need one ping to notice that a restarted member is back.
 const CHECKS_MIN: u32 = 2 * CHECKS_PER_PING;
 
-/// The pause after a transfer that has failed, because each try stops all writes for a moment.
+/// The least time between two transfers, because each try stops all writes for a moment.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// A member whose sync has been running for this long may be on the same stalled storage as the leader.
@@ -36,11 +36,14 @@ enum Cause {
 pub(crate) async fn run(core: Core) {
     let mut leadership = core.leadership().clone();
     let watching = async {
+        let mut next_try = Instant::now();
         loop {
             let own = leadership.borrow_and_update().own;
             let leading = async {
                 match own {
-                    Some(own) => _ = tokio::join!(record_log_ends(&core), step_down_when_needed(&core, own)),
+                    Some(own) => {
+                        _ = tokio::join!(record_log_ends(&core), step_down_when_needed(&core, own, &mut next_try))
+                    }
                     None => std::future::pending().await,
                 }
             };
@@ -62,7 +65,7 @@ async fn record_log_ends(core: &Core) {
     }
 }
 
-async fn step_down_when_needed(core: &Core, own: LeaderId) {
+async fn step_down_when_needed(core: &Core, own: LeaderId, next_try: &mut Instant) {
     let mut checks = 0;
     loop {
         tokio::time::sleep(core.inner.ping_timeout / CHECKS_PER_PING).await;
@@ -71,7 +74,8 @@ async fn step_down_when_needed(core: &Core, own: LeaderId) {
             continue;
         };
         checks += 1;
-        if cause == Cause::Unreachable && checks < CHECKS_MIN {
+        let is_confirmed = cause != Cause::Unreachable || checks >= CHECKS_MIN;
+        if !is_confirmed || Instant::now() < *next_try {
             continue;
         }
         let Some(successor) = successor(core, own, cause) else { continue };
@@ -81,8 +85,8 @@ async fn step_down_when_needed(core: &Core, own: LeaderId) {
             Cause::Witness => "it is a witness",
         };
         tracing::warn!(event = "leader_stepped_down", "this member hands over the leadership, because {why}");
+        *next_try = Instant::now() + RETRY_PAUSE;
         transfer_leader::transfer(core, successor).await;
-        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 

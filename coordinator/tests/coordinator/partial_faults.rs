@@ -119,8 +119,8 @@ async fn slow_disks_are_reported_and_still_elect_a_leader() {
     for name in NAMES {
         cluster.disks[name].slow_syncs(Duration::from_secs(3));
     }
-    for nonce in ["first", "second", "third"] {
-        commit(&cluster, one, nonce).await;
+    for nonce in 0..5 {
+        commit(&cluster, one, &nonce.to_string()).await;
     }
     let status = cluster.status_until(one, |status| status.tolerated_failures == Some(1)).await;
     assert!(check(&status, "MEMBER_DISK_SLOW").unwrap().message.contains("takes 3."), "{status:#?}");
@@ -143,4 +143,22 @@ async fn a_witness_leads_only_while_no_other_member_can() {
     commit(&cluster, other, "after the failover").await;
     let status = cluster.status_until(other, |status| status.has_quorum && status.leader == other).await;
     assert!(member(&status, "a").witness && !member(&status, other).witness);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_does_not_run_against_a_successor_with_a_slow_disk() {
+    let (mut cluster, _) = three_members(None).await;
+    // Within a term, the candidate with the highest id wins.
+    let transfer = |to: &str| v1::TransferLeaderRequest { to: to.to_owned(), from: String::new() };
+    cluster.client("a").transfer_leader(transfer("c")).await.unwrap();
+    cluster.kill("b");
+    cluster.disks["a"].slow_syncs(Duration::from_secs(3));
+    for nonce in 0..6 {
+        commit(&cluster, "c", &nonce.to_string()).await;
+    }
+    let term = cluster.status_until("c", |status| check(status, "MEMBER_DISK_SLOW").is_some()).await.term;
+    // The call may time out before the election ends.
+    _ = cluster.client("c").transfer_leader(transfer("a")).await;
+    let status = cluster.status_until("c", |status| status.has_quorum && status.term > term).await;
+    assert_eq!(status.leader, "a");
 }

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// A disk is slow only if this many consecutive syncs were, because every disk has an occasional slow one.
-const SAMPLES: usize = 3;
+const SAMPLES: usize = 5;
 
 /// After this time without a sync, the samples no longer describe the disk.
 const SAMPLES_VALID: Duration = Duration::from_secs(10);
@@ -129,7 +129,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_disk_is_slow_only_while_consecutive_recent_syncs_are() {
         let times = SyncTimes::default();
-        for (ms, recent_ms) in [(900, 0), (700, 0), (800, 700), (5, 5), (900, 5), (900, 5), (900, 900)] {
+        let slow_then_fast = [(900, 0), (700, 0), (800, 0), (800, 0), (800, 700), (5, 5)];
+        let slow_again = [(900, 5), (900, 5), (900, 5), (900, 5), (900, 900)];
+        for (ms, recent_ms) in slow_then_fast.into_iter().chain(slow_again) {
             spend(&times.log, ms).await;
             assert_eq!(times.recent(), Duration::from_millis(recent_ms));
         }

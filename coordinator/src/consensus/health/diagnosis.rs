@@ -20,7 +20,7 @@ pub(crate) fn remedy(core: &Core, survey: &Survey) -> String {
     if let Some(leader) = other_leader
         && survey.can_commit()
         && let Some(own) = survey.member(core.node_id())
-        && own.condition() != Condition::Ok
+        && own.fails_to_replicate()
     {
         let remedy = member_remedy(own);
         return format!(
@@ -48,11 +48,8 @@ pub(crate) fn remedy(core: &Core, survey: &Survey) -> String {
 /// The remedy if a majority of the voters is running.
 fn running_remedy(survey: &Survey) -> String {
     let mut problems = Vec::new();
-    for voter in survey.voters().filter(|voter| voter.is_reachable()) {
-        let name = voter.name();
-        if voter.condition() != Condition::Ok {
-            problems.push(format!("Member {name} does not count: {}; {}", voter.problem(), member_remedy(voter)));
-        }
+    for voter in survey.voters().filter(|voter| voter.fails_to_replicate()) {
+        problems.push(format!("Member {} does not count: {}; {}", voter.name(), voter.problem(), member_remedy(voter)));
     }
     let sync_time = |voter: &SurveyedMember| {
         let sync_ms = voter.own.sync_ms;
@@ -86,7 +83,7 @@ pub(crate) fn member_remedy(member: &SurveyedMember) -> String {
         Condition::Stalled => {
             "check the disk and the file system of its data directory, and the kernel's log".to_owned()
         }
-        Condition::Behind | Condition::Unreachable | Condition::Ok => format!(
+        Condition::Behind | Condition::Unreachable | Condition::Unknown | Condition::Ok => format!(
             "unless it is catching up after a start, check that the leader reaches {}, also with large packets (MTU)",
             member.ping.node.address
         ),

@@ -33,6 +33,8 @@ pub(crate) enum Condition {
     Stalled,
     /// The leader lacks a recent durable acknowledgement.
     Behind,
+    /// It answers, but no leader reports whether it replicates.
+    Unknown,
 }
 
 impl Condition {
@@ -42,6 +44,7 @@ impl Condition {
             Self::Unreachable => "unreachable",
             Self::Stalled => "stalled",
             Self::Behind => "behind",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -53,6 +56,7 @@ pub(crate) struct SurveyedMember {
     pub own: RaftStatus,
     /// The leader's report on it, if there is one.
     pub follower: Option<FollowerStatus>,
+    has_leader: bool,
 }
 
 impl SurveyedMember {
@@ -83,18 +87,25 @@ impl SurveyedMember {
             Condition::Stalled
         } else if self.is_behind() {
             Condition::Behind
-        } else {
+        } else if self.has_leader {
             Condition::Ok
+        } else {
+            Condition::Unknown
         }
     }
 
-    /// The measurement behind its condition. Empty if that is `Ok`.
+    /// Whether it answers, but was measured not to store new entries.
+    pub fn fails_to_replicate(&self) -> bool {
+        matches!(self.condition(), Condition::Stalled | Condition::Behind)
+    }
+
+    /// The measurement behind its condition. Empty if that shows no fault.
     pub fn problem(&self) -> String {
         if let Err(refusal) = &self.ping.answer {
             return refusal.message.to_string();
         }
         match (self.condition(), self.follower.map_or(0, |follower| follower.durable_index)) {
-            (Condition::Ok | Condition::Unreachable, _) => String::new(),
+            (Condition::Ok | Condition::Unknown | Condition::Unreachable, _) => String::new(),
             (Condition::Stalled, _) => {
                 format!("a sync of its disk has not finished for {}", age_text(self.own.unfinished_sync_ms))
             }
@@ -132,7 +143,12 @@ impl Survey {
     /// Adds this member's own report to the answers of the others.
     pub fn of(core: &Core, others: &[Ping]) -> Self {
         let node = MemberNode { name: core.member_name().to_string(), address: core.inner.local.address.clone() };
-        let own = Ping { id: core.node_id(), node, answer: Ok(own_status::brief(core)), has_timed_out: false };
+        let mut answer = own_status::brief(core);
+        // These pings are newer than the regular ones.
+        if let Some(raft) = &mut answer.raft {
+            raft.unreachable_voters.retain(|id| !others.iter().any(|ping| ping.id == *id && ping.answer.is_ok()));
+        }
+        let own = Ping { id: core.node_id(), node, answer: Ok(answer), has_timed_out: false };
         let leadership = core.leadership().borrow().clone();
         Self::from_pings(others.iter().cloned().chain([own]).collect(), leadership)
     }
@@ -146,6 +162,7 @@ impl Survey {
         let member = |ping: Ping| SurveyedMember {
             own: ping.answer.as_ref().ok().and_then(|answer| answer.raft.clone()).unwrap_or_default(),
             follower: followers.iter().find(|follower| follower.node_id == ping.id).copied(),
+            has_leader: leader.is_some(),
             ping,
         };
         Self { members: pings.into_iter().map(member).collect(), leader, leadership }
@@ -189,9 +206,6 @@ impl Survey {
         if failpoint::skips("plant.count-pings") {
             return self
                 .spare(&self.voters().filter(|voter| voter.is_reachable()).map(|voter| voter.ping.id).collect());
-        }
-        if self.leader.is_none() {
-            return 0;
         }
         let working = self.voters().filter(|voter| voter.condition() == Condition::Ok);
         let mut counted: BTreeSet<NodeId> = working.map(|voter| voter.ping.id).collect();

@@ -55,7 +55,7 @@ pub(super) fn member_checks(survey: &Survey, has_quorum: bool, checks: &mut Vec<
             check(reason, "warn", message, diagnosis::member_remedy(member) + warning)
         };
         match member.condition() {
-            Condition::Ok => {}
+            Condition::Ok | Condition::Unknown => {}
             Condition::Unreachable => checks.push(unreachable_check(member, has_quorum)),
             Condition::Stalled => checks.push(not_counted(Reason::MemberDiskStalled)),
             Condition::Behind => checks.push(not_counted(Reason::MemberBehind)),
