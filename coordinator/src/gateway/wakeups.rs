@@ -1,5 +1,6 @@
 //! Wakes the connections whose workers are affected by new entries, and no others.
 
+use crate::background::certificates::revocations_version;
 use crate::consensus::core::Core;
 use sdm_proto::ids::WorkerId;
 use sdm_state::State;
@@ -94,6 +95,5 @@ impl Shared {
 }
 
 fn has_same_members_and_certificates(before: &State, after: &State) -> bool {
-    before.members.sum(false) == after.members.sum(false)
-        && before.certificates.sum(false) == after.certificates.sum(false)
+    before.members.sum(false) == after.members.sum(false) && revocations_version(before) == revocations_version(after)
 }
