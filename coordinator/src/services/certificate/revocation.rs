@@ -24,7 +24,6 @@ use sdm_state::tables::cluster::certificates::CertificateChange;
 use sdm_state::tables::cluster::certificates::CertificateFacts;
 use sdm_state::tables::cluster::certificates::Revocation;
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 /// The principal that `sdm init` creates for the first host.
 const FIRST_ADMIN: &str = "admin/admin";
@@ -61,10 +60,6 @@ pub(crate) async fn revoke_certificate(
         None => CertificateChange::RevokePrincipal { principal: principal.clone(), revocation, issued_until_unix },
     };
     let view = propose(core, change).await?;
-    // Certificates state whole seconds, and one that is signed elsewhere after this call must be later.
-    if issued_until_unix == Some(tls::unix_now()) {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
     let rows = || certificates_of(&view.state, &principal);
     Ok(v1::RevokeCertificateResponse {
         revoked: rows().filter(|row| is_selected(&row.facts)).map(present).collect(),

@@ -167,6 +167,18 @@ fn a_revocation_by_name_refuses_earlier_certificates_that_the_cluster_has_never_
     }
     let clients = &admin.done(&["cert", "revoke", "member/kvm3"])["host_clients"];
     assert_eq!(*clients, serde_json::json!(["admin/admin", "admin/kvm3", "fence/pacemaker-kvm3"]));
+
+    // A revoked admin cannot return with a token that it created, or that names it.
+    let revoked_admin = cluster.sdm_with(cluster.path("admin-kvm3"));
+    let tokens = [(&revoked_admin, "spare"), (&admin, "kvm3"), (&admin, "kvm4")].map(|(creator, name)| {
+        text_of(&creator.done(&["cert", "token", "create", "--role", "admin", "--name", name]), "token").to_owned()
+    });
+    admin.done(&["cert", "revoke", "admin/kvm3"]);
+    let dir = cluster.path("enrolled");
+    for token in &tokens[..2] {
+        admin.refused(&["cert", "enroll", token, "--dir", text(&dir)]).says(DENIED, "JOIN_TOKEN_REVOKED", &[]);
+    }
+    admin.done(&["cert", "enroll", &tokens[2], "--dir", text(&dir)]);
 }
 
 #[test]

@@ -113,6 +113,14 @@ fn revoke(state: &mut State, key: &String, revocation: &Revocation) {
 
 fn revoke_principal(state: &mut State, principal: &Principal, revocation: &Revocation, issued_until_unix: u64) {
     let key = principal.to_string();
+    // An unused token would give its holder a new certificate.
+    for (id, token) in state.join_tokens.clone().iter().filter(|(_, token)| token.used.is_none()) {
+        let grant = &token.grant;
+        let is_for_principal = grant.name.as_ref() == Some(&principal.name) && grant.roles.contains(&principal.role);
+        if is_for_principal || token.created_by == key {
+            revoke_token(state, id, &revocation.by);
+        }
+    }
     if state.revoked_principals.get(&key).is_some_and(|row| row.issued_until_unix >= issued_until_unix) {
         return;
     }

@@ -29,6 +29,7 @@ use serde::Serialize;
 use std::io::Read;
 use std::path::Path;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Far more than a chain of certificates or a join token needs.
 const INPUT_BYTES_MAX: u64 = 64 << 10;
@@ -187,6 +188,7 @@ impl Report for v1::RevokeCertificateResponse {
         if self.issued_until_unix > 0 {
             let until = tls::date_text(self.issued_until_unix);
             text += &format!("Every certificate of {} that was issued until {until} is refused.\n", self.principal);
+            text += "Unused join tokens that it created, or that name it, are revoked.\n";
         }
         if !self.host_clients.is_empty() {
             let clients = self.host_clients.join(", ");
@@ -210,6 +212,11 @@ impl Revoke {
         };
         let ask = async |link| services::certificates(link).revoke_certificate(request.clone()).await;
         let response = context.cluster.call(ask).await?;
+        // Certificates state whole seconds, and one that this host signs next must be later. The member cannot wait
+        // instead, because clients repeat a slow request at another member, which would revoke until a later time.
+        if response.issued_until_unix >= tls::unix_now() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
         if response.revoked.is_empty() {
             let message = format!("the cluster has seen no certificate of {}", response.principal);
             context.printer.warn(&message, "check the spelling with `sdm cert list`");
