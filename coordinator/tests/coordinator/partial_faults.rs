@@ -104,6 +104,16 @@ async fn a_member_that_answers_but_gets_no_entries_does_not_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_is_cut_off_from_the_leader_names_that_link() {
+    let (mut cluster, [leader, cut_off, other]) = three_members(None).await;
+    cluster.network.cut(leader, cut_off);
+    let status = cluster.status_until(cut_off, |status| check(status, "NO_QUORUM").is_some()).await;
+    let hint = &check(&status, "NO_QUORUM").unwrap().hint;
+    assert!(hint.starts_with(&format!("{other} follows the leader {leader}, so use another endpoint")), "{hint}");
+    assert!(hint.ends_with(&format!("{leader}:7400")), "{hint}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_that_cannot_reach_each_other_cannot_replace_the_leader() {
     let (mut cluster, [leader, one, other]) = three_members(None).await;
     cluster.network.cut(one, other);

@@ -30,6 +30,15 @@ pub(crate) fn remedy(core: &Core, survey: &Survey) -> String {
             own.problem()
         );
     }
+    if let Some((follower, leader)) = leader_behind_broken_link(survey) {
+        return format!(
+            "{} follows the leader {}, so use another endpoint. Member {} cannot reach that leader; {}",
+            follower.name(),
+            leader.name(),
+            core.member_name(),
+            link_remedy(leader)
+        );
+    }
     let voters = survey.voters().count();
     let needed = voters / 2 + 1;
     let missing = list(survey, |voter| (!voter.is_reachable()).then(|| voter.name().to_owned()));
@@ -43,6 +52,14 @@ pub(crate) fn remedy(core: &Core, survey: &Survey) -> String {
     let reached = survey.voters().filter(|voter| voter.is_reachable()).count();
     let start = if missing.is_empty() { String::new() } else { format!(", or start {missing}") };
     format!("{reached} of {voters} voters are running, so do not restore a backup. {}{start}", running_remedy(survey))
+}
+
+/// A member that answers and its leader, if that member reaches the leader and this one does not.
+fn leader_behind_broken_link(survey: &Survey) -> Option<(&SurveyedMember, &SurveyedMember)> {
+    survey.voters().find_map(|follower| {
+        let id = follower.own.confirmed_leader.filter(|id| !follower.own.unreachable_voters.contains(id))?;
+        survey.member(id).filter(|leader| !leader.is_reachable()).map(|leader| (follower, leader))
+    })
 }
 
 /// The remedy if a majority of the voters is running.

@@ -45,6 +45,7 @@ pub(crate) fn brief(core: &Core) -> PingResponse {
         unreachable_voters: core.inner.links.broken(),
         is_witness: core.inner.is_witness,
         followers: leadership.map(|own| replication::followers(core, own)).unwrap_or_default(),
+        confirmed_leader: core.leadership().borrow().leader.filter(|_| core.inner.last_read.is_confirmed()),
     };
     let term = core.leadership().borrow().term;
     PingResponse { role: role.to_owned(), term, raft: Some(raft), ..PingResponse::default() }
