@@ -315,7 +315,10 @@ impl Tls {
 /// The hint for a member or worker that cannot renew its certificate.
 #[must_use]
 pub fn replacement_steps(Principal { role, name }: &Principal, host: &str, dir: &str) -> String {
-    let witness = if *role == Role::Member { " (for a witness, with --witness instead of --role)" } else { "" };
+    let mut witness = String::new();
+    if *role == Role::Member {
+        witness = format!(", or for a witness `sdm cert token create --witness --name {name}`");
+    }
     format!(
         "have an admin run `sdm cert token create --role {role} --name {name}`{witness}. On the {role}'s host, move {dir} away, \
          run `sdm cert enroll TOKEN --host {host} --dir {dir}`, give the new directory the old one's owner, and start \

@@ -79,9 +79,9 @@ fn warning(state: &State, facts: &CertificateFacts, now: u64) -> (String, String
     let (principal @ Principal { role, name }, date) = (&facts.principal, tls::date_text(facts.expires_unix));
     if facts.expires_unix <= now && !role.is_server() {
         let hint = format!(
-            "if it is in /etc/sdm/tls on a member's host, run `sdm cert renew --all` there; otherwise create a new \
-             identity with `sdm cert issue {name} --role {role} --dir NEW_DIR`, and put that directory in place of the \
-             old one; if it is unused: sdm cert revoke {principal}"
+            "if it is in /etc/sdm/tls on a host with the CA's key, run `sdm cert renew --all` there; otherwise \
+             create a new identity with `sdm cert issue {name} --role {role} --dir NEW_DIR`, and put that directory in \
+             place of the old one; if it is unused: sdm cert revoke {principal}"
         );
         return (format!("the certificate of {principal} expired at {date}"), hint);
     }

@@ -499,7 +499,7 @@ fn two_hosts_and_a_witness_survive_the_loss_of_a_host() {
     assert!(
         !fixture.scratch.join("w/tls/member/ca-key.pem").exists() && !fixture.scratch.join("w/tls/worker").exists()
     );
-    let _hosts = ["b", "w"].map(|name| fixture.start(name));
+    let hosts = ["b", "w"].map(|name| fixture.start(name));
     fixture.await_hosts(3, 2);
     let await_status = |wanted: &dyn Fn(&Value) -> bool| {
         until("the status is as expected", || {
@@ -523,6 +523,18 @@ fn two_hosts_and_a_witness_survive_the_loss_of_a_host() {
     let ann = fixture.scratch.join("ann");
     fixture.on("w", &format!("cert issue ann --role viewer --dir {} {through_witness}", text(&ann))).result();
     fixture.on("w", &format!("cert renew --endpoints {second}")).result();
+
+    // The witness has no admin's identity, so the manual backs up its data directory.
+    drop(hosts);
+    let [backup, data] = ["sdm.backup", "w/member"].map(|name| fixture.scratch.join(name));
+    fixture.on("w", &format!("backup create {} --data-dir {}", text(&backup), text(&data))).result();
+    fixture.on("w", &format!("backup verify {}", text(&backup))).result();
+
+    let authority = Authority::open(&fixture.scratch.join("a/tls/member")).unwrap();
+    let (_, expired) = authority.renew_at(unix_now() - 400 * 86_400, &fixture.certificate("w", "member")).unwrap();
+    std::fs::write(fixture.scratch.join("w/tls/member/cert.pem"), expired).unwrap();
+    let refused = fixture.on("w", "serve");
+    assert!(refused.stderr.contains("`sdm cert token create --witness --name w`"), "{refused:?}");
 }
 
 #[test]
