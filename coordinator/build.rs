@@ -69,15 +69,14 @@ fn route(method: &MethodDescriptor) -> String {
 /// The code that converts a `MutationResult` to this message, if the message has the same fields.
 fn mutation_conversion(message: &MessageDescriptor) -> Option<String> {
     let name = message.name();
-    let field_names = message.descriptor_proto().field.iter().map(|field| field.name());
-    if !field_names.eq(["transaction", "plan"]) {
-        return None;
-    }
+    let names: Vec<&str> = message.descriptor_proto().field.iter().map(|field| field.name()).collect();
+    let (["transaction", "plan"] | ["transaction", "plan", "preview"]) = names[..] else { return None };
+    let fields = names.join(", ");
     Some(format!(
         "
 impl From<MutationResult> for v1::{name} {{
-    fn from(MutationResult {{ transaction, plan }}: MutationResult) -> Self {{
-        Self {{ transaction, plan }}
+    fn from(MutationResult {{ {fields}, .. }}: MutationResult) -> Self {{
+        Self {{ {fields} }}
     }}
 }}
 "

@@ -20,6 +20,7 @@ const FILES: &[&str] = &[
     "sdm/v1/replica.proto",
     "sdm/v1/volume.proto",
     "sdm/v1/lock.proto",
+    "sdm/v1/task.proto",
     "sdm/v1/transaction.proto",
     "sdm/v1/job.proto",
     "sdm/v1/attachment.proto",

@@ -37,6 +37,7 @@
 //! - `lock_session`: [`LockSession`] holds locks under a lease that is renewed in the background.
 //! - `subscription`: follows a stream across member failures.
 //! - `events`, `transaction`: [`EventWatch`], [`TransactionWatch`] and [`wait_for_outcome`].
+//! - `tasks`: the methods of [`Cluster`] that clone, move, restore and drain; [`await_upload`].
 //! - `transfer`: streams disk images to and from workers.
 //! - `tests`: the crate's unit tests.
 
@@ -55,6 +56,7 @@ mod pages;
 mod retry;
 pub mod services;
 mod subscription;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -81,6 +83,8 @@ pub use sdm_proto::refusal::Class;
 pub use sdm_proto::refusal::Refusal;
 pub use sdm_proto::tls::Tls;
 pub use sdm_proto::wire::v1;
+pub use tasks::await_upload;
+pub use tasks::renew_task;
 pub use transaction::TransactionEvent;
 pub use transaction::TransactionWatch;
 pub use transaction::abort_transaction;

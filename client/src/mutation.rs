@@ -63,4 +63,5 @@ mutation_responses! {
     EditVmResponse RenameVmResponse DeleteVmResponse AcknowledgeVmResponse
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
     CreateReplicaResponse SetReplicaResponse SyncReplicaResponse PromoteReplicaResponse DeleteReplicaResponse
+    CloneVmResponse ImportVmResponse MoveVmResponse DeleteVmSnapshotResponse RestoreReplicaResponse DrainDomainResponse
 }

@@ -71,6 +71,10 @@ impl TransactionService for Member {
         Err(Status::unimplemented("not asked in these tests"))
     }
 
+    async fn renew_task(&self, _: Request<v1::RenewTaskRequest>) -> Result<Response<v1::RenewTaskResponse>, Status> {
+        Err(Status::unimplemented("not asked in these tests"))
+    }
+
     async fn begin_noop(&self, _: Request<v1::BeginNoopRequest>) -> Result<Response<v1::BeginNoopResponse>, Status> {
         Err(Status::unimplemented("not asked in these tests"))
     }

@@ -5,6 +5,7 @@ use tonic_prost_build::Builder;
 
 /// The printed messages, each with the fields that are null if they are empty or 0.
 const MESSAGES: &[(&str, &[&str])] = &[
+    ("AbsentDrive", &[]),
     ("Attachment", &["session_id", "unfenced_since_ms", "stable_path", "vm", "vm_id"]),
     ("Attempt", &["source_worker"]),
     ("AuditFinding", &[]),
@@ -87,8 +88,12 @@ const MESSAGES: &[(&str, &[&str])] = &[
     ("SurveyedDisk", &["note"]),
     ("SurveyedImage", &["problem", "disk_id", "name", "alias", "disk_type", "format"]),
     ("SurveyedLun", &["path", "wwid", "former_path", "former_wwid"]),
+    ("Task", &["step_id", "point"]),
+    ("TaskLeftover", &[]),
+    ("TaskUpload", &[]),
+    ("TaskVm", &["seed"]),
     ("Throttle", &["limit_bytes_per_second", "allowed_bytes_per_second", "limited_by", "ignored_by"]),
-    ("Transaction", &["job_id", "under_token"]),
+    ("Transaction", &["job_id", "under_token", "task_id"]),
     ("Transfer", &[]),
     (
         "Vm",
@@ -148,6 +153,7 @@ const FIELDS: &[(&str, Form)] = &[
     ("StorageProbe.mount", Form::Value("or_default")),
     ("SurveyedImage.alias", Form::Renamed("ovirt_alias")),
     ("SurveyedImage.disk_type", Form::Renamed("ovirt_type")),
+    ("Task.moves", Form::Omitted),
     ("Transaction.began_unix_ms", Form::Entries("start_time")),
     ("Transfer.ticket", Form::Value("hex")),
     ("VolumeCheck.status", Form::Value("check_status")),

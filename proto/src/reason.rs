@@ -323,6 +323,8 @@ pub enum Reason {
     DomainForgotten,
     /// A host still renews its lease in the domain's lockspace, or holds the domain's local lock.
     DomainHasLiveHosts,
+    /// A drain is emptying the domain, so it gets no new disks.
+    DomainDraining,
     /// The domain is in maintenance and accepts no new operations. See also `DOMAIN_MAINTENANCE`.
     DomainInMaintenance,
     /// Disks, attachments, locks or running work still use the domain.
@@ -974,6 +976,8 @@ pub enum Reason {
     StreamUnsupported,
     /// The cluster was restored from a backup and refuses changes until it is reconciled and released.
     Suspended,
+    /// The task does not wait for the import of this disk.
+    TaskExpectsNoData,
     /// Linked clones still use the template.
     TemplateInUse,
     /// Templates are read-only.

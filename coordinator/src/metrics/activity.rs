@@ -62,7 +62,7 @@ impl Counts {
         let Phase::Committed(outcome) = &txn.phase else { return };
         let duration = Duration::from_millis(txn.finished_ms.saturating_sub(txn.began_ms));
         self.durations.entry([kind]).or_insert_with(|| Histogram::new(DURATIONS)).observe(duration.as_secs_f64());
-        if txn.job_id().is_some() {
+        if txn.job_id().is_some() && txn.task().is_none() {
             self.job_bytes = self.job_bytes.wrapping_add(outcome.bytes);
         }
     }

@@ -130,7 +130,7 @@ fn transactions(scrape: &mut Scrape, state: &State, now_ms: u64) {
     scrape.gauge("sdm_transaction_oldest_running_seconds", help, age_seconds(granted.min(), now_ms));
 
     let speed_limits = SpeedLimits::new(state);
-    let jobs = state.open_txns_from(0).filter(|txn| has_open_job(state, txn));
+    let jobs = state.open_txns_from(0).filter(|txn| has_open_job(state, txn) && txn.task().is_none());
     let jobs: Vec<v1::Job> = jobs.map(|txn| present::job(state, txn, speed_limits.of(txn), None)).collect();
     let counted = jobs.iter().map(|job| ([&*job.state], 1));
     scrape.gauges(

@@ -28,8 +28,8 @@ use sdm_state::tables::replicas::Point;
 use sdm_state::tables::replicas::Policy;
 use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::replicas::ReplicaDisk;
+use sdm_state::tables::replicas::ReplicaTask;
 use sdm_state::tables::replicas::SourceStatus;
-use sdm_state::tables::replicas::Task;
 
 /// A short interval alone must not make a replica overdue.
 const OVERDUE_MIN_MS: u64 = 60_000;
@@ -222,7 +222,7 @@ pub(crate) fn replica_detail(state: &State, row: &Replica) -> v1::Replica {
     shown
 }
 
-fn task(task: &Task) -> v1::ReplicaTask {
+fn task(task: &ReplicaTask) -> v1::ReplicaTask {
     v1::ReplicaTask {
         id: task.id.to_string(),
         transaction_id: task.step.map(|id| id.to_string()).unwrap_or_default(),

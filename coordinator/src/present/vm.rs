@@ -6,6 +6,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;
 use sdm_state::runs::Condition;
+use sdm_state::runs::Medium;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::definitions::DefinedVm;
@@ -71,10 +72,19 @@ fn effective<'s>(state: &State, row: &'s DefinedVm) -> &'s Definition {
 fn defined(state: &State, row: &DefinedVm) -> v1::Vm {
     let (cpus, memory_bytes) = xml::cpus_and_memory(&effective(state, row).xml);
     let firmware = row.firmware.0.iter().filter(|(_, text)| !text.is_empty()).map(|(part, _)| part.clone()).collect();
+    let absent = runs::drives(state, &row.definition).filter_map(|(drive, medium)| match medium {
+        Medium::Present(_) => None,
+        Medium::Absent(disk) => Some(v1::AbsentDrive {
+            device: drive.device.clone(),
+            disk_id: disk.to_string(),
+            read_only: drive.read_only,
+        }),
+    });
     v1::Vm {
         id: row.definition.id.to_string(),
         name: row.definition.name.clone(),
         defined: true,
+        absent_drives: absent.collect(),
         firmware,
         cpus,
         memory_bytes,
@@ -89,23 +99,29 @@ pub(crate) fn any_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
         return Some(vm(state, run));
     }
     let row = state.definitions.get(&id)?;
-    let disks = row.definition.drives.iter().filter_map(|drive| {
-        let disk = vm_disk(state, state.disks.get(&drive.disk?)?);
-        Some(v1::VmDisk {
-            read_only: drive.read_only,
-            device: drive.device.clone(),
-            persistent: true,
-            cdrom: drive.is_cdrom,
-            ..disk
-        })
-    });
+    let mut disks = Vec::new();
+    for (drive, medium) in runs::drives(state, &row.definition) {
+        match medium {
+            Medium::Present(disk) => disks.push(v1::VmDisk {
+                read_only: drive.read_only,
+                device: drive.device.clone(),
+                persistent: true,
+                cdrom: drive.is_cdrom,
+                ..vm_disk(state, disk)
+            }),
+            // `defined` lists these.
+            Medium::Absent(_) => {}
+        }
+    }
     let hint = stopped_hint(state, row);
-    Some(v1::Vm { state: "stopped".to_owned(), disks: disks.collect(), hint, ..defined(state, row) })
+    Some(v1::Vm { state: "stopped".to_owned(), disks, hint, ..defined(state, row) })
 }
 
 fn stopped_hint(state: &State, row: &DefinedVm) -> String {
-    if let Some(disk) = row.definition.disks().find(|disk| !state.disks.contains(disk)) {
-        return format!("disk {disk} has left the catalog; attach its domain, or define the VM without it");
+    for (_, medium) in runs::drives(state, &row.definition) {
+        if let Medium::Absent(disk) = medium {
+            return format!("disk {disk} has left the catalog; {}", runs::absent_hint(state, &row.definition, disk));
+        }
     }
     if row.interruption.is_none() {
         return String::new();

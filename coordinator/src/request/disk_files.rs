@@ -153,7 +153,11 @@ fn is_testable(state: &State, spec: &Spec) -> bool {
         return false;
     }
     let Ok(plan) = state.dry_run(spec, None) else { return false };
-    let is_of_txn = |lock: &LockSet| matches!(lock.owner, Owner::Txn(_)) || lock.txn.is_some();
+    // A task writes only through its steps, which have locks of their own.
+    let is_of_txn = |lock: &LockSet| match lock.owner {
+        Owner::Txn(id) => state.txns.get(&id).is_none_or(|txn| txn.task().is_none()),
+        Owner::Session(_) => lock.txn.is_some(),
+    };
     let is_busy = plan.waits_for.iter().filter_map(|id| state.locks.get(id)).any(is_of_txn);
     // No transaction writes a disk that is attached.
     !is_busy || matches!(spec, Spec::Attachment(AttachmentChange::Detach { .. }))

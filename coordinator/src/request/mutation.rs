@@ -29,8 +29,12 @@ use sdm_state::Touched;
 use sdm_state::command::Begin;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
+use sdm_state::tables::tasks::Goal;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::Txn;
+use sdm_state::tasks;
+use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,6 +88,17 @@ impl RequestHash {
         self.number(field, value.into())
     }
 
+    /// For a request whose other fields are many. It must have no header and no map, whose order is random.
+    pub(crate) fn message(mut self, request: &impl prost::Message) -> Self {
+        self.0.update(&request.encode_to_vec());
+        self
+    }
+
+    pub(crate) fn map(self, field: &str, map: &HashMap<String, String>) -> Self {
+        let sorted = BTreeMap::from_iter(map);
+        self.text(field, &serde_json::to_string(&sorted).unwrap_or_default())
+    }
+
     fn finish(self) -> [u8; 32] {
         *self.0.finalize().as_bytes()
     }
@@ -105,6 +120,8 @@ pub(crate) struct Mutation {
     granted_by: String,
     limit: Option<Rate>,
     labels: Labels,
+    /// The task that waits for this import.
+    task: Option<TxnId>,
 }
 
 /// The result of a mutation: the transaction, or the plan of a dry run.
@@ -113,6 +130,14 @@ pub(crate) struct MutationResult {
     pub transaction: Option<v1::Transaction>,
     /// Set for a dry run.
     pub plan: Option<v1::DryRun>,
+    /// Set for the dry run of a task.
+    pub preview: Option<v1::Task>,
+}
+
+impl MutationResult {
+    pub(crate) fn of(transaction: v1::Transaction) -> Self {
+        Self { transaction: Some(transaction), ..Self::default() }
+    }
 }
 
 impl Mutation {
@@ -151,6 +176,7 @@ impl Mutation {
             granted_by,
             limit,
             labels: Labels::new(),
+            task: None,
         })
     }
 
@@ -165,6 +191,12 @@ impl Mutation {
         let request = blake3::Hash::from(self.request_hash).to_hex();
         let request_hash = RequestHash::of(&request).text("labels", &labels_text(&labels)).finish();
         Ok(Self { request_hash, labels, ..self })
+    }
+
+    /// Makes an import a step of the task with this id, unless that is empty.
+    pub(crate) fn with_task(self, id: &str) -> Result<Self, Refusal> {
+        let task = if id.is_empty() { None } else { Some(resolve::txn_id(id)?) };
+        Ok(Self { task, ..self })
     }
 
     /// Begins the transaction, or finds the one with the request's id, and returns its current state. A dry run returns
@@ -190,19 +222,37 @@ impl Mutation {
         if let Some(under) = self.under {
             ownership::check_session(state, tls::caller().as_deref(), under.session.id)?;
         }
+        if let Some(task) = self.task.and_then(|task| state.txns.get(&task)) {
+            ownership::check_request_id(task)?;
+        }
+        if let Some(open) = self.same_open_task(state) {
+            return Ok(MutationResult::of(ownership::transaction_for_caller(state, open)));
+        }
         let spec = resolve(state)?;
+        let mut preview = None;
+        if let Some(goal) = spec.goal() {
+            state.check_feature_level(&Command::RenewTask { task: id })?;
+            preview = Some((goal, tasks::preview(state, goal, self.under, self.limit)?));
+        }
         if self.dry_run {
-            let plan = state.dry_run_limited(&spec, self.under, self.limit)?;
+            let plan = match &preview {
+                Some((_, preview)) => preview.plan.clone(),
+                None => state.dry_run_limited(&spec, self.under, self.limit)?,
+            };
+            let preview = preview.map(|(goal, preview)| present::task_preview(state, goal, &preview));
             state.check_feature_level(&Command::Begin(self.command(state, id, spec)))?;
-            return Ok(MutationResult { transaction: None, plan: Some(present::dry_run(state, plan)) });
+            return Ok(MutationResult { transaction: None, plan: Some(present::dry_run(state, plan)), preview });
         }
         require_no_hidden_writer(core, state, &spec).await?;
         measure::before_transaction(core, state, &spec, self.under).await;
         tracing::info!(txn = %id, kind = spec.kind(), initiator = self.initiator, "proposing a transaction");
         let respond_by = self.respond_by;
-        let begin = self.command(state, id, spec);
+        let command = match self.task {
+            Some(task) => Command::BeginUpload { task, begin: self.command(state, id, spec) },
+            None => Command::Begin(self.command(state, id, spec)),
+        };
         drop(view);
-        let mut view = call.propose(Command::Begin(begin)).await?.view;
+        let mut view = call.propose(command).await?.view;
         if let Some(deadline) = respond_by {
             drop(view);
             view = wait_for_outcome(core, id, deadline).await;
@@ -212,14 +262,24 @@ impl Mutation {
         ownership::check_request_id(txn)?;
         match &txn.phase {
             Phase::Refused(refusal) => Err(refusal.clone()),
-            _ => Ok(MutationResult { transaction: Some(ownership::transaction_for_caller(state, txn)), plan: None }),
+            _ => Ok(MutationResult::of(ownership::transaction_for_caller(state, txn))),
         }
+    }
+
+    /// The task of an equal request. A second one would only wait for it, so an operator who repeats an interrupted
+    /// command gets the first one.
+    fn same_open_task<'s>(&self, state: &'s State) -> Option<&'s Txn> {
+        let is_same = |txn: &&Txn| {
+            let is_repeatable = txn.spec.goal().is_some_and(Goal::is_repeatable);
+            is_repeatable && txn.request_hash == self.request_hash && txn.pending_abort.is_none()
+        };
+        if self.dry_run { None } else { tasks::open_tasks(state).find(is_same) }
     }
 
     /// The result of a retried request. A dry run reports that nothing is left to do.
     fn of_known(&self, state: &State, transaction: v1::Transaction) -> MutationResult {
         if !self.dry_run {
-            return MutationResult { transaction: Some(transaction), plan: None };
+            return MutationResult::of(transaction);
         }
         let known = format!(
             "request id {} was already used, and its transaction is {}: repeating the request changes \
@@ -230,7 +290,7 @@ impl Mutation {
         let objects = transaction.objects;
         let revision = state.applied_index();
         let plan = v1::DryRun { summary, objects, warnings: vec![known], revision, ..Default::default() };
-        MutationResult { transaction: None, plan: Some(plan) }
+        MutationResult { transaction: None, plan: Some(plan), preview: transaction.task }
     }
 
     /// The request id, if the caller gave one.

@@ -50,6 +50,20 @@ pub(crate) async fn check_sessions(
     sessions.iter().try_for_each(|session| check_session(&view.state, caller, session.id))
 }
 
+/// Whether the caller has the role admin, or the cluster has no roles.
+pub(crate) fn is_admin() -> bool {
+    tls::caller().is_none_or(|caller| caller.principal.role == Role::Admin)
+}
+
+/// `action` is the subject of the refusal's sentence.
+pub(crate) fn require_admin(action: &str) -> Result<(), Refusal> {
+    if is_admin() {
+        return Ok(());
+    }
+    Err(Refusal::new(Class::Denied, Reason::RoleDenied, format!("{action} needs the role admin"))
+        .hint("use an identity with that role"))
+}
+
 /// Refuses the request id of another principal, whose transaction the caller would take for its own.
 pub(crate) fn check_request_id(txn: &Txn) -> Result<(), Refusal> {
     tls::check_owner(tls::caller().as_deref(), &txn.initiator, format_args!("request id {}", txn.id))

@@ -10,6 +10,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id::id_prefix;
 use sdm_state::State;
+use sdm_state::runs;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Volume;
@@ -95,6 +96,9 @@ pub(crate) fn disk<'a>(state: &'a State, text: &str) -> Result<&'a Disk, Refusal
             let message = format!("there is no disk {text}: it was deleted, and is in the trash");
             return Refusal::new(Class::NotFound, Reason::DiskNotFound, message)
                 .hint(format!("to restore it: sdm gc trash restore {text}; to list the trash: sdm gc trash list"));
+        }
+        if let Some(absence) = text.parse().ok().and_then(|id| runs::absence_of(state, id)) {
+            return absence;
         }
         let names = state.disks.values().map(|disk| disk.name.as_str());
         unknown("disk", Reason::DiskNotFound, text, state.disks.len(), names)

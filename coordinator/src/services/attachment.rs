@@ -61,7 +61,7 @@ pub(crate) async fn attach_disk(
         disk_files::require_attachable(core, &view.state, &spec, disk, worker).await?;
     }
     let begun = mutation.begin(core, |state| Ok(Spec::Attachment(meant(state)?)));
-    let MutationResult { transaction, plan } = begun.await?;
+    let MutationResult { transaction, plan, .. } = begun.await?;
     let view = core.view();
     let token = transaction.as_ref().and_then(|txn| txn.outcome.as_ref()?.attachment);
     let token = token.map(|at| Token { epoch: at.epoch, index: at.index, ordinal: at.ordinal });
@@ -115,7 +115,7 @@ pub(crate) async fn detach_disk(
         }
     }
     let begun = mutation.begin(core, meant);
-    let MutationResult { transaction, plan } = begun.await?;
+    let MutationResult { transaction, plan, .. } = begun.await?;
     if transaction.is_some()
         && let Ok(disk) = resolve::disk(&view.state, &request.disk)
     {

@@ -24,13 +24,13 @@ use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Work;
 
 pub(crate) async fn with_progress(reader: &ProgressReader, state: &State, txns: &[&Txn]) -> Vec<v1::Job> {
-    let attempt = |txn| job_work(state, txn).and_then(Work::sent_attempt);
+    let attempt = |txn| job_work(state, present::acting(state, txn)).and_then(Work::sent_attempt);
     let queries = ProgressQuery::about(state, txns.iter().copied().filter_map(attempt));
-    let mut progress = reader.ask(queries).await;
+    let progress = reader.ask(queries).await;
     let speed_limits = SpeedLimits::new(state);
     let mut jobs = Vec::new();
     for txn in txns {
-        let live = attempt(txn).and_then(|attempt| progress.remove(&attempt.token.to_string()));
+        let live = attempt(txn).and_then(|attempt| progress.get(&attempt.token.to_string()).cloned());
         jobs.push(present::job(state, txn, speed_limits.of(txn), live));
     }
     jobs
@@ -43,7 +43,8 @@ pub(crate) async fn list_jobs(
     let page = Page::<u64>::parse("jobs", request.page.as_ref())?;
     let view = Call::begin(&context.core).read().await?;
     let state = &view.state;
-    let txns = state.open_txns_from(page.first_key()).filter(|txn| job_work(state, txn).is_some());
+    let txns =
+        state.open_txns_from(page.first_key()).filter(|txn| job_work(state, txn).is_some() || txn.task().is_some());
     let (txns, next) = page.take_rows(txns.map(|txn| (txn.began_index, txn)), state.applied_index());
     let jobs = with_progress(&context.progress, state, &txns).await;
     let (items, next) = page.shorten(txns.iter().map(|txn| txn.began_index).zip(jobs), next);

@@ -56,7 +56,7 @@ pub(crate) async fn set_volume_legality(
             _ => checked?,
         }
     }
-    let MutationResult { transaction, plan } = mutation.begin(core, resolve).await?;
+    let MutationResult { transaction, plan, .. } = mutation.begin(core, resolve).await?;
     warnings.retain(|_| plan.is_none());
     Ok(v1::SetVolumeLegalityResponse { transaction, plan, warnings })
 }

@@ -53,7 +53,7 @@ impl BlockDomain {
             Allocation { id, volume: fixture::VOLUME, slot: 0, runs: vec![ExtentRange::one(0), ExtentRange::one(2)] };
         let map = PlacementMap { placement, slot: Some(0), volumes: vec![MappedVolume { allocation, users: 1 }] };
         disk.domain.extents = Some(Box::new(GrantedExtents { maps: vec![map], ..Default::default() }));
-        for order in [Order::CreateBlockDomain(create), Order::CreateDisk(CreateDisk { placement: disk })] {
+        for order in [Order::CreateBlockDomain(create), Order::CreateDisk(CreateDisk { placement: disk, seed: None })] {
             fixture::done(block_on(run_on(&storage, order, OrderContext::silent())));
         }
         Self { luns: block_on(Luns::open(&storage, &root)).expect("the domain"), storage, root, placement }

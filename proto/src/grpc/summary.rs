@@ -1,8 +1,13 @@
 //! Conclusions from API messages. The CLI and the status page both use them, so that they cannot disagree.
 
+use crate::feature_level::LEVEL_10;
 use crate::human::bytes_text;
 use crate::human::plural;
 use crate::reason::Reason;
+use crate::refusal::Class;
+use crate::refusal::Refusal;
+use crate::text::quoted;
+use crate::text::shell_word;
 use crate::wire::v1;
 use std::fmt;
 
@@ -167,6 +172,40 @@ impl v1::Job {
     pub fn amounts(&self) -> (u64, u64) {
         let live = self.progress.as_ref().filter(|progress| progress.done_bytes > 0);
         live.map_or((self.checkpoint_bytes, self.total_bytes), |live| (live.done_bytes, live.total_bytes))
+    }
+}
+
+impl v1::Vm {
+    /// # Errors
+    /// SNAPSHOT_NOT_FOUND.
+    pub fn snapshot_named(&self, name: &str) -> Result<&v1::VmSnapshot, Refusal> {
+        self.snapshots.iter().find(|snapshot| snapshot.name == name.trim()).ok_or_else(|| {
+            let message = format!("no disk of VM {} has a snapshot {}", quoted(&self.name), quoted(name));
+            Refusal::new(Class::NotFound, Reason::SnapshotNotFound, message)
+                .hint(format!("sdm vm snapshots {}", shell_word(&self.name)))
+        })
+    }
+}
+
+impl v1::VmSnapshot {
+    /// What the snapshot lacks, and how the VM has changed since.
+    #[must_use]
+    pub fn notes(&self, feature_level: u32) -> Vec<String> {
+        let name = &self.name;
+        let mut notes = Vec::new();
+        if self.separate {
+            notes.push(format!("each disk's snapshot {name} was taken separately, so the disks may not be consistent"));
+        }
+        // A member of 0.3 leaves these fields empty, whatever the snapshot has.
+        if feature_level < LEVEL_10 {
+            notes
+                .push(format!("until all members are upgraded, sdm cannot list everything that snapshot {name} lacks"));
+        } else if !self.has_definition {
+            notes
+                .push(format!("snapshot {name} has no definition and no firmware state, so the current ones are used"));
+        }
+        notes.extend(self.differences.iter().map(|difference| format!("since snapshot {name}, {difference}")));
+        notes
     }
 }
 

@@ -115,7 +115,7 @@ impl Reader<'_> {
                 ovirt_checksum,
             }),
             WireOrder::CreateDisk(order) => {
-                Order::CreateDisk(CreateDisk { placement: self.placement(&order.target, &order.volumes)? })
+                Order::CreateDisk(CreateDisk { placement: self.placement(&order.target, &order.volumes)?, seed: None })
             }
             WireOrder::Delete(order) if order.whole_domain => Order::DeleteDomain(DeleteDomain {
                 domain: self.root(&order.domain)?,

@@ -114,7 +114,7 @@ fn placement_orders() -> Vec<Order> {
     let ResizeVolume { domain, placement: at, token, disk, attempt, .. } = resize();
     let new = placement(&chain(), false, &[]);
     vec![
-        Order::CreateDisk(CreateDisk { placement: new.clone() }),
+        Order::CreateDisk(CreateDisk { placement: new.clone(), seed: None }),
         Order::BuildPlacement(BuildPlacement { placement: new, source: Source::Local(source()), resume: None }),
         Order::BuildChain(build()),
         Order::BuildChain(BuildChain { rebase: Some(id(11)), ..build() }),

@@ -207,7 +207,7 @@ impl Order {
                 }
                 placements
             }
-            Self::CreateDisk(CreateDisk { placement }) | Self::BuildPlacement(BuildPlacement { placement, .. }) => {
+            Self::CreateDisk(CreateDisk { placement, .. }) | Self::BuildPlacement(BuildPlacement { placement, .. }) => {
                 vec![new(placement)]
             }
             Self::CommitLayer(order) => vec![local(&mut order.at)],
@@ -278,7 +278,7 @@ impl Order {
     /// The placement that the order creates.
     pub fn new_placement(&self) -> Option<&NewPlacement> {
         match self {
-            Self::CreateDisk(CreateDisk { placement })
+            Self::CreateDisk(CreateDisk { placement, .. })
             | Self::BuildPlacement(BuildPlacement { placement, .. })
             | Self::BuildChain(BuildChain { placement, .. }) => Some(placement),
             _ => None,

@@ -1,6 +1,7 @@
 //! The parameters of orders that create, change, read or delete placements.
 
 use crate::ovirt::DiskType;
+use crate::vm::VmSeed;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -52,6 +53,9 @@ impl NewPlacement {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateDisk {
     pub placement: NewPlacement,
+    /// The content of a raw volume. Workers below level 11 would ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seed: Option<Box<VmSeed>>,
 }
 
 /// Creates a placement from existing files, byte for byte.

@@ -4,6 +4,7 @@
 //! `apply` uses `labels` and `retention`, so a change of their rules needs a feature level.
 
 pub mod labels;
+pub mod points;
 mod raft_timing;
 mod rate;
 pub mod retention;

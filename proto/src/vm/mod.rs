@@ -1,15 +1,21 @@
 //! Virtual machines, as members, workers and commands describe them.
 //!
 //! - [`paths`]: the stable paths of attached disks.
+//! - `capacity`: the declared size of an imported disk.
 //! - `description`: a running VM.
 //! - `qemu`: the known faults of QEMU.
+//! - `seed`: the configuration for cloud-init.
 //! - `stored`: a definition and the firmware state in the cluster.
 
+mod capacity;
 mod description;
 pub mod paths;
 mod qemu;
+mod seed;
 mod stored;
 
+pub use capacity::*;
 pub use description::*;
 pub use qemu::*;
+pub use seed::*;
 pub use stored::*;

@@ -1,6 +1,7 @@
 //! Log entries and their commands. A command is a request; `apply` decides whether it takes effect.
 
 pub use crate::tables::sessions::SessionRef;
+pub use crate::tables::sessions::Under;
 
 use crate::tables::catalog::Format;
 use crate::tables::cluster::certificates::CertificateChange;
@@ -17,6 +18,7 @@ use crate::tables::replicas::CheckResult;
 use crate::tables::runs::Halt;
 use crate::tables::runs::RunRequest;
 use crate::tables::shared_storage::leases::LockspaceReports;
+use crate::tables::tasks::Action;
 use crate::tables::txn::Spec;
 use crate::tables::work::Report;
 use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
@@ -166,6 +168,12 @@ pub enum Command {
     BeginMerge { volume: VolumeId, unix_ms: u64, refusal: Option<Refusal> },
     /// A member reports the number of job slots of this session's worker.
     ReportJobSlots { session: SessionRef, max_jobs: u32 },
+    /// Takes the next action of a task. It changes nothing unless the task still has this sequence number.
+    AdvanceTask { task: TxnId, sequence: u64, unix_ms: u64, action: Action },
+    /// Opens the import for which a task waits.
+    BeginUpload { task: TxnId, begin: Begin },
+    /// Extends a task's wait for its client.
+    RenewTask { task: TxnId },
 }
 
 /// Both checksums of a volume's file, from one read.
@@ -238,14 +246,6 @@ pub struct BreakLock {
     pub by: String,
 }
 
-/// A client's lock under which a transaction is to run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Under {
-    pub session: SessionRef,
-    /// The lock's fencing token.
-    pub token: Token,
-}
-
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Begin {
     /// The request id, which is also the transaction id.
@@ -276,6 +276,26 @@ pub struct Begin {
     /// The labels of the disk that it creates.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+}
+
+impl Begin {
+    /// A transaction that the cluster begins by itself. Its id is new, so it needs no request hash and no deadline.
+    pub(crate) fn internal(id: TxnId, spec: Spec, unix_ms: u64) -> Self {
+        Self {
+            id,
+            request_hash: [0; 32],
+            not_after_ms: 0,
+            looked_up_ms: 0,
+            unix_ms,
+            initiator: String::new(),
+            reason: String::new(),
+            lock_wait_ms: 0,
+            spec,
+            under: None,
+            limit: None,
+            labels: Labels::new(),
+        }
+    }
 }
 
 impl Command {
@@ -310,6 +330,7 @@ impl Command {
             Self::OpenSession(OpenSession { owner: SessionOwner::Worker(worker), .. }) if worker.feature_level > 0 => {
                 LEVEL_11
             }
+            Self::AdvanceTask { .. } | Self::BeginUpload { .. } | Self::RenewTask { .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportQemu { .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { halt: Some(Halt::NeedsRestart), .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,

@@ -62,9 +62,12 @@ pub fn job_work<'s>(state: &'s State, txn: &'s Txn) -> Option<&'s Work> {
     }
 }
 
-/// Whether the transaction moves data now, or will when it has its locks and its new placement.
+/// Whether the transaction moves data now, or will when it has its locks and its new placement. A task counts as a job.
 #[must_use]
 pub fn has_open_job(state: &State, txn: &Txn) -> bool {
+    if txn.task().is_some() {
+        return !txn.phase.is_final();
+    }
     let is_before_job = matches!(txn.phase, Phase::Waiting { .. }) || txn.live_stage() == Some(Stage::Build);
     job_work(state, txn).is_some() || (is_before_job && txn.job_id().is_some())
 }

@@ -15,7 +15,9 @@
 //! - `pending_merges`: when the volume of a deleted snapshot is merged.
 //! - `replicas`: when a replica is due, and the next transaction of its task.
 //! - `assignments`, `apply`: the orders for workers, and the state machine.
-//! - `dry_run`, `invariants`, `fill`: previews of commands, consistency checks, and large states for benchmarks.
+//! - `dry_run`: previews of commands.
+//! - `tasks`: the next action of a task, and the preview of a whole one.
+//! - `invariants`, `fill`: consistency checks, and large states for benchmarks.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]
@@ -41,6 +43,7 @@ pub mod shared_storage;
 pub mod space;
 mod state;
 pub mod tables;
+pub mod tasks;
 
 pub use apply::AdoptionPreview;
 pub use apply::ImageFate;

@@ -185,7 +185,7 @@ pub(crate) fn complete(assignment: &mut Assignment, now_s: u64) {
         }
         assignment.order = Order::BuildPlacement(BuildPlacement { placement, source: Source::PullCopy, resume: None });
     }
-    if let Order::CreateDisk(CreateDisk { placement })
+    if let Order::CreateDisk(CreateDisk { placement, .. })
     | Order::BuildPlacement(BuildPlacement { placement, .. })
     | Order::BuildChain(BuildChain { placement, .. }) = &mut assignment.order
     {

@@ -2,6 +2,7 @@
 
 use super::build::ProgressTracker;
 use super::classify_error::OrderError;
+use super::classify_error::invalid;
 use super::classify_error::require_size;
 use super::properties::reserve_qcow2;
 use super::properties::reserved_file_bytes;
@@ -16,6 +17,8 @@ use crate::volume::create_raw;
 use crate::volume::create_raw_preallocated;
 use crate::volume::qcow2::BackingFile;
 use crate::volume::qcow2::create_empty;
+use crate::volume::seed_image;
+use sdm_proto::vm::VmSeed;
 
 /// Makes a new file an empty volume; the caller syncs it.
 pub(crate) fn format_empty_volume(
@@ -86,4 +89,12 @@ pub(crate) fn mirror_target(
     let has_planned_size = spec.virtual_bytes == Some(virtual_bytes);
     let actual_bytes = if has_planned_size { spec.unrounded_bytes } else { None };
     Ok(VolumeReport { virtual_bytes, unrounded_bytes: actual_bytes, ..report })
+}
+
+/// Fills an empty raw volume with a cloud-init seed, and keeps it sparse.
+pub(crate) fn write_seed(file: &dyn DomainFile, seed: &VmSeed) -> Result<(), OrderError> {
+    let image = seed_image(seed).map_err(|error| invalid(format!("cannot build the seed: {error}")))?;
+    let last_used = image.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+    let length = (last_used + 1).next_multiple_of(RAW_ALIGNMENT as usize);
+    Ok(file.write_at(&image[..length], 0)?)
 }

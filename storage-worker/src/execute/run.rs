@@ -42,6 +42,7 @@ use crate::driver::FileStorage;
 use crate::driver::Storage;
 use crate::driver::Throttled;
 use crate::driver::Waiting;
+use crate::execute::new_volume::write_seed;
 use crate::flatten::FlattenContext;
 use crate::flatten::Overlay;
 use crate::flatten::send_as_qcow2;
@@ -59,7 +60,6 @@ use crate::order::PlacementReport;
 use crate::order::SendPlacement;
 use crate::order::Verification;
 use crate::order::VolumeReport;
-use crate::order::VolumeSpec;
 use crate::volume::qcow2::BackingFile;
 use futures_util::future::BoxFuture;
 use sdm_proto::block::BlockLayout;
@@ -223,21 +223,27 @@ async fn create_disk(
         return Ok(volumes);
     }
     let attempt = domain.begin(placement).await?;
-    let created = create_volumes(&*attempt, &placement.volumes, context).await;
+    let created = create_volumes(&*attempt, order, context).await;
     finish(attempt, created).await
 }
 
 async fn create_volumes(
     attempt: &dyn Attempt,
-    specs: &[VolumeSpec],
+    order: &CreateDisk,
     context: &OrderContext,
 ) -> Result<BuiltVolumes, OrderError> {
+    let specs = &order.placement.volumes;
     let total = specs.iter().filter_map(|spec| spec.virtual_bytes).fold(0, u64::saturating_add);
     let tracker = ProgressTracker::new(context, total);
     let mut made = BuiltVolumes::durable(Vec::new());
     for spec in specs {
         let file = attempt.create_empty_volume(spec.volume).await?;
-        made.reports.push(format_empty_volume(&*file, spec, None, context, &tracker)?);
+        let mut report = format_empty_volume(&*file, spec, None, context, &tracker)?;
+        if let Some(seed) = &order.seed {
+            write_seed(&*file, seed)?;
+            report.allocated_bytes = file.stat()?.allocated_bytes;
+        }
+        made.reports.push(report);
         made.unsynced.push(file);
     }
     Ok(made)

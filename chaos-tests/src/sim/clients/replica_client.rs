@@ -109,7 +109,7 @@ pub async fn sync(client: &mut Client, sources: &[&str], to: &str) -> Option<(St
 /// Promotes or deletes a replica.
 async fn remove(client: &mut Client, name: &str) {
     let promote = |link, header| {
-        let request = v1::PromoteReplicaRequest { header, replica: name.to_owned() };
+        let request = v1::PromoteReplicaRequest { header, replica: name.to_owned(), define_vm: false };
         async move { replicas(link).promote_replica(request).await }
     };
     let delete = |link, header| {

@@ -15,6 +15,8 @@ use sdm_state::job_control::job_work;
 use sdm_state::space::DomainTotals;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::work::Work;
+use sdm_state::tasks::open_step;
+use sdm_state::tasks::open_tasks;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -82,11 +84,17 @@ impl Reporter {
     pub(super) async fn report(&self, previous: Option<Report>) -> Report {
         let status = cluster::status(&self.core).await;
         let mut jobs = self.jobs(|_| true).await;
-        jobs.sort_by_key(|job| job.state != "running");
         let view = self.core.view();
         let now_ms = self.core.clock().now_ms();
         let mut throughput = self.samples.borrow().clone();
         throughput.push(now_ms, total_rate(&jobs));
+        // A task takes the place of its step, and shows the progress of all steps.
+        let state = &view.state;
+        let tasks: Vec<&Txn> = open_tasks(state).collect();
+        let steps: Vec<String> = tasks.iter().filter_map(|task| Some(open_step(state, task)?.id.to_string())).collect();
+        jobs.retain(|job| !steps.contains(&job.transaction_id));
+        jobs.extend(job::with_progress(&self.progress, state, &tasks).await);
+        jobs.sort_by_key(|job| job.state != "running");
         let totals = domain_totals::recent(&self.core, &view.state);
         let is_kept = |previous: &Report| {
             view.state.garbage.len() as u64 > SMALL_GARBAGE_ROWS

@@ -1,6 +1,7 @@
 //! Converts a job, and its pause or rate limit, to API messages.
 
 use super::live;
+use super::task;
 use crate::present::domain_label;
 use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
@@ -12,12 +13,13 @@ use sdm_state::job_control::job_work;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use sdm_state::tables::txn::description::Transfer;
+use sdm_state::tasks::open_step;
 
 /// The job of a transaction in any phase. `progress` is the live progress that the worker reported, if any.
 pub(crate) fn job(state: &State, txn: &Txn, speed_limit: SpeedLimit, progress: Option<v1::JobProgress>) -> v1::Job {
-    let mut progress = progress.map(live::whole_progress(state, txn));
+    let mut progress = progress.map(task::whole_progress(state, txn));
     let row = txn.job.and_then(|id| state.jobs.get(&id));
-    let work = job_work(state, txn);
+    let work = job_work(state, task::acting(state, txn));
     let attempt = work.and_then(|work| work.attempt.as_ref());
     if let (Some(progress), SpeedLimit::Paused) = (&mut progress, speed_limit) {
         // The worker's average changes only with progress.
@@ -26,6 +28,7 @@ pub(crate) fn job(state: &State, txn: &Txn, speed_limit: SpeedLimit, progress: O
     let inherited_bytes = work.and_then(|work| work.checkpoint.as_ref()).map_or(0, |earlier| earlier.durable_bytes);
     let (total_bytes, checkpoint_bytes) = match &txn.phase {
         Phase::Committed(outcome) => (outcome.bytes, outcome.bytes),
+        _ if let Some(task) = txn.task() => (task.done.bytes.saturating_add(task.remaining.bytes), task.done.bytes),
         _ => (
             row.map(|row| row.total_bytes).or(progress.as_ref().map(|live| live.total_bytes)).unwrap_or(0),
             attempt
@@ -58,6 +61,11 @@ pub(crate) fn job(state: &State, txn: &Txn, speed_limit: SpeedLimit, progress: O
 }
 
 pub(crate) fn state_name(state: &State, txn: &Txn, speed_limit: SpeedLimit) -> &'static str {
+    if speed_limit != SpeedLimit::Paused
+        && let Some(step) = open_step(state, txn)
+    {
+        return state_name(state, step, speed_limit);
+    }
     let exports = txn.spec.describe().transfer == Some(Transfer::Export);
     let work = job_work(state, txn);
     match work.map(|work| work.attempt.as_ref()) {

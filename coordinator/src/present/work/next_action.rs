@@ -13,6 +13,8 @@ use sdm_state::shared_storage::forecasts;
 use sdm_state::shared_storage::forecasts::Forecast;
 use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::cluster::workers::Worker;
+use sdm_state::tables::tasks::Awaited;
+use sdm_state::tables::tasks::Task;
 use sdm_state::tables::txn::MergeMethod;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
@@ -23,6 +25,7 @@ use sdm_state::tables::work::Owner;
 use sdm_state::tables::work::Pin;
 use sdm_state::tables::work::QueuedJob;
 use sdm_state::tables::work::Work;
+use sdm_state::tasks::open_step;
 
 /// Returns `None` for a finished transaction.
 pub(crate) fn next_action(state: &State, txn: &Txn) -> Option<v1::Standing> {
@@ -51,6 +54,11 @@ pub(in crate::present) fn confirm_down(worker: &str, session: u64) -> v1::WayOut
 pub(in crate::present) type NextAction = (v1::Standing, Vec<v1::WayOut>);
 
 fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
+    if txn.phase == Phase::Running
+        && let Some(task) = txn.task()
+    {
+        return Some(of_task(state, txn, task));
+    }
     let settings = &state.meta.settings;
     let mut action = match &txn.phase {
         Phase::Waiting { deadline_ms } => waiting(state, txn, *deadline_ms),
@@ -140,8 +148,54 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
     Some((status, commands))
 }
 
+/// A task waits for whatever its step waits for.
+fn of_task(state: &State, txn: &Txn, task: &Task) -> NextAction {
+    let step = open_step(state, txn).and_then(|step| describe(state, step));
+    let (mut status, mut commands) = step.unwrap_or_else(|| between_steps(state, txn, task));
+    commands.retain(|next| !next.command.starts_with("sdm txn watch") && !next.command.starts_with("sdm txn abort"));
+    commands.push(suggest("wait for the task to finish", format!("sdm txn watch {}", txn.id)));
+    if txn.pending_abort.is_some() {
+        status.awaits += "; then the task is aborted, unless that was its last step";
+    } else {
+        let purpose = "abort the task: the disks of an incomplete VM are deleted, and other finished steps stay";
+        commands.push(suggest(purpose, format!("sdm txn abort {}", txn.id)));
+    }
+    (status, commands)
+}
+
+fn between_steps(state: &State, txn: &Txn, task: &Task) -> NextAction {
+    let mut commands = Vec::new();
+    let (word, owner_kind, at_deadline) = match super::task::awaited(task) {
+        Some(Awaited::Client) => ("waiting_for_peer", "command", "the task is aborted, and its new disks are deleted"),
+        _ if txn.paused => {
+            commands.push(suggest("continue the job", format!("sdm job resume {}", txn.job_id().unwrap_or_default())));
+            ("paused", "operator", "")
+        }
+        Some(Awaited::Worker) => {
+            commands.push(suggest("list the workers", "sdm worker list".to_owned()));
+            ("unassigned", "nobody", "the next step is tried without that worker")
+        }
+        Some(Awaited::Garbage(_)) | None => ("running", "nobody", ""),
+    };
+    let until_ms = task.wait.as_ref().and_then(|wait| wait.until_ms).unwrap_or(0);
+    let status = v1::Standing {
+        state: word.to_owned(),
+        owner_kind: owner_kind.to_owned(),
+        owner: if owner_kind == "command" { txn.initiator.clone() } else { String::new() },
+        deadline_ms: if at_deadline.is_empty() { 0 } else { until_ms },
+        at_deadline: at_deadline.to_owned(),
+        awaits: super::task::wait_text(state, txn, task),
+        ..Default::default()
+    };
+    (status, commands)
+}
+
 /// Explains why an abort would be deferred, and until when. Returns `None` if it would take effect immediately.
 pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
+    if let Some(step) = open_step(state, txn) {
+        let is_final_stage = !state.may_be_aborted(step);
+        return abort_deferral(state, step).or_else(|| is_final_stage.then(|| "its step must finish first".to_owned()));
+    }
     if let Some(effect) = live::abort_effect(txn) {
         return Some(effect.to_owned());
     }

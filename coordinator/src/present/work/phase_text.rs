@@ -17,6 +17,7 @@ use sdm_state::shared_storage::lockspaces;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::locks::LockSet;
+use sdm_state::tables::tasks::Task;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Preparation;
 use sdm_state::tables::txn::Spec;
@@ -28,6 +29,7 @@ use sdm_state::tables::work::Attempt;
 use sdm_state::tables::work::Owner;
 use sdm_state::tables::work::QueuedJob;
 use sdm_state::tables::work::Work;
+use sdm_state::tasks::open_step;
 
 /// The most lock holders that a sentence names.
 const HOLDERS_MAX: usize = 3;
@@ -36,6 +38,7 @@ pub(in crate::present) fn of(state: &State, txn: &Txn) -> String {
     match &txn.phase {
         Phase::Waiting { deadline_ms } => waiting(state, txn, *deadline_ms),
         Phase::Running if txn.fencing.is_some() => fencing(state, txn),
+        Phase::Running if let Some(task) = txn.task() => of_task(state, txn, task),
         Phase::Running => match current_work(state, txn) {
             Some(Work { attempt: Some(attempt), .. }) => attempted(state, txn, attempt),
             Some(Work { queued: Some(queued), .. }) => format!("queued until {}; no timeout", free_slot(state, queued)),
@@ -51,6 +54,13 @@ pub(in crate::present) fn of(state: &State, txn: &Txn) -> String {
         }
         Phase::Aborted(refusal) | Phase::Refused(refusal) => refusal.message.to_string(),
     }
+}
+
+fn of_task(state: &State, txn: &Txn, task: &Task) -> String {
+    let Some(step) = open_step(state, txn) else {
+        return format!("waiting for {}", super::task::wait_text(state, txn, task));
+    };
+    format!("{}, {}: {}", super::task::position(task), step.summary, of(state, step))
 }
 
 /// What a queued job waits for.

@@ -41,6 +41,8 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         Some(throttle) => format!("{}; {}", throttle.description, phase_text::of(state, txn)),
         None => phase_text::of(state, txn),
     };
+    let has_job = job_work(state, txn).is_some() || (txn.task().is_some() && !txn.phase.is_final());
+    let job_id = if has_job { txn.job_id() } else { None };
     v1::Transaction {
         id: txn.id.to_string(),
         kind: txn.spec.kind().to_owned(),
@@ -65,11 +67,13 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
         history: Vec::new(),
         revision: txn.changed_index,
         summary: txn.summary.to_string(),
-        job_id: job_work(state, txn).and(txn.job_id()).map(|id| id.to_string()).unwrap_or_default(),
+        job_id: job_id.map(|id| id.to_string()).unwrap_or_default(),
         standing: crate::present::next_action(state, txn),
         lease: crate::present::leases::lease_of(state, txn),
         under_token: txn.client_lock.map(|token| token.to_string()).unwrap_or_default(),
         throttle,
+        task: super::task::task(state, txn),
+        task_id: txn.task_id.map(|id| id.to_string()).unwrap_or_default(),
     }
 }
 

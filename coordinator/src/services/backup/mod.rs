@@ -2,11 +2,13 @@
 //!
 //! - `api`: the gRPC handlers.
 //! - `reconcile`: the steps of a reconciliation.
+//! - `accepted_luns`: runs those steps for the task of `domain accept`.
 //! - `inventory`: compares a domain's listing with the catalog.
 //! - `recovery`: adopts disks that are newer than the backup.
 //! - `recovery_chain`: builds catalog rows from a placement on the storage.
 //! - `steps`: proposes the log entries.
 
+mod accepted_luns;
 mod api;
 pub(crate) mod inventory;
 pub(crate) mod reconcile;
@@ -14,4 +16,5 @@ pub(crate) mod recovery;
 pub(crate) mod recovery_chain;
 mod steps;
 
+pub(crate) use accepted_luns::read_accepted_luns;
 pub(crate) use api::*;

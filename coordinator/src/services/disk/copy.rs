@@ -129,7 +129,7 @@ pub(crate) async fn clone_disk(core: &Core, request: v1::CloneDiskRequest) -> Re
         let disk = disk.id;
         Ok(Spec::CopyDisk { disk, snapshot, name, description, to, format, preallocated, collapse, template })
     };
-    let MutationResult { transaction, plan } = mutation.begin(core, resolve).await?;
+    let MutationResult { transaction, plan, .. } = mutation.begin(core, resolve).await?;
     let (kind, kind_reason) = chosen.unwrap_or_else(|| recorded_kind(transaction.as_ref()));
     Ok(v1::CloneDiskResponse { transaction, plan, kind: kind.into(), kind_reason })
 }
@@ -152,7 +152,7 @@ pub(crate) async fn flatten_disk(core: &Core, request: v1::FlattenDiskRequest) -
     Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 
-fn clone_kind(kind: i32) -> Result<v1::CloneKind, Refusal> {
+pub(in crate::services) fn clone_kind(kind: i32) -> Result<v1::CloneKind, Refusal> {
     v1::CloneKind::try_from(kind).map_err(|_| {
         Refusal::new(Class::Invalid, Reason::BadCloneKind, format!("unknown clone kind {kind}"))
             .hint("specify linked or full, or omit the kind")
@@ -160,7 +160,11 @@ fn clone_kind(kind: i32) -> Result<v1::CloneKind, Refusal> {
 }
 
 /// Returns the kind of clone and the reason for choosing it.
-fn choose_kind(requested: v1::CloneKind, disk: &Disk, of_snapshot: bool) -> (v1::CloneKind, &'static str) {
+pub(in crate::services) fn choose_kind(
+    requested: v1::CloneKind,
+    disk: &Disk,
+    of_snapshot: bool,
+) -> (v1::CloneKind, &'static str) {
     match requested {
         v1::CloneKind::Unspecified if disk.template => {
             (v1::CloneKind::Linked, "the source is a template, which is meant to be shared")

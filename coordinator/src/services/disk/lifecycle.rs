@@ -80,7 +80,7 @@ pub(crate) async fn import_disk(core: &Core, request: v1::ImportDiskRequest) -> 
         .text("domain", &request.domain)
         .text("format", format.as_str())
         .number("file-size", file_size);
-    let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?;
+    let mutation = Mutation::parse(request.header, hash)?.with_labels(request.labels)?.with_task(&request.task_id)?;
     let resolve = |state: &_| {
         let domain = resolve::domain(state, &request.domain)?.id;
         Ok(Spec::ImportDisk { name, domain, format, file_size, allocated_bytes })

@@ -19,3 +19,4 @@ pub(crate) use query::*;
 pub(crate) use update::*;
 pub(super) use validate::description;
 pub(super) use validate::format_if_any;
+pub(super) use validate::rounded;

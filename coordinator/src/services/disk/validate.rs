@@ -42,7 +42,7 @@ pub(super) fn check_size(bytes: u64) -> Result<u64, Refusal> {
 }
 
 /// Validates a size and rounds it up to a multiple of `SIZE_STEP`.
-pub(super) fn rounded(bytes: u64) -> Result<u64, Refusal> {
+pub(in crate::services) fn rounded(bytes: u64) -> Result<u64, Refusal> {
     check_size(bytes)?.checked_next_multiple_of(SIZE_STEP).ok_or_else(|| {
         let message = format!("{bytes} bytes exceeds the maximum disk size");
         Refusal::new(Class::Invalid, Reason::SizeTooLarge, message).hint("specify a smaller size")

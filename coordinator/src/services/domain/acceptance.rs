@@ -28,16 +28,30 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::shared_storage::block::is_accepting;
 use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::tasks::Goal;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AcceptDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use uuid::Uuid;
 
 pub(crate) async fn accept_luns(core: &Core, request: v1::AcceptLunsRequest) -> Result<MutationResult, Refusal> {
-    let mutation = Mutation::parse(request.header.clone(), request_hash(&request)?)?;
+    let mut hash = request_hash(&request)?;
+    // A request without it keeps the hash that release 0.4 gave it.
+    if request.reconcile {
+        hash = hash.flag("reconcile", true);
+    }
+    let mutation = Mutation::parse(request.header.clone(), hash)?;
     let view = Call::begin(core).read().await?;
     let found = examine(core, &view.state, &request).await;
-    mutation.begin(core, |_| found.map(|(accept, _)| Spec::Domain(DomainChange::Accept(Box::new(accept))))).await
+    let spec = |_: &State| {
+        let accept = Box::new(found?.0);
+        Ok(if request.reconcile {
+            Spec::Task(Box::new(Goal::Accept(accept)))
+        } else {
+            Spec::Domain(DomainChange::Accept(accept))
+        })
+    };
+    mutation.begin(core, spec).await
 }
 
 /// It also checks the devices.

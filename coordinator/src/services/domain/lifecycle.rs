@@ -65,7 +65,7 @@ pub(crate) async fn maintain_domain(
     let state = &view.state;
     let still_running =
         resolve::domain(state, &request.domain).map(|row| running_in(state, row.id)).unwrap_or_default();
-    let MutationResult { transaction, plan } = begun;
+    let MutationResult { transaction, plan, .. } = begun;
     Ok(v1::MaintainDomainResponse { transaction, plan, still_running })
 }
 

@@ -1,10 +1,11 @@
-//! Drains and removes the LUNs of a block domain. Only the header says which extents a LUN has, so a worker reads it.
+//! Drains domains and LUNs, and removes LUNs. Only the header says which extents a LUN has, so a worker reads it.
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
+use crate::request::ownership;
 use crate::request::resolve;
 use crate::request::worker_call;
 use sdm_proto::block::LunExtents;
@@ -25,6 +26,28 @@ use sdm_state::State;
 use sdm_state::shared_storage::block;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tasks;
+
+pub(crate) async fn drain_domain(core: &Core, mut request: v1::DrainDomainRequest) -> Result<MutationResult, Refusal> {
+    let mutation = Mutation::parse(request.header.take(), RequestHash::of("domain-drain-task").message(&request))?;
+    let v1::DrainDomainRequest { domain, to_domain, device, .. } = request;
+    if to_domain.is_empty() == device.is_empty() {
+        return Err(Refusal::new(Class::Invalid, Reason::BadRequest, "a drain needs either a target domain or a LUN")
+            .hint("pass --to or --device"));
+    }
+    let mut lun = None;
+    if !device.is_empty() {
+        ownership::require_admin("the removal of a LUN")?;
+        lun = Some(find_lun(core, &domain, &device, true).await);
+    }
+    let spec = |state: &State| {
+        let lun = lun.transpose()?.map(|(_, lun)| lun);
+        let domain = resolve::domain(state, &domain)?.id;
+        let to = if lun.is_some() { domain } else { resolve::domain(state, &to_domain)?.id };
+        Ok(Spec::Task(Box::new(tasks::drain_goal(state, domain, to, lun))))
+    };
+    mutation.begin(core, spec).await
+}
 
 pub(crate) async fn drain_lun(core: &Core, request: v1::DrainLunRequest) -> Result<MutationResult, Refusal> {
     let v1::DrainLunRequest { header, domain, device, cancel } = request;

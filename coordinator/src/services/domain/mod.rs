@@ -2,7 +2,7 @@
 //!
 //! - `api`: the gRPC handlers; create, set, get and list.
 //! - `block`: creating and extending block domains.
-//! - `luns`: draining and removing a LUN. `lun_checks`: notices a restored one.
+//! - `luns`: draining a domain or a LUN, and removing a LUN. `lun_checks`: notices a restored one.
 //! - `acceptance`, `lun_survey`: accepts changed LUNs; shows what they hold.
 //! - `lifecycle`: maintenance, rename, detach, attach, delete and forget.
 //! - `sanlock`: turning SANLock on and off.
@@ -30,6 +30,7 @@ pub(crate) use api::*;
 pub(crate) use block::*;
 pub(crate) use lifecycle::*;
 pub(crate) use lun_survey::survey_luns;
+pub(crate) use luns::drain_domain;
 pub(crate) use luns::drain_lun;
 pub(crate) use luns::reduce_domain;
 pub(crate) use sanlock::enable_sanlock;

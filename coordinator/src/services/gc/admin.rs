@@ -133,7 +133,7 @@ pub(crate) async fn purge_trash(
         }
         Ok(Spec::Garbage(GarbageOrder::PurgeTrash { garbage }))
     });
-    let MutationResult { transaction, plan } = begun.await?;
+    let MutationResult { transaction, plan, .. } = begun.await?;
     Ok(v1::PurgeTrashResponse { transaction, plan, more })
 }
 
@@ -176,7 +176,7 @@ pub(crate) async fn plan_collection(
         let domain = domain_of(state, &request.domain)?;
         Ok(Spec::Garbage(GarbageOrder::PlanCollection { domain, kind, trash }))
     });
-    let MutationResult { transaction, plan } = begun.await?;
+    let MutationResult { transaction, plan, .. } = begun.await?;
     let view = core.view();
     let id = transaction.as_ref().map(|txn| txn.id.clone()).unwrap_or_default();
     let made = view.state.gc_plans.values().find(|plan| plan.txn.to_string() == id);

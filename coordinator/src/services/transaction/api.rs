@@ -21,6 +21,8 @@ use sdm_proto::wire::v1;
 use sdm_raft_store::archive::Query;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::runs;
+use sdm_state::tables::tasks::Awaited;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
@@ -132,7 +134,8 @@ const CANCEL_WAIT: Duration = Duration::from_secs(3);
 /// Whether a worker is expected to end the transaction within moments.
 fn is_being_cancelled(state: &State, id: TxnId) -> bool {
     let is_ending = |txn: &Txn| txn.is_cancelling() || txn.live_stage() == Some(Stage::Rollback);
-    state.txns.get(&id).is_some_and(|txn| is_ending(txn) && txn.fencing.is_none())
+    let acting = state.txns.get(&id).map(|txn| present::acting(state, txn));
+    acting.is_some_and(|txn| is_ending(txn) && txn.fencing.is_none())
 }
 
 pub(crate) async fn abort_transaction(
@@ -173,6 +176,18 @@ pub(crate) async fn abort_transaction(
     Ok(v1::AbortTransactionResponse { transaction: Some(shown(&view.state, txn)?), would: Vec::new() })
 }
 
+pub(crate) async fn renew_task(core: &Core, request: v1::RenewTaskRequest) -> Result<v1::RenewTaskResponse, Refusal> {
+    let id = resolve::txn_id(&request.id)?;
+    let call = Call::begin(core);
+    let view = call.read().await?;
+    let txn = view.state.txns.get(&id).ok_or_else(|| resolve::unknown_txn(&view.state, id))?;
+    ownership::check_request_id(txn)?;
+    if txn.task().and_then(|task| task.wait.as_ref()).is_some_and(|wait| wait.awaited == Awaited::Client) {
+        call.propose(Command::RenewTask { task: id }).await?;
+    }
+    Ok(v1::RenewTaskResponse {})
+}
+
 async fn try_another_worker(
     core: &Core,
     txn: TxnId,
@@ -201,6 +216,8 @@ pub(crate) async fn retry_transaction(
     request: v1::RetryTransactionRequest,
 ) -> Result<v1::RetryTransactionResponse, Refusal> {
     let txn = resolve::txn_id(&request.id)?;
+    // A task is retried through its step.
+    let txn = core.view().state.txns.get(&txn).and_then(|row| row.task()?.step).map_or(txn, |step| step.id);
     let by = attributed(request.initiator.chars().filter(|c| !c.is_control()).take(REASON_BYTES_MAX / 16).collect());
     if !request.unreachable_token.is_empty() {
         return try_another_worker(core, txn, &request).await;
@@ -243,7 +260,14 @@ fn abort_effects(state: &State, txn: &Txn) -> Vec<String> {
         Phase::Waiting { .. } => vec![format!("transaction {} would stop waiting: {}", txn.id, txn.summary)],
         Phase::Running => vec![format!("transaction {} would be aborted: {}", txn.id, txn.summary)],
     };
-    if let Some(attempt) = present::current_work(state, txn).and_then(|work| work.attempt.as_ref()) {
+    if let (Phase::Running, Some(task)) = (&txn.phase, txn.task()) {
+        for disk in &task.disks {
+            lines.push(format!("its new disk {} would be deleted", runs::disk_name_or_id(state, *disk)));
+        }
+    }
+    if let Some(attempt) =
+        present::current_work(state, present::acting(state, txn)).and_then(|work| work.attempt.as_ref())
+    {
         let worker = state.worker_label(attempt.worker);
         lines.push(format!(
             "attempt {} on worker {worker} would be closed; the files that it created would become garbage",

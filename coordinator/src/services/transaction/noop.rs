@@ -45,7 +45,7 @@ pub(crate) async fn begin_noop(core: &Core, request: v1::BeginNoopRequest) -> Re
     }
     let view = core.view();
     let txn = view.state.txns.get(&id).ok_or_else(|| resolve::unknown_txn(&view.state, id))?;
-    Ok(MutationResult { transaction: Some(present::transaction(&view.state, txn)), plan: None })
+    Ok(MutationResult::of(present::transaction(&view.state, txn)))
 }
 
 fn name(resource: &str) -> Result<String, Refusal> {

@@ -63,10 +63,11 @@ struct Fingerprint {
 
 impl Fingerprint {
     fn of(state: &State, txn: &Txn) -> Self {
-        let lock = txn.lock.and_then(|id| state.locks.get(&id)).filter(|lock| lock.granted.is_none());
+        let acting = present::acting(state, txn);
+        let lock = acting.lock.and_then(|id| state.locks.get(&id)).filter(|lock| lock.granted.is_none());
         Self {
-            changed_index: txn.changed_index,
-            work: present::current_work(state, txn).cloned(),
+            changed_index: txn.changed_index.max(acting.changed_index),
+            work: present::current_work(state, acting).cloned(),
             waits_for: lock.map(|lock| state.lock_blockers(lock)).unwrap_or_default(),
         }
     }
@@ -74,7 +75,7 @@ impl Fingerprint {
 
 /// The token of the job attempt whose progress can be polled.
 fn job_token(state: &State, txn: &Txn) -> Option<Token> {
-    job_work(state, txn)?.sent_attempt().map(|attempt| attempt.token)
+    job_work(state, present::acting(state, txn))?.sent_attempt().map(|attempt| attempt.token)
 }
 
 enum Event {
@@ -165,7 +166,7 @@ impl TransactionWatch {
     }
 
     fn poll_progress(&mut self, state: &State, txn: &Txn) {
-        let attempt = present::current_work(state, txn).and_then(|work| work.attempt.as_ref());
+        let attempt = present::current_work(state, present::acting(state, txn)).and_then(|work| work.attempt.as_ref());
         let questions = ProgressQuery::about(state, attempt.into_iter());
         let token = match attempt {
             Some(attempt) if !questions.is_empty() => attempt.token.to_string(),

@@ -17,11 +17,11 @@ use sdm_proto::tls;
 use sdm_proto::tls::Role;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Firmware;
-use sdm_proto::vm::default_ids;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;
-use sdm_state::runs::conflicts;
+use sdm_state::runs::Medium;
+use sdm_state::runs::parsing;
 use sdm_state::runs::vm_label;
 use sdm_state::tables::definitions::DefinitionChange;
 use sdm_state::tables::runs::Uuid;
@@ -37,48 +37,17 @@ pub(crate) async fn define_vm(core: &Core, request: v1::DefineVmRequest) -> Resu
         .flag("only-new", only_new)
         .text("firmware", &serde_json::to_string(&firmware).unwrap_or_default());
     let spec = |state: &State| {
-        let name = template.name();
-        let defined = runs::definition_named(state, name).map(|old| old.id);
-        let known = template.id().or(defined).or_else(|| Some(runs::find_run(state, name).ok()?.id));
-        // A replica that has outlived its VM must not take a clone or an import for that VM, and expire the old points.
-        let is_reserved = |id: &Uuid| only_new && state.replicas.values().any(|replica| replica.vm == Some(*id));
-        let is_free = |id: &Uuid| !state.definitions.contains(id) && !is_reserved(id);
-        let vm = known.or_else(|| default_ids(name).find(is_free)).unwrap_or_default();
+        let vm = parsing::choose_id(state, &template, only_new);
         // This comes first, so that a dry run can check the name before the disks exist.
-        sdm_state::check_vm_name(state, vm, name, only_new)?;
+        sdm_state::check_vm_name(state, vm, template.name(), only_new)?;
         let definition = parse(state, &text, vm)?;
         Ok(Spec::Definition { vm, change: DefinitionChange::Define { definition, firmware, only_new } })
     };
     Mutation::parse(header, hash)?.begin(core, spec).await
 }
 
-fn parse(state: &State, text: &str, vm: Uuid) -> Result<Box<Definition>, Refusal> {
-    // This needs no disks, so a dry run finds the conflict before they are copied.
-    let name = xml::Template::parse(text)?.name().to_owned();
-    refuse_shared_firmware(state, &Definition { id: vm, name, xml: text.into(), drives: Vec::new() })?;
-    Ok(Box::new(xml::parse_definition(text, vm, |disk| Ok(resolve::disk(state, disk)?.id))?))
-}
-
-/// A VM that release 0.3 allowed to share a file can still be changed, with a warning.
-fn refuse_shared_firmware(state: &State, definition: &Definition) -> Result<(), Refusal> {
-    let old_files = runs::known_definition(state, definition.id).map(conflicts::firmware_files).unwrap_or_default();
-    for conflicts::SharedFile { part, path, other } in conflicts::shared_files(state, definition) {
-        if old_files.iter().any(|file| file.location.as_ref() == Some(&path)) {
-            continue;
-        }
-        let message = format!(
-            "VM {} would overwrite the {part} state of VM {}, because both use {}",
-            vm_label(&definition.name),
-            vm_label(&other.name),
-            quoted(&path.to_string_lossy())
-        );
-        let hint = format!(
-            "remove that path from the definition that has it; to copy a VM: sdm vm clone {} NAME",
-            runs::definition_word(state, other)
-        );
-        return Err(Refusal::new(Class::Conflict, Reason::FirmwareShared, message).hint(hint));
-    }
-    Ok(())
+pub(in crate::services) fn parse(state: &State, text: &str, vm: Uuid) -> Result<Box<Definition>, Refusal> {
+    parsing::parse(state, text, vm, &|disk| Ok(resolve::disk(state, disk)?.id))
 }
 
 pub(crate) async fn edit_vm(core: &Core, request: v1::EditVmRequest) -> Result<MutationResult, Refusal> {
@@ -109,7 +78,7 @@ pub(crate) async fn rename_vm(core: &Core, request: v1::RenameVmRequest) -> Resu
     let spec = |state: &State| {
         let old = runs::find_definition(state, &vm)?;
         sdm_state::check_vm_rename(state, old, &name)?;
-        refuse_shared_firmware(state, &Definition { name: name.clone(), ..old.clone() })?;
+        parsing::refuse_shared_firmware(state, &Definition { name: name.clone(), ..old.clone() })?;
         Ok(Spec::Definition { vm: old.id, change: DefinitionChange::Rename(name) })
     };
     Mutation::parse(header, hash)?.begin(core, spec).await
@@ -146,8 +115,14 @@ pub(crate) async fn delete_vm(core: &Core, request: v1::DeleteVmRequest) -> Resu
 /// The writable disks, without those in `keep`.
 fn deleted_disks(state: &State, vm: &str, keep: &[String]) -> Result<Vec<DiskId>, Refusal> {
     let definition = runs::find_definition(state, vm)?;
-    let mut disks: Vec<DiskId> = definition.writable_disks().collect();
-    disks.retain(|disk| state.disks.get(disk).is_some_and(|disk| !disk.template));
+    let mut disks = Vec::new();
+    for (drive, medium) in runs::drives(state, definition) {
+        match medium {
+            Medium::Present(disk) if !drive.read_only && !disk.template => disks.push(disk.id),
+            // The plan names the disks that stay.
+            Medium::Present(_) | Medium::Absent(_) => {}
+        }
+    }
     for text in keep {
         let kept = resolve::disk(state, text)?;
         if definition.drive_of(kept.id).is_none() {

@@ -1,8 +1,15 @@
 //! `VmService`: lists VMs, and begins the transactions that concern a whole VM.
+//!
+//! - `definitions`: reads and changes stored definitions.
+//! - `cloning`, `tasks`: the tasks that clone a VM; those that import, move or merge one.
 
+mod cloning;
 mod definitions;
+mod tasks;
 
+pub(crate) use cloning::clone_vm;
 pub(crate) use definitions::*;
+pub(crate) use tasks::*;
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -25,6 +32,7 @@ use sdm_state::runs;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::runs::Run;
+use sdm_state::tables::tasks::Goal;
 use sdm_vm_xml as xml;
 use std::collections::BTreeSet;
 
@@ -120,7 +128,13 @@ pub(crate) async fn detach_vm_disk(core: &Core, request: v1::DetachVmDiskRequest
     }
     let spec = |state: &State| {
         let vm = runs::find_vm(state, &vm)?;
-        let disk = resolve::disk(state, &disk)?.id;
+        let drives = state.definitions.get(&vm).into_iter().flat_map(|row| &row.definition.drives);
+        let absent =
+            drives.filter_map(|drive| drive.disk).find(|id| id.to_string() == disk && !state.disks.contains(id));
+        let disk = match absent {
+            Some(id) => id,
+            None => resolve::disk(state, &disk)?.id,
+        };
         let is_live = state.runs.get(&vm).is_some_and(|run| !persistent || run.disks.contains_key(&disk));
         let persistent = !is_live || (persistent && runs::known_definition(state, vm)?.drive_of(disk).is_some());
         Ok(live_or_stored(VmChange::Unplug { vm, disk, persistent }, is_live))
@@ -171,7 +185,8 @@ pub(crate) async fn resume_vm(core: &Core, request: v1::ResumeVmRequest) -> Resu
 }
 
 pub(crate) async fn revert_vm(core: &Core, request: v1::RevertVmRequest) -> Result<MutationResult, Refusal> {
-    let v1::RevertVmRequest { header, vm, snapshot, discard_newer } = request;
+    let v1::RevertVmRequest { header, vm, snapshot, discard_newer, stop } = request;
+    // `stop` is not hashed, because the command line of earlier releases repeats the same command without it.
     let hash =
         RequestHash::of("vm-revert").text("vm", &vm).text("snapshot", &snapshot).flag("discard-newer", discard_newer);
     let spec = |state: &State| {
@@ -183,7 +198,11 @@ pub(crate) async fn revert_vm(core: &Core, request: v1::RevertVmRequest) -> Resu
             Ok((disk, volume.snapshot_id().unwrap_or(volume.id)))
         };
         let (disks, snapshots) = definition.writable_disks().map(find).collect::<Result<_, Refusal>>()?;
-        Ok(Spec::RevertVm { vm: definition.id, disks, snapshots, discard_newer })
+        let vm = definition.id;
+        if stop && state.runs.contains(&vm) {
+            return Ok(Spec::Task(Box::new(Goal::RevertVm { vm, disks, snapshots, discard_newer })));
+        }
+        Ok(Spec::RevertVm { vm, disks, snapshots, discard_newer })
     };
     Mutation::parse(header, hash)?.begin(core, spec).await
 }

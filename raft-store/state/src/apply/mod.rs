@@ -7,6 +7,7 @@
 //! - `live`: the stages of transactions on running VMs.
 //! - `locks`: sessions and their locks.
 //! - `replicas`: the requests and tasks of replicas.
+//! - `tasks`: the steps, the waits and the end of tasks.
 //! - `txn`: the transaction lifecycle.
 //! - `vm`: running VMs.
 //! - `work`: workers and their attempts.
@@ -22,6 +23,7 @@ pub(crate) mod live;
 pub(crate) mod locks;
 mod removals;
 mod replicas;
+mod tasks;
 mod timers;
 pub(crate) mod txn;
 pub(crate) mod vm;
@@ -166,6 +168,11 @@ impl State {
             Command::AdvanceReplica { name, unix_ms, refusal } => {
                 replicas::advance(self, context, name, *unix_ms, refusal.as_ref())
             }
+            Command::AdvanceTask { task, sequence, unix_ms, action } => {
+                tasks::advance(self, context, (*task, *sequence), *unix_ms, action)
+            }
+            Command::BeginUpload { task, begin } => tasks::begin_upload(self, context, *task, begin),
+            Command::RenewTask { task } => Ok(tasks::renew(self, *task)),
             Command::BeginMerge { volume, unix_ms, refusal } => {
                 disk::pending_merges::begin(self, context, *volume, *unix_ms, refusal.as_ref())
             }

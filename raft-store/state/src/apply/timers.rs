@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
+use crate::apply::tasks;
 use crate::index::deadlines::Due;
 use crate::index::deadlines::hang_deadline_ms;
 use crate::job_control::job_of;
@@ -33,6 +34,7 @@ impl State {
                 Due::Work(owner) => self.work_due(context, owner),
                 Due::Leaving(domain) => self.leave(context, domain),
                 Due::Release(grant) => grants::resend(self, grant),
+                Due::Task(id) => tasks::end_wait(self, context, id),
             }
         }
         self.forget_finished(most);

@@ -12,6 +12,7 @@ use crate::plan::increments::copied_chain;
 use crate::plan::increments::current_copy;
 use crate::replicas;
 use crate::state::State;
+use crate::state::tasks::seed_of;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
@@ -85,7 +86,7 @@ impl State {
             volumes: placed_chain(chain_plan.layers.iter().map(|layer| &layer.volume), false, &[]),
             ..self.new_placement(txn, attempt, domain, chain_plan.disk, &chain_plan.name)?
         };
-        Some(Order::CreateDisk(CreateDisk { placement }))
+        Some(Order::CreateDisk(CreateDisk { placement, seed: seed_of(self, txn).map(Box::new) }))
     }
 
     pub(super) fn import_order(

@@ -7,7 +7,7 @@
 pub mod fencing;
 mod live;
 mod merge_failures;
-mod vm_warnings;
+pub(crate) mod vm_warnings;
 
 pub use merge_failures::merge_failure;
 
@@ -98,7 +98,7 @@ impl State {
         self.refuse_suspended()?;
         // The lock that the operation would run under does not block it.
         let own_lock = under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
-        let plan = self.plan_admitted(spec, own_lock)?;
+        let mut plan = self.plan_admitted(spec, own_lock)?;
         let resolved = with_snapshot_volume(self, spec)?;
         let spec = resolved.as_ref().unwrap_or(spec);
         let is_deferred = if let Spec::DeleteSnapshot { disk, volume, in_place } = *spec {
@@ -114,6 +114,8 @@ impl State {
         for draft in &drafts {
             self.check_start(draft)?;
         }
+        // An operation under a client's lock never waits; it is refused if that lock does not cover it.
+        let covered = under.map(|under| self.lock_for(&under, spec, &mut plan.locks)).transpose()?.flatten().is_some();
         let requested = LockSet {
             // Queue behind every existing waiter.
             id: u64::MAX,
@@ -125,8 +127,6 @@ impl State {
             granted: None,
             txn: None,
         };
-        // An operation under a client's lock never waits; it is refused if that lock does not cover it.
-        let covered = under.map(|under| self.lock_under(&under, &requested.resources)).transpose()?.flatten().is_some();
         let mut waits_for = if covered { Vec::new() } else { self.lock_blockers(&requested) };
         if let Spec::Domain(DomainChange::Forget { domain }) = spec {
             waits_for = self.lock_blockers_except(&requested, &self.ending_with_domain(*domain));
@@ -245,7 +245,9 @@ impl State {
                 let built: Vec<ChainPlan> = drafts.iter().filter_map(|draft| self.chain_plan(draft)).collect();
                 (self.merge_steps(*disk, *volume), built.iter().map(placement_shown).collect(), 3)
             }
-            Spec::Garbage(_) | Spec::Attachment(_) | Spec::Worker(_) | Spec::Throttle(_) => (Vec::new(), Vec::new(), 1),
+            Spec::Garbage(_) | Spec::Attachment(_) | Spec::Worker(_) | Spec::Throttle(_) | Spec::Task(_) => {
+                (Vec::new(), Vec::new(), 1)
+            }
             Spec::ChangeSetting { .. } => (step("commit immediately; all members use the new value"), Vec::new(), 1),
             Spec::Domain(DomainChange::Forget { domain }) => (self.describe_forget(*domain), Vec::new(), 1),
             Spec::Domain(change) if spec.describe().adoption.is_some() => (domain_steps(change), Vec::new(), 3),
@@ -260,20 +262,7 @@ impl State {
 
     /// A draft transaction for one stage. Its new ids differ from those of a real run.
     fn draft(&self, spec: &Spec, stage: u32) -> Txn {
-        let begin = Begin {
-            id: TxnId::default(),
-            request_hash: [0; 32],
-            not_after_ms: 0,
-            looked_up_ms: 0,
-            unix_ms: 0,
-            initiator: String::new(),
-            reason: String::new(),
-            lock_wait_ms: 0,
-            under: None,
-            spec: spec.clone(),
-            limit: None,
-            labels: Default::default(),
-        };
+        let begin = Begin::internal(TxnId::default(), spec.clone(), 0);
         let progress = live_of(self, spec).map_or(Progress::Stage(stage), |live| Progress::Live(Box::new(live)));
         Txn { progress, marker: self.marker(begin.id, spec, stage), ..self.new_txn(&begin) }
     }

@@ -10,7 +10,7 @@ use crate::tables::runs::vm_label;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::UEFI_PART;
 
-pub(super) fn of_change(state: &State, vm: Uuid, change: &DefinitionChange) -> Vec<String> {
+pub(crate) fn of_change(state: &State, vm: Uuid, change: &DefinitionChange) -> Vec<String> {
     let mut warnings = Vec::new();
     match change {
         DefinitionChange::Define { definition, firmware, .. } => {
@@ -22,6 +22,7 @@ pub(super) fn of_change(state: &State, vm: Uuid, change: &DefinitionChange) -> V
             warnings.extend(of_definition(state, definition));
         }
         DefinitionChange::Edit { definition, .. } => warnings.extend(of_definition(state, definition)),
+        DefinitionChange::Restore { .. } => warnings.extend(lost_firmware(state, vm, "the VM loses its present")),
         DefinitionChange::Undefine => warnings.extend(lost_firmware(state, vm, "the VM and its snapshots lose their")),
         DefinitionChange::Delete(disks) => {
             warnings.extend(lost_firmware(state, vm, "the VM and its snapshots lose their"));

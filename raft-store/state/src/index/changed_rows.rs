@@ -7,8 +7,8 @@ use sdm_proto::ids::TxnId;
 pub enum Touched {
     /// A lock set was granted, or is gone.
     Lock(u64),
-    /// A transaction, its step or its job changed.
+    /// A transaction, its work or the step of its task changed.
     Txn(TxnId),
-    /// Any replica changed.
-    Replicas,
+    /// Any task or replica changed.
+    Tasks,
 }

@@ -8,10 +8,12 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::locks::LockSet;
 use crate::tables::shared_storage::extents::Grant;
+use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -27,6 +29,12 @@ pub(crate) enum Due {
     Leaving(DomainId),
     /// The release of this grant is sent again.
     Release(Token),
+    /// The wait of a task ends.
+    Task(TxnId),
+}
+
+pub(crate) fn of_task(txn: &Txn) -> Option<(u64, Due)> {
+    Some((txn.task()?.wait.as_ref()?.until_ms?, Due::Task(txn.id)))
 }
 
 pub(crate) fn of_grant(grant: &Grant) -> Option<(u64, Due)> {

@@ -133,6 +133,8 @@ pub(crate) struct Index {
     pub runs_by_worker: imbl::OrdSet<(WorkerId, Uuid)>,
     /// Transactions for which a lost worker may still write in place.
     pub fencing_txns: imbl::OrdSet<TxnId>,
+    /// The transactions that are open tasks.
+    pub open_tasks: imbl::OrdSet<TxnId>,
     /// Running live transactions, by the disks that they change.
     pub live_txns: imbl::OrdSet<(DiskId, TxnId)>,
     /// Transactions that are turning SANLock on and have initialized the lockspace.

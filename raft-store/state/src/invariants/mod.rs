@@ -7,6 +7,7 @@
 //! - `leases`: host ids and storage leases.
 //! - `live`: transactions on running VMs.
 //! - `runs`: running VMs and their attachments.
+//! - `tasks`: tasks, their steps and their disks.
 //! - `worker_sets`: no worker misses a change of its set.
 
 pub(crate) mod chains;
@@ -15,6 +16,7 @@ mod jobs;
 mod leases;
 mod live;
 mod runs;
+mod tasks;
 mod worker_sets;
 
 pub use worker_sets::WorkerSetCheck;
@@ -55,6 +57,7 @@ pub fn check_rules(state: &State) -> Result<(), Vec<String>> {
     leases::check(state, &mut violations);
     live::check(state, &mut violations);
     runs::check(state, &mut violations);
+    tasks::check(state, &mut violations);
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
 
@@ -69,7 +72,7 @@ fn locks_do_not_conflict(state: &State, violations: &mut Vec<String>) {
     for (resource, holders) in by_resource {
         for (at, (id, mode)) in holders.iter().enumerate() {
             for (other, other_mode) in &holders[at + 1..] {
-                if !mode.agrees_with(*other_mode) {
+                if !mode.agrees_with(*other_mode) && !tasks::is_lock_of_step(state, *id, *other) {
                     violations.push(format!("locks {id} ({mode}) and {other} ({other_mode}) both hold {resource}"));
                 }
             }
@@ -107,7 +110,7 @@ fn open_txns_hold_their_locks(state: &State, violations: &mut Vec<String>) {
                 txn.job
             ));
         }
-        let works = txn.step.is_some() || txn.job.is_some() || state.is_leaving_for(txn);
+        let works = txn.task().is_some() || txn.step.is_some() || txn.job.is_some() || state.is_leaving_for(txn);
         if matches!(txn.phase, Phase::Running) && !works {
             violations.push(format!("transaction {} is running, but has no work", txn.id));
         }
@@ -323,6 +326,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.unfenced_attachments == state.index.unfenced_attachments
         && fresh.index.unfenced_by_nonce == state.index.unfenced_by_nonce
         && fresh.index.fencing_txns == state.index.fencing_txns
+        && fresh.index.open_tasks == state.index.open_tasks
         && fresh.index.lockspace_txns == state.index.lockspace_txns
         && fresh.index.live_txns == state.index.live_txns
         && fresh.index.leased == state.index.leased

@@ -4,6 +4,7 @@
 //! - `disk`, `domain`, `vm`, `garbage`, `settings`, `throttle`, `workers`: plans by kind of request.
 //! - `replicas`, `increments`: replicas, and the layers that a sync, an export or an import passes between disks.
 //! - `shared_storage`: the leases that work needs, and the volumes that guests use in block domains.
+//! - `tasks`: the locks and the steps of tasks, and the space that they may take.
 //! - `chain_plan`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
@@ -20,6 +21,7 @@ pub(crate) mod replicas;
 pub(crate) mod scheduler;
 mod settings;
 pub mod shared_storage;
+pub(crate) mod tasks;
 pub(crate) mod throttle;
 pub mod vm;
 pub(crate) mod work_kind;
@@ -92,7 +94,7 @@ fn not_yet_word(kind: &str) -> Refusal {
 }
 
 /// `deleted_vm` is deleted with the disk, so its definition may name the disk.
-fn plan_deletion(state: &State, disk: DiskId, deleted_vm: Option<Uuid>) -> Result<Plan, Refusal> {
+pub(crate) fn plan_deletion(state: &State, disk: DiskId, deleted_vm: Option<Uuid>) -> Result<Plan, Refusal> {
     let (disk, domain) = state.known_disk(disk)?;
     state.refuse_cloned(disk)?;
     state.refuse_attached(disk, Access::Write)?;
@@ -177,6 +179,7 @@ impl State {
             Spec::Worker(change) => self.plan_worker_change(change),
             Spec::Throttle(change) => throttle::plan_throttle(self, change),
             Spec::Noop { resource } => plan_noop(resource),
+            Spec::Task(goal) => tasks::plan_task(self, goal),
             Spec::RenameDisk { disk, name } => self.plan_rename(*disk, name),
             Spec::DescribeDisk { disk, description } => self.plan_describe(*disk, description),
             Spec::LabelDisk { disk, change } => self.plan_label(*disk, change),
@@ -213,15 +216,15 @@ impl State {
 
     pub(crate) fn known_disk(&self, id: DiskId) -> Result<(&Disk, &Domain), Refusal> {
         let missing = || {
-            Refusal::new(Class::NotFound, Reason::DiskNotFound, format!("disk {id} does not exist"))
-                .hint("sdm disk list")
+            let unknown = Refusal::new(Class::NotFound, Reason::DiskNotFound, format!("disk {id} does not exist"));
+            crate::runs::absence_of(self, id).unwrap_or_else(|| unknown.hint("sdm disk list"))
         };
         let disk = self.disks.get(&id).ok_or_else(missing)?;
         let domain = self.domain_of(disk).filter(|domain| !domain.state.is_hidden());
         Ok((disk, domain.ok_or_else(missing)?))
     }
 
-    fn check_size(&self, bytes: u64) -> Result<(), Refusal> {
+    pub(crate) fn check_size(&self, bytes: u64) -> Result<(), Refusal> {
         let most = self.meta.settings.disk_bytes_max;
         if bytes == 0 {
             return Err(Refusal::new(Class::Invalid, Reason::SizeZero, "the disk size cannot be 0 bytes")

@@ -10,6 +10,7 @@ use crate::plan::work_kind::WorkKind;
 use crate::runs;
 use crate::shared_storage::block;
 use crate::state::State;
+use crate::state::tasks::seed_of;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::jobs::Job;
 use crate::tables::locks::BLOCKERS_SHOWN;
@@ -22,6 +23,7 @@ use crate::tables::work::Work;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
@@ -138,11 +140,13 @@ impl State {
             .owning_txn(owner)
             .is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::Reduce { .. } | DomainChange::Accept(_))));
         let needs_0_4 = changes_luns || relocates || skips_leaf || commits_down || block::is_long_disposal(self, owner);
+        let writes_seed = self.owning_txn(owner).is_some_and(|txn| seed_of(self, txn).is_some());
         let supports = |id: &WorkerId, level| self.workers.get(id).is_some_and(|worker| worker.supports(level));
         let is_too_old = |id: &WorkerId| {
             (ignores_limits(self, *id) && (is_throttled() || initializes()))
                 || (needs_new && !supports(id, LEVEL_9))
                 || (needs_0_4 && !supports(id, LEVEL_10))
+                || (writes_seed && !supports(id, LEVEL_11))
         };
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let prefers_new = self.prefers_stable_names(owner);

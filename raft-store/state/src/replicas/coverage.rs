@@ -62,7 +62,10 @@ pub fn omissions(state: &State, replica: &Replica) -> Vec<Omission> {
             let label = own.map_or_else(|| id.to_string(), |disk| disk.name.to_string());
             found.push(Omission {
                 text: format!("disk {label}, which is no longer in the cluster"),
-                hint: format!("{}; its backups then expire", exclude(&label)),
+                hint: format!(
+                    "if its domain was detached: sdm domain attach PATH; {}; its backups then expire",
+                    exclude(&label)
+                ),
             });
             continue;
         };

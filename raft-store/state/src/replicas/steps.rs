@@ -25,8 +25,8 @@ use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
+use crate::tables::replicas::ReplicaTask;
 use crate::tables::replicas::SourceStatus;
-use crate::tables::replicas::Task;
 use crate::tables::replicas::TaskPhase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -68,7 +68,7 @@ pub fn awaits_collection(state: &State, replica: &Replica) -> bool {
 }
 
 /// Freezes the next disks that have the same writer.
-fn snapshot_step(state: &State, replica: &Replica, task: &Task, point: &Point) -> Option<Spec> {
+fn snapshot_step(state: &State, replica: &Replica, task: &ReplicaTask, point: &Point) -> Option<Spec> {
     let writer = |disk: &DiskId| run_of_disk(state, *disk).map(|run| run.id);
     let mut disks: Vec<DiskId> =
         replica.sources().filter(|disk| disk.pending.is_none()).map(|disk| disk.source).collect();
@@ -149,12 +149,12 @@ fn method_of(
     }
 }
 
-fn removal_step(replica: &Replica, task: &Task) -> Option<Spec> {
+fn removal_step(replica: &Replica, task: &ReplicaTask) -> Option<Spec> {
     replica.targets().find(|disk| !task.skipped.contains(disk)).map(|disk| Spec::DeleteDisk { disk })
 }
 
 /// Deletes the newest of a source's old anchors.
-fn anchor_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
+fn anchor_step(state: &State, replica: &Replica, task: &ReplicaTask) -> Option<Spec> {
     for disk in replica.disks.iter().filter(|disk| !task.skipped.contains(&disk.source)) {
         if !replica.is_removed && has_reader(state, disk.source) {
             continue;
@@ -175,7 +175,7 @@ fn anchor_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
     None
 }
 
-fn keeps_anchor(replica: &Replica, task: &Task, disk: &ReplicaDisk) -> bool {
+fn keeps_anchor(replica: &Replica, task: &ReplicaTask, disk: &ReplicaDisk) -> bool {
     let is_synced = !replica.is_removed && disk.source_status != SourceStatus::Dropped;
     is_synced && replica.policy.anchor && !task.progress.unanchored.contains(&disk.source)
 }

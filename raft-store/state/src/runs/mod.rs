@@ -2,23 +2,28 @@
 //!
 //! - `conflicts`: what two definitions must not share.
 //! - `definitions`: VMs that are defined in the cluster.
+//! - `drives`: the present and the absent disks of a definition.
 //! - `fencing`: whether sanlock can prove that a VM on a lost host has stopped, and what an operator can do.
 //! - `guest`: whether a guest is paused or frozen.
 //! - `foreign_chain`: disks whose chain another program has changed under a VM.
 //! - `host`: the stable paths and runs that a worker is told of.
+//! - `parsing`: makes a definition of XML. Only members call it, never `apply`.
 //! - `qemu`: the known faults of the QEMU that runs a VM.
 //! - `restore`: what a cluster that was restored from a backup cannot know about them.
 
 pub mod conflicts;
 mod definitions;
+mod drives;
 pub(crate) mod fencing;
 pub mod foreign_chain;
 mod guest;
 mod host;
+pub mod parsing;
 pub mod qemu;
 mod restore;
 
 pub use definitions::*;
+pub use drives::*;
 pub use fencing::lost_hint;
 pub use fencing::lost_sides;
 pub use guest::Condition;

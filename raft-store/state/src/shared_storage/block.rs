@@ -389,6 +389,12 @@ pub(crate) fn no_space(state: &State, domain: &Domain, bytes: u64) -> Refusal {
     if domain.block.as_ref().is_some_and(|block| !block.draining.is_empty() || !block.missing.is_empty()) {
         message += "; the space of a draining or missing LUN does not count as free";
     }
+    let draining = domain.block.as_ref().and_then(|block| {
+        block.layout.luns.iter().find(|lun| block.draining.iter().any(|marked| marked.wwid == lun.wwid))
+    });
+    if let Some(lun) = draining {
+        hint += &format!("; or end the drain: sdm domain drain {name} --device {} --cancel", shell_word(&lun.path));
+    }
     if let Some(blocked) = blocked_space(state, domain.id).into_iter().max_by_key(|blocked| blocked.bytes) {
         let worker = state.worker_label(blocked.worker);
         message += &format!("; {} bytes of garbage are blocked by worker {worker}", blocked.bytes);

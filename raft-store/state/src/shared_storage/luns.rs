@@ -37,6 +37,11 @@ pub fn with_wwid<'s>(state: &'s State, domain: DomainId, wwid: &str) -> Option<&
     block::layout(state, domain)?.luns.iter().find(|lun| lun.wwid == wwid)
 }
 
+#[must_use]
+pub fn is_draining(state: &State, domain: DomainId, wwid: &str) -> bool {
+    block::row(state, domain).is_some_and(|block| block.draining.iter().any(|lun| lun.wwid == wwid))
+}
+
 /// Whether the placement has one of these extents.
 #[must_use]
 pub fn uses(state: &State, placement: PlacementId, extents: &ExtentSet) -> bool {

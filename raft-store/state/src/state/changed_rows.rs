@@ -2,6 +2,7 @@
 
 use crate::index::changed_rows::Touched;
 use crate::state::State;
+use sdm_proto::ids::TxnId;
 
 impl State {
     /// Takes the rows that the last entry changed. A row may appear more than once.
@@ -13,6 +14,14 @@ impl State {
 
     pub(crate) fn touch(&mut self, row: Touched) {
         self.index.touched.push(row);
+    }
+
+    /// A task shows the progress of its step, so it changes too.
+    pub(crate) fn touch_txn(&mut self, id: TxnId) {
+        self.touch(Touched::Txn(id));
+        if let Some(task) = self.txns.get(&id).and_then(|txn| txn.task_id) {
+            self.touch(Touched::Txn(task));
+        }
     }
 
     /// Call before a lock set changes. `held` is its new status, or `None` if it is removed.

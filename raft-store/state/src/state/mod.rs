@@ -18,6 +18,7 @@ pub(crate) mod replicas;
 mod restore;
 pub(crate) mod runs;
 mod state_hashes;
+pub(crate) mod tasks;
 mod volume_users;
 mod work;
 mod work_index;

@@ -25,7 +25,7 @@ pub(crate) fn remove_replica(state: &mut State, name: &Name) {
         }
     }
     state.replicas.remove(name);
-    state.touch(Touched::Replicas);
+    state.touch(Touched::Tasks);
 }
 
 fn disk_keys(replica: &Replica) -> impl Iterator<Item = (DiskId, Option<Name>)> + '_ {

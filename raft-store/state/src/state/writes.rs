@@ -1,12 +1,12 @@
 //! The functions that change rows. Each updates the indexes and emits events. Callers validate the change.
 
-use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
 use crate::state::State;
 use crate::state::extents::index_pools;
 use crate::state::extents::mark_changed;
 use crate::state::runs::follow_placement;
+use crate::state::tasks::index_task;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::Placement;
@@ -253,8 +253,11 @@ impl State {
 
     pub(crate) fn put_txn(&mut self, mut txn: Txn) {
         txn.changed_index = self.meta.applied_index;
-        self.touch(Touched::Txn(txn.id));
+        self.touch_txn(txn.id);
         self.emit_txn_event(&txn);
+        if txn.spec.goal().is_some() {
+            index_task(self, &txn);
+        }
         let old = self.txns.get(&txn.id).and_then(|old| old.step.clone());
         // A finished transaction's step has nothing left to wait for.
         let step = if txn.phase.is_final() { None } else { txn.step.as_ref() };
@@ -318,7 +321,7 @@ impl State {
             self.index.contents.unpromise(old);
         }
         self.index.contents.promise(&job);
-        self.touch(Touched::Txn(job.txn));
+        self.touch_txn(job.txn);
         let old = self.jobs.get(&job.id).map(|old| old.work.clone());
         self.index_work(Owner::Job(job.id), old, Some(&job.work));
         self.jobs.put(job.id, job);

@@ -2,9 +2,11 @@
 
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::names::Name;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Drive;
@@ -85,6 +87,12 @@ pub enum DefinitionChange {
     Delete(Vec<DiskId>),
     /// Ends an [`Interruption`].
     Acknowledge,
+    /// Replaces the definition and the firmware state of a stopped VM, and renames these disks in this order.
+    Restore {
+        definition: Box<Definition>,
+        firmware: Firmware,
+        renames: Vec<(DiskId, Name)>,
+    },
 }
 
 impl DefinitionChange {
@@ -92,7 +100,7 @@ impl DefinitionChange {
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Define { .. } => "vm-define",
+            Self::Define { .. } | Self::Restore { .. } => "vm-define",
             Self::Undefine => "vm-undefine",
             Self::Attach(_) => "vm-attach",
             Self::Detach(_) => "vm-detach",
@@ -109,6 +117,7 @@ impl DefinitionChange {
         match self {
             Self::Define { .. } | Self::Undefine | Self::Attach(_) | Self::Detach(_) => LEVEL_9,
             Self::Edit { .. } | Self::Rename(_) | Self::Delete(_) | Self::Acknowledge => LEVEL_10,
+            Self::Restore { .. } => LEVEL_11,
         }
     }
 }

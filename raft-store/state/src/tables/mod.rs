@@ -2,7 +2,7 @@
 //!
 //! - Storage: `catalog`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `shared_storage`.
 //! - VMs: `runs`, `definitions`.
-//! - Operations: `txn`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`, and `reply`, which a session's row keeps.
+//! - Operations: `txn`, `tasks`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`, and `reply`, which a session's row keeps.
 //! - Backups of disks: `replicas`.
 //! - `gc`: garbage collection. `cluster`: members, workers and settings.
 
@@ -23,6 +23,7 @@ pub mod runs;
 pub mod sessions;
 pub mod shared_storage;
 pub(crate) mod table;
+pub mod tasks;
 pub mod throttle;
 pub mod txn;
 pub mod work;

@@ -1,5 +1,8 @@
 //! Replicas: backups of disks in another domain, with their schedules and restore points (docs/adr/0034).
 
+use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
@@ -10,6 +13,8 @@ use sdm_proto::ovirt::Uuid;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
+use sdm_proto::vm::Definition;
+use sdm_proto::vm::Firmware;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -42,8 +47,8 @@ pub struct Replica {
     pub policy: Policy,
     /// Oldest first. Each is a snapshot of the same name on each of its disks.
     pub points: Vec<Point>,
-    pub task: Option<Task>,
-    pub last_task: Option<Task>,
+    pub task: Option<ReplicaTask>,
+    pub last_task: Option<ReplicaTask>,
     /// The local time up to which the schedule is done.
     pub scheduled_until_s: u64,
     /// The scheduled syncs that have failed in a row since the last regular one started.
@@ -236,7 +241,7 @@ pub enum Comparison {
 
 /// A sync or a removal. It runs one transaction at a time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Task {
+pub struct ReplicaTask {
     /// The transaction that started it.
     pub id: TxnId,
     pub initiator: String,
@@ -464,15 +469,27 @@ pub enum ReplicaChange {
     },
     Promote,
     Delete,
+    /// Promotes the replica, and defines a VM on its disks.
+    PromoteVm(Box<PromotedVm>),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PromotedVm {
+    pub definition: Definition,
+    pub firmware: Firmware,
+    /// What the VM lacks of the original.
+    pub notes: Vec<Text>,
 }
 
 impl ReplicaChange {
+    /// The lowest feature level that accepts it.
     #[must_use]
-    pub fn needs_level_10(&self) -> bool {
+    pub fn level(&self) -> u32 {
         match self {
-            Self::Create { policy, .. } | Self::Set { policy, .. } => policy.needs_level_10(),
-            Self::Sync { lock_wait_ms, .. } => lock_wait_ms.is_some(),
-            Self::Promote | Self::Delete => false,
+            Self::Create { policy, .. } | Self::Set { policy, .. } if policy.needs_level_10() => LEVEL_10,
+            Self::Sync { lock_wait_ms: Some(_), .. } => LEVEL_10,
+            Self::Create { .. } | Self::Set { .. } | Self::Sync { .. } | Self::Promote | Self::Delete => LEVEL_9,
+            Self::PromoteVm(_) => LEVEL_11,
         }
     }
 
@@ -483,7 +500,7 @@ impl ReplicaChange {
             Self::Create { .. } => "replica-create",
             Self::Set { .. } => "replica-set",
             Self::Sync { .. } => "replica-sync",
-            Self::Promote => "replica-promote",
+            Self::Promote | Self::PromoteVm(_) => "replica-promote",
             Self::Delete => "replica-delete",
         }
     }

@@ -3,6 +3,7 @@
 
 use crate::tables::reply::Reply;
 use sdm_proto::ids::WorkerId;
+use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -64,4 +65,12 @@ pub struct SessionRef {
     pub id: u64,
     /// Index of the entry that opened or resumed it last.
     pub epoch: u64,
+}
+
+/// A client's lock under which a transaction is to run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Under {
+    pub session: SessionRef,
+    /// The lock's fencing token.
+    pub token: Token,
 }

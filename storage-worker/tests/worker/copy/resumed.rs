@@ -81,7 +81,7 @@ impl Stage {
             placement.volumes.push(VolumeSpec { volume: Uuid::from_u128(0x5002), ..placement.volumes[0].clone() });
         }
         let mut stage = Self { dir, domain, volumes: placement.volumes.clone(), kind, digest_only };
-        placed(run(Order::CreateDisk(CreateDisk { placement }), OrderContext::silent()).await);
+        placed(run(Order::CreateDisk(CreateDisk { placement, seed: None }), OrderContext::silent()).await);
         for volume in 0..stage.volumes.len() {
             for (at, length) in [(0, MIB / 8), (middle, 3 * MIB / 2), (bytes - MIB, MIB)] {
                 stage.write(volume, &noise(length as usize, at + volume as u64), at);

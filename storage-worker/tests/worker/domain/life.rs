@@ -64,7 +64,7 @@ async fn domain_with_disk(path: &Path) -> (DomainRoot, NewPlacement) {
     let domain = root(path, 1);
     done(execute(Order::CreateDomain(create_domain(domain.clone()))).await);
     let disk = derived(&domain, 50);
-    placed(execute(Order::CreateDisk(CreateDisk { placement: disk.clone() })).await);
+    placed(execute(Order::CreateDisk(CreateDisk { placement: disk.clone(), seed: None })).await);
     (domain, disk)
 }
 

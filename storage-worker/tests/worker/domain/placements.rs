@@ -100,7 +100,7 @@ async fn invalid_disks_are_refused_before_anything_is_created() {
     }
     let mut twice = placement(&domain, 1, VolumeFormat::Raw, Some(SIZE));
     twice.volumes.push(twice.volumes[0].clone());
-    let order = Order::CreateDisk(sdm_storage_worker::order::CreateDisk { placement: twice });
+    let order = Order::CreateDisk(sdm_storage_worker::order::CreateDisk { placement: twice, seed: None });
     assert_eq!(refusal(execute(order).await).code, Reason::InvalidOrder);
     assert!(names(&images(&domain)).is_empty());
 }
@@ -312,7 +312,7 @@ async fn reader_without_token_accepts_a_self_consistent_placement() {
     let mut order = placement(&domain, 5, VolumeFormat::Raw, Some(SIZE));
     order.placement = token.placement(ClusterId::from_uuid(fixture::CLUSTER)).uuid();
     let derived = order.placement;
-    placed(execute(Order::CreateDisk(CreateDisk { placement: order })).await);
+    placed(execute(Order::CreateDisk(CreateDisk { placement: order, seed: None })).await);
     // This one was given a name of its own.
     placed(execute(create_disk(&domain, 1, VolumeFormat::Raw, SIZE)).await);
     let copy = |from, to| {

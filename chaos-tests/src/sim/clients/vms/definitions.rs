@@ -45,7 +45,7 @@ pub async fn run(client: Client) {
                     .map(drop),
                 "vm-undefine" => service.undefine_vm(v1::UndefineVmRequest { header, vm }).await?.map(drop),
                 "vm-revert" => service
-                    .revert_vm(v1::RevertVmRequest { header, vm, snapshot, discard_newer: true })
+                    .revert_vm(v1::RevertVmRequest { header, vm, snapshot, discard_newer: true, stop: false })
                     .await?
                     .map(drop),
                 _ => service

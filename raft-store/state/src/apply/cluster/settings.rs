@@ -33,7 +33,7 @@ impl State {
                     let deadlines = |work| deadlines::of_work(owner, work, &self.meta.settings);
                     due.extend(self.work_of(owner).map(deadlines).unwrap_or_default());
                 }
-                Due::LockWait(_) | Due::Leaving(_) | Due::Release(_) => _ = due.insert((at, what)),
+                Due::LockWait(_) | Due::Leaving(_) | Due::Release(_) | Due::Task(_) => _ = due.insert((at, what)),
             }
         }
         self.index.due = due;

@@ -2,6 +2,7 @@
 //! That transaction gives way to every request that needs the disk.
 
 use crate::apply::ApplyContext;
+use crate::apply::tasks::begin_step;
 use crate::command::Begin;
 use crate::pending_merges::delay_ms;
 use crate::pending_merges::due_merge;
@@ -76,24 +77,11 @@ pub(in crate::apply) fn begin(
     } else {
         "the snapshot was deleted while clones used it"
     };
-    let begin = Begin {
-        id: TxnId::derive("merge", &[volume.bytes(), &context.entropy, &state.meta.applied_index.to_be_bytes()]),
-        request_hash: [0; 32],
-        not_after_ms: 0,
-        looked_up_ms: 0,
-        unix_ms,
-        initiator: "sdm".to_owned(),
-        reason: reason.to_owned(),
-        lock_wait_ms: 0,
-        limit: None,
-        spec,
-        under: None,
-        labels: Default::default(),
-    };
+    let id = TxnId::derive("merge", &[volume.bytes(), &context.entropy, &state.meta.applied_index.to_be_bytes()]);
+    let begin = Begin { initiator: "sdm".to_owned(), reason: reason.to_owned(), ..Begin::internal(id, spec, unix_ms) };
     update(state, volume, |merge| merge.txn = Some(begin.id));
-    let Some(refusal) = refusal else { return Ok(state.open_txn(context, &begin)) };
-    state.refuse(context, state.new_txn(&begin), refusal.clone());
-    Ok(Reply::Txn(begin.id))
+    let step = state.new_txn(&begin);
+    Ok(begin_step(state, context, step, &begin, refusal))
 }
 
 /// Records the failure of a merge in the background. A committed one has removed the volume.

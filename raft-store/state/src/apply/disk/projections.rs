@@ -71,6 +71,7 @@ impl State {
             | Spec::Replica { .. }
             | Spec::Definition { .. }
             | Spec::Throttle(_)
+            | Spec::Task(_)
             | chain_plan_operations!()
             | special_operations!() => return,
         };
@@ -79,7 +80,12 @@ impl State {
         self.end(context, txn, Phase::Committed(outcome));
     }
 
-    fn change_disk(&mut self, context: &mut ApplyContext, id: DiskId, change: impl FnOnce(&mut Disk)) {
+    pub(in crate::apply) fn change_disk(
+        &mut self,
+        context: &mut ApplyContext,
+        id: DiskId,
+        change: impl FnOnce(&mut Disk),
+    ) {
         let Some(mut disk) = self.disks.get(&id).cloned() else { return };
         change(&mut disk);
         let placement = disk.placement;

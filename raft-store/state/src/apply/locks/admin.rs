@@ -8,6 +8,7 @@ use crate::plan::shared_storage::leases::needed_lockspace;
 use crate::shared_storage::forecasts::fencing_prefix;
 use crate::shared_storage::lockspaces::has_joined_worker;
 use crate::state::State;
+use crate::state::tasks::open_step;
 use crate::tables::events::Kind;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Owner as LockOwner;
@@ -133,6 +134,12 @@ impl State {
         if matches!(txn.phase, Phase::Waiting { .. }) {
             let message = format!("lock {id} is not held yet: transaction {} is waiting for it", txn.id);
             return Err(precondition(Reason::LockNotHeld, message).hint(format!("to cancel the wait: {abort}")));
+        }
+        if let Some(step) = open_step(self, txn) {
+            let message = format!("lock {id} belongs to task {}, whose step {} is open", txn.id, step.id);
+            return Err(
+                precondition(Reason::TransactionUnderLock, message).hint(format!("abort the task instead: {abort}"))
+            );
         }
         self.check_abortable(txn)?;
         if let Some(live) = txn.live().filter(|live| txn.needs_result() && live.run_ended.is_none()) {

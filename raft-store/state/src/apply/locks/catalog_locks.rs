@@ -10,6 +10,7 @@ use crate::tables::locks::Mode;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::locks::Resource;
 use crate::tables::reply::Reply;
+use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
@@ -150,6 +151,16 @@ impl State {
             self.format_lock_set(lock),
             words.join(" ")
         )))
+    }
+
+    /// Like [`Self::lock_under`]. A task's steps run under the client's lock, so the task takes only what that lacks.
+    pub(crate) fn lock_for(&self, under: &Under, spec: &Spec, locks: &mut Resources) -> Result<Option<u64>, Refusal> {
+        if spec.goal().is_none() {
+            return self.lock_under(under, locks);
+        }
+        let held = self.lock_of_token(under)?;
+        locks.retain(|resource, _| !held.resources.contains_key(resource));
+        Ok(None)
     }
 
     /// Whether a client's lock set may include this resource.

@@ -2,9 +2,11 @@
 
 use crate::apply::ApplyContext;
 use crate::plan::replicas::locks::read_disk;
+use crate::plan::tasks::builds;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::tables::replicas::Expiry;
+use crate::tables::tasks::Goal;
 use crate::tables::txn::Spec;
 use crate::tables::work::Owner;
 use sdm_proto::reason::Reason;
@@ -13,6 +15,11 @@ use sdm_proto::refusal::Refusal;
 
 /// Aborts the merge that a reader of a replica's point would have to wait for. The next sync repeats it.
 pub(in crate::apply) fn yield_to_reader(state: &mut State, context: &mut ApplyContext, spec: &Spec) {
+    if let Some(build) = spec.goal().and_then(Goal::build) {
+        for step in build.disks.iter().filter_map(|disk| builds::creation(build, 0, disk).ok()) {
+            yield_to_reader(state, context, &step);
+        }
+    }
     let Some(replica) = read_disk(state, spec).and_then(|disk| holding_replica(state, disk)) else { return };
     let Some(task) = replica.task.as_ref().filter(|task| task.progress.expiry == Expiry::AfterSync) else { return };
     let Some(step) = task.step.and_then(|id| state.txns.get(&id)) else { return };

@@ -16,7 +16,7 @@ use crate::tables::replicas::LeafPlace;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
-use crate::tables::replicas::Task;
+use crate::tables::replicas::ReplicaTask;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::DiskId;
@@ -64,7 +64,7 @@ fn hold_if_different(state: &mut State, txn: &Txn, source: DiskId, garbage: Toke
 pub(super) fn hold_sound_point(
     state: &mut State,
     replica: &mut Replica,
-    task: &mut Task,
+    task: &mut ReplicaTask,
     point: &Name,
     copies: &[PointCopy],
 ) {

@@ -8,7 +8,9 @@ use crate::apply::ApplyContext;
 use crate::plan::replicas::derived_name;
 use crate::plan::replicas::is_slot_due;
 use crate::state::State;
+use crate::state::definitions::put_definition;
 use crate::state::replicas::put_replica;
+use crate::tables::definitions::DefinedVm;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::Exclusion;
 use crate::tables::replicas::Expiry;
@@ -18,8 +20,8 @@ use crate::tables::replicas::Policy;
 use crate::tables::replicas::PolicyChange;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaChange;
+use crate::tables::replicas::ReplicaTask;
 use crate::tables::replicas::SourceStatus;
-use crate::tables::replicas::Task;
 use crate::tables::replicas::TaskProgress;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
@@ -47,6 +49,9 @@ pub(in crate::apply) fn commit_change(
     };
     if let Some(replica) = replica {
         change_replica(state, context, replica, &txn, change);
+    }
+    if let ReplicaChange::PromoteVm(promoted) = change {
+        put_definition(state, DefinedVm::new(promoted.definition.clone(), promoted.firmware.clone()));
     }
     state.end(context, txn, Phase::Committed(Outcome::default()));
 }
@@ -84,8 +89,8 @@ fn is_obsolete(state: &State, name: &Name, step: TxnId) -> bool {
     )
 }
 
-fn new_task(txn: &Txn, step: Option<TxnId>) -> Task {
-    Task {
+fn new_task(txn: &Txn, step: Option<TxnId>) -> ReplicaTask {
+    ReplicaTask {
         id: txn.id,
         initiator: txn.initiator.clone(),
         point: None,
@@ -100,7 +105,7 @@ fn new_task(txn: &Txn, step: Option<TxnId>) -> Task {
     }
 }
 
-fn apply_change(state: &mut State, replica: &mut Replica, task: Task, txn: &Txn, change: &ReplicaChange) {
+fn apply_change(state: &mut State, replica: &mut Replica, task: ReplicaTask, txn: &Txn, change: &ReplicaChange) {
     match change {
         ReplicaChange::Create { policy, local_s, .. } => set_policy(state, replica, policy, *local_s),
         ReplicaChange::Set { policy, local_s, prune } => {
@@ -115,7 +120,7 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: Task, txn: &Txn,
                 replica.failures = 0;
             }
             sources::resolve(state, replica, &[]);
-            let mut task = Task { is_scheduled, lock_wait_ms, ..task };
+            let mut task = ReplicaTask { is_scheduled, lock_wait_ms, ..task };
             if replica.sources().next().is_some() {
                 task.point = new_point(state, replica, txn, local_s, compare);
             } else {
@@ -125,9 +130,9 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: Task, txn: &Txn,
             }
             replica.task = Some(task);
         }
-        ReplicaChange::Promote | ReplicaChange::Delete => {
+        ReplicaChange::Promote | ReplicaChange::PromoteVm(_) | ReplicaChange::Delete => {
             replaced::release(state, replica);
-            if *change == ReplicaChange::Promote {
+            if *change != ReplicaChange::Delete {
                 checks::forget(state, replica);
                 for disk in &mut replica.disks {
                     disk.target = None;
@@ -151,7 +156,7 @@ fn set_policy(state: &State, replica: &mut Replica, change: &PolicyChange, local
     }
 }
 
-fn start_prune(state: &mut State, replica: &mut Replica, mut task: Task) {
+fn start_prune(state: &mut State, replica: &mut Replica, mut task: ReplicaTask) {
     if state.meta.feature_level >= LEVEL_10 {
         sources::record_point_disks(replica);
         replaced::release(state, replica);

@@ -6,6 +6,7 @@ use super::renewals;
 use super::replaced;
 use super::sources;
 use crate::apply::ApplyContext;
+use crate::apply::tasks::begin_step;
 use crate::apply::vm::definitions;
 use crate::command::Begin;
 use crate::plan::increments::current_copy;
@@ -25,8 +26,8 @@ use crate::tables::replicas::Method;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
+use crate::tables::replicas::ReplicaTask;
 use crate::tables::replicas::SourceStatus;
-use crate::tables::replicas::Task;
 use crate::tables::reply::Reply;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
@@ -111,31 +112,22 @@ pub(in crate::apply) fn advance(
         let is_base = state.volumes.get(&volume).is_some_and(|row| expiry::is_large_base(state, disk, row));
         task.progress.has_merged_base |= is_base;
     }
+    let id =
+        TxnId::derive("replica step", &[task.id.bytes(), &context.entropy, &state.meta.applied_index.to_be_bytes()]);
     let begin = Begin {
-        id: TxnId::derive(
-            "replica step",
-            &[task.id.bytes(), &context.entropy, &state.meta.applied_index.to_be_bytes()],
-        ),
-        request_hash: [0; 32],
-        not_after_ms: 0,
-        looked_up_ms: 0,
-        unix_ms,
         initiator: task.initiator.clone(),
         reason: format!("for replica {name}"),
         lock_wait_ms: task.lock_wait_ms.unwrap_or(LOCK_WAIT_MS),
         limit: if is_limited { replica.policy.limit } else { None },
-        spec,
-        under: None,
-        labels: Default::default(),
+        ..Begin::internal(id, spec, unix_ms)
     };
     task.step = Some(begin.id);
     put_replica(state, Replica { task: Some(task), ..replica });
-    let Some(refusal) = refusal else { return Ok(state.open_txn(context, &begin)) };
-    state.refuse(context, state.new_txn(&begin), refusal.clone());
-    Ok(Reply::Txn(begin.id))
+    let step = state.new_txn(&begin);
+    Ok(begin_step(state, context, step, &begin, refusal))
 }
 
-fn end_task(state: &mut State, mut replica: Replica, mut task: Task) {
+fn end_task(state: &mut State, mut replica: Replica, mut task: ReplicaTask) {
     let syncs = replica.points.iter().map(|point| point.sync).collect();
     definitions::keep_versions(state, replica.created_by.uuid(), &syncs);
     if replica.is_removed && replica.targets().next().is_none() {
@@ -200,14 +192,14 @@ pub(in crate::apply) fn step_ended(state: &mut State, txn: &Txn) {
 }
 
 /// Ends the sync without a point. Only its cleanup is left.
-fn fail_sync(task: &mut Task, refusal: &Refusal) {
+fn fail_sync(task: &mut ReplicaTask, refusal: &Refusal) {
     // The task of a removal has no point, and does not fail with the step that it has inherited.
     let had_point = task.point.take().is_some();
     task.error = had_point.then(|| refusal.clone());
 }
 
 /// The sync continues with ordinary snapshots, unless an operator has aborted it or its wait for the locks is over.
-fn renewal_failed(state: &State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: &Refusal) {
+fn renewal_failed(state: &State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
     renewals::aborted(state, replica, txn);
     task.progress.has_failed_commit = true;
     if refusal.is_any(&[Reason::Aborted, Reason::LockWaitOver]) {
@@ -215,7 +207,7 @@ fn renewal_failed(state: &State, replica: &mut Replica, task: &mut Task, txn: &T
     }
 }
 
-fn snapshot_failed(task: &mut Task, txn: &Txn, refusal: &Refusal) {
+fn snapshot_failed(task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
     let is_dirty = matches!(txn.spec, Spec::SnapshotDisks { .. }) && refusal.reason == Reason::Qcow2Dirty;
     if is_dirty && !task.repairs {
         task.repairs = true;
@@ -224,7 +216,7 @@ fn snapshot_failed(task: &mut Task, txn: &Txn, refusal: &Refusal) {
     }
 }
 
-fn record_snapshots(state: &mut State, replica: &mut Replica, task: &Task, txn: &Txn) {
+fn record_snapshots(state: &mut State, replica: &mut Replica, task: &ReplicaTask, txn: &Txn) {
     if let Some(vm) = replica.vm {
         definitions::save_version(state, vm, (replica.created_by.uuid(), task.id));
     }
@@ -239,7 +231,7 @@ fn record_snapshots(state: &mut State, replica: &mut Replica, task: &Task, txn: 
 fn verification_ended(
     state: &mut State,
     replica: &Replica,
-    task: &mut Task,
+    task: &mut ReplicaTask,
     txn: &Txn,
     volume: VolumeId,
     refusal: Option<&Refusal>,
@@ -263,14 +255,14 @@ fn verification_ended(
 }
 
 /// Makes the task verify the disk's files again if the transaction has met damage. Returns whether it will.
-fn verifies_again(state: &mut State, task: &mut Task, txn: &Txn, disk: DiskId, refusal: &Refusal) -> bool {
+fn verifies_again(state: &mut State, task: &mut ReplicaTask, txn: &Txn, disk: DiskId, refusal: &Refusal) -> bool {
     let files = checks::suspect(state, txn, disk, refusal);
     task.progress.verified.retain(|volume| !files.contains(volume));
     !files.is_empty()
 }
 
 /// Gives up the files that were kept for mirrors if the domain is full. Returns whether the step is worth repeating.
-fn frees_space(state: &mut State, replica: &Replica, task: &mut Task, refusal: &Refusal) -> bool {
+fn frees_space(state: &mut State, replica: &Replica, task: &mut ReplicaTask, refusal: &Refusal) -> bool {
     if refusal.reason != Reason::NoSpace || task.progress.is_short_of_space || !replaced::release(state, replica) {
         return false;
     }
@@ -278,7 +270,7 @@ fn frees_space(state: &mut State, replica: &Replica, task: &mut Task, refusal: &
     true
 }
 
-fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: &Refusal) {
+fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
     // The same snapshots are copied again, without trust in the anchors.
     if refusal.reason == Reason::ReplicaDiverged && replica.must_compare.is_none() {
         replica.diverged = true;
@@ -318,7 +310,7 @@ fn with_space_hint(replica: &Replica, txn: &Txn, refusal: Refusal) -> Refusal {
     })
 }
 
-fn add_point(state: &mut State, replica: &mut Replica, task: &mut Task, point: &Point, copies: &[PointCopy]) {
+fn add_point(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask, point: &Point, copies: &[PointCopy]) {
     task.point = None;
     let is_level_10 = state.meta.feature_level >= LEVEL_10;
     if is_level_10 {
@@ -378,7 +370,7 @@ fn remove_merged_points(state: &State, replica: &mut Replica) {
 }
 
 /// Records a merge of the replica's layers, or the new digest after one.
-fn merge_ended(state: &mut State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: Option<&Refusal>) {
+fn merge_ended(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: Option<&Refusal>) {
     let Some(disk) = txn.spec.describe().disk else { return };
     remove_merged_points(state, replica);
     task.progress.rewritten = None;
@@ -422,7 +414,7 @@ fn with_merge_hint(replica: &Replica, expiry: Expiry, refusal: Refusal) -> Refus
 
 /// The source on which QEMU's commit between two anchors has not started for lack of space. That job writes trimmed
 /// ranges as data, but a merge with the leaf keeps them sparse.
-fn source_without_space(state: &State, task: &Task, txn: &Txn) -> Option<DiskId> {
+fn source_without_space(state: &State, task: &ReplicaTask, txn: &Txn) -> Option<DiskId> {
     let (Spec::DeleteSnapshot { disk, volume, .. }, Phase::Aborted(refusal)) = (&txn.spec, &txn.phase) else {
         return None;
     };
@@ -434,7 +426,7 @@ fn source_without_space(state: &State, task: &Task, txn: &Txn) -> Option<DiskId>
     (state.meta.feature_level >= LEVEL_10 && lacks_space && is_first).then_some(*disk)
 }
 
-fn deletion_ended(state: &State, replica: &mut Replica, task: &mut Task, txn: &Txn, refusal: Option<&Refusal>) {
+fn deletion_ended(state: &State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: Option<&Refusal>) {
     let id = txn.spec.describe().disk;
     if refusal.is_some() || matches!(txn.spec, Spec::FlattenDisk { .. }) {
         task.skipped.extend(id);

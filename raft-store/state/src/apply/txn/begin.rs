@@ -6,6 +6,7 @@ use crate::apply::disk::commits;
 use crate::apply::disk::pending_merges;
 use crate::apply::live::stages;
 use crate::apply::replicas;
+use crate::apply::tasks;
 use crate::apply::vm::definitions;
 use crate::apply::work::preparation::first_preparation;
 use crate::chain_plan_operations;
@@ -20,6 +21,8 @@ use crate::plan::domain::handback::check_worker_release;
 use crate::plan::increments::current_copy;
 use crate::plan::replicas::check_workers;
 use crate::plan::shared_storage::leases;
+use crate::plan::tasks::awaited_locks;
+use crate::plan::tasks::space;
 use crate::plan::throttle::check_limit;
 use crate::plan::vm::live;
 use crate::plan::work_kind::JobPlan;
@@ -36,6 +39,7 @@ use crate::tables::locks::Granted;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::reply::Reply;
+use crate::tables::tasks::Task;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
@@ -56,9 +60,18 @@ const NEW_ID: &str = "repeat it under a new request id (sdm request-id)";
 
 impl State {
     pub(in crate::apply) fn begin(&mut self, context: &mut ApplyContext, begin: &Begin) -> Result<Reply, Refusal> {
+        if let Some(repeated) = self.admit(begin)? {
+            return Ok(repeated);
+        }
+        self.open_txn(context, self.new_txn(begin), begin);
+        Ok(Reply::Txn(begin.id))
+    }
+
+    /// Checks that a client's request may begin. Returns the reply to a repeated one.
+    pub(in crate::apply) fn admit(&self, begin: &Begin) -> Result<Option<Reply>, Refusal> {
         if let Some(known) = self.txns.get(&begin.id) {
             return if known.request_hash == begin.request_hash {
-                Ok(Reply::Txn(begin.id))
+                Ok(Some(Reply::Txn(begin.id)))
             } else {
                 let message = format!("request id {} was used for another request: {}", begin.id, known.summary);
                 Err(Refusal::new(Class::Conflict, Reason::RequestIdReused, message).hint(NEW_ID))
@@ -67,7 +80,7 @@ impl State {
         self.refuse_suspended()?;
         self.check_request_age(begin)?;
         self.check_open_txns()?;
-        Ok(self.open_txn(context, begin))
+        Ok(None)
     }
 
     pub(in crate::apply) fn check_open_txns(&self) -> Result<(), Refusal> {
@@ -80,8 +93,7 @@ impl State {
     }
 
     /// Records a transaction whose id is new, and plans it.
-    pub(in crate::apply) fn open_txn(&mut self, context: &mut ApplyContext, begin: &Begin) -> Reply {
-        let txn = self.new_txn(begin);
+    pub(in crate::apply) fn open_txn(&mut self, context: &mut ApplyContext, txn: Txn, begin: &Begin) {
         // The lock that the transaction runs under does not block it.
         let own_lock = begin.under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
         match self.plan_admitted(&begin.spec, own_lock) {
@@ -93,7 +105,6 @@ impl State {
                 self.refuse(context, txn, refusal);
             }
         }
-        Reply::Txn(begin.id)
     }
 
     fn check_request_age(&self, begin: &Begin) -> Result<(), Refusal> {
@@ -146,6 +157,8 @@ impl State {
                 volume.clear_level_10_fields();
             }
         }
+        let task = || Box::new(Task { lock_wait_ms: begin.lock_wait_ms, under: begin.under, ..Task::default() });
+        let progress = if spec.goal().is_some() { Progress::Task(task()) } else { Progress::START };
         Txn {
             id: begin.id,
             request_hash: begin.request_hash,
@@ -171,7 +184,7 @@ impl State {
             history: Vec::new(),
             client_lock: None,
             vouched_by: None,
-            progress: Progress::START,
+            progress,
             built: Vec::new(),
             fencing: None,
             pending_abort: None,
@@ -180,13 +193,14 @@ impl State {
             paused: false,
             limit: begin.limit,
             labels: begin.labels.clone(),
+            task_id: None,
         }
     }
 
-    fn ask_for_locks(&mut self, context: &mut ApplyContext, mut txn: Txn, plan: Plan, begin: &Begin) {
+    fn ask_for_locks(&mut self, context: &mut ApplyContext, mut txn: Txn, mut plan: Plan, begin: &Begin) {
         txn.summary = plan.summary.into();
-        txn.objects = plan.objects;
-        match begin.under.map(|under| (under.token, self.lock_under(&under, &plan.locks))) {
+        txn.objects.splice(..0, plan.objects);
+        match begin.under.map(|under| (under.token, self.lock_for(&under, &txn.spec, &mut plan.locks))) {
             None => {}
             Some((token, Ok(None))) => {
                 txn.client_lock = Some(token);
@@ -207,7 +221,7 @@ impl State {
         let requested = LockSet {
             id: self.meta.applied_index,
             owner: LockOwner::Txn(txn.id),
-            resources: plan.locks,
+            resources: awaited_locks(self, &txn, &plan.locks),
             why: txn.summary.clone(),
             requested_ms: self.meta.clock_ms,
             deadline_ms: self.meta.clock_ms.saturating_add(begin.lock_wait_ms),
@@ -225,7 +239,7 @@ impl State {
         if blockers.is_empty() {
             let granted = Some(Granted { token: context.next_token(self), at_ms: self.meta.clock_ms });
             txn.lock = Some(requested.id);
-            self.put_lock(LockSet { granted, ..requested });
+            self.put_lock(LockSet { granted, resources: plan.locks, ..requested });
             self.start(context, txn);
         } else if begin.lock_wait_ms == 0 {
             let refusal = self.locked_refusal(&txn.summary.to_string(), &blockers);
@@ -244,6 +258,9 @@ impl State {
     /// state may have changed during the wait.
     fn start(&mut self, context: &mut ApplyContext, mut txn: Txn) {
         txn.phase = Phase::Running;
+        if txn.task().is_some() {
+            return tasks::start(self, txn);
+        }
         if let Ok(Some(spec)) = with_snapshot_volume(self, &txn.spec) {
             txn.spec = spec;
         }
@@ -283,6 +300,7 @@ impl State {
             Spec::ChangeSetting { key, value } => self.commit_setting(context, txn, &key, value),
             Spec::Worker(change) => self.commit_worker_change(context, txn, &change),
             Spec::Throttle(change) => self.commit_throttle(context, txn, &change),
+            Spec::Task(_) => tasks::start(self, txn),
             Spec::RenameDisk { .. }
             | Spec::DescribeDisk { .. }
             | Spec::LabelDisk { .. }
@@ -341,7 +359,10 @@ impl State {
         leases::check_start(self, txn)?;
         self.check_work(txn)?;
         check_workers(self, &txn.spec)?;
-        let room = block_space::demand(self, txn).map(|(domain, needed)| block::check_room(self, domain, needed));
+        // A revert must not fail after its power-off.
+        let spares_guests = txn.task_id.is_some() && !matches!(txn.spec, Spec::RevertVm { .. });
+        let check_room = if spares_guests { space::check_room } else { block::check_room };
+        let room = block_space::demand(self, txn).map(|(domain, needed)| check_room(self, domain, needed));
         room.unwrap_or(Ok(())).map_err(|refusal| self.suggest_in_place(txn, refusal))
     }
 
@@ -451,7 +472,16 @@ impl State {
             return self.refuse(context, txn, refusal);
         }
         match self.plan_admitted(&txn.spec, Some(lock)) {
-            Ok(plan) if plan.locks == locks => self.start(context, txn),
+            // The steps of a task take any lock that it has come to need meanwhile.
+            Ok(_) if txn.task().is_some() => self.start(context, txn),
+            Ok(plan) if awaited_locks(self, &txn, &plan.locks) == locks => {
+                if txn.task_id.is_some()
+                    && let Some(held) = self.locks.get(&lock).cloned()
+                {
+                    self.put_lock(LockSet { resources: plan.locks, ..held });
+                }
+                self.start(context, txn);
+            }
             // Keep the reason code of a name conflict or a missing object, so that the loser of a race gets the same
             // code whether or not it waited.
             Err(mut refusal) if refusal.class != Class::Precondition => {

@@ -14,6 +14,7 @@ use crate::apply::live::interruptions;
 use crate::apply::live::merge::with_remnant_hint;
 use crate::apply::live::stages;
 use crate::apply::replicas;
+use crate::apply::tasks;
 use crate::apply::vm::definitions;
 use crate::chain_plan_operations;
 use crate::command::VerifiedVolume;
@@ -77,6 +78,7 @@ impl State {
         replicas::step_ended(self, &txn);
         pending_merges::txn_ended(self, &txn);
         definitions::txn_ended(self, &mut txn);
+        tasks::txn_ended(self, &mut txn);
         self.put_txn(txn);
     }
 
@@ -92,7 +94,11 @@ impl State {
         if let Some(lock) = txn.lock {
             self.give_back(context, lock);
         }
+        let step = txn.task_id.map(|_| txn.id);
         self.finish(txn, phase);
+        if let Some(step) = step {
+            tasks::step_ended(self, context, step);
+        }
     }
 
     /// Ends a transaction that has not started its work.
@@ -107,6 +113,9 @@ impl State {
         let Some(txn) = self.txns.get(&id).filter(|txn| !txn.phase.is_final()) else { return };
         if self.is_leaving_for(txn) {
             return;
+        }
+        if txn.task().is_some() && txn.phase == Phase::Running {
+            return tasks::abort(self, context, txn.clone(), refusal);
         }
         if txn.needs_result() {
             return interruptions::abort(self, context, txn.clone(), refusal);
@@ -463,9 +472,19 @@ impl State {
         txn: &mut Txn,
         id: DiskId,
     ) -> Option<Outcome> {
+        let retention = self.domain_of_disk(id).map_or(0, |domain| self.retention_ms(domain));
+        self.delete_disk_with_retention(context, txn, id, retention)
+    }
+
+    pub(in crate::apply) fn delete_disk_with_retention(
+        &mut self,
+        context: &mut ApplyContext,
+        txn: &mut Txn,
+        id: DiskId,
+        retention: u64,
+    ) -> Option<Outcome> {
         let disk = self.disks.get(&id).cloned()?;
         let domain = self.domain_of(&disk).map(|domain| domain.id);
-        let retention = domain.map_or(0, |domain| self.retention_ms(domain));
         let trash = self.trashed(&disk, retention);
         let mut outcome = Outcome { domain, disk: Some(id), volumes: disk.volumes.clone(), ..Outcome::default() };
         if let Some(placement) = self.placements.get(&disk.placement).cloned() {
@@ -498,6 +517,7 @@ impl State {
         self.note(
             txn,
             match outcome.trash {
+                None if txn.task().is_some() => format!("the new disk {} is deleted", disk.name),
                 None => "committed: the disk is deleted, and its files await garbage collection".to_owned(),
                 Some(trash) => format!(
                     "committed: the disk is in the trash and can be restored for {} s: sdm gc trash restore \

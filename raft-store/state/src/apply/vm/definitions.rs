@@ -10,6 +10,7 @@ use crate::tables::definitions::DefinedVm;
 use crate::tables::definitions::DefinitionChange;
 use crate::tables::definitions::Interruption;
 use crate::tables::definitions::VmVersion;
+use crate::tables::replicas::ReplicaChange;
 use crate::tables::runs::BeginKind;
 use crate::tables::runs::Uuid;
 use crate::tables::txn::Phase;
@@ -39,6 +40,11 @@ pub(in crate::apply) fn commit(
             state.delete_disk(context, &mut txn, *disk);
         }
     }
+    if let DefinitionChange::Restore { renames, .. } = &requested {
+        for (disk, name) in renames {
+            state.change_disk(context, *disk, |row| row.rename(name.clone()));
+        }
+    }
     change(state, vm, requested);
     state.end(context, txn, Phase::Committed(Default::default()));
 }
@@ -52,7 +58,8 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
     };
     let old = row.definition.clone();
     match change {
-        DefinitionChange::Define { definition, firmware, .. } => {
+        DefinitionChange::Define { definition, firmware, .. }
+        | DefinitionChange::Restore { definition, firmware, .. } => {
             row.definition = *definition;
             if !firmware.0.is_empty() {
                 row.firmware = firmware;
@@ -162,12 +169,20 @@ pub(in crate::apply) fn keep_versions(state: &mut State, owner: Uuid, kept: &BTr
 
 /// Makes the firmware state follow the snapshots of a VM's disks, in the entry that commits them.
 pub(in crate::apply) fn txn_ended(state: &mut State, txn: &mut Txn) {
-    if let Spec::Definition { change: DefinitionChange::Define { definition, firmware, .. }, .. } = &mut txn.spec {
+    if let Spec::Definition {
+        change:
+            DefinitionChange::Define { definition, firmware, .. } | DefinitionChange::Restore { definition, firmware, .. },
+        ..
+    } = &mut txn.spec
+    {
         // Thousands of finished transactions are kept, and the history must have no secrets.
         definition.xml = Default::default();
         *firmware = Firmware::default();
     } else if let Spec::Definition { change: DefinitionChange::Edit { definition, .. }, .. } = &mut txn.spec {
         definition.xml = Default::default();
+    } else if let Spec::Replica { change: ReplicaChange::PromoteVm(promoted), .. } = &mut txn.spec {
+        promoted.definition.xml = Default::default();
+        promoted.firmware = Firmware::default();
     }
     if !matches!(txn.phase, Phase::Committed(_)) {
         return;

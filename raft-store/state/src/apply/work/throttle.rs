@@ -3,6 +3,7 @@
 use crate::apply::ApplyContext;
 use crate::command::SessionRef;
 use crate::state::State;
+use crate::state::tasks::open_step;
 use crate::tables::catalog::Domain;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::events::Kind;
@@ -51,7 +52,24 @@ impl State {
         self.end(context, txn, Phase::Committed(outcome));
     }
 
+    /// A task and its step change together, whichever of them the request names.
     fn change_job(&mut self, context: &mut ApplyContext, request: &Txn, id: TxnId, what: &str, set: impl Fn(&mut Txn)) {
+        let outer = self.txns.get(&id).and_then(|txn| txn.task_id).unwrap_or(id);
+        self.change_txn(context, request, outer, what, &set);
+        let step = self.txns.get(&outer).and_then(|task| open_step(self, task));
+        if let Some(step) = step.filter(|step| step.job_id().is_some()) {
+            self.change_txn(context, request, step.id, what, &set);
+        }
+    }
+
+    fn change_txn(
+        &mut self,
+        context: &mut ApplyContext,
+        request: &Txn,
+        id: TxnId,
+        what: &str,
+        set: &impl Fn(&mut Txn),
+    ) {
         let Some(mut txn) = self.txns.get(&id).cloned() else { return };
         let was_paused = txn.paused;
         let old_limit = txn.limit;

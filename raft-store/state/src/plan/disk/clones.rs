@@ -194,8 +194,12 @@ impl State {
         );
         let refusal = Refusal::new(Class::Precondition, Reason::HasSnapshots, message).hint(hint);
         let frozen = disk.volumes.len().saturating_sub(1).min(BLOCKERS_SHOWN);
-        let name =
-            |refusal: Refusal, id: &VolumeId| refusal.blocker("volume", id.to_string(), self.snapshot_word(disk, *id));
+        let name = |refusal: Refusal, id: &VolumeId| {
+            let is_snapshot = self.snapshots_of(disk).any(|row| row.id == *id);
+            let description =
+                if is_snapshot { self.snapshot_word(disk, *id) } else { "is a layer without a snapshot".to_owned() };
+            refusal.blocker("volume", id.to_string(), description)
+        };
         disk.volumes.iter().take(frozen).fold(refusal, name)
     }
 

@@ -95,7 +95,7 @@ fn holders<'s>(state: &'s State, disk: &Disk, to: DomainId) -> BTreeMap<VolumeId
 }
 
 /// Fixes what is linked, so that the order stays the same if a LUN's state changes.
-pub(in crate::plan) fn marker(state: &State, disk: DiskId, to: DomainId, new_leaf: VolumeId) -> Option<Marker> {
+pub(crate) fn marker(state: &State, disk: DiskId, to: DomainId, new_leaf: VolumeId) -> Option<Marker> {
     let disk = state.disks.get(&disk)?;
     let mut marker = Marker::new(disk.id, disk.volumes.clone());
     for (volume, holder) in holders(state, disk, to) {

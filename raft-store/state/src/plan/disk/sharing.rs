@@ -41,7 +41,7 @@ impl State {
         let others = self.others_of(disk);
         let Some(first) = others.first() else { return Ok(()) };
         let message = format!(
-            "cannot move disk {} to {}: it shares volumes with {}, and shared volumes must stay in one domain",
+            "cannot move disk {} to {}: it shares volumes with {}, and a plain move would leave those behind",
             disk.name,
             to.name,
             self.user_word(first)

@@ -29,7 +29,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
 /// A LUN has many paths, so no lock on a path keeps two transactions from taking the same LUN.
-pub(super) fn empty_luns() -> (Resource, Mode) {
+pub(crate) fn empty_luns() -> (Resource, Mode) {
     (Resource::Name("luns/empty".to_owned()), Mode::Exclusive)
 }
 

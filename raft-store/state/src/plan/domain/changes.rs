@@ -9,6 +9,7 @@ use crate::plan::domain::block_domains;
 use crate::plan::domain::sanlock;
 use crate::plan::domain_word;
 use crate::plan::plan;
+use crate::plan::tasks;
 use crate::shared_storage::block;
 use crate::shared_storage::luns::require_all;
 use crate::state::State;
@@ -90,6 +91,7 @@ impl State {
             }
             return Ok(plan);
         }
+        tasks::refuse_draining(self, spec)?;
         for (resource, mode) in &plan.locks {
             if let Resource::Domain(id) = resource
                 && matches!(mode, Mode::IntentExclusive | Mode::Exclusive)
@@ -150,7 +152,8 @@ impl State {
                         crate::runs::foreign_chain::refuse_use(self, disk)?;
                     }
                 }
-                let plan = self.plan_domain_end(*domain, "detach")?;
+                let mut plan = self.plan_domain_end(*domain, "detach")?;
+                plan.summary += &users_text(self, *domain);
                 self.refuse_large(self.disks_in(*domain))?;
                 Ok(plan)
             }
@@ -516,8 +519,30 @@ impl State {
         }
         let long = self.since(garbage.since_ms);
         let there = if long.is_empty() { long } else { format!(", pending{long}") };
-        blocker("garbage", garbage.id.to_string(), &format!("{}{there}; {next}", garbage.evidence))
+        let subject = match (&garbage.trash, self.domains.get(&garbage.place.domain)) {
+            (Some(trash), Some(domain)) => format!("disk {} is in the trash of {}", trash.disk.name, domain.name),
+            (Some(_) | None, _) => garbage.evidence.to_string(),
+        };
+        blocker("garbage", garbage.id.to_string(), &format!("{subject}{there}; {next}"))
     }
+}
+
+/// Names the VMs and the replicas that lose disks with the domain. It continues the summary of a detach.
+fn users_text(state: &State, domain: DomainId) -> String {
+    let is_here = |disk: DiskId| state.domain_of_disk(disk) == Some(domain);
+    let vms = state.definitions.values().filter(|row| row.definition.disks().any(is_here));
+    let replicas = state.replicas.values().filter(|replica| replica.sources().any(|disk| is_here(disk.source)));
+    let mut users: Vec<String> = vms.map(|row| format!("VM {}", crate::runs::vm_label(&row.definition.name))).collect();
+    users.extend(replicas.map(|replica| format!("replica {}", replica.name)));
+    if users.is_empty() {
+        return String::new();
+    }
+    let more = users.len().saturating_sub(BLOCKERS_SHOWN);
+    users.truncate(BLOCKERS_SHOWN);
+    if more > 0 {
+        users.push(format!("{more} more"));
+    }
+    format!(", which takes disks from {} until it is attached again", users.join(", "))
 }
 
 pub(super) fn blocker(kind: &str, id: impl Into<String>, description: &str) -> Blocker {

@@ -13,8 +13,8 @@ use crate::tables::replicas::Expiry;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
+use crate::tables::replicas::ReplicaTask;
 use crate::tables::replicas::SourceStatus;
-use crate::tables::replicas::Task;
 use crate::tables::txn::Spec;
 use sdm_proto::ids::DiskId;
 use sdm_proto::names::Name;
@@ -108,7 +108,7 @@ fn base_waits(state: &State, replica: &Replica, chain: &[&Volume]) -> bool {
 }
 
 /// The newest layer that can be merged into the one above it, and that one. In this order the base is rewritten only once.
-fn next_pair<'s>(state: &'s State, expired: &Expired<'_>, task: &Task, disk: DiskId) -> Option<[&'s Volume; 2]> {
+fn next_pair<'s>(state: &'s State, expired: &Expired<'_>, task: &ReplicaTask, disk: DiskId) -> Option<[&'s Volume; 2]> {
     let chain: Vec<&Volume> = state.chain(disk).take_while(|row| !health::is_unsound(row)).collect();
     let keeps_base = task.progress.expiry != Expiry::Prune && base_waits(state, expired.replica, &chain);
     for pair in chain.windows(2).rev() {
@@ -122,7 +122,13 @@ fn next_pair<'s>(state: &'s State, expired: &Expired<'_>, task: &Task, disk: Dis
 }
 
 /// The point ends with its first merge, so its successor must first be proven on its other disks.
-fn verify_successors(state: &State, replica: &Replica, task: &Task, disk: DiskId, lower: &Volume) -> Option<Spec> {
+fn verify_successors(
+    state: &State,
+    replica: &Replica,
+    task: &ReplicaTask,
+    disk: DiskId,
+    lower: &Volume,
+) -> Option<Spec> {
     let point = replica.point(&lower.snapshot.as_ref()?.name)?;
     let mut others = replica.targets_of(point).into_iter().filter(|other| *other != disk);
     others.find_map(|other| {
@@ -131,7 +137,7 @@ fn verify_successors(state: &State, replica: &Replica, task: &Task, disk: DiskId
     })
 }
 
-pub(crate) fn merge_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
+pub(crate) fn merge_step(state: &State, replica: &Replica, task: &ReplicaTask) -> Option<Spec> {
     if let Some((disk, volume)) = task.progress.rewritten {
         return Some(Spec::AcceptVolume { disk, volume });
     }

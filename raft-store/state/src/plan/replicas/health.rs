@@ -7,7 +7,7 @@ use crate::tables::replicas::CheckResult;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::Policy;
 use crate::tables::replicas::Replica;
-use crate::tables::replicas::Task;
+use crate::tables::replicas::ReplicaTask;
 use crate::tables::txn::Spec;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DiskId;
@@ -101,14 +101,14 @@ fn is_check_due(state: &State, policy: &Policy, row: &Volume) -> bool {
 }
 
 /// The verification of a file, unless the task has done it or the file has no digest.
-pub(super) fn verification(task: &Task, disk: DiskId, row: &Volume) -> Option<Spec> {
+pub(super) fn verification(task: &ReplicaTask, disk: DiskId, row: &Volume) -> Option<Spec> {
     let is_needed = row.has_checksum() && !task.progress.verified.contains(&row.id);
     is_needed.then_some(Spec::VerifyVolume { disk, volume: row.id })
 }
 
 /// Verifies the next suspect file. Before a copy, it also verifies those that are due or damaged: an operator may have
 /// put a sound copy back, and a repair would then drop points without need.
-pub(crate) fn verify_step(state: &State, replica: &Replica, task: &Task) -> Option<Spec> {
+pub(crate) fn verify_step(state: &State, replica: &Replica, task: &ReplicaTask) -> Option<Spec> {
     if state.meta.feature_level < LEVEL_10 {
         return None;
     }

@@ -12,6 +12,7 @@ pub mod health;
 pub(crate) mod locks;
 pub mod lost_writes;
 
+use crate::plan::vm::definitions;
 use crate::tables::txn::MergeMethod;
 use sdm_proto::feature_level::LEVEL_9;
 use std::collections::BTreeSet;
@@ -109,7 +110,7 @@ fn invalid(message: String, hint: impl Into<String>) -> Refusal {
 
 pub(super) fn plan_change(state: &State, name: &Name, change: &ReplicaChange) -> Result<Plan, Refusal> {
     let mut objects = vec![format!("replica/{name}")];
-    let summary = match change {
+    let mut summary = match change {
         ReplicaChange::Create { disks, domain, policy, .. } => {
             let domain = state.known_domain(*domain)?;
             check_new(state, name, disks, domain, policy)?;
@@ -153,7 +154,7 @@ pub(super) fn plan_change(state: &State, name: &Name, change: &ReplicaChange) ->
             }
             format!("sync replica {name}")
         }
-        ReplicaChange::Promote => {
+        ReplicaChange::Promote | ReplicaChange::PromoteVm(_) => {
             let replica = present_replica(state, name)?;
             let Some(point) = replica.points.last() else {
                 let message = format!("replica {name} has no restore point");
@@ -178,7 +179,16 @@ pub(super) fn plan_change(state: &State, name: &Name, change: &ReplicaChange) ->
             format!("delete replica {name} with {}", plural(points, "restore point"))
         }
     };
-    Ok(plan(vec![(Resource::Name(format!("replica/{name}")), Mode::Exclusive)], summary, &objects))
+    let mut locks = vec![(Resource::Name(format!("replica/{name}")), Mode::Exclusive)];
+    if let ReplicaChange::PromoteVm(promoted) = change {
+        let definition = &promoted.definition;
+        let targets: Vec<DiskId> = known_replica(state, name)?.targets().collect();
+        definitions::check_new_vm(state, definition, true, |disk| targets.contains(&disk))?;
+        locks.push((crate::runs::disks_lock(definition.id), Mode::Exclusive));
+        objects.push(format!("vm/{}", crate::runs::definition_word(state, definition)));
+        summary += &format!(", and define VM {}", crate::runs::vm_label(&definition.name));
+    }
+    Ok(plan(locks, summary, &objects))
 }
 
 fn busy(name: &Name, what: &str) -> Refusal {
@@ -392,7 +402,15 @@ pub(super) fn refuse_change(state: &State, spec: &Spec) -> Result<(), Refusal> {
         matches!(spec, Spec::FlattenDisk { .. } | Spec::RelocateDisk { .. } | Spec::Attachment(_) | Spec::Vm(_))
             || (description.leaf_use != Some(LeafUse::Subject) && !description.freezes_leaf)
     };
-    if is_allowed { Ok(()) } else { refuse_replica(state, disk) }
+    if is_allowed {
+        return Ok(());
+    }
+    refuse_replica(state, disk).map_err(|refusal| {
+        if !matches!(spec, Spec::MoveDisk { .. }) {
+            return refusal;
+        }
+        refusal.hint(format!("to move it with its points: sdm disk move {} --to DOMAIN --keep-sharing", disk.name))
+    })
 }
 
 pub(super) fn refuse_replica(state: &State, disk: &Disk) -> Result<(), Refusal> {
@@ -432,7 +450,7 @@ pub(crate) fn next_steps(change: &ReplicaChange) -> &'static str {
         ReplicaChange::Sync { .. } => {
             "afterwards: snapshot the disks, verify the files that are due, copy the changes, delete the old anchors, and merge expired points"
         }
-        ReplicaChange::Promote => "commit immediately; afterwards, delete the anchors",
+        ReplicaChange::Promote | ReplicaChange::PromoteVm(_) => "commit immediately; afterwards, delete the anchors",
         ReplicaChange::Delete => "afterwards: delete the replica's disks and the anchors",
     }
 }
@@ -451,6 +469,11 @@ pub(crate) fn warnings(state: &State, name: &Name, change: &ReplicaChange) -> Ve
             expired.into_iter().map(|point| format!("point {point} will be destroyed")).collect()
         }
         ReplicaChange::Promote => vec!["the source disks are no longer backed up by this replica".to_owned()],
+        ReplicaChange::PromoteVm(promoted) => {
+            let mut all = warnings(state, name, &ReplicaChange::Promote);
+            all.extend(promoted.notes.iter().map(ToString::to_string));
+            all
+        }
         ReplicaChange::Create { .. } | ReplicaChange::Set { .. } | ReplicaChange::Sync { .. } => Vec::new(),
     }
 }

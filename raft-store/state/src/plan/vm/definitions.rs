@@ -1,6 +1,8 @@
 //! Plans changes of a VM's definition, and the snapshot and the revert of a stopped VM.
 
 use crate::plan::Plan;
+use crate::plan::disk::snapshots::own_locks;
+use crate::plan::disk_name;
 use crate::plan::domain::ovf_store;
 use crate::plan::plan;
 use crate::plan::plan_deletion;
@@ -17,6 +19,7 @@ use crate::tables::locks::Mode;
 use crate::tables::runs::VM_NAME_BYTES_MAX;
 use crate::tables::runs::vm_label;
 use crate::tables::txn::Spec;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::limits::RUN_DISKS_MAX;
@@ -39,11 +42,12 @@ fn plan_of(state: &State, definition: &Definition, summary: String) -> Plan {
 }
 
 pub(in crate::plan) fn plan_change(state: &State, vm: Uuid, change: &DefinitionChange) -> Result<Plan, Refusal> {
-    let definition = if let DefinitionChange::Define { definition, .. } = change {
-        definition
-    } else {
-        runs::known_definition(state, vm)?
-    };
+    let definition =
+        if let DefinitionChange::Define { definition, .. } | DefinitionChange::Restore { definition, .. } = change {
+            definition
+        } else {
+            runs::known_definition(state, vm)?
+        };
     let summary = match change {
         DefinitionChange::Define { firmware, only_new, .. } => {
             let replaces_firmware = !firmware.0.is_empty();
@@ -62,6 +66,7 @@ pub(in crate::plan) fn plan_change(state: &State, vm: Uuid, change: &DefinitionC
         DefinitionChange::Rename(name) => check_rename(state, definition, name)?,
         DefinitionChange::Delete(disks) => return plan_delete(state, definition, disks),
         DefinitionChange::Acknowledge => check_acknowledge(state, definition)?,
+        DefinitionChange::Restore { renames, .. } => return plan_restore(state, definition, renames),
     };
     Ok(plan_of(state, definition, summary))
 }
@@ -105,6 +110,42 @@ fn plan_delete(state: &State, definition: &Definition, disks: &[DiskId]) -> Resu
         objects.extend(own.objects);
     }
     Ok(plan(locks, summary, &objects))
+}
+
+fn plan_restore(state: &State, definition: &Definition, renames: &[(DiskId, Name)]) -> Result<Plan, Refusal> {
+    runs::known_definition(state, definition.id)?;
+    check_define(state, definition.id, definition, true, false)?;
+    let summary = format!("give VM {} its restored disks and definition", vm_label(&definition.name));
+    let Plan { locks, summary, mut objects } = plan_of(state, definition, summary);
+    let mut locks = Vec::from_iter(locks);
+    for (position, (id, name)) in renames.iter().enumerate() {
+        let (disk, domain) = state.known_disk(*id)?;
+        let earlier = &renames[..position];
+        let is_vacated = state.disk_named(name).is_some_and(|holder| earlier.iter().any(|(id, _)| *id == holder.id));
+        if !is_vacated {
+            state.refuse_taken_name(name)?;
+        }
+        if earlier.iter().any(|(_, given)| given == name) {
+            return Err(invalid(format!("two disks would be named {name}"), format!("sdm disk rename {name} NAME")));
+        }
+        locks.extend(own_locks(disk, domain));
+        locks.extend([disk_name(&disk.name), disk_name(name)]);
+        objects.push(format!("disk/{name}"));
+    }
+    Ok(plan(locks, summary, &objects))
+}
+
+/// Checks a VM before it can be defined. `is_new_disk` selects the disks that do not exist or cannot be written yet.
+pub(crate) fn check_new_vm(
+    state: &State,
+    definition: &Definition,
+    only_new: bool,
+    is_new_disk: impl Fn(DiskId) -> bool,
+) -> Result<(), Refusal> {
+    check_name(state, definition.id, &definition.name, only_new)?;
+    let mut others = definition.drives.clone();
+    others.retain(|drive| !drive.disk.is_some_and(&is_new_disk));
+    check_drives(state, definition, &others, definition.drives.len())
 }
 
 /// Checks that the definition is still the one that an edit has read.
@@ -201,6 +242,12 @@ fn check_attach(state: &State, definition: &Definition, drive: &Drive) -> Result
 /// Checks that the definition has the disk, and returns the plan's summary.
 fn check_detach(state: &State, definition: &Definition, id: DiskId) -> Result<String, Refusal> {
     let name = vm_label(&definition.name);
+    if let Some(drive) = definition.drive_of(id)
+        && !state.disks.contains(&id)
+        && state.meta.feature_level >= LEVEL_11
+    {
+        return Ok(format!("remove the absent drive {} from the definition of VM {name}", drive.device));
+    }
     let (disk, _) = state.known_disk(id)?;
     if definition.drive_of(id).is_none() {
         let message = format!("the definition of VM {name} does not have disk {}", disk.name);
@@ -281,7 +328,7 @@ pub(in crate::plan) fn refuse_defined(state: &State, disk: &Disk, except: Option
     user.map_or(Ok(()), |definition| Err(in_definition(state, disk, definition)))
 }
 
-fn refuse_running(state: &State, vm: Uuid, verb: &str) -> Result<(), Refusal> {
+pub(in crate::plan) fn refuse_running(state: &State, vm: Uuid, verb: &str) -> Result<(), Refusal> {
     let Some(run) = state.runs.get(&vm) else { return Ok(()) };
     let message =
         format!("cannot {verb} VM {}, which runs on host {}", vm_label(&run.name), state.worker_label(run.worker()));

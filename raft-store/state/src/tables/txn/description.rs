@@ -13,6 +13,7 @@ use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
@@ -222,9 +223,8 @@ impl Spec {
                 needs_new_worker: true,
                 ..D::changing("disk-import", LEVEL_9, disk).superseding("an increment was applied")
             },
-            Self::Replica { ref change, .. } => {
-                D::new(change.kind(), if change.needs_level_10() { LEVEL_10 } else { LEVEL_9 })
-            }
+            Self::Replica { ref change, .. } => D::new(change.kind(), change.level()),
+            Self::Task(ref goal) => D { moves_data: true, ..D::new(goal.kind(), LEVEL_11) },
             Self::VerifyVolume { disk, .. } => {
                 D { moves_data: true, ignores_sizes: true, ..D::of_disk("replica-verify", LEVEL_10, disk) }
             }

@@ -2,7 +2,7 @@
 //! has an arm for each operation of one group names the other groups instead of a wildcard, so the compiler asks for a
 //! new operation only where its group needs code.
 
-/// The operations that commit in the entry that grants their locks.
+/// The operations that have no work for a worker. Except for a task, they commit in the entry that grants their locks.
 #[macro_export]
 macro_rules! immediate_operations {
     () => {
@@ -20,6 +20,7 @@ macro_rules! immediate_operations {
             | $crate::tables::txn::Spec::Replica { .. }
             | $crate::tables::txn::Spec::Definition { .. }
             | $crate::tables::txn::Spec::Throttle(_)
+            | $crate::tables::txn::Spec::Task(_)
     };
 }
 

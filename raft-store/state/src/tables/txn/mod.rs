@@ -226,6 +226,7 @@ pub struct Event {
 /// | a [live](live) stage needs a result | It is saved in `pending_abort`, and the worker cancels the stage if it still can. Its result decides. |
 /// | a domain attach has taken the domain | It is saved in `pending_abort`, and the transaction first returns the domain. |
 /// | a domain is already leaving the catalog | It is refused. |
+/// | a task has an open step | It is saved in `pending_abort`, and passed to the step. The task ends with that step. |
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(try_from = "stored::StoredTxn")]
 pub struct Txn {
@@ -293,6 +294,8 @@ pub struct Txn {
     pub limit: Option<Rate>,
     /// The labels of the disk that it creates.
     pub labels: Labels,
+    /// The task of which it is a step.
+    pub task_id: Option<TxnId>,
 }
 
 impl Txn {

@@ -1,6 +1,7 @@
 //! How far a transaction has come.
 
 use crate::tables::domain_catalog::Handover;
+use crate::tables::tasks::Task;
 use crate::tables::txn::Preparation;
 use crate::tables::txn::Txn;
 use crate::tables::txn::live::Live;
@@ -22,6 +23,8 @@ pub enum Progress {
     Live(Box<Live>),
     /// The free extents of a block domain are discarded in batches.
     Discard(DiscardProgress),
+    /// The transaction is a task, whose steps are other transactions.
+    Task(Box<Task>),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -36,6 +39,10 @@ impl Progress {
 
     pub(crate) fn live_mut(&mut self) -> Option<&mut Live> {
         if let Self::Live(live) = self { Some(live) } else { None }
+    }
+
+    pub(crate) fn task_mut(&mut self) -> Option<&mut Task> {
+        if let Self::Task(task) = self { Some(task) } else { None }
     }
 }
 
@@ -64,6 +71,11 @@ impl Txn {
     #[must_use]
     pub fn handover(&self) -> Option<&Handover> {
         if let Progress::Handover(handover) = &self.progress { Some(handover) } else { None }
+    }
+
+    #[must_use]
+    pub fn task(&self) -> Option<&Task> {
+        if let Progress::Task(task) = &self.progress { Some(task) } else { None }
     }
 
     #[must_use]

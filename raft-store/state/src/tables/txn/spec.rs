@@ -9,6 +9,7 @@ use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::ReplicaChange;
 use crate::tables::runs::VmChange;
+use crate::tables::tasks::Goal;
 use crate::tables::throttle::ThrottleChange;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::gc_spec::GarbageOrder;
@@ -259,6 +260,8 @@ pub enum Spec {
     VerifyVolume { disk: DiskId, volume: VolumeId },
     /// Replaces a replica's anchors on the disks of a running VM by the snapshot `name`, with active commits.
     RenewAnchors { replica: Name, disks: Vec<DiskId>, name: Name, description: String },
+    /// Runs other transactions until it has reached its goal.
+    Task(Box<Goal>),
 }
 
 /// What an export sends instead of a whole image. `since` is the id of an earlier snapshot.
@@ -272,7 +275,7 @@ pub enum PartialExport {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 80] = [
+    pub const KINDS: [&str; 85] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -319,6 +322,10 @@ impl Spec {
         "vm-stop",
         "vm-attach",
         "vm-detach",
+        "vm-clone",
+        "vm-import",
+        "vm-move",
+        "vm-delete-snapshot",
         "template-make",
         "snapshot-create",
         "snapshot-delete",
@@ -330,6 +337,7 @@ impl Spec {
         "replica-snapshot",
         "replica-copy",
         "replica-verify",
+        "replica-restore",
         "replica-promote",
         "replica-delete",
         "volume-legality",
@@ -359,6 +367,12 @@ impl Spec {
     #[must_use]
     pub fn kind(&self) -> &'static str {
         self.describe().kind
+    }
+
+    /// Set for a task.
+    #[must_use]
+    pub fn goal(&self) -> Option<&Goal> {
+        if let Self::Task(goal) = self { Some(goal) } else { None }
     }
 
     /// The field that `Description::snapshot` reads.

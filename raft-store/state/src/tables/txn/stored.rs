@@ -2,6 +2,7 @@
 //! the fields must not change.
 
 use crate::tables::domain_catalog::Handover;
+use crate::tables::tasks::Task;
 use crate::tables::txn::Built;
 use crate::tables::txn::DiscardProgress;
 use crate::tables::txn::Event;
@@ -89,6 +90,10 @@ pub(super) struct StoredTxn<'t> {
     commits_down: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     discard: Option<DiscardProgress>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    task: Option<Cow<'t, Task>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    task_id: Option<TxnId>,
 }
 
 impl Serialize for Txn {
@@ -132,6 +137,8 @@ impl Serialize for Txn {
             live: self.live().map(Cow::Borrowed),
             commits_down: self.commits_down,
             discard: self.discard(),
+            task: self.task().map(Cow::Borrowed),
+            task_id: self.task_id,
         };
         row.serialize(serializer)
     }
@@ -142,6 +149,9 @@ impl TryFrom<StoredTxn<'_>> for Txn {
 
     fn try_from(row: StoredTxn<'_>) -> Result<Self, String> {
         let progress = match (row.stage, row.preparation, row.is_measuring, row.handover, row.live, row.discard) {
+            (0, None, false, None, None, None) if let Some(task) = row.task => {
+                Progress::Task(Box::new(task.into_owned()))
+            }
             (stage, None, false, None, None, None) => Progress::Stage(stage),
             (0, Some(preparation), false, None, None, None) => Progress::Preparing(preparation),
             (0, None, true, None, None, None) => Progress::Measuring,
@@ -184,6 +194,7 @@ impl TryFrom<StoredTxn<'_>> for Txn {
             paused: row.paused,
             limit: row.limit,
             labels: row.labels.into_owned(),
+            task_id: row.task_id,
         })
     }
 }

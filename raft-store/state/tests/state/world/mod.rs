@@ -367,7 +367,7 @@ pub fn done_with(order: &Order, stream: &Option<Stream>) -> Option<Report> {
         digest: None,
     };
     let volumes = match order {
-        Order::CreateDisk(CreateDisk { placement }) | Order::BuildPlacement(BuildPlacement { placement, .. }) => {
+        Order::CreateDisk(CreateDisk { placement, .. }) | Order::BuildPlacement(BuildPlacement { placement, .. }) => {
             placement.volumes.iter().map(|spec| result(&spec.unplaced())).collect()
         }
         Order::SendPlacement(order) if order.is_export => order.volumes.iter().map(result).collect(),

@@ -155,6 +155,7 @@ impl AcceptLuns {
             lost: self.lost,
             from_pool_id: self.from_pool.unwrap_or_default(),
             no_sanlock: self.no_sanlock,
+            reconcile: false,
         };
         require_level(context, "changes of LUNs", LEVEL_10).await?;
         let survey = match survey(context, &request).await {

@@ -236,7 +236,7 @@ impl RemoveReplica {
         let newest_point = points.pop().unwrap_or_default();
         let vm = promoted_vm(context, &replica, &newest_point, &disks).await?;
         let send = async |header| {
-            let request = v1::PromoteReplicaRequest { header: Some(header), replica: replica.clone() };
+            let request = v1::PromoteReplicaRequest { header: Some(header), replica: replica.clone(), define_vm: false };
             context.cluster.call(async |link| services::replicas(link).promote_replica(request.clone()).await).await
         };
         self.confirmed.review(&header, &send).await?;

@@ -197,6 +197,7 @@ impl RevertVm {
                 vm: self.vm.clone(),
                 snapshot: snapshot.clone(),
                 discard_newer: self.discard_newer,
+                stop: false,
             };
             context.cluster.call(async |link| services::vms(link).revert_vm(request.clone()).await).await
         };

@@ -142,6 +142,7 @@ impl Model {
             | Spec::Replica { .. }
             | Spec::RevertVm { .. }
             | Spec::Definition { .. }
+            | Spec::Task(_)
             | Spec::AddPoint { .. }
             | Spec::VerifyVolume { .. }
             | Spec::SnapshotVm { .. }

@@ -154,6 +154,7 @@ impl Model {
             | Spec::Replica { .. }
             | Spec::RevertVm { .. }
             | Spec::Definition { .. }
+            | Spec::Task(_)
             | Spec::AddPoint { .. }
             | Spec::VerifyVolume { .. }
             | Spec::Vm(_)

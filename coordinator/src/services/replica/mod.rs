@@ -1,4 +1,12 @@
 //! `ReplicaService`: incremental backups of disks.
+//!
+//! - `restore`: starts the task that restores a point.
+//! - `point_vm`: the definition that a restored or promoted VM gets.
+
+mod point_vm;
+mod restore;
+
+pub(crate) use restore::restore_replica;
 
 use crate::request::replicas::begin;
 use crate::request::replicas::start_sync;
@@ -90,6 +98,7 @@ pub(crate) async fn promote_replica(
     core: &Core,
     request: v1::PromoteReplicaRequest,
 ) -> Result<MutationResult, Refusal> {
+    // `define_vm` is not hashed, because the command line of earlier releases repeats the same command without it.
     let hash = RequestHash::of("replica-promote").text("replica", &request.replica);
     let view = core.view();
     if let Some(replica) = view.state.replicas.get(&resolve::new_name(&request.replica)?) {
@@ -97,7 +106,11 @@ pub(crate) async fn promote_replica(
             Box::pin(require_files(core, &view.state, disk, None, "the replica was not promoted")).await?;
         }
     }
-    begin(core, request.header, hash, &request.replica, |_, _| Ok(ReplicaChange::Promote)).await
+    let change = |state: &State, name: &Name| {
+        let vm = if request.define_vm { point_vm::promoted(state, known_replica(state, name)?)? } else { None };
+        Ok(vm.map_or(ReplicaChange::Promote, |vm| ReplicaChange::PromoteVm(Box::new(vm))))
+    };
+    begin(core, request.header, hash, &request.replica, change).await
 }
 
 pub(crate) async fn delete_replica(core: &Core, request: v1::DeleteReplicaRequest) -> Result<MutationResult, Refusal> {

@@ -1,0 +1,270 @@
+//! Starts the task that copies one point of a replica to new disks, and defines their VM.
+
+use super::point_vm;
+use crate::consensus::core::Core;
+use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
+use crate::request::mutation::RequestHash;
+use crate::request::ownership;
+use crate::request::resolve;
+use crate::services::disk::description;
+use sdm_proto::ids::DiskId;
+use sdm_proto::limits::REPLICA_DISKS_MAX;
+use sdm_proto::names::Name;
+use sdm_proto::order::DiskProperties;
+use sdm_proto::order::ManifestVm;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::values::labels::check_labels;
+use sdm_proto::values::points;
+use sdm_proto::vm::Definition;
+use sdm_proto::vm::Firmware;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::replicas::known_replica;
+use sdm_state::replicas::vm_at;
+use sdm_state::runs;
+use sdm_state::runs::Medium;
+use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::catalog::Format;
+use sdm_state::tables::tasks::Build;
+use sdm_state::tables::tasks::DiskSource;
+use sdm_state::tables::tasks::Goal;
+use sdm_state::tables::tasks::NewDisk;
+use sdm_state::tables::tasks::Origin;
+use sdm_state::tables::tasks::Replacement;
+use sdm_state::tables::tasks::Upload;
+use sdm_state::tables::txn::Spec;
+use sdm_vm_xml as xml;
+
+/// The suffix of the new disks of a replacement while they are copied.
+const COPY_SUFFIX: &str = "-restoring";
+
+pub(crate) async fn restore_replica(
+    core: &Core,
+    request: v1::RestoreReplicaRequest,
+) -> Result<MutationResult, Refusal> {
+    let v1::RestoreReplicaRequest { header, uploaded, .. } = request.clone();
+    let mut hash = RequestHash::of("replica-restore").message(&v1::RestoreReplicaRequest {
+        header: None,
+        uploaded: None,
+        ..request.clone()
+    });
+    if let Some(point) = &uploaded {
+        hash = hash.text("point", &point.name).text("xml", &point.xml).map("firmware", &point.firmware);
+        for disk in &point.disks {
+            hash = hash.text("disk", &disk.source);
+        }
+    }
+    if request.replace || uploaded.as_ref().is_some_and(|point| !point.xml.is_empty()) {
+        ownership::require_admin("the definition of a VM")?;
+    }
+    let may_define = ownership::is_admin();
+    let spec = |state: &State| {
+        let replica = resolve::new_name(&request.replica)?;
+        let point = match uploaded {
+            Some(point) => Point::uploaded(point)?,
+            None => Point::in_cluster(state, &replica, &request, may_define)?,
+        };
+        Ok(Spec::Task(Box::new(Goal::Build(point.build(state, replica, &request)?))))
+    };
+    Mutation::parse(header, hash)?.begin(core, spec).await
+}
+
+/// The selected parts of a point.
+struct Point {
+    name: Name,
+    disks: Vec<PointDisk>,
+    vm: Option<ManifestVm>,
+    notes: Vec<String>,
+}
+
+struct PointDisk {
+    source: Name,
+    /// A directory has only names.
+    source_id: Option<DiskId>,
+    data: DiskSource,
+    properties: DiskProperties,
+}
+
+impl Point {
+    fn in_cluster(
+        state: &State,
+        replica: &Name,
+        request: &v1::RestoreReplicaRequest,
+        may_define: bool,
+    ) -> Result<Self, Refusal> {
+        let replica = known_replica(state, replica)?;
+        let names: Vec<&str> = replica.points.iter().map(|point| point.name.as_str()).collect();
+        let point = &replica.points[points::find_point(replica.name.as_str(), &request.point, &names)?];
+        let sources = replica.sources_of(point);
+        points::check_disks(
+            point.name.as_str(),
+            &request.disks,
+            &sources.iter().map(Name::as_str).collect::<Vec<_>>(),
+        )?;
+        let is_whole = request.disks.is_empty();
+        let is_wanted = |name: &Name| {
+            sources.contains(name) && (is_whole || request.disks.iter().any(|wanted| wanted == name.as_str()))
+        };
+        let mut notes = Vec::new();
+        let mut disks = Vec::new();
+        for own in replica.disks.iter().filter(|disk| is_wanted(&disk.name)) {
+            let target = resolve::disk(state, &own.target.unwrap_or_default().to_string())?;
+            let frozen = target.volumes.len().saturating_sub(1);
+            if state.chain(target.id).take(frozen).any(|file| file.digest.is_none()) {
+                notes.push(format!(
+                    "the files of {} are not verified, because the cluster has no digests; with --dir, the restore \
+                     verifies them against the replica's manifest",
+                    target.name
+                ));
+            }
+            let data = DiskSource::Copy {
+                disk: target.id,
+                snapshot: Some(resolve::snapshot_id(state, target, point.name.as_str())?),
+                format: Some(own.format),
+                preallocated: own.properties.preallocated,
+            };
+            let properties = own.properties.clone();
+            disks.push(PointDisk { source: own.name.clone(), source_id: Some(own.source), data, properties });
+        }
+        let mut vm = None;
+        if is_whole {
+            notes.extend(point.missing.iter().map(|disk| points::missing_disk_note(point.name.as_str(), disk)));
+            vm = vm_at(state, replica, point);
+        }
+        if !may_define && vm.take().is_some() {
+            notes.push("only the disks are restored, because defining their VM needs the role admin".to_owned());
+        }
+        Ok(Self { name: point.name.clone(), disks, vm, notes })
+    }
+
+    fn uploaded(point: v1::UploadedPoint) -> Result<Self, Refusal> {
+        if !(1..=REPLICA_DISKS_MAX).contains(&point.disks.len()) {
+            let message = format!("a point has 1 to {REPLICA_DISKS_MAX} disks");
+            return Err(Refusal::new(Class::Invalid, Reason::BadRequest, message).hint("sdm replica restore --help"));
+        }
+        let mut disks = Vec::new();
+        for disk in point.disks {
+            let format = if disk.format == Format::Raw.as_str() { Format::Raw } else { Format::Qcow2 };
+            let preallocated = disk.preallocated;
+            let labels = disk.labels.into_iter().collect();
+            check_labels(&labels)?;
+            let allocated_bytes = disk.allocated_bytes;
+            let upload =
+                Upload { file_size: allocated_bytes, allocated_bytes, size_min: 0, format: Some(format), preallocated };
+            disks.push(PointDisk {
+                source: resolve::new_name(&disk.source)?,
+                source_id: None,
+                data: DiskSource::Upload(upload),
+                properties: DiskProperties { description: description(disk.description)?, labels, preallocated },
+            });
+        }
+        let firmware = Firmware::new(point.firmware)?;
+        let vm = (!point.xml.is_empty()).then_some(ManifestVm { xml: point.xml, firmware });
+        Ok(Self { name: resolve::new_name(&point.name)?, disks, vm, notes: Vec::new() })
+    }
+
+    fn build(mut self, state: &State, replica: Name, request: &v1::RestoreReplicaRequest) -> Result<Build, Refusal> {
+        let replaced = if request.replace { Some(self.replaced_vm(state)?) } else { None };
+        let suffix = if request.replace { COPY_SUFFIX } else { &request.suffix };
+        let to = if request.to_domain.is_empty() { None } else { Some(resolve::domain(state, &request.to_domain)?.id) };
+        let mut disks = Vec::new();
+        for disk in &self.disks {
+            let old = replaced.and_then(|vm| old_disk(state, vm, disk));
+            let Some(domain) = to.or_else(|| state.domain_of_disk(old?.id)) else {
+                let message = format!("the VM does not have disk {}, so its domain is unknown", disk.source);
+                return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("pass --to DOMAIN"));
+            };
+            let name = resolve::new_name(&format!("{}{suffix}", disk.source))?.into();
+            let DiskProperties { description, labels, .. } = disk.properties.clone();
+            disks.push(NewDisk { description, labels, ..NewDisk::new(name, domain, disk.data.clone()) });
+        }
+
+        let names =
+            self.disks.iter().zip(&disks).map(|(disk, new)| (disk.source.to_string(), new.name.clone())).collect();
+        let ManifestVm { xml: stored, firmware } =
+            self.vm.take().unwrap_or(ManifestVm { xml: String::new(), firmware: Firmware::default() });
+        let mut text = String::new();
+        let mut replacement = None;
+        if let Some(vm) = replaced {
+            text = point_vm::replacement(state, &stored, &vm.name, names, &mut self.notes)?;
+            replacement = Some(self.replacement(state, vm, &text)?);
+        } else if !stored.is_empty() {
+            text = point_vm::copy(state, &stored, suffix, names, &mut self.notes)?;
+        }
+        let vms = if text.is_empty() { Vec::new() } else { vec![xml::Template::parse(&text)?.name().to_owned()] };
+        Ok(Build {
+            origin: Origin::Restore { replica, point: self.name, replacement },
+            vms,
+            xml: text.into(),
+            firmware,
+            disks,
+            notes: self.notes.into_iter().map(Into::into).collect(),
+        })
+    }
+
+    /// The point's VM. It may have been renamed since, and another one may have its old name.
+    fn replaced_vm<'s>(&self, state: &'s State) -> Result<&'s Definition, Refusal> {
+        let Some(stored) = &self.vm else {
+            let message =
+                format!("point {} has no definition of a VM, or you have selected only some disks", self.name);
+            return Err(Refusal::new(Class::Precondition, Reason::VmNotDefined, message)
+                .hint("omit --replace to restore the disks under other names"));
+        };
+        let template = xml::Template::parse(&stored.xml)?;
+        if let Some(row) = template.id().and_then(|id| state.definitions.get(&id)) {
+            return Ok(&row.definition);
+        }
+        let hint = "to restore it under its own name, use --suffix '' instead of --replace";
+        let vm = runs::find_vm(state, template.name()).map_err(|refusal| refusal.hint(hint))?;
+        runs::known_definition(state, vm)
+    }
+
+    /// `text` is the VM's new definition.
+    fn replacement(&mut self, state: &State, vm: &Definition, text: &str) -> Result<Replacement, Refusal> {
+        let mut replacement = Replacement { vm: vm.id, old_disks: Vec::new(), new_names: Vec::new() };
+        for disk in &self.disks {
+            if let Some(old) = old_disk(state, vm, disk) {
+                let name = format!("{}-replaced-{:.8}", old.name, old.id.to_string());
+                replacement.old_disks.push((old.id, resolve::new_name(&name)?));
+                replacement.new_names.push(old.name.clone());
+            } else if state.disk_named(&disk.source).is_none() {
+                replacement.new_names.push(disk.source.clone());
+            } else {
+                let message = format!("disk {} exists, but does not belong to the VM", disk.source);
+                let hint = format!("sdm disk rename {} NAME", disk.source);
+                return Err(Refusal::new(Class::Conflict, Reason::DiskExists, message).hint(hint));
+            }
+        }
+        for (drive, medium) in runs::drives(state, vm) {
+            let id = drive.disk.unwrap_or_default();
+            if replacement.old_disks.iter().any(|(old, _)| *old == id) || text.contains(&id.to_string()) {
+                continue;
+            }
+            self.notes.push(match medium {
+                Medium::Present(Disk { name, .. }) => format!(
+                    "the VM loses disk {name}, which this point does not have; the disk is kept: sdm vm attach {} {name} \
+                     --persistent",
+                    runs::definition_word(state, vm)
+                ),
+                Medium::Absent(_) => format!("the VM loses the absent disk {id} of its drive {}", drive.device),
+            });
+        }
+        Ok(replacement)
+    }
+}
+
+/// The VM's present disk that this one replaces. It may have been renamed.
+fn old_disk<'s>(state: &'s State, vm: &'s Definition, new: &PointDisk) -> Option<&'s Disk> {
+    let mut namesake = None;
+    for (_, medium) in runs::drives(state, vm) {
+        match medium {
+            Medium::Present(disk) if Some(disk.id) == new.source_id => return Some(disk),
+            Medium::Present(disk) if disk.name == new.source => namesake = Some(disk),
+            Medium::Present(_) | Medium::Absent(_) => {}
+        }
+    }
+    namesake
+}

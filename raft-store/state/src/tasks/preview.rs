@@ -1,0 +1,242 @@
+//! Checks a whole task before it begins, and describes it. A dry run and a real request both use the result.
+
+use super::builds;
+use super::demand::Demand;
+use super::drains;
+use crate::command::Under;
+use crate::dry_run::PlanShown;
+use crate::dry_run::vm_warnings;
+use crate::plan::tasks::builds::creation;
+use crate::plan::tasks::vms::after_power_off;
+use crate::plan::tasks::vms::remaining_steps;
+use crate::plan::vm::definitions::check_name;
+use crate::plan::vm::definitions::check_new_vm;
+use crate::runs;
+use crate::runs::parsing;
+use crate::shared_storage::luns;
+use crate::state::State;
+use crate::tables::tasks::Build;
+use crate::tables::tasks::DiskSource;
+use crate::tables::tasks::Drain;
+use crate::tables::tasks::FATAL_TO_DRAIN;
+use crate::tables::tasks::Goal;
+use crate::tables::tasks::Leftover;
+use crate::tables::tasks::Origin;
+use crate::tables::txn::Spec;
+use crate::tables::txn::domain_spec::DomainChange;
+use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::human::plural;
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::values::Rate;
+use sdm_vm_xml as xml;
+use std::collections::BTreeSet;
+
+/// The plan lists this many steps, so that it fits into a response.
+const STEPS_SHOWN: u64 = 100;
+
+/// What a task would do.
+#[derive(Clone, Debug, Default)]
+pub struct Preview {
+    pub plan: PlanShown,
+    pub steps: u64,
+    /// The most space that it would take at a time.
+    pub bytes: u64,
+    /// The disks that a drain would move, and what it would leave.
+    pub moves: Vec<DiskId>,
+    pub left: Vec<Leftover>,
+}
+
+struct Previewer {
+    under: Option<Under>,
+    limit: Option<Rate>,
+    demand: Demand,
+    preview: Preview,
+}
+
+/// # Errors
+/// The refusal of the task or of one of its steps, or NO_SPACE if the steps do not fit together.
+pub fn preview(state: &State, goal: &Goal, under: Option<Under>, limit: Option<Rate>) -> Result<Preview, Refusal> {
+    // A VM that exists has disks of the same names, but is the cause to report.
+    if let Some(build) = goal.build() {
+        check_names(state, build)?;
+    }
+    let mut plan = state.dry_run_limited(&Spec::Task(Box::new(goal.clone())), under, limit)?;
+    let limit_steps = std::mem::take(&mut plan.steps);
+    let preview = Preview { plan, ..Preview::default() };
+    let mut previewer = Previewer { under, limit, demand: Demand::default(), preview };
+    match goal {
+        Goal::Build(build) => previewer.add_build(state, build)?,
+        Goal::Drain(drain) => previewer.add_drain(state, drain)?,
+        Goal::Accept(accept) => {
+            previewer.add(state, &Spec::Domain(DomainChange::Accept(accept.clone())), 1)?;
+            previewer.add_summary("read the disks on the LUNs".to_owned());
+        }
+        Goal::MoveVm { .. } | Goal::DeleteVmSnapshot { .. } | Goal::RevertVm { .. } => {
+            for step in remaining_steps(state, goal) {
+                if let Spec::RevertVm { vm, .. } = step {
+                    previewer.add(&after_power_off(state, vm), &step, 1)?;
+                } else {
+                    previewer.add(state, &step, 1)?;
+                }
+            }
+            previewer.demand.check(state)?;
+        }
+    }
+    let mut preview = Preview { bytes: previewer.demand.bytes(), ..previewer.preview };
+    let unlisted = preview.steps.saturating_sub(preview.plan.steps.len() as u64);
+    if unlisted > 0 {
+        preview.plan.steps.push(format!("and {}", plural(unlisted, "further step")));
+    }
+    preview.plan.steps.extend(limit_steps);
+    Ok(preview)
+}
+
+impl Previewer {
+    fn add_summary(&mut self, summary: String) {
+        self.preview.steps += 1;
+        if self.preview.steps <= STEPS_SHOWN {
+            self.preview.plan.steps.push(summary);
+        }
+    }
+
+    fn add_warnings(&mut self, warnings: Vec<String>) {
+        let known = &mut self.preview.plan.warnings;
+        for warning in warnings {
+            if !known.contains(&warning) && (known.len() as u64) < STEPS_SHOWN {
+                known.push(warning);
+            }
+        }
+    }
+
+    /// Checks a step that the task runs `times` times.
+    fn add(&mut self, state: &State, spec: &Spec, times: u32) -> Result<(), Refusal> {
+        let limit = if spec.describe().moves_data { self.limit } else { None };
+        let step = state.dry_run_limited(spec, self.under, limit)?;
+        self.demand.add(state, spec, &step, times);
+        self.add_summary(step.summary);
+        self.add_warnings(step.warnings);
+        let plan = &mut self.preview.plan;
+        plan.log_entries = plan.log_entries.saturating_add(step.log_entries.saturating_mul(times));
+        if self.preview.steps <= STEPS_SHOWN {
+            plan.placements.extend(step.placements);
+        }
+        Ok(())
+    }
+
+    fn add_build(&mut self, state: &State, build: &Build) -> Result<(), Refusal> {
+        let rounds = u32::try_from(build.rounds()).unwrap_or(u32::MAX);
+        for disk in &build.disks {
+            self.add(state, &creation(build, 0, disk)?, rounds)?;
+            match &disk.source {
+                DiskSource::Upload(upload) if upload.size_min > 0 => state.check_size(upload.size_min)?,
+                DiskSource::Seed => require_seed_writer(state, disk.domain)?,
+                DiskSource::Upload(_)
+                | DiskSource::Link { .. }
+                | DiskSource::Copy { .. }
+                | DiskSource::Empty { .. } => {}
+            }
+        }
+        if let Some(name) = build.vms.first() {
+            let placeholder = |position: usize| DiskId::derive("new disk", &[&position.to_be_bytes()]);
+            let disks: Vec<DiskId> = (0..build.disks.len()).map(placeholder).collect();
+            let definition = builds::definition(state, build, 0, &disks)?;
+            check_new_vm(state, &definition, build.replacement().is_none(), |disk| disks.contains(&disk))?;
+            let vm = definition.id;
+            self.add_warnings(vm_warnings::of_change(state, vm, &builds::change(build, definition, &disks)));
+            self.add_summary(format!("define VM {}", runs::vm_label(name)));
+        }
+        self.preview.steps *= u64::from(rounds);
+        self.demand.check(state)
+    }
+
+    fn add_drain(&mut self, state: &State, drain: &Drain) -> Result<(), Refusal> {
+        let mut marked = state.clone();
+        if let Some(lun) = &drain.lun
+            && !luns::is_draining(state, drain.domain, &lun.wwid)
+        {
+            self.add(state, &drains::mark(drain, lun), 1)?;
+            let mut domain = state.known_domain(drain.domain)?.clone();
+            if let Some(block) = &mut domain.block {
+                block.draining.push(lun.clone());
+            }
+            marked.put_domain(domain);
+        }
+        let mut left = Vec::new();
+        for disk in drains::disks(state, drain) {
+            match self.add(&marked, &Spec::RelocateDisk { disk: disk.id, to: drain.to }, 1) {
+                Ok(()) => self.preview.moves.push(disk.id),
+                Err(refusal) if refusal.is_any(&FATAL_TO_DRAIN) => return Err(refusal),
+                // The sum decides, because an earlier move can free the space for this one.
+                Err(refusal) if refusal.reason == Reason::NoSpace => {
+                    self.demand.add_move(&marked, disk.id, drain.to);
+                    self.add_summary(format!("move disk {}", disk.name));
+                    self.preview.moves.push(disk.id);
+                }
+                Err(refusal) => left.push(drains::left_disk(disk, refusal)),
+            }
+        }
+        self.demand.check(&marked).map_err(|refusal| cannot_fit(state, drain, refusal))?;
+        if let Some(lun) = &drain.lun {
+            if let Err(refusal) = marked.plan_admitted(&drains::removal(drain, lun), None)
+                && refusal.reason != Reason::DomainInUse
+            {
+                return Err(refusal);
+            }
+            self.add_summary("remove the LUN from the domain".to_owned());
+        }
+        left.extend(drains::obstacles(state, drain, |row| !drains::is_due(state, row)));
+        self.preview.left = drains::shortened(left);
+        Ok(())
+    }
+}
+
+/// Checks the names of all rounds, and the host names of clones.
+fn check_names(state: &State, build: &Build) -> Result<(), Refusal> {
+    let is_clone = matches!(build.origin, Origin::Clone { .. });
+    if !is_clone && !build.vms.is_empty() && build.replacement().is_none() {
+        let template = xml::Template::parse(&build.xml)?;
+        check_name(state, parsing::choose_id(state, &template, true), template.name(), true)?;
+    }
+    let mut disks = BTreeSet::new();
+    for round in 0..build.rounds() {
+        if let (Origin::Clone { seed, .. }, Some(vm)) = (&build.origin, build.vms.get(round)) {
+            check_name(state, parsing::default_id_of(state, vm, true), vm, true)?;
+            if let Some(seed) = seed {
+                seed.hostname_of(vm)?;
+            }
+        }
+        for disk in &build.disks {
+            let name = build.disk_name(round, disk)?;
+            state.check_new_disk(&name)?;
+            if !disks.insert(name.clone()) {
+                let message = format!("two new disks would be named {name}");
+                return Err(Refusal::new(Class::Invalid, Reason::BadName, message).hint("give each its own name"));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn require_seed_writer(state: &State, domain: DomainId) -> Result<(), Refusal> {
+    if state.workers_reaching(domain).any(|worker| worker.takes_work() && worker.supports(LEVEL_11)) {
+        return Ok(());
+    }
+    let message = "no worker that reaches the domain runs a release that can write a cloud-init seed";
+    Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade the workers: sdm worker list"))
+}
+
+fn cannot_fit(state: &State, drain: &Drain, refusal: Refusal) -> Refusal {
+    let message = format!("the drain cannot fit, so nothing was changed: {}", refusal.message).into();
+    let name = state.domains.get(&drain.to).map(|domain| domain.name.as_str()).unwrap_or_default();
+    let hint = if state.domains.get(&drain.to).is_some_and(|domain| domain.block.is_some()) {
+        format!("free space (`sdm gc run`), or add a LUN: sdm domain extend {name} --device PATH")
+    } else {
+        format!("free space in domain {name} (`sdm gc run`)")
+    };
+    Refusal { message, ..refusal }
+        .hint(format!("{hint}; or move some disks elsewhere first: sdm disk move DISK --to DOMAIN --keep-sharing"))
+}
