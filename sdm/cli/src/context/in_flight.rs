@@ -10,8 +10,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::sync::Mutex;
 use std::sync::PoisonError;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// What continues after the command ends.
@@ -40,17 +38,11 @@ pub enum Begun {
 #[derive(Debug, Default)]
 pub struct InFlight {
     begun: Mutex<Option<Begun>>,
-    is_repeatable: AtomicBool,
 }
 
 impl InFlight {
     pub fn set(&self, begun: Begun) {
         *self.begun.lock().unwrap_or_else(PoisonError::into_inner) = Some(begun);
-    }
-
-    /// Records that the command has further steps, with which a repetition continues.
-    pub fn set_repeatable(&self) {
-        self.is_repeatable.store(true, Ordering::Relaxed);
     }
 
     fn get(&self) -> Option<Begun> {
@@ -94,7 +86,7 @@ impl InFlight {
     }
 
     fn ended(&self, what: &str, class: Class, reason: Reason) -> Failure {
-        let (status, mut hint, request_id) = match self.get() {
+        let (status, hint, request_id) = match self.get() {
             None => {
                 let hint = "repeat the command; `sdm status` shows whether the members respond";
                 ("; nothing was started".to_owned(), hint.to_owned(), None)
@@ -126,9 +118,6 @@ impl InFlight {
                 (format!("; transaction {id} aborts in a minute unless it is resumed or queued"), hint, Some(id))
             }
         };
-        if self.is_repeatable.load(Ordering::Relaxed) && self.get().is_some() {
-            hint.insert_str(0, "to continue with the remaining steps, repeat the command; ");
-        }
         let mut failure = Failure::from(Refusal::new(class, reason, format!("{what}{status}")).hint(hint));
         failure.request_id = request_id;
         failure

@@ -53,6 +53,10 @@ impl TransactionDetail {
                 put("next retry", clock_text(txn.retry_at_ms, self.clock_ms));
             }
         }
+        put("step of", txn.task_id.clone());
+        for (name, value) in txn.task.iter().flat_map(|task| task_fields(&txn.id, task)) {
+            put(name, value);
+        }
         put("objects", txn.objects.join("  "));
         put("locks", txn.locks.join("  "));
         for (name, value) in txn.lease.iter().flat_map(lease_fields) {
@@ -110,6 +114,27 @@ impl TransactionDetail {
         }
         text.join("  ")
     }
+}
+
+fn task_fields(id: &str, task: &v1::Task) -> Vec<Field> {
+    let mut progress = format!("{} of {} done", task.steps_done, task.steps_total);
+    if task.total_bytes > 0 {
+        _ = write!(progress, ", {} of {}", bytes_text(task.done_bytes), bytes_text(task.total_bytes));
+    }
+    let mut fields = vec![
+        ("steps", format!("{progress}   to list them: sdm txn log --object txn/{id}")),
+        ("open step", task.step_id.clone()),
+    ];
+    fields.extend(task.notes.iter().map(|note| ("note", note.clone())));
+    for v1::TaskLeftover { kind, name, cause } in &task.left {
+        let v1::Refusal { message, hint, .. } = cause.clone().unwrap_or_default();
+        fields.extend([("left", format!("{kind} {name}: {message}")), ("", hint)]);
+    }
+    let undecided = task.recovered.iter().filter(|disk| disk.state != "adopted" && disk.state != "discarded");
+    fields.extend(
+        undecided.map(|disk| ("left", format!("disk {} is {}: sdm backup reconcile --dry-run", disk.name, disk.state))),
+    );
+    fields
 }
 
 impl Report for TransactionDetail {

@@ -29,6 +29,8 @@ impl Row for v1::Vm {
 
     fn cells(&self) -> Vec<String> {
         let mut disks: Vec<_> = self.disks.iter().map(|disk| disk.disk.clone()).collect();
+        // They come first, so that a long list does not hide them.
+        disks.splice(0..0, self.absent_drives.iter().map(|drive| format!("({} is absent)", drive.device)));
         if disks.len() > LISTED_DISKS_MAX {
             let others = disks.split_off(LISTED_DISKS_MAX - 1);
             disks.push(format!("and {} more", others.len()));
@@ -66,6 +68,9 @@ impl Fields for v1::Vm {
                 format!("{device}{} in {} ({size}, {volumes}{access}{until})", disk.disk, disk.domain),
             ));
             fields.push(("", disk.stable_path.clone()));
+        }
+        for v1::AbsentDrive { device, disk_id, .. } in &self.absent_drives {
+            fields.push(("absent disk", format!("{device}: disk {disk_id} is not in the catalog")));
         }
         fields.extend(self.devices.iter().map(|device| ("device", format!("{} {}", device.kind, device.description))));
         fields.extend(self.pending.iter().map(|change| ("pending", change.clone())));

@@ -9,7 +9,6 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::values::labels::LabelChange;
 use sdm_proto::values::labels::LabelFilter;
-use std::collections::BTreeMap;
 use std::collections::HashMap;
 
 // The option of commands that create a disk.
@@ -21,10 +20,6 @@ pub struct NewLabels {
 }
 
 impl NewLabels {
-    pub fn of(labels: &BTreeMap<String, String>) -> Self {
-        Self { labels: labels.iter().map(|(key, value)| format!("{key}={value}")).collect() }
-    }
-
     pub async fn resolve(&self, context: &Context) -> Result<HashMap<String, String>, Failure> {
         if self.labels.is_empty() {
             return Ok(HashMap::new());

@@ -38,6 +38,7 @@ pages! {
     ListReplicasResponse: Replica,
     ListSnapshotsResponse: Snapshot,
     ListTemplatesResponse: Disk,
+    ListTransactionsResponse: Transaction,
     ListVmsResponse: Vm,
     ListWorkersResponse: Worker,
 }

@@ -1,6 +1,7 @@
 //! Code that several commands share.
 //!
 //! - `mutation_args` and `confirm` are the options of mutations; `submit` and `wait` start one and wait for it.
+//! - `task` starts an operation of several steps, and sends it the data of disks.
 //! - `feature_level` refuses a request that the cluster's members are too old for.
 //! - `labels` parses labels and label filters; `list` reads paged lists, and `history` has the filters and gap reports of `txn` and `events`.
 //! - `listening` and `data_dir` check the addresses and classify the directory errors of members and workers.
@@ -15,6 +16,7 @@ pub(crate) mod list;
 pub mod listening;
 pub(crate) mod mutation_args;
 pub(crate) mod submit;
+pub(crate) mod task;
 pub mod timers;
 pub(crate) mod wait;
 

@@ -47,28 +47,6 @@ pub struct JobMutation {
 }
 
 impl JobMutation {
-    /// The options for one of a command's several transactions. A given request id yields another one for each part.
-    pub fn part(&self, number: u8) -> Result<Self, Refusal> {
-        self.with_flipped_bits(u128::from(number) * 0x9e37_79b9_7f4b)
-    }
-
-    /// Like `part`, for any number of parts.
-    pub fn named_part(&self, name: &str) -> Result<Self, Refusal> {
-        let mut bits = [0; 16];
-        bits[..7].copy_from_slice(&blake3::hash(name.as_bytes()).as_bytes()[..7]);
-        self.with_flipped_bits(u128::from_le_bytes(bits))
-    }
-
-    fn with_flipped_bits(&self, bits: u128) -> Result<Self, Refusal> {
-        let mut part = self.clone();
-        if let Some(text) = &mut part.mutation.request_id {
-            let id = uuid::Uuid::parse_str(&parse_request_id(text)?).unwrap_or_default();
-            // The start of an id may hold the cluster's clock, and a script may count in its end.
-            *text = uuid::Uuid::from_u128(id.as_u128() ^ bits).to_string();
-        }
-        Ok(part)
-    }
-
     /// The header, with the rate limit.
     pub fn header(&self) -> Result<MutationHeader, Refusal> {
         let limit_bytes_per_second = self.limit.as_deref().map_or(Ok(0), |text| parse_rate("--limit", text))?;

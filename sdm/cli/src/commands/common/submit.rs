@@ -29,7 +29,7 @@ pub struct Waiting {
     no_wait: bool,
 }
 
-// Options of every mutation that transfers no data.
+// Options of every mutation that can finish without its command.
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct Change<M: clap::Args = Mutation> {
     #[command(flatten)]
@@ -46,6 +46,16 @@ impl<M: clap::Args> Change<M> {
     /// The value of `MutationHeader.outcome_wait_ms` for an operation that is usually short.
     pub fn outcome_wait_ms(&self) -> u32 {
         if self.waiting.no_wait { 0 } else { OUTCOME_WAIT_MS }
+    }
+
+    /// Waits for the outcome, or with `--no-wait` returns the transaction as it is.
+    pub async fn outcome(
+        &self,
+        context: &Context,
+        txn: v1::Transaction,
+        label: &str,
+    ) -> Result<v1::Transaction, Failure> {
+        self.waiting.outcome(context, txn, label).await
     }
 
     /// Runs the call that submits the mutation, and waits for the outcome unless `--no-wait` is set. Returns `None`

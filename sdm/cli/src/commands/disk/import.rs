@@ -8,6 +8,7 @@ use crate::commands::common::JobMutation;
 use crate::commands::common::feature_level::require_level;
 use crate::commands::common::labels::NewLabels;
 use crate::commands::common::submit::begin;
+use crate::commands::common::task::UploadStep;
 use crate::commands::txn::remembered_transaction;
 use crate::context::Begun;
 use crate::context::Context;
@@ -84,6 +85,8 @@ pub struct ImportDisk {
     entry: Option<Entry>,
     #[arg(skip)]
     backing_files: BTreeMap<String, PathBuf>,
+    #[arg(skip)]
+    step: Option<Box<UploadStep>>,
     /// Name of the new disk
     #[arg(long, value_name = "NAME", required_unless_present = "onto")]
     name: Option<String>,
@@ -156,6 +159,7 @@ impl ImportDisk {
             onto: None,
             entry: None,
             backing_files: BTreeMap::new(),
+            step: None,
             domain,
             format: Some(ImageFormat::Raw),
             decompress: false,
@@ -171,36 +175,31 @@ impl ImportDisk {
 
     /// An import of a qcow2 file with its backing files, which are given by the names that the headers have.
     #[must_use]
-    pub fn chain(
-        file: PathBuf,
-        backing_files: BTreeMap<String, PathBuf>,
-        name: &str,
-        domain: &str,
-        mutation: JobMutation,
-    ) -> Self {
-        Self {
-            format: Some(ImageFormat::Qcow2),
-            with_backing: true,
-            backing_files,
-            mutation,
-            ..Self::raw(file, name, domain)
+    pub fn chain(file: PathBuf, backing_files: BTreeMap<String, PathBuf>, name: &str) -> Self {
+        Self { format: Some(ImageFormat::Qcow2), with_backing: true, backing_files, ..Self::raw(file, name, "") }
+    }
+
+    /// An import of a file in an OVA, or of one that the command has made. `format` is `None` if it is to be detected.
+    #[must_use]
+    pub fn entry(entry: Entry, format: Option<ImageFormat>, decompress: bool, name: &str) -> Self {
+        Self { entry: Some(entry), format, decompress, ..Self::raw(PathBuf::new(), name, "") }
+    }
+
+    /// Runs the import as the step for which a task waits.
+    pub async fn upload(self, context: &Context, step: UploadStep) -> Result<v1::Transaction, Failure> {
+        let v1::TaskUpload { name, domain_id, .. } = step.upload.clone();
+        let import = Self { name: Some(name), domain: Some(domain_id), step: Some(Box::new(step)), ..self };
+        Ok(import.import(context).await?.unwrap_or_default().transaction)
+    }
+
+    /// The space that the disk's data takes.
+    pub async fn allocated_bytes(&self, context: &Context) -> Result<u64, Failure> {
+        let input = Input::open(self.location()?, self.input_options(context)?).await?;
+        if !input.needs_conversion() {
+            return Ok(input.into_source().allocated_bytes());
         }
-    }
-
-    #[must_use]
-    pub fn with_labels(self, labels: &BTreeMap<String, String>) -> Self {
-        Self { labels: NewLabels::of(labels), ..self }
-    }
-
-    #[must_use]
-    pub fn with_mutation(self, mutation: JobMutation) -> Self {
-        Self { mutation, ..self }
-    }
-
-    /// An import of a file in an OVA. `format` is `None` if it is to be detected.
-    #[must_use]
-    pub fn entry(entry: Entry, format: Option<ImageFormat>, decompress: bool, name: &str, domain: &str) -> Self {
-        Self { entry: Some(entry), format, decompress, ..Self::raw(PathBuf::new(), name, domain) }
+        let progress = Progress::begin(&format!("measure {}", self.disk()), context.printer.format);
+        Ok(Conversion::open(input, progress).await?.estimate().await?.1)
     }
 
     fn location(&self) -> Result<Location, Refusal> {
@@ -240,7 +239,7 @@ impl ImportDisk {
 
     /// Runs the import. Returns `None` for a dry run.
     pub async fn import(&self, context: &Context) -> Result<Option<Imported>, Failure> {
-        let header = self.mutation.header()?;
+        let header = self.step.as_ref().map_or_else(|| self.mutation.header(), |step| Ok(step.header.clone()))?;
         let id = header.request_id.clone();
         let onto = parse_optional_reference("--onto", self.onto.as_deref())?;
         let (name, domain) = match &self.name {
@@ -271,6 +270,7 @@ impl ImportDisk {
             labels,
             onto,
             increment,
+            task_id: self.step.as_ref().map(|step| step.task_id.clone()).unwrap_or_default(),
             ..Default::default()
         };
         let source = if !input.needs_conversion() {
@@ -281,6 +281,8 @@ impl ImportDisk {
             None
         } else {
             match self.earlier(context, &id).await {
+                // A task has checked its steps.
+                None if self.step.is_some() => {}
                 None => self.try_request(context, &request).await?,
                 Some(txn) => {
                     if sdm_client::outcome_of(&txn).transpose()?.is_some() {
@@ -300,10 +302,13 @@ impl ImportDisk {
         }
         let import = async |link| DiskServiceClient::new(link).import_disk(request.clone()).await;
         let ask = context.cluster.call(import);
-        let begun = Begun::Transfer { id, is_id_given: self.mutation.is_repetition() };
-        let Some((txn, source)) = begin(context, &header, begun, ask).await?.zip(source) else {
-            return Ok(None);
+        let txn = if self.step.is_some() {
+            // An interruption concerns the whole task, which stays in flight.
+            Some(sdm_client::transaction_in(ask.await?)?)
+        } else {
+            begin(context, &header, Begun::Transfer { id, is_id_given: self.mutation.is_repetition() }, ask).await?
         };
+        let Some((txn, source)) = txn.zip(source) else { return Ok(None) };
         Ok(Some(Imported { source: view, ..self.send(context, txn, source).await? }))
     }
 

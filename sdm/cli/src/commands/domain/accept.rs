@@ -1,13 +1,12 @@
-//! `sdm domain accept`: surveys changed LUNs, has them relabeled, and reconciles their domain.
+//! `sdm domain accept`: surveys changed LUNs, and starts the task that relabels them and reconciles their domain.
 
 use super::devices::parse_devices;
-use crate::commands::backup::reconcile::domain_failure;
-use crate::commands::backup::reconcile::reconcile;
 use crate::commands::backup::recovery_view::recovery_text;
-use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::plan_of;
+use crate::commands::common::task;
 use crate::commands::domain::domain_of;
+use crate::commands::vm::notes;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -17,8 +16,8 @@ use crate::output::Table;
 use crate::output::one_line;
 use crate::output::plural;
 use crate::values::parse_reference;
+use crate::views::TransactionText;
 use clap::Args;
-use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::refusal::Class;
 use sdm_proto::status::from_status;
 use sdm_proto::text::shell_word;
@@ -117,8 +116,7 @@ impl Report for Accepted {
             return text + "dry run: nothing was changed\n";
         }
         let Some(v1::Domain { name, state, .. }) = &self.domain else {
-            return text
-                + "the LUNs are being relabeled\nnext, when `sdm txn list` no longer shows that: sdm backup reconcile\n";
+            return text + &self.transaction.as_ref().and_then(TransactionText::unfinished).unwrap_or_default();
         };
         let surveyed: BTreeSet<&str> = self.survey.disks.iter().map(|disk| disk.name.as_str()).collect();
         for disk in &self.recovered {
@@ -155,9 +153,9 @@ impl AcceptLuns {
             lost: self.lost,
             from_pool_id: self.from_pool.unwrap_or_default(),
             no_sanlock: self.no_sanlock,
-            reconcile: false,
+            reconcile: true,
         };
-        require_level(context, "changes of LUNs", LEVEL_10).await?;
+        task::require_tasks(context, "changes of LUNs").await?;
         let survey = match survey(context, &request).await {
             // The LUNs of a repeated request have their new identity by now.
             Err(_) if self.change.mutation.is_repetition() && !header.dry_run => v1::SurveyLunsResponse::default(),
@@ -173,13 +171,12 @@ impl AcceptLuns {
         let Some(outcome) = accepted.transaction.as_ref().and_then(|txn| txn.outcome.clone()) else {
             return context.printer.print(&accepted);
         };
-        context.in_flight.set(Begun::Change(format!("sdm domain show {}", shell_word(&self.domain))));
-        let request = v1::ReconcileRequest { domain: outcome.domain_id.clone(), ..Default::default() };
-        let reconciled = reconcile(context, &request).await?;
-        if let Some(refusal) = domain_failure(&reconciled.domains, false) {
-            return Err(refusal.into());
+        let task = accepted.transaction.as_mut().and_then(|txn| txn.task.as_mut());
+        if let Some(task) = task {
+            notes::warn(context, &task.notes);
+            accepted.recovered = std::mem::take(&mut task.recovered);
         }
-        accepted.recovered = reconciled.disks;
+        context.in_flight.set(Begun::Change(format!("sdm domain show {}", shell_word(&self.domain))));
         accepted.domain = Some(await_probe(context, &outcome.domain_id).await?);
         context.printer.print(&accepted)?;
         let is_complete = accepted.recovered.iter().all(is_settled);

@@ -13,7 +13,6 @@ mod show;
 mod status;
 mod trash;
 
-pub use run::collect_domain;
 pub use show::garbage_of;
 
 use crate::context::Context;

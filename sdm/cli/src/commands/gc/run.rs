@@ -210,12 +210,6 @@ impl RunCollection {
     }
 }
 
-/// Deletes the garbage that is due in a domain, and waits for that.
-pub async fn collect_domain(context: &Context, domain: &str) -> Result<(), Failure> {
-    let run = RunCollection { domain: Some(domain.to_owned()), no_wait: false, dry_run: false };
-    run.collect(context).await.map(drop)
-}
-
 fn blocked_of(items: &[v1::Garbage]) -> Vec<v1::Garbage> {
     items.iter().filter(|item| item.state == "blocked").cloned().collect()
 }

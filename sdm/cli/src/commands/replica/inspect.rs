@@ -2,7 +2,6 @@
 
 use super::directory::StoredReplica;
 use super::directory::read_replica;
-use super::no_point;
 use super::replica_of;
 use super::stored_files::Depth;
 use super::stored_files::FileTests;
@@ -18,6 +17,7 @@ use crate::values::parse_name;
 use crate::views::ReplicaDetail;
 use clap::Args;
 use sdm_proto::names::Name;
+use sdm_proto::values::points::no_point;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;

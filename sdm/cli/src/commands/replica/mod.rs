@@ -3,25 +3,21 @@
 //! - `settings`: `create`, `set`, `hold` and `unhold`.
 //! - `tasks`: `sync`, `promote` and `delete`, which wait for the replica's task.
 //! - `inspect`: `show` and `verify`.
-//! - `restore`: `restore`. `points` selects what it reads, and `replacement` puts the result in the original's place.
+//! - `restore`: `restore`. `points` selects what it reads from a directory.
 //! - `directory`, `stored_files`: the manifests and the files of a replica in a directory.
-//! - `vm`: the definition of a restored or promoted VM.
 
 pub mod directory;
 mod inspect;
 mod points;
-mod replacement;
 mod restore;
 mod settings;
 mod stored_files;
 mod tasks;
-mod vm;
 
+use crate::output::one_line;
 use clap::Subcommand;
 use sdm_client::services;
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 
 use crate::commands::common::list_all;
@@ -88,7 +84,7 @@ async fn replica_of(context: &Context, name: &str) -> Result<v1::Replica, Failur
     Ok(context.cluster.call(get).await?.replica.unwrap_or_default())
 }
 
-fn no_point(replica: &str) -> Refusal {
-    Refusal::new(Class::NotFound, Reason::PointNotFound, format!("replica {replica} has no restore point"))
-        .hint(format!("sdm replica sync {replica}"))
+fn start_hint(vm: Option<&str>) -> String {
+    vm.map(|name| format!("the VM is defined; start it on a host: sdm vm start {}\n", one_line(&shell_word(name))))
+        .unwrap_or_default()
 }

@@ -1,26 +1,22 @@
-//! `sdm replica restore`: copies one point of each of a replica's disks to a new disk, and defines their VM.
+//! `sdm replica restore`: starts the task that copies a point to new disks and defines their VM. From a directory, the
+//! command sends the data.
 
-use super::directory::StoredFile;
 use super::inspect::DirectoryArgs;
 use super::inspect::verify_in_cluster;
 use super::points::ChosenDisk;
 use super::points::ChosenPoint;
-use super::points::DiskData;
 use super::points::Selection;
-use super::replacement::COPY_SUFFIX;
-use super::replacement::Replacement;
 use super::replica_of;
-use super::vm;
 use crate::commands::common::JobMutation;
-use crate::commands::common::Mutation;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
-use crate::commands::disk::DiskFormat;
+use crate::commands::common::submit::plan_of;
+use crate::commands::common::task;
+use crate::commands::common::task::UploadStep;
 use crate::commands::disk::DiskResult;
 use crate::commands::disk::ImportDisk;
 use crate::commands::disk::Verb;
-use crate::commands::vm::definitions::check_new_disk;
-use crate::commands::vm::definitions::suggest;
+use crate::commands::vm::notes;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -28,12 +24,10 @@ use crate::output::Report;
 use crate::output::bytes_text;
 use crate::values::parse_name;
 use crate::values::parse_optional_reference;
+use crate::views::DryRunView;
 use clap::Args;
-use sdm_client::services;
 use sdm_proto::order::DiskProperties;
 use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::refusal::means_damage;
 use sdm_proto::wire::v1;
 use serde::Serialize;
@@ -65,18 +59,19 @@ pub struct RestoreReplica {
     #[arg(long, alias = "disk", value_name = "DISKS", value_delimiter = ',')]
     disks: Vec<String>,
     /// Restore the stopped VM over itself; its present disks are kept under other names
-    #[arg(long, conflicts_with_all = ["suffix", "disks", "request_id"])]
+    #[arg(long, conflicts_with_all = ["suffix", "disks"])]
     replace: bool,
     #[command(flatten)]
     directory: DirectoryArgs,
     #[command(flatten)]
     confirmed: Confirmation,
     #[command(flatten)]
-    mutation: JobMutation,
+    change: Change<JobMutation>,
 }
 
 #[derive(Serialize)]
 struct Restored {
+    task_id: String,
     replica: String,
     point: String,
     disks: Vec<DiskResult>,
@@ -96,195 +91,134 @@ impl Report for Restored {
         for disk in &self.replaced_disks {
             text += &format!("an old disk is kept; when you no longer need it: sdm disk delete {disk}\n");
         }
-        text + &vm::start_hint(self.vm.as_deref())
-    }
-}
-
-/// A disk of the point, with the name and the domain of its copy.
-struct NewDisk<'p> {
-    from: &'p ChosenDisk,
-    name: String,
-    domain: String,
-}
-
-impl NewDisk<'_> {
-    fn format(&self) -> v1::DiskFormat {
-        if self.from.format == DiskFormat::Raw.as_str() { v1::DiskFormat::Raw } else { v1::DiskFormat::Qcow2 }
+        text + &super::start_hint(self.vm.as_deref())
     }
 }
 
 impl RestoreReplica {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let typed_name = self.replica.as_deref().or(self.name.as_deref()).unwrap_or_default();
-        let replica = String::from(parse_name("REPLICA", typed_name)?);
-        let to = parse_optional_reference("--to", self.to.as_deref())?;
-        let selection = Selection {
-            replica: &replica,
-            point: self.point.as_deref().unwrap_or_default(),
-            disks: self.disks.iter().map(|disk| disk.trim()).collect(),
+        let mut request = v1::RestoreReplicaRequest {
+            header: Some(self.change.mutation.header()?),
+            replica: parse_name("REPLICA", typed_name)?.into(),
+            point: self.point.clone().unwrap_or_default(),
+            to_domain: parse_optional_reference("--to", self.to.as_deref())?,
+            suffix: self.suffix.clone(),
+            disks: self.disks.iter().map(|disk| disk.trim().to_owned()).collect(),
+            replace: self.replace,
+            uploaded: None,
         };
-        let point = match self.directory.read(context, &replica).await? {
-            Some(stored) => selection.in_directory(context, &stored).await?,
-            None => selection.in_cluster(context).await?,
-        };
-        let replacement = if self.replace { Some(Replacement::prepare(context, &point).await?) } else { None };
-        let new_disks = self.new_disks(context, &point, &to, replacement.as_ref()).await?;
-        let vm = self.vm_request(context, &point, &new_disks, replacement.as_ref()).await?;
-        if let (Some(replacement), Some(vm)) = (&replacement, &vm) {
-            replacement.warn_of_detached_disks(context, &point, &vm.xml);
-        }
-        if let Some(replacement) = &replacement
-            && !self.mutation.header()?.dry_run
-        {
-            let name = replacement.vm_name();
-            let action = format!("replace the disks and the definition of VM {name} by those of point {}", point.name);
-            self.confirmed.require(&action, name).await?;
-        }
-        let mut transactions = Vec::new();
-        for (number, disk) in (0..).zip(&new_disks) {
-            let txn = match &disk.from.data {
-                DiskData::Cluster(id) => match self.copy(context, number, disk, id, &point.name).await {
-                    Err(failure) => return Err(with_sound_point(context, &replica, failure).await),
-                    Ok(copied) => copied,
-                },
-                DiskData::Files(files) => self.import(context, number, disk, files).await?,
+        let stored = self.directory.read(context, &request.replica).await?;
+        task::require_tasks(context, "restores").await?;
+        let Some(stored) = stored else {
+            return match self.restore(context, &request, &[]).await {
+                Err(failure) => Err(with_sound_point(context, &request.replica, failure).await),
+                restored => restored,
             };
-            transactions.extend(txn);
-        }
-        // A dry run starts no transaction.
-        if transactions.is_empty() {
-            return Ok(ExitCode::Done);
-        }
-        let replaced_disks = match &replacement {
-            Some(replacement) => replacement.swap_names(context, &point).await?,
-            None => Vec::new(),
         };
-        let mut disks = Vec::new();
-        for txn in transactions {
-            disks.push(DiskResult::of(context, Verb::Import, txn).await);
-        }
-        let vm = vm::define_copy(context, vm, self.mutation.part(u8::MAX)?.header()?).await?;
-        context.printer.print(&Restored { replica, point: point.name, disks, vm, replaced_disks })
+        let selection = Selection { replica: &request.replica, point: &request.point, disks: &request.disks };
+        let point = selection.in_directory(context, &stored).await?;
+        request.uploaded = Some(uploaded_point(context, &point).await?);
+        self.restore(context, &request, &point.disks).await
     }
 
-    /// A name that is taken fails the command before any disk is copied.
-    async fn new_disks<'p>(
+    /// `stored` has the disks of a point in a directory.
+    async fn restore(
         &self,
         context: &Context,
-        point: &'p ChosenPoint,
-        to: &str,
-        replacement: Option<&Replacement>,
-    ) -> Result<Vec<NewDisk<'p>>, Failure> {
-        let suffix = if self.replace { COPY_SUFFIX } else { &self.suffix };
-        let mut disks = Vec::new();
-        for from in &point.disks {
-            let name: String = parse_name("--suffix", &format!("{}{suffix}", from.source))?.into();
-            let domain = if !to.is_empty() {
-                to.to_owned()
-            } else if let Some(old) = replacement.and_then(|replacement| replacement.old_disk(from)) {
-                old.domain_id.clone()
-            } else {
-                let message = format!("the VM no longer has disk {}, so its domain is unknown", from.source);
-                return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("pass --to DOMAIN").into());
-            };
-            if !self.mutation.is_repetition() {
-                check_new_disk(context, &name, &domain).await.map_err(|failure| self.with_name_hint(failure, &name))?;
-            }
-            disks.push(NewDisk { from, name, domain });
+        request: &v1::RestoreReplicaRequest,
+        stored: &[ChosenDisk],
+    ) -> Result<ExitCode, Failure> {
+        let header = request.header.clone().unwrap_or_default();
+        let plan = self.review(context, request, &header).await?;
+        if header.dry_run {
+            return context.printer.print(&DryRunView::from(plan));
         }
-        Ok(disks)
+        let txn = task::start(context, &header, context.cluster.restore_replica(request)).await?;
+        let upload =
+            async |step: UploadStep| import_of(&stored[step.upload.position as usize]).upload(context, step).await;
+        task::upload_disks(context, &self.change.mutation, &txn, upload).await?;
+        let txn = self.change.outcome(context, txn, &format!("restore {}", request.replica)).await?;
+        if task::is_open(&txn) {
+            return task::print_started(context, &txn);
+        }
+        let mut disks = Vec::new();
+        for step in task::steps_of(context, &txn, &["disk-copy", "disk-import"]).await? {
+            disks.push(DiskResult::of(context, Verb::Import, step).await);
+        }
+        let v1::Task { point, mut vms, replaced_disks, .. } = txn.task.unwrap_or_default();
+        let vm = vms.pop().map(|vm| vm.name);
+        context.printer.print(&Restored {
+            task_id: txn.id,
+            replica: request.replica.clone(),
+            point,
+            disks,
+            vm,
+            replaced_disks,
+        })
     }
 
-    fn with_name_hint(&self, mut failure: Failure, disk: &str) -> Failure {
-        if !self.replace {
-            return suggest("--suffix", failure);
+    /// Makes a dry run, warns of what the restore leaves out, and has a replacement confirmed.
+    async fn review(
+        &self,
+        context: &Context,
+        request: &v1::RestoreReplicaRequest,
+        header: &v1::MutationHeader,
+    ) -> Result<v1::DryRun, Failure> {
+        let dry_run = Some(v1::MutationHeader { dry_run: true, ..header.clone() });
+        let response =
+            context.cluster.restore_replica(&v1::RestoreReplicaRequest { header: dry_run, ..request.clone() }).await;
+        let response = response.map_err(|error| self.with_name_hint(error.into()))?;
+        let preview = response.preview.clone().unwrap_or_default();
+        let plan = plan_of(response)?;
+        notes::warn(context, &preview.notes);
+        // The plan of a repeated request has no log entries.
+        if header.dry_run || plan.log_entries == 0 {
+            return Ok(plan);
         }
-        if failure.refusal.class == Class::Conflict {
-            failure.refusal.hint = format!("if an interrupted restore has left it: sdm disk delete {disk}").into();
+        notes::warn(context, &plan.warnings);
+        if self.replace
+            && let Some(v1::TaskVm { name, .. }) = preview.vms.first()
+        {
+            let action =
+                format!("replace the disks and the definition of VM {name} by those of point {}", preview.point);
+            self.confirmed.require(&action, name).await?;
+        }
+        Ok(plan)
+    }
+
+    fn with_name_hint(&self, mut failure: Failure) -> Failure {
+        if !self.replace && failure.refusal.is_any(&[Reason::DiskExists, Reason::VmExists]) {
+            failure.refusal.hint = "choose other names with --suffix".into();
         }
         failure
     }
+}
 
-    async fn vm_request(
-        &self,
-        context: &Context,
-        point: &ChosenPoint,
-        disks: &[NewDisk<'_>],
-        replacement: Option<&Replacement>,
-    ) -> Result<Option<v1::DefineVmRequest>, Failure> {
-        let Some(stored) = point.vm.clone() else { return Ok(None) };
-        if let Some(replacement) = replacement {
-            let names =
-                point.disks.iter().map(|disk| (disk.source.clone(), replacement.final_name(disk).to_owned())).collect();
-            return vm::replacement_of(context, stored, replacement.vm_name(), names).await.map(Some);
-        }
-        let names = disks.iter().map(|disk| (disk.from.source.clone(), disk.name.clone())).collect();
-        let request = vm::copy_of(context, stored, &self.suffix, names, self.mutation.is_repetition()).await;
-        request.map(Some).map_err(|failure| suggest("--suffix", failure))
-    }
+fn import_of(disk: &ChosenDisk) -> ImportDisk {
+    let files = &disk.chain.files;
+    let top = files.last().map(|file| file.path.clone()).unwrap_or_default();
+    ImportDisk::chain(top, files.iter().map(|file| (file.volume.clone(), file.path.clone())).collect(), &disk.source)
+}
 
-    /// Returns `None` after a dry run.
-    async fn copy(
-        &self,
-        context: &Context,
-        number: u8,
-        disk: &NewDisk<'_>,
-        from: &str,
-        point: &str,
-    ) -> Result<Option<v1::Transaction>, Failure> {
-        let header = self.mutation.part(number)?.header()?;
-        let label = format!("restore {}", disk.name);
-        let DiskProperties { description, labels, preallocated } = disk.from.properties.clone();
-        let request = v1::CopyDiskRequest {
-            header: Some(header.clone()),
-            disk: from.to_owned(),
-            name: disk.name.clone(),
-            to_domain: disk.domain.clone(),
-            format: disk.format().into(),
-            preallocate: preallocated,
-            snapshot: point.to_owned(),
+async fn uploaded_point(context: &Context, point: &ChosenPoint) -> Result<v1::UploadedPoint, Failure> {
+    let mut uploaded = v1::UploadedPoint { name: point.name.clone(), ..Default::default() };
+    for disk in &point.disks {
+        let DiskProperties { description, labels, preallocated } = disk.chain.properties.clone();
+        uploaded.disks.push(v1::UploadedDisk {
+            source: disk.source.clone(),
+            format: disk.chain.format.clone(),
             description,
-            collapse: true,
             labels: labels.into_iter().collect(),
-        };
-        let copy = async |link| services::disks(link).copy_disk(request.clone()).await;
-        Change::<JobMutation>::default().submit(context, &header, &label, copy).await
+            preallocated,
+            allocated_bytes: import_of(disk).allocated_bytes(context).await?,
+        });
     }
-
-    /// Returns `None` after a dry run.
-    async fn import(
-        &self,
-        context: &Context,
-        number: u8,
-        disk: &NewDisk<'_>,
-        files: &[StoredFile],
-    ) -> Result<Option<v1::Transaction>, Failure> {
-        let DiskProperties { description, labels, preallocated } = disk.from.properties.clone();
-        let top = files.last().map(|file| file.path.clone()).unwrap_or_default();
-        let backing_files = files.iter().map(|file| (file.volume.clone(), file.path.clone())).collect();
-        let import = ImportDisk::chain(top, backing_files, &disk.name, &disk.domain, self.mutation.part(2 * number)?);
-        let Some(imported) = import.with_labels(&labels).import(context).await? else { return Ok(None) };
-        let change = Change::<JobMutation>::default();
-        if disk.format() == v1::DiskFormat::Raw || preallocated {
-            let header = self.mutation.part(2 * number + 1)?.header()?;
-            let request = v1::ConvertDiskRequest {
-                header: Some(header.clone()),
-                disk: disk.name.clone(),
-                format: disk.format().into(),
-                preallocate: preallocated,
-            };
-            let convert = async |link| services::disks(link).convert_disk(request.clone()).await;
-            change.submit(context, &header, &format!("convert {}", disk.name), convert).await?;
-        }
-        if !description.is_empty() {
-            let header = Mutation::default().header()?;
-            let request =
-                v1::DescribeDiskRequest { header: Some(header.clone()), disk: disk.name.clone(), description };
-            let describe = async |link| services::disks(link).describe_disk(request.clone()).await;
-            change.submit(context, &header, &format!("describe {}", disk.name), describe).await?;
-        }
-        Ok(Some(imported.transaction))
+    if let Some(vm) = &point.vm {
+        uploaded.xml = vm.xml.clone();
+        uploaded.firmware = vm.firmware.to_wire();
     }
+    Ok(uploaded)
 }
 
 /// Makes the failure of a damaged point name the newest sound one, which may need a verification.

@@ -16,7 +16,6 @@ use sdm_proto::values::retention::Keep;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
-use super::points::find_point;
 use super::replica_of;
 use super::tasks::cleanup_error;
 use super::tasks::follow;
@@ -36,6 +35,7 @@ use crate::values::parse_rate;
 use crate::values::parse_reference;
 use crate::views::TransactionText;
 use crate::views::schedule_text;
+use sdm_proto::values::points::find_point;
 
 #[derive(Args, Debug)]
 struct Settings {

@@ -1,6 +1,8 @@
 //! `sdm replica sync`, `promote` and `delete`. Each starts a task in the cluster, and follows its transactions.
 
-use std::collections::BTreeMap;
+use crate::commands::common::task;
+use crate::commands::vm::definitions;
+use crate::commands::vm::notes;
 use std::time::Duration;
 
 use clap::Args;
@@ -94,7 +96,7 @@ impl Report for RemovalResult {
         };
         self.transaction.done()
             + &self.disks.iter().map(line).collect::<String>()
-            + &super::vm::start_hint(self.vm.as_deref())
+            + &super::start_hint(self.vm.as_deref())
     }
 }
 
@@ -207,46 +209,31 @@ impl SyncReplica {
     }
 }
 
-/// The request that defines the point's VM on the replica's disks, if the point has a VM.
-async fn promoted_vm(
-    context: &Context,
-    replica: &str,
-    point: &v1::ReplicaPoint,
-    disks: &[v1::ReplicaDisk],
-) -> Result<Option<v1::DefineVmRequest>, Failure> {
-    let Some(stored) = super::vm::vm_at(context, replica, point).await? else { return Ok(None) };
-    let in_point = |disk: &&v1::ReplicaDisk| point.disks.is_empty() || point.disks.contains(&disk.source);
-    let names: BTreeMap<_, _> =
-        disks.iter().filter(in_point).map(|disk| (disk.source.clone(), disk.disk_id.clone())).collect();
-    let copy = async |suffix: &str| super::vm::copy_of(context, stored.clone(), suffix, names.clone(), false).await;
-    let request = match copy("-promoted").await {
-        Err(failure) if failure.refusal.reason == Reason::VmExists => copy(&format!("-{}", point.name)).await?,
-        request => request?,
-    };
-    Ok(Some(request))
-}
-
 impl RemoveReplica {
     /// It does not wait for the deletion of the anchors, because the source's storage may be lost.
     pub(super) async fn promote(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let replica = String::from(parse_name("REPLICA", &self.replica)?);
         // A repeated request finds the replica gone.
-        let v1::Replica { disks, mut points, .. } = replica_of(context, &replica).await.unwrap_or_default();
-        let newest_point = points.pop().unwrap_or_default();
-        let vm = promoted_vm(context, &replica, &newest_point, &disks).await?;
+        let v1::Replica { disks, points, .. } = replica_of(context, &replica).await.unwrap_or_default();
+        let has_vm = points.last().is_some_and(|point| point.has_vm);
+        if has_vm {
+            task::require_tasks(context, "promotions of VMs").await?;
+        }
         let send = async |header| {
-            let request = v1::PromoteReplicaRequest { header: Some(header), replica: replica.clone(), define_vm: false };
-            context.cluster.call(async |link| services::replicas(link).promote_replica(request.clone()).await).await
+            let request = v1::PromoteReplicaRequest { header: Some(header), replica: replica.clone(), define_vm: true };
+            context.cluster.promote_replica(&request).await
         };
+        if has_vm && !self.confirmed.prompts() {
+            notes::warn(context, &definitions::warnings(&header, &send).await);
+        }
         self.confirmed.review(&header, &send).await?;
         let Some(transaction) =
             self.change.submit_call(context, &header, "promote the replica", send(header.clone())).await?
         else {
             return Ok(ExitCode::Done);
         };
-        let header = v1::MutationHeader { request_id: sdm_client::new_request_id(), ..header };
-        let vm = super::vm::define_copy(context, vm, header).await?;
+        let vm = transaction.objects.iter().find_map(|object| object.strip_prefix("vm/")).map(str::to_owned);
         context.printer.print(&RemovalResult {
             transaction,
             vm,

@@ -5,9 +5,9 @@ use super::notes;
 use super::vm_of;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
-use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::plan_of;
+use crate::commands::common::task;
 use crate::commands::status_of;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -15,15 +15,11 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::values::parse_name;
 use crate::values::parse_reference;
+use crate::views::DryRunView;
 use crate::views::TransactionText;
 use clap::Args;
 use sdm_client::MutationResponse;
-use sdm_client::services;
-use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
-use sdm_proto::text::quoted;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use serde::Serialize;
@@ -37,7 +33,7 @@ pub struct DeleteVmSnapshot {
     #[command(flatten)]
     confirmed: Confirmation,
     #[command(flatten)]
-    mutation: JobMutation,
+    change: Change<JobMutation>,
 }
 
 #[derive(Args, Debug)]
@@ -69,11 +65,12 @@ pub struct MoveVm {
     #[arg(long)]
     keep_sharing: bool,
     #[command(flatten)]
-    mutation: JobMutation,
+    change: Change<JobMutation>,
 }
 
 #[derive(Serialize)]
 struct DiskResults {
+    task_id: String,
     transactions: Vec<v1::Transaction>,
 }
 
@@ -87,88 +84,73 @@ impl Report for DiskResults {
     }
 }
 
-/// The change of one disk, which has passed its dry run.
-struct DiskChange<'v> {
-    disk: &'v v1::VmDisk,
-    header: v1::MutationHeader,
-    label: String,
-}
-
-/// Runs a transaction for each wanted disk, after a dry run for all of them. Repeating the command finishes the rest.
-/// Returns `None` after a dry run.
-async fn for_each_disk<A: MutationResponse>(
+/// Runs a task that changes each disk with a step of this kind.
+async fn change_disks<A: MutationResponse>(
     context: &Context,
-    mutation: &JobMutation,
-    vm: &v1::Vm,
-    is_wanted: impl Fn(&v1::VmDisk) -> bool,
-    send: impl AsyncFn(String, v1::MutationHeader) -> Result<A, sdm_client::Error>,
-) -> Result<Option<DiskResults>, Failure> {
-    let mut parts = Vec::new();
-    let mut transactions = Vec::new();
-    for (number, disk) in (0..).zip(&vm.disks).filter(|(_, disk)| !disk.read_only && is_wanted(disk)) {
-        let header = mutation.part(number)?.header()?;
-        let plan = plan_of(send(disk.disk_id.clone(), v1::MutationHeader { dry_run: true, ..header.clone() }).await?)?;
-        parts.push(DiskChange { disk, header, label: plan.summary });
+    (change, header): (&Change<JobMutation>, &v1::MutationHeader),
+    step_kind: &str,
+    notes: Vec<String>,
+    call: impl Future<Output = Result<A, sdm_client::Error>>,
+) -> Result<ExitCode, Failure> {
+    if header.dry_run {
+        context.printer.print(&DryRunView::from(plan_of(call.await?)?))?;
+        notes::warn(context, &notes);
+        return Ok(ExitCode::Done);
     }
-    for DiskChange { disk, header, label } in &parts {
-        let ask = send(disk.disk_id.clone(), header.clone());
-        transactions.extend(Change::<JobMutation>::default().submit_call(context, header, label, ask).await?);
+    let txn = task::start(context, header, call).await?;
+    let label = txn.summary.clone();
+    let txn = change.outcome(context, txn, &label).await?;
+    if task::is_open(&txn) {
+        notes::warn(context, &notes);
+        return task::print_started(context, &txn);
     }
-    let is_dry_run = transactions.len() < parts.len();
-    Ok((!is_dry_run).then_some(DiskResults { transactions }))
-}
-
-pub(super) fn snapshot_position(vm: &v1::Vm, name: &str) -> Result<usize, Refusal> {
-    vm.snapshots.iter().position(|snapshot| snapshot.name == name.trim()).ok_or_else(|| {
-        let message = format!("no disk of VM {} has a snapshot {}", quoted(&vm.name), quoted(name));
-        Refusal::new(Class::NotFound, Reason::SnapshotNotFound, message)
-            .hint(format!("sdm vm snapshots {}", shell_word(&vm.name)))
-    })
+    let transactions = task::steps_of(context, &txn, &[step_kind]).await?;
+    notes::print(context, Some(DiskResults { task_id: txn.id, transactions }), notes)
 }
 
 impl DeleteVmSnapshot {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let vm = vm_of(context, &self.vm).await?;
-        let v1::VmSnapshot { name, disks, .. } = &vm.snapshots[snapshot_position(&vm, &self.snapshot)?];
-        if !self.mutation.header()?.dry_run {
-            self.confirmed.ask(&format!("delete snapshot {name} of {}", disks.join(", ")), &[]).await?;
-        }
-        let send = async |disk, header| {
-            let request =
-                v1::DeleteSnapshotRequest { header: Some(header), disk, snapshot: name.clone(), in_place: false };
-            context.cluster.call(async |link| services::snapshots(link).delete_snapshot(request.clone()).await).await
+        let header = self.change.mutation.header()?;
+        task::require_tasks(context, "deletions of a VM's snapshots").await?;
+        let send = async |header| {
+            let request = v1::DeleteVmSnapshotRequest {
+                header: Some(header),
+                vm: self.vm.clone(),
+                snapshot: self.snapshot.clone(),
+            };
+            context.cluster.delete_vm_snapshot(&request).await
         };
-        let results = for_each_disk(context, &self.mutation, &vm, |disk| disks.contains(&disk.disk), send).await?;
-        notes::print(context, results, Vec::new())
+        if self.confirmed.prompts() && !header.dry_run {
+            let plan = plan_of(send(v1::MutationHeader { dry_run: true, ..header.clone() }).await?)?;
+            // The plan of a repeated request has no log entries.
+            if plan.log_entries > 0 {
+                self.confirmed.ask(&plan.summary, &plan.steps).await?;
+            }
+        }
+        change_disks(context, (&self.change, &header), "snapshot-delete", Vec::new(), send(header.clone())).await
     }
 }
 
 impl MoveVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
         let to = parse_reference("--to", &self.to)?;
-        if self.keep_sharing {
-            require_level(context, "moves with --keep-sharing", LEVEL_10).await?;
-        }
+        task::require_tasks(context, "moves of VMs").await?;
         let vm = vm_of(context, &self.vm).await?;
-        let send = async |disk, header| {
-            let request = v1::MoveDiskRequest {
-                header: Some(header),
-                disk,
-                to_domain: to.clone(),
-                keep_sharing: self.keep_sharing,
-            };
-            context.cluster.call(async |link| services::disks(link).move_disk(request.clone()).await).await
+        let notes = notes::left_out(&vm, "not moved", |disk| disk.domain != to && disk.domain_id != to);
+        let request = v1::MoveVmRequest {
+            header: Some(header.clone()),
+            vm: self.vm,
+            to_domain: to.clone(),
+            keep_sharing: self.keep_sharing,
         };
-        let is_elsewhere = |disk: &v1::VmDisk| disk.domain != to && disk.domain_id != to;
-        let results =
-            for_each_disk(context, &self.mutation, &vm, is_elsewhere, send).await.map_err(|mut failure| {
-                if failure.refusal.reason == Reason::SharedVolume && !self.keep_sharing {
-                    failure.refusal.hint =
-                        format!("sdm vm move {} --to {to} --keep-sharing", shell_word(&vm.name)).into();
-                }
-                failure
-            })?;
-        notes::print(context, results, notes::left_out(&vm, "not moved", is_elsewhere))
+        let call = context.cluster.move_vm(&request);
+        change_disks(context, (&self.change, &header), "disk-move", notes, call).await.map_err(|mut failure| {
+            if failure.refusal.reason == Reason::SharedVolume && !self.keep_sharing {
+                failure.refusal.hint = format!("sdm vm move {} --to {to} --keep-sharing", shell_word(&vm.name)).into();
+            }
+            failure
+        })
     }
 }
 
@@ -177,7 +159,7 @@ fn revert_notes(vm: &v1::Vm, name: &str, feature_level: u32) -> Vec<String> {
     // Nothing is pending after a revert, because the VM is stopped.
     let stopped = v1::Vm { pending: Vec::new(), ..vm.clone() };
     let mut notes = notes::left_out(&stopped, "not reverted", |_| true);
-    notes.extend(notes::of_snapshot(snapshot, feature_level));
+    notes.extend(snapshot.notes(feature_level));
     if !snapshot.differences.is_empty() {
         let vm = shell_word(&vm.name);
         notes.push(format!(
@@ -197,49 +179,22 @@ impl RevertVm {
                 vm: self.vm.clone(),
                 snapshot: snapshot.clone(),
                 discard_newer: self.discard_newer,
-                stop: false,
+                stop: self.stop,
             };
-            context.cluster.call(async |link| services::vms(link).revert_vm(request.clone()).await).await
+            context.cluster.revert_vm(&request).await
         };
         // The notes must not prevent the revert.
         let level = status_of(context).await.map_or(0, |status| status.feature_level);
-        let notes = vm_of(context, &self.vm).await.map(|vm| revert_notes(&vm, &snapshot, level)).unwrap_or_default();
+        let vm = vm_of(context, &self.vm).await.ok();
+        let notes = vm.as_ref().map(|vm| revert_notes(vm, &snapshot, level)).unwrap_or_default();
+        if self.stop && vm.is_some_and(|vm| vm.state != "stopped") {
+            task::require_tasks(context, "reverts of running VMs").await?;
+        }
         if self.confirmed.prompts() && !header.dry_run {
             notes::warn(context, &notes);
         }
-        // The cluster reports a running VM only when all disks have the snapshot.
-        match send(v1::MutationHeader { dry_run: true, ..header.clone() }).await {
-            Err(error) if self.stop && !header.dry_run && error.refusal.reason == Reason::VmRunning => {
-                self.power_off(context).await?
-            }
-            Ok(_) | Err(_) => self.confirmed.review(&header, &send).await?,
-        }
+        self.confirmed.review(&header, &send).await?;
         let txn = self.change.submit_call(context, &header, "revert the VM", send(header.clone())).await?;
         notes::print(context, txn.map(VmResult::of), notes)
-    }
-
-    async fn power_off(&self, context: &Context) -> Result<(), Failure> {
-        let vm = vm_of(context, &self.vm).await?;
-        let position = snapshot_position(&vm, &self.snapshot)?;
-        if !self.discard_newer
-            && let Some(newer) = vm.snapshots.get(position + 1)
-        {
-            let message = format!("reverting would discard the newer snapshot {}", newer.name);
-            return Err(Refusal::new(Class::Precondition, Reason::NewerSnapshots, message)
-                .hint("pass --discard-newer")
-                .into());
-        }
-        if let Some(v1::VmDisk { disk, .. }) = vm.disks.iter().find(|disk| !disk.read_only && !disk.persistent) {
-            let message = format!("disk {disk} would not be reverted, because the VM's definition does not have it");
-            let hint = format!("detach it, or add it: sdm vm attach {} {disk} --persistent", shell_word(&vm.name));
-            return Err(Refusal::new(Class::Precondition, Reason::StaleDefinition, message).hint(hint).into());
-        }
-        let action =
-            format!("power off VM {}, and discard all writes since snapshot {}", quoted(&vm.name), self.snapshot);
-        self.confirmed.ask(&action, &[]).await?;
-        let header = v1::MutationHeader { request_id: sdm_client::new_request_id(), ..self.change.mutation.header()? };
-        let request = v1::StopVmRequest { header: Some(header.clone()), vm: vm.id, force: true };
-        let stop = async |link| services::vms(link).stop_vm(request.clone()).await;
-        <Change>::default().submit(context, &header, "power off the VM", stop).await.map(drop)
     }
 }

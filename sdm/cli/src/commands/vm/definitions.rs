@@ -1,10 +1,9 @@
-//! `sdm vm define`, `undefine` and `xml`, and the definition of a VM that is imported or restored.
+//! `sdm vm define`, `undefine` and `xml`.
 
 use super::changes::submit_call;
 use super::notes;
 use super::schema;
 use super::schema::Validity;
-use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
@@ -21,8 +20,6 @@ use sdm_client::services;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::human::is_control;
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
 use sdm_proto::vm::Firmware;
@@ -139,26 +136,8 @@ async fn send(
     context.cluster.call(async |link| services::vms(link).define_vm(request.clone()).await).await
 }
 
-/// Returns `None` after a dry run.
-pub async fn define(
-    context: &Context,
-    change: &Change,
-    request: &v1::DefineVmRequest,
-    header: v1::MutationHeader,
-) -> Result<Option<Defined>, Failure> {
-    let vm = Template::parse(&request.xml).map_err(Refusal::from)?.name().to_owned();
-    require_level(context, "definitions", LEVEL_9).await?;
-    if request.only_new {
-        notes::warn(context, &warnings(&header, async |header| send(context, request, header).await).await);
-    }
-    let txn = change.submit_call(context, &header, "define the VM", send(context, request, header.clone())).await?;
-    warn_of_own_paths(context, &request.xml);
-    let Some(transaction) = txn else { return Ok(None) };
-    Ok(Some(Defined::new(context, transaction, vm).await))
-}
-
 /// The warnings of a request's plan. A dry run prints them itself, and the request itself reports any refusal.
-pub(super) async fn warnings<A: MutationResponse>(
+pub async fn warnings<A: MutationResponse>(
     header: &v1::MutationHeader,
     send: impl AsyncFn(v1::MutationHeader) -> Result<A, sdm_client::Error>,
 ) -> Vec<String> {
@@ -180,26 +159,6 @@ pub(super) fn warn_of_own_paths(context: &Context, text: &str) {
     }
 }
 
-/// Checks the caller's role and the VM's name, before its disks are created.
-pub async fn check_new(context: &Context, request: &v1::DefineVmRequest) -> Result<(), Failure> {
-    require_level(context, "definitions", LEVEL_9).await?;
-    match send(context, request, v1::MutationHeader { dry_run: true, ..Default::default() }).await {
-        Err(error) if !error.refusal.is_any(&[Reason::DiskNotFound, Reason::ReplicaReadOnly]) => Err(error.into()),
-        Ok(_) | Err(_) => Ok(()),
-    }
-}
-
-/// Checks with a dry run that the name is free and the domain usable.
-pub async fn check_new_disk(context: &Context, name: &str, domain: &str) -> Result<(), Failure> {
-    let header = Some(v1::MutationHeader { dry_run: true, ..Default::default() });
-    let name = name.to_owned();
-    let domain = domain.to_owned();
-    let format = v1::DiskFormat::Qcow2.into();
-    let request = v1::CreateDiskRequest { header, name, domain, size: 1 << 20, format, ..Default::default() };
-    context.cluster.call(async |link| services::disks(link).create_disk(request.clone()).await).await?;
-    Ok(())
-}
-
 /// Waits until a running VM's host has reported the firmware state. The hook of release 0.2 never reads it.
 async fn await_firmware(context: &Context, name: &str) {
     for _ in 0..FIRMWARE_POLLS {
@@ -215,14 +174,6 @@ async fn await_firmware(context: &Context, name: &str) {
     context.printer.warn("the cluster has not received the firmware state of the running VM", hint);
 }
 
-/// Names the option that avoids a conflict of names.
-pub fn suggest(option: &str, mut failure: Failure) -> Failure {
-    if failure.refusal.class == Class::Conflict {
-        failure.refusal.hint = format!("choose other names with {option}").into();
-    }
-    failure
-}
-
 /// Whether the stored definition has a disk that this one lacks.
 async fn drops_disk(context: &Context, xml: &str) -> bool {
     let Ok(template) = Template::parse(xml) else { return false };
@@ -230,31 +181,6 @@ async fn drops_disk(context: &Context, xml: &str) -> bool {
     let named = template.disks();
     let is_named = |disk: &v1::VmDisk| named.iter().any(|own| own.disk == disk.disk || own.disk == disk.disk_id);
     vm.disks.iter().any(|disk| disk.persistent && !is_named(disk))
-}
-
-/// Whether an earlier command has completed this request.
-pub(super) async fn has_committed(context: &Context, mutation: &JobMutation) -> Result<bool, Failure> {
-    if !mutation.is_repetition() {
-        return Ok(false);
-    }
-    let request = v1::GetTransactionRequest { id: mutation.header()?.request_id };
-    match context.cluster.call(async |link| services::transactions(link).get_transaction(request.clone()).await).await {
-        Ok(found) => Ok(found.transaction.is_some_and(|txn| txn.phase == "committed")),
-        Err(error) if error.refusal.class == Class::NotFound => Ok(false),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Deletes the disks of a VM that could not be completed. If its definition was stored after all, the cluster refuses.
-pub(super) async fn discard_disks(context: &Context, ids: Vec<String>, reason: &str) {
-    for disk in ids {
-        let header = v1::MutationHeader { reason: reason.to_owned(), ..context.cluster.new_header() };
-        let request = v1::DeleteDiskRequest { header: Some(header), disk };
-        let deleted = context.cluster.call(async |link| services::disks(link).delete_disk(request.clone()).await).await;
-        if let Err(error) = deleted {
-            context.printer.warn(&format!("a new disk is left: {error}"), &format!("sdm disk delete {}", request.disk));
-        }
-    }
 }
 
 impl DefineVm {
@@ -271,17 +197,21 @@ impl DefineVm {
         if self.reset_firmware {
             request.firmware = Firmware::reset().to_wire();
         }
+        let vm = Template::parse(&request.xml).map_err(Refusal::from)?.name().to_owned();
+        require_level(context, "definitions", LEVEL_9).await?;
         let ask = async |header| send(context, &request, header).await;
         let warnings = warnings(&header, &ask).await;
         if self.reset_firmware || (self.confirmed.prompts() && drops_disk(context, &request.xml).await) {
             self.confirmed.review(&header, &ask).await?;
         }
-        let defined = define(context, &self.change, &request, header).await?;
+        let txn = self.change.submit_call(context, &header, "define the VM", ask(header.clone())).await?;
+        warn_of_own_paths(context, &request.xml);
         notes::warn(context, &warnings);
         if let Validity::Invalid(refusal) = validity {
             context.printer.warn(refusal.message.as_str(), refusal.hint.as_str());
         }
-        let Some(defined) = defined else { return Ok(ExitCode::Done) };
+        let Some(transaction) = txn else { return Ok(ExitCode::Done) };
+        let defined = Defined::new(context, transaction, vm).await;
         if xml::firmware_files(&request.xml).iter().any(|file| file.path.is_some()) {
             await_firmware(context, &defined.vm).await;
         }

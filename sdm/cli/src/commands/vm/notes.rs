@@ -5,7 +5,6 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
-use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
@@ -45,7 +44,11 @@ pub(super) fn unmanaged(vm: &v1::Vm, label: &str) -> Vec<String> {
             "{label}: any disk outside the catalog; sdm cannot name those without a stored definition"
         )];
     }
-    vm.unmanaged.iter().map(|part| format!("{label}: {part}")).collect()
+    let mut notes: Vec<String> = vm.unmanaged.iter().map(|part| format!("{label}: {part}")).collect();
+    for v1::AbsentDrive { device, disk_id, .. } in &vm.absent_drives {
+        notes.push(format!("{label}: disk {disk_id} of drive {device}, which is not in the catalog"));
+    }
+    notes
 }
 
 /// Those parts, and the read-only disks that are relevant.
@@ -59,34 +62,4 @@ pub fn left_out(vm: &v1::Vm, label: &str, is_relevant: impl Fn(&v1::VmDisk) -> b
         notes.push(format!("pending until the next start: {change}"));
     }
     notes
-}
-
-/// What a snapshot lacks, and how the VM has changed since.
-pub(super) fn of_snapshot(snapshot: &v1::VmSnapshot, feature_level: u32) -> Vec<String> {
-    let name = &snapshot.name;
-    let mut notes = Vec::new();
-    if snapshot.separate {
-        notes.push(format!("each disk's snapshot {name} was taken separately, so the disks may not be consistent"));
-    }
-    // A member of 0.3 leaves these fields empty, whatever the snapshot has.
-    if feature_level < LEVEL_10 {
-        notes.push(format!("until all members are upgraded, sdm cannot list everything that snapshot {name} lacks"));
-    } else if !snapshot.has_definition {
-        notes.push(format!("snapshot {name} has no definition and no firmware state, so the current ones are used"));
-    }
-    notes.extend(snapshot.differences.iter().map(|difference| format!("since snapshot {name}, {difference}")));
-    notes
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use sdm_proto::feature_level::LEVEL_9;
-
-    #[test]
-    fn only_an_upgraded_cluster_shows_that_a_snapshot_has_no_definition() {
-        let snapshot = v1::VmSnapshot::default();
-        assert!(!of_snapshot(&snapshot, LEVEL_9).concat().contains("no definition"));
-        assert!(of_snapshot(&snapshot, LEVEL_10).concat().contains("no definition"));
-    }
 }

@@ -1,33 +1,27 @@
 //! `sdm domain drain`: empties a LUN and removes it, or moves all disks of a domain to another one.
 //!
-//! The cluster records only that a LUN is draining. Each run lists what is left, so the command can be repeated.
-//!
-//! - `moves`: moves the disks, one at a time.
-//! - `lun`: marks the LUN, and removes it.
-//! - `remains`: the garbage and the replicas that stay in a domain.
 //! - `report`: the command's output.
 
-mod lun;
-mod moves;
-mod remains;
 mod report;
 
-use self::moves::Moves;
 use self::report::DrainReport;
 use super::DomainResult;
 use super::domain_of;
 use crate::commands::common::JobMutation;
 use crate::commands::common::feature_level::require_level;
+use crate::commands::common::submit::Change;
+use crate::commands::common::task;
+use crate::commands::txn::remembered_transaction;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
 use clap::ArgGroup;
 use clap::Args;
+use sdm_client::services;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 
 #[derive(Args, Debug)]
@@ -49,66 +43,69 @@ pub struct DrainDomain {
     #[arg(long, conflicts_with_all = ["to", "limit"])]
     cancel: bool,
     #[command(flatten)]
-    mutation: JobMutation,
+    change: Change<JobMutation>,
 }
 
 impl DrainDomain {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let header = self.mutation.header()?;
+        let header = self.change.mutation.header()?;
         let domain = parse_reference("DOMAIN", &self.domain)?;
-        let to = self.to.as_deref().map(|text| parse_reference("--to", text)).transpose()?;
+        let to = parse_optional_reference("--to", self.to.as_deref())?;
         require_level(context, "drains", LEVEL_10).await?;
         let domain = domain_of(context, &domain).await?;
-        context.in_flight.set_repeatable();
-        let report = match self.device.map(|device| lun::path_of(&domain, device)) {
-            Some(device) if self.mark_only || self.cancel => {
-                let txn = lun::set_mark(context, &header, &domain, &device, self.cancel).await?;
-                return DomainResult::print(context, txn, &domain.id).await;
-            }
-            Some(device) => drain_lun(context, &header, &domain, &device).await?,
-            None => drain_domain(context, &header, &domain, &to.unwrap_or_default()).await?,
+        let device = self.device.as_deref().map(|device| path_of(&domain, device)).unwrap_or_default();
+        if self.mark_only || self.cancel {
+            let label = format!("mark {device}");
+            let request = v1::DrainLunRequest {
+                header: Some(header.clone()),
+                domain: domain.id.clone(),
+                device,
+                cancel: self.cancel,
+            };
+            let mark = async |link| services::domains(link).drain_lun(request.clone()).await;
+            let txn = self.change.submit(context, &header, &label, mark).await?;
+            return DomainResult::print(context, txn, &domain.id).await;
+        }
+        task::require_tasks(context, "drains").await?;
+        let target = if to.is_empty() { domain.clone() } else { domain_of(context, &to).await? };
+        let request = v1::DrainDomainRequest {
+            header: Some(header.clone()),
+            domain: domain.id.clone(),
+            to_domain: if to.is_empty() { to } else { target.id },
+            // A repetition finds no path for the WWID of a removed LUN, so the request has what was typed.
+            device: self.device.clone().unwrap_or_default(),
         };
+        let mut report = DrainReport { domain: domain.name, to: target.name, device, ..DrainReport::default() };
+        if header.dry_run {
+            report.add_preview(context.cluster.drain_domain(&request).await?.preview.unwrap_or_default());
+        } else {
+            let txn = task::start(context, &header, context.cluster.drain_domain(&request)).await?;
+            let txn = self.outcome(context, txn).await?;
+            if task::is_open(&txn) {
+                return task::print_started(context, &txn);
+            }
+            let moves = task::steps_of(context, &txn, &["disk-move"]).await?;
+            report.add_outcome(txn, &moves, &domain_of(context, &domain.id).await?);
+        }
         context.printer.print(&report)?;
         Ok(if report.left.is_empty() { ExitCode::Done } else { ExitCode::Precondition })
     }
+
+    /// A drain that has left something is aborted, but gets the usual report.
+    async fn outcome(&self, context: &Context, txn: v1::Transaction) -> Result<v1::Transaction, Failure> {
+        let id = txn.id.clone();
+        let label = txn.summary.clone();
+        let failure = match self.change.outcome(context, txn, &label).await {
+            Err(failure) if failure.refusal.reason == Reason::DomainInUse => failure,
+            result => return result,
+        };
+        let has_left = |txn: &v1::Transaction| txn.task.as_ref().is_some_and(|task| !task.left.is_empty());
+        remembered_transaction(context, &id).await.filter(has_left).ok_or(failure)
+    }
 }
 
-async fn drain_lun(
-    context: &Context,
-    header: &v1::MutationHeader,
-    domain: &v1::Domain,
-    device: &str,
-) -> Result<DrainReport, Failure> {
-    lun::ensure_mark(context, header, domain, device).await?;
-    let mut report = Moves { context, header, from: domain, to: domain, device }.run().await?;
-    if header.dry_run {
-        lun::plan_removal(context, header, domain, &mut report).await?;
-    } else {
-        lun::remove(context, header, domain, &mut report).await?;
-    }
-    Ok(report)
-}
-
-async fn drain_domain(
-    context: &Context,
-    header: &v1::MutationHeader,
-    domain: &v1::Domain,
-    to: &str,
-) -> Result<DrainReport, Failure> {
-    let to = domain_of(context, to).await?;
-    if to.id == domain.id {
-        let message = format!("the disks are already in {}", to.name);
-        let hint = "name another domain with --to, or one LUN with --device";
-        return Err(Refusal::new(Class::Precondition, Reason::AlreadyThere, message).hint(hint).into());
-    }
-    let mut report = Moves { context, header, from: domain, to: &to, device: "" }.run().await?;
-    if header.dry_run && to.free_bytes < report.bytes {
-        context
-            .printer
-            .warn(&format!("domain {} may lack the space", to.name), &format!("sdm domain show {}", to.name));
-    }
-    report.left.extend(remains::undecided(domain));
-    report.left.extend(remains::empty_replicas(context, domain).await?);
-    report.left.extend(remains::garbage(context, domain, header.dry_run).await?);
-    Ok(report)
+/// Replaces a WWID with the path of its LUN.
+fn path_of(domain: &v1::Domain, device: &str) -> String {
+    let mut luns = domain.block.iter().flat_map(|block| &block.luns);
+    luns.find(|lun| lun.wwid == device).map_or(device, |lun| &lun.path).to_owned()
 }

@@ -3,24 +3,26 @@
 use crate::output::Report;
 use crate::output::bytes_text;
 use crate::output::plural;
-use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
 #[derive(Default, Serialize)]
 pub(super) struct DrainReport {
+    /// Null after a dry run.
+    pub task_id: Option<String>,
     pub domain: String,
     pub to: String,
     /// Empty if the whole domain is drained.
     pub device: String,
     pub dry_run: bool,
     pub moved: Vec<MovedDisk>,
-    /// The bytes that were copied. In a dry run, the space of the disks' volumes.
+    /// The bytes that were copied. In a dry run, the most space that the drain takes in its target.
     pub bytes: u64,
     pub left: Vec<Left>,
     /// Whether the LUN has left the domain.
     pub removed: bool,
+    /// Whether the LUN is still marked, and gets no new data.
+    pub draining: bool,
 }
 
 #[derive(Serialize)]
@@ -33,12 +35,14 @@ pub(super) struct MovedDisk {
 }
 
 impl MovedDisk {
-    pub fn new(disk: &v1::Disk, txn: Option<&v1::Transaction>) -> Self {
+    fn of(step: &v1::Transaction) -> Self {
+        let name = step.objects.iter().find_map(|object| object.strip_prefix("disk/")).unwrap_or_default();
+        let outcome = step.outcome.clone().unwrap_or_default();
         Self {
-            name: disk.name.clone(),
-            id: disk.id.clone(),
-            transaction_id: txn.map(|txn| txn.id.clone()),
-            bytes: txn.and_then(|txn| txn.outcome.as_ref()).map(|outcome| outcome.bytes),
+            name: name.to_owned(),
+            id: outcome.disk_id,
+            transaction_id: Some(step.id.clone()),
+            bytes: Some(outcome.bytes),
         }
     }
 }
@@ -46,36 +50,40 @@ impl MovedDisk {
 /// An object that is still on the LUN or in the domain.
 #[derive(Serialize)]
 pub(super) struct Left {
-    /// "disk", "replica", "garbage", "placement", "domain" or "worker".
-    pub kind: String,
-    pub name: String,
+    /// As in `v1::TaskLeftover`.
+    kind: String,
+    name: String,
     reason: String,
     message: String,
     hint: String,
 }
 
-impl Left {
-    pub fn new(kind: &str, name: &str, message: &str, hint: &str) -> Self {
-        Self {
-            kind: kind.to_owned(),
-            name: name.to_owned(),
-            reason: Reason::DomainInUse.into(),
-            message: message.to_owned(),
-            hint: hint.to_owned(),
-        }
-    }
-
-    pub fn disk(disk: &v1::Disk, refusal: &Refusal) -> Self {
-        let left = Self::new("disk", &disk.name, refusal.message.as_str(), refusal.hint.as_str());
-        Self { reason: refusal.reason.clone(), ..left }
+impl From<v1::TaskLeftover> for Left {
+    fn from(v1::TaskLeftover { kind, name, cause }: v1::TaskLeftover) -> Self {
+        let v1::Refusal { reason, message, hint, .. } = cause.unwrap_or_default();
+        Self { kind, name, reason, message, hint }
     }
 }
 
 impl DrainReport {
-    pub fn add_move(&mut self, disk: &v1::Disk, txn: &v1::Transaction) {
-        let moved = MovedDisk::new(disk, Some(txn));
-        self.bytes = self.bytes.saturating_add(moved.bytes.unwrap_or(0));
-        self.moved.push(moved);
+    pub fn add_preview(&mut self, preview: v1::Task) {
+        let planned =
+            |v1::TaskMove { disk_id, disk }| MovedDisk { name: disk, id: disk_id, transaction_id: None, bytes: None };
+        self.dry_run = true;
+        self.moved = preview.moves.into_iter().map(planned).collect();
+        self.bytes = preview.total_bytes;
+        self.left = preview.left.into_iter().map(Left::from).collect();
+    }
+
+    /// `domain` is the drained domain after the task.
+    pub fn add_outcome(&mut self, task: v1::Transaction, moves: &[v1::Transaction], domain: &v1::Domain) {
+        let mut luns = domain.block.iter().flat_map(|block| &block.luns);
+        self.draining = luns.any(|lun| lun.path == self.device && lun.state == "draining");
+        self.removed = !self.device.is_empty() && task.phase == "committed";
+        self.moved = moves.iter().map(MovedDisk::of).collect();
+        self.bytes = self.moved.iter().filter_map(|disk| disk.bytes).fold(0, u64::saturating_add);
+        self.left = task.task.unwrap_or_default().left.into_iter().map(Left::from).collect();
+        self.task_id = Some(task.id);
     }
 
     fn moves_text(&self) -> String {
@@ -86,7 +94,7 @@ impl DrainReport {
             device => format!("off {device}"),
         };
         let mut text = if self.dry_run {
-            format!("would move {disks} {route}; their volumes take {bytes}\n")
+            format!("would move {disks} {route}; they need {bytes} of free space\n")
         } else {
             format!("moved {disks} {route}, and copied {bytes}\n")
         };
@@ -118,7 +126,12 @@ impl DrainReport {
         } else if self.removed {
             format!("removed {device} from domain {domain}\nnext: sdm domain show {domain}\n")
         } else if !device.is_empty() {
-            format!("the LUN is still draining\nto continue: sdm domain drain {domain} --device {device}\n")
+            let mark = if self.draining {
+                "is still draining"
+            } else {
+                "gets new data again, because the other LUNs are full"
+            };
+            format!("the LUN {mark}\nto continue: sdm domain drain {domain} --device {device}\n")
         } else if self.left.is_empty() {
             format!("domain {domain} is empty\nnext: sdm domain maintenance {domain}\n")
         } else {

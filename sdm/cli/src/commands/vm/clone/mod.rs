@@ -1,38 +1,29 @@
-//! `sdm vm clone`: clones the disks of a VM, and defines a VM with an identity of its own on them.
+//! `sdm vm clone`: starts the task that clones the disks of a VM, and defines VMs with identities of their own on them.
 //!
-//! - `source`: what is cloned.
-//! - `seed`: the disk that configures cloud-init.
+//! - `seed`: the options that configure cloud-init.
 
 mod seed;
-mod source;
 
 use super::definitions;
 use super::notes;
 use super::start;
-use crate::commands::ImportDisk;
 use crate::commands::common::JobMutation;
-use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
-use crate::commands::txn::remembered_transaction;
+use crate::commands::common::task;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::bytes_text;
 use crate::values::parse_name;
 use crate::values::parse_optional_reference;
 use clap::Args;
-use sdm_client::services;
-use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::Seed;
 use sdm_proto::wire::v1;
-use sdm_vm_xml as xml;
-use seed::Seed;
 use seed::SeedOptions;
 use serde::Serialize;
-use source::Source;
-use source::SourceDisk;
 use std::path::PathBuf;
 
 #[derive(Args, Debug)]
@@ -71,24 +62,25 @@ pub struct CloneVm {
     #[command(flatten)]
     seed: SeedOptions,
     #[command(flatten)]
-    mutation: JobMutation,
+    change: Change<JobMutation>,
 }
 
-/// One new VM, which has passed its dry runs.
 #[derive(Serialize)]
 struct NewVm {
     vm: String,
     /// In the order of the source's disks.
     disks: Vec<String>,
     seed: Option<String>,
-    #[serde(skip)]
-    request: v1::DefineVmRequest,
 }
 
 #[derive(Serialize)]
 struct Clones {
+    /// Null after a dry run.
+    task_id: Option<String>,
     clones: Vec<NewVm>,
     dry_run: bool,
+    /// The space that the new disks would take; null unless this is a dry run.
+    bytes: Option<u64>,
 }
 
 impl Report for Clones {
@@ -104,55 +96,73 @@ impl Report for Clones {
                 format!("{text}next, on the host that is to run it: sdm vm start {}\n", first.vm)
             }
             Some(_) | None => {
-                format!("{text}dry run: nothing was changed; the space was checked for each disk, not for their sum\n")
+                let bytes = bytes_text(self.bytes.unwrap_or(0));
+                format!("{text}the new disks would take {bytes}\ndry run: nothing was changed\n")
             }
         }
     }
 }
 
+/// `task_id` is `None` after a dry run.
+fn print(context: &Context, task: v1::Task, task_id: Option<String>) -> Result<ExitCode, Failure> {
+    let new_vm = |v1::TaskVm { name, disks, seed }| NewVm { vm: name, disks, seed: (!seed.is_empty()).then_some(seed) };
+    let dry_run = task_id.is_none();
+    let clones = task.vms.into_iter().map(new_vm).collect();
+    let bytes = dry_run.then_some(task.total_bytes);
+    notes::print(context, Some(Clones { task_id, clones, dry_run, bytes }), task.notes)
+}
+
 impl CloneVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let dry_run = self.mutation.header()?.dry_run;
+        let header = self.change.mutation.header()?;
         let names = self.new_names()?;
         let seed = self.seed.read(names.len())?;
-        notes::warn(context, &seed.warnings(names.len()));
-        let domain = parse_optional_reference("--to", self.to.as_deref())?;
-        require_level(context, "clones of VMs", LEVEL_10).await?;
-        let mut source = Source::read(context, &self).await?;
-        if source.disks.is_empty() {
-            let message = "the VM writes no disk of the catalog, so there is nothing to clone";
-            let hint = "name a disk with <disk><source sdm='DISK'/></disk>";
-            return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint).into());
+        notes::warn(context, &seed::warnings(&seed, names.len()));
+        let request = self.request(names, &seed).await?;
+        task::require_tasks(context, "clones of VMs").await?;
+        let send = async |header| {
+            context.cluster.clone_vm(&v1::CloneVmRequest { header: Some(header), ..request.clone() }).await
+        };
+        if header.dry_run {
+            let response = send(header).await.map_err(|error| with_name_hint(error.into()))?;
+            notes::warn(context, &response.plan.unwrap_or_default().warnings);
+            return print(context, response.preview.unwrap_or_default(), None);
         }
-        if !self.has_begun(context, &names[0]).await?
-            && let Some(name) = start::vm_name(&self.source)
-        {
-            source.require_stopped(context, name).await?;
+        notes::warn(context, &definitions::warnings(&header, &send).await);
+        let txn = task::start(context, &header, send(header.clone())).await.map_err(with_name_hint)?;
+        let upload = async |step| seed::upload(context, &seed, step).await;
+        task::upload_disks(context, &self.change.mutation, &txn, upload).await?;
+        let label = txn.summary.clone();
+        let txn = self.change.outcome(context, txn, &label).await?;
+        if task::is_open(&txn) {
+            notes::warn(context, &txn.task.clone().unwrap_or_default().notes);
+            return task::print_started(context, &txn);
         }
-        // With the original's seed, the guest would keep the original's host name and SSH host keys.
-        let had_seed = xml::seed_disk(&source.xml).is_some();
-        if had_seed {
-            source.notes.push("not cloned: the cloud-init seed; each clone has a new one".to_owned());
-        }
-        let seed = (had_seed || self.seed.is_requested()).then_some(seed);
-        let cloner = Cloner { context, options: &self, source, seed, domain };
-        let mut clones = Vec::new();
-        for name in &names {
-            clones.push(cloner.plan(name).await?);
-        }
-        if !dry_run {
-            cloner.create_all(&clones).await?;
-        }
-        notes::print(context, Some(Clones { clones, dry_run }), cloner.source.notes)
+        print(context, txn.task.unwrap_or_default(), Some(txn.id))
+    }
+
+    async fn request(&self, names: Vec<String>, seed: &Seed) -> Result<v1::CloneVmRequest, Refusal> {
+        let (vm, xml) = match start::vm_name(&self.source) {
+            Some(name) => (name.to_owned(), String::new()),
+            None => (String::new(), start::read_file(&self.source).await?),
+        };
+        Ok(v1::CloneVmRequest {
+            header: None,
+            vm,
+            xml,
+            names,
+            snapshot: self.snapshot.clone().unwrap_or_default(),
+            templates: self.template.clone(),
+            kind: self.kind().into(),
+            to_domain: parse_optional_reference("--to", self.to.as_deref())?,
+            keep_tpm: self.keep_tpm,
+            seed: self.seed.is_requested().then(|| seed::request(seed)),
+        })
     }
 
     fn new_names(&self) -> Result<Vec<String>, Refusal> {
         let mut names = Vec::new();
-        for (position, name) in self.names.iter().enumerate() {
-            if self.names[..position].contains(name) {
-                let message = format!("the name {name} is given twice");
-                return Err(Refusal::new(Class::Invalid, Reason::BadName, message).hint("give each clone its own name"));
-            }
+        for name in &self.names {
             let name = parse_name("NAME", name)?;
             match self.count {
                 Some(count) => names.extend((1..=count).map(|number| format!("{name}-{number}"))),
@@ -160,12 +170,6 @@ impl CloneVm {
             }
         }
         Ok(names)
-    }
-
-    /// Whether an earlier command with this request id has begun the clone.
-    async fn has_begun(&self, context: &Context, vm: &str) -> Result<bool, Refusal> {
-        let id = self.mutation.named_part(&disk_name(vm, 1))?.header()?.request_id;
-        Ok(self.mutation.is_repetition() && remembered_transaction(context, &id).await.is_some())
     }
 
     fn kind(&self) -> v1::CloneKind {
@@ -177,130 +181,6 @@ impl CloneVm {
             v1::CloneKind::Unspecified
         }
     }
-}
-
-struct Cloner<'c> {
-    context: &'c Context,
-    options: &'c CloneVm,
-    /// It has at least one disk.
-    source: Source,
-    seed: Option<Seed>,
-    /// Empty for the domain of each source.
-    domain: String,
-}
-
-impl Cloner<'_> {
-    async fn plan(&self, name: &str) -> Result<NewVm, Failure> {
-        let disks: Vec<String> = (1..=self.source.disks.len()).map(|number| disk_name(name, number)).collect();
-        let mut seed_name = None;
-        if let Some(seed) = &self.seed {
-            seed.hostname(name)?;
-            seed_name = Some(format!("{name}-seed"));
-        }
-        let new_names = self.source.disks.iter().map(|own| own.reference.clone()).zip(disks.clone()).collect();
-        let xml =
-            xml::clone_definition(&self.source.xml, name, &new_names, seed_name.as_deref()).map_err(Refusal::from)?;
-        let request = v1::DefineVmRequest { header: None, xml, only_new: true, firmware: self.source.firmware.clone() };
-        let clone = NewVm { vm: name.to_owned(), disks, seed: seed_name, request };
-        // A repetition finds the names taken by its first run.
-        if !self.options.has_begun(self.context, name).await? {
-            self.check(&clone).await.map_err(with_name_hint)?;
-        }
-        Ok(clone)
-    }
-
-    async fn check(&self, clone: &NewVm) -> Result<(), Failure> {
-        // If another VM has a disk of the same name, the dry run of that disk has the better hint.
-        if let Err(failure) = definitions::check_new(self.context, &clone.request).await
-            && failure.refusal.reason != Reason::DiskInDefinition
-        {
-            return Err(failure);
-        }
-        let dry_run = v1::MutationHeader { dry_run: true, ..self.options.mutation.header()? };
-        for (source, name) in self.source.disks.iter().zip(&clone.disks) {
-            self.send(source, name, dry_run.clone()).await?;
-        }
-        if let Some(seed) = &clone.seed {
-            definitions::check_new_disk(self.context, seed, self.seed_domain()).await?;
-        }
-        Ok(())
-    }
-
-    fn seed_domain(&self) -> &str {
-        if self.domain.is_empty() { &self.source.disks[0].disk.domain_id } else { &self.domain }
-    }
-
-    /// After a failure, the complete clones stay.
-    async fn create_all(&self, clones: &[NewVm]) -> Result<(), Failure> {
-        for (position, clone) in clones.iter().enumerate() {
-            let mut created = Vec::new();
-            let Err(failure) = self.create(clone, &mut created).await else { continue };
-            definitions::discard_disks(self.context, created, "the clone of its VM failed").await;
-            if position > 0 {
-                let names: Vec<&str> = clones[..position].iter().map(|done| done.vm.as_str()).collect();
-                self.context.printer.warn(&format!("only these VMs were created: {}", names.join(", ")), "");
-            }
-            return Err(failure);
-        }
-        Ok(())
-    }
-
-    /// `created` gets the id of each new disk. It lacks those of an earlier command with the same request id, which may
-    /// have been written since.
-    async fn create(&self, clone: &NewVm, created: &mut Vec<String>) -> Result<(), Failure> {
-        let mutation = &self.options.mutation;
-        for (source, name) in self.source.disks.iter().zip(&clone.disks) {
-            let part = mutation.named_part(name)?;
-            let is_new = !definitions::has_committed(self.context, &part).await?;
-            let header = part.header()?;
-            let label = format!("clone {} to {name}", source.disk.disk);
-            let ask = self.send(source, name, header.clone());
-            let txn = <Change>::default().submit_call(self.context, &header, &label, ask).await?;
-            if is_new && let Some(outcome) = txn.and_then(|txn| txn.outcome) {
-                created.push(outcome.disk_id);
-            }
-        }
-        let header = mutation.named_part(&format!("vm/{}", clone.vm))?.header()?;
-        if let (Some(seed), Some(name)) = (&self.seed, &clone.seed) {
-            let part = mutation.named_part(name)?;
-            let is_new = !definitions::has_committed(self.context, &part).await?;
-            let image = seed.image(&clone.vm, &header.request_id)?;
-            let import = ImportDisk::raw(image.path().to_owned(), name, self.seed_domain()).with_mutation(part);
-            let imported = import.import(self.context).await?;
-            if is_new && let Some(outcome) = imported.and_then(|imported| imported.transaction.outcome) {
-                created.push(outcome.disk_id);
-            }
-        }
-        let header = v1::MutationHeader { limit_bytes_per_second: 0, ..header };
-        definitions::define(self.context, &Change::default(), &clone.request, header).await.map(drop)
-    }
-
-    async fn send(
-        &self,
-        source: &SourceDisk,
-        name: &str,
-        header: v1::MutationHeader,
-    ) -> Result<v1::CloneDiskResponse, sdm_client::Error> {
-        let cluster = &self.context.cluster;
-        let header = Some(header);
-        let disk = source.disk.disk_id.clone();
-        let name = name.to_owned();
-        let snapshot = source.snapshot.clone();
-        if self.domain.is_empty() {
-            let kind = self.options.kind().into();
-            let request = v1::CloneDiskRequest { header, disk, name, snapshot, kind, ..Default::default() };
-            return cluster.call(async |link| services::disks(link).clone_disk(request.clone()).await).await;
-        }
-        let to_domain = self.domain.clone();
-        let request =
-            v1::CopyDiskRequest { header, disk, name, snapshot, to_domain, collapse: true, ..Default::default() };
-        let copy = cluster.call(async |link| services::disks(link).copy_disk(request.clone()).await).await?;
-        Ok(v1::CloneDiskResponse { transaction: copy.transaction, plan: copy.plan, ..Default::default() })
-    }
-}
-
-fn disk_name(vm: &str, number: usize) -> String {
-    format!("{vm}-disk{number}")
 }
 
 fn with_name_hint(mut failure: Failure) -> Failure {

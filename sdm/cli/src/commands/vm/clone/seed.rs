@@ -1,8 +1,12 @@
-//! Builds a seed for cloud-init's NoCloud source: a FAT file system with the label CIDATA.
-//!
-//! The seed is a virtio disk, because the kernels of some cloud images have no driver for a CD-ROM drive.
+//! Reads and checks the options for the cloud-init seeds of clones.
 
+use crate::commands::ImportDisk;
+use crate::commands::common::task::UploadStep;
 use crate::commands::vm::start::decode;
+use crate::context::Context;
+use crate::output::Failure;
+use crate::transfer::import::Entry;
+use crate::transfer::import::ImageFormat;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
@@ -10,17 +14,20 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
+use sdm_proto::vm::NAME_PLACEHOLDER;
+use sdm_proto::vm::Seed;
+use sdm_proto::wire::v1;
+use sdm_storage_worker::volume::seed_image;
 use std::fs::File;
-use std::io;
+use std::io::Cursor;
 use std::io::Read;
-use std::io::Write;
 use std::path::Path;
 use std::path::PathBuf;
-use tempfile::NamedTempFile;
 
 /// Clouds allow at most 256 KiB of user data.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-const IMAGE_BYTES: u64 = 4 << 20;
+/// A larger seed might not fit into the task's log entry beside the definition, so the command uploads it.
+const REQUEST_BYTES_MAX: usize = 32 << 10;
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
 #[derive(Args, Debug)]
@@ -42,14 +49,6 @@ pub(super) struct SeedOptions {
     network_config: Option<PathBuf>,
 }
 
-/// What the seeds of all clones have in common.
-pub(super) struct Seed {
-    hostname: String,
-    keys: Vec<String>,
-    user_data: Vec<u8>,
-    network_config: Option<String>,
-}
-
 impl SeedOptions {
     pub fn is_requested(&self) -> bool {
         let has_file = !self.ssh_key.is_empty() || self.user_data.is_some() || self.network_config.is_some();
@@ -57,8 +56,8 @@ impl SeedOptions {
     }
 
     pub fn read(&self, clones: usize) -> Result<Seed, Refusal> {
-        let hostname = self.hostname.as_deref().unwrap_or("{name}").trim().to_owned();
-        if clones > 1 && !hostname.contains("{name}") {
+        let hostname = self.hostname.as_deref().unwrap_or(NAME_PLACEHOLDER).trim().to_owned();
+        if clones > 1 && !hostname.contains(NAME_PLACEHOLDER) {
             let hint = "put {name} into it, such as --hostname '{name}.example.com'";
             return Err(invalid("--hostname: all clones would have the same host name".to_owned()).hint(hint));
         }
@@ -68,70 +67,47 @@ impl SeedOptions {
         }
         let user_data = match &self.user_data {
             Some(file) => read_file("--user-data", file, user_data)?,
-            None => b"#cloud-config\n{}\n".to_vec(),
+            None => Vec::new(),
         };
-        let network_config =
-            self.network_config.as_ref().map(|file| read_file("--network-config", file, network_config)).transpose()?;
-        Ok(Seed { hostname, keys, user_data, network_config })
+        let network_config = match &self.network_config {
+            Some(file) => read_file("--network-config", file, network_config)?,
+            None => String::new(),
+        };
+        Ok(Seed { hostname, ssh_keys: keys, user_data, network_config })
     }
 }
 
-impl Seed {
-    /// What is probably a mistake. cloud-init's parser accepts more than YAML's standard, so this refuses nothing.
-    pub fn warnings(&self, clones: usize) -> Vec<String> {
-        let mut warnings = Vec::new();
-        let user_data = str::from_utf8(&self.user_data).ok().filter(|text| text.starts_with("#cloud-config"));
-        for (option, text) in [("--user-data", user_data), ("--network-config", self.network_config.as_deref())] {
-            if let Some(error) = saphyr_parser::Parser::new_from_str(text.unwrap_or_default()).find_map(Result::err) {
-                warnings.push(format!("{option}: cloud-init may ignore the file, which is not valid YAML: {error}"));
-            }
+/// What is probably a mistake. cloud-init's parser accepts more than YAML's standard, so this refuses nothing.
+pub(super) fn warnings(seed: &Seed, clones: usize) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let user_data = str::from_utf8(&seed.user_data).ok().filter(|text| text.starts_with("#cloud-config"));
+    for (option, text) in [("--user-data", user_data.unwrap_or_default()), ("--network-config", &seed.network_config)] {
+        if let Some(error) = saphyr_parser::Parser::new_from_str(text).find_map(Result::err) {
+            warnings.push(format!("{option}: cloud-init may ignore the file, which is not valid YAML: {error}"));
         }
-        if clones > 1 && self.network_config.as_ref().is_some_and(|config| config.contains("address")) {
-            warnings.push("--network-config: all clones get the same addresses".to_owned());
-        }
-        warnings
     }
-
-    pub fn hostname(&self, vm: &str) -> Result<String, Refusal> {
-        let hostname = self.hostname.replace("{name}", &vm.replace('_', "-"));
-        let is_label = |label: &str| {
-            let has_valid_letters = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-            (1..=63).contains(&label.len()) && has_valid_letters && label.trim_matches('-') == label
-        };
-        if hostname.len() <= 253 && hostname.split('.').all(is_label) {
-            return Ok(hostname);
-        }
-        Err(invalid(format!("{} is not a host name", quoted(&hostname)))
-            .hint("pass a --hostname with up to 63 letters, digits and hyphens between its dots"))
+    if clones > 1 && seed.network_config.contains("address") {
+        warnings.push("--network-config: all clones get the same addresses".to_owned());
     }
-
-    /// cloud-init configures the guest again, and makes new SSH host keys, if it has not seen `instance` before.
-    pub fn image(&self, vm: &str, instance: &str) -> Result<NamedTempFile, Refusal> {
-        // JSON is YAML, and needs no care for quoting.
-        let metadata = serde_json::json!({"instance-id": instance, "local-hostname": self.hostname(vm)?, "public-keys": self.keys});
-        let metadata = metadata.to_string();
-        let mut files = vec![("meta-data", metadata.as_bytes()), ("user-data", &self.user_data[..])];
-        if let Some(config) = &self.network_config {
-            files.push(("network-config", config.as_bytes()));
-        }
-        write_image(&files).map_err(|error| {
-            invalid(format!("cannot write the seed: {error}")).hint("set TMPDIR to a directory that has free space")
-        })
-    }
+    warnings
 }
 
-fn write_image(files: &[(&str, &[u8])]) -> io::Result<NamedTempFile> {
-    let image = NamedTempFile::new()?;
-    image.as_file().set_len(IMAGE_BYTES)?;
-    fatfs::format_volume(image.as_file(), fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     "))?;
-    let file_system = fatfs::FileSystem::new(image.as_file(), fatfs::FsOptions::new())?;
-    for (name, content) in files {
-        let mut file = file_system.root_dir().create_file(name)?;
-        file.write_all(content)?;
-        file.flush()?;
+pub(super) fn request(seed: &Seed) -> v1::CloudInitSeed {
+    let Seed { hostname, ssh_keys, user_data, network_config } = seed.clone();
+    let key_bytes: usize = ssh_keys.iter().map(String::len).sum();
+    if key_bytes + user_data.len() + network_config.len() > REQUEST_BYTES_MAX {
+        return v1::CloudInitSeed { hostname, uploaded: true, ..Default::default() };
     }
-    file_system.unmount()?;
-    Ok(image)
+    v1::CloudInitSeed { hostname, ssh_keys, user_data: user_data.into(), network_config, uploaded: false }
+}
+
+/// Builds and sends a seed that was too large for the request.
+pub(super) async fn upload(context: &Context, seed: &Seed, step: UploadStep) -> Result<v1::Transaction, Failure> {
+    let name = &step.upload.name;
+    let seed = seed.for_vm(name.strip_suffix("-seed").unwrap_or(name), step.header.request_id.clone())?;
+    let image = seed_image(&seed).map_err(|error| invalid(format!("cannot write the seed: {error}")))?;
+    let entry = Entry::saved(name, Box::new(Cursor::new(image)))?;
+    ImportDisk::entry(entry, Some(ImageFormat::Raw), false, name).upload(context, step).await
 }
 
 fn invalid(message: String) -> Refusal {

@@ -1,6 +1,5 @@
 //! Chooses the file for each disk of an exported VM, and receives its data.
 
-use crate::commands::common::JobMutation;
 use crate::commands::common::submit::begin;
 use crate::commands::disk::disk_of;
 use crate::commands::vm::ovf::select;
@@ -119,8 +118,7 @@ impl DiskFile {
         Ok(())
     }
 
-    pub async fn receive(&self, context: &Context, mutation: JobMutation) -> Result<StagedFile, Failure> {
-        let header = mutation.header()?;
+    pub async fn receive(&self, context: &Context, header: v1::MutationHeader) -> Result<StagedFile, Failure> {
         let begun = Begun::Transfer { id: header.request_id.clone(), is_id_given: false };
         let txn = begin(context, &header, begun, self.request(context, header.clone())).await?.unwrap_or_default();
         let progress = show_transfer(&self.label(), "all bytes received", context.printer.format);

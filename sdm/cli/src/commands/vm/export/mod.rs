@@ -178,8 +178,9 @@ impl ExportVm {
         stored: &v1::GetVmDefinitionResponse,
     ) -> Result<Vec<StagedFile>, Failure> {
         let mut received = Vec::new();
-        for (number, file) in (1..).zip(files.iter()) {
-            received.push(file.receive(context, self.mutation.part(number)?).await?);
+        for file in files.iter() {
+            let header = v1::MutationHeader { request_id: sdm_client::new_request_id(), ..self.mutation.header()? };
+            received.push(file.receive(context, header).await?);
         }
         let (_, current) = self.read_definition(context, snapshot).await?;
         let mut has_changed = current.xml != stored.xml || current.firmware != stored.firmware;

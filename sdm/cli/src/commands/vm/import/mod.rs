@@ -1,7 +1,6 @@
-//! `sdm vm import`: creates the disks and the definition of the VM in an OVF package. After a failure, it deletes the
-//! disks that it has created.
+//! `sdm vm import`: starts the task that creates the VM of an OVF package, and sends it the data of the disks.
 //!
-//! - `disks` checks and creates the disks, and `iso` writes the one with an appliance's properties.
+//! - `disks` finds and measures the disks' data, and `iso` writes the disk with an appliance's properties.
 //! - `firmware` decodes the UEFI variables and the TPM's state.
 
 mod disks;
@@ -10,12 +9,16 @@ mod iso;
 
 use super::definitions;
 use super::definitions::Defined;
+use super::notes;
 use super::ovf;
 use super::ovf::Content;
 use super::ovf::Translation;
 use super::vm_of;
 use crate::commands::common::JobMutation;
 use crate::commands::common::submit::Change;
+use crate::commands::common::submit::plan_of;
+use crate::commands::common::task;
+use crate::commands::common::task::UploadStep;
 use crate::commands::disk::target_domain;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -28,8 +31,6 @@ use crate::transfer::import::blocking;
 use crate::transfer::import::invalid_package;
 use clap::Args;
 use disks::NewDisk;
-use disks::Space;
-use sdm_proto::limits::RUN_DISKS_MAX;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
@@ -50,17 +51,26 @@ pub struct ImportVm {
     #[command(flatten)]
     options: ovf::Options,
     #[command(flatten)]
-    mutation: JobMutation,
+    change: Change<JobMutation>,
 }
 
 #[derive(Serialize)]
 struct Imported {
+    /// Null after a dry run.
+    task_id: Option<String>,
     #[serde(flatten)]
     defined: Option<Defined>,
     xml: String,
     disks: Vec<String>,
     /// What was left out or replaced.
     notes: Vec<String>,
+}
+
+impl Imported {
+    fn new(vm: Translation, task_id: Option<String>, defined: Option<Defined>) -> Self {
+        let disks = vm.images.into_iter().map(|image| image.name).collect();
+        Self { task_id, defined, xml: vm.xml, disks, notes: vm.notes }
+    }
 }
 
 impl Report for Imported {
@@ -80,47 +90,53 @@ impl ImportVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let location = Location::parse(&self.file)?;
         let source = location.name();
-        match self.import(context, location).await {
-            Ok(imported) => context.printer.print(&imported),
-            Err(mut failure) => {
-                if failure.refusal.reason == Reason::OvaInvalid {
-                    failure.refusal.message = format!("cannot import {source}: {}", failure.refusal.message).into();
-                }
-                if failure.refusal.is_any(&DISK_IMPORT_REASONS) {
-                    let hint = "export the VM again, without snapshots; or import each disk with `sdm disk import`";
-                    failure.refusal.hint = hint.to_owned().into();
-                }
-                Err(failure)
+        self.import(context, location).await.map_err(|mut failure| {
+            if failure.refusal.reason == Reason::OvaInvalid {
+                failure.refusal.message = format!("cannot import {source}: {}", failure.refusal.message).into();
             }
-        }
+            if failure.refusal.is_any(&DISK_IMPORT_REASONS) {
+                let hint = "export the VM again, without snapshots; or import each disk with `sdm disk import`";
+                failure.refusal.hint = hint.to_owned().into();
+            }
+            failure
+        })
     }
 
-    async fn import(&self, context: &Context, location: Location) -> Result<Imported, Failure> {
-        let is_dry_run = self.mutation.header()?.dry_run;
+    async fn import(&self, context: &Context, location: Location) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
         let package = open_package(context, location).await?;
+        task::require_tasks(context, "imports of VMs").await?;
         let vm = self.translate(context, &package).await?;
         let domain = target_domain(context, self.domain.as_deref()).await?;
-        if is_dry_run || !self.mutation.is_repetition() {
-            check_names(context, &vm, &domain).await.map_err(suggest_other_name)?;
+        // A name that is taken must not wait for the verification of the files. A repetition has taken the names itself.
+        if header.dry_run || !self.change.mutation.is_repetition() {
+            let plan = check(context, request_of(&vm, &domain), &header).await?;
+            notes::warn(context, &plan.warnings);
         }
-        let (mut vm, disks) = blocking(move || read_files(vm, package, &domain)).await?;
-        let mut defined = None;
-        if is_dry_run {
-            definitions::check_new(context, &define_request(&vm)).await?;
-            let mut space = Space::default();
-            for disk in &disks {
-                disk.inspect(context, &mut space, &mut vm.notes).await?;
+        let (mut vm, disks) = blocking(move || read_files(vm, package)).await?;
+        let mut request = request_of(&vm, &domain);
+        if header.dry_run {
+            for (disk, requested) in disks.iter().zip(&mut request.disks) {
+                disk.measure(context, requested, &mut vm.notes).await?;
             }
-        } else {
-            let mut created = Vec::new();
-            let result = self.create(context, &mut vm, &disks, &mut created).await;
-            if result.is_err() {
-                definitions::discard_disks(context, created, "the import of its VM failed").await;
-            }
-            defined = result?;
+            check(context, request, &header).await?;
+            return context.printer.print(&Imported::new(vm, None, None));
         }
-        let disks = vm.images.into_iter().map(|image| image.name).collect();
-        Ok(Imported { defined, xml: vm.xml, disks, notes: vm.notes })
+        request.header = Some(header.clone());
+        let txn =
+            task::start(context, &header, context.cluster.import_vm(&request)).await.map_err(suggest_other_name)?;
+        let upload = async |step: UploadStep| disks[step.upload.position as usize].upload(context, step).await;
+        task::upload_disks(context, &self.change.mutation, &txn, upload).await?;
+        let txn = self.change.outcome(context, txn, "define the VM").await?;
+        definitions::warn_of_own_paths(context, &vm.xml);
+        if task::is_open(&txn) {
+            notes::warn(context, &vm.notes);
+            return task::print_started(context, &txn);
+        }
+        vm.notes.extend(txn.task.iter().flat_map(|task| task.notes.clone()));
+        let definition = task::steps_of(context, &txn, &["vm-define"]).await?.pop().unwrap_or_else(|| txn.clone());
+        let defined = Defined::new(context, definition, vm.name.clone()).await;
+        context.printer.print(&Imported::new(vm, Some(txn.id), Some(defined)))
     }
 
     /// The VM keeps the descriptor's UUID, unless a VM of another name has it.
@@ -146,28 +162,6 @@ impl ImportVm {
         vm.notes.push(format!("the VM gets a new UUID, because VM {owner} has {uuid}"));
         Ok(vm)
     }
-
-    /// `created` gets the ids of the new disks, also after a failure. It lacks those of an earlier command with the same
-    /// request id, which may have been written since.
-    async fn create(
-        &self,
-        context: &Context,
-        vm: &mut Translation,
-        disks: &[NewDisk],
-        created: &mut Vec<String>,
-    ) -> Result<Option<Defined>, Failure> {
-        for (number, disk) in (1..).zip(disks) {
-            let mutation = self.mutation.part(number)?;
-            let is_new = !definitions::has_committed(context, &mutation).await?;
-            let id = disk.create(context, mutation).await?;
-            if is_new {
-                created.push(id.clone());
-            }
-            disk.grow(context, &id, self.mutation.part(number + RUN_DISKS_MAX as u8)?, &mut vm.notes).await?;
-        }
-        let header = disks::unlimited_header(&self.mutation)?;
-        definitions::define(context, &Change::default(), &define_request(vm), header).await
-    }
 }
 
 async fn open_package(context: &Context, location: Location) -> Result<Package, sdm_client::Error> {
@@ -182,18 +176,25 @@ async fn open_package(context: &Context, location: Location) -> Result<Package, 
     .await
 }
 
-fn define_request(vm: &Translation) -> v1::DefineVmRequest {
-    let firmware = vm.firmware.clone().into_iter().collect();
-    v1::DefineVmRequest { header: None, xml: vm.xml.clone(), only_new: true, firmware }
+fn request_of(vm: &Translation, domain: &str) -> v1::ImportVmRequest {
+    v1::ImportVmRequest {
+        header: None,
+        xml: vm.xml.clone(),
+        firmware: vm.firmware.clone().into_iter().collect(),
+        domain: domain.to_owned(),
+        disks: vm.images.iter().map(disks::request_of).collect(),
+    }
 }
 
-/// Checks with dry runs that the VM and its disks can be created.
-async fn check_names(context: &Context, vm: &Translation, domain: &str) -> Result<(), Failure> {
-    definitions::check_new(context, &define_request(vm)).await?;
-    for image in &vm.images {
-        disks::check_new(context, image, domain).await?;
-    }
-    Ok(())
+/// Makes a dry run. It has no request id, because it differs from the real request.
+async fn check(
+    context: &Context,
+    request: v1::ImportVmRequest,
+    header: &v1::MutationHeader,
+) -> Result<v1::DryRun, Failure> {
+    let header = Some(v1::MutationHeader { dry_run: true, request_id: String::new(), ..header.clone() });
+    let response = context.cluster.import_vm(&v1::ImportVmRequest { header, ..request }).await;
+    plan_of(response.map_err(|error| suggest_other_name(error.into()))?)
 }
 
 /// A renamed VM keeps the names of its disks, and the usual hint would take them from it.
@@ -205,14 +206,10 @@ fn suggest_other_name(mut failure: Failure) -> Failure {
 }
 
 /// Finds and verifies all files of the VM. Blocks.
-fn read_files(
-    mut vm: Translation,
-    mut package: Package,
-    domain: &str,
-) -> Result<(Translation, Vec<NewDisk>), sdm_client::Error> {
+fn read_files(mut vm: Translation, mut package: Package) -> Result<(Translation, Vec<NewDisk>), sdm_client::Error> {
     let mut disks = Vec::new();
     for image in &vm.images {
-        disks.push(NewDisk::open(image, domain, &mut package, &mut vm.notes)?);
+        disks.push(NewDisk::open(image, &mut package, &mut vm.notes)?);
     }
     firmware::complete(&mut vm, &mut package)?;
     vm.notes.extend(package.verify()?);
