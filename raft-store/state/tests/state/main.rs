@@ -19,6 +19,7 @@ mod models;
 mod replicas;
 mod script;
 mod scripts;
+mod tasks;
 mod txn;
 mod vm;
 mod work;

@@ -135,6 +135,7 @@ pub fn scenario() -> World {
     domains::adopted_and_fenced(&mut world, s1);
     domains::block_domain(&mut world, s1);
     crate::block::relocation::golden_scenario(&mut world, s1, d1);
+    crate::tasks::goals::golden_scenario(&mut world, s1);
     // This comes last because it leaves every kind of unfinished work and a lost worker.
     unfinished(&mut world, s1, d1);
     world
