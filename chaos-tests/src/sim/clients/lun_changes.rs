@@ -57,6 +57,30 @@ impl DomainClient<'_> {
         let old = self.spare_luns()?.pop().unwrap_or_default();
         let new = self.add_lun(SPARE_PATH, &format!("added-{number}"), SPARE_EXTENTS)?;
         self.extend(SPARE, vec![new]).await?;
+        if self.random.random() { self.drain(&old).await } else { self.drain_by_steps(old).await }
+    }
+
+    async fn drain(&mut self, lun: &str) -> Result<(), String> {
+        let drain = async |link, header| {
+            let request = v1::DrainDomainRequest {
+                header,
+                domain: SPARE.to_owned(),
+                device: lun.to_owned(),
+                to_domain: String::new(),
+            };
+            domains(link).drain_domain(request).await
+        };
+        let mut last_fault = Instant::now();
+        while self.spare_luns()?.iter().any(|path| path == lun) {
+            if let Err(why) = self.perform("lun-drained-by-task", SPARE, drain).await {
+                self.wait_to_retry(&mut last_fault, why).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Does what the command line of release 0.4 does.
+    async fn drain_by_steps(&mut self, old: String) -> Result<(), String> {
         let mark = |link, header| {
             let request = v1::DrainLunRequest { header, domain: SPARE.to_owned(), device: old.clone(), cancel: false };
             async move { domains(link).drain_lun(request).await }
@@ -97,12 +121,16 @@ impl DomainClient<'_> {
         self.release_garbage().await
     }
 
-    /// Does what `sdm domain accept` does.
+    /// Either a task reconciles the domain, or the client does, like the command line of release 0.4.
     async fn accept_and_reconcile(&mut self) -> Result<(), String> {
+        let reconcile = self.random.random();
         let accept = |link, header| {
-            let request = v1::AcceptLunsRequest { header, domain: SPARE.to_owned(), ..Default::default() };
+            let request = v1::AcceptLunsRequest { header, domain: SPARE.to_owned(), reconcile, ..Default::default() };
             async move { domains(link).accept_luns(request).await }
         };
+        if reconcile {
+            return self.perform("luns-accepted-by-task", SPARE, accept).await;
+        }
         self.perform("luns-accepted", SPARE, accept).await?;
         let (answer, _) = self.members.call(TIMEOUT, reconciled).await;
         if matches!(&answer, Answer::Done((summary, _)) if summary.failed == 0) {

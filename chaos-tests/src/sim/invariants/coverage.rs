@@ -125,7 +125,7 @@ const DISKS_MUST_COVER: [&str; 70] = [
 ];
 
 /// The coverage points of the workload `vms`, which leaves the others to the other workloads.
-const VMS_MUST_COVER: [&str; 58] = [
+const VMS_MUST_COVER: [&str; 61] = [
     "points-compared",
     "qemu-kill",
     "libvirtd-kill",
@@ -163,6 +163,9 @@ const VMS_MUST_COVER: [&str; 58] = [
     "did-snapshot",
     "did-vm-snapshot",
     "did-vm-revert",
+    "did-vm-clone",
+    "did-vm-move",
+    "did-vm-delete-snapshot",
     "did-grow",
     "did-merge",
     "did-move",
@@ -187,7 +190,7 @@ const VMS_MUST_COVER: [&str; 58] = [
 ];
 
 /// The coverage points of the workload `blocks`.
-const BLOCKS_MUST_COVER: [&str; 53] = [
+const BLOCKS_MUST_COVER: [&str; 55] = [
     "points-compared",
     "keys-revoked",
     "writes-stopped-by-reservation",
@@ -202,6 +205,8 @@ const BLOCKS_MUST_COVER: [&str; 53] = [
     "domain-extended",
     "domain-repaired",
     "lun-removed",
+    "lun-drained-by-task",
+    "luns-accepted-by-task",
     "new-wwids-accepted",
     "free-space-discarded",
     "extent-writes-checked",

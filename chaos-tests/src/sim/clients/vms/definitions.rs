@@ -1,7 +1,6 @@
 //! Defines, snapshots, reverts and undefines a stopped VM. Each operation must change all of its disks, or none.
 
 use super::Definition;
-use super::lifecycle;
 use super::operations::Operations;
 use super::pause;
 use super::requests::Client;
@@ -62,9 +61,6 @@ pub async fn run(client: Client) {
                 Guarantee::Kept,
                 format!("{what} of VM {name} changed its leaves from {before:?} to {after:?}"),
             );
-        }
-        if what == "vm-undefine" {
-            lifecycle::run(&mut operations.client).await;
         }
     }
 }

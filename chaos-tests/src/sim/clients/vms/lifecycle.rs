@@ -2,17 +2,28 @@
 
 use super::DISK_BYTES;
 use super::DOMAINS;
+use super::operations::Operations;
 use super::requests::Client;
+use super::tasks;
 use crate::history::Guarantee;
 use sdm_client::services::disks;
 use sdm_client::services::vms;
 use sdm_proto::wire::v1;
 
 pub const DISKS: [&str; 2] = ["temporary-a", "temporary-b"];
-const VM: &str = "00000000-0000-0000-0000-000000000005";
+pub const VM: &str = "00000000-0000-0000-0000-000000000005";
 
-pub async fn run(client: &mut Client) {
-    define(client).await;
+pub async fn run(mut operations: Operations) {
+    while operations.client.shared.works() {
+        round(&mut operations).await;
+        super::pause(100..1_500).await;
+    }
+}
+
+async fn round(operations: &mut Operations) {
+    define(&mut operations.client).await;
+    tasks::run(operations).await;
+    let client = &mut operations.client;
     let Ok(first) = definition(client).await else { return };
     let mut expected = first.xml.clone();
     // Both edits have read the same version, so only one can commit.

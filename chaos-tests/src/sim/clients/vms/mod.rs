@@ -6,13 +6,15 @@
 //! - `manager`: starts, stops, migrates and restarts a VM, as a cluster manager would
 //! - `operations`: snapshots, growth, merges, moves and hot-plugging
 //! - `requests`: sends a request and follows its transaction
-//! - `definitions`: defines, snapshots and reverts a stopped VM.
+//! - `definitions`: defines, snapshots and reverts a stopped VM
+//! - `lifecycle`, `tasks`: define, clone, move, change and delete another one.
 
 mod definitions;
 mod lifecycle;
 mod manager;
 mod operations;
 pub(crate) mod requests;
+mod tasks;
 
 use self::manager::Manager;
 use self::operations::Operations;
@@ -114,6 +116,7 @@ pub async fn create_disks(client: &mut Client, expected_disks: &ExpectedDisks) {
         expected_disks.disks().insert(name.to_owned(), ExpectedState::Anything);
     }
     expected_disks.disks().extend(lifecycle::DISKS.map(|name| (name.to_owned(), ExpectedState::Anything)));
+    expected_disks.disks().extend(tasks::clone_disks().map(|name| (name, ExpectedState::Anything)));
     let targets = VMS.iter().flat_map(|vm| vm.disks.iter().map(|disk| target_name(vm.disks[0], disk)));
     expected_disks.disks().extend(targets.map(|name| (name, ExpectedState::Anything)));
 }
@@ -132,10 +135,9 @@ pub async fn host(name: String, shared: Arc<Shared>) -> Ended {
     }
     // The block domain has no extents to spare.
     if !shared.plan.has_luns() {
-        tasks.spawn_local(definitions::run(Client::new(
-            &shared,
-            Endpoints::over(&transport, &shared.plan.addresses(), 0)?,
-        )));
+        let client = Client::new(&shared, Endpoints::over(&transport, &shared.plan.addresses(), 0)?);
+        tasks.spawn_local(definitions::run(client.clone()));
+        tasks.spawn_local(lifecycle::run(Operations { client, vm: &definitions::STOPPED_VM }));
     }
     while tasks.join_next().await.is_some() {}
     shared.finished.send_modify(|finished| *finished += 1);

@@ -62,6 +62,7 @@ impl Operations {
             let mut disks = self.vm.all_disks();
             match (rand::random_range(0..12), self.vm.spare) {
                 (0, _) => self.snapshot_vm().await,
+                (9, _) => self.move_vm().await,
                 // The block domain has no extents to spare.
                 (10.., _) if !shared.plan.has_luns() => self.sync_repeatedly().await,
                 (1..5, Some(spare)) => self.plug_or_unplug(spare).await,
@@ -142,6 +143,17 @@ impl Operations {
         if self.finish("vm-snapshot", id).await {
             vm_checks::record_vm_snapshot(&mut self.client, self.vm, &name, began).await;
         }
+    }
+
+    async fn move_vm(&mut self) {
+        let (vm, to) = (self.vm.name, DOMAINS[rand::random_range(0..DOMAINS.len())].0);
+        let move_vm = async |link, header| {
+            vms(link)
+                .move_vm(v1::MoveVmRequest { header, vm: vm.to_owned(), to_domain: to.to_owned(), keep_sharing: true })
+                .await
+        };
+        let id = self.client.submit("vm-move", vm, move_vm).await;
+        self.finish("vm-move", id).await;
     }
 
     async fn resume(&mut self) {
