@@ -1,4 +1,4 @@
-//! Runs the Python example of the API guide against a cluster with mutual TLS.
+//! Runs the Python examples of the API guide against a cluster with mutual TLS.
 
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Topology;
@@ -13,9 +13,9 @@ use sdm_test_processes::until;
 use std::path::Path;
 
 #[test]
-fn the_python_example_fails_over_creates_a_disk_and_locks_it() {
+fn the_python_examples_fail_over_create_and_lock_a_disk_and_clone_a_vm() {
     let needs = ["grpc_status", "grpc_tools", "mypy_protobuf"].map(Need::PythonModule);
-    if !ready("the_python_example_fails_over_creates_a_disk_and_locks_it", &needs) {
+    if !ready("the_python_examples_fail_over_create_and_lock_a_disk_and_clone_a_vm", &needs) {
         return;
     }
     let cluster = Cluster::prepare(&Topology::three_members());
@@ -47,13 +47,15 @@ fn the_python_example_fails_over_creates_a_disk_and_locks_it() {
 
     let (examples, stubs) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/python"), cluster.path("stubs"));
     assert!(python().arg(examples.join("generate_stubs.py")).arg(&stubs).status().unwrap().success());
-    let example = |identity: &Path, id: &str| {
+    let run_example = |identity: &Path, file: &str, arguments: &[&str]| {
         let mut command = python();
-        command.arg(examples.join("create_disk.py")).env("PYTHONPATH", &stubs).arg("--tls-dir").arg(identity);
-        let ended =
-            command.args(["web", "--domain", "share-1", "--endpoints", &endpoints, "--request-id", id]).output();
+        command.arg("-B").arg(examples.join(file)).env("PYTHONPATH", &stubs).arg("--tls-dir").arg(identity);
+        let ended = command.args(arguments).args(["--endpoints", &endpoints]).output();
         let ended = ended.unwrap();
         (ended.status.success(), String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned())
+    };
+    let example = |identity: &Path, id: &str| {
+        run_example(identity, "create_disk.py", &["web", "--domain", "share-1", "--request-id", id])
     };
     let (operator, id) = (issue("program", "operator"), sdm_client::new_request_id());
     first.kill();
@@ -61,6 +63,17 @@ fn the_python_example_fails_over_creates_a_disk_and_locks_it() {
     assert!(created.0 && created.1.contains("locked it with token"), "{}", created.1);
     let disk = run(&["disk", "show", "web"]).result();
     assert!(created.1.contains(text_of(&disk, "id")) && disk["created_by"] == id, "{disk}\n{}", created.1);
+
+    let definition = cluster.path("vm.xml");
+    std::fs::write(
+        &definition,
+        "<domain><name>shop</name><devices><disk><source sdm='web'/></disk></devices></domain>",
+    )
+    .unwrap();
+    run(&["vm", "define", text(&definition)]).result();
+    let cloned = run_example(&admin, "clone_vm.py", &["shop", "copy"]);
+    assert!(cloned.0, "{}", cloned.1);
+    assert_eq!(run(&["vm", "show", "copy"]).result()["disks"][0]["disk"], "copy-disk1");
 
     // The same request id gives the same disk, whose lock is now taken.
     let _holder = sdm.start(&["--tls-dir", text(&admin), "lock", "acquire", "disk/web", "--", "sleep", "90"]);
