@@ -34,6 +34,7 @@ mod operations_refused;
 mod release;
 mod status_page;
 mod storage;
+mod tasks;
 mod tls;
 mod vm_definitions;
 mod vms;
