@@ -27,12 +27,19 @@ pub fn hit(_name: &str) -> io::Result<()> {
 /// Always false in this build.
 #[cfg(not(any(debug_assertions, feature = "failpoints")))]
 #[inline(always)]
+pub const fn holds(_name: &str) -> bool {
+    false
+}
+
+/// Always false in this build.
+#[cfg(not(any(debug_assertions, feature = "failpoints")))]
+#[inline(always)]
 pub const fn skips(_name: &str) -> bool {
     false
 }
 
 #[cfg(any(debug_assertions, feature = "failpoints"))]
-pub use planned::{arm, disarm, hit, is_paused, skips};
+pub use planned::{arm, disarm, hit, holds, is_paused, skips};
 
 #[cfg(any(debug_assertions, feature = "failpoints"))]
 mod planned {
@@ -73,6 +80,13 @@ mod planned {
 
     static GATES: LazyLock<Option<PathBuf>> =
         LazyLock::new(|| std::env::var_os("SDM_FAILPOINT_GATES").map(PathBuf::from));
+
+    /// Whether the point's gate is closed. Async code polls this, because `hit` would block its whole runtime.
+    pub fn holds(name: &str) -> bool {
+        let Some(gates) = GATES.as_ref() else { return false };
+        let reached = gates.join(format!("{name}.reached"));
+        std::fs::rename(gates.join(name), &reached).is_ok() || reached.exists()
+    }
 
     fn wait_at_gate(name: &str) {
         let Some(gates) = GATES.as_ref() else { return };

@@ -154,7 +154,9 @@ async fn advance(
         }
     }
     let Some(next) = next else { return Ok(()) };
-    _ = failpoint::hit(&format!("task.after-step-{}", task.done.steps));
+    while failpoint::holds(&format!("task.after-step-{}", task.done.steps)) {
+        tokio::time::sleep(GARBAGE_PAUSE).await;
+    }
     let mut action = match next {
         Next::Propose(action) => action,
         Next::Read(domain) => match read_luns(core.clone(), domain).await {

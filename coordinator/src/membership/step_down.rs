@@ -1,5 +1,5 @@
 //! Watches this member while it leads, and hands the leadership over if another member would serve better. Raft keeps a
-//! leader for as long as its heartbeats arrive, even if nobody can call it or its disk has stalled.
+//! leader for as long as its heartbeats arrive, even if no other member can reach it or its disk has stalled.
 
 use super::transfer_leader;
 use crate::consensus::core::Core;

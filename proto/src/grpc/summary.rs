@@ -235,3 +235,16 @@ impl fmt::Display for Votes {
         write!(f, "{} of {} voters", self.reachable, self.voters)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::feature_level::LEVEL_9;
+
+    #[test]
+    fn only_an_upgraded_cluster_shows_that_a_snapshot_has_no_definition() {
+        let snapshot = v1::VmSnapshot::default();
+        assert!(!snapshot.notes(LEVEL_9).concat().contains("no definition"));
+        assert!(snapshot.notes(LEVEL_10).concat().contains("no definition"));
+    }
+}

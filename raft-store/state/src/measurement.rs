@@ -13,6 +13,7 @@ use crate::tables::catalog::CHANGE_BYTES_MIN;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::RAW_BLOCK_BYTES;
 use crate::tables::catalog::Volume;
+use crate::tables::locks::LockSet;
 use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
 use sdm_proto::ids::DiskId;
@@ -48,13 +49,16 @@ pub fn leaf_to_measure(state: &State, id: DiskId) -> Option<Leaf> {
 }
 
 /// Whether a running transaction has locked the disk or its whole domain. Its orders derive from the rows, which
-/// therefore must not change.
+/// therefore must not change. A task has no orders, and each of its steps has its own locks.
 pub(crate) fn is_in_transaction(state: &State, disk: DiskId, domain: DomainId) -> bool {
     let queues = &state.index.lock_queues;
     let locks = queues.at(&Resource::Disk(disk));
     let mut held = locks.iter().filter_map(|id| state.locks.get(id)).filter(|lock| lock.granted.is_some());
-    queues.is_held_exclusively(&Resource::Domain(domain))
-        || held.any(|lock| matches!(lock.owner, Owner::Txn(_)) || lock.txn.is_some())
+    let has_orders = |lock: &LockSet| match lock.owner {
+        Owner::Txn(id) => state.txns.get(&id).is_none_or(|txn| txn.spec.goal().is_none()),
+        Owner::Session(_) => lock.txn.is_some(),
+    };
+    queues.is_held_exclusively(&Resource::Domain(domain)) || held.any(has_orders)
 }
 
 /// All leaves that need measuring, by rising disk id.

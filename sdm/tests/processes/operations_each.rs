@@ -119,7 +119,7 @@ fn run_and_repeat(world: &mut World, operation: &Operation, disk: &str, id: &str
     (operation.done)(world, disk);
     world.check();
     let again = world.sdm.done(&with(&line, &["--request-id", id]));
-    assert_eq!(transaction_of(&again)["id"], id);
+    assert_eq!(again.get("task_id").unwrap_or(&transaction_of(&again)["id"]), id);
     assert_eq!(transaction_of(&again)["outcome"], transaction_of(&first)["outcome"], "{}", operation.name);
     world.check();
 }
@@ -152,24 +152,10 @@ enum Ending {
 fn abort(cluster: &Cluster, world: &World, operation: &Operation, disk: &str) -> Ending {
     let (line, id) = ((operation.line)(world, disk), sdm_client::new_request_id());
     let stopped = Stopped::new(vec![cluster.pid(world.host)]);
-    let mut waiting = None;
-    if operation.name == "replica restore" {
-        // This command has no --no-wait.
-        waiting = Some(world.sdm.start(&with(&line, &["--request-id", &id])));
-        until("the transaction runs", || {
-            let shown = world.sdm.run(&["txn", "show", &id]);
-            let is_running = shown.code == 0 && shown.result()["phase"] == "running";
-            if is_running { Ok(()) } else { Err("it does not".to_owned()) }
-        });
-    } else {
-        let begun = world.sdm.done(&with(&line, &["--request-id", &id, "--no-wait"]));
-        assert_eq!(begun["transaction"]["phase"], "running", "{begun}");
-    }
+    let begun = world.sdm.done(&with(&line, &["--request-id", &id, "--no-wait"]));
+    assert_eq!(begun["transaction"]["phase"], "running", "{begun}");
     let aborted = world.sdm.run(&["txn", "abort", &id, "--reason", "a test"]);
     stopped.resume();
-    if let Some(command) = waiting {
-        command.finish().refusal().states(8, "ABORTED", &["a test"]);
-    }
     if !operation.in_place || aborted.code == 0 {
         assert_eq!(aborted.result()["phase"], "aborted");
         return Ending::Aborted;

@@ -152,8 +152,13 @@ impl Point {
             let labels = disk.labels.into_iter().collect();
             check_labels(&labels)?;
             let allocated_bytes = disk.allocated_bytes;
-            let upload =
-                Upload { file_size: allocated_bytes, allocated_bytes, size_min: 0, format: Some(format), preallocated };
+            let upload = Upload {
+                file_size: allocated_bytes,
+                allocated_bytes,
+                size_min: disk.size,
+                format: Some(format),
+                preallocated,
+            };
             disks.push(PointDisk {
                 source: resolve::new_name(&disk.source)?,
                 source_id: None,
@@ -172,7 +177,7 @@ impl Point {
         let to = if request.to_domain.is_empty() { None } else { Some(resolve::domain(state, &request.to_domain)?.id) };
         let mut disks = Vec::new();
         for disk in &self.disks {
-            let old = replaced.and_then(|vm| old_disk(state, vm, disk));
+            let old = replaced.and_then(|vm| self.old_disk(state, vm, disk));
             let Some(domain) = to.or_else(|| state.domain_of_disk(old?.id)) else {
                 let message = format!("the VM does not have disk {}, so its domain is unknown", disk.source);
                 return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("pass --to DOMAIN"));
@@ -226,14 +231,15 @@ impl Point {
     fn replacement(&mut self, state: &State, vm: &Definition, text: &str) -> Result<Replacement, Refusal> {
         let mut replacement = Replacement { vm: vm.id, old_disks: Vec::new(), new_names: Vec::new() };
         for disk in &self.disks {
-            if let Some(old) = old_disk(state, vm, disk) {
+            if let Some(old) = self.old_disk(state, vm, disk) {
                 let name = format!("{}-replaced-{:.8}", old.name, old.id.to_string());
                 replacement.old_disks.push((old.id, resolve::new_name(&name)?));
                 replacement.new_names.push(old.name.clone());
             } else if state.disk_named(&disk.source).is_none() {
                 replacement.new_names.push(disk.source.clone());
             } else {
-                let message = format!("disk {} exists, but does not belong to the VM", disk.source);
+                let message =
+                    format!("disk {} exists, but is not the one that this point has under that name", disk.source);
                 let hint = format!("sdm disk rename {} NAME", disk.source);
                 return Err(Refusal::new(Class::Conflict, Reason::DiskExists, message).hint(hint));
             }
@@ -254,17 +260,18 @@ impl Point {
         }
         Ok(replacement)
     }
-}
 
-/// The VM's present disk that this one replaces. It may have been renamed.
-fn old_disk<'s>(state: &'s State, vm: &'s Definition, new: &PointDisk) -> Option<&'s Disk> {
-    let mut namesake = None;
-    for (_, medium) in runs::drives(state, vm) {
-        match medium {
-            Medium::Present(disk) if Some(disk.id) == new.source_id => return Some(disk),
-            Medium::Present(disk) if disk.name == new.source => namesake = Some(disk),
-            Medium::Present(_) | Medium::Absent(_) => {}
+    /// The VM's present disk that this one replaces. It may have been renamed, even to the name of another one.
+    fn old_disk<'s>(&self, state: &'s State, vm: &'s Definition, new: &PointDisk) -> Option<&'s Disk> {
+        let is_source = |disk: &Disk| self.disks.iter().any(|own| own.source_id == Some(disk.id));
+        let mut namesake = None;
+        for (_, medium) in runs::drives(state, vm) {
+            match medium {
+                Medium::Present(disk) if Some(disk.id) == new.source_id => return Some(disk),
+                Medium::Present(disk) if disk.name == new.source && !is_source(disk) => namesake = Some(disk),
+                Medium::Present(_) | Medium::Absent(_) => {}
+            }
         }
+        namesake
     }
-    namesake
 }

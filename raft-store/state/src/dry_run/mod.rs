@@ -23,6 +23,7 @@ use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
 use crate::plan::disk::snapshots::defers_merge;
 use crate::plan::domain::block_space;
+use crate::plan::domain::changes::users_warning;
 use crate::plan::domain::handback::ovirt_warnings;
 use crate::plan::job_slots::may_wait;
 use crate::plan::replicas;
@@ -276,7 +277,9 @@ impl State {
                 "this cannot be undone: if the storage returns, this cluster will not use its contents again"
                     .to_owned(),
             ],
-            Spec::Domain(DomainChange::Detach { domain }) => ovirt_warnings(self, *domain),
+            Spec::Domain(DomainChange::Detach { domain }) => {
+                users_warning(self, *domain).into_iter().chain(ovirt_warnings(self, *domain)).collect()
+            }
             Spec::ResizeDisk { .. } => vec!["the disk cannot be shrunk afterwards".to_owned()],
             Spec::RevertSnapshot { disk, volume, .. } => self.revert_warnings(*disk, *volume),
             Spec::Garbage(GarbageOrder::PurgeTrash { garbage }) => self.purge_warnings(garbage),

@@ -127,6 +127,16 @@ impl Build {
         })
     }
 
+    /// Whether a new disk gets the current content of this one.
+    pub(crate) fn reads_leaf_of(&self, id: DiskId) -> bool {
+        self.disks.iter().any(|new| match new.source {
+            DiskSource::Link { disk, snapshot } | DiskSource::Copy { disk, snapshot, .. } => {
+                disk == id && snapshot.is_none()
+            }
+            DiskSource::Empty { .. } | DiskSource::Seed | DiskSource::Upload(_) => false,
+        })
+    }
+
     #[must_use]
     pub fn replacement(&self) -> Option<&Replacement> {
         if let Origin::Restore { replacement, .. } = &self.origin { replacement.as_ref() } else { None }

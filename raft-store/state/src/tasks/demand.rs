@@ -6,6 +6,8 @@ use crate::plan::disk::relocation;
 use crate::plan::tasks::space;
 use crate::shared_storage::block;
 use crate::state::State;
+use crate::tables::catalog::Format;
+use crate::tables::tasks::Upload;
 use crate::tables::txn::Spec;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -62,6 +64,18 @@ impl Demand {
                 usage.marks = usage.marks.saturating_add(times);
             }
         }
+    }
+
+    /// Adds the second copy that an uploaded qcow2 image needs to get another format or its preallocation.
+    pub(super) fn add_conversion(&mut self, state: &State, domain: DomainId, upload: &Upload) {
+        let is_raw = upload.format == Some(Format::Raw);
+        if !is_raw && !upload.preallocated {
+            return;
+        }
+        let has_holes = !upload.preallocated && block::layout(state, domain).is_none();
+        let usage = self.domains.entry(domain).or_default();
+        usage.take(if has_holes { upload.allocated_bytes } else { upload.size_min });
+        usage.bytes = usage.bytes.saturating_sub(upload.allocated_bytes);
     }
 
     /// Adds the volumes of a disk that the target lacks.

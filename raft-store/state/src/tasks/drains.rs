@@ -15,6 +15,7 @@ use crate::tables::tasks::Leftover;
 use crate::tables::tasks::Task;
 use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::work::Owner;
 use sdm_proto::block::LunExtents;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
@@ -133,7 +134,9 @@ pub(super) fn is_due(state: &State, row: &Garbage) -> bool {
 pub(super) fn is_collecting(state: &State, domain: DomainId) -> bool {
     let is_reachable = state.check_reachable(domain).is_ok();
     due_garbage(state, domain).any(|row| {
-        let is_active = row.work.attempt.is_some() || (is_reachable && state.is_collectable(row));
+        let can_begin =
+            || is_reachable && state.is_collectable(row) && state.choose_worker(Owner::Deletion(row.id)).is_some();
+        let is_active = row.work.attempt.is_some() || can_begin();
         is_active && row.work.attempts < DELETION_ATTEMPTS_MAX
     })
 }

@@ -15,6 +15,7 @@ use crate::runs;
 use crate::runs::parsing;
 use crate::shared_storage::luns;
 use crate::state::State;
+use crate::state::tasks::open_tasks;
 use crate::tables::tasks::Build;
 use crate::tables::tasks::DiskSource;
 use crate::tables::tasks::Drain;
@@ -62,6 +63,7 @@ struct Previewer {
 pub fn preview(state: &State, goal: &Goal, under: Option<Under>, limit: Option<Rate>) -> Result<Preview, Refusal> {
     // A VM that exists has disks of the same names, but is the cause to report.
     if let Some(build) = goal.build() {
+        check_open_tasks(state, build)?;
         check_names(state, build)?;
     }
     let mut plan = state.dry_run_limited(&Spec::Task(Box::new(goal.clone())), under, limit)?;
@@ -132,7 +134,10 @@ impl Previewer {
         for disk in &build.disks {
             self.add(state, &creation(build, 0, disk)?, rounds)?;
             match &disk.source {
-                DiskSource::Upload(upload) if upload.size_min > 0 => state.check_size(upload.size_min)?,
+                DiskSource::Upload(upload) if upload.size_min > 0 => {
+                    state.check_size(upload.size_min)?;
+                    self.demand.add_conversion(state, disk.domain, upload);
+                }
                 DiskSource::Seed => require_seed_writer(state, disk.domain)?,
                 DiskSource::Upload(_)
                 | DiskSource::Link { .. }
@@ -194,12 +199,46 @@ impl Previewer {
     }
 }
 
+/// The VMs and the disks that a build has yet to complete.
+fn pending_names(build: &Build, defined: usize) -> BTreeSet<String> {
+    let mut names = BTreeSet::from_iter(build.vms.iter().skip(defined).map(|vm| format!("VM {}", runs::vm_label(vm))));
+    for round in defined..build.rounds() {
+        let disks = build.disks.iter().filter_map(|disk| build.disk_name(round, disk).ok());
+        names.extend(disks.map(|disk| format!("disk {disk}")));
+    }
+    names
+}
+
+/// Refuses a name that an open task is going to use. That task is often the interrupted first run of the same command.
+fn check_open_tasks(state: &State, build: &Build) -> Result<(), Refusal> {
+    let wanted = pending_names(build, 0);
+    for txn in open_tasks(state) {
+        let Some((other, task)) = txn.spec.goal().and_then(Goal::build).zip(txn.task()) else { continue };
+        let pending = pending_names(other, task.defined);
+        let Some(name) = pending.intersection(&wanted).next() else { continue };
+        let id = txn.id;
+        let hint = format!(
+            "to continue or follow that task, repeat its command with --request-id {id}; to take it back: sdm txn abort {id}"
+        );
+        return Err(Refusal::new(Class::Precondition, Reason::Locked, format!("task {id} is still creating {name}"))
+            .hint(hint)
+            .blocker("transaction", id.to_string(), txn.summary.clone()));
+    }
+    Ok(())
+}
+
 /// Checks the names of all rounds, and the host names of clones.
 fn check_names(state: &State, build: &Build) -> Result<(), Refusal> {
     let is_clone = matches!(build.origin, Origin::Clone { .. });
     if !is_clone && !build.vms.is_empty() && build.replacement().is_none() {
         let template = xml::Template::parse(&build.xml)?;
         check_name(state, parsing::choose_id(state, &template, true), template.name(), true)?;
+    }
+    // A renamed VM keeps the names of its disks, and a second import of its package names that VM.
+    if build.origin == Origin::Import
+        && let Ok(definition) = builds::definition(state, build, 0, &[])
+    {
+        check_new_vm(state, &definition, true, |_| false)?;
     }
     let mut disks = BTreeSet::new();
     for round in 0..build.rounds() {

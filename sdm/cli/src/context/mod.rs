@@ -22,12 +22,14 @@ use crate::transfer::PartFiles;
 use sdm_client::Cluster;
 use sdm_client::DIAGNOSIS_TIMEOUT;
 use sdm_client::diagnose;
+use sdm_client::services;
 use sdm_client::try_abort;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::net::Transport;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Backport;
+use sdm_proto::wire::v1;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,7 +92,26 @@ impl Context {
             ended = try_abort(&self.cluster, &id, Reason::Interrupted.as_ref()) => ended,
             () = self.shutdown.clone().requested_times(2) => false,
         };
-        if ended { self.in_flight.interrupted_and_aborted(&id) } else { failure }
+        if !ended {
+            return failure;
+        }
+        let failure = self.in_flight.interrupted_and_aborted(&id);
+        self.with_remaining_vms(failure, &id).await
+    }
+
+    /// Adds the VMs that an aborted task has completed to the failure of its command.
+    pub async fn with_remaining_vms(&self, mut failure: Failure, id: &str) -> Failure {
+        let request = v1::GetTransactionRequest { id: id.to_owned() };
+        let get = self.cluster.call(async |link| services::transactions(link).get_transaction(request.clone()).await);
+        let found = tokio::time::timeout(DIAGNOSIS_TIMEOUT, get).await.ok().and_then(Result::ok);
+        let vms = found.and_then(|found| found.transaction?.task).unwrap_or_default().vms;
+        if !vms.is_empty() {
+            let names: Vec<String> = vms.into_iter().map(|vm| vm.name).collect();
+            failure.refusal.message =
+                format!("{}; these VMs are complete and stay: {}", failure.refusal.message, names.join(", ")).into();
+            failure.refusal.hint = "to create the other VMs, repeat the command with only their names".into();
+        }
+        failure
     }
 
     /// Completes on Ctrl-C or `--timeout`, with a failure that says what continues.

@@ -124,20 +124,21 @@ fn an_interrupted_drain_of_a_lun_continues_and_copies_each_volume_on_it_once() {
     extend(&old);
     fixture.done("domain drain fast --to san");
     let drain = format!("domain drain san --device {}", text(&old));
-    assert_eq!(names(fixture.done(&format!("{drain} --dry-run"))["moved"].as_array().unwrap()), ["test", "web"]);
-    assert_eq!(fixture.left_by(&drain)[0]["reason"], "NO_SPACE");
+    fixture.sdm.refused(&split_arguments(&drain)).says(7, "NO_SPACE", &["cannot fit"]);
+    fixture.done(&format!("{drain} --mark-only"));
     let notices = || fixture.done("status")["notices"].to_string();
     assert!(notices().contains("LUN_DRAINING") && notices().contains(&format!("`sdm {drain}`")), "{}", notices());
 
     extend(&new);
+    assert_eq!(names(fixture.done(&format!("{drain} --dry-run"))["moved"].as_array().unwrap()), ["test", "web"]);
     let interrupted = fixture.sdm.start(&split_arguments(&format!("{drain} --limit 64K")));
     let job = until("the first move runs", || list(&fixture.sdm, "job").pop().ok_or_else(String::new));
     interrupted.kill();
-    let repeated = fixture.sdm.start(&split_arguments(&drain));
+    let id = text_of(&fixture.done(&format!("{drain} --no-wait")), "task_id").to_owned();
     fixture.done(&format!("job limit {} 100M", text_of(&job, "id")));
-    let report = repeated.finish().result();
+    let report = fixture.done(&format!("{drain} --request-id {id}"));
     assert_eq!(report["removed"], true, "{report}");
-    assert!(report["bytes"].as_u64().unwrap() < 2 << 20, "only the leaf of web is left to copy: {report}");
+    assert!(report["moved"][1]["bytes"].as_u64().unwrap() < 2 << 20, "only the leaf of web is copied: {report}");
     assert!(!notices().contains("LUN_DRAINING"));
 
     std::fs::remove_file(&old).unwrap();

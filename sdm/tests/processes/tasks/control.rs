@@ -4,6 +4,7 @@ use super::site::Site;
 use sdm_test_cluster::Topology;
 use sdm_test_cluster::items;
 use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
 
 #[test]
 fn a_task_is_one_job_with_the_progress_of_all_its_steps() {
@@ -46,5 +47,13 @@ fn a_seed_that_is_too_large_for_the_log_is_uploaded() {
     site.done("disk export b-seed seed --format raw");
     let seed = String::from_utf8_lossy(&std::fs::read(site.directory.join("seed")).unwrap()).into_owned();
     assert!(seed.contains(&script) && seed.contains(r#""local-hostname":"b""#));
+
+    site.close_gate(4);
+    let command = site.spawn("vm clone web c d --user-data script");
+    site.await_gate(4);
+    run("kill", &["-INT", &command.pid().to_string()]);
+    let interrupted = command.finish().refusal();
+    site.open_gate(4);
+    assert!(interrupted.message().ends_with("complete and stay: c"), "{interrupted:?}");
     site.verify();
 }

@@ -2,9 +2,11 @@
 
 use super::site::Site;
 use super::site::WORKER;
+use crate::luns;
 use sdm_test_cluster::Topology;
 use sdm_test_cluster::names;
 use sdm_test_cluster::request_id;
+use sdm_test_cluster::text_of;
 use sdm_test_processes::Need;
 use sdm_test_processes::ready;
 use sdm_test_processes::text;
@@ -131,19 +133,28 @@ fn the_drain_of_a_domain_ends_whole() {
 #[test]
 fn the_drain_of_a_lun_and_an_acceptance_end_whole() {
     let mut site = site();
-    let [first, second] = site.create_san(8, 8);
-    site.done(&format!("domain drain san --device {first} --mark-only"));
+    // The filler takes the first LUN.
+    let second = site.create_san(1, 8);
+    site.done("disk create filler --domain san --size 1MiB --format raw");
     site.done("vm move web --to san");
-    site.done(&format!("domain drain san --device {first} --cancel"));
+    let third = site.cluster.path("third");
+    luns::append(&third, 8);
+    site.done(&format!("domain extend san --device {}", text(&third)));
     let line = format!("domain drain san --device {second}");
     assert!(abort_after(&site, &line, 1).ends_with("the LUN is not marked as draining"));
     assert_eq!(site.done("domain show san")["block"]["luns"][1]["state"], "active");
     assert_eq!(survive_kills(&mut site, &line, 4)["removed"], true);
 
     site.done("domain maintenance san");
+    site.close_gate(1);
+    let id = text_of(&site.done("domain accept san --no-wait")["transaction"], "id").to_owned();
+    site.await_gate(1);
+    site.run(&format!("txn abort {id}")).refusal().says(5, "TXN_GOES_FORWARD", &["reads their disks"]);
+    site.open_gate(1);
+    assert_eq!(site.await_end(&id)["phase"], "committed");
     survive_kills(&mut site, "domain accept san", 2);
     site.done("domain activate san");
-    assert_eq!(site.inventory(), "data@san root@san web(root,data)");
+    assert_eq!(site.inventory(), "data@san filler@san root@san web(root,data)");
     site.verify();
 }
 
@@ -159,6 +170,8 @@ fn the_disks_of_an_import_are_collected_if_its_client_does_not_return() {
     command.kill();
     site.open_gate(1);
     assert_eq!(site.inventory(), format!("a-disk1@slow {WEB}"));
+    let repeated = site.run("vm import web.ova --name a --domain slow").refusal();
+    assert!(repeated.hint().contains(&format!("--request-id {id}")), "{repeated:?}");
     assert_eq!(site.await_end(&id)["refusal"]["reason"], "SOURCE_GONE");
     assert_eq!(site.inventory(), WEB);
     site.verify();

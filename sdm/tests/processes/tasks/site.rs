@@ -52,14 +52,14 @@ impl Site {
         site
     }
 
-    /// Creates the block domain `san`, whose LUNs have these numbers of extents. Returns their paths.
-    pub fn create_san(&self, first: u64, second: u64) -> [String; 2] {
+    /// Creates the block domain `san`, whose LUNs have these numbers of extents. Returns the path of the second.
+    pub fn create_san(&self, first: u64, second: u64) -> String {
         let paths = ["first", "second"].map(|lun| self.cluster.path(lun));
         luns::make_first_lun(&paths[0], first);
         luns::append(&paths[1], second);
         luns::create_domain(&self.cluster.sdm(), "san", &paths[0], &["--device", text(&paths[1])]);
         self.cluster.await_reach("san", &[WORKER]);
-        paths.map(|path| text(&path).to_owned())
+        text(&paths[1]).to_owned()
     }
 
     pub fn spawn(&self, line: &str) -> Started {

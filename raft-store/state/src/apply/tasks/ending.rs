@@ -65,6 +65,16 @@ pub(super) fn end(state: &mut State, context: &mut ApplyContext, mut txn: Txn, l
     fail(state, context, txn, refusal);
 }
 
+/// The leader's reading of accepted LUNs changes the catalog, and cannot be stopped.
+pub(in crate::apply) fn check_abortable(txn: &Txn) -> Result<(), Refusal> {
+    let has_relabeled = txn.task().is_some_and(|task| task.done.steps > 0);
+    if !matches!(txn.spec.goal(), Some(Goal::Accept(_))) || !has_relabeled || txn.phase.is_final() {
+        return Ok(());
+    }
+    let message = format!("cannot abort task {}, because it has relabeled the LUNs and now reads their disks", txn.id);
+    Err(Refusal::new(Class::Precondition, Reason::TxnGoesForward, message).hint(format!("sdm txn watch {}", txn.id)))
+}
+
 /// Aborts a running task. It keeps its locks until its step has ended.
 pub(in crate::apply) fn abort(state: &mut State, context: &mut ApplyContext, mut txn: Txn, refusal: Refusal) {
     // A second abort of the step could defeat its reading of a volume's size.
@@ -152,7 +162,10 @@ fn remains(state: &State, goal: &Goal, task: &Task) -> String {
                 parts.push(format!("these VMs are complete and stay: {}", listed(vms)));
             }
             if !task.disks.is_empty() {
-                parts.push(format!("these new disks stay: {}", names(task.disks.clone())));
+                parts.push(format!(
+                    "these new disks stay, because something else uses them or locks their domain: {}",
+                    names(task.disks.clone())
+                ));
             }
             if parts.is_empty() { "no new disk or VM stays".to_owned() } else { parts.join("; ") }
         }

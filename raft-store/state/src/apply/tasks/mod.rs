@@ -18,6 +18,7 @@ pub(in crate::apply) use actions::end_wait;
 pub(in crate::apply) use actions::renew;
 pub(in crate::apply) use actions::start;
 pub(in crate::apply) use ending::abort;
+pub(in crate::apply) use ending::check_abortable;
 pub(in crate::apply) use ending::txn_ended;
 pub(in crate::apply) use outcomes::step_ended;
 

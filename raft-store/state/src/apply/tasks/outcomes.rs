@@ -30,11 +30,11 @@ pub(in crate::apply) fn step_ended(state: &mut State, context: &mut ApplyContext
     let lock = txn.lock;
     let Some(task) = txn.progress.task_mut() else { return };
     let Some(open) = task.step.take() else { return };
-    task.remaining.steps = task.remaining.steps.saturating_sub(1);
-    task.remaining.bytes = task.remaining.bytes.saturating_sub(open.bytes);
     let mut failure = None;
     match &step.phase {
         Phase::Committed(outcome) => {
+            task.remaining.steps = task.remaining.steps.saturating_sub(1);
+            task.remaining.bytes = task.remaining.bytes.saturating_sub(open.bytes);
             task.done.steps += 1;
             task.done.bytes = task.done.bytes.saturating_add(open.bytes);
             task.copied_bytes = task.copied_bytes.saturating_add(outcome.bytes);

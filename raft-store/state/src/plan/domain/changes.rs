@@ -152,8 +152,7 @@ impl State {
                         crate::runs::foreign_chain::refuse_use(self, disk)?;
                     }
                 }
-                let mut plan = self.plan_domain_end(*domain, "detach")?;
-                plan.summary += &users_text(self, *domain);
+                let plan = self.plan_domain_end(*domain, "detach")?;
                 self.refuse_large(self.disks_in(*domain))?;
                 Ok(plan)
             }
@@ -527,22 +526,22 @@ impl State {
     }
 }
 
-/// Names the VMs and the replicas that lose disks with the domain. It continues the summary of a detach.
-fn users_text(state: &State, domain: DomainId) -> String {
+/// Names the VMs and the replicas that lose disks with a detached domain.
+pub(crate) fn users_warning(state: &State, domain: DomainId) -> Option<String> {
     let is_here = |disk: DiskId| state.domain_of_disk(disk) == Some(domain);
     let vms = state.definitions.values().filter(|row| row.definition.disks().any(is_here));
     let replicas = state.replicas.values().filter(|replica| replica.sources().any(|disk| is_here(disk.source)));
     let mut users: Vec<String> = vms.map(|row| format!("VM {}", crate::runs::vm_label(&row.definition.name))).collect();
     users.extend(replicas.map(|replica| format!("replica {}", replica.name)));
     if users.is_empty() {
-        return String::new();
+        return None;
     }
     let more = users.len().saturating_sub(BLOCKERS_SHOWN);
     users.truncate(BLOCKERS_SHOWN);
     if more > 0 {
         users.push(format!("{more} more"));
     }
-    format!(", which takes disks from {} until it is attached again", users.join(", "))
+    Some(format!("until the domain is attached again, its disks are absent from {}", users.join(", ")))
 }
 
 pub(super) fn blocker(kind: &str, id: impl Into<String>, description: &str) -> Blocker {

@@ -79,6 +79,6 @@ fn problem_of(state: &State, disk: &Disk) -> Option<String> {
     };
     let volumes = disk.volumes.len();
     Some(format!(
-        "oVirt cannot import disk {name}, because it has {volumes} volumes and no VM definition names it; run `{fix}`"
+        "oVirt cannot import disk {name}, because it has {volumes} volumes and oVirt has no VM that names it; run `{fix}`"
     ))
 }

@@ -12,7 +12,7 @@
 pub(crate) mod attached_catalog;
 pub(crate) mod block_domains;
 pub(crate) mod block_space;
-pub(super) mod changes;
+pub(crate) mod changes;
 pub mod handback;
 mod luns;
 pub(crate) mod ovf_store;

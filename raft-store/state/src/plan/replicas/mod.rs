@@ -12,6 +12,7 @@ pub mod health;
 pub(crate) mod locks;
 pub mod lost_writes;
 
+use crate::plan::tasks::builds::restore_lock;
 use crate::plan::vm::definitions;
 use crate::tables::txn::MergeMethod;
 use sdm_proto::feature_level::LEVEL_9;
@@ -180,6 +181,10 @@ pub(super) fn plan_change(state: &State, name: &Name, change: &ReplicaChange) ->
         }
     };
     let mut locks = vec![(Resource::Name(format!("replica/{name}")), Mode::Exclusive)];
+    // The request of an earlier level must keep its lock set.
+    if *change == ReplicaChange::Delete && !state.locks_at(&restore_lock(name)).is_empty() {
+        locks.push((restore_lock(name), Mode::Exclusive));
+    }
     if let ReplicaChange::PromoteVm(promoted) = change {
         let definition = &promoted.definition;
         let targets: Vec<DiskId> = known_replica(state, name)?.targets().collect();

@@ -18,6 +18,7 @@ use crate::tables::tasks::Upload;
 use crate::tables::txn::Spec;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
+use sdm_proto::names::Name;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::SEED_BYTES;
@@ -45,6 +46,7 @@ pub(super) fn plan_build(state: &State, build: &Build) -> Result<Plan, Refusal> 
         Origin::Import => format!("import {target}"),
         Origin::Restore { replica, point, .. } => {
             objects.push(format!("replica/{replica}"));
+            locks.push((restore_lock(replica), Mode::Shared));
             format!("restore {target} from point {point} of replica {replica}")
         }
     };
@@ -52,7 +54,8 @@ pub(super) fn plan_build(state: &State, build: &Build) -> Result<Plan, Refusal> 
         refuse_running(state, replacement.vm, "replace the disks of")?;
         locks.push((runs::disks_lock(replacement.vm), Mode::Exclusive));
         for (id, name) in &replacement.old_disks {
-            state.known_disk(*id)?;
+            // The last step renames the disk, and must not fail after hours of copying.
+            state.refuse_maintenance(state.known_disk(*id)?.1)?;
             state.refuse_taken_name(name)?;
             locks.extend([(Resource::Disk(*id), Mode::Exclusive), disk_name(name)]);
         }
@@ -62,6 +65,11 @@ pub(super) fn plan_build(state: &State, build: &Build) -> Result<Plan, Refusal> 
         locks.extend(super::held_locks(state, &creation(build, 0, disk)?)?);
     }
     Ok(plan(locks, summary, &objects))
+}
+
+/// Keeps a replica from being deleted while it is restored.
+pub(crate) fn restore_lock(replica: &Name) -> Resource {
+    Resource::Name(format!("restore/{replica}"))
 }
 
 fn with_snapshot_hint(state: &State, vm: Uuid, refusal: Refusal) -> Refusal {

@@ -58,7 +58,7 @@ pub(crate) fn check_room(state: &State, domain: DomainId, needed: Room) -> Resul
     let name = &state.known_domain(domain)?.name;
     let bytes = |extents| block::layout(state, domain).map_or(0, |layout| layout.bytes_of(extents));
     let message = format!(
-        "domain {name} lacks space: {} bytes are needed and {} are free, of which {} must stay free for running guests",
+        "domain {name} lacks space: {} bytes are needed and {} bytes are free, of which {} bytes must stay free for running guests",
         bytes(needed.extents),
         bytes(free),
         bytes(kept)

@@ -32,6 +32,7 @@ use crate::tables::runs::Run;
 use crate::tables::runs::RunDisk;
 use crate::tables::runs::Uuid;
 use crate::tables::runs::VM_NAME_BYTES_MAX;
+use crate::tables::tasks::Goal;
 use crate::tables::txn::Spec;
 use crate::tables::txn::description::LeafUse;
 use sdm_proto::feature_level::LEVEL_9;
@@ -253,7 +254,8 @@ fn tolerates(state: &State, lock: &LockSet, id: DiskId, access: Access) -> bool 
     let Owner::Txn(txn) = lock.owner else { return false };
     let reads_leaf = state.txns.get(&txn).is_none_or(|txn| {
         let description = txn.spec.describe();
-        description.disk == Some(id) && description.leaf_use == Some(LeafUse::Source)
+        let is_built_from = txn.spec.goal().and_then(Goal::build).is_some_and(|build| build.reads_leaf_of(id));
+        is_built_from || (description.disk == Some(id) && description.leaf_use == Some(LeafUse::Source))
     });
     let only_reads = matches!(lock.resources.get(&Resource::Disk(id)), Some(Mode::Shared | Mode::IntentShared));
     only_reads && (access == Access::Read || !reads_leaf)

@@ -12,9 +12,12 @@ use crate::world::name;
 use sdm_proto::ids::TxnId;
 use sdm_state::Command;
 use sdm_state::Reply;
+use sdm_state::measurement::leaves_to_measure;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::runs::BeginKind;
+use sdm_state::tables::tasks::Goal;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tasks;
 
 /// VM 1 has the first two disks.
@@ -102,7 +105,7 @@ fn a_replacement_changes_all_names_and_the_definition_in_one_entry() {
 fn an_import_whose_client_does_not_return_is_taken_back() {
     let Fixture { mut world, domains, .. } = with_vm();
     let mut goal = goals::import("new", domains[0], 0);
-    if let sdm_state::tables::tasks::Goal::Build(build) = &mut goal {
+    if let Goal::Build(build) = &mut goal {
         build.disks.reverse();
     }
     let task = world.begin(spec(goal));
@@ -201,4 +204,34 @@ fn no_task_takes_the_extents_that_running_guests_need() {
     assert!(world.refusal_of(id).to_string().contains("running guests"), "{}", world.refusal_of(id));
     let alone = world.begin(large);
     assert_eq!(world.phase(alone).as_str(), "running");
+}
+
+#[test]
+fn a_replacement_whose_last_step_would_be_refused_does_not_begin() {
+    let mut fixture = with_vm();
+    let [old, to] = fixture.domains;
+    let source = fixture.disks[2];
+    fixture.commit(Spec::MoveDisk { disk: source, to });
+    fixture.commit(Spec::Domain(DomainChange::Maintenance { domain: old }));
+    fixture.fails(spec(goals::replacement(&fixture.world.state, 1, source, to)), "DOMAIN_IN_MAINTENANCE");
+}
+
+#[test]
+fn the_disks_of_a_running_vm_are_measured_between_the_steps_of_its_move() {
+    let mut fixture = with_vm();
+    fixture.start("w1", 1, &[0, 1], BeginKind::Start);
+    let world = &mut fixture.world;
+    let id = world.begin(spec(goals::move_vm(&world.state, 1, fixture.domains[1])));
+    assert_eq!(leaves_to_measure(&world.state).len(), 2);
+    leader::advance(world, id);
+    assert_eq!(leaves_to_measure(&world.state).len(), 1);
+}
+
+#[test]
+fn no_vm_starts_on_a_disk_whose_current_content_a_task_still_has_to_copy() {
+    let mut fixture = with_vm();
+    let id =
+        fixture.world.begin(spec(goals::replacement(&fixture.world.state, 1, fixture.disks[2], fixture.domains[1])));
+    leader::run_steps(&mut fixture.world, id, 1);
+    fixture.refused("w1", fixture.definition(2, &[2], BeginKind::Start), "LOCKED");
 }

@@ -81,7 +81,9 @@ pub async fn upload_disks(
             let message = format!("task {id} is still open; the cluster aborts it soon, and deletes its new disks");
             context.printer.warn(&message, &format!("sdm txn show {id}"));
         }
-        return Err(failure.of_request(id));
+        // The task's own refusal already says what stays.
+        let is_of_task = failure.request_id.as_ref() == Some(id);
+        return Err(if is_of_task { failure } else { context.with_remaining_vms(failure.of_request(id), id).await });
     }
     context.in_flight.set(Begun::Transaction(id.clone()));
     Ok(())
@@ -96,6 +98,7 @@ pub async fn steps_of(
     let request = v1::ListTransactionsRequest {
         object: format!("txn/{}", task.id),
         since_unix_ms: task.began_unix_ms.saturating_sub(CLOCK_DIFFERENCE_MAX_MS),
+        with_history: true,
         ..Default::default()
     };
     let listed = list_all(context, async |link, page| {

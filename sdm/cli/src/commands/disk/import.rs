@@ -192,14 +192,8 @@ impl ImportDisk {
         Ok(import.import(context).await?.unwrap_or_default().transaction)
     }
 
-    /// The space that the disk's data takes.
-    pub async fn allocated_bytes(&self, context: &Context) -> Result<u64, Failure> {
-        let input = Input::open(self.location()?, self.input_options(context)?).await?;
-        if !input.needs_conversion() {
-            return Ok(input.into_source().allocated_bytes());
-        }
-        let progress = Progress::begin(&format!("measure {}", self.disk()), context.printer.format);
-        Ok(Conversion::open(input, progress).await?.estimate().await?.1)
+    pub async fn open_input(&self, context: &Context) -> Result<Input, Failure> {
+        Ok(Input::open(self.location()?, self.input_options(context)?).await?)
     }
 
     fn location(&self) -> Result<Location, Refusal> {

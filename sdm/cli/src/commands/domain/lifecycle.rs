@@ -258,11 +258,11 @@ impl RemoveDomain {
     pub(crate) async fn detach(self, context: &Context) -> Result<ExitCode, Failure> {
         // At a terminal, the warnings come before the question. A script without --yes is refused without a call.
         if self.confirmed.prompts() {
-            self.warn_about_ovirt(context).await?;
+            self.warn_of_detach(context).await?;
         }
         let (header, domain, storage) = self.begin(context, "detach").await?;
         if !self.confirmed.prompts() {
-            self.warn_about_ovirt(context).await?;
+            self.warn_of_detach(context).await?;
         }
         let request = v1::DetachDomainRequest { header: Some(header.clone()), domain };
         let detach = async |link| DomainServiceClient::new(link).detach_domain(request.clone()).await;
@@ -280,8 +280,8 @@ impl RemoveDomain {
         context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, storage, hint })
     }
 
-    /// Shows the warnings of a dry run, which name the disks that oVirt could not use.
-    async fn warn_about_ovirt(&self, context: &Context) -> Result<(), Failure> {
+    /// Shows the warnings of a dry run, which name the VMs that lose disks, and the disks that oVirt could not use.
+    async fn warn_of_detach(&self, context: &Context) -> Result<(), Failure> {
         let header = self.change.mutation.header()?;
         if header.dry_run {
             return Ok(());
@@ -294,7 +294,8 @@ impl RemoveDomain {
         let warnings = plan.filter(|plan| plan.log_entries > 0).map(|plan| plan.warnings).unwrap_or_default();
         let hint = "this matters only if the domain goes to oVirt; run these commands while it is attached and active";
         for (number, warning) in (1..).zip(&warnings) {
-            context.printer.warn(warning, if number == warnings.len() { hint } else { "" });
+            let is_last_for_ovirt = number == warnings.len() && warning.contains("oVirt");
+            context.printer.warn(warning, if is_last_for_ovirt { hint } else { "" });
         }
         Ok(())
     }

@@ -20,8 +20,10 @@ use crate::commands::vm::notes;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::output::Progress;
 use crate::output::Report;
 use crate::output::bytes_text;
+use crate::transfer::import::Conversion;
 use crate::values::parse_name;
 use crate::values::parse_optional_reference;
 use crate::views::DryRunView;
@@ -205,13 +207,22 @@ async fn uploaded_point(context: &Context, point: &ChosenPoint) -> Result<v1::Up
     let mut uploaded = v1::UploadedPoint { name: point.name.clone(), ..Default::default() };
     for disk in &point.disks {
         let DiskProperties { description, labels, preallocated } = disk.chain.properties.clone();
+        let input = import_of(disk).open_input(context).await?;
+        let size = input.declared_bytes().unwrap_or(0);
+        let allocated_bytes = if input.needs_conversion() {
+            let progress = Progress::begin(&format!("measure {}", disk.source), context.printer.format);
+            Conversion::open(input, progress).await?.estimate().await?.1
+        } else {
+            input.into_source().allocated_bytes()
+        };
         uploaded.disks.push(v1::UploadedDisk {
             source: disk.source.clone(),
             format: disk.chain.format.clone(),
             description,
             labels: labels.into_iter().collect(),
             preallocated,
-            allocated_bytes: import_of(disk).allocated_bytes(context).await?,
+            allocated_bytes,
+            size,
         });
     }
     if let Some(vm) = &point.vm {

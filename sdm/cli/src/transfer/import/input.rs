@@ -327,6 +327,12 @@ impl Input {
         blocking(move || Self::open_blocking(location, options)).await
     }
 
+    /// The virtual size in the header of a qcow2 image.
+    #[must_use]
+    pub fn declared_bytes(&self) -> Option<u64> {
+        if self.format == ImageFormat::Qcow2 { qcow2::virtual_bytes_in(&self.head) } else { None }
+    }
+
     fn open_blocking(location: Location, options: InputOptions) -> Result<Self, Error> {
         let file = match &location {
             Location::Path(path) => Some(LocalFile::open(path, options.force_share, options.printer)?),

@@ -69,6 +69,18 @@ impl NewDisk {
         ImportDisk::entry(entry.clone(), format, is_compressed, &self.image.name)
     }
 
+    /// Puts into the request the space that the disk certainly needs. Only a conversion would show more.
+    pub async fn estimate(&self, context: &Context, request: &mut v1::ImportedDisk) -> Result<(), Failure> {
+        let Some(entry) = &self.entry else { return Ok(()) };
+        if self.import_of(entry).open_input(context).await?.format == ImageFormat::Qcow2 {
+            request.file_size = entry.size();
+            request.allocated_bytes = entry.size();
+        } else {
+            request.file_size = request.size;
+        }
+        Ok(())
+    }
+
     /// Reads the data for a dry run, and puts its size into the request.
     pub async fn measure(
         &self,

@@ -122,6 +122,9 @@ impl ImportVm {
             check(context, request, &header).await?;
             return context.printer.print(&Imported::new(vm, None, None));
         }
+        for (disk, requested) in disks.iter().zip(&mut request.disks) {
+            disk.estimate(context, requested).await?;
+        }
         request.header = Some(header.clone());
         let txn =
             task::start(context, &header, context.cluster.import_vm(&request)).await.map_err(suggest_other_name)?;
@@ -199,7 +202,7 @@ async fn check(
 
 /// A renamed VM keeps the names of its disks, and the usual hint would take them from it.
 fn suggest_other_name(mut failure: Failure) -> Failure {
-    if failure.refusal.class == Class::Conflict || failure.refusal.reason == Reason::DiskInDefinition {
+    if failure.refusal.is_any(&[Reason::DiskExists, Reason::VmExists, Reason::DiskInDefinition]) {
         failure.refusal.hint = "choose other names with --name".to_owned().into();
     }
     failure
