@@ -72,7 +72,8 @@ fn compare_all(history: &History, listed: &BTreeMap<String, v1::Transaction>) {
     // The cluster itself begins the steps of a replica's task, and the merges of deleted snapshots.
     for (id, txn) in listed {
         let is_merge = txn.kind == "snapshot-delete" && txn.initiator == "sdm";
-        if !record.request_ids.contains(id) && !txn.reason.starts_with("for replica ") && !is_merge {
+        let request = if txn.task_id.is_empty() { id } else { &txn.task_id };
+        if !record.request_ids.contains(request) && !txn.reason.starts_with("for replica ") && !is_merge {
             broken.push((Guarantee::NoPhantom, format!("no client requested transaction {id}")));
         }
     }
