@@ -3,8 +3,8 @@
 import sys
 
 import grpc
-from cluster import CALL_SECONDS, Cluster, Refused, common_options
 
+from cluster import CALL_SECONDS, Cluster, Refused, common_options
 from sdm.v1 import common_pb2, disk_pb2
 from sdm.v1.disk_pb2_grpc import DiskServiceStub
 

@@ -20,9 +20,9 @@ fn a_task_is_one_job_with_the_progress_of_all_its_steps() {
     assert_eq!([&task["steps_done"], &task["steps_total"]], [1, 2], "{task}");
     assert_eq!(task["done_bytes"].as_u64().unwrap() * 2, task["total_bytes"].as_u64().unwrap(), "{task}");
     let shown = site.cluster.sdm().run_for_people(&["job", "show", id]).stdout;
-    let page = site.cluster.get("node-a", "/");
+    let page = site.cluster.get("node-a", "/jobs");
     for text in [&shown, &page] {
-        assert!(text.contains("move VM web to slow") && text.contains("step 2 of 2"), "{text}");
+        assert!(text.contains("move VM web to slow") && text.contains("50 %"), "{text}");
     }
 
     // An operator whose terminal was closed repeats the command, and gets the open task.
