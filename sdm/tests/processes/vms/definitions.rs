@@ -97,7 +97,8 @@ fn a_defined_vm_keeps_its_devices_and_changes_as_a_whole() {
     vm.await_writes(3);
     assert_eq!(names(done(first, "vm snapshots web")["items"].as_array().unwrap()), ["cold", "live"]);
     first.sdm.refused(&["vm", "revert", "web", "cold"]).says(5, "VM_RUNNING", &[]);
-    first.sdm.refused(&["vm", "revert", "web", "cold", "--stop"]).says(5, "NEWER_SNAPSHOTS", &["live"]);
+    let refused = first.sdm.refused(&["vm", "revert", "web", "cold", "--stop"]);
+    assert!(refused.says(5, "NEWER_SNAPSHOTS", &[]).blockers().concat().contains("snapshot live"), "{refused:?}");
     let (uri, options) = rig.migration_settings();
     assert_eq!(done(first, &format!("vm migrate web --to {HOST_1} --uri {uri} -- {options}"))["vm"]["worker"], HOST_1);
     for line in ["delete-snapshot web live", &format!("move web --to {DOMAIN_2}")] {
