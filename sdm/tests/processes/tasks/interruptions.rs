@@ -18,7 +18,9 @@ fn survive_kills(site: &mut Site, line: &str, steps: usize) -> serde_json::Value
     let id = request_id(&site.cluster.sdm());
     let line = format!("{line} --request-id {id}");
     let sends_data = line.contains("import") || line.contains("--dir");
-    (0..steps).for_each(|step| site.close_gate(step));
+    for step in 0..steps {
+        site.close_gate(step);
+    }
     let mut command = Some(site.spawn(&line));
     for step in 0..steps {
         site.await_gate(step);

@@ -106,7 +106,7 @@ pub(super) fn fail(state: &mut State, context: &mut ApplyContext, mut txn: Txn, 
     state.end(context, txn, Phase::Aborted(refusal));
 }
 
-/// Nobody has written these disks, so they bypass the trash. One that a definition has named meanwhile stays.
+/// No guest has written these disks, so they bypass the trash. A disk that a definition has named meanwhile stays.
 fn delete_new_disks(state: &mut State, context: &mut ApplyContext, txn: &mut Txn) {
     let mut kept = Vec::new();
     for disk in txn.task().map(|task| task.disks.clone()).unwrap_or_default() {

@@ -79,8 +79,8 @@ fn note_capacity(state: &State, build: &Build, task: &mut Task, step: &Spec, out
     task.notes.extend(capacity_note(name.as_str(), leaf.virtual_size, capacity).map(Into::into));
 }
 
-/// A new disk joins the task's lock set, which cannot conflict, because nobody knew its id. The definition of its VM
-/// releases it.
+/// A new disk joins the task's lock set, which cannot conflict, because the disk's id is new. The definition of its
+/// VM releases the disk.
 fn follow_build(
     state: &mut State,
     context: &mut ApplyContext,

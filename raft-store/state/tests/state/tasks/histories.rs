@@ -118,7 +118,13 @@ impl History for TaskHistory {
         let world = &mut self.fixture.world;
         match action {
             Action::Begin => self.begin(rng),
-            Action::Advance => open.into_iter().filter(|_| rng.chance(70)).for_each(|id| leader::advance(world, id)),
+            Action::Advance => {
+                for id in open {
+                    if rng.chance(70) {
+                        leader::advance(world, id);
+                    }
+                }
+            }
             Action::Repeat => {
                 let is_of_task =
                     |command: &&Command| matches!(command, Command::AdvanceTask { .. } | Command::BeginUpload { .. });
@@ -149,7 +155,7 @@ impl History for TaskHistory {
         owned.extend(tasks::open_tasks(state).flat_map(|txn| &txn.task().unwrap().disks));
         for disk in state.disks.values() {
             let is_new = disk.name.as_str().starts_with("new") || disk.name.as_str().ends_with("-restoring");
-            assert!(!is_new || owned.contains(&disk.id), "nobody owns disk {}", disk.name);
+            assert!(!is_new || owned.contains(&disk.id), "disk {} is orphaned", disk.name);
         }
     }
 
