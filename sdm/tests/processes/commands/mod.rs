@@ -13,4 +13,5 @@ pub mod hints;
 pub mod labels;
 pub mod offline;
 pub mod python_example;
+pub mod recipes;
 pub mod settings;
