@@ -118,3 +118,19 @@ fn the_server_refuses_what_the_protocol_forbids_and_ends_at_a_hangup() {
     assert!(!socket.exists());
     nothing_is_open(&fixture.sdm);
 }
+
+#[test]
+fn the_socket_of_a_killed_server_does_not_block_the_next_one() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.done("disk create web --domain fast --size 1M");
+    let socket = fixture.cluster.path("nbd");
+    let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+    let serve = ["disk", "nbd", "web", "--socket", text(&socket)];
+    fixture.sdm.refused(&serve).says(5, "SOCKET_UNUSABLE", &[]);
+    drop(listener);
+    let server = fixture.sdm.start(&serve);
+    await_server(&socket);
+    connect(&socket, 3);
+    send(server.pid(), Signal::TERM);
+    server.finish().result();
+}

@@ -1,6 +1,8 @@
 //! `sdm disk nbd`: serves a snapshot on a unix socket, through an export that reads ranges.
 
 use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -95,6 +97,19 @@ fn hangup() -> impl Future<Output = ()> {
     }
 }
 
+/// Removes the socket that a killed server has left. A socket on which a process listens stays.
+fn remove_dead_socket(path: &Path) {
+    let is_socket = std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
+    if !is_socket {
+        return;
+    }
+    // A connection would count as a client of a live server. A datagram gets another error from a socket that is in use.
+    let connected = std::os::unix::net::UnixDatagram::unbound().and_then(|probe| probe.connect(path));
+    if connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+        _ = std::fs::remove_file(path);
+    }
+}
+
 impl ServeDisk {
     fn listen(&self) -> Result<(UnixListener, Option<SocketFile>), Refusal> {
         let unusable = |error: io::Error| {
@@ -109,6 +124,7 @@ impl ServeDisk {
         };
         let (listener, file) = match &self.socket {
             Some(path) => {
+                remove_dead_socket(path);
                 // Whoever connects reads the disk with this command's rights.
                 let mask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
                 let bound = std::os::unix::net::UnixListener::bind(path);
