@@ -154,7 +154,9 @@ async fn advance(
         }
     }
     let Some(next) = next else { return Ok(()) };
-    while failpoint::holds(&format!("task.after-step-{}", task.done.steps)) {
+    // An ended task must not take the gate that a test has closed for the next one.
+    let is_open = || core.view().state.txns.get(&id).is_some_and(|txn| !txn.phase.is_final());
+    while is_open() && failpoint::holds(&format!("task.after-step-{}", task.done.steps)) {
         tokio::time::sleep(GARBAGE_PAUSE).await;
     }
     let mut action = match next {
