@@ -207,7 +207,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Replica {{ $labels.replica }} has a damaged file, so some of its points cannot be restored.
-          hint: "`sdm replica show {{ $labels.replica }}` names the newest sound point. The next sync repairs the replica."
+          hint: "`sdm replica show {{ $labels.replica }}` names the newest sound point, and the ways to repair the others."
       - alert: SdmSpaceBlocked
         expr: max without (instance) (sdm_domain_blocked_bytes) > 0
         for: 15m

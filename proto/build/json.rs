@@ -97,7 +97,17 @@ const MESSAGES: &[(&str, &[&str])] = &[
     ("Transfer", &[]),
     (
         "Vm",
-        &["state_reason", "incoming_worker", "worker", "worker_id", "interrupted_on", "cpus", "memory_bytes", "qemu"],
+        &[
+            "state_reason",
+            "incoming_worker",
+            "worker",
+            "worker_id",
+            "interrupted_on",
+            "cpus",
+            "memory_bytes",
+            "qemu",
+            "backup",
+        ],
     ),
     ("VmDevice", &[]),
     ("VmDisk", &["device"]),

@@ -581,6 +581,8 @@ pub enum Reason {
     ReplicaBesideSource,
     /// The replica is being synced or removed.
     ReplicaBusy,
+    /// The status check found a reader, such as `sdm disk nbd`, that keeps a replica from merging its expired points or deleting its old anchors.
+    ReplicaCleanupBlocked,
     /// A file of a replica is damaged or missing, so the points that need it cannot be restored.
     ReplicaDamaged,
     /// A comparison found a difference that the increments had missed. The newest point equals the source, but the source itself may have lost writes.
@@ -589,7 +591,7 @@ pub enum Reason {
     ReplicaExists,
     /// The status check found that the last scheduled sync of a replica, or its cleanup, failed.
     ReplicaFailed,
-    /// A replica leaves out a disk that is not excluded.
+    /// A replica leaves out a part of its VM or disks that is not excluded, or cannot examine its VM.
     ReplicaIncomplete,
     /// The replica does not exist.
     ReplicaNotFound,
@@ -597,7 +599,7 @@ pub enum Reason {
     ReplicaOld,
     /// The disk belongs to a replica, which only a sync changes.
     ReplicaReadOnly,
-    /// The status check found held garbage with the points that the repair of a replica has dropped.
+    /// The status check found held garbage with the points that a repair has dropped before feature level 11.
     ReplicaRepaired,
     /// The LUNs of a domain do not accept a SCSI reservation or a host's key.
     ReservationFailed,
@@ -644,10 +646,14 @@ pub enum Reason {
     MemberUnreachable,
     /// The status check found a deleted snapshot whose merge in the background has failed.
     MergeFailed,
+    /// A merge in place fits only if it frees the older file while it proceeds. A replica's prune then repeats it in that way.
+    MergeMustFree,
     /// The merge of a deleted snapshot was aborted because a request needed the disk, or a sync kept an old anchor instead of copying the whole disk. It starts again later.
     MergePostponed,
     /// A volume's oVirt metadata (.meta) file is missing or differs from the catalog.
     MetadataWrong,
+    /// rsync or rclone could not be run or has failed, or files of the replica vanished during the transfer.
+    MirrorFailed,
     /// A host has a `hard` NFS mount of a domain with SANLock, so losing the server can reset the host.
     MountHard,
     /// A host mounts the domain with `nolock` or `local_lock`, so other hosts do not see QEMU's image locks.
@@ -950,6 +956,8 @@ pub enum Reason {
     SourceUnreachable,
     /// The status check found garbage in a block domain that is kept because a host may still use its extents.
     SpaceBlocked,
+    /// The directory that mirrors copy lacks a file of a replica. The data is intact.
+    StableNameMissing,
     /// The VM's definition names a volume, format or domain that is not the disk's current one.
     StaleDefinition,
     /// The request changes the cluster or waits for a change, so it cannot use a stale read.
@@ -1104,6 +1112,8 @@ pub enum Reason {
     VmUnfenced,
     /// The host has no running worker with the option `vms`.
     VmsDisabled,
+    /// The status check found VMs of which no replica has a complete, sound point. It is a notice, and does not affect health.
+    VmsWithoutBackup,
     /// The deleted disk cannot be restored because a volume that it shares has changed.
     VolumeChanged,
     /// Another process, such as QEMU, has the volume or file open.

@@ -190,6 +190,8 @@ pub enum FindingReason {
     UnknownVolume,
     /// A process holds QEMU's image locks on the volume.
     InUse,
+    /// The directory that mirrors copy lacks a file of a replica.
+    StableNameMissing,
     /// Also stands for the reasons of later releases.
     #[serde(other)]
     Unreadable,
@@ -209,6 +211,7 @@ impl FindingReason {
             Self::HashWrong => "HASH_WRONG",
             Self::UnknownName | Self::UnknownVolume => "UNKNOWN_NAME",
             Self::InUse => "IN_USE",
+            Self::StableNameMissing => "STABLE_NAME_MISSING",
             Self::Unreadable => "UNREADABLE",
         }
     }

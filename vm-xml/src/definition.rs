@@ -49,6 +49,7 @@ fn vm(root: Node<'_, '_>) -> Result<Vm, XmlError> {
         name: name(root)?,
         disks: Vec::new(),
         other_devices: Vec::new(),
+        foreign_devices: Vec::new(),
         leases: devices(root, "lease").filter_map(lease).collect(),
         has_agent: devices(root, "channel").any(is_agent),
         cdroms: devices(root, "disk").filter(|disk| is_cdrom(*disk)).filter_map(cdrom).collect(),
@@ -56,7 +57,13 @@ fn vm(root: Node<'_, '_>) -> Result<Vm, XmlError> {
     for element in devices(root, "disk") {
         match disk(element)? {
             Some(disk) => vm.disks.push(disk),
-            None => vm.other_devices.extend(child_attribute(element, "target", "dev").map(str::to_owned)),
+            None => {
+                let device = child_attribute(element, "target", "dev").map(str::to_owned);
+                if has_source(element) && !is_read_only(element) {
+                    vm.foreign_devices.extend(device.clone());
+                }
+                vm.other_devices.extend(device);
+            }
         }
     }
     Ok(vm)

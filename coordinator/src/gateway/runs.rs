@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use sdm_proto::guests::REPORT_ITEMS_MAX;
 use sdm_proto::guests::ReserveReport;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::limits::RUN_DISKS_MAX;
 use sdm_proto::order::wire::decoded;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -146,6 +147,7 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
         }
         Request::Chain(report) => return chain_report(report).map(RunRequest::ReportChain),
         Request::Qemu(report) => return qemu_report(&report),
+        Request::Devices(report) => return devices_report(&report),
         Request::Reserve(encoded) => return reserve_report(&encoded).map(RunRequest::ReportReserve),
         Request::ConfirmLeases(token) => return Ok(RunRequest::ConfirmLeases(parse("token", &token)?)),
         Request::ReportGuest(report) => {
@@ -204,6 +206,13 @@ fn qemu_report(report: &v1::QemuReport) -> Result<RunRequest, Refusal> {
         faults: report.faults.iter().filter_map(|name| name.parse().ok()).collect(),
     };
     Ok(RunRequest::ReportQemu { token: parse("token", &report.token)?, qemu })
+}
+
+fn devices_report(report: &v1::DevicesReport) -> Result<RunRequest, Refusal> {
+    let shorten =
+        |device: &String| device.chars().filter(|letter| !letter.is_control()).take(DEVICE_BYTES_MAX).collect();
+    let foreign_devices = report.foreign_devices.iter().take(RUN_DISKS_MAX).map(shorten).collect();
+    Ok(RunRequest::ReportDevices { token: parse("token", &report.token)?, foreign_devices })
 }
 
 fn reserve_report(encoded: &[u8]) -> Result<ReserveReport, Refusal> {

@@ -8,6 +8,7 @@ use sdm_state::job_control::SpeedLimits;
 use sdm_state::job_control::has_open_job;
 use sdm_state::plan::shared_storage::leases;
 use sdm_state::replicas::health;
+use sdm_state::replicas::is_read_by_sync;
 use sdm_state::runs;
 use sdm_state::runs::Condition;
 use sdm_state::shared_storage::lockspaces;
@@ -205,7 +206,7 @@ impl Sums {
             *rows += 1;
             *bytes = bytes.saturating_add(row.bytes);
         }
-        let collectable = state.garbage.values().filter(|row| row.held.is_none());
+        let collectable = state.garbage.values().filter(|row| row.held.is_none() && !is_read_by_sync(state, row));
         Self { taken: Instant::now(), states, oldest_due_ms: collectable.map(|row| row.due_ms).min() }
     }
 }
@@ -219,7 +220,7 @@ impl GarbageSums {
         scrape.gauges("sdm_garbage_items", "Garbage, including the trash", ["state"], rows);
         let bytes = sums.states.iter().map(|(word, (_, bytes))| ([*word], *bytes));
         scrape.gauges("sdm_garbage_bytes", "The space that collecting the garbage would free", ["state"], bytes);
-        let help = "How long the oldest garbage that is not held has been due";
+        let help = "How long the oldest garbage that is neither held nor kept for a sync has been due";
         scrape.gauge("sdm_garbage_overdue_seconds", help, age_seconds(sums.oldest_due_ms, state.meta.clock_ms));
     }
 }

@@ -74,6 +74,11 @@ pub(crate) fn present_finding(
     if reason == Some(Reason::FormatWrong) && (merges(before) || merges(after)) {
         return None;
     }
+    // A promoted disk keeps its manifest.
+    let replica = holding_replica(after, disk.id);
+    if reason == Some(Reason::StableNameMissing) && replica.is_none() {
+        return None;
+    }
     // libvirt changes the owner of the files of a running guest.
     if reason == Some(Reason::OwnershipWrong) && after.attachments_of(disk.id).next().is_some() {
         return None;
@@ -85,17 +90,21 @@ pub(crate) fn present_finding(
     }
     let name = disk.name.as_str();
     let is_block = after.domain_of(&disk).is_some_and(|domain| domain.block.is_some());
-    let damaged_replica = if is_damage(&finding.reason) { holding_replica(after, disk.id) } else { None };
+    let damaged_replica = if is_damage(&finding.reason) { replica } else { None };
     let hint = match reason {
         _ if finding.projection_mends => format!("sdm volume repair {name}"),
+        Some(Reason::StableNameMissing) => format!(
+            "after `sdm replica verify {0}` has found this, the next sync restores the names: sdm replica sync {0}",
+            replica.map_or("", |replica| replica.name.as_str())
+        ),
         Some(Reason::Unreadable) if damaged_replica.is_some() => format!(
             "check the storage and the kernel log on the worker's host; if the file stays unreadable, the next sync \
-             repairs the replica after: sdm volume set-illegal {} --reason TEXT",
+             starts a new chain after: sdm volume set-illegal {} --reason TEXT",
             finding.volume_id
         ),
         _ if damaged_replica.is_some() && reason != Some(Reason::RecordWrong) => {
             let name = damaged_replica.map_or("", |replica| replica.name.as_str());
-            format!("`sdm replica show {name}` names the newest sound point; the next sync repairs the replica")
+            format!("`sdm replica show {name}` names the newest sound point, and the ways to repair the others")
         }
         Some(Reason::Unreadable) if is_block => {
             "the data may be intact; check the paths to the LUN and the kernel log on the worker's host".to_owned()

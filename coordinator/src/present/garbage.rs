@@ -8,10 +8,11 @@ use super::seconds_until;
 use crate::deleters::deleter_exists;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::replicas::is_read_by_sync;
+use sdm_state::replicas::reading_replica;
 use sdm_state::shared_storage::block::release_hint;
 use sdm_state::tables::gc::garbage::Garbage;
 use sdm_state::tables::gc::plans::GcPlan;
+use sdm_state::tables::replicas::Replica;
 use std::collections::BTreeMap;
 
 pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
@@ -89,12 +90,8 @@ pub(crate) fn blocked_by(state: &State, garbage: &Garbage) -> String {
     if state.is_suspended() {
         return "the cluster was restored from a backup and is suspended (sdm backup reconcile)".to_owned();
     }
-    if let Some(replica) = &garbage.reader
-        && is_read_by_sync(state, garbage)
-    {
-        return format!(
-            "the sync of replica {replica} has yet to copy its changes from it (sdm replica show {replica})"
-        );
+    if let Some(Replica { name, .. }) = reading_replica(state, garbage) {
+        return format!("a sync of replica {name} has yet to copy its changes from it (sdm replica show {name})");
     }
     if let Some(worker) = blocking_worker(state, garbage) {
         return format!("{}; {}", cause(state, worker), release_hint(state, worker));

@@ -73,6 +73,7 @@ fn state_word(state: &State, row: &Replica) -> &'static str {
         None if replica_error(row).is_some() => "failed",
         None if is_overdue(state, row) => "overdue",
         None if row.points.is_empty() => "empty",
+        None if !coverage::omissions(state, row).is_empty() => "incomplete",
         None => "ok",
     }
 }
@@ -84,6 +85,7 @@ fn disk(state: &State, disk: &ReplicaDisk) -> v1::ReplicaDisk {
         SourceStatus::Source => "source",
         SourceStatus::Missing => "missing",
         SourceStatus::Dropped => "dropped",
+        SourceStatus::Retired => "retired",
     };
     v1::ReplicaDisk {
         source: disk.name.to_string(),
@@ -185,9 +187,9 @@ fn file(disk: &ReplicaDisk, volume: &Volume) -> v1::ReplicaFile {
     let (result, message) = match (&volume.illegal_mark, volume.check.as_ref().map(|check| &check.result)) {
         (Some(mark), _) => ("damaged", mark.reason.to_string()),
         (None, None) => ("unchecked", String::new()),
-        (None, Some(CheckResult::Sound)) => ("sound", String::new()),
+        (None, Some(CheckResult::Sound | CheckResult::Unnamed)) => ("sound", String::new()),
         (None, Some(CheckResult::Suspect(cause))) => ("suspect", cause.to_string()),
-        (None, Some(CheckResult::Damaged(cause))) => ("damaged", cause.to_string()),
+        (None, Some(CheckResult::Damaged(cause) | CheckResult::Absent(cause))) => ("damaged", cause.to_string()),
     };
     v1::ReplicaFile {
         disk: disk.name.to_string(),

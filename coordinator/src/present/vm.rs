@@ -1,9 +1,12 @@
 //! Converts VMs and their disks to API messages.
 
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::storage::stable_path;
 use sdm_proto::vm::Definition;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::replicas::vm_backups::Backup;
+use sdm_state::replicas::vm_backups::vm_backup;
 use sdm_state::runs;
 use sdm_state::runs::Condition;
 use sdm_state::runs::Medium;
@@ -95,6 +98,18 @@ fn defined(state: &State, row: &DefinedVm) -> v1::Vm {
 
 /// The VM for a list, whether it runs or is only defined.
 pub(crate) fn any_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
+    let (backup, backup_age_ms) = match vm_backup(state, id) {
+        None => ("", None),
+        Some(Backup::None) => ("none", None),
+        Some(Backup::Partial) => ("partial", None),
+        Some(Backup::Damaged) => ("damaged", None),
+        Some(Backup::Empty) => ("empty", None),
+        Some(Backup::Complete { unix_ms: point_ms }) => ("complete", Some(unix_ms().saturating_sub(point_ms))),
+    };
+    Some(v1::Vm { backup: backup.to_owned(), backup_age_ms, ..running_or_defined(state, id)? })
+}
+
+fn running_or_defined(state: &State, id: Uuid) -> Option<v1::Vm> {
     if let Some(run) = state.runs.get(&id) {
         return Some(vm(state, run));
     }

@@ -29,7 +29,8 @@ use sdm_state::tables::txn::Spec;
 use std::time::Duration;
 
 /// Findings that do not keep a guest from using the disk. QEMU repairs an image that was not closed.
-const HARMLESS: [Reason; 4] = [Reason::MetadataWrong, Reason::UnknownName, Reason::NotClosed, Reason::InUse];
+const HARMLESS: [Reason; 5] =
+    [Reason::MetadataWrong, Reason::UnknownName, Reason::StableNameMissing, Reason::NotClosed, Reason::InUse];
 
 /// How many findings a refusal names.
 const NAMED_MAX: usize = 8;

@@ -1,14 +1,15 @@
 //! Records what a check has found in the files of replicas, so that damage stays reported after the command has ended.
 
 use sdm_proto::feature_level::LEVEL_10;
-use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::volume_check::Status;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::holding_replica;
 use sdm_state::tables::catalog::Disk;
+use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::replicas::CheckResult;
 use std::collections::BTreeSet;
 
@@ -16,25 +17,46 @@ use crate::consensus::core::Core;
 use crate::present::findings::is_damage;
 use crate::request::call::Call;
 
-/// The volumes that the check has found damaged or sound. An unreadable file is not damaged, because it may be intact.
-fn results(disk: &Disk, findings: &[v1::DomainFinding], checks: &[v1::VolumeCheck]) -> Vec<(VolumeId, CheckResult)> {
-    let mut results = Vec::new();
-    for volume in &disk.volumes {
-        let id = volume.to_string();
-        let is_about_volume = |found: &&v1::DomainFinding| {
-            found.volume_id == id || (found.reason == Reason::PlacementMissing && found.disk == disk.name.as_str())
-        };
-        let mut own = findings.iter().filter(is_about_volume);
-        let damage = own.find(|found| is_damage(&found.reason) && found.reason != Reason::Unreadable);
-        let is_verified =
-            |check: &v1::VolumeCheck| check.volume_id == id && check.status() == v1::volume_check::Status::Verified;
-        if let Some(found) = damage {
-            results.push((*volume, CheckResult::Damaged(found.message.as_str().into())));
-        } else if checks.iter().any(is_verified) {
-            results.push((*volume, CheckResult::Sound));
-        }
+/// What the check has found in one volume. An unreadable file is not damaged, because it may be intact.
+fn result(
+    disk: &Disk,
+    volume: &Volume,
+    findings: &[v1::DomainFinding],
+    checks: &[v1::VolumeCheck],
+) -> Option<CheckResult> {
+    let id = volume.id.to_string();
+    let is_leaf = disk.volumes.last() == Some(&volume.id);
+    let of_disk =
+        |reason: Reason| findings.iter().find(|found| found.reason == reason && found.disk == disk.name.as_str());
+    // No verification reads the empty leaf, so nothing would end its mark when the directory returns.
+    if let Some(found) = of_disk(Reason::PlacementMissing) {
+        return (!is_leaf).then(|| CheckResult::Absent(found.message.as_str().into()));
     }
-    results
+    let mut own = findings.iter().filter(|found| found.volume_id == id && is_damage(&found.reason)).peekable();
+    let has_finding = own.peek().is_some();
+    if let Some(found) = own.find(|found| found.reason != Reason::Unreadable) {
+        let message = found.message.as_str().into();
+        let is_absent = found.reason == Reason::VolumeMissing;
+        return Some(if is_absent { CheckResult::Absent(message) } else { CheckResult::Damaged(message) });
+    }
+    let status = checks.iter().find(|check| check.volume_id == id)?.status();
+    let has_returned = volume.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Absent(_)));
+    if status != Status::Verified {
+        return (status == Status::NoChecksum && has_returned && !has_finding).then_some(CheckResult::Sound);
+    }
+    // One file is enough to make a sync restore the names, and the newest one is usually small.
+    let is_top = disk.volumes.iter().rev().nth(1) == Some(&volume.id);
+    Some(if is_top && of_disk(Reason::StableNameMissing).is_some() { CheckResult::Unnamed } else { CheckResult::Sound })
+}
+
+/// The result that the cluster's feature level can record.
+fn at_level(state: &State, result: CheckResult) -> CheckResult {
+    match result {
+        _ if result.level() <= state.meta.feature_level => result,
+        CheckResult::Absent(message) => CheckResult::Damaged(message),
+        CheckResult::Unnamed => CheckResult::Sound,
+        CheckResult::Sound | CheckResult::Suspect(_) | CheckResult::Damaged(_) => result,
+    }
 }
 
 /// `before` is the state with which the worker has compared the storage. After a failure, the next check records again.
@@ -46,7 +68,8 @@ pub(crate) async fn record(core: &Core, before: &State, findings: &[v1::DomainFi
         findings.iter().map(|found| &found.disk).chain(checks.iter().map(|check| &check.disk)).collect();
     for name in names {
         let Some(disk) = name.parse().ok().and_then(|name| before.disk_named(&name)) else { continue };
-        let files = results(disk, findings, checks);
+        let found = |volume: &Volume| Some((volume.id, at_level(before, result(disk, volume, findings, checks)?)));
+        let files: Vec<_> = before.chain(disk.id).filter_map(found).collect();
         if files.is_empty() || holding_replica(before, disk.id).is_none() {
             continue;
         }

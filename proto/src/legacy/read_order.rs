@@ -143,6 +143,8 @@ impl Reader<'_> {
                 attempt,
             }),
             WireOrder::MergeInPlace(order) => Order::MergeInPlace(MergeInPlace {
+                frees_merged: false,
+                offers_freeing: false,
                 domain: self.root(&order.domain)?,
                 placement: read_id(&order.placement_id, "placement")?,
                 token: order.creator_token.clone(),
@@ -152,6 +154,7 @@ impl Reader<'_> {
                 attempt,
             }),
             WireOrder::HashVolume(order) => Order::HashVolume(HashVolume {
+                restored_names: None,
                 at: LocalPlacement {
                     token: order.creator_token.clone(),
                     ..self.at(&order.domain, &order.placement_id)?

@@ -121,11 +121,14 @@ fn placement_orders() -> Vec<Order> {
         Order::BuildChain(BuildChain { source: None, ..build() }),
         Order::ResizeVolume(resize()),
         Order::HashVolume(HashVolume {
+            restored_names: None,
             at: LocalPlacement { token: token.clone(), ..source() },
             volume: chain()[0],
             digest_only: false,
         }),
         Order::MergeInPlace(MergeInPlace {
+            frees_merged: false,
+            offers_freeing: false,
             domain: domain.clone(),
             placement: at,
             token: token.clone(),

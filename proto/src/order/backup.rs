@@ -1,12 +1,15 @@
 //! What orders say about backups: the changes that become a new layer, the header of an increment, and the manifest of
 //! a replica. docs/reference/replica-formats.md specifies the two formats.
 
+use crate::human::hex;
+use crate::ids::DiskId;
 use crate::vm::Firmware;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
+use super::CatalogVolume;
 use super::FileHash;
 use super::SourceChain;
 use super::VolumeFormat;
@@ -31,6 +34,19 @@ pub struct Changes {
     #[serde(rename = "beneath")]
     pub base_layers: usize,
     /// Whether both sides are read. With `base_layers`, a difference that no volume above those holds is refused.
+    pub compares: bool,
+    /// A worker that does not know this field must copy correctly too, so the two fields above then ask for a comparison.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier: Option<EarlierChanges>,
+}
+
+/// Changes that the syncs of another replica have committed into the anchor, and that only its old leaves still show.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlierChanges {
+    /// Each leaf with its placement in the source's domain, oldest first. They are read between the anchor and its child.
+    pub leaves: Vec<(Uuid, CatalogVolume)>,
+    /// These replace the fields of [`Changes`].
+    pub base_layers: usize,
     pub compares: bool,
 }
 
@@ -91,6 +107,21 @@ pub struct Manifest {
     /// Whether the files also have names below [`STABLE_DIRECTORY`].
     #[serde(default)]
     pub has_stable_names: bool,
+    /// Whether a point without a `vm_file` has no VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_vm_files: bool,
+    /// The id that the source disk has in its cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_id: Option<DiskId>,
+    /// Only in an order: the text of each `vm_file`. The worker writes them beside the manifest, which they would make too large.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vm_files: Vec<String>,
+}
+
+/// The name of a file with this JSON of a [`ManifestVm`]. A reader verifies the file by its name.
+#[must_use]
+pub fn vm_file_name(text: &[u8]) -> String {
+    format!("{}.vm.json", hex(&blake3::hash(text).as_bytes()[..16]))
 }
 
 /// What a restored disk gets from its source, apart from the data and the format.
@@ -126,6 +157,9 @@ pub struct ManifestPoint {
     /// The source disks that it lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<Name>,
+    /// The name of the file that has the point's [`ManifestVm`], beside the manifest that has stable names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vm_file: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,4 +173,13 @@ pub struct ManifestFile {
     /// The file's name beside this manifest, if that is not `file`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+}
+
+/// The bytes of a digest that a stable name has. They only tell the versions of one volume apart.
+const NAME_DIGEST_BYTES: usize = 8;
+
+/// The name of a volume's file in the directory of a replica's disk.
+#[must_use]
+pub fn stable_file_name(volume: &impl std::fmt::Display, digest: &FileHash) -> String {
+    format!("{volume}.{}.qcow2", hex(&digest.0[..NAME_DIGEST_BYTES]))
 }

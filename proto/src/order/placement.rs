@@ -99,6 +99,13 @@ impl BuildChain {
             .find_map(|layer| if let LayerSource::Changes(changes) = layer { Some(&**changes) } else { None })
     }
 
+    /// The domain and the placement of each old leaf that the order reads.
+    pub fn leaf_placements(&self) -> Vec<(Uuid, Uuid)> {
+        let Some(changes) = self.changes() else { return Vec::new() };
+        let leaves = changes.earlier.iter().flat_map(|earlier| &earlier.leaves);
+        leaves.map(|(placement, _)| (changes.source.at.domain.domain, *placement)).collect()
+    }
+
     /// Whether the order ends the commit of a stopped disk's leaf, so that a lower layer of the source becomes the leaf.
     pub fn drops_leaf(&self) -> bool {
         let Some([.., parent, _leaf]) = self.source.as_ref().map(|source| &source.volumes[..]) else { return false };
@@ -126,6 +133,9 @@ pub struct HashVolume {
     pub volume: CatalogVolume,
     /// See [`super::Verification`].
     pub digest_only: bool,
+    /// If set, the placement of a replica then gets its missing stable names again, and the VM files with these texts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_names: Option<Vec<String>>,
 }
 
 /// A published placement in a domain that this host reaches, and the chain in it.
@@ -197,6 +207,12 @@ pub struct MergeInPlace {
     pub volumes: Vec<CatalogVolume>,
     /// Writes nothing, and only syncs what earlier attempts on this host wrote.
     pub settle_only: bool,
+    /// The volume that is merged away is no snapshot, so each of its clusters is freed as soon as its child hides it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub frees_merged: bool,
+    /// A merge that does not fit is refused with `MERGE_MUST_FREE` if `frees_merged` would work.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub offers_freeing: bool,
     /// Token of the attempt. Tests that observe the storage use it to tell attempts apart.
     pub attempt: String,
 }

@@ -14,6 +14,9 @@ pub struct Vm {
     pub disks: Vec<VmDisk>,
     /// The device names of all other disks.
     pub other_devices: Vec<String>,
+    /// Those of the other disks that the guest writes.
+    #[serde(default)]
+    pub foreign_devices: Vec<String>,
     /// The volumes for which QEMU holds a sanlock lease while the guest runs. `qcow2` is not set.
     pub leases: Vec<StableVolume>,
     /// Whether it has a channel for the guest agent.

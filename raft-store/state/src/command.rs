@@ -331,11 +331,12 @@ impl Command {
                 LEVEL_11
             }
             Self::AdvanceTask { .. } | Self::BeginUpload { .. } | Self::RenewTask { .. } => LEVEL_11,
-            Self::Run { request: RunRequest::ReportQemu { .. }, .. } => LEVEL_11,
+            Self::Run { request: RunRequest::ReportQemu { .. } | RunRequest::ReportDevices { .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { halt: Some(Halt::NeedsRestart), .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,
             Self::Run { request: RunRequest::ReportChain(_) | RunRequest::ReportReserve(_), .. } => LEVEL_9,
-            Self::RecordChecks { .. } | Self::BeginMerge { .. } | Self::ReportJobSlots { .. } => LEVEL_10,
+            Self::RecordChecks { files, .. } => files.iter().map(|(_, result)| result.level()).fold(LEVEL_10, u32::max),
+            Self::BeginMerge { .. } | Self::ReportJobSlots { .. } => LEVEL_10,
             Self::ReconcileAccepted { .. } | Self::ReportOutdated { .. } => LEVEL_10,
             Self::Reconcile(Reconcile::Forget { .. }) => LEVEL_10,
             Self::Certificates(change) if change.needs_level_11() => LEVEL_11,

@@ -262,6 +262,7 @@ fn class(code: Reason) -> Class {
         | Reason::LibvirtRefused
         | Reason::LibvirtTooOld
         | Reason::NoEmptyDrive
+        | Reason::MergeMustFree
         | Reason::ReplicaDiverged
         | Reason::WrittenSinceBase
         | Reason::HashMismatch => Class::Precondition,

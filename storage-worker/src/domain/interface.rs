@@ -95,6 +95,16 @@ pub trait Domain: Send + Sync {
         Ok(())
     }
 
+    /// Does what `withdraw_file` does, and also removes the file's point from the manifest.
+    async fn withdraw_point(&self, _placement: Uuid, _volume: Uuid) -> Result<(), DomainError> {
+        Ok(())
+    }
+
+    /// Durably adds the stable names that a replica's placement lacks.
+    async fn restore_stable_names(&self, _placement: Uuid, _vms: &[String]) -> Result<(), DomainError> {
+        Ok(())
+    }
+
     /// Whether a QEMU writes the volume. In a block domain, one on this host that only reads it counts too.
     async fn is_written(&self, placement: Uuid, volume: Uuid) -> Result<bool, DomainError> {
         let file = match self.open_volume(placement, volume).await {

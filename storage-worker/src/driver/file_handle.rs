@@ -207,12 +207,12 @@ impl DomainFile for FileHandle {
         }
     }
 
-    fn punch_hole(&self, range: Range<u64>) -> Result<(), StorageError> {
+    fn punch_hole(&self, range: Range<u64>) -> Result<bool, StorageError> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let length = range.end - range.start;
         match self.call("storage.fallocate", || rustix::fs::fallocate(&self.buffered, flags, range.start, length)) {
-            Err(error) if cannot_allocate(&error) => Ok(()),
-            answer => answer,
+            Err(error) if cannot_allocate(&error) => Ok(false),
+            answer => answer.map(|()| true),
         }
     }
 

@@ -186,9 +186,9 @@ pub trait DomainFile: Any + Send + Sync {
     /// Reserves blocks within the file's size. Does nothing if the storage cannot.
     fn allocate(&self, range: Range<u64>) -> Result<(), StorageError>;
 
-    /// Frees the blocks of a range, which then reads as zeros. Does nothing if the storage cannot.
-    fn punch_hole(&self, _range: Range<u64>) -> Result<(), StorageError> {
-        Ok(())
+    /// Frees the blocks of a range, which then reads as zeros. Returns `false`, having done nothing, if the storage cannot.
+    fn punch_hole(&self, _range: Range<u64>) -> Result<bool, StorageError> {
+        Ok(false)
     }
 
     /// Extends the file to at least the end of `range` and reserves its blocks. Never truncates, however late the call

@@ -308,7 +308,7 @@ impl<F: DomainFile> DomainFile for Throttled<F> {
         self.inner.allocate(range)
     }
 
-    fn punch_hole(&self, range: Range<u64>) -> Result<(), StorageError> {
+    fn punch_hole(&self, range: Range<u64>) -> Result<bool, StorageError> {
         self.inner.punch_hole(range)
     }
 

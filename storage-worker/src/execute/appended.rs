@@ -21,6 +21,7 @@ use super::domains::Domains;
 use super::free_space::keep_free;
 use super::journal::Journal;
 use super::verify::verify_source;
+use super::volumes::layer_format;
 use super::volumes::open_volume;
 use super::volumes::read_chain;
 use crate::copy::CopyContext;
@@ -29,7 +30,10 @@ use crate::copy::receive_file;
 use crate::copy::verify_file;
 use crate::driver::DomainFile;
 use crate::flatten::Baseline;
+use crate::flatten::Chain;
+use crate::flatten::ChainBuilder;
 use crate::flatten::flatten_to_qcow2;
+use crate::order::CancelFlag;
 use crate::order::Chunk;
 use crate::order::SourceChain;
 use crate::order::VolumeReport;
@@ -41,7 +45,7 @@ use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Map;
 use crate::volume::qcow2::Mapped;
 
-/// Opens the volumes of the other disk, and locks out writers.
+/// Opens the volumes of the other disk, and after them its old leaves, and locks out writers.
 pub(super) async fn open_changed(
     domains: Domains<'_>,
     changes: &Changes,
@@ -52,7 +56,41 @@ pub(super) async fn open_changed(
     for known in volumes {
         files.push(open_volume(&*domain, at.placement, known.volume).await?);
     }
+    for (placement, known) in changes.earlier.iter().flat_map(|earlier| &earlier.leaves) {
+        domain.require_placement(*placement, "").await?;
+        files.push(open_volume(&*domain, *placement, known.volume).await?);
+    }
     Ok(files)
+}
+
+/// The other disk's chain, with the old leaves above its anchor. The first `lower_layers` stay below the result.
+fn read_changed(
+    changes: &Changes,
+    files: &[Arc<dyn DomainFile>],
+    lower_layers: usize,
+    cancel: &CancelFlag,
+) -> Result<Chain, OrderError> {
+    let volumes = &changes.source.volumes;
+    let mut builder = ChainBuilder::default();
+    let mut below = None::<String>;
+    for (position, (known, file)) in volumes.iter().zip(files).enumerate() {
+        builder.read_only_layer(file.clone(), layer_format(known.format, below.as_deref()), cancel)?;
+        builder.expect_digest(if position >= lower_layers { known.recorded.digest } else { None });
+        below = Some(known.volume.to_string());
+        let Some(earlier) = changes.earlier.as_ref().filter(|earlier| earlier.base_layers == position + 1) else {
+            continue;
+        };
+        for ((_, leaf), file) in earlier.leaves.iter().zip(files.iter().skip(volumes.len())) {
+            // A merge can have given the anchor another id than the one in the leaf's header.
+            let backing = leaf.parent.map(|parent| parent.to_string());
+            builder.read_only_layer(file.clone(), layer_format(leaf.format, backing.as_deref()), cancel)?;
+            builder.extend_to_parent();
+        }
+    }
+    if builder.len() != files.len() {
+        return Err(invalid("the old leaves have no anchor in the chain"));
+    }
+    Ok(builder.finish(lower_layers))
 }
 
 impl ChainBuild<'_> {
@@ -77,14 +115,18 @@ impl ChainBuild<'_> {
                 checked => checked?,
             }
         }
-        let lower_layers = if changes.compares { 0 } else { changes.base_layers };
+        let (base_layers, compares) = match &changes.earlier {
+            Some(earlier) => (earlier.base_layers, earlier.compares),
+            None => (changes.base_layers, changes.compares),
+        };
+        let lower_layers = if compares { 0 } else { base_layers };
         let volumes = changes.source.volumes.iter().zip(self.changed.iter().cloned());
-        let mut chain = read_chain(volumes.clone(), lower_layers, cancel)?;
+        let mut chain = read_changed(changes, self.changed, lower_layers, cancel)?;
         chain.blake3 = !spec.verification.digest_only;
         // A backup must not share blocks with its source.
         chain.may_share_blocks = false;
-        if changes.compares {
-            chain.baseline = Some(Box::new(self.read_baseline(index, changes)?));
+        if compares {
+            chain.baseline = Some(Box::new(self.read_baseline(index, base_layers)?));
         }
         let virtual_bytes = chain.virtual_bytes().max(spec.virtual_bytes.unwrap_or(0)).next_multiple_of(512);
         require_size(virtual_bytes)?;
@@ -114,7 +156,7 @@ impl ChainBuild<'_> {
     }
 
     /// Reads the chain below the layer at `index`, with which the other disk is compared.
-    fn read_baseline(&self, index: usize, changes: &Changes) -> Result<Baseline, OrderError> {
+    fn read_baseline(&self, index: usize, anchor_layers: usize) -> Result<Baseline, OrderError> {
         let sources = self.sources()?;
         let mut kept = Vec::new();
         for layer in sources.chain.volumes.iter().take(index) {
@@ -122,7 +164,7 @@ impl ChainBuild<'_> {
             kept.push((known, open.file.clone()));
         }
         let chain = read_chain(kept, 0, &self.context.cancel)?;
-        Ok(Baseline { chain, anchor_layers: changes.base_layers })
+        Ok(Baseline { chain, anchor_layers })
     }
 
     /// Refuses a disk that no longer has the data of `base`. Its leaf must be empty, or be that base.

@@ -1,11 +1,13 @@
 //! Merges a layer into its child in place, and changes the child's backing file when the placement is rebuilt without
 //! the merged layer.
 
+use std::sync::Arc;
 use uuid::Uuid;
 
 use super::build::ProgressTracker;
 use super::classify_error::OrderError;
 use super::classify_error::invalid;
+use super::classify_error::refused;
 use super::domains::Domains;
 use super::properties::merged_bitmaps;
 use super::repair::repair_if_dirty;
@@ -23,9 +25,11 @@ use crate::domain::Domain;
 use crate::domain::DomainError;
 use crate::driver::DomainFile;
 use crate::flatten::ChainBuilder;
+use crate::flatten::FlattenError;
 use crate::merge::MergeContext;
 use crate::merge::check_pull;
 use crate::merge::pull;
+use crate::merge::pull_and_free;
 use crate::order::BuildChain;
 use crate::order::CatalogVolume;
 use crate::order::MergeInPlace;
@@ -96,7 +100,7 @@ pub(crate) async fn merge_in_place(
     let above = mark.volumes.iter().map(|report| report.volume).skip_while(|id| *id != child.volume).skip(1);
     let above: Vec<_> =
         above.map(|volume| CatalogVolume { volume, format: VolumeFormat::Qcow2, ..Default::default() }).collect();
-    let merged = merge_into(&*domain, order.placement, (lower, gone), (child, &*file), &above, context).await;
+    let merged = merge_into(&*domain, order, (lower, gone), (child, &*file), &above, context).await;
     if merged.is_err() {
         // No write may reach the storage after the error has been reported.
         settle(&*file)?;
@@ -142,12 +146,13 @@ fn has_backing(file: &dyn DomainFile, parent: Option<&CatalogVolume>) -> Result<
 
 async fn merge_into(
     domain: &dyn Domain,
-    placement: Uuid,
+    order: &MergeInPlace,
     (lower, gone): (&[CatalogVolume], &CatalogVolume),
     (known_child, child): (&CatalogVolume, &dyn DomainFile),
     above: &[CatalogVolume],
     context: &OrderContext,
 ) -> Result<(), OrderError> {
+    let placement = order.placement;
     let mut builder = ChainBuilder::default();
     let mut below = None::<String>;
     let mut files = Vec::new();
@@ -177,14 +182,44 @@ async fn merge_into(
     let free_bytes = domain.space().await.map_err(DomainError::Storage)?.free_bytes;
     let context = MergeContext { progress: &progress, cancel: &context.cancel, free_bytes };
     let backing = gone.volume.to_string();
+    let freed = if order.frees_merged { open_to_free(domain, placement, gone.volume).await? } else { None };
     if !domain.manifest_files(placement).await?.is_empty() {
-        chain = check_pull(chain, child, &backing, context)?;
+        if freed.is_none() {
+            chain = match check_pull(chain, child, &backing, context) {
+                Err(error @ FlattenError::NoRoom { .. })
+                    if order.offers_freeing && open_to_free(domain, placement, gone.volume).await?.is_some() =>
+                {
+                    return Err(refused(Reason::MergeMustFree, error.to_string(), "add space to the domain"));
+                }
+                checked => checked?,
+            };
+        }
         domain.withdraw_file(placement, known_child.volume).await?;
         require_single_user(domain, child, known_child.volume, INSTEAD)?;
     }
-    pull(chain, child, &*reader, &backing, context)?;
+    match freed {
+        Some(freed) => {
+            domain.withdraw_point(placement, gone.volume).await?;
+            require_single_user(domain, &*freed, gone.volume, INSTEAD)?;
+            pull_and_free(chain, (&*freed, child), &*reader, &backing, context)?;
+        }
+        None => pull(chain, child, &*reader, &backing, context)?,
+    }
     // The united bitmaps are also right while the parent is still there, so the merge can be aborted or repeated.
     bitmaps.store(child, Backing::Named(&backing), context.cancel).map_err(in_place_error)
+}
+
+/// Opens the merged volume for freeing its clusters. `None` if the storage cannot do that, or another file name needs them.
+async fn open_to_free(
+    domain: &dyn Domain,
+    placement: Uuid,
+    volume: Uuid,
+) -> Result<Option<Arc<dyn DomainFile>>, OrderError> {
+    let file = domain.change_volume(placement, volume).await?;
+    let own_names = 1 + u64::from(domain.has_stable_name(placement, volume).await?);
+    let end = file.stat()?.bytes;
+    let can_free = domain.count_users(&*file)? <= own_names && file.punch_hole(end..end + 1)?;
+    Ok(can_free.then_some(file))
 }
 
 fn report(file: &dyn DomainFile, volume: Uuid) -> Result<PlacementReport, OrderError> {

@@ -66,7 +66,7 @@ pub(crate) async fn hash_volume(
     order: &HashVolume,
     context: &OrderContext,
 ) -> Result<PlacementReport, OrderError> {
-    let HashVolume { at, volume: known, digest_only } = order;
+    let HashVolume { at, volume: known, digest_only, restored_names } = order;
     let domain = domains.open_with(&at.domain, at.placement, &at.token).await?;
     let file = open_volume(&*domain, at.placement, known.volume).await?;
     let stat = file.stat()?;
@@ -81,6 +81,12 @@ pub(crate) async fn hash_volume(
     };
     let progress = ProgressTracker::new(context, stat.bytes).progress();
     let checksums = verify_volume(&file, known, *digest_only, domain.io_threads(), context, progress).await?;
+    if let Some(vms) = restored_names {
+        // The file is sound also if another one is missing. The next check reports the names again.
+        if let Err(error) = domain.restore_stable_names(at.placement, vms).await {
+            tracing::warn!(placement = %at.placement, %error, "cannot restore the stable names of a replica's files");
+        }
+    }
     let sizes = sizes_report(known.volume, stat.bytes, stat.allocated_bytes, virtual_bytes);
     Ok(PlacementReport { volumes: vec![VolumeReport { hash: checksums.blake3, digest: checksums.digest, ..sizes }] })
 }

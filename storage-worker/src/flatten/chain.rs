@@ -73,6 +73,8 @@ struct Layer {
     file: Arc<dyn DomainFile>,
     file_bytes: u64,
     virtual_bytes: u64,
+    /// The layer holds nothing from here on.
+    mapped_bytes: u64,
     mapping: Mapping,
 }
 
@@ -137,8 +139,15 @@ impl ChainBuilder {
             }
         };
         self.bytes.push(LayerBytes { file: file.clone(), file_bytes, digest: None, compression, cluster_bytes });
-        self.layers.push(Layer { file, file_bytes, virtual_bytes, mapping });
+        self.layers.push(Layer { file, file_bytes, virtual_bytes, mapped_bytes: virtual_bytes, mapping });
         Ok(())
+    }
+
+    /// Lets the lower layers show beyond the end of the layer that was added last. They have grown since it was their child.
+    pub fn extend_to_parent(&mut self) {
+        if let [.., parent, layer] = &mut self.layers[..] {
+            layer.virtual_bytes = layer.virtual_bytes.max(parent.virtual_bytes);
+        }
     }
 
     /// Has the flatten verify the file of the layer that was added last.
@@ -253,6 +262,10 @@ impl Chain {
 
 impl Layer {
     fn run_at(&mut self, number: usize, offset: u64, limit: u64) -> Result<(Content, u64), FlattenError> {
+        if offset >= self.mapped_bytes {
+            return Ok((Content::Unallocated, limit));
+        }
+        let limit = limit.min(self.mapped_bytes - offset);
         match &mut self.mapping {
             Mapping::Raw { known_from, run } => {
                 let is_known = offset >= *known_from && run.as_ref().is_none_or(|run| offset < run.end);

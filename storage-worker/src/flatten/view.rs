@@ -32,6 +32,16 @@ impl Chain {
         Ok((kind, range.start..range.start + length.max(1)))
     }
 
+    /// The length of the run from `offset`, up to `limit`, and where a flattened layer's file has it as plain data.
+    pub(crate) fn stored_run(&mut self, offset: u64, limit: u64) -> Result<(Option<u64>, u64), FlattenError> {
+        let (content, length) = self.content_at(offset, limit)?;
+        let stored = match content {
+            Content::Data { offset, .. } => Some(offset),
+            Content::Unallocated | Content::Zero | Content::Compressed { .. } => None,
+        };
+        Ok((stored, length.max(1)))
+    }
+
     /// Classifies a range that is written as one. If layers with smaller clusters hold only part of it, the entire
     /// range is written, filled from the lower layers.
     pub(crate) fn cluster(&mut self, range: Range<u64>) -> Result<ClusterKind, FlattenError> {

@@ -175,7 +175,7 @@ impl<'c> Commit<'c> {
     }
 
     fn free_blocks(&self, range: Range<u64>) -> Result<(), StorageError> {
-        if self.preallocated { Ok(()) } else { self.lower.punch_hole(range) }
+        if self.preallocated { Ok(()) } else { self.lower.punch_hole(range).map(drop) }
     }
 
     /// An upper bound for the new clusters: data and missing L2 tables. Refuses clusters that cannot be replaced.

@@ -17,3 +17,4 @@ pub(crate) use commit::Commit;
 pub use pull::MergeContext;
 pub use pull::check_pull;
 pub use pull::pull;
+pub use pull::pull_and_free;

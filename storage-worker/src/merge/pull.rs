@@ -12,6 +12,7 @@ use crate::order::CancelFlag;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::ClusterAllocator;
 use crate::volume::qcow2::Qcow2Error;
+use std::ops::Range;
 
 /// The data limit for a batch. A power failure leaks at most this much.
 pub(super) const BATCH_BYTES: u64 = 32 << 20;
@@ -49,6 +50,16 @@ struct Pull<'m, 'f> {
     batch_bytes: u64,
     /// Entries in the current batch, including zero entries.
     batch_entries: u64,
+    batch_bytes_max: u64,
+    freeing: Option<Freeing<'f>>,
+}
+
+/// Frees the clusters of the merged layer's file as soon as the child hides them.
+struct Freeing<'f> {
+    merged: &'f dyn DomainFile,
+    child: &'f dyn DomainFile,
+    /// The guest address up to which the child holds all that the merged layer had.
+    done: u64,
 }
 
 /// Copies into `child` the clusters that only the flattened layer of `chain` holds. It can be restarted. `reader` is
@@ -69,8 +80,37 @@ pub fn pull(
     if clusters > 0 {
         pull.allocator.make_room(clusters).map_err(|error| pull.failed(error))?;
     }
+    finish(pull, child, backing)
+}
+
+/// Does what [`pull`] does, and needs almost no free space: it frees each cluster of `merged`, the flattened layer's file,
+/// that the child hides. That layer alone shows wrong data afterwards.
+///
+/// # Errors
+/// Those of `pull`. The child's guest data is unchanged in every case.
+pub fn pull_and_free(
+    chain: Chain,
+    (merged, child): (&dyn DomainFile, &dyn DomainFile),
+    reader: &dyn DomainFile,
+    backing: &str,
+    context: MergeContext<'_>,
+) -> Result<(), FlattenError> {
+    let mut pull = Pull::open(chain, child, reader, backing, context)?;
+    pull.freeing = Some(Freeing { merged, child, done: 0 });
+    let freed_bytes = pull.free_hidden(0..pull.allocator.virtual_bytes())?;
+    // A batch is freed only when its copy is durable. The other half is for the child's tables.
+    pull.batch_bytes_max = pull.batch_bytes_max.min(context.free_bytes.saturating_add(freed_bytes) / 2).max(1);
+    let clusters = pull.count_missing(Zeros::Taken)?;
+    if clusters > 0 {
+        pull.allocator.make_room(clusters).map_err(|error| pull.failed(error))?;
+    }
+    finish(pull, child, backing)
+}
+
+/// Copies the clusters, and verifies that none is left.
+fn finish(mut pull: Pull<'_, '_>, child: &dyn DomainFile, backing: &str) -> Result<(), FlattenError> {
     pull.all()?;
-    let Pull { chain, allocator, .. } = pull;
+    let Pull { chain, allocator, reader, context, .. } = pull;
     allocator.finish().map_err(|error| FlattenError::of_layer(child.entry(), error))?;
     // Check the tables again from the start. No cluster may be missing now.
     let mut again = Pull::open(chain, child, reader, backing, context)?;
@@ -118,7 +158,18 @@ impl<'m, 'f> Pull<'m, 'f> {
             let text = format!("the layer `{}` is smaller than its backing file", child.entry());
             return Err(FlattenError::Order(text));
         }
-        Ok(Self { chain, allocator, reader, context, written: Vec::new(), batch_bytes: 0, batch_entries: 0 })
+        let batch_bytes_max = BATCH_BYTES.min(BATCH_CLUSTERS * allocator.cluster_bytes());
+        Ok(Self {
+            chain,
+            allocator,
+            reader,
+            context,
+            written: Vec::new(),
+            batch_bytes: 0,
+            batch_entries: 0,
+            batch_bytes_max,
+            freeing: None,
+        })
     }
 
     /// Returns how many new clusters the merge needs at most, if they fit.
@@ -154,7 +205,7 @@ impl<'m, 'f> Pull<'m, 'f> {
                 continue;
             }
             let end = (at + cluster).min(bytes);
-            if !self.allocator.holds(at).map_err(|error| self.failed(error))? {
+            if !self.holds(at)? {
                 let kind = self.chain.cluster(at..end)?;
                 if kind != ClusterKind::Unallocated {
                     return Ok(Some((at, kind)));
@@ -224,15 +275,60 @@ impl<'m, 'f> Pull<'m, 'f> {
                 self.written.push(Written { offset, hash: blake3::hash(&buffer) });
                 self.batch_bytes += cluster;
             }
-            let is_full = self.batch_bytes >= BATCH_BYTES.min(BATCH_CLUSTERS * cluster);
-            if is_full || self.batch_entries >= BATCH_ENTRIES {
+            if self.batch_bytes >= self.batch_bytes_max || self.batch_entries >= BATCH_ENTRIES {
                 self.enter_batch()?;
+                self.free_copied(at.min(bytes))?;
                 (self.context.progress)(at.min(bytes), bytes);
             }
         }
         self.enter_batch()?;
+        self.free_copied(bytes)?;
         (self.context.progress)(bytes, bytes);
         Ok(())
+    }
+
+    fn free_copied(&mut self, end: u64) -> Result<(), FlattenError> {
+        let Some(freeing) = &mut self.freeing else { return Ok(()) };
+        let start = std::mem::replace(&mut freeing.done, end);
+        self.free_hidden(start..end).map(drop)
+    }
+
+    /// Frees the merged layer's data at the guest addresses that the child holds. Returns the freed bytes.
+    fn free_hidden(&mut self, range: Range<u64>) -> Result<u64, FlattenError> {
+        let Some(Freeing { merged, child, .. }) = self.freeing else { return Ok(0) };
+        // After a power failure, the child must still hide every hole.
+        child.sync().map_err(CopyError::Target)?;
+        let cluster = self.allocator.cluster_bytes();
+        let mut freed_bytes = 0;
+        let mut at = range.start;
+        while at < range.end {
+            if self.context.cancel.is_set() {
+                return Err(CopyError::Cancelled.into());
+            }
+            let (stored, length) = self.chain.stored_run(at, range.end - at)?;
+            let Some(offset) = stored else {
+                at += length;
+                continue;
+            };
+            let is_hidden = self.holds(at)?;
+            let mut end = (at + 1).next_multiple_of(cluster);
+            while end < at + length && self.holds(end)? == is_hidden {
+                end += cluster;
+            }
+            let bytes = length.min(end - at);
+            if is_hidden && merged.punch_hole(offset..offset + bytes).map_err(CopyError::Target)? {
+                freed_bytes += bytes;
+            }
+            at += bytes;
+            (self.context.progress)(range.start, self.allocator.virtual_bytes());
+        }
+        // A journaling file system reuses the blocks only after its next commit.
+        merged.sync().map_err(CopyError::Target)?;
+        Ok(freed_bytes)
+    }
+
+    fn holds(&mut self, guest: u64) -> Result<bool, FlattenError> {
+        self.allocator.holds(guest).map_err(|error| self.failed(error))
     }
 
     /// Syncs the batch, verifies it by reading it back, and then links it into the tables.

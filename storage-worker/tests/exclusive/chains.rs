@@ -94,6 +94,8 @@ pub fn fresh(domain: &DomainRoot, layers: &[Layer], bytes: u64) -> Order {
 
 pub fn merge(domain: &DomainRoot, layers: &[Layer]) -> MergeInPlace {
     MergeInPlace {
+        frees_merged: false,
+        offers_freeing: false,
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0001),
         token: "1-1-0".to_owned(),

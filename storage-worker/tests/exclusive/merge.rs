@@ -126,7 +126,8 @@ async fn merge_preserves_guest_content_for_any_layers() {
         plant(&first, layers, &mut random);
         let before = seen(&first, 3);
         for _ in 0..2 {
-            let Done::Merged(report) = done(execute(Order::MergeInPlace(merge(&domain, layers))).await) else {
+            let order = MergeInPlace { frees_merged: round % 2 == 1, ..merge(&domain, layers) };
+            let Done::Merged(report) = done(execute(Order::MergeInPlace(order)).await) else {
                 panic!("round {round}: not merged")
             };
             assert_eq!(report.volumes[0].virtual_bytes, SIZE, "round {round}");

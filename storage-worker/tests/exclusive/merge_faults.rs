@@ -37,6 +37,7 @@ use sdm_storage_worker::execute::run_on;
 use sdm_storage_worker::hypervisor::StableVolume;
 use sdm_storage_worker::order::CancelFlag;
 use sdm_storage_worker::order::Done;
+use sdm_storage_worker::order::MergeInPlace;
 use sdm_storage_worker::order::NewPlacement;
 use sdm_storage_worker::order::Order;
 use sdm_storage_worker::order::OrderContext;
@@ -81,6 +82,15 @@ fn sound_over(bytes: &[u8], parent: u128) -> bool {
 
 #[tokio::test]
 async fn power_cut_in_first_phase_preserves_content_and_resumes() {
+    cut_power_while_copying_up(false).await;
+}
+
+#[tokio::test]
+async fn power_cut_while_the_merged_layer_is_freed_preserves_content() {
+    cut_power_while_copying_up(true).await;
+}
+
+async fn cut_power_while_copying_up(frees_merged: bool) {
     let _alone = ALONE.lock().await;
     if !has_qemu_img("a_power_cut_at_any_call_of_the_first_half") {
         return;
@@ -89,11 +99,12 @@ async fn power_cut_in_first_phase_preserves_content_and_resumes() {
     let (storage, domain) = stage(&files, layers).await;
     let whole = flattened(&storage, &domain, 1, layers, 8).await;
     assert!(whole.chunks(512).any(|sector| sector[0] == 4), "the compressed cluster shows");
-    let order = || Order::MergeInPlace(merge(&domain, layers));
+    let order = || Order::MergeInPlace(MergeInPlace { frees_merged, ..merge(&domain, layers) });
     let before = storage.calls();
     done(run_on(&storage, order(), OrderContext::silent()).await);
     let calls = storage.calls() - before;
     assert!(calls > 600, "{calls}");
+    assert_eq!(file_of(&storage, &domain, 1, 2).await != files[1].1, frees_merged);
     let table_moved = file_of(&storage, &domain, 1, 3).await[48..56] != files[2].1[48..56];
     assert!(table_moved, "the refcount table had to grow");
     let mut gone_on = 0;

@@ -553,6 +553,20 @@ impl DomainFile for SimulatedFile {
         })
     }
 
+    /// The pages keep their space, so that a power cut can make any of them durable.
+    fn punch_hole(&self, range: Range<u64>) -> Result<bool, StorageError> {
+        self.call("punch", |state| {
+            let content = state.tree.content(self.node)?;
+            let (page_bytes, end) = (PAGE_BYTES as u64, range.end.min(content.bytes));
+            let starts = content.pages.keys().map(|page| page * page_bytes);
+            let parts: Vec<_> = starts.map(|start| start.max(range.start)..end.min(start + page_bytes)).collect();
+            for part in parts.into_iter().filter(|part| !part.is_empty()) {
+                state.tree.write(self.node, &vec![0; (part.end - part.start) as usize], part.start)?;
+            }
+            Ok(true)
+        })
+    }
+
     fn extend_to(&self, bytes: u64) -> Result<(), StorageError> {
         self.call("truncate", |state| {
             let content = state.tree.content_mut(self.node)?;

@@ -118,7 +118,8 @@ pub(super) fn tone(state: &str) -> &'static str {
         "running" | "deleting" | "arriving" | "leaving" | "leader" | "locked" | "attached" | "migrating"
         | "syncing" | "removing" | "info" => "busy",
         "warn" | "paused" | "frozen" | "draining" | "maintenance" | "stale" | "unassigned" | "low space"
-        | "unknown" | "blocked" | "unmapped" | "overdue" | "interrupted" | "overcommitted" | "behind" => "warn",
+        | "unknown" | "blocked" | "unmapped" | "overdue" | "incomplete" | "interrupted" | "overcommitted"
+        | "behind" => "warn",
         "error" | "lost" | "unreachable" | "aborted" | "refused" | "fencing" | "illegal" | "unfenced" | "failed"
         | "damaged" | "stalled" => "error",
         _ if state.starts_with("waiting") => "warn",

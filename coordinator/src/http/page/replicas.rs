@@ -14,6 +14,7 @@ use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::replicas::coverage::omissions;
 use sdm_state::replicas::health;
 use sdm_state::tables::replicas::Replica;
 
@@ -26,7 +27,7 @@ pub(super) fn list(context: &Context, window: Window) -> Markup {
     let mut replicas: Vec<_> = state.replicas.values().collect();
     replicas.sort_by_cached_key(|row| {
         let has_failed = present::is_overdue(state, row) || present::replica_error(row).is_some();
-        (!health::is_damaged(state, row), !has_failed)
+        (!health::is_damaged(state, row), !has_failed, omissions(state, row).is_empty())
     });
     let body = html! { (replica_table(state, window.of(replicas))) (window.footer("replicas", state.replicas.len())) };
     card("replicas", "Replicas", html! {}, body)

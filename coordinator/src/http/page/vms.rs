@@ -27,7 +27,6 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::replicas::health::newest_sound_point;
 use sdm_state::replicas::replicas_of;
 use sdm_state::runs;
 use sdm_state::tables::cluster::workers::Worker;
@@ -74,15 +73,6 @@ pub(super) struct Totals {
     pub all: usize,
     pub running: usize,
     pub needing_attention: usize,
-}
-
-/// How well a disk is backed up, worst first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Backup {
-    NoReplica,
-    Damaged,
-    NoPoint,
-    Point { unix_ms: u64 },
 }
 
 fn entries(state: &State) -> impl Iterator<Item = Entry<'_>> {
@@ -172,25 +162,12 @@ fn writable_disks(vm: &v1::Vm) -> impl Iterator<Item = DiskId> {
     vm.disks.iter().filter(|disk| !disk.read_only).filter_map(|disk| disk.disk_id.parse().ok())
 }
 
-fn backup_of(state: &State, disk: DiskId) -> Backup {
-    let replicas = replicas_of(state, disk).filter(|replica| !replica.is_removed);
-    let backups = replicas.map(|replica| match newest_sound_point(state, replica) {
-        Some(point) => Backup::Point { unix_ms: point.unix_ms },
-        None if replica.points.is_empty() => Backup::NoPoint,
-        None => Backup::Damaged,
-    });
-    backups.max().unwrap_or(Backup::NoReplica)
-}
-
-/// A VM's backup is as good as that of its worst disk.
-fn backup_text(state: &State, vm: &v1::Vm) -> String {
-    let backups: BTreeSet<_> = writable_disks(vm).map(|disk| backup_of(state, disk)).collect();
-    match backups.first() {
-        Some(Backup::NoReplica) if backups.len() > 1 => "partial".to_owned(),
-        Some(Backup::NoReplica) | None => "none".to_owned(),
-        Some(Backup::Damaged) => "damaged".to_owned(),
-        Some(Backup::NoPoint) => "no point yet".to_owned(),
-        Some(Backup::Point { unix_ms: at_ms }) => clock_text(*at_ms, unix_ms()),
+fn backup_text(vm: &v1::Vm) -> String {
+    let now_ms = unix_ms();
+    match (vm.backup_age_ms, vm.backup.as_str()) {
+        (Some(age_ms), _) => clock_text(now_ms.saturating_sub(age_ms), now_ms),
+        (None, "empty") => "no point yet".to_owned(),
+        (None, word) => word.to_owned(),
     }
 }
 
@@ -219,7 +196,7 @@ fn vm_table(state: &State, ids: impl Iterator<Item = Uuid>) -> Markup {
             },
             html! { @if vm.cpus > 0 { (vm.cpus) } },
             html! { @if vm.memory_bytes > 0 { (bytes_text(vm.memory_bytes)) } },
-            html! { (backup_text(state, &vm)) },
+            html! { (backup_text(&vm)) },
             badge(shown_state(&vm)),
         ];
         (vm.id, cells)

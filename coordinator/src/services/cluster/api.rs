@@ -5,6 +5,7 @@ use super::member_checks::member_checks;
 use super::member_checks::quorum_check;
 use super::member_checks::voter_count_check;
 use super::members::members;
+use super::replica_checks::backup_notice;
 use super::status_checks::confirmed_down;
 use super::worker_checks::observed_checks;
 use super::worker_checks::replaced;
@@ -73,6 +74,7 @@ pub(crate) async fn status(core: &Core) -> v1::GetStatusResponse {
     let mut notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
     notices.extend(draining_notices(&view.state));
     notices.extend(mount_notices(&view.state));
+    notices.extend(backup_notice(&view.state));
     notices.extend(history::status::checks(core, &pings, &mut checks));
     let meta = &view.state.meta;
     v1::GetStatusResponse {

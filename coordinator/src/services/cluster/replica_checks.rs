@@ -1,23 +1,36 @@
-//! Status warnings about replicas that are damaged, incomplete or overdue, or have failed or diverged.
+//! Status warnings about replicas that are damaged, incomplete or overdue, or have failed or diverged, and the notice
+//! about VMs without a backup.
 
 use sdm_proto::human::age_text;
+use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::coverage::omissions;
+use sdm_state::replicas::expiry;
 use sdm_state::replicas::health;
 use sdm_state::replicas::lost_writes;
+use sdm_state::replicas::readers;
+use sdm_state::replicas::vm_backups::Backup;
+use sdm_state::replicas::vm_backups::vm_backup;
+use sdm_state::runs::vm_label;
+use sdm_state::tables::locks::Owner;
 use sdm_state::tables::replicas::Replica;
+use std::collections::BTreeMap;
 
 use super::status_checks::push_checks;
 use super::status_checks::push_warnings;
 use crate::present;
+use crate::present::check;
+
+/// How many VMs the notice names.
+const NAMED_MAX: usize = 5;
 
 /// The messages of one check for one replica, each with its hint.
 type Warnings = Vec<(String, String)>;
 type Check = fn(&State, &Replica) -> Warnings;
 
-const CHECKS: [(Reason, Check); 7] = [
+const CHECKS: [(Reason, Check); 9] = [
     (Reason::ReplicaDamaged, damaged),
     (Reason::ReplicaRepaired, repaired),
     (Reason::ReplicaOld, old),
@@ -25,6 +38,8 @@ const CHECKS: [(Reason, Check); 7] = [
     (Reason::ReplicaBesideSource, beside_source),
     (Reason::ReplicaFailed, failed),
     (Reason::ReplicaDiverged, diverged),
+    (Reason::ReplicaCleanupBlocked, blocked),
+    (Reason::StableNameMissing, unnamed),
 ];
 
 pub(super) fn replica_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
@@ -47,7 +62,7 @@ fn damaged(state: &State, replica: &Replica) -> Warnings {
     vec![(refusal.message.to_string(), refusal.hint.to_string())]
 }
 
-/// Warns that a repair has dropped points, for as long as their remaining data is held as garbage. One scheduled sync
+/// Warns that a repair below level 11 has dropped points, for as long as their remaining data is held as garbage. One scheduled sync
 /// can both find and repair damage, so this warning may be the only report of the loss.
 fn repaired(state: &State, replica: &Replica) -> Warnings {
     let replaced = replica.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
@@ -108,6 +123,66 @@ fn failed(_: &State, replica: &Replica) -> Warnings {
         (None, None) => return Vec::new(),
     };
     vec![(format!("the last {what} of replica {} failed: {}", replica.name, error.message), show(replica))]
+}
+
+/// Warns of the readers because of which a sync has put off its cleanup.
+fn blocked(state: &State, replica: &Replica) -> Warnings {
+    let name = &replica.name;
+    let Some(newest) = replica.points.last() else { return Vec::new() };
+    let mut warnings = Vec::new();
+    for disk in &replica.disks {
+        let mut read = Vec::new();
+        if let Some(target) = disk.target {
+            read.push((target, "merge its expired points"));
+        }
+        if disk.snapshots.len() > 1 {
+            read.push((disk.source, "delete its old anchors"));
+        }
+        for (id, work) in read {
+            for reader in readers(state, id) {
+                let Owner::Txn(txn) = reader else { continue };
+                let has_met_sync = state.txns.get(&txn).is_some_and(|txn| txn.began_unix_ms < newest.unix_ms);
+                if has_met_sync && (id == disk.source || !expiry::expired_points(state, replica).is_empty()) {
+                    let label = state.disk_label(id);
+                    warnings.push((
+                        format!("replica {name} cannot {work} while transaction {txn} reads a snapshot of disk {label}"),
+                        format!("end the command that reads it, such as `sdm disk nbd`; or: sdm txn abort {txn} --reason TEXT"),
+                    ));
+                }
+            }
+        }
+    }
+    warnings
+}
+
+fn unnamed(state: &State, replica: &Replica) -> Warnings {
+    if !replica.targets().flat_map(|disk| state.chain(disk)).any(health::is_unnamed) {
+        return Vec::new();
+    }
+    let name = &replica.name;
+    vec![(
+        format!("the directory of replica {name} lacks files that a mirror needs"),
+        format!("sdm replica sync {name}"),
+    )]
+}
+
+/// Not every VM needs a backup, so this is a notice.
+pub(super) fn backup_notice(state: &State) -> Option<v1::HealthCheck> {
+    let defined = state.definitions.iter().map(|(id, row)| (*id, &row.definition.name));
+    let vms: BTreeMap<_, _> = defined.chain(state.runs.values().map(|run| (run.id, &run.name))).collect();
+    let lacks_backup = |id: Uuid| !matches!(vm_backup(state, id), None | Some(Backup::Complete { .. }));
+    let mut names: Vec<String> =
+        vms.into_iter().filter(|(id, _)| lacks_backup(*id)).map(|(_, name)| vm_label(name).to_string()).collect();
+    if names.is_empty() {
+        return None;
+    }
+    names.sort();
+    let count = present::plural(names.len(), "VM");
+    let more = if names.len() > NAMED_MAX { " and others" } else { "" };
+    names.truncate(NAMED_MAX);
+    let message = format!("{count} without a complete backup: {}{more}", names.join(", "));
+    let hint = "sdm vm list --no-backup; sdm replica create NAME --vm VM --to DOMAIN".to_owned();
+    Some(check(Reason::VmsWithoutBackup, "info", message, hint))
 }
 
 fn diverged(_: &State, replica: &Replica) -> Warnings {

@@ -29,6 +29,7 @@ use sdm_state::tables::replicas::PolicyChange;
 use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::replicas::ReplicaChange;
 use sdm_state::tables::replicas::ReplicaDisk;
+use sdm_state::tables::replicas::Subject;
 
 use crate::consensus::core::Core;
 use crate::present;
@@ -74,17 +75,23 @@ pub(crate) async fn set_replica(core: &Core, request: v1::SetReplicaRequest) -> 
     let hash = with_list(hash, "include", &request.include);
     let hash = with_list(hash, "hold", &request.hold);
     let hash = with_list(hash, "unhold", &request.unhold);
+    let hash = with_list(hash, "drop", &request.drop);
+    let hash = if request.vm.is_empty() { hash } else { hash.text("vm", &request.vm) };
+    let hash = if request.no_vm { hash.flag("no_vm", true) } else { hash };
     let change = |state: &State, name: &Name| {
         let replica = known_replica(state, name)?;
         let mut policy = policy;
+        policy.subject = subject(state, &request.vm, request.no_vm)?;
+        let vm = policy.subject.map_or(replica.vm, Subject::vm);
         for text in &request.exclude {
-            policy.exclude.push(excluded(state, replica.vm, &replica.disks, text)?);
+            policy.exclude.push(excluded(state, vm, &replica.disks, text)?);
         }
         for text in &request.include {
             policy.include.push(included(state, replica, text)?);
         }
         policy.hold = request.hold.iter().map(|text| resolve::new_name(text)).collect::<Result<_, _>>()?;
         policy.unhold = request.unhold.iter().map(|text| resolve::new_name(text)).collect::<Result<_, _>>()?;
+        policy.drop = request.drop.iter().map(|text| resolve::new_name(text)).collect::<Result<_, _>>()?;
         Ok(ReplicaChange::Set { local_s: local_seconds(&replica.policy.with(&policy)), policy, prune: request.prune })
     };
     begin(core, request.header, hash, &request.replica, change).await
@@ -163,13 +170,26 @@ fn with_list(hash: RequestHash, key: &'static str, items: &[String]) -> RequestH
     if items.is_empty() { hash } else { hash.text(key, &items.join(",")) }
 }
 
-/// The device of this name in the VM's definition.
-fn device(state: &State, vm: Option<Uuid>, text: &str) -> Option<Exclusion> {
-    let drives = &state.definitions.get(&vm?)?.definition.drives;
-    match drives.iter().find(|drive| drive.device == text) {
-        Some(drive) => drive.disk.map(Exclusion::Disk),
-        None => foreign_devices(state, vm?).into_iter().find(|device| device == text).map(Exclusion::Device),
+fn subject(state: &State, vm: &str, no_vm: bool) -> Result<Option<Subject>, Refusal> {
+    match (vm, no_vm) {
+        ("", false) => Ok(None),
+        ("", true) => Ok(Some(Subject::Disks)),
+        (vm, false) => Ok(Some(Subject::Vm(runs::find_vm(state, vm)?))),
+        (_, true) => Err(Refusal::new(Class::Invalid, Reason::BadReplica, "the request both sets and removes the VM")
+            .hint("pass either --vm or --no-vm")),
     }
+}
+
+/// The VM's device of this name.
+fn device(state: &State, vm: Option<Uuid>, text: &str) -> Option<Exclusion> {
+    let vm = vm?;
+    if foreign_devices(state, vm).contains(text) {
+        return Some(Exclusion::Device(text.to_owned()));
+    }
+    let mut drives = state.definitions.get(&vm).into_iter().flat_map(|row| &row.definition.drives);
+    let defined = drives.find(|drive| drive.device == text).and_then(|drive| drive.disk);
+    let running = || Some(*state.runs.get(&vm)?.devices.iter().find(|(_, device)| *device == text)?.0);
+    defined.or_else(running).map(Exclusion::Disk)
 }
 
 /// Resolves a disk of the replica, which may be deleted, or a disk or a device of its VM.
@@ -177,14 +197,18 @@ fn excluded(state: &State, vm: Option<Uuid>, disks: &[ReplicaDisk], text: &str) 
     let found = resolve::disk(state, text);
     if let Ok(disk) = &found {
         let is_of_vm = vm.and_then(|vm| vm_disks(state, vm)).is_some_and(|ids| ids.contains(&disk.id));
-        if is_of_vm || disks.iter().any(|own| own.source == disk.id) {
+        let is_named = |own: &ReplicaDisk| {
+            let is_namesake = vm.is_none() && own.name == disk.name && state.disks.contains(&own.source);
+            own.source == disk.id || own.successor == Some(disk.id) || is_namesake
+        };
+        if is_of_vm || disks.iter().filter(|own| !own.is_retired()).any(is_named) {
             return Ok(Exclusion::Disk(disk.id));
         }
     }
     // The name that a renamed disk has in the replica counts only if no other disk has taken it.
     let has_name =
         |own: &&ReplicaDisk| own.name.as_str() == text && (found.is_err() || !state.disks.contains(&own.source));
-    if let Some(own) = disks.iter().find(has_name) {
+    if let Some(own) = disks.iter().filter(|own| !own.is_retired()).find(has_name) {
         return Ok(Exclusion::Disk(own.source));
     }
     if let Some(device) = device(state, vm, text) {

@@ -22,12 +22,14 @@ use sdm_proto::vm::Definition;
 use sdm_proto::vm::Firmware;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::replicas::coverage::present_source;
 use sdm_state::replicas::known_replica;
 use sdm_state::replicas::vm_at;
 use sdm_state::runs;
 use sdm_state::runs::Medium;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Format;
+use sdm_state::tables::replicas::ReplicaDisk;
 use sdm_state::tables::tasks::Build;
 use sdm_state::tables::tasks::DiskSource;
 use sdm_state::tables::tasks::Goal;
@@ -82,7 +84,7 @@ struct Point {
 
 struct PointDisk {
     source: Name,
-    /// A directory has only names.
+    /// A directory of release 0.4 has only names.
     source_id: Option<DiskId>,
     data: DiskSource,
     properties: DiskProperties,
@@ -105,12 +107,14 @@ impl Point {
             &sources.iter().map(Name::as_str).collect::<Vec<_>>(),
         )?;
         let is_whole = request.disks.is_empty();
-        let is_wanted = |name: &Name| {
-            sources.contains(name) && (is_whole || request.disks.iter().any(|wanted| wanted == name.as_str()))
+        let targets = replica.targets_of(point);
+        let is_wanted = |disk: &&ReplicaDisk| {
+            let is_in_point = disk.target.is_some_and(|target| targets.contains(&target));
+            is_in_point && (is_whole || request.disks.iter().any(|wanted| wanted == disk.name.as_str()))
         };
         let mut notes = Vec::new();
         let mut disks = Vec::new();
-        for own in replica.disks.iter().filter(|disk| is_wanted(&disk.name)) {
+        for own in replica.disks.iter().filter(is_wanted) {
             let target = resolve::disk(state, &own.target.unwrap_or_default().to_string())?;
             let frozen = target.volumes.len().saturating_sub(1);
             if state.chain(target.id).take(frozen).any(|file| file.digest.is_none()) {
@@ -127,7 +131,9 @@ impl Point {
                 preallocated: own.properties.preallocated,
             };
             let properties = own.properties.clone();
-            disks.push(PointDisk { source: own.name.clone(), source_id: Some(own.source), data, properties });
+            let current = replica.current_disks().find(|disk| disk.name == own.name).unwrap_or(own);
+            let source_id = Some(present_source(state, current));
+            disks.push(PointDisk { source: own.name.clone(), source_id, data, properties });
         }
         let mut vm = None;
         if is_whole {
@@ -161,7 +167,7 @@ impl Point {
             };
             disks.push(PointDisk {
                 source: resolve::new_name(&disk.source)?,
-                source_id: None,
+                source_id: disk.source_id.parse().ok(),
                 data: DiskSource::Upload(upload),
                 properties: DiskProperties { description: description(disk.description)?, labels, preallocated },
             });

@@ -31,6 +31,7 @@ use sdm_proto::order::BuildPlacement;
 use sdm_proto::order::CatalogVolume;
 use sdm_proto::order::Changes;
 use sdm_proto::order::CreateDisk;
+use sdm_proto::order::EarlierChanges;
 use sdm_proto::order::ExportForm;
 use sdm_proto::order::LayerSource;
 use sdm_proto::order::LocalPlacement;
@@ -225,11 +226,21 @@ fn serve_order(attempt: &Attempt, from: SourceChain) -> OrderWithStream {
 
 fn changes(state: &State, txn: &Txn, domain: DomainId) -> Option<Changes> {
     let copy = current_copy(txn)?;
-    let CopiedChain { placement, volumes, base_layers } = copied_chain(state, copy)?;
+    let CopiedChain { placement, volumes, base_layers, kept_leaves } = copied_chain(state, copy)?;
     let at = state.source_placement(domain, placement)?;
     let is_increment = matches!(&txn.spec, Spec::AddPoint { point, .. } if point.method == Method::Increment);
     let source = SourceChain { at, volumes: catalog_volumes(volumes), foreign: Vec::new() };
-    Some(Changes { source, base_layers, compares: !copy.is_full() && !is_increment })
+    let compares = !copy.is_full() && !is_increment;
+    if kept_leaves.is_empty() {
+        return Some(Changes { source, base_layers, compares, earlier: None });
+    }
+    let leaves = kept_leaves.into_iter().map(|(placement, row)| (placement.uuid(), row.into())).collect();
+    Some(Changes {
+        source,
+        base_layers: 0,
+        compares: true,
+        earlier: Some(EarlierChanges { leaves, base_layers, compares }),
+    })
 }
 
 /// Leaves out the checksums that may hold for only one copy of a volume, so that the worker compares both before it links.

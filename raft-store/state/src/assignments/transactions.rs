@@ -6,7 +6,11 @@ use crate::chain_plan_operations;
 use crate::immediate_operations;
 use crate::plan::disk::volumes::hashed_volume;
 use crate::plan::increments::export_form;
+use crate::replicas;
+use crate::replicas::expiry;
+use crate::replicas::health;
 use crate::state::State;
+use crate::state::replicas::holding_replica;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::MergeMethod;
 use crate::tables::txn::MergeStage;
@@ -14,6 +18,7 @@ use crate::tables::txn::Preparation;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
@@ -102,12 +107,13 @@ impl State {
     }
 
     fn hash_order(&self, txn: &Txn, disk: DiskId, volume: &Volume) -> Option<Order> {
+        let restored_names = health::is_unnamed(volume).then(|| replicas::vm_files_of(self, disk));
         let mut volume = CatalogVolume::from(volume);
         if matches!(txn.spec, Spec::AcceptVolume { .. }) {
             volume.recorded = Default::default();
         }
         let digest_only = matches!(txn.spec, Spec::VerifyVolume { .. });
-        Some(Order::HashVolume(HashVolume { at: self.marked_placement(disk)?, volume, digest_only }))
+        Some(Order::HashVolume(HashVolume { at: self.marked_placement(disk)?, volume, digest_only, restored_names }))
     }
 
     fn resize_order(&self, txn: &Txn, attempt: &Attempt, disk: DiskId, size: u64) -> Option<Order> {
@@ -149,7 +155,12 @@ impl State {
         let child = self.child_in_chain(disk, volume)?.id;
         let mut rows = self.whole_chain(self.disks.get(&disk)?)?;
         rows.truncate(rows.iter().position(|row| row.id == child)? + 1);
+        let is_given_up = |row: &Volume| expiry::is_given_up(row) && !row.has_checksum();
+        let is_pruned = self.meta.feature_level >= LEVEL_11 && holding_replica(self, disk).is_some();
+        let frees_merged = is_pruned && self.volumes.get(&volume).is_some_and(is_given_up);
         Some(Order::MergeInPlace(MergeInPlace {
+            frees_merged,
+            offers_freeing: is_pruned && !frees_merged,
             domain,
             placement,
             token,

@@ -29,12 +29,14 @@ use super::disk_label;
 use super::domain::block_space::data_bytes;
 use super::plan;
 use super::replicas::anchors::base_layers;
+use super::replicas::shared_anchors::placement_of;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::replicas::CommittedLeaf;
+use crate::tables::replicas::KeptLeaf;
 use crate::tables::replicas::LeafPlace;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
@@ -226,17 +228,21 @@ pub(crate) struct CopiedChain<'s> {
     pub volumes: Vec<&'s Volume>,
     /// How many of them hold nothing that the target lacks. 0 if that is unknown.
     pub base_layers: usize,
+    /// The old leaves that have the earlier changes, oldest first.
+    pub kept_leaves: Vec<(PlacementId, &'s Volume)>,
 }
 
-/// `None` if a snapshot or the committed leaf is gone.
+/// `None` if a snapshot or an old leaf is gone.
 pub(crate) fn copied_chain<'s>(state: &'s State, copy: &'s PointCopy) -> Option<CopiedChain<'s>> {
     let length = layers_up_to(state, copy.source, copy.snapshot)?;
     let mut volumes: Vec<&Volume> = state.chain(copy.source).take(length).collect();
+    let located = |leaf: &'s KeptLeaf| Some((placement_of(state, copy.source, leaf)?, &leaf.row));
+    let kept_leaves = copy.kept_leaves.iter().map(located).collect::<Option<_>>()?;
     let base_layers = match (copy.committed_leaf.as_deref(), copy.since) {
         (Some(CommittedLeaf { row, place: LeafPlace::Garbage(garbage), .. }), _) => {
             volumes.push(row);
             let placement = replaced_placement(state, copy.source, *garbage, &volumes)?;
-            return Some(CopiedChain { placement, volumes, base_layers: length });
+            return Some(CopiedChain { placement, volumes, base_layers: length, kept_leaves });
         }
         (Some(leaf), _) => base_layers(state, copy.source, leaf)?,
         (None, Some(since)) => layers_up_to(state, copy.source, since)?,
@@ -246,6 +252,7 @@ pub(crate) fn copied_chain<'s>(state: &'s State, copy: &'s PointCopy) -> Option<
         placement: state.disks.get(&copy.source)?.placement,
         volumes,
         base_layers,
+        kept_leaves,
     })
 }
 
@@ -265,7 +272,7 @@ pub(super) fn point_chain_plan(
     point: &Point,
 ) -> Option<ChainPlan> {
     let copy = current_copy(txn)?;
-    let CopiedChain { volumes: chain, base_layers, .. } = copied_chain(state, copy)?;
+    let CopiedChain { volumes: chain, base_layers, kept_leaves, .. } = copied_chain(state, copy)?;
     let top = chain.last()?;
     let target = copy.target.and_then(|id| state.disks.get(&id));
     let taken = chain.iter().find(|row| row.snapshot_id() == Some(copy.snapshot))?.snapshot.as_ref()?;
@@ -276,8 +283,8 @@ pub(super) fn point_chain_plan(
         ..new_snapshot(state, txn, &point.name)
     };
     // Without an anchor, the size of the differences is unknown. The worker stops before the domain is full.
-    let is_size_known = copy.is_full() || base_layers > 0;
-    let held = chain.iter().skip(base_layers).map(|row| data_bytes(row));
+    let is_size_known = !copy.has_no_estimate && (copy.is_full() || base_layers > 0);
+    let held = chain.iter().skip(base_layers).chain(kept_leaves.iter().map(|(_, row)| row)).map(|row| data_bytes(row));
     let bytes = if is_size_known { held.fold(0, u64::saturating_add).min(top.virtual_size) } else { 0 };
     let size = if top.format == Format::Raw { size_for(Format::Qcow2, top.virtual_size) } else { top.virtual_size };
     let from = LayerSource::Changes { domain: state.domain_of_disk(copy.source)?, bytes };

@@ -161,8 +161,8 @@ impl State {
             Spec::SnapshotDisks { disks, name, description, vm: None } => {
                 live::plan_snapshot_disks(self, disks, name, description)
             }
-            Spec::RenewAnchors { replica, disks, name, description } => {
-                replicas::anchors::plan_renewal(self, replica, disks, name, description)
+            Spec::RenewAnchors { replica, disks, name, description, origins } => {
+                replicas::anchors::plan_renewal(self, replica, disks, origins, name, description)
             }
             Spec::Replica { name, change } => replicas::plan_change(self, name, change),
             Spec::AddPoint { replica, domain, point, copies } => {

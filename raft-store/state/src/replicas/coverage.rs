@@ -1,13 +1,17 @@
-//! Finds the disks that a replica should have, and those that it leaves out.
+//! Resolves the VM or the disks of a replica, and finds what its newest point lacks of them.
 
+use crate::runs::vm_label;
 use crate::state::State;
 use crate::tables::replicas::Exclusion;
+use crate::tables::replicas::Point;
 use crate::tables::replicas::Replica;
-use crate::tables::replicas::SourceStatus;
+use crate::tables::replicas::ReplicaDisk;
+use crate::tables::runs::Run;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::text::shell_word;
 use sdm_vm_xml as xml;
+use std::collections::BTreeSet;
 
 /// The disks that the VM writes now or after its next start. `None` if it neither runs nor is defined.
 #[must_use]
@@ -26,13 +30,33 @@ pub fn vm_disks(state: &State, vm: Uuid) -> Option<Vec<DiskId>> {
     Some(disks)
 }
 
-/// The device names of the VM's writable disks that are not in the catalog.
+/// The device names of the VM's writable disks that are not in the catalog, now or after its next start.
 #[must_use]
-pub fn foreign_devices(state: &State, vm: Uuid) -> Vec<String> {
-    state.definitions.get(&vm).map(|row| xml::foreign_devices(&row.definition.xml)).unwrap_or_default()
+pub fn foreign_devices(state: &State, vm: Uuid) -> BTreeSet<String> {
+    let defined = state.definitions.get(&vm).map(|row| xml::foreign_devices(&row.definition.xml));
+    let running = state.runs.get(&vm).and_then(|run| run.foreign_devices.clone());
+    defined.into_iter().chain(running).flatten().collect()
 }
 
-/// A disk that a replica leaves out although it is not excluded.
+/// The VM's run, if neither a definition nor a worker tells its disks outside the catalog.
+pub(super) fn unexamined_run(state: &State, vm: Uuid) -> Option<&Run> {
+    state.runs.get(&vm).filter(|run| run.foreign_devices.is_none() && !state.definitions.contains(&vm))
+}
+
+/// The disk that has taken the place of the source, or else the source.
+#[must_use]
+pub fn present_source(state: &State, disk: &ReplicaDisk) -> DiskId {
+    disk.successor.filter(|id| state.disks.contains(id)).unwrap_or(disk.source)
+}
+
+/// The disks that a sync would copy now, with the excluded ones. Without its VM, a replica continues with the last disks.
+pub(crate) fn subject_disks(state: &State, replica: &Replica) -> Vec<DiskId> {
+    replica.vm.and_then(|vm| vm_disks(state, vm)).unwrap_or_else(|| {
+        replica.disks.iter().filter(|disk| disk.is_wanted()).map(|disk| present_source(state, disk)).collect()
+    })
+}
+
+/// What a replica leaves out although it is not excluded.
 pub struct Omission {
     /// Such as "disk web-data, which is no longer in the cluster".
     pub text: String,
@@ -44,45 +68,110 @@ pub fn omissions(state: &State, replica: &Replica) -> Vec<Omission> {
     if replica.is_removed {
         return Vec::new();
     }
-    let name = &replica.name;
-    let exclude = |word: &str| format!("if that is intended: sdm replica set {name} --exclude {}", shell_word(word));
-    let wanted = replica.vm.and_then(|vm| vm_disks(state, vm)).unwrap_or_else(|| {
-        replica
-            .disks
-            .iter()
-            .filter(|disk| disk.source_status != SourceStatus::Dropped)
-            .map(|disk| disk.source)
-            .collect()
-    });
-    let newest = replica.points.last().map(|point| replica.targets_of(point));
-    let mut found = Vec::new();
-    for id in wanted.into_iter().filter(|id| !replica.policy.excludes(*id)) {
-        let own = replica.disks.iter().find(|disk| disk.source == id);
-        let Some(disk) = state.disks.get(&id) else {
-            let label = own.map_or_else(|| id.to_string(), |disk| disk.name.to_string());
-            found.push(Omission {
-                text: format!("disk {label}, which is no longer in the cluster"),
-                hint: format!(
-                    "if its domain was detached: sdm domain attach PATH; {}; its backups then expire",
-                    exclude(&label)
-                ),
-            });
-            continue;
-        };
-        let target = own.and_then(|disk| disk.target);
-        if newest.as_ref().is_some_and(|targets| target.is_none_or(|target| !targets.contains(&target))) {
-            let text = format!("disk {}, which its newest point does not have yet", disk.name);
-            found.push(Omission { text, hint: format!("sdm replica sync {name}") });
-        }
-    }
-    for device in replica.vm.map(|vm| foreign_devices(state, vm)).unwrap_or_default() {
-        if !replica.policy.excluded.contains(&Exclusion::Device(device.clone())) {
-            let text = format!("the VM's disk {device}, which is not in the catalog");
-            found.push(Omission {
-                text,
-                hint: format!("import that disk with `sdm disk import`; {}", exclude(&device)),
-            });
+    let mut found = replica.vm.map(|vm| vm_omissions(state, replica, vm)).unwrap_or_default();
+    let mut disks = subject_disks(state, replica);
+    disks.retain(|id| !replica.policy.excludes(*id));
+    for id in &disks {
+        let own = replica.current_disks().find(|disk| disk.source == *id);
+        match own.and_then(|own| namesake_omission(state, replica, own, &disks)) {
+            Some(omission) => found.push(omission),
+            None => found.extend(disk_omission(state, replica, *id, own)),
         }
     }
     found
+}
+
+fn exclusion_hint(replica: &Replica, word: &str) -> String {
+    format!("if that is intended: sdm replica set {} --exclude {}", replica.name, shell_word(word))
+}
+
+fn sync_hint(replica: &Replica) -> String {
+    format!("sdm replica sync {}", replica.name)
+}
+
+fn vm_omissions(state: &State, replica: &Replica, vm: Uuid) -> Vec<Omission> {
+    let name = &replica.name;
+    let version = |point: &Point| state.vm_versions.get(&(replica.created_by.uuid(), point.sync));
+    let is_defined = state.definitions.contains(&vm);
+    if !is_defined && !state.runs.contains(&vm) {
+        let last = replica.points.iter().rev().filter_map(version).find(|version| version.definition.id == vm);
+        let label = last.map_or_else(|| vm.to_string(), |version| vm_label(&version.definition.name).to_string());
+        return vec![Omission {
+            text: format!("VM {label}, which neither runs nor is defined"),
+            hint: format!(
+                "to copy the VM that replaces it: sdm replica set {name} --vm VM; to copy only its last disks: sdm replica \
+                 set {name} --no-vm"
+            ),
+        }];
+    }
+    let mut found = Vec::new();
+    let lacks_definition = |point: &Point| version(point).is_none_or(|version| version.definition.id != vm);
+    if is_defined && replica.points.last().is_some_and(lacks_definition) {
+        let text = "the VM's definition, which its newest point does not have yet".to_owned();
+        found.push(Omission { text, hint: sync_hint(replica) });
+    }
+    if let Some(run) = unexamined_run(state, vm) {
+        found.push(Omission {
+            text: "any disks of the VM that are not in the catalog, because its worker has not reported them"
+                .to_owned(),
+            hint: format!(
+                "a worker reports them within seconds, from release 0.5 and feature level 11 on; or store the VM's \
+                 definition: sdm vm define FILE; its host: sdm worker show {}",
+                shell_word(&state.worker_label(run.worker()))
+            ),
+        });
+    }
+    for device in foreign_devices(state, vm) {
+        if !replica.policy.excluded.contains(&Exclusion::Device(device.clone())) {
+            let text = format!("the VM's disk {device}, which is not in the catalog");
+            let hint = format!("import that disk with `sdm disk import`; {}", exclusion_hint(replica, &device));
+            found.push(Omission { text, hint });
+        }
+    }
+    found
+}
+
+/// An operator names disks by their names, so another disk that has taken a source's name may be the one that is meant.
+fn namesake_omission(state: &State, replica: &Replica, own: &ReplicaDisk, disks: &[DiskId]) -> Option<Omission> {
+    let namesake = state.disk_named(&own.name)?;
+    if replica.vm.is_some() || disks.contains(&namesake.id) || replica.policy.excludes(namesake.id) {
+        return None;
+    }
+    let include = format!("sdm replica set {} --include {}", replica.name, own.name);
+    let exclusion = exclusion_hint(replica, own.name.as_str());
+    let (source, hint) = match state.disks.get(&own.source) {
+        Some(source) => (
+            format!("the source that is now called {}", source.name),
+            format!("to copy it instead: {include} --exclude {}; {exclusion}", source.name),
+        ),
+        None => (
+            "a deleted source".to_owned(),
+            format!(
+                "to copy it: {include}; {exclusion}; in both cases, the deleted source's points expire unless you hold them"
+            ),
+        ),
+    };
+    Some(Omission { text: format!("disk {}, which has taken the name of {source}", own.name), hint })
+}
+
+fn disk_omission(state: &State, replica: &Replica, id: DiskId, own: Option<&ReplicaDisk>) -> Option<Omission> {
+    let Some(disk) = state.disks.get(&id) else {
+        let label = own.map_or_else(|| id.to_string(), |disk| disk.name.to_string());
+        let exclusion = exclusion_hint(replica, &label);
+        return Some(Omission {
+            text: format!("disk {label}, which is no longer in the cluster"),
+            hint: format!("if its domain was detached: sdm domain attach PATH; {exclusion}; its backups then expire"),
+        });
+    };
+    let newest = replica.points.last()?;
+    if own.is_some_and(|own| has_source(replica, newest, own)) {
+        return None;
+    }
+    let text = format!("disk {}, which its newest point does not have yet", disk.name);
+    Some(Omission { text, hint: sync_hint(replica) })
+}
+
+/// Whether the point has this entry's chain, and that chain has data of the entry's present source.
+pub(super) fn has_source(replica: &Replica, point: &Point, own: &ReplicaDisk) -> bool {
+    !own.is_new_source && own.target.is_some_and(|target| replica.targets_of(point).contains(&target))
 }

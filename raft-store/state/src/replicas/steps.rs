@@ -15,6 +15,8 @@ use crate::plan::replicas::derived_name;
 use crate::plan::replicas::expiry;
 use crate::plan::replicas::health;
 use crate::plan::replicas::locks::has_reader;
+use crate::plan::replicas::shared_anchors;
+use crate::plan::replicas::spare_name;
 use crate::runs::run_of_disk;
 use crate::state::State;
 use crate::state::replicas::replicas_of;
@@ -26,11 +28,11 @@ use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::replicas::ReplicaTask;
-use crate::tables::replicas::SourceStatus;
 use crate::tables::replicas::TaskPhase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::values::retention::DAY_S;
@@ -49,7 +51,7 @@ pub fn next_step(state: &State, replica: &Replica) -> Option<Spec> {
     match replica.phase()? {
         TaskPhase::Snapshot(point) => snapshot_step(state, replica, task, point),
         TaskPhase::Copy(point) => {
-            health::verify_step(state, replica, task).or_else(|| copy_step(state, replica, point))
+            health::verify_step(state, replica, task).or_else(|| copy_step(state, replica, task, point))
         }
         TaskPhase::Cleanup => anchor_step(state, replica, task)
             .or_else(|| health::verify_step(state, replica, task))
@@ -81,7 +83,8 @@ fn snapshot_step(state: &State, replica: &Replica, task: &ReplicaTask, point: &P
     let description =
         format!("The anchor of replica {}. Without it, the next sync reads the whole disk.", replica.name);
     if !task.progress.has_failed_commit && anchors::can_renew(state, replica, &disks) {
-        return Some(Spec::RenewAnchors { replica: replica.name.clone(), disks, name, description });
+        let origins = shared_anchors::origins(state, &disks);
+        return Some(Spec::RenewAnchors { replica: replica.name.clone(), disks, name, description, origins });
     }
     Some(match disks[..] {
         [disk] => Spec::CreateSnapshot { disk, name, description },
@@ -91,32 +94,56 @@ fn snapshot_step(state: &State, replica: &Replica, task: &ReplicaTask, point: &P
 
 /// Limits the copy to the changes since the newest point, if the source still tells them.
 fn with_known_changes(state: &State, disk: &ReplicaDisk, copy: PointCopy) -> PointCopy {
+    let Some(kept_leaves) = shared_anchors::kept_leaves(state, disk).map(<[_]>::to_vec) else { return copy };
     if let Some(anchor) = anchors::intact_anchor(state, disk) {
-        return PointCopy { since: Some(anchor), ..copy };
+        return PointCopy { since: Some(anchor), kept_leaves, ..copy };
     }
     let Some(leaf) = anchors::committed_leaf(state, disk) else { return copy };
-    let from_leaf = PointCopy { since: Some(leaf.since), committed_leaf: Some(Box::new(leaf.clone())), ..copy.clone() };
+    let committed_leaf = Some(Box::new(leaf.clone()));
+    let from_leaf = PointCopy { since: Some(leaf.since), committed_leaf, kept_leaves, ..copy.clone() };
     if copied_chain(state, &from_leaf).is_some() { from_leaf } else { copy }
 }
 
-fn copy_step(state: &State, replica: &Replica, point: &Point) -> Option<Spec> {
-    let is_level_10 = state.meta.feature_level >= LEVEL_10;
+/// Changes the copy of a disk whose chain has a damaged file. `None` if a new chain can get no name.
+fn with_repair(state: &State, replica: &Replica, disk: &ReplicaDisk, copy: PointCopy) -> Option<PointCopy> {
+    let is_level_11 = state.meta.feature_level >= LEVEL_11;
+    let target = disk.target?;
+    if health::needs_new_chain(state, replica, target) {
+        return Some(PointCopy { target: None, name: spare_name(state, replica, disk, "new")?, ..copy });
+    }
+    Some(PointCopy { sound_layers: health::first_damaged(state, target), drops_no_point: is_level_11, ..copy })
+}
+
+/// Whether the next point of this disk cannot simply extend its chain.
+fn needs_repair(state: &State, replica: &Replica, disk: &ReplicaDisk) -> bool {
+    let is_broken = |id| health::first_damaged(state, id).is_some() || health::needs_new_chain(state, replica, id);
+    state.meta.feature_level >= LEVEL_10 && disk.target.is_some_and(is_broken)
+}
+
+fn copy_step(state: &State, replica: &Replica, task: &ReplicaTask, point: &Point) -> Option<Spec> {
     let must_compare =
         replica.must_compare.or((replica.epoch != state.meta.epoch).then_some(Comparison::ClusterRestored));
     let mut copies = Vec::new();
     for disk in replica.sources() {
-        let sound_layers = if is_level_10 { disk.target.and_then(|id| health::first_damaged(state, id)) } else { None };
         let copy = PointCopy {
             source: disk.source,
             snapshot: disk.pending?,
             since: None,
             target: disk.target,
             name: derived_name(&replica.name, &disk.name)?,
-            sound_layers,
+            sound_layers: None,
             committed_leaf: None,
+            kept_leaves: Vec::new(),
+            drops_no_point: false,
+            has_no_estimate: state.meta.feature_level >= LEVEL_11 && task.progress.is_short_of_space,
         };
-        let is_trusted = must_compare.is_none() && sound_layers.is_none();
-        copies.push(if is_trusted { with_known_changes(state, disk, copy) } else { copy });
+        copies.push(if needs_repair(state, replica, disk) {
+            with_repair(state, replica, disk, copy)?
+        } else if must_compare.is_none() {
+            with_known_changes(state, disk, copy)
+        } else {
+            copy
+        });
     }
     let point = Point { method: method_of(state, replica, point, &copies, must_compare), ..point.clone() };
     Some(Spec::AddPoint { replica: replica.name.clone(), domain: replica.domain, point, copies })
@@ -134,10 +161,10 @@ fn method_of(
     let lacks_anchor = |copy: &PointCopy| copy.since.is_none() && (copy.target.is_some() || !is_level_10);
     let is_periodic = replica.increments >= INCREMENTS_MAX
         || state.meta.clock_ms.saturating_sub(replica.compared_ms) >= COMPARISON_INTERVAL_MS;
-    if copies.iter().all(|copy| copy.target.is_none()) {
-        Method::Full
-    } else if copies.iter().any(|copy| copy.sound_layers.is_some()) {
+    if replica.sources().any(|disk| needs_repair(state, replica, disk)) {
         Method::Comparison(Comparison::Repair)
+    } else if copies.iter().all(|copy| copy.target.is_none()) {
+        Method::Full
     } else if let Some(reason) = must_compare {
         Method::Comparison(reason)
     } else if copies.iter().any(lacks_anchor) {
@@ -165,6 +192,8 @@ fn anchor_step(state: &State, replica: &Replica, task: &ReplicaTask) -> Option<S
         let keeps_lowest = keeps_anchor && run_of_disk(state, disk.source).is_none();
         let is_old = |id: &&VolumeId| match own_layer(state, disk.source, **id) {
             None => false,
+            Some(_) if shared_anchors::renewed_volume(state, disk.source) == Some(**id) => false,
+            Some(_) if shared_anchors::is_listed_by_other(state, replica, disk.source, **id) => false,
             Some(0) if keeps_lowest && !can_commit_into_base(state, disk.source) => false,
             Some(_) => Some(**id) != anchor,
         };
@@ -175,8 +204,8 @@ fn anchor_step(state: &State, replica: &Replica, task: &ReplicaTask) -> Option<S
     None
 }
 
-fn keeps_anchor(replica: &Replica, task: &ReplicaTask, disk: &ReplicaDisk) -> bool {
-    let is_synced = !replica.is_removed && disk.source_status != SourceStatus::Dropped;
+pub(crate) fn keeps_anchor(replica: &Replica, task: &ReplicaTask, disk: &ReplicaDisk) -> bool {
+    let is_synced = !replica.is_removed && disk.is_wanted();
     is_synced && replica.policy.anchor && !task.progress.unanchored.contains(&disk.source)
 }
 

@@ -29,6 +29,10 @@ use sdm_proto::values::retention::WEEK_OFFSET_S;
 pub const REPLICAS_MAX: usize = 2_000;
 /// The volumes of a replica's disk, from level 10 on. No guest reads through them, so they may exceed `chain_max`.
 pub const CHAIN_MAX: u64 = 64;
+/// The retired chains of one source. Each is a full copy, so storage that keeps failing must not add them without end.
+pub const RETIRED_MAX: usize = 8;
+/// The old leaves that one source keeps for one replica. That is enough for an hourly replica beside a weekly one.
+pub const KEPT_LEAVES_MAX: usize = 200;
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -98,6 +102,15 @@ impl Replica {
         self.disks.iter().filter(|disk| disk.source_status == SourceStatus::Source)
     }
 
+    /// One entry for each disk that it copies or has copied.
+    pub fn current_disks(&self) -> impl Iterator<Item = &ReplicaDisk> {
+        self.disks.iter().filter(|disk| !disk.is_retired())
+    }
+
+    pub(crate) fn current_disks_mut(&mut self) -> impl Iterator<Item = &mut ReplicaDisk> {
+        self.disks.iter_mut().filter(|disk| !disk.is_retired())
+    }
+
     /// `None` without a task.
     #[must_use]
     pub fn phase(&self) -> Option<TaskPhase<'_>> {
@@ -128,7 +141,7 @@ impl Replica {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaDisk {
     pub source: DiskId,
-    /// The source's name when the replica got it. It is unique in the replica.
+    /// The source's name when the replica got it. Only retired chains share it.
     pub name: Name,
     /// The format that the source has without snapshots.
     pub format: Format,
@@ -152,6 +165,49 @@ pub struct ReplicaDisk {
     pub replaced: Vec<Token>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub committed_leaf: Option<Box<CommittedLeaf>>,
+    /// This field and those below are set from level 11 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_anchor: Option<Box<SharedAnchor>>,
+    /// The disk that a restore has put in the source's place. The next sync continues with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<DiskId>,
+    /// Set while all its points are those of former sources.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_new_source: bool,
+}
+
+impl ReplicaDisk {
+    #[must_use]
+    pub fn is_retired(&self) -> bool {
+        self.source_status == SourceStatus::Retired
+    }
+
+    /// Whether the replica is meant to copy the source, also if that is missing.
+    #[must_use]
+    pub fn is_wanted(&self) -> bool {
+        match self.source_status {
+            SourceStatus::Source | SourceStatus::Missing => true,
+            SourceStatus::Dropped | SourceStatus::Retired => false,
+        }
+    }
+}
+
+/// An anchor into which the syncs of other replicas have committed leaves. Those leaves have the changes that it now hides.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SharedAnchor {
+    /// The id of the source's snapshot whose data the newest point has.
+    pub since: VolumeId,
+    /// The id of the snapshot that the anchor is now.
+    pub snapshot: VolumeId,
+    /// Oldest first.
+    pub leaves: Vec<KeptLeaf>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct KeptLeaf {
+    pub row: Volume,
+    /// The replaced placement that has it.
+    pub garbage: Token,
 }
 
 /// A leaf that a sync has begun to commit into its anchor. That destroys the anchor's data, but the leaf still has all
@@ -181,6 +237,8 @@ pub enum SourceStatus {
     Missing,
     /// The source is excluded, or has left the VM.
     Dropped,
+    /// A sync has found damage in this chain, and another entry continues the source. From level 11 on.
+    Retired,
 }
 
 /// The last check of a file of a replica.
@@ -198,6 +256,30 @@ pub enum CheckResult {
     /// A transaction has met damage in the file's chain, but only a verification tells in which file.
     Suspect(Text),
     Damaged(Text),
+    /// It was not found, and may return. This result and the next one are recorded from level 11 on.
+    Absent(Text),
+    /// It is sound, but its placement lacks a stable name.
+    Unnamed,
+}
+
+impl CheckResult {
+    /// Whether the file cannot be used until a verification finds it sound.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            Self::Damaged(_) | Self::Absent(_) => true,
+            Self::Sound | Self::Suspect(_) | Self::Unnamed => false,
+        }
+    }
+
+    /// The lowest feature level that records it.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::Sound | Self::Suspect(_) | Self::Damaged(_) => LEVEL_10,
+            Self::Absent(_) | Self::Unnamed => LEVEL_11,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -235,7 +317,7 @@ pub enum Comparison {
     /// A snapshot's id may stand for other data by now.
     ChangedOutside,
     Diverged,
-    /// The point is built on the files below a damaged one.
+    /// The point starts a new chain, or is built on the files below a damaged one.
     Repair,
 }
 
@@ -295,6 +377,12 @@ pub struct TaskProgress {
     /// Set once the active commits have failed. The task then takes ordinary snapshots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed_commit: bool,
+    /// Set once the merge in place must free the lower file while it proceeds. From level 11 on, as is the next field.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub frees_merged: bool,
+    /// The disks on which a merge has committed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub merged: Vec<DiskId>,
 }
 
 /// Whether a task applies the retention.
@@ -362,12 +450,39 @@ pub struct PolicyChange {
     pub hold: Vec<Name>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unhold: Vec<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<Subject>,
+    /// Damaged points to destroy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drop: Vec<Name>,
+}
+
+/// What a replica copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Subject {
+    Vm(Uuid),
+    /// The disks that it has.
+    Disks,
+}
+
+impl Subject {
+    #[must_use]
+    pub fn vm(self) -> Option<Uuid> {
+        match self {
+            Self::Vm(vm) => Some(vm),
+            Self::Disks => None,
+        }
+    }
 }
 
 impl PolicyChange {
     #[must_use]
     pub fn changes_disks(&self) -> bool {
-        !self.exclude.is_empty() || !self.include.is_empty()
+        !self.exclude.is_empty() || !self.include.is_empty() || self.subject.is_some()
+    }
+
+    fn needs_level_11(&self) -> bool {
+        self.subject.is_some() || !self.drop.is_empty()
     }
 
     fn needs_level_10(&self) -> bool {
@@ -486,6 +601,7 @@ impl ReplicaChange {
     #[must_use]
     pub fn level(&self) -> u32 {
         match self {
+            Self::Create { policy, .. } | Self::Set { policy, .. } if policy.needs_level_11() => LEVEL_11,
             Self::Create { policy, .. } | Self::Set { policy, .. } if policy.needs_level_10() => LEVEL_10,
             Self::Sync { lock_wait_ms: Some(_), .. } => LEVEL_10,
             Self::Create { .. } | Self::Set { .. } | Self::Sync { .. } | Self::Promote | Self::Delete => LEVEL_9,
@@ -522,6 +638,16 @@ pub struct PointCopy {
     /// Where the changes are if the anchor `since` was overwritten.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub committed_leaf: Option<Box<CommittedLeaf>>,
+    /// The leaves that other replicas have committed into the anchor since the newest point. From level 11 on, as are the
+    /// fields below.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_leaves: Vec<KeptLeaf>,
+    /// In a repair, no point needs the volumes above the sound ones.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub drops_no_point: bool,
+    /// No space is reserved, because the estimate may be too high. The worker stops before the domain is full.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_no_estimate: bool,
 }
 
 impl PointCopy {

@@ -52,6 +52,10 @@ pub struct Run {
     /// The device name of each disk. Set from level 9 on.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<DiskId, String>,
+    /// The device names of the disks that the guest writes and that are not in the catalog. `None` until a worker has
+    /// reported them, from level 11 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub foreign_devices: Option<Vec<String>>,
 }
 
 /// One host's part in a run.
@@ -164,6 +168,11 @@ pub enum RunRequest {
     ReportQemu {
         token: Token,
         qemu: QemuBuild,
+    },
+    /// The [`Run::foreign_devices`] that the side with this token has.
+    ReportDevices {
+        token: Token,
+        foreign_devices: Vec<String>,
     },
 }
 

@@ -38,7 +38,11 @@ pub const EXIT_CODES: &[(ExitCode, u8, &str)] = &[
     (ExitCode::Exhausted, 7, "out of space, or over a limit"),
     (ExitCode::Aborted, 8, "the operation failed or was aborted and no other code applies, or data is corrupt"),
     (ExitCode::TimedOut, 9, "timed out; an operation that has started continues"),
-    (ExitCode::HealthWarning, 10, "status --check found warnings, or disk verify could not verify a volume"),
+    (
+        ExitCode::HealthWarning,
+        10,
+        "status --check found warnings, or a verification, mirror or restore left something in doubt",
+    ),
     (ExitCode::HealthError, 11, "status --check found errors"),
     (ExitCode::SessionLost, 12, "lock acquire: the session and its lock were lost, and COMMAND was terminated"),
     (ExitCode::Unavailable, 20, "cannot connect, or the cluster has no leader"),

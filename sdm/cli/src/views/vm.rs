@@ -3,6 +3,7 @@
 use super::list::Fields;
 use super::list::Row;
 use super::list::unless_empty;
+use crate::output::age_text;
 use crate::output::bytes_text;
 use crate::output::or_dash;
 use sdm_proto::human::known_utc_text;
@@ -23,8 +24,12 @@ fn hosts(vm: &v1::Vm) -> String {
     if vm.incoming_worker.is_empty() { or_dash(&vm.worker) } else { format!("{} -> {}", vm.worker, vm.incoming_worker) }
 }
 
+fn backup_text(vm: &v1::Vm) -> String {
+    vm.backup_age_ms.map_or_else(|| or_dash(&vm.backup), |age_ms| format!("{} old", age_text(age_ms)))
+}
+
 impl Row for v1::Vm {
-    const HEADINGS: &'static [&'static str] = &["NAME", "STATE", "HOST", "DISKS", "UUID"];
+    const HEADINGS: &'static [&'static str] = &["NAME", "STATE", "HOST", "DISKS", "BACKUP", "UUID"];
     const EMPTY_TEXT: &'static str = "No VMs found. To list all: sdm vm list; to define one: sdm vm define FILE";
 
     fn cells(&self) -> Vec<String> {
@@ -35,7 +40,14 @@ impl Row for v1::Vm {
             let others = disks.split_off(LISTED_DISKS_MAX - 1);
             disks.push(format!("and {} more", others.len()));
         }
-        vec![self.name.clone(), state_and_reason(self), hosts(self), disks.join(", "), self.id.clone()]
+        vec![
+            self.name.clone(),
+            state_and_reason(self),
+            hosts(self),
+            disks.join(", "),
+            backup_text(self),
+            self.id.clone(),
+        ]
     }
 }
 
@@ -51,6 +63,7 @@ impl Fields for v1::Vm {
         fields.extend(unless_empty("known faults", &self.qemu_faults.join(", ")));
         fields.push(("definition", if self.defined { "stored in the cluster" } else { "not stored" }.to_owned()));
         fields.extend(unless_empty("firmware state", &self.firmware.join(", ")));
+        fields.push(("backup", backup_text(self)));
         let needs_leases = self.disks.iter().any(|disk| disk.sanlock && !disk.read_only);
         if self.state != "stopped" && needs_leases {
             let held = "QEMU holds a lease for each writable disk";

@@ -262,5 +262,6 @@ fn a_lun_from_before_a_move_stops_only_the_disks_that_moved_to_it() {
     }
     fixture.done("template delete base");
     fixture.sync();
+    fixture.done("replica drop r --yes");
     fixture.done("replica verify r");
 }

@@ -1,12 +1,13 @@
 //! Mirrors of a replica's directory, made by rsync and rclone, and restores from them.
 
 use super::Fixture;
+use super::path_of;
+use super::replicas::flip_byte;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::Need;
 use sdm_test_processes::ready;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
-use sdm_test_processes::try_run;
 use sdm_test_processes::until;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -42,19 +43,20 @@ impl Fixture {
     }
 }
 
-/// `mirror` copies the first directory to the second, as the guide says.
-fn mirror_nights(tool: &'static str, mirror: impl Fn(&str, &str) -> std::process::Output + Sync) {
+/// `options` choose the tool, and limit its rate.
+fn mirror_nights(tool: &'static str, options: &[&str]) {
     if !ready(tool, &[Need::Tool(tool)]) {
         return;
     }
     let Some(fixture) = Fixture::start() else { return };
     let (source, copy) = (fixture.with_mirrored_replica(), fixture.cluster.scratch().dir("mirror"));
+    let mirror = |to: &Path| fixture.sdm.run(&[&["replica", "mirror", "r", "--to", text(to)], options].concat());
     let update = || {
         let before = files(&copy, "");
-        let output = mirror(text(&source), text(&copy));
-        assert!(output.status.success(), "{output:?}");
+        mirror(&copy).result();
         bytes(files(&copy, "").difference(&before))
     };
+    std::fs::write(copy.join("unrelated"), "text").unwrap();
     assert!(update() > 16 << 20);
     fixture.night(2);
     assert!((2 << 20..3 << 20).contains(&update()), "a change of 2 MiB adds one small file");
@@ -66,13 +68,16 @@ fn mirror_nights(tool: &'static str, mirror: impl Fn(&str, &str) -> std::process
             let mut copies = Vec::new();
             while !is_done.load(Ordering::Relaxed) && copies.len() < 6 {
                 copies.push(copy.with_file_name(format!("mirror-{}", copies.len())));
-                // A file that is being added can vanish, which is an error but costs no point.
-                mirror(text(&source), text(&copies[copies.len() - 1]));
+                std::fs::create_dir(&copies[copies.len() - 1]).unwrap();
+                mirror(&copies[copies.len() - 1]).result();
             }
             copies
         });
         for byte in 3..=5 {
             fixture.night(byte);
+            if byte == 4 {
+                fixture.done("replica set r --prune --yes");
+            }
             fixture.done("gc run");
         }
         is_done.store(true, Ordering::Relaxed);
@@ -84,9 +89,26 @@ fn mirror_nights(tool: &'static str, mirror: impl Fn(&str, &str) -> std::process
         assert!(verified["newest_sound_point"].is_string(), "{verified}");
     }
     update();
-    for file in files(&copy, ".qcow2") {
-        run("cmp", &[text(&file), text(&source.join(file.strip_prefix(&copy).unwrap()))]);
+    let own = copy.join(source.file_name().unwrap());
+    for file in files(&own, "") {
+        run("cmp", &[text(&file), text(&source.join(file.strip_prefix(&own).unwrap()))]);
     }
+    assert!(copy.join("unrelated").exists());
+
+    // The source's rotten and deleted files stay intact in the mirror, and come back from it.
+    let (volumes, before) = (fixture.volumes("r.a"), files(&copy, ""));
+    flip_byte(&path_of(&volumes[0]));
+    std::fs::remove_file(path_of(&volumes[1])).unwrap();
+    std::fs::remove_file(
+        files(&source, ".qcow2").iter().find(|file| text(file).contains(text_of(&volumes[1], "id"))).unwrap(),
+    )
+    .unwrap();
+    assert_eq!((mirror(&copy).code, files(&copy, "")), (10, before));
+    let repaired = fixture.sdm.run(&[&["replica", "repair", "r", "--from", text(&copy)], options].concat());
+    assert!(repaired.code == 10 && repaired.stdout.contains("STABLE_NAME_MISSING"), "{repaired:?}");
+    assert_eq!(fixture.sync()["method"], "increment");
+    fixture.done("replica verify r");
+    update();
     fixture.done(&format!("replica restore r --dir {} --to fast", text(&copy)));
     fixture.assert_holds("a-restored", "5 0 2M");
     fixture.assert_holds("a-restored", "1 2M 14M");
@@ -94,19 +116,12 @@ fn mirror_nights(tool: &'static str, mirror: impl Fn(&str, &str) -> std::process
 
 #[test]
 fn rsync_copies_only_what_is_new_and_every_mirror_restores() {
-    mirror_nights("rsync", |from, to| {
-        try_run(
-            "rsync",
-            &["-a", "--sparse", "--ignore-existing", "--delete-after", "--bwlimit=40m", &format!("{from}/"), to],
-        )
-    });
+    mirror_nights("rsync", &["--", "--bwlimit=40m"]);
 }
 
 #[test]
 fn rclone_copies_only_what_is_new_and_every_mirror_restores() {
-    mirror_nights("rclone", |from, to| {
-        try_run("rclone", &["sync", "--config", "/dev/null", "--immutable", "--bwlimit", "40M", from, to])
-    });
+    mirror_nights("rclone", &["--rclone", "--", "--config", "/dev/null", "--bwlimit", "40M"]);
 }
 
 #[test]
@@ -154,6 +169,7 @@ fn replaced_files_go_after_their_time_and_the_others_stay() {
     for byte in 2..=4 {
         fixture.night(byte);
     }
+    fixture.done("replica set r --prune --yes");
     until("only the last placement has names", || {
         fixture.done("gc run");
         let found = files(&source, ".json");
@@ -161,4 +177,77 @@ fn replaced_files_go_after_their_time_and_the_others_stay() {
     });
     assert_eq!(files(&source, "").len(), 1 + fixture.points().len());
     fixture.done(&format!("replica verify r --dir {}", text(&source)));
+}
+
+#[test]
+fn sixty_nights_with_expiry_transfer_only_their_changes() {
+    if !ready("rsync", &[Need::Tool("rsync")]) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.with_mirrored_replica();
+    let copy = fixture.cluster.scratch().dir("mirror");
+    let transferred = || {
+        let before = files(&copy, "");
+        fixture.done(&format!("replica mirror r --to {}", text(&copy)));
+        bytes(files(&copy, "").difference(&before))
+    };
+    transferred();
+    for night in 1..=61 {
+        fixture.guest("a", &[&format!("write -P {night} {}k 2M", night * 448)]);
+        fixture.sync();
+        // The chain is full at last, and its expired points are merged.
+        assert_eq!((2 << 20..5 << 19).contains(&transferred()), night != 60, "night {night}");
+    }
+    assert!(fixture.points().len() < 6);
+    fixture.done(&format!("replica restore r --dir {} --to fast", text(&copy)));
+    run("qemu-img", &["compare", text(&fixture.leaf("a")), text(&fixture.leaf("a-restored"))]);
+}
+
+#[test]
+fn the_mirror_keeps_the_files_that_the_replica_lacks_and_names_its_own_damage() {
+    if !ready("rsync", &[Need::Tool("rsync")]) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.with_points("bulk", 1);
+    fixture.done("replica set r --exclude b");
+    fixture.sync();
+    let copy = fixture.cluster.scratch().dir("mirror");
+    let mirror = ["replica", "mirror", "r", "--to", text(&copy)];
+    fixture.sdm.done(&mirror);
+    let source = PathBuf::from(text_of(&fixture.done("replica show r"), "directory"));
+    for to in ["", text(&copy.join("unmounted")), text(source.parent().unwrap())] {
+        fixture.sdm.refused(&["replica", "mirror", "r", "--to", to]).says(2, "BAD_PATH", &["--to"]);
+    }
+    fixture.sdm.refused(&[&mirror[..], &["--", "--delete"]].concat()).says(2, "USAGE", &["--delete"]);
+
+    // Neither a tool that copies nothing nor a damaged new file counts as mirrored.
+    fixture.sync();
+    assert_eq!(fixture.sdm.run(&[&mirror[..], &["--", "--dry-run"]].concat()).code, 8);
+    let newest = path_of(fixture.volumes("r.a").iter().rev().nth(1).unwrap());
+    flip_byte(&newest);
+    assert_eq!(fixture.sdm.run(&mirror).code, 10);
+    assert!(!files(&copy, "").iter().any(|file| text(file).contains(text(Path::new(newest.file_name().unwrap())))));
+    flip_byte(&newest);
+    fixture.sdm.done(&mirror);
+    let before = files(&copy, "");
+
+    std::fs::remove_dir_all(source.join("b")).unwrap();
+    assert_eq!((fixture.sdm.run(&mirror).code, files(&copy, "")), (10, before.clone()));
+    assert_eq!(fixture.sdm.run(&["replica", "verify", "r"]).code, 10);
+    assert!(fixture.warnings("STABLE_NAME_MISSING").contains("sdm replica sync r"));
+    fixture.sync();
+    fixture.done("replica verify r");
+    fixture.sdm.done(&mirror);
+
+    let rotten = files(&copy, ".qcow2").pop_first().unwrap();
+    flip_byte(&rotten);
+    let verify = ["replica", "verify", "r", "--dir", text(&copy)];
+    let said = fixture.sdm.run_for_people(&verify).stdout;
+    assert!(said.contains(" damaged ") && said.contains(&format!("rm {}", text(&rotten))), "{said}");
+    // An interrupted transfer leaves such a file too.
+    std::fs::write(&rotten, "").unwrap();
+    fixture.sdm.done(&mirror);
+    fixture.sdm.done(&verify);
 }

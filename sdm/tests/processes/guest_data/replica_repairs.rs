@@ -2,6 +2,7 @@
 
 use super::Fixture;
 use super::path_of;
+use super::replicas::CLUSTER;
 use super::replicas::flip_byte;
 use rustix::process::Signal;
 use sdm_test_cluster::nothing_is_open;
@@ -13,12 +14,14 @@ use sdm_test_processes::run;
 use sdm_test_processes::send;
 use sdm_test_processes::text;
 use sdm_test_processes::until;
+use serde_json::Value;
 use serde_json::json;
 use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt;
 
 impl Fixture {
     /// The messages of the status check with this code.
-    fn warnings(&self, code: &str) -> String {
+    pub(super) fn warnings(&self, code: &str) -> String {
         let status = self.done("status");
         let checks = status["checks"].as_array().unwrap().iter().filter(|check| check["code"] == code);
         checks.map(|check| format!("{} {}\n", text_of(check, "message"), text_of(check, "hint"))).collect()
@@ -38,30 +41,82 @@ impl Fixture {
 }
 
 #[test]
-fn damage_is_reported_until_a_sync_has_repaired_it() {
+fn damaged_points_stay_and_restore_in_part_until_they_are_dropped() {
     let Some(fixture) = Fixture::start() else { return };
     let points = fixture.with_points("bulk", 3);
-    std::fs::remove_file(path_of(&fixture.volumes("r.b")[1])).unwrap();
-    fixture.refused("replica promote r --yes").says(5, "VOLUME_MISSING", &["r.b"]);
-    let shown = fixture.done("replica show r");
-    assert_eq!(shown["state"], "damaged", "{shown}");
+    let file = path_of(&fixture.volumes("r.b")[1]);
+    flip_byte(&file);
+    assert_eq!(fixture.sdm.run(&["replica", "verify", "r"]).code, 8);
+    fixture.refused("replica promote r --yes").says(5, "REPLICA_DAMAGED", &[]);
     assert!(fixture.warnings("REPLICA_DAMAGED").contains(&format!("newest sound point is {}", points[0])));
 
+    fixture.done(&format!("replica hold r {}", points[2]));
     assert_eq!(fixture.sync()["method_reason"], "a file of the replica was damaged");
     let shown = fixture.done("replica show r");
-    assert!(
-        shown["state"] == "ok" && shown["points"][1]["missing"][0] == "b" && shown["held_garbage"][0].is_string(),
-        "{shown}"
-    );
-    assert_eq!(fixture.warnings("REPLICA_DAMAGED"), "");
-    let unhold = format!("gc unhold {}", shown["held_garbage"][0].as_str().unwrap());
-    assert!(fixture.warnings("REPLICA_REPAIRED").contains(&unhold));
-    fixture.done(&unhold);
-    assert_eq!(fixture.warnings("REPLICA_REPAIRED"), "");
-    fixture.done("replica verify r");
+    let damaged: Vec<bool> = shown["points"].as_array().unwrap().iter().map(|point| point["damaged"] == true).collect();
+    assert_eq!((&shown["state"], damaged), (&json!("damaged"), vec![false, true, true, false]));
     fixture.done("replica restore r --to fast");
     for pattern in ["1 64k 64k", "2 128k 64k", "3 192k 64k"] {
         fixture.assert_holds("b-restored", pattern);
+    }
+
+    let restore = format!("replica restore r --point {} --to fast --suffix", points[2]);
+    assert!(fixture.refused(&format!("{restore} -no")).hint().contains("--allow-damaged"));
+    let salvage = |suffix: &str| {
+        let finished = fixture.sdm.run(&format!("{restore} {suffix} --allow-damaged").split(' ').collect::<Vec<_>>());
+        assert_eq!(finished.code, 10, "{finished:?}");
+        for pattern in ["1 64k 64k", "3 192k 64k"] {
+            fixture.assert_holds(&format!("b{suffix}"), pattern);
+        }
+        serde_json::from_str::<Value>(&finished.stdout).unwrap()["doubtful_ranges"].take()
+    };
+    let sound = std::fs::read(&file).unwrap();
+    let cluster = sound.chunks(CLUSTER).position(|cluster| cluster.starts_with(&[2; 512])).unwrap();
+    flip_byte(&file);
+    std::fs::File::options().write(true).open(&file).unwrap().write_all_at(&[9], (cluster * CLUSTER) as u64).unwrap();
+    assert_eq!(salvage("-rot"), json!({"b": [{"start": 128 << 10, "length": 64 << 10}]}));
+    // Without its tables, the file may have had any range that the newer one lacks.
+    std::fs::File::options().write(true).open(&file).unwrap().set_len(0).unwrap();
+    let rest = json!({"start": 256 << 10, "length": (64 << 20) - (256 << 10)});
+    assert_eq!(salvage("-cut"), json!({"b": [{"start": 0, "length": 192 << 10}, rest]}));
+
+    fixture.refused("replica drop r --yes").says(5, "POINT_HELD", &[&points[2]]);
+    fixture.done(&format!("replica unhold r {}", points[2]));
+    fixture.done("replica drop r --yes");
+    assert_eq!((fixture.points().len(), fixture.warnings("REPLICA_DAMAGED")), (2, String::new()));
+    fixture.done("replica verify r");
+    fixture.done(&format!("replica restore r --point {} --to fast --suffix -old", points[0]));
+}
+
+#[test]
+fn a_prune_frees_a_full_domain_whose_nights_overwrite_and_add_data() {
+    let needs = [Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")];
+    if !ready("a prune of a full domain", &needs) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
+    let mount = fixture.cluster.path("small");
+    let _mount = Mount::small_ext4(&mount, 48 << 20);
+    fixture.cluster.make_domain_at("small", &mount);
+    // The disk takes more space than the domain has, but its data fits.
+    fixture.done("disk create a --domain fast --size 64M --format raw --preallocate");
+    fixture.done("replica create r --disks a --to small");
+    for night in 1..=3 {
+        fixture.guest("a", &[&format!("write -P {night} 0 3M"), &format!("write -P {night} {}M 5M", 5 * night)]);
+        fixture.sync();
+    }
+    let free = rustix::fs::statvfs(&mount).map(|found| found.f_bavail * found.f_frsize).unwrap();
+    std::fs::write(mount.join("filler"), vec![1; (free - (1 << 20)) as usize]).unwrap();
+    fixture.guest("a", &["write -P 4 0 3M"]);
+    fixture.refused("replica sync r").says(7, "NO_SPACE", &[]);
+
+    fixture.done("replica set r --keep 1 --prune --yes");
+    assert_eq!(fixture.points().len(), 1);
+    fixture.done("replica verify r");
+    fixture.done("gc run");
+    fixture.done("replica sync r");
+    for pattern in ["4 0 3M", "1 5M 5M", "2 10M 5M", "3 15M 5M"] {
+        fixture.assert_holds("r.a", pattern);
     }
 }
 
@@ -77,6 +132,7 @@ fn a_sync_finds_damage_in_the_files_that_are_due_and_in_those_that_it_links() {
         let point = fixture.sync();
         if point["method"] == "comparison" { Ok(()) } else { Err(point.to_string()) }
     });
+    fixture.done("replica drop r --yes");
     fixture.done("replica verify r");
     assert!(fixture.done("replica show r")["files"].as_array().unwrap().iter().all(|file| file["result"] == "sound"));
 }
@@ -131,10 +187,14 @@ fn a_replica_follows_its_vm_and_restores_it_over_itself() {
         &format!("<disk type='file'><source file='/srv/own.raw'/><target dev='vdz'/></disk>{log}"),
     );
     fixture.guest("root", &["write -P 1 0 64k"]);
+    assert_eq!(fixture.done("vm list --no-backup")["items"][0]["backup"], "none");
+    assert!(fixture.done("status")["notices"].to_string().contains("1 VM without a complete backup: web"));
     fixture.done("replica create r --vm web --to bulk --exclude scratch");
     let first = fixture.sync();
+    assert_eq!(fixture.done("vm show web")["backup"], "partial");
     assert!(fixture.warnings("REPLICA_INCOMPLETE").contains("sdm replica set r --exclude vdz"));
     fixture.done("replica set r --exclude vdz");
+    assert_eq!(fixture.done("vm show web")["backup"], "complete");
     fixture.done("vm attach web data --persistent");
     assert!(fixture.warnings("REPLICA_INCOMPLETE").contains("disk data"));
     fixture.guest("root", &["write -P 2 0 64k"]);
@@ -225,6 +285,7 @@ fn syncs_continue_while_snapshots_are_served() {
     fixture.done("replica sync r --no-wait-lock");
     fixture.done("gc run");
     assert!(fixture.points().starts_with(&points));
+    assert!(fixture.warnings("REPLICA_CLEANUP_BLOCKED").contains("cannot merge its expired points"));
     for (server, socket, uri) in servers {
         run("qemu-io", &["-r", "-f", "raw", "-c", "read -P 1 64k 64k", "-c", "read -P 0 128k 64k", &uri]);
         send(server.pid(), Signal::TERM);
@@ -232,4 +293,38 @@ fn syncs_continue_while_snapshots_are_served() {
         assert!(!socket.exists());
     }
     nothing_is_open(&fixture.sdm);
+}
+
+#[test]
+fn a_dropped_point_leaves_every_disk_and_the_directory() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.with_points("bulk", 2);
+    flip_byte(&path_of(&fixture.volumes("r.a")[1]));
+    assert_eq!(fixture.sdm.run(&["replica", "verify", "r"]).code, 8);
+    fixture.done("replica drop r --yes");
+    let directory = text_of(&fixture.done("replica show r"), "directory").to_owned();
+    fixture.done("gc run");
+    fixture.done(&format!("replica verify r --dir {directory}"));
+    fixture.done("replica promote r --yes");
+    for disk in ["r.a", "r.b"] {
+        fixture.assert_holds(disk, "1 64k 64k");
+        fixture.assert_holds(disk, "0 128k 64k");
+    }
+}
+
+#[test]
+fn the_stable_names_of_a_lost_directory_go_with_its_points() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.with_points("bulk", 2);
+    std::fs::remove_dir_all(fixture.leaf("r.a").parent().unwrap()).unwrap();
+    assert_eq!(fixture.sdm.run(&["replica", "verify", "r"]).code, 8);
+    let directory = text_of(&fixture.done("replica show r"), "directory").to_owned();
+    fixture.done(&format!("replica verify r --dir {directory}"));
+
+    fixture.done("replica drop r --yes");
+    until("the names are gone", || {
+        fixture.done("gc run");
+        if std::fs::exists(&directory).unwrap() { Err(run("find", &[&directory])) } else { Ok(()) }
+    });
+    assert_eq!(fixture.sync()["method"], "full");
 }

@@ -137,13 +137,19 @@ fn follow_the_model(fixture: &Fixture, to: &str, seed: u64, format: &str, option
             7 if to != "san" => {
                 flip_byte(&path_of(fixture.volumes("r.web").iter().rev().nth(1).unwrap()));
                 assert_eq!(fixture.sdm.run(&["replica", "verify", "r"]).code, 8);
-                // The repair drops the damaged point. The retention may have dropped the third of the others before.
+                fixture.done("replica drop r --yes");
+                // The retention may have dropped the third of the others before.
                 made = made.into_iter().rev().skip(1).take(2).rev().collect();
             }
             _ => {}
         }
         fixture.scribble(&mut model, &mut random);
         let point = fixture.sync();
+        // Expired points wait for their merge.
+        if round % 2 == 0 {
+            fixture.done("replica set r --prune --yes");
+            assert!(fixture.points().len() <= 3);
+        }
         let method = if round == 0 {
             "full"
         } else if matches!(change, 5 | 6) || (change == 7 && to != "san") {
@@ -155,8 +161,7 @@ fn follow_the_model(fixture: &Fixture, to: &str, seed: u64, format: &str, option
         made.push(text_of(&point, "name").to_owned());
         points.insert(text_of(&point, "name").to_owned(), model.clone());
         let (kept, disk) = (fixture.points(), fixture.done("disk show r.web"));
-        // The full copy stays after it has expired, until its merge is due.
-        assert!(kept.len() <= 4 && made.iter().rev().take(3).all(|point| kept.contains(point)), "{kept:?}");
+        assert!(made.iter().rev().take(3).all(|point| kept.contains(point)), "{kept:?}");
         for point in &kept {
             fixture.assert_point(&disk, point, &points[point]);
         }
@@ -241,7 +246,7 @@ fn a_full_target_fails_the_sync_and_keeps_the_points() {
     let points = fixture.with_points("small", 1);
     fixture.done("replica set r --keep 1");
     fixture.guest("b", &["write -P 5 1M 40M"]);
-    fixture.refused("replica sync r").says(7, "NO_SPACE", &["small"]);
+    assert!(fixture.refused("replica sync r").says(7, "NO_SPACE", &[]).hint().contains("domain small"));
     assert_eq!((fixture.points(), fixture.done("replica show r")["state"].clone()), (points, "failed".into()));
     fixture.done("replica verify r");
     fixture.assert_holds("b", "5 1M 40M");

@@ -48,7 +48,7 @@ fn the_list_has_sizes_backups_and_a_filter_and_a_vm_shows_its_replicas() {
     }
 
     sdm.done(&["replica", "create", "first-disk", "--disks", "web-1", "--to", "vault"]);
-    sdm.done(&["replica", "create", "nightly", "--vm", "db", "--to", "vault"]);
+    sdm.done(&["replica", "create", "nightly", "--vm", "db", "--to", "vault", "--exclude", "vdz"]);
     await_page(&cluster, "/vms?text=web", "Backup\">partial<");
     await_page(&cluster, "/vms?text=db", "Backup\">no point yet<");
     sdm.done(&["replica", "sync", "nightly"]);

@@ -175,6 +175,72 @@ fn points_have_all_disks_of_one_instant_and_survive_a_killed_qemu() {
 }
 
 #[test]
+fn two_replicas_share_one_anchor_across_a_resize() {
+    two_replicas(Layout::fixed_qemu(), MEDIUM_DISK_BYTES);
+}
+
+#[test]
+#[ignore = "slow; .ci/long runs it"]
+fn two_replicas_share_one_anchor_in_a_block_domain() {
+    two_replicas(Layout { block_first_domain: true, ..Layout::fixed_qemu() }, DISK_BYTES);
+}
+
+/// The guest writes `root` all the time. QEMU's monitor writes and trims `data`, whose anchor is raw.
+fn two_replicas(layout: Layout, disk_bytes: u64) {
+    let Some(rig) = Rig::start(layout) else { return };
+    let sdm = |line: &str| rig.sdm.done(&split_arguments(line));
+    let vm = rig.create_vm_with_size("web", &["root"], disk_bytes);
+    rig.host(HOST_1).start_vm(&vm);
+    sdm(&format!("disk create data --domain {DOMAIN_1} --size 12MiB --format raw"));
+    sdm("vm attach web data");
+    for replica in ["near", "r"] {
+        sdm(&format!("replica create {replica} --disks root,data --to {DOMAIN_2}"));
+        sdm(&format!("replica sync {replica}"));
+    }
+    for command in ["write -P 1 0 1M", "discard 64k 128k", "resize", "write -P 2 14M 64k", "write -P 3 128k 4k"] {
+        if command == "resize" {
+            sdm("disk resize data 16MiB");
+        } else {
+            let line = format!("qemu-io -d /machine/peripheral/virtio-disk1/virtio-backend \"{command}\"");
+            rig.host(HOST_1).virsh(&["qemu-monitor-command", "--hmp", "web", &line]);
+        }
+        vm.await_writes(3);
+        assert_eq!(sdm("replica sync near")["point"]["method"], "increment");
+        sdm("gc run");
+    }
+    let point = sdm("replica sync r")["point"].take();
+    assert!(point["method"] == "increment", "{point}");
+    rig.compare_with_anchors(&["root", "data"], text_of(&point, "name"));
+    assert_eq!(sdm("replica sync near --compare")["point"]["method_reason"], "it was requested");
+    assert!(renewals(&rig).iter().all(|phase| phase == "committed") && renewals(&rig).len() > 2);
+    // The extents of a few leaves exceed the limit for a small disk in a block domain.
+    if disk_bytes == MEDIUM_DISK_BYTES {
+        assert_eq!((renewals(&rig).len(), items(&sdm("txn list --kind snapshot-delete")).len()), (8, 0));
+    }
+    for replica in ["near", "r"] {
+        sdm(&format!("replica delete {replica} --yes"));
+    }
+    assert_eq!(sdm("disk show data")["snapshots"], serde_json::json!([]));
+    rig.verify_writes(&vm);
+}
+
+#[test]
+fn a_disk_that_another_program_plugs_into_the_vm_is_reported() {
+    let Some(rig) = Rig::start(Layout::fixed_qemu()) else { return };
+    let _vm = rig.running_vm("web", &["root"]);
+    rig.sdm.done(&["replica", "create", "r", "--vm", "web", "--to", DOMAIN_2]);
+    let file = rig.cluster.path("own.raw");
+    run("truncate", &["-s", "1M", text(&file)]);
+    rig.host(HOST_1).virsh(&["attach-disk", "web", text(&file), "vdk", "--subdriver", "raw"]);
+    let omissions = || rig.sdm.done(&["replica", "show", "r"])["omissions"].to_string();
+    until("the replica reports the disk", || {
+        if omissions().contains("--exclude vdk") { Ok(()) } else { Err(omissions()) }
+    });
+    rig.sdm.done(&["replica", "set", "r", "--exclude", "vdk"]);
+    assert!(!omissions().contains("vdk"));
+}
+
+#[test]
 fn a_sync_of_a_paused_guest_ends_and_a_later_one_deletes_its_old_anchor() {
     let Some(rig) = Rig::start(Layout::fixed_qemu()) else { return };
     let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));

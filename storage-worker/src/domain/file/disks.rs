@@ -133,6 +133,20 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
         }
     }
 
+    async fn withdraw_point(&self, placement: Uuid, volume: Uuid) -> Result<(), DomainError> {
+        match StableNames::of(self, placement).await? {
+            Some(names) => names.without_point(volume).withdraw(volume).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn restore_stable_names(&self, placement: Uuid, vms: &[String]) -> Result<(), DomainError> {
+        match StableNames::of(self, placement).await? {
+            Some(names) => names.add(vms).await,
+            None => Ok(()),
+        }
+    }
+
     async fn change_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError> {
         self.open_in(&self.placement(placement)?, volume, OpenHow::CHANGE_VOLUME).await
     }

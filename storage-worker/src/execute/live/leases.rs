@@ -249,6 +249,7 @@ mod tests {
             name,
             disks,
             other_devices: Vec::new(),
+            foreign_devices: Vec::new(),
             leases: Vec::new(),
             has_agent: false,
             cdroms: [].into(),

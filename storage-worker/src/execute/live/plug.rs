@@ -114,8 +114,16 @@ mod tests {
     fn choose(taken: &[&str], device: &str, bus: &str) -> Result<String, Reason> {
         let other_devices = taken.iter().map(|name| (*name).to_owned()).collect();
         let (id, name) = (uuid::Uuid::nil(), "web".to_owned());
-        let vm =
-            Vm { id, name, disks: Vec::new(), other_devices, leases: Vec::new(), has_agent: false, cdroms: [].into() };
+        let vm = Vm {
+            id,
+            name,
+            disks: Vec::new(),
+            other_devices,
+            foreign_devices: Vec::new(),
+            leases: Vec::new(),
+            has_agent: false,
+            cdroms: [].into(),
+        };
         choose_device(&vm, device, bus).map(|(device, bus)| format!("{device} {bus}")).map_err(|refusal| refusal.code)
     }
 

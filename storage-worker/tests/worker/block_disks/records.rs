@@ -128,7 +128,13 @@ impl Fixture {
     }
 
     async fn hash_base(&self) -> Outcome {
-        self.run(Order::HashVolume(HashVolume { at: self.source(&[1]), volume: base(), digest_only: true })).await
+        self.run(Order::HashVolume(HashVolume {
+            at: self.source(&[1]),
+            volume: base(),
+            digest_only: true,
+            restored_names: None,
+        }))
+        .await
     }
 
     async fn project(&self, number: u128, name: &str, volumes: Vec<VolumeSpec>) -> Outcome {

@@ -126,6 +126,7 @@ impl Manager {
             name: name.to_owned(),
             disks,
             other_devices,
+            foreign_devices: Vec::new(),
             leases,
             has_agent,
             cdroms: [("sda".to_owned(), false)].into(),

@@ -82,8 +82,11 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
     for worker in attempt.workers() {
         let Some((_, (mut order, _))) = state.order_of(worker, owner, attempt) else { continue };
         let writes = writes_volumes(&order);
-        let named: Vec<_> =
+        let mut named: Vec<_> =
             order.placements_mut().into_iter().map(|(root, placement)| (root.domain, placement)).collect();
+        if let Order::BuildChain(build) = &order {
+            named.extend(build.leaf_placements());
+        }
         let mut roots = order.domains();
         let mut seen = BTreeSet::new();
         roots.retain(|root| seen.insert(root.domain));

@@ -11,9 +11,11 @@ use crate::tables::reply::Reply;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::refusal::means_damage;
 
@@ -21,6 +23,16 @@ pub(super) fn record(state: &mut State, volume: VolumeId, unix_ms: u64, result: 
     if let Some(row) = state.volumes.get(&volume).cloned() {
         let check = FileCheck { at_ms: state.meta.clock_ms, unix_ms, result };
         state.put_volume(Volume { check: Some(Box::new(check)), ..row });
+    }
+}
+
+/// What a verification has found that was refused for damage.
+pub(super) fn result_of(state: &State, refusal: &Refusal) -> CheckResult {
+    let is_absent = refusal.is_any(&[Reason::VolumeMissing, Reason::PlacementMissing]);
+    if is_absent && state.meta.feature_level >= LEVEL_11 {
+        CheckResult::Absent(refusal.message.clone())
+    } else {
+        CheckResult::Damaged(refusal.message.clone())
     }
 }
 
@@ -72,8 +84,7 @@ pub(super) fn suspect(state: &mut State, txn: &Txn, disk: DiskId, refusal: &Refu
         return Vec::new();
     }
     let read = read_files(state, txn, disk);
-    let is_damaged =
-        |row: &&Volume| row.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Damaged(_)));
+    let is_damaged = |row: &&Volume| row.check.as_ref().is_some_and(|check| check.result.is_damage());
     // A file that is known to be damaged explains the failure.
     if read.iter().any(is_damaged) {
         return Vec::new();

@@ -2,6 +2,8 @@
 //!
 //! - `requests`: commits what users and the schedule ask for.
 //! - `tasks`: begins the transactions of a task, and records their outcomes.
+//! - `points`: records a new point, and retires the chains that it replaces.
+//! - `merges`: records the merges of expired points.
 //! - `sources`: follows the disks that a replica copies.
 //! - `renewals`: keeps the leaves that a sync has committed into their anchors.
 //! - `checks`: records the verifications of files, and the damage that readers meet.
@@ -11,6 +13,8 @@
 
 mod checks;
 mod level9;
+mod merges;
+mod points;
 mod readers;
 mod renewals;
 mod replaced;
@@ -27,6 +31,7 @@ pub(in crate::apply) use replaced::disk_moved;
 pub(in crate::apply) use replaced::placement_replaced;
 pub(in crate::apply) use requests::commit_change;
 pub(in crate::apply) use sources::disk_removed;
+pub(in crate::apply) use sources::disks_replaced;
 pub(in crate::apply) use sources::require_comparison;
 pub(in crate::apply) use sources::require_comparison_of_users;
 pub(in crate::apply) use tasks::advance;

@@ -7,6 +7,7 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Hold;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
+use crate::tables::replicas::ReplicaTask;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
@@ -30,13 +31,15 @@ pub(in crate::apply) fn placement_replaced(state: &mut State, txn: &Txn, disk: D
         return;
     }
     let mut replica = replica.clone();
-    let is_repair = |copy: &PointCopy| copy.target == Some(disk) && copy.sound_layers.is_some();
-    let is_short_of_space = replica.task.as_ref().is_some_and(|task| task.progress.is_short_of_space);
+    let is_repair = |copy: &PointCopy| copy.target == Some(disk) && copy.sound_layers.is_some() && !copy.drops_no_point;
+    // The placement from before a task's first merge has every point that the ones between its merges have.
+    let goes_at_once = |task: &ReplicaTask| task.progress.is_short_of_space || task.progress.merged.contains(&disk);
+    let is_kept = !replica.is_removed && !replica.task.as_ref().is_some_and(goes_at_once);
     if matches!(&txn.spec, Spec::AddPoint { copies, .. } if copies.iter().any(is_repair)) {
         // Most of the data in these points is intact, and a mirror may have a sound copy of the file.
         let since_ms = state.meta.clock_ms;
         row.held = Some(Hold { reason: HOLD_REASON.to_owned(), by: HELD_BY.to_owned(), txn: txn.id, since_ms });
-    } else if !row.place.location.is_block() && !is_short_of_space && !replica.is_removed {
+    } else if !row.place.location.is_block() && is_kept {
         row.due_ms = row.due_ms.saturating_add(replica.policy.keep_replaced_s() * 1000);
     }
     state.put_garbage(row);

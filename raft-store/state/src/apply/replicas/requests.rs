@@ -85,7 +85,11 @@ fn is_obsolete(state: &State, name: &Name, step: TxnId) -> bool {
     }
     matches!(
         txn.spec,
-        Spec::AddPoint { .. } | Spec::RenewAnchors { .. } | Spec::FlattenDisk { .. } | Spec::VerifyVolume { .. }
+        Spec::AddPoint { .. }
+            | Spec::RenewAnchors { .. }
+            | Spec::FlattenDisk { .. }
+            | Spec::VerifyVolume { .. }
+            | Spec::RevertSnapshot { .. }
     )
 }
 
@@ -125,7 +129,8 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: ReplicaTask, txn
                 task.point = new_point(state, replica, txn, local_s, compare);
             } else {
                 let message = format!("replica {} has no source disk left", replica.name);
-                let hint = format!("sdm replica show {}", replica.name);
+                let hint =
+                    format!("sdm replica show {0}; to copy a disk: sdm replica set {0} --include DISK", replica.name);
                 task.error = Some(Refusal::new(Class::NotFound, Reason::DiskNotFound, message).hint(hint));
             }
             replica.task = Some(task);
@@ -151,6 +156,10 @@ fn set_policy(state: &State, replica: &mut Replica, change: &PolicyChange, local
     if change.every_s.is_some() || change.at_s.is_some() || change.time_zone.is_some() {
         replica.scheduled_until_s = local_s;
     }
+    if let Some(subject) = change.subject {
+        replica.vm = subject.vm();
+    }
+    replica.points.retain(|point| !change.drop.contains(&point.name));
     if change.changes_disks() {
         sources::resolve(state, replica, &change.include);
     }

@@ -1,6 +1,8 @@
 //! Follows the disks that a replica copies: which they are, and whether their anchors can be trusted.
 
 use crate::plan::replicas::derived_name;
+use crate::replicas::coverage::present_source;
+use crate::replicas::coverage::subject_disks;
 use crate::replicas::coverage::vm_disks;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
@@ -14,6 +16,7 @@ use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::replicas::SourceStatus;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::limits::REPLICA_DISKS_MAX;
@@ -38,6 +41,9 @@ pub(super) fn new_disk(state: &State, source: DiskId) -> Option<ReplicaDisk> {
         properties: DiskProperties::default(),
         replaced: Vec::new(),
         committed_leaf: None,
+        shared_anchor: None,
+        successor: None,
+        is_new_source: false,
     })
 }
 
@@ -55,20 +61,17 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
         return;
     }
     record_point_disks(replica);
-    let mut wanted = replica.vm.and_then(|vm| vm_disks(state, vm)).unwrap_or_else(|| {
-        let mut kept: Vec<DiskId> = Vec::new();
-        for disk in replica.disks.iter().filter(|disk| disk.source_status != SourceStatus::Dropped) {
-            kept.push(disk.source);
-        }
+    let mut wanted = subject_disks(state, replica);
+    if replica.vm.and_then(|vm| vm_disks(state, vm)).is_none() {
         for item in included {
             if let Exclusion::Disk(id) = item {
-                kept.push(*id);
+                wanted.push(*id);
             }
         }
-        kept
-    });
+    }
     wanted.retain(|id| !replica.policy.excludes(*id));
-    for disk in &mut replica.disks {
+    follow_successors(state, replica, &wanted);
+    for disk in replica.current_disks_mut() {
         disk.source_status = if !wanted.contains(&disk.source) {
             SourceStatus::Dropped
         } else if state.disks.contains(&disk.source) {
@@ -78,11 +81,11 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
         };
     }
     for id in wanted {
-        if replica.disks.iter().all(|disk| disk.source != id) {
+        if replica.current_disks().all(|disk| disk.source != id) {
             add_source(state, replica, id);
         }
     }
-    for disk in &mut replica.disks {
+    for disk in replica.current_disks_mut() {
         if let Some((row, base)) = state.disks.get(&disk.source).zip(own_base(state, disk.source)) {
             let description = row.description.clone();
             let labels = row.labels.clone();
@@ -91,31 +94,85 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
     }
 }
 
+fn follow_successors(state: &State, replica: &mut Replica, wanted: &[DiskId]) {
+    let sources: Vec<DiskId> = replica.current_disks().map(|disk| disk.source).collect();
+    for disk in replica.current_disks_mut() {
+        let successor = disk.successor.take().filter(|id| wanted.contains(id) && !sources.contains(id));
+        if let Some(new) = successor.and_then(|id| new_disk(state, id)) {
+            continue_with(state, disk, &new);
+        }
+    }
+}
+
+/// Makes a disk continue the points of the one that it replaces. It then needs no full copy.
+fn continue_with(state: &State, old: &mut ReplicaDisk, new: &ReplicaDisk) {
+    old.former_sources.insert(0, old.source);
+    old.former_sources.truncate(CHAIN_MAX as usize);
+    old.snapshots.clear();
+    old.committed_leaf = None;
+    old.shared_anchor = None;
+    old.source = new.source;
+    old.format = new.format;
+    old.source_status = SourceStatus::Source;
+    old.is_new_source = state.meta.feature_level >= LEVEL_11;
+}
+
+/// An entry that has only the anchors of a source which stays in use, so that the cleanup deletes them.
+fn former_source(state: &State, old: &ReplicaDisk) -> Option<ReplicaDisk> {
+    if state.meta.feature_level < LEVEL_11 || old.snapshots.is_empty() {
+        return None;
+    }
+    Some(ReplicaDisk {
+        name: format!("disk-{}", old.source).parse().ok()?,
+        snapshots: old.snapshots.clone(),
+        source_status: SourceStatus::Dropped,
+        ..new_disk(state, old.source)?
+    })
+}
+
 fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
     let Some(new) = new_disk(state, id) else { return };
-    // A disk that replaces one of its name, as after a restore, continues that disk's points. It needs no full copy.
     let is_replaced = |old: &&mut ReplicaDisk| old.name == new.name && old.source_status != SourceStatus::Source;
-    if let Some(old) = replica.disks.iter_mut().find(is_replaced) {
-        old.former_sources.insert(0, old.source);
-        old.former_sources.truncate(CHAIN_MAX as usize);
-        old.snapshots.clear();
-        old.committed_leaf = None;
-        old.source = id;
-        old.format = new.format;
-        old.source_status = SourceStatus::Source;
-        return;
+    let replaced = replica.current_disks_mut().find(is_replaced);
+    if let Some(old) = replaced {
+        let former = former_source(state, old);
+        continue_with(state, old, &new);
+        return replica.disks.extend(former);
     }
     let is_free = |name: &Name| {
         let target = derived_name(&replica.name, name);
         replica.disks.iter().all(|disk| disk.name != *name)
             && target.is_some_and(|name| state.disk_named(&name).is_none())
     };
-    let names = [new.name.to_string(), format!("disk-{id}")];
+    let mut names = vec![new.name.to_string()];
+    if state.meta.feature_level >= LEVEL_11 {
+        names.extend((2..=REPLICA_DISKS_MAX).map(|number| format!("{}-{number}", new.name)));
+    }
+    names.push(format!("disk-{id}"));
     let name = names.iter().filter_map(|text| text.parse::<Name>().ok()).find(is_free);
     // A disk that gets no place is reported as left out.
-    let has_room = replica.disks.len() < REPLICA_DISKS_MAX;
+    let has_room = replica.current_disks().count() < REPLICA_DISKS_MAX;
     if has_room && let Some(name) = name {
         replica.disks.push(ReplicaDisk { name, ..new });
+    }
+}
+
+/// Call before a restore renames these disks. Each replica follows a disk that gets the name of one of its sources.
+pub(in crate::apply) fn disks_replaced(state: &mut State, renames: &[(DiskId, Name)]) {
+    for (new, name) in renames {
+        let Some(old) = state.disk_named(name).map(|disk| disk.id) else { continue };
+        let is_affected = |replica: &&Replica| {
+            replica.policy.excludes(old) || replica.current_disks().any(|disk| present_source(state, disk) == old)
+        };
+        for mut replica in state.replicas.values().filter(is_affected).cloned().collect::<Vec<_>>() {
+            for excluded in replica.policy.excluded.iter_mut().filter(|excluded| **excluded == Exclusion::Disk(old)) {
+                *excluded = Exclusion::Disk(*new);
+            }
+            for disk in replica.current_disks_mut().filter(|disk| present_source(state, disk) == old) {
+                disk.successor = Some(*new);
+            }
+            put_replica(state, replica);
+        }
     }
 }
 

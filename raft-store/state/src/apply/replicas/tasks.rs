@@ -1,19 +1,24 @@
 //! Begins the transactions of a replica's task, and records their outcomes.
 
 use super::checks;
-use super::level9;
+use super::merges;
+use super::points;
 use super::renewals;
 use super::replaced;
-use super::sources;
 use crate::apply::ApplyContext;
 use crate::apply::tasks::begin_step;
 use crate::apply::vm::definitions;
 use crate::command::Begin;
 use crate::plan::increments::current_copy;
+use crate::plan::replicas::anchors::anchor;
 use crate::plan::replicas::anchors::own_layer;
 use crate::plan::replicas::expiry;
+use crate::plan::replicas::health;
 use crate::plan::replicas::known_replica;
 use crate::plan::replicas::locks::read_disk;
+use crate::plan::replicas::shared_anchors::is_listed_by_other;
+use crate::plan::replicas::shared_anchors::renewed_volume;
+use crate::replicas::keeps_anchor;
 use crate::replicas::next_step;
 use crate::state::State;
 use crate::state::replicas::put_replica;
@@ -22,17 +27,16 @@ use crate::tables::catalog::Volume;
 use crate::tables::replicas::CheckResult;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::Expiry;
-use crate::tables::replicas::Method;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaTask;
-use crate::tables::replicas::SourceStatus;
 use crate::tables::reply::Reply;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
@@ -46,7 +50,7 @@ const LOCK_WAIT_MS: u64 = 5 * 60_000;
 
 /// The reasons for which a cleanup is only put off: a guest is paused, a point is being read, or the whole disk would
 /// be copied.
-const PUT_OFF: [Reason; 3] = [Reason::GuestPaused, Reason::ReplicaBusy, Reason::MergePostponed];
+pub(super) const PUT_OFF: [Reason; 3] = [Reason::GuestPaused, Reason::ReplicaBusy, Reason::MergePostponed];
 
 /// What one transaction does for its task. A removal can replace the task while that transaction runs, so the task's
 /// phase does not tell.
@@ -111,6 +115,9 @@ pub(in crate::apply) fn advance(
     {
         let is_base = state.volumes.get(&volume).is_some_and(|row| expiry::is_large_base(state, disk, row));
         task.progress.has_merged_base |= is_base;
+        if task.progress.frees_merged && task.progress.in_place.is_some_and(|[lower, _]| lower == volume) {
+            merges::give_up_point(state, &mut replica, volume);
+        }
     }
     let id =
         TxnId::derive("replica step", &[task.id.bytes(), &context.entropy, &state.meta.applied_index.to_be_bytes()]);
@@ -134,18 +141,21 @@ fn end_task(state: &mut State, mut replica: Replica, mut task: ReplicaTask) {
         return remove_replica(state, &replica.name);
     }
     renewals::release_leaves(&mut replica);
+    leave_shared_snapshots(state, &mut replica, &task);
     for disk in &mut replica.disks {
         let source = disk.source;
-        // A source in the trash can return with its snapshots.
-        disk.snapshots.retain(|id| !state.disks.contains(&source) || own_layer(state, source, *id).is_some());
+        // A source in the trash can return with its snapshots, and so can an anchor whose commit does not start.
+        let may_return = !state.disks.contains(&source) || renewed_volume(state, source).is_some();
+        disk.snapshots.retain(|id| may_return || own_layer(state, source, *id).is_some());
         disk.pending = None;
     }
     replica.disks.retain(|disk| {
         let has_anchors = !disk.snapshots.is_empty() && state.disks.contains(&disk.source);
-        disk.source_status != SourceStatus::Dropped || disk.target.is_some() || has_anchors
+        disk.is_wanted() || disk.target.is_some() || has_anchors
     });
     let progress = std::mem::take(&mut task.progress);
-    if progress.has_merged_base {
+    let has_merged_all = !progress.merged.is_empty() && expiry::is_merge_due(state, &replica);
+    if progress.has_merged_base || has_merged_all {
         replica.merged_ms = state.meta.clock_ms;
     }
     if progress.expiry != Expiry::Prune {
@@ -158,6 +168,21 @@ fn end_task(state: &mut State, mut replica: Replica, mut task: ReplicaTask) {
         replica.sync_error.clone_from(&task.error);
     }
     put_replica(state, Replica { last_task: Some(task), ended_ms: state.meta.clock_ms, ..replica });
+}
+
+/// Leaves the snapshots that the replica no longer needs to the other replicas that have them.
+fn leave_shared_snapshots(state: &State, replica: &mut Replica, task: &ReplicaTask) {
+    let before = replica.clone();
+    for disk in replica.disks.iter_mut().filter(|disk| renewed_volume(state, disk.source).is_none()) {
+        let is_anchored = keeps_anchor(&before, task, disk);
+        let needed = if is_anchored { anchor(state, disk) } else { None };
+        let source = disk.source;
+        disk.snapshots.retain(|id| Some(*id) == needed || !is_listed_by_other(state, &before, source, *id));
+        if !is_anchored && disk.shared_anchor.take().is_some() {
+            // A committed leaf has only the changes that follow those of the kept leaves.
+            disk.committed_leaf = None;
+        }
+    }
 }
 
 /// Records the outcome of a transaction in the replica that waits for it or whose files it has read, in the same entry.
@@ -178,8 +203,8 @@ pub(in crate::apply) fn step_ended(state: &mut State, txn: &Txn) {
         (Step::Snapshot | Step::Renewal, None) => record_snapshots(state, &mut replica, &task, txn),
         (Step::Verification(volume), _) => verification_ended(state, &replica, &mut task, txn, volume, refusal),
         (Step::Copy { .. }, Some(refusal)) => copy_failed(state, &mut replica, &mut task, txn, refusal),
-        (Step::Copy { point, copies }, None) => add_point(state, &mut replica, &mut task, point, copies),
-        (Step::Merge, _) => merge_ended(state, &mut replica, &mut task, txn, refusal),
+        (Step::Copy { point, copies }, None) => points::add_point(state, &mut replica, &mut task, point, copies),
+        (Step::Merge, _) => merges::merge_ended(state, &mut replica, &mut task, txn, refusal),
         (Step::Deletion, _) => match source_without_space(state, &task, txn) {
             Some(source) => task.progress.unanchored.push(source),
             None => deletion_ended(state, &mut replica, &mut task, txn, refusal),
@@ -199,7 +224,7 @@ fn fail_sync(task: &mut ReplicaTask, refusal: &Refusal) {
 }
 
 /// The sync continues with ordinary snapshots, unless an operator has aborted it or its wait for the locks is over.
-fn renewal_failed(state: &State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
+fn renewal_failed(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
     renewals::aborted(state, replica, txn);
     task.progress.has_failed_commit = true;
     if refusal.is_any(&[Reason::Aborted, Reason::LockWaitOver]) {
@@ -220,7 +245,7 @@ fn record_snapshots(state: &mut State, replica: &mut Replica, task: &ReplicaTask
     if let Some(vm) = replica.vm {
         definitions::save_version(state, vm, (replica.created_by.uuid(), task.id));
     }
-    for disk in &mut replica.disks {
+    for disk in replica.current_disks_mut() {
         let is_new = |row: &&Volume| row.snapshot.as_ref().is_some_and(|snapshot| snapshot.txn == txn.id);
         let id = state.chain(disk.source).find(is_new).and_then(Volume::snapshot_id);
         disk.snapshots.extend(id);
@@ -243,26 +268,39 @@ fn verification_ended(
     match refusal {
         None => checks::record(state, volume, txn.began_unix_ms, CheckResult::Sound),
         Some(refusal) if means_damage(refusal) => {
-            checks::record(state, volume, txn.began_unix_ms, CheckResult::Damaged(refusal.message.clone()));
+            let result = checks::result_of(state, refusal);
+            checks::record(state, volume, txn.began_unix_ms, result);
         }
         Some(refusal) if refusal.reason == Reason::Aborted && task.point.is_some() => fail_sync(task, refusal),
         // The file may be unreadable. The sync still adds its point, but nothing expires.
         Some(refusal) => {
             task.cleanup_error.get_or_insert_with(|| refusal.clone());
-            task.skipped.extend(replica.targets());
+            let is_retired =
+                |disk: &DiskId| replica.disks.iter().any(|own| own.target == Some(*disk) && own.is_retired());
+            match txn.spec.describe().disk.filter(is_retired) {
+                // A retired chain must not stop the expiry of those that continue.
+                Some(disk) => task.skipped.push(disk),
+                None => task.skipped.extend(replica.targets()),
+            }
         }
     }
 }
 
 /// Makes the task verify the disk's files again if the transaction has met damage. Returns whether it will.
-fn verifies_again(state: &mut State, task: &mut ReplicaTask, txn: &Txn, disk: DiskId, refusal: &Refusal) -> bool {
+pub(super) fn verifies_again(
+    state: &mut State,
+    task: &mut ReplicaTask,
+    txn: &Txn,
+    disk: DiskId,
+    refusal: &Refusal,
+) -> bool {
     let files = checks::suspect(state, txn, disk, refusal);
     task.progress.verified.retain(|volume| !files.contains(volume));
     !files.is_empty()
 }
 
 /// Gives up the files that were kept for mirrors if the domain is full. Returns whether the step is worth repeating.
-fn frees_space(state: &mut State, replica: &Replica, task: &mut ReplicaTask, refusal: &Refusal) -> bool {
+pub(super) fn frees_space(state: &mut State, replica: &Replica, task: &mut ReplicaTask, refusal: &Refusal) -> bool {
     if refusal.reason != Reason::NoSpace || task.progress.is_short_of_space || !replaced::release(state, replica) {
         return false;
     }
@@ -285,130 +323,47 @@ fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask,
         task.progress.has_met_damage = true;
         return;
     }
-    if !frees_space(state, replica, task, refusal) {
+    if !frees_space(state, replica, task, refusal) && !drops_estimate(state, task, txn, refusal) {
         // QEMU may still lock what a cancelled commit has left of an anchor. Without its record, the cleanup deletes it.
         for disk in &mut replica.disks {
             disk.committed_leaf = None;
         }
-        fail_sync(task, &with_space_hint(replica, txn, refusal.clone()));
+        fail_sync(task, &with_space_hint(state, replica, refusal.clone()));
     }
 }
 
-fn with_space_hint(replica: &Replica, txn: &Txn, refusal: Refusal) -> Refusal {
-    let Spec::AddPoint { copies, .. } = &txn.spec else { return refusal };
-    let name = &replica.name;
-    if refusal.reason != Reason::NoSpace || replica.points.is_empty() {
-        return refusal;
-    }
-    refusal.hint(if copies.iter().any(|copy| copy.sound_layers.is_some()) {
-        format!(
-            "the repair needs space beside the damaged files; add space to the domain, or give up all points and create \
-             the replica again: sdm replica delete {name}"
-        )
-    } else {
-        format!("add space to the domain, or keep fewer points: sdm replica set {name} --keep COUNTS --prune")
-    })
+/// Has the copy repeated without its estimate, which counts preallocated, zeroed and overwritten ranges too. Returns
+/// whether it had one.
+fn drops_estimate(state: &State, task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) -> bool {
+    let Spec::AddPoint { copies, .. } = &txn.spec else { return false };
+    let has_estimate = copies.iter().any(|copy| !copy.has_no_estimate && (copy.is_full() || copy.since.is_some()));
+    let is_dropped = state.meta.feature_level >= LEVEL_11 && refusal.reason == Reason::NoSpace && has_estimate;
+    task.progress.is_short_of_space |= is_dropped;
+    is_dropped
 }
 
-fn add_point(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask, point: &Point, copies: &[PointCopy]) {
-    task.point = None;
-    let is_level_10 = state.meta.feature_level >= LEVEL_10;
-    if is_level_10 {
-        sources::record_point_disks(replica);
-    }
-    let mut targets = Vec::new();
-    for disk in &mut replica.disks {
-        let Some(copy) = copies.iter().find(|copy| copy.source == disk.source) else { continue };
-        disk.committed_leaf = None;
-        disk.target = copy.target.or_else(|| state.disk_named(&copy.name).map(|row| row.id));
-        disk.format = sources::own_base(state, disk.source).map_or(disk.format, |base| base.format);
-        targets.extend(disk.target);
-        let is_repair = copy.sound_layers.is_some();
-        if is_repair && let Some(target) = disk.target {
-            remove_lost_disk(state, &mut replica.points, target, &disk.name);
-        }
-    }
-    replica.increments += 1;
-    if point.method != Method::Increment {
-        replica.increments = 0;
-        replica.compared_ms = state.meta.clock_ms;
-        replica.diverged &= replica.must_compare == Some(Comparison::Diverged);
-    }
-    replica.must_compare = None;
-    replica.epoch = state.meta.epoch;
-    replica.sync_error = None;
-    if is_level_10 {
-        replica.points.push(Point { disks: targets, ..point.clone() });
-        renewals::hold_sound_point(state, replica, task, &point.name, copies);
-        remove_merged_points(state, replica);
-        task.progress.expiry = Expiry::AfterSync;
-    } else {
-        replica.points.push(point.clone());
-        level9::expire_points(state, replica);
-    }
-}
-
-fn has_snapshot(state: &State, disk: DiskId, name: &Name) -> bool {
-    state.disks.get(&disk).is_some_and(|disk| state.snapshot_named(disk, name).is_some())
-}
-
-/// Removes a repaired disk from the points that it has lost. They keep their other disks.
-fn remove_lost_disk(state: &State, points: &mut Vec<Point>, target: DiskId, name: &Name) {
-    for point in points.iter_mut() {
-        if point.disks.contains(&target) && !has_snapshot(state, target, &point.name) {
-            point.disks.retain(|disk| *disk != target);
-            point.missing.push(name.clone());
-        }
-    }
-    points.retain(|point| !point.disks.is_empty());
-}
-
-/// Removes the points that one of their disks no longer has. The backup of a restored cluster can name such points too.
-fn remove_merged_points(state: &State, replica: &mut Replica) {
-    replica.points.retain(|point| point.disks.iter().all(|disk| has_snapshot(state, *disk, &point.name)));
-    replica.policy.held.retain(|name| replica.points.iter().any(|point| point.name == *name));
-}
-
-/// Records a merge of the replica's layers, or the new digest after one.
-fn merge_ended(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: Option<&Refusal>) {
-    let Some(disk) = txn.spec.describe().disk else { return };
-    remove_merged_points(state, replica);
-    task.progress.rewritten = None;
-    if txn.is_merge_in_place() {
-        // The written file has lost its digest, also if the merge has failed.
-        let written = task.progress.in_place.and_then(|[_, upper]| state.volumes.get(&upper));
-        task.progress.rewritten = written.filter(|row| !row.has_checksum()).map(|row| (disk, row.id));
-    }
-    let Some(refusal) = refusal else { return };
-    if frees_space(state, replica, task, refusal) {
-        return;
-    }
-    if let Spec::DeleteSnapshot { volume, in_place: false, .. } = txn.spec
-        && refusal.reason == Reason::NoSpace
-        && task.progress.expiry == Expiry::Prune
-    {
-        task.progress.in_place = state.child_in_chain(disk, volume).map(|upper| [volume, upper.id]);
-        return;
-    }
-    verifies_again(state, task, txn, disk, refusal);
-    task.skipped.push(disk);
-    // A hold or a longer retention has stopped the merge.
-    let is_withdrawn = refusal.reason == Reason::ReplicaReadOnly;
-    if !refusal.is_any(&PUT_OFF) && !is_withdrawn {
-        let error = with_merge_hint(replica, task.progress.expiry, refusal.clone());
-        task.cleanup_error.get_or_insert(error);
-    }
-}
-
-/// Replaces the hint of a merge that lacks space, because an operator cannot delete a replica's snapshots.
-fn with_merge_hint(replica: &Replica, expiry: Expiry, refusal: Refusal) -> Refusal {
+fn with_space_hint(state: &State, replica: &Replica, refusal: Refusal) -> Refusal {
     if refusal.reason != Reason::NoSpace {
         return refusal;
     }
-    let prune = format!("sdm replica set {} --prune", replica.name);
-    refusal.hint(match expiry {
-        Expiry::Prune => format!("add space to the domain, and then merge again: {prune}"),
-        Expiry::Off | Expiry::AfterSync => format!("add space to the domain, or merge in place: {prune}"),
+    let name = &replica.name;
+    let domain =
+        state.domains.get(&replica.domain).map_or_else(|| replica.domain.to_string(), |row| row.name.to_string());
+    let more = format!("add space to domain {domain}");
+    refusal.hint(if replica.points.is_empty() {
+        format!("{more}, or create the replica in another domain")
+    } else if !health::is_damaged(state, replica) {
+        format!("{more}, or keep fewer points: sdm replica set {name} --keep COUNTS --prune")
+    } else if state.meta.feature_level >= LEVEL_11 {
+        format!(
+            "damaged points keep their space; {more}, copy the files back with `sdm replica repair {name} --from MIRROR`, \
+             or give up those points: sdm replica drop {name}"
+        )
+    } else {
+        format!(
+            "the repair needs space beside the damaged files; {more}, or give up all points and create the replica again: \
+             sdm replica delete {name}"
+        )
     })
 }
 
@@ -434,7 +389,8 @@ fn deletion_ended(state: &State, replica: &mut Replica, task: &mut ReplicaTask, 
     let Some(refusal) = refusal else { return };
     if let Spec::DeleteSnapshot { volume, .. } = &txn.spec {
         // An aborted commit leaves a layer without the snapshot's id.
-        for disk in replica.disks.iter_mut().filter(|disk| Some(disk.source) == id && !disk.snapshots.contains(volume))
+        for disk in
+            replica.current_disks_mut().filter(|disk| Some(disk.source) == id && !disk.snapshots.contains(volume))
         {
             disk.snapshots.push(*volume);
         }

@@ -58,7 +58,7 @@ impl State {
             && means_damage(&refusal)
         {
             return refusal.hint(format!(
-                "`sdm replica verify {name}` names the newest sound point; the next sync repairs the replica"
+                "`sdm replica verify {name}` names the newest sound point, and the ways to repair the others"
             ));
         }
         match refusal.reason.parse() {

@@ -1,6 +1,7 @@
 //! Changes the definitions and the firmware state of VMs, and keeps their versions for snapshots and replicas.
 
 use crate::apply::ApplyContext;
+use crate::apply::replicas;
 use crate::plan::vm::definitions::revert_target;
 use crate::runs;
 use crate::state::State;
@@ -41,6 +42,7 @@ pub(in crate::apply) fn commit(
         }
     }
     if let DefinitionChange::Restore { renames, .. } = &requested {
+        replicas::disks_replaced(state, renames);
         for (disk, name) in renames {
             state.change_disk(context, *disk, |row| row.rename(name.clone()));
         }

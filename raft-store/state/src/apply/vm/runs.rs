@@ -83,6 +83,13 @@ pub(in crate::apply) fn request(
             }
             Ok(Reply::Done)
         }
+        RunRequest::ReportDevices { token, foreign_devices } => {
+            let own = runs::runs_at(state, worker).find(|(_, side)| side.token == *token);
+            if let Some(run) = own.map(|(run, _)| run.clone()) {
+                put_run(state, Run { foreign_devices: Some(foreign_devices.clone()), ..run });
+            }
+            Ok(Reply::Done)
+        }
         RunRequest::ReportGuest { token, halt } => {
             record_halt(state, worker, *token, *halt);
             Ok(Reply::Done)
@@ -158,6 +165,7 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
         disks,
         sides: Vec::new(),
         devices,
+        foreign_devices: None,
     };
     let mut run = state.runs.get(&begin.vm).cloned().unwrap_or_else(new);
     run.sides.push(RunSide {

@@ -54,7 +54,8 @@ const STALE_LOCK_RETRY_MS: u64 = 3_000;
 
 /// Refusals of in-place work that a worker returns only after it has synced the writes of earlier attempts on its host.
 /// Any other refusal may precede that sync.
-const REFUSALS_AFTER_SYNC: [Reason; 16] = [
+const REFUSALS_AFTER_SYNC: [Reason; 17] = [
+    Reason::MergeMustFree,
     Reason::NotRebased,
     Reason::VolumeInUse,
     Reason::VolumeShared,

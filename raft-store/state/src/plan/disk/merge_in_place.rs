@@ -10,6 +10,7 @@ use crate::state::replicas::holding_replica;
 use crate::tables::txn::MergeStage;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 
@@ -29,6 +30,10 @@ impl State {
         let with = |bytes: u64, share: u64, fixed: u64| bytes.saturating_add(bytes / share).saturating_add(fixed);
         let most = with(row.virtual_size, SMALLEST_CLUSTERS_SHARE, LARGEST_CLUSTERS_BYTES);
         if self.meta.feature_level >= LEVEL_10 && holding_replica(self, disk).is_some() {
+            // Only the worker knows whether it can free the merged file while it proceeds.
+            if self.meta.feature_level >= LEVEL_11 {
+                return (0, most);
+            }
             // A prune is for a full domain, so only what is certain counts. The worker counts the clusters before it writes.
             let child_bytes = self.child_in_chain(disk, volume).map_or(0, |child| child.allocated_bytes);
             return (row.allocated_bytes.saturating_sub(child_bytes), most);

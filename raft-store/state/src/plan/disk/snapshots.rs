@@ -3,6 +3,7 @@
 use crate::plan::Plan;
 use crate::plan::disk_label;
 use crate::plan::plan;
+use crate::plan::replicas::has_room_for_anchor;
 use crate::plan::vm::live_merge::Merge;
 use crate::runs::foreign_chain;
 use crate::runs::run_of_disk;
@@ -169,7 +170,9 @@ impl State {
             return Err(Refusal::new(Class::Conflict, Reason::SnapshotExists, message)
                 .hint(format!("choose another name, or see `sdm snapshot list {}`", disk.name)));
         }
-        self.check_room_for_leaf(disk)?;
+        if !has_room_for_anchor(self, disk, name) {
+            self.check_room_for_leaf(disk)?;
+        }
         let summary = format!("make snapshot {name} of disk {} in {}", disk.name, domain.name);
         Ok(plan(own_locks(disk, domain), summary, &[disk_label(disk)]))
     }

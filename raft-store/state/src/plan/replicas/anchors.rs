@@ -11,6 +11,9 @@ use crate::plan::increments::base_of;
 use crate::plan::increments::layers_up_to;
 use crate::plan::replicas::known_replica;
 use crate::plan::replicas::locks::has_reader;
+use crate::plan::replicas::shared_anchors;
+use crate::plan::replicas::shared_anchors::kept_leaves;
+use crate::plan::replicas::shared_anchors::shared_anchor;
 use crate::plan::vm::live::plan_snapshot_disks;
 use crate::plan::vm::live_merge::Merge;
 use crate::runs::qemu::avoids_active_commit;
@@ -25,6 +28,7 @@ use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use sdm_proto::failpoint;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
@@ -38,7 +42,7 @@ pub(crate) fn newest_point<'s>(state: &'s State, disk: &ReplicaDisk) -> Option<&
     base_of(state, state.disks.get(&disk.target?)?)?.snapshot.as_ref()
 }
 
-/// The source's snapshot whose data the newest point has, if the source still has it.
+/// The source's snapshot above which it has all changes since the newest point, apart from those in kept leaves.
 pub(crate) fn intact_anchor(state: &State, disk: &ReplicaDisk) -> Option<VolumeId> {
     let newest = newest_point(state, disk)?;
     if failpoint::skips("plant.base-by-name") {
@@ -46,14 +50,16 @@ pub(crate) fn intact_anchor(state: &State, disk: &ReplicaDisk) -> Option<VolumeI
             |row: &&Volume| row.snapshot.as_ref().is_some_and(|own| own.name.as_str().ends_with(newest.name.as_str()));
         return state.chain(disk.source).find(is_named)?.snapshot_id();
     }
-    let origin = newest.origin?;
-    layers_up_to(state, disk.source, origin).map(|_| origin)
+    kept_leaves(state, disk)?;
+    let anchor = shared_anchor(state, disk).map(|shared| shared.snapshot).or(newest.origin)?;
+    layers_up_to(state, disk.source, anchor).map(|_| anchor)
 }
 
 /// The committed leaf that has the changes since the newest point.
 pub(crate) fn committed_leaf<'d>(state: &State, disk: &'d ReplicaDisk) -> Option<&'d CommittedLeaf> {
     let origin = newest_point(state, disk)?.origin?;
     let leaf = disk.committed_leaf.as_deref().filter(|leaf| leaf.since == origin)?;
+    kept_leaves(state, disk)?;
     match leaf.place {
         // A commit also copies writes that the leaf's tables have only in QEMU's cache. If that QEMU dies before a flush,
         // the guest reads them from the anchor, and the leaf does not show them.
@@ -100,30 +106,40 @@ pub(crate) fn can_renew(state: &State, replica: &Replica, disks: &[DiskId]) -> b
         return false;
     }
     let mut sources = replica.sources().filter(|disk| disks.contains(&disk.source));
-    sources.all(|disk| can_commit_leaf(state, disk))
+    sources.all(|disk| can_commit_leaf(state, replica, disk))
 }
 
-fn can_commit_leaf(state: &State, disk: &ReplicaDisk) -> bool {
-    if avoids_active_commit(state, disk.source) {
-        return false;
-    }
+/// Whether the disk's anchor is the parent of its source's leaf.
+pub(super) fn is_below_leaf(state: &State, disk: &ReplicaDisk) -> bool {
     let Some(merge) = Merge::of_leaf(state, disk.source) else { return false };
     let position = anchor(state, disk).and_then(|id| own_layer(state, disk.source, id));
-    let is_over_anchor = position.and_then(|at| merge.disk.volumes.get(at)) == Some(&merge.lower.id);
-    // The new leaf is built before the commit, with the size of the anchor.
+    position.and_then(|at| merge.disk.volumes.get(at)) == Some(&merge.lower.id)
+}
+
+fn can_commit_leaf(state: &State, replica: &Replica, disk: &ReplicaDisk) -> bool {
+    let Some(merge) = Merge::of_leaf(state, disk.source) else { return false };
     let has_same_size = merge.lower.virtual_size == merge.upper.virtual_size;
-    is_over_anchor && has_same_size && merge.check(state, "").is_ok() && !has_reader(state, disk.source)
+    let is_allowed = if state.meta.feature_level >= LEVEL_11 {
+        // The commit of several leaves gets no new extents, so an anchor in a block domain cannot grow in it.
+        let can_grow = merge.keeps_size() && state.domain_of(merge.disk).is_some_and(|domain| domain.block.is_none());
+        (has_same_size || can_grow) && shared_anchors::may_overwrite(state, replica, &merge)
+    } else {
+        has_same_size && is_below_leaf(state, disk)
+    };
+    let is_safe = !avoids_active_commit(state, disk.source) && merge.check(state, "").is_ok();
+    is_allowed && is_safe && !has_reader(state, disk.source)
 }
 
 pub(in crate::plan) fn plan_renewal(
     state: &State,
     replica: &Name,
     disks: &[DiskId],
+    origins: &[VolumeId],
     name: &Name,
     description: &str,
 ) -> Result<Plan, Refusal> {
     // A user's snapshot can come between while the transaction waits for its locks, and a commit would destroy it.
-    if !can_renew(state, known_replica(state, replica)?, disks) {
+    if !can_renew(state, known_replica(state, replica)?, disks) || shared_anchors::origins(state, disks) != origins {
         let message = format!("the anchors of replica {replica} can no longer be renewed by a commit");
         return Err(Refusal::new(Class::Precondition, Reason::ChangedWhileWaiting, message));
     }
@@ -131,10 +147,18 @@ pub(in crate::plan) fn plan_renewal(
     Ok(Plan { summary: format!("replace the anchors of replica {replica} by snapshot {name}"), ..plan })
 }
 
-/// Whether a sync has yet to copy a leaf from this garbage.
+/// The replica whose sync has yet to copy a leaf from this garbage.
+#[must_use]
+pub fn reading_replica<'s>(state: &'s State, garbage: &Garbage) -> Option<&'s Replica> {
+    let has_committed_it = |replica: &&Replica| {
+        let mut leaves = replica.disks.iter().filter_map(|disk| disk.committed_leaf.as_ref());
+        leaves.any(|leaf| leaf.place == LeafPlace::Garbage(garbage.id))
+    };
+    let own = garbage.reader.as_ref().and_then(|name| state.replicas.get(name));
+    own.filter(has_committed_it).or_else(|| shared_anchors::keeping_replica(state, garbage))
+}
+
 #[must_use]
 pub fn is_read_by_sync(state: &State, garbage: &Garbage) -> bool {
-    let Some(replica) = garbage.reader.as_ref().and_then(|name| state.replicas.get(name)) else { return false };
-    let mut leaves = replica.disks.iter().filter_map(|disk| disk.committed_leaf.as_ref());
-    leaves.any(|leaf| leaf.place == LeafPlace::Garbage(garbage.id))
+    reading_replica(state, garbage).is_some()
 }

@@ -2,7 +2,9 @@
 
 use crate::state::State;
 use crate::tables::catalog::IllegalReason;
+use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
+use crate::tables::replicas::CHAIN_MAX;
 use crate::tables::replicas::CheckResult;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::Policy;
@@ -10,6 +12,7 @@ use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaTask;
 use crate::tables::txn::Spec;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -19,14 +22,24 @@ fn is_suspect(row: &Volume) -> bool {
     row.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Suspect(_)))
 }
 
-fn is_damaged_file(row: &Volume) -> bool {
+pub(super) fn is_damaged_file(row: &Volume) -> bool {
     let is_marked = row.illegal_mark.as_ref().is_some_and(|mark| match mark.reason {
         IllegalReason::Missing => true,
         IllegalReason::Superseded => false,
         // An operator marks a file that the storage cannot read. The restore of a cluster marks unchecked ones, without a name.
         IllegalReason::Other(_) => !mark.by.is_empty(),
     });
-    is_marked || row.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Damaged(_)))
+    is_marked || row.check.as_ref().is_some_and(|check| check.result.is_damage())
+}
+
+pub(super) fn is_absent(row: &Volume) -> bool {
+    row.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Absent(_)))
+}
+
+/// Whether a check has missed a stable name of the file's placement.
+#[must_use]
+pub fn is_unnamed(row: &Volume) -> bool {
+    row.check.as_ref().is_some_and(|check| check.result == CheckResult::Unnamed)
 }
 
 pub(super) fn is_unsound(row: &Volume) -> bool {
@@ -36,6 +49,29 @@ pub(super) fn is_unsound(row: &Volume) -> bool {
 /// The position of the lowest damaged file in the chain of a replica's disk.
 pub(crate) fn first_damaged(state: &State, disk: DiskId) -> Option<usize> {
     state.chain(disk).position(is_damaged_file)
+}
+
+/// Whether the layer ends a point that was dropped or merged. The snapshots that a recovery has named have no origin.
+pub(crate) fn is_unlisted(replica: &Replica, row: &Volume) -> bool {
+    let Some(Snapshot { name, origin: Some(_), .. }) = &row.snapshot else { return false };
+    replica.point(name).is_none() && replica.pending_point().is_none_or(|point| point.name != *name)
+}
+
+/// How many of the disk's volumes its points need.
+pub(super) fn needed_layers(state: &State, replica: &Replica, disk: DiskId) -> usize {
+    let chain: Vec<&Volume> = state.chain(disk).collect();
+    chain.iter().rposition(|row| row.snapshot.is_some() && !is_unlisted(replica, row)).map_or(0, |top| top + 1)
+}
+
+/// Whether a sync must leave the disk's chain as it is, and start a new one. A point needs a damaged file of it, or it is
+/// full and has points that damage on another disk keeps from expiring.
+pub(crate) fn needs_new_chain(state: &State, replica: &Replica, disk: DiskId) -> bool {
+    if state.meta.feature_level < LEVEL_11 {
+        return false;
+    }
+    let is_kept = |point: &Point| replica.targets_of(point).contains(&disk) && is_known_damaged(state, replica, point);
+    let is_blocked = state.chain(disk).count() as u64 >= CHAIN_MAX && replica.points.iter().any(is_kept);
+    is_blocked || first_damaged(state, disk).is_some_and(|position| position < needed_layers(state, replica, disk))
 }
 
 /// The files that are damaged, or that a failed read has made suspect.
@@ -64,6 +100,13 @@ pub fn is_sound(state: &State, replica: &Replica, point: &Point) -> bool {
     replica.targets_of(point).into_iter().all(|disk| is_sound_on(state, disk, point))
 }
 
+/// Whether the point needs a file that is damaged, and not only suspect.
+pub(super) fn is_known_damaged(state: &State, replica: &Replica, point: &Point) -> bool {
+    let is_top = |row: &Volume| row.snapshot.as_ref().is_some_and(|snapshot| snapshot.name == point.name);
+    let mut disks = replica.targets_of(point).into_iter();
+    disks.any(|disk| !state.chain(disk).take_while(|row| !is_damaged_file(row)).any(is_top))
+}
+
 #[must_use]
 pub fn newest_sound_point<'r>(state: &State, replica: &'r Replica) -> Option<&'r Point> {
     replica.points.iter().rfind(|point| is_sound(state, replica, point))
@@ -78,11 +121,8 @@ pub fn damage_refusal(state: &State, replica: &Replica) -> Refusal {
         return Refusal::new(Class::Precondition, Reason::ReplicaDamaged, message)
             .hint(format!("find the newest sound point: sdm replica verify {name}"));
     }
-    let repair = if awaits_repair(state, replica) {
-        format!("the next sync repairs it: sdm replica sync {name}")
-    } else {
-        "its disk is no longer synced, so the file stays until its points expire".to_owned()
-    };
+    let repair =
+        if state.meta.feature_level < LEVEL_11 { old_repair_hint(state, replica) } else { repair_hint(state, replica) };
     let (sound, hint) = match newest_sound_point(state, replica) {
         Some(Point { name: point, .. }) => (
             format!("its newest sound point is {point}"),
@@ -90,8 +130,35 @@ pub fn damage_refusal(state: &State, replica: &Replica) -> Refusal {
         ),
         None => ("it has no sound point".to_owned(), repair),
     };
-    let message = format!("replica {name} has a damaged file, and {sound}");
+    let file = if unsound_files(state, replica).all(is_absent) { "an absent file" } else { "a damaged file" };
+    let message = format!("replica {name} has {file}, and {sound}");
     Refusal::new(Class::Precondition, Reason::ReplicaDamaged, message).hint(hint)
+}
+
+fn old_repair_hint(state: &State, replica: &Replica) -> String {
+    if awaits_repair(state, replica) {
+        format!("the next sync repairs it, and drops the damaged points: sdm replica sync {}", replica.name)
+    } else {
+        "its disk is no longer synced, so the file stays until its points expire".to_owned()
+    }
+}
+
+fn repair_hint(state: &State, replica: &Replica) -> String {
+    let name = &replica.name;
+    let mut remedies = Vec::new();
+    if awaits_repair(state, replica) {
+        remedies.push(format!("for a new sound point: sdm replica sync {name}"));
+    }
+    if replica.points.iter().all(|point| is_sound(state, replica, point)) {
+        remedies.push(format!("no point needs the file; to delete it: sdm replica set {name} --prune"));
+        return remedies.join("; ");
+    }
+    if unsound_files(state, replica).any(is_absent) {
+        remedies.push(format!("when the storage shows the file again: sdm replica verify {name}"));
+    }
+    remedies.push(format!("to copy it from a mirror: sdm replica repair {name} --from MIRROR"));
+    remedies.push(format!("to give up the damaged points: sdm replica drop {name}"));
+    remedies.join("; ")
 }
 
 fn is_check_due(state: &State, policy: &Policy, row: &Volume) -> bool {
@@ -106,16 +173,20 @@ pub(super) fn verification(task: &ReplicaTask, disk: DiskId, row: &Volume) -> Op
     is_needed.then_some(Spec::VerifyVolume { disk, volume: row.id })
 }
 
-/// Verifies the next suspect file. Before a copy, it also verifies those that are due or damaged: an operator may have
-/// put a sound copy back, and a repair would then drop points without need.
+/// Verifies the next suspect file. Before a copy, it also verifies those that are due, absent or damaged: an operator may
+/// have put a sound copy back, and a repair would then copy all data without need.
 pub(crate) fn verify_step(state: &State, replica: &Replica, task: &ReplicaTask) -> Option<Spec> {
     if state.meta.feature_level < LEVEL_10 {
         return None;
     }
     let precedes_copy = task.point.is_some();
-    for disk in replica.targets() {
-        for row in state.chain(disk) {
-            let is_due = is_damaged_file(row) || is_check_due(state, &replica.policy, row);
+    for own in &replica.disks {
+        let Some(disk) = own.target else { continue };
+        // An operator marks a file as illegal if the storage cannot read it.
+        for row in state.chain(disk).filter(|row| row.legal || !own.is_retired()) {
+            // The damage of a retired chain can stay for long, and each sync would read the file again.
+            let may_be_sound = is_absent(row) || (is_damaged_file(row) && !own.is_retired());
+            let is_due = may_be_sound || is_unnamed(row) || is_check_due(state, &replica.policy, row);
             if (is_suspect(row) || (precedes_copy && is_due))
                 && let Some(spec) = verification(task, disk, row)
             {

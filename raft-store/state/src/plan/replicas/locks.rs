@@ -9,6 +9,7 @@ use crate::plan::replicas::derived_name;
 use crate::state::State;
 use crate::state::replicas::replicas_of;
 use crate::tables::locks::Mode;
+use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
 use crate::tables::txn::Spec;
 use crate::tables::txn::description::LiveForm;
@@ -26,14 +27,21 @@ pub(crate) fn read_disk(state: &State, spec: &Spec) -> Option<DiskId> {
     is_shared.then_some(disk)
 }
 
-/// Whether a transaction reads a snapshot of the disk. A merge would have to wait for it.
-pub(crate) fn has_reader(state: &State, disk: DiskId) -> bool {
+/// The transactions that read a snapshot of the disk.
+#[must_use]
+pub fn readers(state: &State, disk: DiskId) -> Vec<Owner> {
     let resource = Resource::Disk(disk);
-    state.locks_at(&resource).iter().any(|lock| lock.resources.get(&resource) == Some(&Mode::IntentShared))
+    let locks = state.locks_at(&resource).into_iter();
+    locks.filter(|lock| lock.resources.get(&resource) == Some(&Mode::IntentShared)).map(|lock| lock.owner).collect()
+}
+
+/// A merge would have to wait for a reader.
+pub(crate) fn has_reader(state: &State, disk: DiskId) -> bool {
+    !readers(state, disk).is_empty()
 }
 
 /// Whether a running sync takes the snapshot of this name.
-fn is_anchor(state: &State, disk: DiskId, name: &Name) -> bool {
+pub(super) fn is_anchor(state: &State, disk: DiskId, name: &Name) -> bool {
     replicas_of(state, disk).any(|replica| {
         let anchor = replica.pending_point().and_then(|point| derived_name(&replica.name, &point.name));
         anchor.as_ref() == Some(name)

@@ -4,6 +4,7 @@ use crate::state::State;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::LostWrites;
 use sdm_proto::human::bytes_text;
+use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -17,6 +18,11 @@ fn all(state: &State) -> impl Iterator<Item = (&Garbage, &LostWrites)> {
 pub(crate) fn refusal(state: &State, garbage: &Garbage) -> Option<Refusal> {
     let lost = garbage.lost_writes.as_deref()?;
     Some(Refusal::new(Class::Internal, Reason::WritesLost, message(state, garbage, lost)).hint(hint(garbage, lost)))
+}
+
+/// The same for the writes that this transaction has lost.
+pub(crate) fn refusal_of(state: &State, txn: TxnId) -> Option<Refusal> {
+    all(state).find(|(garbage, _)| garbage.txn == txn).and_then(|(garbage, _)| refusal(state, garbage))
 }
 
 /// A message and a hint for each old leaf that is still held.

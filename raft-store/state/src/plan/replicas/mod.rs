@@ -1,6 +1,8 @@
-//! Plans the requests about replicas and the transaction that adds a point, and keeps a replica's disks read-only.
+//! Plans the transaction that adds a point, and keeps a replica's disks read-only.
 //!
+//! - `requests`: the checks of what users and the schedule ask for.
 //! - `anchors`: the snapshots on the sources, and their renewal by active commits.
+//! - `shared_anchors`: one anchor for all replicas of a disk, and the old leaves that each of them has yet to copy.
 //! - `health`: damaged files, sound points, and the files that are due for verification.
 //! - `expiry`: the points that the retention drops, and their merges.
 //! - `locks`: lets syncs and readers of snapshots run beside each other.
@@ -11,14 +13,15 @@ pub mod expiry;
 pub mod health;
 pub(crate) mod locks;
 pub mod lost_writes;
+mod requests;
+pub(crate) mod shared_anchors;
 
-use crate::plan::tasks::builds::restore_lock;
-use crate::plan::vm::definitions;
-use crate::tables::txn::MergeMethod;
+use crate::shared_storage::block;
+use crate::tables::replicas::RETIRED_MAX;
 use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_11;
 use std::collections::BTreeSet;
 
-use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
@@ -27,42 +30,35 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 
-use self::locks::has_reader;
+pub(crate) use self::requests::next_steps;
+pub(super) use self::requests::plan_change;
+use self::requests::present_replica;
+pub(crate) use self::requests::warnings;
 use super::Plan;
 use super::disk_label;
 use super::disk_name;
-use super::domain::ovf_store;
 use super::increments::copied_chain;
 use super::plan;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Disk;
-use crate::tables::catalog::Domain;
 use crate::tables::catalog::Volume;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::replicas::CHAIN_MAX;
-use crate::tables::replicas::Exclusion;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
-use crate::tables::replicas::Policy;
-use crate::tables::replicas::PolicyChange;
-use crate::tables::replicas::REPLICAS_MAX;
 use crate::tables::replicas::Replica;
-use crate::tables::replicas::ReplicaChange;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::txn::Spec;
 use crate::tables::txn::description::LeafUse;
 use sdm_proto::feature_level::LEVEL_10;
-use sdm_proto::limits::REPLICA_DISKS_MAX;
-use sdm_proto::limits::RUN_DISKS_MAX;
-use sdm_proto::values::retention::DAY_S;
 
-/// Leaves room in the names of its disks and anchors.
-const NAME_BYTES_MAX: usize = 64;
 /// A disk's chain gets two more layers than it has points: the leaf, and the new point before the retention runs.
 pub(crate) const SPARE_LAYERS: u64 = 2;
+/// The anchors that may exceed `chain_max`: an old and a new one for each of two replicas.
+const EXTRA_ANCHORS_MAX: usize = 4;
 /// A failed scheduled sync is repeated this often, after a pause that grows by `RETRY_PAUSE_MS` each time.
 const RETRIES_MAX: u32 = 3;
 const RETRY_PAUSE_MS: u64 = 10 * 60_000;
@@ -80,6 +76,15 @@ pub fn known_replica<'s>(state: &'s State, name: &Name) -> Result<&'s Replica, R
 /// The name of a replica's disk or anchor. `None` if it is too long.
 pub(crate) fn derived_name(replica: &Name, rest: &Name) -> Option<Name> {
     format!("{replica}.{rest}").parse().ok()
+}
+
+/// A free name for a chain beside the disk's present one, such as `web.data.old-1`.
+pub(crate) fn spare_name(state: &State, replica: &Replica, disk: &ReplicaDisk, word: &str) -> Option<Name> {
+    // The second stem is for a disk whose name is too long.
+    let stems = [disk.name.to_string(), format!("disk-{}", disk.source)];
+    let mut texts =
+        stems.iter().flat_map(|stem| (1..=100).map(move |number| format!("{}.{stem}.{word}-{number}", replica.name)));
+    texts.find_map(|text| text.parse().ok().filter(|name| state.disk_named(name).is_none()))
 }
 
 /// Whether a regular sync is due at this local time. Missed ones count as one.
@@ -105,221 +110,9 @@ fn is_source_busy(state: &State, replica: &Replica) -> bool {
     state.meta.feature_level >= LEVEL_10 && others.any(|other| other.pending_point().is_some())
 }
 
-fn invalid(message: String, hint: impl Into<String>) -> Refusal {
-    Refusal::new(Class::Invalid, Reason::BadReplica, message).hint(hint.into())
-}
-
-pub(super) fn plan_change(state: &State, name: &Name, change: &ReplicaChange) -> Result<Plan, Refusal> {
-    let mut objects = vec![format!("replica/{name}")];
-    let mut summary = match change {
-        ReplicaChange::Create { disks, domain, policy, .. } => {
-            let domain = state.known_domain(*domain)?;
-            check_new(state, name, disks, domain, policy)?;
-            check_policy(state, &Policy::default().with(policy))?;
-            if disks.iter().all(|disk| policy.exclude.contains(&Exclusion::Disk(*disk))) {
-                return Err(invalid("all disks are excluded".to_owned(), "exclude fewer disks"));
-            }
-            objects.extend(disks.iter().filter_map(|disk| state.disks.get(disk)).map(disk_label));
-            format!("create replica {name} of {} in {}", plural(disks.len() as u64, "disk"), domain.name)
-        }
-        ReplicaChange::Set { policy, prune, .. } => {
-            let replica = present_replica(state, name)?;
-            check_policy(state, &replica.policy.with(policy))?;
-            if (*prune || policy.changes_disks()) && replica.task.is_some() {
-                return Err(busy(name, "is being synced"));
-            }
-            if *prune && replica.targets().any(|disk| has_reader(state, disk)) {
-                return Err(busy(name, "is being read by a restore or an export").hint("sdm txn list --open"));
-            }
-            if *prune && policy.changes_disks() {
-                // The plan could not name the points that the prune destroys.
-                let message = "a prune cannot also exclude or include disks".to_owned();
-                return Err(invalid(message, "change the disks first, and then prune"));
-            }
-            check_holds(state, replica, policy)?;
-            check_included(state, replica, policy)?;
-            match (&policy.hold[..], &policy.unhold[..]) {
-                _ if *prune => format!("change the settings of replica {name}, and expire its points"),
-                ([point], []) => format!("hold point {point} of replica {name}"),
-                ([], [point]) => format!("end the hold on point {point} of replica {name}"),
-                _ => format!("change the settings of replica {name}"),
-            }
-        }
-        ReplicaChange::Sync { is_scheduled, local_s, .. } => {
-            let replica = present_replica(state, name)?;
-            if replica.task.is_some() {
-                return Err(busy(name, "is being synced"));
-            }
-            if *is_scheduled && !is_due(state, replica, *local_s) {
-                return Err(busy(name, "was synced already"));
-            }
-            format!("sync replica {name}")
-        }
-        ReplicaChange::Promote | ReplicaChange::PromoteVm(_) => {
-            let replica = present_replica(state, name)?;
-            let Some(point) = replica.points.last() else {
-                let message = format!("replica {name} has no restore point");
-                return Err(Refusal::new(Class::Precondition, Reason::PointNotFound, message)
-                    .hint(format!("sdm replica sync {name}")));
-            };
-            let mut files = replica.targets_of(point).into_iter().flat_map(|disk| state.chain(disk));
-            if state.meta.feature_level >= LEVEL_10 && files.any(health::is_unsound) {
-                return Err(health::damage_refusal(state, replica));
-            }
-            objects.extend(replica.disks.iter().filter_map(|disk| state.disks.get(&disk.target?)).map(disk_label));
-            format!("promote replica {name} to ordinary disks, with the data of point {}", point.name)
-        }
-        ReplicaChange::Delete => {
-            let replica = known_replica(state, name)?;
-            if let Some(point) = replica.policy.held.iter().find(|point| replica.point(point).is_some()) {
-                let message = format!("point {point} of replica {name} is on hold");
-                return Err(Refusal::new(Class::Precondition, Reason::PointHeld, message)
-                    .hint(format!("sdm replica unhold {name} {point}")));
-            }
-            let points = replica.points.len() as u64;
-            format!("delete replica {name} with {}", plural(points, "restore point"))
-        }
-    };
-    let mut locks = vec![(Resource::Name(format!("replica/{name}")), Mode::Exclusive)];
-    // The request of an earlier level must keep its lock set.
-    if *change == ReplicaChange::Delete && !state.locks_at(&restore_lock(name)).is_empty() {
-        locks.push((restore_lock(name), Mode::Exclusive));
-    }
-    if let ReplicaChange::PromoteVm(promoted) = change {
-        let definition = &promoted.definition;
-        let targets: Vec<DiskId> = known_replica(state, name)?.targets().collect();
-        definitions::check_new_vm(state, definition, true, |disk| targets.contains(&disk))?;
-        locks.push((crate::runs::disks_lock(definition.id), Mode::Exclusive));
-        objects.push(format!("vm/{}", crate::runs::definition_word(state, definition)));
-        summary += &format!(", and define VM {}", crate::runs::vm_label(&definition.name));
-    }
-    Ok(plan(locks, summary, &objects))
-}
-
-fn busy(name: &Name, what: &str) -> Refusal {
-    Refusal::new(Class::Precondition, Reason::ReplicaBusy, format!("replica {name} {what}"))
-        .hint(format!("sdm replica show {name}"))
-}
-
-fn present_replica<'s>(state: &'s State, name: &Name) -> Result<&'s Replica, Refusal> {
-    Some(known_replica(state, name)?)
-        .filter(|replica| !replica.is_removed)
-        .ok_or_else(|| busy(name, "is being removed"))
-}
-
-fn check_new(
-    state: &State,
-    name: &Name,
-    disks: &[DiskId],
-    domain: &Domain,
-    policy: &PolicyChange,
-) -> Result<(), Refusal> {
-    if state.replicas.contains(name) {
-        let hint = format!("choose another name, or see `sdm replica show {name}`");
-        return Err(
-            Refusal::new(Class::Conflict, Reason::ReplicaExists, format!("replica {name} already exists")).hint(hint)
-        );
-    }
-    if state.replicas.len() >= REPLICAS_MAX {
-        let message = format!("the limit of {REPLICAS_MAX} replicas is reached");
-        return Err(Refusal::new(Class::Exhausted, Reason::TooManyReplicas, message)
-            .hint("delete unused replicas: sdm replica list"));
-    }
-    if name.as_str().len() > NAME_BYTES_MAX {
-        return Err(invalid(
-            format!("a replica's name has at most {NAME_BYTES_MAX} characters"),
-            "choose a shorter name",
-        ));
-    }
-    if !(1..=RUN_DISKS_MAX).contains(&disks.len()) || BTreeSet::from_iter(disks).len() < disks.len() {
-        return Err(invalid(format!("a replica needs 1 to {RUN_DISKS_MAX} different disks"), "name each disk once"));
-    }
-    for id in disks.iter().filter(|id| !policy.exclude.contains(&Exclusion::Disk(**id))) {
-        let disk = check_source(state, *id, domain)?;
-        let too_long =
-            || invalid(format!("{name}.{} is too long for a disk's name", disk.name), "choose a shorter name");
-        state.check_new_disk(&derived_name(name, &disk.name).ok_or_else(too_long)?)?;
-    }
-    Ok(())
-}
-
-fn check_source<'s>(state: &'s State, id: DiskId, domain: &Domain) -> Result<&'s Disk, Refusal> {
-    let (disk, own) = state.known_disk(id)?;
-    refuse_replica(state, disk)?;
-    ovf_store::refuse_use(state, &Spec::FlattenDisk { disk: id })?;
-    if disk.template {
-        let hint = format!("copy it instead: sdm disk copy {} NAME --to {}", disk.name, domain.name);
-        return Err(invalid(format!("disk {} is a template, which never changes", disk.name), hint));
-    }
-    if own.id == domain.id {
-        let message = format!("disk {} is in {} itself, so that domain cannot hold its backup", disk.name, domain.name);
-        return Err(invalid(message, "choose another domain: sdm domain list"));
-    }
-    Ok(disk)
-}
-
-/// Checks the disks that a request adds to a replica.
-fn check_included(state: &State, replica: &Replica, change: &PolicyChange) -> Result<(), Refusal> {
-    for included in &change.include {
-        let Exclusion::Disk(id) = included else { continue };
-        if replica.disks.iter().any(|disk| disk.source == *id) {
-            continue;
-        }
-        let disk = check_source(state, *id, state.known_domain(replica.domain)?)?;
-        if replica.vm.is_some() && !replica.policy.excludes(*id) {
-            let message = format!("replica {} follows its VM, and does not exclude disk {}", replica.name, disk.name);
-            return Err(invalid(message, "attach the disk to the VM; the next sync then includes it"));
-        }
-        if replica.disks.len() + change.include.len() > REPLICA_DISKS_MAX {
-            return Err(invalid(format!("a replica has at most {REPLICA_DISKS_MAX} disks"), "use a second replica"));
-        }
-    }
-    Ok(())
-}
-
-fn check_holds(state: &State, replica: &Replica, change: &PolicyChange) -> Result<(), Refusal> {
-    let name = &replica.name;
-    if let Some(point) = change.hold.iter().chain(&change.unhold).find(|point| replica.point(point).is_none()) {
-        let message = format!("replica {name} has no point {point}");
-        return Err(
-            Refusal::new(Class::NotFound, Reason::PointNotFound, message).hint(format!("sdm replica show {name}"))
-        );
-    }
-    // Any other merge is planned again before it commits, so a hold stops it.
-    let step = replica.task.as_ref().and_then(|task| state.txns.get(&task.step?));
-    if !change.hold.is_empty() && step.is_some_and(|txn| txn.merges_by(MergeMethod::CopyUp)) {
-        return Err(busy(name, "is being pruned"));
-    }
-    Ok(())
-}
-
 /// The most volumes of a replica's disk.
 fn chain_max(state: &State) -> u64 {
     if state.meta.feature_level >= LEVEL_10 { CHAIN_MAX } else { state.meta.settings.chain_max }
-}
-
-fn check_policy(state: &State, policy: &Policy) -> Result<(), Refusal> {
-    super::throttle::check_rate(policy.limit)?;
-    let most = chain_max(state).saturating_sub(SPARE_LAYERS);
-    let kept = policy.keep.total() + policy.held.len() as u64;
-    if kept > most {
-        let holds = if policy.held.is_empty() { "" } else { " and the holds" };
-        let message = format!("the retention {}{holds} can keep {kept} points; the limit is {most}", policy.keep);
-        return Err(invalid(message, "keep fewer points, or use a second replica for the older ones"));
-    }
-    if policy.verify_every_s().max(policy.keep_replaced_s()) > 366 * DAY_S || policy.excluded.len() > REPLICA_DISKS_MAX
-    {
-        let message =
-            format!("a replica's times are at most a year, and it has at most {REPLICA_DISKS_MAX} exclusions");
-        return Err(invalid(message, "sdm replica set --help"));
-    }
-    if u64::from(policy.at_s) >= DAY_S || policy.every_s > 366 * DAY_S {
-        return Err(invalid(
-            "the schedule needs a time of day, and an interval of at most a year".to_owned(),
-            "sdm replica set --help",
-        ));
-    }
-    Ok(())
 }
 
 pub(super) fn plan_point(
@@ -358,6 +151,7 @@ pub(super) fn plan_point(
                 }
             }
             None => {
+                check_room_for_chain(replica, source)?;
                 state.check_new_disk(&copy.name)?;
                 locks.push(disk_name(&copy.name));
             }
@@ -375,7 +169,40 @@ fn check_room_for_point(state: &State, replica: &Replica, target: &Disk) -> Resu
     }
     let name = &replica.name;
     let message = format!("disk {} has {CHAIN_MAX} volumes, because expired points were not merged", target.name);
-    Err(Refusal::new(Class::Exhausted, Reason::ChainTooLong, message).hint(format!("sdm replica set {name} --prune")))
+    let mut hint = format!("sdm replica set {name} --prune");
+    if health::is_damaged(state, replica) {
+        hint += &format!("; damaged points stay until you drop them: sdm replica drop {name}");
+    }
+    Err(Refusal::new(Class::Exhausted, Reason::ChainTooLong, message).hint(hint))
+}
+
+fn check_room_for_chain(replica: &Replica, source: &Disk) -> Result<(), Refusal> {
+    if replica.disks.iter().filter(|disk| disk.is_retired() && disk.source == source.id).count() < RETIRED_MAX {
+        return Ok(());
+    }
+    let name = &replica.name;
+    let message =
+        format!("syncs of replica {name} have already started {RETIRED_MAX} new chains for disk {}", source.name);
+    Err(Refusal::new(Class::Exhausted, Reason::ReplicaDamaged, message).hint(format!(
+        "fix the storage, and run `sdm replica verify {name}`; then drop the old chains' points: sdm replica drop {name}, \
+         or sdm replica set {name} --keep COUNTS --prune"
+    )))
+}
+
+/// Whether a sync may take this snapshot although the disk has `chain_max` volumes, as a promoted replica can have.
+pub(crate) fn has_room_for_anchor(state: &State, disk: &Disk, name: &Name) -> bool {
+    let entries = replicas_of(state, disk.id).flat_map(Replica::current_disks).filter(|own| own.source == disk.id);
+    let anchors: BTreeSet<&VolumeId> = entries.flat_map(|own| &own.snapshots).collect();
+    let has_room = (disk.volumes.len() as u64) < CHAIN_MAX && anchors.len() < EXTRA_ANCHORS_MAX;
+    state.meta.feature_level >= LEVEL_11 && has_room && locks::is_anchor(state, disk.id, name)
+}
+
+/// Whether the domain has this much free space, as far as the cluster knows.
+fn has_space(state: &State, domain: DomainId, bytes: u64) -> bool {
+    match block::capacity(state, domain) {
+        Some(capacity) => bytes <= capacity.free_bytes,
+        None => state.check_space(domain, bytes).is_ok(),
+    }
 }
 
 pub(super) fn plan_verification(state: &State, disk: DiskId, volume: VolumeId) -> Result<Plan, Refusal> {
@@ -445,42 +272,6 @@ pub(crate) fn check_workers(state: &State, spec: &Spec) -> Result<(), Refusal> {
     }
     let message = "no live worker runs a release that supports increments and replicas";
     Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade the workers: sdm worker list"))
-}
-
-/// What follows the commit, for a dry run.
-pub(crate) fn next_steps(change: &ReplicaChange) -> &'static str {
-    match change {
-        ReplicaChange::Set { prune: true, .. } => "commit immediately; afterwards, merge the expired points",
-        ReplicaChange::Create { .. } | ReplicaChange::Set { .. } => "commit immediately; the storage is not changed",
-        ReplicaChange::Sync { .. } => {
-            "afterwards: snapshot the disks, verify the files that are due, copy the changes, delete the old anchors, and merge expired points"
-        }
-        ReplicaChange::Promote | ReplicaChange::PromoteVm(_) => "commit immediately; afterwards, delete the anchors",
-        ReplicaChange::Delete => "afterwards: delete the replica's disks and the anchors",
-    }
-}
-
-pub(crate) fn warnings(state: &State, name: &Name, change: &ReplicaChange) -> Vec<String> {
-    match change {
-        ReplicaChange::Delete => {
-            let targets =
-                state.replicas.get(name).into_iter().flat_map(|replica| &replica.disks).filter_map(|disk| disk.target);
-            targets.take(1).flat_map(|disk| state.deletion_warnings(disk)).collect()
-        }
-        ReplicaChange::Set { policy, prune: true, .. } => {
-            let Some(replica) = state.replicas.get(name) else { return Vec::new() };
-            let changed = Replica { policy: replica.policy.with(policy), ..replica.clone() };
-            let expired = expiry::expired_points(state, &changed);
-            expired.into_iter().map(|point| format!("point {point} will be destroyed")).collect()
-        }
-        ReplicaChange::Promote => vec!["the source disks are no longer backed up by this replica".to_owned()],
-        ReplicaChange::PromoteVm(promoted) => {
-            let mut all = warnings(state, name, &ReplicaChange::Promote);
-            all.extend(promoted.notes.iter().map(ToString::to_string));
-            all
-        }
-        ReplicaChange::Create { .. } | ReplicaChange::Set { .. } | ReplicaChange::Sync { .. } => Vec::new(),
-    }
 }
 
 /// Whether the operation writes the files of a replica, to which a worker of release 0.3 gives no stable names.

@@ -50,14 +50,12 @@ impl<'s> Merge<'s> {
     pub fn choose(state: &'s State, disk: &'s Disk, volume: VolumeId, in_place: bool) -> Option<Self> {
         let merge = Self::new(state, disk, volume, MergeMethod::LiveCommit)?;
         let Self { lower, upper, .. } = merge;
-        // A raw file is padded to whole blocks, which would change the size that the guest sees.
-        let keeps_size = lower.format == Format::Qcow2 || upper.virtual_size.is_multiple_of(RAW_BLOCK_BYTES);
         // The leaf can be larger than its row says. A base keeps its file unless a pull is certain to be cheaper.
         let unrecorded = if lower.parent.is_some() { CHANGE_BYTES_MIN } else { 0 };
         let is_small = lower.allocated_bytes < upper.allocated_bytes.saturating_add(unrecorded);
         let keeps_format = lower.format == Format::Qcow2 && !lower.preallocated;
         let prefers_pull = keeps_format && (is_small || pulls_to_avoid_fault(state, &merge));
-        let pulls = in_place || state.is_used_beside(disk, volume) || !keeps_size || prefers_pull;
+        let pulls = in_place || state.is_used_beside(disk, volume) || !merge.keeps_size() || prefers_pull;
         // libvirt pulls only into the leaf.
         if pulls && merge.above.is_none() {
             return Some(Self { method: MergeMethod::LivePull, ..merge });
@@ -101,6 +99,11 @@ impl<'s> Merge<'s> {
     pub fn new(state: &'s State, disk: &'s Disk, volume: VolumeId, method: MergeMethod) -> Option<Self> {
         let mut rows = state.chain(disk.id).skip_while(|row| row.id != volume);
         Some(Self { disk, lower: rows.next()?, upper: rows.next()?, above: rows.next(), method })
+    }
+
+    /// Whether a commit leaves the guest its size. A raw file is padded to whole blocks.
+    pub fn keeps_size(&self) -> bool {
+        self.lower.format == Format::Qcow2 || self.upper.virtual_size.is_multiple_of(RAW_BLOCK_BYTES)
     }
 
     pub fn operation(&self) -> Operation {

@@ -8,6 +8,7 @@ use crate::tables::catalog::Volume;
 use crate::tables::work::Work;
 use sdm_proto::failpoint;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
@@ -106,6 +107,9 @@ pub struct Garbage {
     /// The replica whose sync copies a leaf from here. Nothing deletes the garbage while that sync needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reader: Option<Name>,
+    /// The disk whose old leaf it has, if other replicas of that disk have yet to copy the leaf. From level 11 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leaf_of: Option<DiskId>,
     /// Set while it is held because its leaf may have writes that the disk lacks. From level 11 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_writes: Option<Box<LostWrites>>,
@@ -187,6 +191,7 @@ impl Garbage {
             volumes: Vec::new(),
             has_foreign_records: false,
             reader: None,
+            leaf_of: None,
             lost_writes: None,
         }
     }

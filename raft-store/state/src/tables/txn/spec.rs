@@ -259,7 +259,15 @@ pub enum Spec {
     /// Compares a file of a replica with its recorded digest.
     VerifyVolume { disk: DiskId, volume: VolumeId },
     /// Replaces a replica's anchors on the disks of a running VM by the snapshot `name`, with active commits.
-    RenewAnchors { replica: Name, disks: Vec<DiskId>, name: Name, description: String },
+    RenewAnchors {
+        replica: Name,
+        disks: Vec<DiskId>,
+        name: Name,
+        description: String,
+        /// The origins of the newest points, of any replica, whose anchors the commits overwrite. From level 11 on.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        origins: Vec<VolumeId>,
+    },
     /// Runs other transactions until it has reached its goal.
     Task(Box<Goal>),
 }

@@ -319,6 +319,7 @@ fn a_sync_commits_into_the_first_anchor_but_never_into_a_point() {
     let mut fixture = syncs::Fixture::new("1");
     syncs::commit(&mut fixture.world, size_min(0));
     fixture.set(PolicyChange { keep_replaced_s: Some(0), ..Default::default() }, false);
+    fixture.world.increment_bytes = Some(1 << 20);
     fixture.sync();
     for _ in 0..5 {
         assert_eq!(fixture.sync(), [(1, false); 2]);

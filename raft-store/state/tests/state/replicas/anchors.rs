@@ -77,11 +77,11 @@ fn is_renewal(fixture: &LiveFixture, txn: TxnId) -> bool {
     matches!(fixture.txn(txn).spec, Spec::RenewAnchors { .. })
 }
 
-fn switch(fixture: &mut LiveFixture, txn: TxnId, disks: &[DiskId], has_no_gap: bool) {
+pub fn switch(fixture: &mut LiveFixture, txn: TxnId, disks: &[DiskId], has_no_gap: bool) {
     report_switch(fixture, txn, SwitchedLeaves { disks: disks.to_vec(), has_no_gap, differences: Vec::new() });
 }
 
-fn report_switch(fixture: &mut LiveFixture, txn: TxnId, switched: SwitchedLeaves) {
+pub fn report_switch(fixture: &mut LiveFixture, txn: TxnId, switched: SwitchedLeaves) {
     let order = fixture.order(txn);
     assert_eq!(order.action, LiveAction::SwitchLeaves);
     let is_whole = switched.disks.len() == order.disks.len();

@@ -11,6 +11,7 @@ use crate::world::name;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::values::retention::DAY_S;
 use sdm_state::Command;
@@ -19,10 +20,10 @@ use sdm_state::replicas::health;
 use sdm_state::replicas::next_step;
 use sdm_state::tables::gc::garbage::Garbage;
 use sdm_state::tables::replicas::CheckResult;
-use sdm_state::tables::replicas::Comparison;
 use sdm_state::tables::replicas::Exclusion;
 use sdm_state::tables::replicas::Method;
 use sdm_state::tables::replicas::PolicyChange;
+use sdm_state::tables::replicas::RETIRED_MAX;
 use sdm_state::tables::replicas::ReplicaChange;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
@@ -45,7 +46,9 @@ impl Fixture {
         self.world.state.disks.get(&self.target(disk)).unwrap().volumes[layer]
     }
 
+    /// The later syncs copy so much that their merges do not wait.
     fn keep(&mut self, keep: &str, prune: bool) {
+        self.world.increment_bytes = Some(1 << 20);
         self.set(PolicyChange { keep: Some(keep.parse().unwrap()), ..Default::default() }, prune);
     }
 
@@ -121,21 +124,132 @@ fn a_sync_verifies_the_files_that_are_due() {
 }
 
 #[test]
-fn a_sync_repairs_on_the_sound_files_and_holds_the_others() {
+fn a_sync_starts_a_new_chain_and_keeps_the_damaged_points_until_they_are_dropped() {
     let mut fixture = Fixture::with_points(3);
-    let (base, file) = (fixture.file(0, 0), fixture.record_damage(0, 1));
+    let (old, file) = (fixture.target(0), fixture.record_damage(0, 1));
     assert_eq!(fixture.newest_sound(), Some(1));
     let promotion = fixture.refused(request(ReplicaChange::Promote));
     assert_eq!(fixture.world.refusal_of(promotion).reason, Reason::ReplicaDamaged);
 
     let copied = fixture.sync_with(with_damage(file));
-    assert_eq!((copied[0].base_layers, copied[0].compares), (0, true));
-    assert_eq!((fixture.method(), fixture.newest_sound()), (Method::Comparison(Comparison::Repair), Some(4)));
-    assert_eq!((fixture.file(0, 0), fixture.snapshots(fixture.target(0)).len()), (base, 2));
-    let lacks: Vec<usize> = replica(&fixture.world).points.iter().map(|point| point.missing.len()).collect();
-    assert_eq!(lacks, [0, 1, 1, 0], "the other disk keeps its points");
-    let held: Vec<_> = fixture.old_placements().into_iter().filter(|row| row.held.is_some()).collect();
-    assert!(matches!(held[..], [row] if row.volumes.contains(&file)), "{held:?}");
+    assert_eq!((copied[0].base_layers, copied[0].compares), (0, false));
+    assert_eq!((fixture.points(), fixture.newest_sound()), (vec![1, 2, 3, 4], Some(4)));
+    let named = |text: &str| fixture.world.state.disk_named(&name(text)).map(|disk| disk.id);
+    assert_eq!([named("r.source-a"), named("r.source-a.old-1")], [Some(fixture.target(0)), Some(old)]);
+
+    let names: Vec<_> = replica(&fixture.world).points.iter().map(|point| point.name.clone()).collect();
+    let drop = |points: &[Name]| PolicyChange { drop: points.to_vec(), ..Default::default() };
+    fixture.set(PolicyChange { hold: vec![names[0].clone(), names[2].clone()], ..Default::default() }, false);
+    for (point, reason) in [(3, Reason::BadReplica), (2, Reason::PointHeld)] {
+        let refused = fixture.refused(request(ReplicaChange::Set {
+            policy: drop(&names[point..=point]),
+            local_s: 0,
+            prune: true,
+        }));
+        assert_eq!(fixture.world.refusal_of(refused).reason, reason);
+    }
+    fixture.set(PolicyChange { unhold: vec![names[2].clone()], ..Default::default() }, false);
+
+    fixture.keep("1", false);
+    fixture.sync_with(with_damage(file));
+    assert_eq!((fixture.points(), fixture.method()), (vec![1, 2, 3, 5], Method::Increment), "no damaged point expires");
+
+    fixture.set(drop(&names[1..3]), true);
+    run_task(&mut fixture.world, with_damage(file));
+    assert_eq!((fixture.points(), fixture.snapshots(old).len()), (vec![1, 5], 1));
+    assert!(!health::is_damaged(&fixture.world.state, replica(&fixture.world)));
+    fixture.set(PolicyChange { unhold: vec![names[0].clone()], ..Default::default() }, true);
+    run_task(&mut fixture.world, |_, _| None);
+    assert_eq!((fixture.points(), replica(&fixture.world).disks.len()), (vec![5], 2));
+}
+
+/// Answers as a worker that does not find the disk's directory.
+fn without_directory(absent: DiskId) -> impl FnMut(&Spec, u32) -> Option<Report> {
+    move |spec, stage| match spec {
+        Spec::VerifyVolume { disk, .. } if *disk == absent => refuse(Reason::PlacementMissing),
+        Spec::AddPoint { copies, .. } if copies[stage as usize].target == Some(absent) => {
+            refuse(Reason::PlacementMissing)
+        }
+        _ => None,
+    }
+}
+
+#[test]
+fn points_whose_files_were_absent_are_sound_again_after_the_next_sync() {
+    let mut fixture = Fixture::with_points(2);
+    let absent = fixture.target(1);
+    for _ in 0..2 {
+        fixture.sync_with(without_directory(absent));
+    }
+    assert_eq!(
+        (fixture.points(), health::unsound_files(&fixture.world.state, replica(&fixture.world)).count()),
+        (vec![1, 2, 3, 4], 2)
+    );
+    fixture.sync();
+    assert_eq!(fixture.points(), [1, 2, 3, 4, 5]);
+    assert!(!health::is_damaged(&fixture.world.state, replica(&fixture.world)));
+}
+
+#[test]
+fn the_absent_backup_of_a_deleted_source_does_not_expire() {
+    let mut fixture = Fixture::with_points(2);
+    commit(&mut fixture.world, Spec::DeleteDisk { disk: fixture.disks[1] });
+    let file = fixture.record_damage(1, 0);
+    fixture.keep("1", false);
+    for _ in 0..2 {
+        fixture.sync_with(with_damage(file));
+    }
+    assert_eq!(fixture.points(), [1, 2, 4]);
+}
+
+#[test]
+fn storage_that_keeps_failing_gets_a_limited_number_of_chains() {
+    let mut fixture = Fixture::with_points(1);
+    for _ in 0..=RETIRED_MAX {
+        let file = fixture.record_damage(0, 0);
+        fixture.sync_with(with_damage(file));
+    }
+    assert_eq!(fixture.points().len(), RETIRED_MAX + 1);
+    assert_eq!(replica(&fixture.world).sync_error.as_ref().unwrap().reason, Reason::ReplicaDamaged);
+}
+
+#[test]
+fn a_sync_continues_the_sound_files_after_the_damaged_points_are_dropped() {
+    let mut fixture = Fixture::with_points(3);
+    let (target, file) = (fixture.target(0), fixture.record_damage(0, 2));
+    let drop = vec![replica(&fixture.world).points[2].name.clone()];
+    fixture.set(PolicyChange { drop, ..Default::default() }, true);
+    run_task(&mut fixture.world, with_damage(file));
+    assert_eq!(fixture.sync()[0], (0, true));
+    assert_eq!((fixture.points(), fixture.target(0)), (vec![1, 2, 4], target));
+}
+
+#[test]
+fn a_copy_whose_estimate_does_not_fit_is_repeated_without_one() {
+    let mut fixture = Fixture::new("9");
+    fixture.sync_with(|spec, _| match spec {
+        Spec::AddPoint { copies, .. } if !copies[0].has_no_estimate => refuse(Reason::NoSpace),
+        _ => None,
+    });
+    assert_eq!(fixture.points(), [1]);
+}
+
+#[test]
+fn a_sync_takes_its_anchor_on_a_disk_that_has_the_most_snapshots() {
+    let mut fixture = Fixture::new("9");
+    let snapshot = |number| Spec::CreateSnapshot {
+        disk: fixture.disks[0],
+        name: name(&format!("s{number}")),
+        description: String::new(),
+    };
+    let snapshots: Vec<Spec> = (1..=32).map(snapshot).collect();
+    for spec in &snapshots[..31] {
+        commit(&mut fixture.world, spec.clone());
+    }
+    fixture.refused(snapshots[31].clone());
+    fixture.sync();
+    fixture.sync();
+    assert_eq!(fixture.points(), [1, 2]);
 }
 
 #[test]
@@ -220,6 +334,61 @@ fn a_prune_that_cannot_merge_keeps_the_points_and_the_error_of_the_last_sync() {
 }
 
 #[test]
+fn a_merge_that_frees_its_lower_file_ends_that_point_first_and_leaves_digests_if_it_fails() {
+    let mut fixture = Fixture::with_points(2);
+    fixture.keep("1", true);
+    let mut reasons = [Reason::NoSpace, Reason::MergeMustFree, Reason::NoSpace].into_iter().cycle();
+    run_task(&mut fixture.world, |spec, _| {
+        matches!(spec, Spec::DeleteSnapshot { .. }).then(|| refuse(reasons.next()?))?
+    });
+    let files: Vec<_> = fixture.world.state.chain(fixture.target(0)).take(2).collect();
+    assert!(files[0].snapshot.is_none() && files.iter().all(|file| file.has_checksum()), "{files:?}");
+    assert_eq!(fixture.points(), [2]);
+
+    fixture.keep("1", true);
+    run_task(&mut fixture.world, |_, _| None);
+    assert_eq!(fixture.world.state.chain(fixture.target(0)).count(), 2);
+}
+
+#[test]
+fn expired_points_wait_while_the_changes_are_small() {
+    let mut fixture = Fixture::new("1");
+    for _ in 0..4 {
+        fixture.sync();
+    }
+    assert_eq!(fixture.points(), [1, 2, 3, 4]);
+    fixture.keep("1", false);
+    fixture.sync();
+    assert_eq!(fixture.points(), [5]);
+}
+
+#[test]
+fn a_retired_chain_is_deleted_only_after_the_next_point_is_verified() {
+    let mut fixture = Fixture::with_points(2);
+    fixture.sync_with(without_directory(fixture.target(0)));
+    fixture.sync();
+    let new_base = fixture.file(0, 0);
+    fixture.keep("1", true);
+    run_task(&mut fixture.world, with_damage(new_base));
+    assert_eq!(fixture.newest_sound(), Some(2));
+}
+
+#[test]
+fn an_unreadable_file_of_a_retired_chain_stops_no_expiry() {
+    let mut fixture = Fixture::with_points(1);
+    let file = fixture.record_damage(0, 0);
+    fixture.sync_with(with_damage(file));
+    fixture.set(PolicyChange { verify_every_s: Some(1), ..Default::default() }, false);
+    fixture.keep("1", false);
+    fixture.world.pass(1_000);
+    fixture.sync_with(|spec, _| {
+        matches!(spec, Spec::VerifyVolume { volume, .. } if *volume == file)
+            .then(|| refuse(Reason::StorageAccessDenied))?
+    });
+    assert_eq!(fixture.points(), [1, 3]);
+}
+
+#[test]
 fn a_prune_merges_in_place_if_a_copy_does_not_fit() {
     let mut fixture = Fixture::with_points(3);
     fixture.keep("1", true);
@@ -259,13 +428,21 @@ fn a_held_point_neither_expires_nor_is_deleted_with_its_replica() {
 }
 
 #[test]
-fn long_retentions_fit() {
+fn long_retentions_fit_and_damage_stops_no_sync() {
     let mut fixture = Fixture::new("24h,7d,4w,12m");
-    fixture.keep("42", false);
-    for _ in 0..44 {
+    fixture.keep("62", false);
+    fixture.world.checks_each_entry = false;
+    for _ in 0..62 {
         fixture.sync();
     }
-    assert!(fixture.points().ends_with(&(3..=44).collect::<Vec<_>>()), "{:?}", fixture.points());
+    assert_eq!(fixture.points(), (1..=62).collect::<Vec<_>>());
+
+    // The damaged points fill the chain of the other disk too.
+    let file = fixture.record_damage(0, 0);
+    for _ in 0..2 {
+        fixture.sync_with(with_damage(file));
+    }
+    assert_eq!((fixture.points().len(), replica(&fixture.world).disks.len()), (64, 4));
 }
 
 #[test]

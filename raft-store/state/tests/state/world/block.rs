@@ -176,6 +176,11 @@ impl World {
             return Some(extended(layout.clone(), &[]));
         }
         let mut report = done_with(order, &assignment.stream)?;
+        if let (Order::BuildChain(build), Report::Done { volumes, .. }) = (order, &mut report)
+            && let ([.., layer, _leaf], Some(_)) = (&mut volumes[..], build.changes())
+        {
+            layer.allocated_bytes = self.increment_bytes.unwrap_or(layer.allocated_bytes);
+        }
         let writes =
             order.new_placement().is_some() || matches!(order, Order::ResizeVolume(_) | Order::MergeInPlace(_));
         let Some(extents) = order.domain().extents.as_ref().filter(|_| writes) else { return Some(report) };

@@ -60,6 +60,8 @@ pub struct World {
     pub entries: Vec<Entry>,
     /// A test of a large state turns this off, and checks the invariants itself.
     pub checks_each_entry: bool,
+    /// What the new layer of a sync allocates, instead of the usual small size.
+    pub increment_bytes: Option<u64>,
     hosts: block::Hosts,
     worker_sets: invariants::WorkerSetCheck,
     requests: u8,
@@ -109,6 +111,7 @@ impl World {
             now_ms: 0,
             entries: Vec::new(),
             checks_each_entry: true,
+            increment_bytes: None,
             hosts: Default::default(),
             worker_sets: Default::default(),
             requests: 0,

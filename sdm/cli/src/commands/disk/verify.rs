@@ -49,9 +49,12 @@ pub struct VerifyResult {
     revision: u64,
 }
 
-/// A file that could not be read is not known to differ.
+/// A file that could not be read, or that only lacks a second name, is not known to differ.
 fn differences(findings: &[v1::DomainFinding]) -> usize {
-    findings.iter().filter(|finding| finding.reason != Reason::Unreadable).count()
+    findings
+        .iter()
+        .filter(|finding| finding.reason != Reason::Unreadable && finding.reason != Reason::StableNameMissing)
+        .count()
 }
 
 impl Report for VerifyResult {

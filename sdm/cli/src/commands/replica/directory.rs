@@ -6,6 +6,7 @@
 use crate::output::Failure;
 use crate::output::Printer;
 use sdm_client::transfer::cannot_read;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::limits::REPLICA_DISKS_MAX;
 use sdm_proto::names::Name;
@@ -17,6 +18,7 @@ use sdm_proto::order::MANIFEST_VERSION;
 use sdm_proto::order::Manifest;
 use sdm_proto::order::ManifestPoint;
 use sdm_proto::order::ManifestVm;
+use sdm_proto::order::vm_file_name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -48,6 +50,8 @@ pub struct StoredPoint {
     /// The VM at this point, or else at the newest one.
     pub vm: Option<ManifestVm>,
     pub is_own_vm: bool,
+    /// Why the file with the point's VM cannot be read.
+    pub vm_defect: Option<String>,
 }
 
 pub struct StoredDisk {
@@ -60,6 +64,12 @@ pub struct StoredDisk {
 pub struct StoredChain {
     pub format: String,
     pub properties: DiskProperties,
+    pub source_id: Option<DiskId>,
+    pub manifest: PathBuf,
+    /// The last point of that manifest.
+    pub newest_point: Name,
+    /// The file with the point's VM.
+    pub vm_file: Option<PathBuf>,
     /// Base first.
     pub files: Vec<StoredFile>,
 }
@@ -75,6 +85,7 @@ pub struct StoredFile {
 
 struct Found {
     directory: PathBuf,
+    path: PathBuf,
     manifest: Manifest,
 }
 
@@ -84,16 +95,28 @@ impl Found {
     }
 
     fn chain(&self, point: &Name) -> Option<StoredChain> {
-        let Manifest { points, files, format, properties, .. } = &self.manifest;
-        let top = points.iter().find(|own| own.name == *point)?.file;
-        let top_position = files.iter().position(|own| own.file == top)?;
+        let Manifest { points, files, format, properties, disk_id, .. } = &self.manifest;
+        let point = points.iter().find(|own| own.name == *point)?;
+        let top_position = files.iter().position(|own| own.file == point.file)?;
         let mut chain = Vec::new();
         for file in files.iter().take(top_position + 1) {
             let volume = file.file.to_string();
             let path = self.directory.join(file.name.as_ref().unwrap_or(&volume));
             chain.push(StoredFile { volume, path, digest: file.digest, bytes: file.bytes });
         }
-        Some(StoredChain { format: format.clone(), properties: properties.clone(), files: chain })
+        // Only the directory with the stable names has the files of VMs.
+        let has_stable_names = files.iter().all(|file| file.name.is_some());
+        let vm_file =
+            if has_stable_names { point.vm_file.as_ref().map(|name| self.directory.join(name)) } else { None };
+        Some(StoredChain {
+            format: format.clone(),
+            properties: properties.clone(),
+            source_id: *disk_id,
+            manifest: self.path.clone(),
+            newest_point: points.last()?.name.clone(),
+            vm_file,
+            files: chain,
+        })
     }
 }
 
@@ -114,17 +137,20 @@ pub async fn read_replica(directory: &Path, name: &str, id: &str, printer: Print
     let mut all = all.await?.map_err(|error| cannot_read(directory, &error))?;
     // A merge makes a second manifest of the same point, which has fewer files.
     all.sort_by_key(|found| {
-        (std::cmp::Reverse(found.newest_ms()), found.manifest.points.len(), found.directory.clone())
+        (std::cmp::Reverse(found.newest_ms()), found.manifest.files.len(), found.directory.clone())
     });
     let id = choose_replica(&all, directory, name, id)?;
     all.retain(|found| found.manifest.replica_id == id);
-    let mut points = BTreeMap::new();
-    for found in &all {
-        for point in &found.manifest.points {
-            points.entry((point.created_unix_ms, &point.name)).or_insert_with(|| stored_point(&all, found, point));
+    blocking(move || {
+        let mut points = BTreeMap::new();
+        for found in &all {
+            for point in &found.manifest.points {
+                points.entry((point.created_unix_ms, &point.name)).or_insert_with(|| stored_point(&all, found, point));
+            }
         }
-    }
-    Ok(StoredReplica { id, points: points.into_values().collect() })
+        StoredReplica { id, points: points.into_values().collect() }
+    })
+    .await
 }
 
 /// `all` has the newest manifests first.
@@ -173,16 +199,46 @@ fn stored_point(all: &[Found], newest: &Found, point: &ManifestPoint) -> StoredP
         StoredDisk { source: source.clone(), chains: own.filter_map(|found| found.chain(&point.name)).collect() }
     };
     let sources = if point.disks.is_empty() { &newest.manifest.disks } else { &point.disks };
-    let ends_with_point = |found: &&Found| found.manifest.points.last().is_some_and(|last| last.name == point.name);
-    let own = all.iter().find(ends_with_point);
-    StoredPoint {
+    let stored = StoredPoint {
         name: point.name.clone(),
         created_unix_ms: point.created_unix_ms,
         disks: sources.iter().map(disk).collect(),
         missing: point.missing.clone(),
-        vm: own.unwrap_or(newest).manifest.vm.clone(),
-        is_own_vm: own.is_some(),
+        vm: None,
+        is_own_vm: true,
+        vm_defect: None,
+    };
+    let mut defect = None;
+    for path in stored.disks.iter().flat_map(|disk| &disk.chains).filter_map(|chain| chain.vm_file.as_ref()) {
+        match read_vm(path) {
+            Ok(vm) => return StoredPoint { vm: Some(vm), ..stored },
+            Err(cause) => _ = defect.get_or_insert(cause),
+        }
     }
+    let ends_with_point = |found: &&Found| found.manifest.points.last().is_some_and(|last| last.name == point.name);
+    if let Some(own) = all.iter().find(ends_with_point) {
+        return StoredPoint { vm: own.manifest.vm.clone(), vm_defect: defect, ..stored };
+    }
+    if newest.manifest.has_vm_files && point.vm_file.is_none() {
+        return stored;
+    }
+    StoredPoint { vm: newest.manifest.vm.clone(), is_own_vm: false, vm_defect: defect, ..stored }
+}
+
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(MANIFEST_BYTES_MAX).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads and verifies the file of a point's VM. The error names the file.
+pub(super) fn read_vm(path: &Path) -> Result<ManifestVm, String> {
+    let name = path.display();
+    let text = read_limited(path).map_err(|error| format!("{name} cannot be read: {error}"))?;
+    if !path.ends_with(vm_file_name(&text)) {
+        return Err(format!("{name} does not have the hash in its name; delete it, and then sync or mirror again"));
+    }
+    serde_json::from_slice(&text).map_err(|error| format!("{name} cannot be read: {error}"))
 }
 
 /// Only an error of `directory` itself is returned. Anything else that cannot be read gets a warning.
@@ -199,7 +255,8 @@ fn find_manifests(directory: &Path, depth: u32, printer: Printer, found: &mut Ve
         } else if kind.is_dir() && depth > 0 {
             find_manifests(&path, depth - 1, printer, found)
         } else if kind.is_file() && name.ends_with(MANIFEST_FILE) {
-            read_manifest(&path).map(|manifest| found.push(Found { directory: directory.to_owned(), manifest }))
+            read_manifest(&path)
+                .map(|manifest| found.push(Found { directory: directory.to_owned(), path: path.clone(), manifest }))
         } else {
             Ok(())
         };
@@ -211,8 +268,7 @@ fn find_manifests(directory: &Path, depth: u32, printer: Printer, found: &mut Ve
 }
 
 fn read_manifest(path: &Path) -> io::Result<Manifest> {
-    let manifest: Manifest =
-        serde_json::from_reader(io::BufReader::new(std::fs::File::open(path)?.take(MANIFEST_BYTES_MAX)))?;
+    let manifest: Manifest = serde_json::from_slice(&read_limited(path)?)?;
     if manifest.version > MANIFEST_VERSION {
         return Err(io::Error::other("a newer release of sdm wrote it"));
     }
@@ -221,7 +277,8 @@ fn read_manifest(path: &Path) -> io::Result<Manifest> {
         return Err(io::Error::other("it has too few or too many disks"));
     }
     let is_outside = |name: &String| name.is_empty() || name.starts_with('.') || name.contains(['/', '\0']);
-    if manifest.files.iter().filter_map(|file| file.name.as_ref()).any(is_outside) {
+    let vm_files = manifest.points.iter().filter_map(|point| point.vm_file.as_ref());
+    if manifest.files.iter().filter_map(|file| file.name.as_ref()).chain(vm_files).any(is_outside) {
         return Err(io::Error::other("it names a file outside its directory"));
     }
     Ok(manifest)

@@ -17,6 +17,8 @@ use crate::values::parse_name;
 use crate::views::ReplicaDetail;
 use clap::Args;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
 use sdm_proto::values::points::no_point;
 use sdm_proto::wire::v1;
 use serde::Serialize;
@@ -79,6 +81,8 @@ struct DirectoryView {
     newest_sound_point: Option<Name>,
     /// The files whose manifest has no digest.
     unverified_files: Vec<PathBuf>,
+    /// The files that exist, but are too short or have another digest.
+    damaged_files: Vec<PathBuf>,
 }
 
 #[derive(Serialize)]
@@ -91,16 +95,25 @@ struct PointView {
     defects: BTreeMap<Name, String>,
     /// The source disks that the replica itself lacks at this point.
     missing: Vec<Name>,
+    /// Whether a file exists with wrong contents. Otherwise a defect is a file that is absent.
+    damaged: bool,
+    /// Why its VM cannot be read. Null if it can, or if it has none.
+    vm_defect: Option<String>,
 }
 
 impl Report for DirectoryView {
     fn text(&self) -> String {
         let mut table = Table::new(&["POINT", "STATE", "RESTORABLE DISKS"]);
         let mut notes = String::new();
-        for PointView { name, disks, defects, missing, .. } in &self.points {
+        for PointView { name, disks, defects, missing, damaged, vm_defect, .. } in &self.points {
             let whole = if self.verified { "verified" } else { "complete" };
             let disks: Vec<&str> = disks.iter().map(Name::as_str).collect();
-            table.row([name.as_str(), if defects.is_empty() { whole } else { "incomplete" }, &disks.join(",")]);
+            let flaw = if *damaged { "damaged" } else { "incomplete" };
+            let is_whole = defects.is_empty() && vm_defect.is_none();
+            table.row([name.as_str(), if is_whole { whole } else { flaw }, &disks.join(",")]);
+            if let Some(defect) = vm_defect {
+                notes += &format!("point {name}, VM: {}\n", one_line(defect));
+            }
             for (disk, defect) in defects {
                 notes += &format!("point {name}, disk {disk}: {}\n", one_line(defect));
             }
@@ -110,6 +123,14 @@ impl Report for DirectoryView {
         }
         for file in &self.unverified_files {
             notes += &format!("{} has no digest in its manifest\n", one_line(&file.to_string_lossy()));
+        }
+        for file in &self.damaged_files {
+            let file = one_line(&shell_word(&file.to_string_lossy())).to_string();
+            notes += &format!(
+                "no transfer replaces a damaged file; if this is a mirror and `sdm replica verify {}` passes, delete the \
+                 file, and mirror again: rm {file}\n",
+                self.replica
+            );
         }
         let newest = match &self.newest_sound_point {
             Some(point) if self.verified => format!("the newest sound point is {point}"),
@@ -129,8 +150,10 @@ async fn directory_view(
     let mut tests = FileTests::new(context.printer);
     let mut points = Vec::new();
     for point in &stored.points {
-        let defects = tests.defects(&point.disks, depth).await?.into_iter();
-        let defects: BTreeMap<Name, String> = defects.map(|(disk, defect)| (disk.clone(), defect.message)).collect();
+        let defects = tests.defects(&point.disks, depth).await?;
+        let damaged = defects.iter().any(|(_, defect)| defect.reason == Reason::HashMismatch);
+        let defects: BTreeMap<Name, String> =
+            defects.into_iter().map(|(disk, defect)| (disk.clone(), defect.message)).collect();
         let disks = point.disks.iter().map(|disk| disk.source.clone()).filter(|disk| !defects.contains_key(disk));
         points.push(PointView {
             name: point.name.clone(),
@@ -138,6 +161,8 @@ async fn directory_view(
             disks: disks.collect(),
             defects,
             missing: point.missing.clone(),
+            damaged,
+            vm_defect: point.vm_defect.clone(),
         });
     }
     Ok(DirectoryView {
@@ -147,6 +172,7 @@ async fn directory_view(
         newest_sound_point: points.iter().rfind(|point| point.defects.is_empty()).map(|point| point.name.clone()),
         points,
         unverified_files: tests.unverified.into_iter().collect(),
+        damaged_files: tests.damaged.into_iter().collect(),
     })
 }
 
@@ -167,7 +193,7 @@ impl InspectReplica {
         };
         let view = directory_view(context, &name, &stored, Depth::Digest).await?;
         context.printer.print(&view)?;
-        let has_defects = view.points.iter().any(|point| !point.defects.is_empty());
+        let has_defects = view.points.iter().any(|point| !point.defects.is_empty() || point.vm_defect.is_some());
         Ok(if view.points.is_empty() || has_defects {
             ExitCode::Aborted
         } else if view.unverified_files.is_empty() {

@@ -1,24 +1,33 @@
 //! `sdm replica`: incremental backups of disks.
 //!
-//! - `settings`: `create`, `set`, `hold` and `unhold`.
+//! - `settings`: `create`, `set`, `hold`, `unhold` and `drop`.
 //! - `tasks`: `sync`, `promote` and `delete`, which wait for the replica's task.
 //! - `inspect`: `show` and `verify`.
-//! - `restore`: `restore`. `points` selects what it reads from a directory.
+//! - `restore`: `restore`. `points` selects what it reads from a directory, and `salvage` reads a damaged point.
+//! - `mirror`, `repair`: copy files to and from a mirror, with the `tool` that the operator has chosen.
 //! - `directory`, `stored_files`: the manifests and the files of a replica in a directory.
 
 pub mod directory;
 mod inspect;
+mod mirror;
 mod points;
+mod repair;
 mod restore;
+mod salvage;
 mod settings;
 mod stored_files;
 mod tasks;
+mod tool;
 
 use crate::output::one_line;
 use clap::Subcommand;
 use sdm_client::services;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
+use std::path::Path;
 
 use crate::commands::common::list_all;
 use crate::context::Context;
@@ -37,7 +46,7 @@ pub enum ReplicaCommand {
     List,
     /// Show a replica with its settings, its points and the checks of its files
     Show(inspect::InspectReplica),
-    /// Change a replica's schedule, retention, disks or rate limit
+    /// Change a replica's schedule, retention, VM, disks or rate limit
     Set(settings::SetReplica),
     /// Keep a restore point from expiring
     Hold(settings::HoldPoint),
@@ -47,6 +56,17 @@ pub enum ReplicaCommand {
     ///
     /// The exit codes are those of `sdm disk verify`.
     Verify(inspect::InspectReplica),
+    /// Copy a replica's points to another site with rsync or rclone
+    ///
+    /// The mirror loses its old files only after all points have arrived. The command exits 10 if the replica lacks a
+    /// point's files or has damage; it then copies the other points, and deletes nothing.
+    Mirror(mirror::MirrorReplica),
+    /// Copy damaged and absent files back from a mirror
+    ///
+    /// The command verifies the replica before and afterwards, and has the exit codes of `sdm replica verify`.
+    Repair(repair::RepairReplica),
+    /// Destroy damaged restore points
+    Drop(settings::DropPoints),
     /// Copy a restore point to new disks, or restore a VM over itself
     Restore(restore::RestoreReplica),
     /// Make a replica's disks ordinary disks, with the data of the newest point
@@ -71,6 +91,9 @@ impl ReplicaCommand {
             Self::Hold(hold) => hold.run(context, true).await,
             Self::Unhold(hold) => hold.run(context, false).await,
             Self::Verify(inspect) => inspect.verify(context).await,
+            Self::Mirror(mirror) => mirror.run(context).await,
+            Self::Repair(repair) => repair.run(context).await,
+            Self::Drop(drop) => drop.run(context).await,
             Self::Restore(restore) => Box::pin(restore.run(context)).await,
             Self::Promote(remove) => remove.promote(context).await,
             Self::Delete(remove) => remove.delete(context).await,
@@ -82,6 +105,26 @@ async fn replica_of(context: &Context, name: &str) -> Result<v1::Replica, Failur
     let request = v1::GetReplicaRequest { replica: parse_name("REPLICA", name)?.into() };
     let get = async |link| services::replicas(link).get_replica(request.clone()).await;
     Ok(context.cluster.call(get).await?.replica.unwrap_or_default())
+}
+
+/// The directory in which the replica's files have their stable names. This host must have the domain at the same path.
+fn directory_of(replica: &v1::Replica) -> Result<&Path, Refusal> {
+    if replica.directory.is_empty() {
+        let message = format!(
+            "replica {} has no directory: it is in a block domain, or the feature level is below 10",
+            replica.name
+        );
+        return Err(Refusal::new(Class::Precondition, Reason::BadReplica, message)
+            .hint("for a copy at another site, create a second replica in a file domain"));
+    }
+    Ok(Path::new(&replica.directory))
+}
+
+fn not_mounted(path: &Path) -> Refusal {
+    let message = format!("this host does not have the replica's directory {}", path.display());
+    Refusal::new(Class::NotFound, Reason::FileNotFound, message).hint(
+        "run the command on a host that mounts the replica's domain; if this one does: sdm replica verify REPLICA",
+    )
 }
 
 fn start_hint(vm: Option<&str>) -> String {

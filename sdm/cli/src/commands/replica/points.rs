@@ -3,6 +3,8 @@
 use super::directory::StoredChain;
 use super::directory::StoredPoint;
 use super::directory::StoredReplica;
+use super::salvage::Salvaged;
+use super::salvage::salvage;
 use super::stored_files::Defect;
 use super::stored_files::Depth;
 use super::stored_files::FileTests;
@@ -14,12 +16,14 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::values::points::check_disks;
 use sdm_proto::values::points::find_point;
 use sdm_proto::values::points::missing_disk_note;
+use sdm_vm_xml::Template;
 
 /// What the user has asked for. Empty parts select the newest point and all disks.
 pub(super) struct Selection<'s> {
     pub replica: &'s str,
     pub point: &'s str,
     pub disks: &'s [String],
+    pub allows_damage: bool,
 }
 
 /// A point whose disks can be read.
@@ -32,6 +36,8 @@ pub(super) struct ChosenPoint {
 pub(super) struct ChosenDisk {
     pub source: String,
     pub chain: StoredChain,
+    /// Set if the chain is damaged. It is then read instead.
+    pub salvaged: Option<Salvaged>,
 }
 
 impl Selection<'_> {
@@ -65,7 +71,7 @@ impl Selection<'_> {
     ) -> Result<&'p StoredPoint, Failure> {
         let names: Vec<&str> = points.iter().map(|point| point.name.as_str()).collect();
         let named = &points[find_point(self.replica, self.point, &names)?];
-        if !self.point.is_empty() {
+        if !self.point.is_empty() || self.allows_damage {
             return Ok(named);
         }
         let point = self.newest_intact(points, tests, Depth::Presence).await?.unwrap_or(named);
@@ -106,6 +112,7 @@ impl Selection<'_> {
                 intact.join(",")
             ));
         }
+        remedies.push(format!("for what is left of it: --point {} --allow-damaged", point.name));
         let message = format!("disk {disk} of point {} cannot be restored: {}", point.name, defect.message);
         Ok(Refusal::new(defect.class, defect.reason, message).hint(remedies.join("; ")))
     }
@@ -122,6 +129,11 @@ impl Selection<'_> {
         for disk in point.disks.iter().filter(|disk| self.wants(disk.source.as_str())) {
             let chain = match tests.intact_chain(disk, Depth::Digest).await? {
                 Ok(chain) => chain.clone(),
+                Err(_) if self.allows_damage => {
+                    let (chain, salvaged) = salvage(context, disk, &mut tests).await?;
+                    disks.push(ChosenDisk { source: disk.source.to_string(), chain, salvaged: Some(salvaged) });
+                    continue;
+                }
                 Err(defect) => {
                     return Err(self.refusal(&stored.points, point, &mut tests, &disk.source, defect).await?.into());
                 }
@@ -130,7 +142,7 @@ impl Selection<'_> {
                 let message = format!("{} cannot be verified, because its manifest has no digest", file.path.display());
                 context.printer.warn(&message, "");
             }
-            disks.push(ChosenDisk { source: disk.source.to_string(), chain });
+            disks.push(ChosenDisk { source: disk.source.to_string(), chain, salvaged: None });
         }
         if self.disks.is_empty() {
             for disk in &point.missing {
@@ -138,9 +150,26 @@ impl Selection<'_> {
             }
         }
         let vm = if self.disks.is_empty() { point.vm.clone() } else { None };
-        if vm.is_some() && !point.is_own_vm {
-            context.printer.warn("the VM gets the definition and the firmware state of a later point", "");
+        if self.disks.is_empty()
+            && let Some(defect) = &point.vm_defect
+        {
+            context.printer.warn(&format!("the VM of point {} is not verified: {defect}", point.name), "");
+        }
+        if !point.is_own_vm
+            && let Some(vm) = &vm
+        {
+            warn_of_later_vm(context, vm, &disks);
         }
         Ok(ChosenPoint { name: point.name.to_string(), disks, vm })
+    }
+}
+
+/// A directory of release 0.4 has only the VMs of its newest points.
+fn warn_of_later_vm(context: &Context, vm: &ManifestVm, disks: &[ChosenDisk]) {
+    context.printer.warn("the VM gets the definition and the firmware state of a later point", "");
+    let used = Template::parse(&vm.xml).map(|template| template.disks()).unwrap_or_default();
+    for ChosenDisk { source, .. } in disks.iter().filter(|disk| used.iter().all(|own| own.disk != disk.source)) {
+        let message = format!("disk {source} is restored, but that definition does not have it");
+        context.printer.warn(&message, "add the new disk afterwards: sdm vm attach VM DISK --persistent");
     }
 }

@@ -1,12 +1,18 @@
 //! `sdm replica restore`: starts the task that copies a point to new disks and defines their VM. From a directory, the
 //! command sends the data.
 
+use super::directory::StoredReplica;
+use super::directory::read_replica;
+use super::directory_of;
 use super::inspect::DirectoryArgs;
 use super::inspect::verify_in_cluster;
+use super::not_mounted;
 use super::points::ChosenDisk;
 use super::points::ChosenPoint;
 use super::points::Selection;
 use super::replica_of;
+use super::salvage::DoubtfulRange;
+use super::salvage::ranges_text;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::submit::Change;
@@ -31,8 +37,10 @@ use clap::Args;
 use sdm_proto::order::DiskProperties;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::means_damage;
+use sdm_proto::values::points::find_point;
 use sdm_proto::wire::v1;
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 #[derive(Args, Debug)]
 #[command(
@@ -63,6 +71,9 @@ pub struct RestoreReplica {
     /// Restore the stopped VM over itself; its present disks are kept under other names
     #[arg(long, conflicts_with_all = ["suffix", "disks"])]
     replace: bool,
+    /// Restore a damaged point too, name the ranges that may be wrong, and exit 10; this host must have the files
+    #[arg(long)]
+    allow_damaged: bool,
     #[command(flatten)]
     directory: DirectoryArgs,
     #[command(flatten)]
@@ -81,6 +92,8 @@ struct Restored {
     vm: Option<String>,
     /// The new names of the disks that `--replace` has taken from the VM.
     replaced_disks: Vec<String>,
+    /// The ranges that may have wrong data, by the name of the source disk. Empty unless the point is damaged.
+    doubtful_ranges: BTreeMap<String, Vec<DoubtfulRange>>,
 }
 
 impl Report for Restored {
@@ -92,6 +105,9 @@ impl Report for Restored {
         }
         for disk in &self.replaced_disks {
             text += &format!("an old disk is kept; when you no longer need it: sdm disk delete {disk}\n");
+        }
+        for (disk, ranges) in &self.doubtful_ranges {
+            text += &ranges_text(disk, ranges);
         }
         text + &super::start_hint(self.vm.as_deref())
     }
@@ -110,7 +126,10 @@ impl RestoreReplica {
             replace: self.replace,
             uploaded: None,
         };
-        let stored = self.directory.read(context, &request.replica).await?;
+        let mut stored = self.directory.read(context, &request.replica).await?;
+        if self.allow_damaged && stored.is_none() {
+            stored = read_if_damaged(context, &mut request).await?;
+        }
         task::require_tasks(context, "restores").await?;
         let Some(stored) = stored else {
             return match self.restore(context, &request, &[]).await {
@@ -118,7 +137,12 @@ impl RestoreReplica {
                 restored => restored,
             };
         };
-        let selection = Selection { replica: &request.replica, point: &request.point, disks: &request.disks };
+        let selection = Selection {
+            replica: &request.replica,
+            point: &request.point,
+            disks: &request.disks,
+            allows_damage: self.allow_damaged,
+        };
         let point = selection.in_directory(context, &stored).await?;
         request.uploaded = Some(uploaded_point(context, &point).await?);
         self.restore(context, &request, &point.disks).await
@@ -150,14 +174,19 @@ impl RestoreReplica {
         }
         let v1::Task { point, mut vms, replaced_disks, .. } = txn.task.unwrap_or_default();
         let vm = vms.pop().map(|vm| vm.name);
-        context.printer.print(&Restored {
+        let salvaged =
+            stored.iter().filter_map(|disk| Some((disk.source.clone(), disk.salvaged.as_ref()?.ranges.clone())));
+        let restored = Restored {
             task_id: txn.id,
             replica: request.replica.clone(),
             point,
             disks,
             vm,
             replaced_disks,
-        })
+            doubtful_ranges: salvaged.collect(),
+        };
+        context.printer.print(&restored)?;
+        Ok(if restored.doubtful_ranges.is_empty() { ExitCode::Done } else { ExitCode::HealthWarning })
     }
 
     /// Makes a dry run, warns of what the restore leaves out, and has a replacement confirmed.
@@ -197,7 +226,28 @@ impl RestoreReplica {
     }
 }
 
+/// A worker reads no damaged file, so this command reads a damaged point from the domain. Sets the request's point.
+async fn read_if_damaged(
+    context: &Context,
+    request: &mut v1::RestoreReplicaRequest,
+) -> Result<Option<StoredReplica>, Failure> {
+    let replica = replica_of(context, &request.replica).await?;
+    let names: Vec<&str> = replica.points.iter().map(|point| point.name.as_str()).collect();
+    let point = &replica.points[find_point(&replica.name, &request.point, &names)?];
+    if !point.damaged {
+        return Ok(None);
+    }
+    request.point.clone_from(&point.name);
+    // Each file has a name below `images` too, and either name may be the one that is left.
+    let directory = directory_of(&replica)?;
+    let domain = directory.ancestors().nth(2).filter(|path| path.is_dir()).ok_or_else(|| not_mounted(directory))?;
+    read_replica(domain, &replica.name, &replica.id, context.printer).await.map(Some)
+}
+
 fn import_of(disk: &ChosenDisk) -> ImportDisk {
+    if let Some(salvaged) = &disk.salvaged {
+        return ImportDisk::chain(salvaged.image.path().to_owned(), BTreeMap::new(), &disk.source);
+    }
     let files = &disk.chain.files;
     let top = files.last().map(|file| file.path.clone()).unwrap_or_default();
     ImportDisk::chain(top, files.iter().map(|file| (file.volume.clone(), file.path.clone())).collect(), &disk.source)
@@ -223,6 +273,7 @@ async fn uploaded_point(context: &Context, point: &ChosenPoint) -> Result<v1::Up
             preallocated,
             allocated_bytes,
             size,
+            source_id: disk.chain.source_id.map(|id| id.to_string()).unwrap_or_default(),
         });
     }
     if let Some(vm) = &point.vm {
@@ -246,7 +297,8 @@ async fn with_sound_point(context: &Context, replica: &str, mut failure: Failure
         }
     }
     if let Some(damage) = damage {
-        failure.refusal.hint = format!("{}; {}", damage.message, damage.hint).into();
+        failure.refusal.hint =
+            format!("{}; {}; for what is left of this point, add --allow-damaged", damage.message, damage.hint).into();
     }
     failure
 }

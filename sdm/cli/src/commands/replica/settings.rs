@@ -1,4 +1,4 @@
-//! `sdm replica create`, `set`, `hold` and `unhold`.
+//! `sdm replica create`, `set`, `hold`, `unhold` and `drop`.
 
 use crate::commands::vm::notes;
 use crate::commands::vm::vm_of;
@@ -8,6 +8,7 @@ use jiff::tz::TimeZone;
 use sdm_client::services;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -15,6 +16,7 @@ use sdm_proto::values::retention::DAY_S;
 use sdm_proto::values::retention::Keep;
 use sdm_proto::wire::v1;
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 use super::replica_of;
 use super::tasks::cleanup_error;
@@ -113,6 +115,12 @@ pub struct SetReplica {
     /// Copy these excluded disks again, or add them to a replica that has no VM
     #[arg(long, value_name = "DISKS", value_delimiter = ',')]
     include: Vec<String>,
+    /// Copy this VM from now on; a disk that has the name of an earlier one continues its points
+    #[arg(long, value_name = "VM")]
+    vm: Option<String>,
+    /// Copy the present disks from now on, and no VM
+    #[arg(long, conflicts_with = "vm")]
+    no_vm: bool,
     /// Apply the retention now instead of after the next sync, also if the domain is full
     #[arg(long)]
     prune: bool,
@@ -128,6 +136,23 @@ pub struct HoldPoint {
     replica: String,
     /// The point, or the start of its name; the newest one that matches is used
     point: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "A point is destroyed on all its disks, and the expired points are merged too. To keep its intact data, \
+    first run `sdm replica restore` with --allow-damaged.\n\nExample: sdm replica drop web"
+)]
+pub struct DropPoints {
+    /// Replica name
+    replica: String,
+    /// The points, or the starts of their names [default: all damaged points]
+    #[arg(value_name = "POINT")]
+    points: Vec<String>,
+    #[command(flatten)]
+    confirmed: Confirmation,
     #[command(flatten)]
     change: Change,
 }
@@ -239,13 +264,20 @@ impl SetReplica {
         let header = self.change.mutation.header()?;
         let exclude = names(&self.settings.exclude);
         let include = names(&self.include);
-        let changes_disks = !exclude.is_empty() || !include.is_empty();
+        let changes_subject = self.vm.is_some() || self.no_vm;
+        let changes_disks = !exclude.is_empty() || !include.is_empty() || changes_subject;
         let changes_settings = self.settings.parse(true)? != v1::ReplicaSettings::default();
         if !changes_settings && !self.prune && !changes_disks {
             return Err(invalid("no setting was given".to_owned(), "sdm replica set --help").into());
         }
         if changes_disks || self.settings.needs_level_10() {
             require_level(context, "these settings", LEVEL_10).await?;
+        }
+        if changes_subject {
+            require_level(context, "changes of a replica's VM", LEVEL_11).await?;
+        }
+        if self.vm.as_deref().is_some_and(|vm| vm.trim().is_empty()) {
+            return Err(invalid("--vm is empty".to_owned(), "name a VM, or pass --no-vm").into());
         }
         let before = replica_of(context, &self.replica).await?;
         let request = v1::SetReplicaRequest {
@@ -254,22 +286,61 @@ impl SetReplica {
             prune: self.prune,
             exclude,
             include,
+            vm: self.vm.clone().unwrap_or_default(),
+            no_vm: self.no_vm,
             ..Default::default()
         };
-        let send = async |header| send_settings(context, &request, header).await;
-        if self.prune {
-            self.confirmed.review(&header, &send).await?;
-        }
-        let changed = self.change.submit_call(context, &header, "change the replica", send(header.clone())).await?;
-        let mut expired = Vec::new();
-        if let Some(txn) = &changed
-            && self.prune
-            && self.change.waits()
-        {
-            expired = await_prune(context, &before, txn).await?;
-        }
-        ReplicaResult::print(context, &self.replica, changed, expired).await
+        change_replica(context, &before, &request, &header, &self.confirmed, &self.change).await
     }
+}
+
+impl DropPoints {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let header = self.change.mutation.header()?;
+        require_level(context, "drops of points", LEVEL_11).await?;
+        let before = replica_of(context, &self.replica).await?;
+        let names: Vec<&str> = before.points.iter().map(|point| point.name.as_str()).collect();
+        let mut drop = BTreeSet::new();
+        for typed in &self.points {
+            drop.insert(names[find_point(&before.name, typed, &names)?].to_owned());
+        }
+        if self.points.is_empty() {
+            drop.extend(before.points.iter().filter(|point| point.damaged).map(|point| point.name.clone()));
+        }
+        if drop.is_empty() {
+            let message = format!("replica {} has no point that is known to be damaged", before.name);
+            return Err(Refusal::new(Class::NotFound, Reason::PointNotFound, message)
+                .hint(format!("sdm replica verify {}", before.name))
+                .into());
+        }
+        let drop = drop.into_iter().collect();
+        let request = v1::SetReplicaRequest { replica: before.name.clone(), prune: true, drop, ..Default::default() };
+        change_replica(context, &before, &request, &header, &self.confirmed, &self.change).await
+    }
+}
+
+/// Has a prune confirmed, and waits for it.
+async fn change_replica(
+    context: &Context,
+    before: &v1::Replica,
+    request: &v1::SetReplicaRequest,
+    header: &v1::MutationHeader,
+    confirmed: &Confirmation,
+    change: &Change,
+) -> Result<ExitCode, Failure> {
+    let send = async |header| send_settings(context, request, header).await;
+    if request.prune {
+        confirmed.review(header, &send).await?;
+    }
+    let changed = change.submit_call(context, header, "change the replica", send(header.clone())).await?;
+    let mut expired = Vec::new();
+    if let Some(txn) = &changed
+        && request.prune
+        && change.waits()
+    {
+        expired = await_prune(context, before, txn).await?;
+    }
+    ReplicaResult::print(context, &before.name, changed, expired).await
 }
 
 async fn send_settings(
@@ -354,7 +425,7 @@ impl Report for ReplicaResult {
         } else {
             format!("sdm replica show {}", replica.name)
         };
-        let expired: String = self.expired.iter().map(|name| format!("point {name} has expired\n")).collect();
+        let expired: String = self.expired.iter().map(|name| format!("point {name} is gone\n")).collect();
         let done = self.transaction.done();
         let schedule = schedule_text(replica);
         format!("{done}{expired}schedule: {schedule}\nnext: {next}\n")

@@ -50,11 +50,13 @@ pub(super) struct FileTests {
     digests: BTreeMap<(u64, u64), Result<[u8; 32], String>>,
     /// The files that have no digest in their manifest.
     pub unverified: BTreeSet<PathBuf>,
+    /// The files that exist, but are too short or have another digest.
+    pub damaged: BTreeSet<PathBuf>,
 }
 
 impl FileTests {
     pub fn new(printer: Printer) -> Self {
-        Self { printer, digests: BTreeMap::new(), unverified: BTreeSet::new() }
+        Self { printer, digests: BTreeMap::new(), unverified: BTreeSet::new(), damaged: BTreeSet::new() }
     }
 
     /// The first chain of the disk that passes. Otherwise the defect of the first complete chain, or of the first one.
@@ -101,7 +103,7 @@ impl FileTests {
         Ok(None)
     }
 
-    async fn defect(&mut self, file: &StoredFile, depth: Depth) -> Result<Option<Defect>, Failure> {
+    pub async fn defect(&mut self, file: &StoredFile, depth: Depth) -> Result<Option<Defect>, Failure> {
         let name = file.path.display();
         let path = file.path.clone();
         let found = match blocking(move || std::fs::metadata(path)).await? {
@@ -112,6 +114,7 @@ impl FileTests {
             Err(error) => return Ok(Some(Defect::missing(format!("{name} cannot be read: {error}")))),
         };
         if let Some(bytes) = file.bytes.filter(|bytes| found.len() < *bytes) {
+            self.damaged.insert(file.path.clone());
             return Ok(Some(Defect::missing(format!("{name} has only {} of its {bytes} bytes", found.len()))));
         }
         if depth == Depth::Presence {
@@ -126,11 +129,13 @@ impl FileTests {
             let digest = self.read_digest(file).await?;
             self.digests.insert(key, digest);
         }
-        Ok(match &self.digests[&key] {
-            Ok(digest) if *digest == recorded.0 => None,
-            Ok(_) => Some(Defect::damaged(format!("{name} does not have the digest that its manifest lists"))),
-            Err(cause) => Some(Defect::damaged(cause.clone())),
-        })
+        let message = match &self.digests[&key] {
+            Ok(digest) if *digest == recorded.0 => return Ok(None),
+            Ok(_) => format!("{name} does not have its recorded digest"),
+            Err(cause) => cause.clone(),
+        };
+        self.damaged.insert(file.path.clone());
+        Ok(Some(Defect::damaged(message)))
     }
 
     async fn read_digest(&self, file: &StoredFile) -> Result<Result<[u8; 32], String>, Failure> {

@@ -92,7 +92,11 @@ struct RemovalResult {
 impl Report for RemovalResult {
     fn text(&self) -> String {
         let line = |disk: &v1::ReplicaDisk| {
-            format!("disk {} has the data of {}, and can be written\n", disk.disk, disk.source)
+            if disk.standing != "source" {
+                format!("disk {} has only older points of {}\n", disk.disk, disk.source)
+            } else {
+                format!("disk {} has the data of {}, and can be written\n", disk.disk, disk.source)
+            }
         };
         self.transaction.done()
             + &self.disks.iter().map(line).collect::<String>()
@@ -157,7 +161,7 @@ pub(super) fn warn_of_omissions(context: &Context, replica: &v1::Replica) {
     }
 }
 
-/// Says what a sync has found in the replica's files, and what its repair has cost.
+/// Says what a sync has found in the replica's files, and what its repair has cost below feature level 11.
 fn warn_of_damage(context: &Context, before: &v1::Replica, after: &v1::Replica) {
     for garbage in after.held_garbage.iter().filter(|id| !before.held_garbage.contains(id)) {
         let message =

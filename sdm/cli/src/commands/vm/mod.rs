@@ -29,6 +29,7 @@ mod start;
 
 pub use disks::DiskXml;
 
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -38,6 +39,7 @@ use crate::views::List;
 use crate::views::Shown;
 use clap::Subcommand;
 use sdm_client::services;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::wire::v1;
 
 #[derive(Subcommand, Debug)]
@@ -73,6 +75,9 @@ pub enum VmCommand {
         /// Leave out stopped VMs
         #[arg(long)]
         running: bool,
+        /// List only the VMs of which the replicas have no complete, sound point
+        #[arg(long)]
+        no_backup: bool,
     },
     /// Show a VM and its devices
     Show {
@@ -112,7 +117,7 @@ impl VmCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Start(start) => start.run(context).await,
-            Self::List { host, running } => list(context, host, running).await,
+            Self::List { host, running, no_backup } => list(context, host, running, no_backup).await,
             Self::Show { vm } => context.printer.print(&Shown(vm_of(context, &vm).await?)),
             Self::Xml(command) => command.run(context).await,
             Self::Edit(command) => command.run(context).await,
@@ -143,13 +148,19 @@ impl VmCommand {
     }
 }
 
-async fn list(context: &Context, host: Option<String>, running: bool) -> Result<ExitCode, Failure> {
+async fn list(context: &Context, host: Option<String>, running: bool, no_backup: bool) -> Result<ExitCode, Failure> {
+    if no_backup {
+        // An older member would report no VM.
+        require_level(context, "the backups of VMs", LEVEL_11).await?;
+    }
     let worker = parse_optional_reference("--host", host.as_deref())?;
     let list = list_all(context, async |link, page| {
         let request = v1::ListVmsRequest { page, worker: worker.clone(), include_stopped: !running };
         services::vms(link).list_vms(request).await
     });
-    context.printer.print(&list.await?.sorted_by(|vm| &vm.name))
+    let mut list = list.await?.sorted_by(|vm| &vm.name);
+    list.items.retain(|vm| !no_backup || (!vm.backup.is_empty() && vm.backup_age_ms.is_none()));
+    context.printer.print(&list)
 }
 
 async fn get(context: &Context, vm: &str) -> Result<v1::GetVmResponse, Failure> {

@@ -35,7 +35,7 @@ fn big_endian(bytes: &[u8], at: usize, length: usize) -> u64 {
     (at..at + length).fold(0, |value, at| value << 8 | u64::from(bytes.get(at).copied().unwrap_or(0)))
 }
 
-fn qcow2_has_data_file(head: &[u8]) -> bool {
+pub fn qcow2_has_data_file(head: &[u8]) -> bool {
     big_endian(head, 4, 4) >= 3 && big_endian(head, 72, 8) & 4 != 0
 }
 

@@ -69,3 +69,6 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error>
     let failed = |error| Refusal::new(Class::Internal, Reason::TransferFailed, format!("the reader failed: {error}"));
     tokio::task::spawn_blocking(work).await.map_err(failed)?
 }
+pub use chain::qcow2_has_data_file;
+pub use temporary::temporary_directory;
+pub use temporary::unwritable;

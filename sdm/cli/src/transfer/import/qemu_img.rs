@@ -56,6 +56,21 @@ impl Node {
         self.run(&["check", "-q"], &[], CHECK_PASSED).await.map(drop)
     }
 
+    /// Whether the tables and the refcounts agree exactly. A leaked cluster can be one whose table entry is damaged.
+    pub async fn is_consistent(&self) -> bool {
+        self.run(&["check", "-q"], &[], &[0]).await.is_ok()
+    }
+
+    /// Which layer of the chain holds each range.
+    pub async fn map(&self) -> Result<Value, Error> {
+        self.query(&["map", "--output=json"]).await
+    }
+
+    /// Converts to qcow2, with zeros for the ranges that cannot be read.
+    pub async fn salvage(&self, target: &str) -> Result<(), Error> {
+        self.run(&["convert", "--salvage", "-q", "-O", "qcow2"], &[target], &[0]).await.map(drop)
+    }
+
     pub async fn convert(&self, format: ImageFormat, target: &str) -> Result<(), Error> {
         self.run(&["convert", "-O", format.driver()], &[target], &[0]).await.map(drop)
     }

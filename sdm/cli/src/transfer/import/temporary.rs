@@ -44,7 +44,7 @@ pub(super) fn save_copy(name: &str, reader: Reader) -> Result<LocalFile, Error> 
 }
 
 /// /tmp is often in memory, and too small for a disk.
-fn temporary_directory() -> PathBuf {
+pub fn temporary_directory() -> PathBuf {
     std::env::var_os("TMPDIR").filter(|path| !path.is_empty()).map_or_else(|| "/var/tmp".into(), PathBuf::from)
 }
 

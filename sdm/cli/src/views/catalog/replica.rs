@@ -25,6 +25,10 @@ pub fn schedule_text(replica: &v1::Replica) -> String {
     format!("every {every} from {hour:02}:{minute:02} {zone}; the next sync is in {}", age_text(next_ms))
 }
 
+fn is_copied(disk: &v1::ReplicaDisk) -> bool {
+    disk.standing != "dropped" && disk.standing != "retired"
+}
+
 impl Row for v1::Replica {
     const HEADINGS: &'static [&'static str] =
         &["NAME", "STATE", "DOMAIN", ">POINTS", ">AGE", ">NEXT", ">ALLOCATED", "DISKS"];
@@ -34,7 +38,7 @@ impl Row for v1::Replica {
     fn cells(&self) -> Vec<String> {
         let [age, next] = [self.age_ms, self.next_sync_in_ms].map(|ms| or_dash(&ms.map(age_text).unwrap_or_default()));
         let disks: Vec<&str> =
-            self.disks.iter().filter(|disk| disk.standing != "dropped").map(|disk| disk.source.as_str()).collect();
+            self.disks.iter().filter(|disk| is_copied(disk)).map(|disk| disk.source.as_str()).collect();
         vec![
             self.name.clone(),
             self.state.clone(),
@@ -69,7 +73,8 @@ fn point_notes(replica: &v1::Replica, point: &v1::ReplicaPoint) -> String {
     if point.expired {
         notes.push("expired".to_owned());
     }
-    if !point.disks.is_empty() && point.disks.len() < replica.disks.len() {
+    let sources = replica.disks.iter().filter(|disk| disk.standing != "retired").count();
+    if !point.disks.is_empty() && point.disks.len() < sources {
         notes.push(format!("only {}", point.disks.join(",")));
     }
     if !point.missing.is_empty() {
@@ -100,6 +105,7 @@ fn disk_text(disk: &v1::ReplicaDisk) -> String {
     let note = match disk.standing.as_str() {
         "dropped" => "; no longer synced",
         "missing" => "; not in the cluster",
+        "retired" => "; an earlier chain",
         _ => "",
     };
     format!("{} ({}), stored in {}{note}", disk.source, disk.format, or_dash(&disk.disk))
@@ -153,6 +159,7 @@ impl Report for ReplicaDetail {
         let mut fields =
             vec![("name", replica.name.clone()), ("state", replica.state.clone()), ("domain", replica.domain.clone())];
         fields.extend(unless_empty("directory", &replica.directory));
+        fields.extend(unless_empty("vm", &replica.vm_id));
         fields.extend(replica.disks.iter().map(|disk| ("disk", disk_text(disk))));
         fields.extend(unless_empty("excluded", &replica.excluded.join(", ")));
         fields.extend([

@@ -60,9 +60,12 @@ fn the_held_point_outlasts_a_repair_and_a_prune(release: &str) {
     let repair = upgraded.done("replica sync mail")["point"].clone();
     let repair = text_of(&repair, "name");
     upgraded.done("replica set mail --keep 1 --prune --yes");
-    assert_eq!(names(&points(&upgraded)), [&held, repair]);
+    assert_eq!(flags(&points(&upgraded), "damaged"), [false, false, true, false]);
+    upgraded.done("replica drop mail --yes");
+    // The second point ends the old chain, so it has no successor to be merged into.
+    assert_eq!(flags(&points(&upgraded), "expired"), [false, true, false]);
     upgraded.done("replica verify mail");
-    upgraded.assert_holds(&format!("mail.mail@{held}"), "mail@point-1");
+    upgraded.assert_holds(&format!("mail.mail.old-1@{held}"), "mail@point-1");
     upgraded.assert_holds(&format!("mail.mail@{repair}"), "mail@point-3");
 }
 

@@ -10,6 +10,7 @@ use crate::domain::file::formats::names::PlacementFile;
 use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::formats::volume_metadata::Legality;
 use crate::domain::file::open::FileDomain;
+use crate::domain::file::placement::stable_names::StableNames;
 use crate::domain::file::placement::template::template_of;
 use crate::domain::file::placement::write_meta::has_other_chain;
 use crate::domain::file::placement::write_meta::read_metadata;
@@ -48,6 +49,11 @@ impl<D: DomainDriver> PlacementCheck for FileDomain<D> {
                 self.check_metadata(check, spec).await?;
             }
             parent = Some(spec.volume);
+        }
+        if let Some(names) = StableNames::of(self, expected.placement).await?
+            && let Some(path) = names.first_missing().await?
+        {
+            check.find(None, FindingReason::StableNameMissing, format!("`{path}` is missing, so mirrors lack it too"));
         }
         Ok(())
     }

@@ -69,10 +69,10 @@ impl<D: DomainDriver> FileDomain<D> {
     /// Makes a placement's rename durable, and gives a replica's files their stable names. Idempotent.
     pub(crate) async fn finish_publication(&self, order: &NewPlacement) -> Result<(), DomainError> {
         self.driver().sync_directory(&images()).await?;
-        if order.manifest.as_ref().is_some_and(|manifest| manifest.has_stable_names)
+        if let Some(manifest) = order.manifest.as_ref().filter(|manifest| manifest.has_stable_names)
             && let Some(names) = StableNames::of(self, order.placement).await?
         {
-            names.add().await?;
+            names.add(&manifest.vm_files).await?;
         }
         Ok(())
     }
@@ -308,7 +308,8 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
                 bytes: Some(report.file_bytes),
                 name: None,
             };
-            let text = encode(&Manifest { files: volumes.iter().map(file).collect(), ..manifest.clone() })?;
+            let files = volumes.iter().map(file).collect();
+            let text = encode(&Manifest { files, vm_files: Vec::new(), ..manifest.clone() })?;
             unsynced.push(Arc::new(write_unsynced(driver, &self.directory.join(MANIFEST_FILE)?, &text).await?));
         }
         let mark = PlacementMark {

@@ -58,6 +58,14 @@ pub async fn delete_placement<D: DomainDriver>(
             remove_directory(domain, &staged, order, &mut report).await?;
         }
     }
+    // Only a placement that was in the catalog has volumes. If its directory was lost, its stable names are still there.
+    if report.files == 0
+        && !order.volumes.is_empty()
+        && let Some(placement) = order.placement
+        && let Some(stable_names) = StableNames::search(domain, placement).await?
+    {
+        stable_names.remove().await?;
+    }
     domain.driver().sync_directory(&images()).await?;
     Ok(report)
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! replicas/<replica>-<id>/<disk>/<volume>.<digest>.qcow2           a hard link of a frozen file
+//!                                <hash>.vm.json                    the VM of one or more points
 //!                                <point>.<placement>.replica.json  the manifest of one placement
 //! ```
 //! A name always refers to the same content, so attempts may add names in any order. A placement's manifest is added
@@ -9,13 +10,14 @@
 
 use std::collections::BTreeSet;
 
-use sdm_proto::human::hex;
 use sdm_proto::order::MANIFEST_BYTES_MAX;
 use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::order::Manifest;
 use sdm_proto::order::ManifestFile;
 use sdm_proto::order::STABLE_DIRECTORY;
 use sdm_proto::order::stable_directory_name;
+use sdm_proto::order::stable_file_name;
+use sdm_proto::order::vm_file_name;
 use uuid::Uuid;
 
 use crate::domain::DomainError;
@@ -27,11 +29,9 @@ use crate::domain::file::small_files::whole_file::read_text_up_to;
 use crate::domain::file::small_files::whole_file::remove;
 use crate::domain::file::small_files::whole_file::replace;
 use crate::driver::DomainDriver;
+use crate::driver::EntryKind;
 use crate::driver::EntryPath;
 use crate::driver::StorageErrorKind;
-
-/// The bytes of a digest that a name has. They only tell the versions of one volume apart.
-const NAME_DIGEST_BYTES: usize = 8;
 
 /// `None` if the file is missing or is no manifest.
 pub(crate) async fn read_manifest<D: DomainDriver>(
@@ -67,11 +67,35 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         directory: &EntryPath,
     ) -> Result<Option<Self>, DomainError> {
         let manifest = read_manifest(domain.driver(), &directory.join(MANIFEST_FILE)?).await?;
-        let Some(manifest) = manifest else { return Ok(None) };
+        manifest.map(|manifest| Self::new(domain, placement, manifest)).transpose()
+    }
+
+    fn new(domain: &'d FileDomain<D>, placement: Uuid, manifest: Manifest) -> Result<Self, DomainError> {
         let all = EntryPath::parse(STABLE_DIRECTORY)?;
         let replica = all.join(&stable_directory_name(&manifest.replica, manifest.replica_id))?;
         let disk = replica.join(manifest.disk.as_str())?;
-        Ok(Some(Self { domain, placement, manifest, directories: [all, replica, disk] }))
+        Ok(Self { domain, placement, manifest, directories: [all, replica, disk] })
+    }
+
+    /// Finds the names of a placement whose own directory is lost. It lists the directories of all replicas.
+    pub async fn search(domain: &'d FileDomain<D>, placement: Uuid) -> Result<Option<Self>, DomainError> {
+        let driver = domain.driver();
+        let mut directories = vec![(EntryPath::parse(STABLE_DIRECTORY)?, 0)];
+        while let Some((directory, depth)) = directories.pop() {
+            for entry in driver.list(&directory).await.optional()?.unwrap_or_default() {
+                let Ok(path) = directory.join(&entry.name) else { continue };
+                if entry.kind == EntryKind::Directory && depth < 2 {
+                    directories.push((path, depth + 1));
+                } else if placement_of_manifest(&entry.name) == Some(placement)
+                    && let Some(mut manifest) = read_manifest(driver, &path).await?
+                {
+                    // The placement's own manifest ends with the leaf, which has no name.
+                    manifest.files.extend(manifest.files.last().cloned());
+                    return Self::new(domain, placement, manifest).map(Some);
+                }
+            }
+        }
+        Ok(None)
     }
 
     pub async fn of(domain: &'d FileDomain<D>, placement: Uuid) -> Result<Option<Self>, DomainError> {
@@ -84,9 +108,19 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
 
     /// A file without a digest may differ in each placement.
     fn name_of(&self, file: &ManifestFile) -> String {
-        let version =
-            file.digest.map_or_else(|| self.placement.to_string(), |digest| hex(&digest.0[..NAME_DIGEST_BYTES]));
-        format!("{}.{version}.qcow2", file.file)
+        match &file.digest {
+            Some(digest) => stable_file_name(&file.file, digest),
+            None => format!("{}.{}.qcow2", file.file, self.placement),
+        }
+    }
+
+    /// The names of the files that the placement's manifest lists.
+    fn names(&self) -> BTreeSet<String> {
+        self.frozen_files().iter().map(|file| self.name_of(file)).chain(vm_files(&self.manifest)).collect()
+    }
+
+    fn manifest_name(&self) -> Option<String> {
+        Some(format!("{}.{}.{MANIFEST_FILE}", self.manifest.points.last()?.name, self.placement))
     }
 
     /// All but the empty leaf.
@@ -105,9 +139,10 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
     }
 
     /// Durably adds the names of the published placement. Idempotent.
-    pub async fn add(&self) -> Result<(), DomainError> {
+    pub async fn add(&self, vms: &[String]) -> Result<(), DomainError> {
         let driver = self.domain.driver();
-        let Some(point) = self.manifest.points.last() else { return Ok(()) };
+        let Some(name) = self.manifest_name() else { return Ok(()) };
+        let path = self.directory().join(&name)?;
         let mut parent = EntryPath::root();
         for directory in &self.directories {
             match driver.create_directory(directory, DIRECTORY_MODE).await {
@@ -133,11 +168,40 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
             }
             files.push(ManifestFile { name: Some(name), ..file.clone() });
         }
+        self.add_vms(vms).await?;
         driver.sync_directory(self.directory()).await?;
-        let path = self.directory().join(&format!("{}.{}.{MANIFEST_FILE}", point.name, self.placement))?;
         replace(driver, &path, &self.staged_manifest()?, &encode(&Manifest { files, ..self.manifest.clone() })?)
             .await?;
         Ok(driver.sync_directory(self.directory()).await?)
+    }
+
+    async fn add_vms(&self, vms: &[String]) -> Result<(), DomainError> {
+        let driver = self.domain.driver();
+        let listed = vm_files(&self.manifest);
+        for text in vms {
+            let name = vm_file_name(text.as_bytes());
+            let path = self.directory().join(&name)?;
+            let is_intact = read_text_up_to(driver, &path, MANIFEST_BYTES_MAX).await.is_ok_and(|found| found == *text);
+            if listed.contains(&name) && !is_intact {
+                replace(driver, &path, &self.staged_manifest()?, text.as_bytes()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The path of a stable name that the placement should have and lacks.
+    pub async fn first_missing(&self) -> Result<Option<EntryPath>, DomainError> {
+        // A file without a digest is being merged in place.
+        if !self.manifest.has_stable_names || self.frozen_files().iter().any(|file| file.digest.is_none()) {
+            return Ok(None);
+        }
+        for name in self.names().into_iter().chain(self.manifest_name()) {
+            let path = self.directory().join(&name)?;
+            if self.domain.driver().stat(&path).await.optional()?.flatten().is_none() {
+                return Ok(Some(path));
+            }
+        }
+        Ok(None)
     }
 
     /// Makes the name lead to the placement's own file. Another attempt may have given it to its equal copy.
@@ -179,6 +243,12 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         Ok(self.domain.driver().stat(&path).await?.is_some())
     }
 
+    /// Leaves the point that ends with this file out of the manifest that `withdraw` writes.
+    pub fn without_point(mut self, volume: Uuid) -> Self {
+        self.manifest.points.retain(|point| point.file != volume);
+        self
+    }
+
     /// Durably removes the name and the digest of a file that is about to change in place.
     pub async fn withdraw(mut self, volume: Uuid) -> Result<(), DomainError> {
         let driver = self.domain.driver();
@@ -199,20 +269,22 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
 
     /// Removes the names that no published placement has, after this one was renamed for its deletion. Idempotent.
     ///
-    /// That includes the names of placements which a worker of release 0.3 has collected.
+    /// That includes the names of the earlier placements which a worker of release 0.3 has collected. Any other placement
+    /// that is absent may return, and its names may be the last links of its files.
     pub async fn remove(&self) -> Result<(), DomainError> {
         let driver = self.domain.driver();
         let entries = driver.list(self.directory()).await.optional()?.unwrap_or_default();
-        let mut unused: BTreeSet<String> = self.frozen_files().iter().map(|file| self.name_of(file)).collect();
+        let mut unused = self.names();
         let mut used = BTreeSet::new();
         let mut stale_manifests = Vec::new();
         for entry in &entries {
             let Some(placement) = placement_of_manifest(&entry.name) else { continue };
             let path = self.directory().join(&entry.name)?;
             let published = self.domain.placement(placement)?;
-            let files = read_manifest(driver, &path).await?.map(|manifest| manifest.files).unwrap_or_default();
-            let names = files.into_iter().filter_map(|file| file.name);
-            if driver.stat(&published).await?.is_none() {
+            let manifest = read_manifest(driver, &path).await?;
+            let names = manifest.as_ref().map(listed_names).unwrap_or_default();
+            let is_past = placement == self.placement || manifest.as_ref().is_none_or(|other| self.succeeds(other));
+            if is_past && driver.stat(&published).await?.is_none() {
                 unused.extend(names);
                 stale_manifests.push(path);
                 continue;
@@ -220,7 +292,7 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
             used.extend(names);
             // The placement's own manifest counts too, because this copy of it may be damaged.
             if let Some(other) = Self::read(self.domain, placement, &published).await? {
-                used.extend(other.frozen_files().iter().map(|file| other.name_of(file)));
+                used.extend(other.names());
             }
         }
         // A manifest is removed after its files, so that a retry still finds them.
@@ -233,6 +305,13 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         }
         driver.sync_directory(self.directory()).await.optional()?;
         self.remove_empty_directories().await
+    }
+
+    /// Whether the other manifest is an earlier one of this chain. A sync adds a point, and a merge removes a file.
+    fn succeeds(&self, other: &Manifest) -> bool {
+        let newest = |manifest: &Manifest| manifest.points.last().map(|point| point.created_unix_ms);
+        let is_earlier = (newest(other), self.frozen_files().len()) < (newest(&self.manifest), other.files.len());
+        is_earlier && other.files.iter().any(|theirs| self.frozen_files().iter().any(|own| own.file == theirs.file))
     }
 
     /// The directory of all replicas stays, because another replica may be adding its own.
@@ -248,6 +327,15 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         }
         Ok(())
     }
+}
+
+fn vm_files(manifest: &Manifest) -> Vec<String> {
+    manifest.points.iter().filter_map(|point| point.vm_file.clone()).collect()
+}
+
+/// The files that a manifest with stable names lists.
+fn listed_names(manifest: &Manifest) -> Vec<String> {
+    manifest.files.iter().filter_map(|file| file.name.clone()).chain(vm_files(manifest)).collect()
 }
 
 fn placement_of_manifest(name: &str) -> Option<Uuid> {

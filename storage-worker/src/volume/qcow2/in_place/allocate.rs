@@ -238,6 +238,7 @@ impl<'f> ClusterAllocator<'f> {
     /// Links the synced batch into the tables. The change is durable with the next sync.
     pub fn enter(&mut self) -> Result<(), Qcow2Error> {
         let l1_offset = self.refcounts.header().l1_offset;
+        self.cached_table = None;
         for (table, change) in std::mem::take(&mut self.changes) {
             if let Some(offset) = change.new {
                 let entry = offset | COPIED;

@@ -82,8 +82,13 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
     let volume = world.state.disks.get(&disk).expect("the disk").volumes[0];
     operate(world, Spec::DeleteSnapshot { disk, volume, in_place: false }, &[Ready, Applied, Applied], "committed");
     // Only a sync can begin this one.
-    let renewal =
-        Spec::RenewAnchors { replica: name("none"), disks: vec![disk], name: name("new"), description: String::new() };
+    let renewal = Spec::RenewAnchors {
+        origins: vec![Default::default()],
+        replica: name("none"),
+        disks: vec![disk],
+        name: name("new"),
+        description: String::new(),
+    };
     operate(world, renewal, &[], "refused");
     operate(world, Spec::Vm(VmChange::Stop { vm: VM, force: false }), &[Applied], "running");
     end_run(world, true);
