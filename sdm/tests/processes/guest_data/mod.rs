@@ -9,7 +9,7 @@
 //! - `exports`: formats, compression, block devices and standard output.
 //! - `golden_images`: a disk has many clones, and snapshots are deleted beneath them.
 //! - `increments`, `nbd`, `replicas`: backups of disks. `replica_repairs` has damage, a full domain and changing disks, and
-//!   `replica_mirrors` copies of a replica's directory.
+//!   `replica_mirrors` copies of a replica's directory. `replica_model` has two replicas of a VM that changes.
 //! - `ovirt_return`: a detached domain has the form that oVirt expects.
 //! - `properties`: bitmaps, preallocation, format and size across changes of a chain.
 //! - `guest_sizes`: a guest changes a leaf's allocation, and QEMU grows it.
@@ -31,6 +31,7 @@ mod nbd;
 mod ovirt_return;
 mod properties;
 mod replica_mirrors;
+mod replica_model;
 mod replica_repairs;
 mod replicas;
 mod restored_clusters;
