@@ -34,7 +34,12 @@ use crate::sim::invariants::vm_checks;
 const TASK_TIME: Duration = Duration::from_secs(180);
 pub const SOURCE: &str = "source";
 
-/// The name of a source's disk in its replica, which is named after the first source.
+/// The two replicas of a VM, which share their anchors. They are named after its first disk.
+pub fn replica_names(first_disk: &str) -> [String; 2] {
+    [first_disk.to_owned(), format!("{first_disk}-far")]
+}
+
+/// The name of a source's disk in a replica.
 pub fn target_name(replica: &str, source: &str) -> String {
     format!("{replica}.{source}")
 }
@@ -64,9 +69,8 @@ fn kept_syncs(replica: &v1::Replica) -> Vec<&str> {
     replica.points.iter().filter(|point| !point.expired).map(|point| point.sync_id.as_str()).collect()
 }
 
-/// Syncs the replica of these disks, which it creates if necessary. Returns the id of the sync, and the replica after it.
-pub async fn sync(client: &mut Client, sources: &[&str], to: &str) -> Option<(String, v1::Replica)> {
-    let name = *sources.first()?;
+/// Syncs a replica of these disks, which it creates if necessary. Returns the id of the sync, and the replica after it.
+pub async fn sync(client: &mut Client, name: &str, sources: &[&str], to: &str) -> Option<(String, v1::Replica)> {
     if idle_replica(client, name).await.is_none() {
         let request = v1::CreateReplicaRequest {
             name: name.to_owned(),
@@ -112,14 +116,32 @@ async fn remove(client: &mut Client, name: &str) {
         let request = v1::PromoteReplicaRequest { header, replica: name.to_owned(), define_vm: false };
         async move { replicas(link).promote_replica(request).await }
     };
+    if rand::random() || !client.transact("replica-promote", name, promote).await {
+        delete(client, name).await;
+    }
+    idle_replica(client, name).await;
+}
+
+async fn delete(client: &mut Client, name: &str) -> bool {
     let delete = |link, header| {
         let request = v1::DeleteReplicaRequest { header, replica: name.to_owned() };
         async move { replicas(link).delete_replica(request).await }
     };
-    if rand::random() || !client.transact("replica-promote", name, promote).await {
-        client.transact("replica-delete", name, delete).await;
+    client.transact("replica-delete", name, delete).await
+}
+
+/// Deletes a VM's replicas if it has both, because their kept leaves are garbage that stays.
+pub async fn delete_sharing(client: &mut Client, first_disk: &str) {
+    let names = replica_names(first_disk);
+    for name in &names {
+        if idle_replica(client, name).await.is_none() {
+            return;
+        }
     }
-    idle_replica(client, name).await;
+    for name in &names {
+        while idle_replica(client, name).await.is_some() && !delete(client, name).await {}
+        idle_replica(client, name).await;
+    }
 }
 
 pub struct ReplicaClient {
@@ -175,7 +197,7 @@ impl ReplicaClient {
             self.perform(Op::Snapshot { disk, name }).await;
         }
         let Some(content) = self.content.clone() else { return };
-        let Some((id, replica)) = sync(&mut self.client, &[SOURCE], to).await else { return };
+        let Some((id, replica)) = sync(&mut self.client, SOURCE, &[SOURCE], to).await else { return };
         self.synced.insert(id, content);
         for point in &replica.points {
             self.client.shared.coverage().count("points-compared");

@@ -72,12 +72,13 @@ pub async fn compare_disk(client: &mut Client, name: &str) {
     }
 }
 
-/// Syncs the replica of a VM's disks, and checks that every kept point has the writes of its time.
+/// Syncs a replica of a VM's disks, and checks that every kept point has the writes of its time.
 pub async fn compare_points(client: &mut Client, vm: &Definition) {
     let Some(first) = client.disk(vm.disks[0]).await else { return };
     let (shared, began) = (client.shared.clone(), client.shared.now());
     let to = DOMAINS.iter().find(|(domain, _)| *domain != first.domain).map_or("", |(domain, _)| domain);
-    let Some((id, replica)) = replica_client::sync(client, vm.disks, to).await else { return };
+    let name = &replica_client::replica_names(vm.disks[0])[rand::random_range(0..2)];
+    let Some((id, replica)) = replica_client::sync(client, name, vm.disks, to).await else { return };
     shared.hypervisors.writes().syncs.insert(id, began..shared.now());
     for (point, copy) in replica.points.iter().flat_map(|point| replica.disks.iter().map(move |copy| (point, copy))) {
         let Some(disk) = client.disk(&copy.disk).await else { return };

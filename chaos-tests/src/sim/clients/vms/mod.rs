@@ -23,6 +23,7 @@ use super::disk_op::DISK_BYTES;
 use super::expected_disks::ExpectedDisks;
 use super::expected_disks::ExpectedState;
 use super::operator::DOMAINS;
+use crate::sim::clients::replica_client::replica_names;
 use crate::sim::clients::replica_client::target_name;
 use crate::sim::hosts::Ended;
 use crate::sim::hosts::network::SimTransport;
@@ -117,8 +118,12 @@ pub async fn create_disks(client: &mut Client, expected_disks: &ExpectedDisks) {
     }
     expected_disks.disks().extend(lifecycle::DISKS.map(|name| (name.to_owned(), ExpectedState::Anything)));
     expected_disks.disks().extend(tasks::clone_disks().map(|name| (name, ExpectedState::Anything)));
-    let targets = VMS.iter().flat_map(|vm| vm.disks.iter().map(|disk| target_name(vm.disks[0], disk)));
-    expected_disks.disks().extend(targets.map(|name| (name, ExpectedState::Anything)));
+    for vm in &VMS {
+        for replica in replica_names(vm.disks[0]) {
+            let targets = vm.disks.iter().map(|disk| target_name(&replica, disk));
+            expected_disks.disks().extend(targets.map(|name| (name, ExpectedState::Anything)));
+        }
+    }
 }
 
 /// Runs the hypervisors and the clients of all VMs.

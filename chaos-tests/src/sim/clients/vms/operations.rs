@@ -9,6 +9,7 @@ use crate::sim::clients::disk_op::GROWTH_BYTES;
 use crate::sim::clients::disk_op::Op;
 use crate::sim::clients::job_control;
 use crate::sim::clients::operator::DOMAINS;
+use crate::sim::clients::replica_client;
 use crate::sim::invariants::vm_checks;
 use futures_util::future::join_all;
 use sdm_client::services::transactions;
@@ -78,6 +79,7 @@ impl Operations {
                 vm_checks::compare_disk(&mut self.client, disk).await;
             }
         }
+        replica_client::delete_sharing(&mut self.client, self.vm.disks[0]).await;
     }
 
     /// Follows a transaction, and sometimes aborts, pauses or limits it. Returns whether it has committed.
