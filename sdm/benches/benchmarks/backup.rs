@@ -212,6 +212,28 @@ impl Bench {
         );
     }
 
+    /// Compares the idle syncs of a running VM's large disk with those of an empty one of 1 GiB.
+    fn hard_idle_syncs(&self) {
+        for (disk, size) in [("small", "1GiB"), ("shared", "16TiB"), ("grown", "1GiB")] {
+            self.sdm(&format!("disk create {disk} --domain {DOMAIN_1} --size {size} --format qcow2"));
+            self.sdm(&format!("vm attach ours {disk}"));
+        }
+        for (replica, disk) in [("small", "small"), ("near", "shared"), ("far", "shared"), ("grown", "grown")] {
+            self.sdm(&format!("replica create {replica} --disks {disk} --to {DOMAIN_2}"));
+            self.sync(replica);
+        }
+        let (mut shared, mut grown) = (Vec::new(), Vec::new());
+        for round in 1..=self.rounds {
+            for replica in ["near", "far"] {
+                shared.push((self.sync(replica).1, self.sync("small").1));
+            }
+            self.sdm(&format!("disk resize grown {}GiB", (16 << 10) * round / self.rounds));
+            grown.push((self.sync("grown").1, self.sync("small").1));
+        }
+        report("idle sync of 16 TiB with two replicas, against 1 GiB with one", "ms", 2.0, shared);
+        report("idle sync after a resize, up to 16 TiB, against 1 GiB", "ms", 2.0, grown);
+    }
+
     fn idle_syncs(&self) {
         self.sdm(&format!("disk create large --domain {DOMAIN_1} --size 16TiB --format qcow2"));
         self.sdm(&format!("replica create large --disks large --to {DOMAIN_2}"));
@@ -260,5 +282,6 @@ pub fn run() {
     bench.backups();
     bench.restores(setting("SDM_BENCH_POINTS", 30));
     bench.trim();
+    bench.hard_idle_syncs();
     bench.idle_syncs();
 }
