@@ -276,6 +276,18 @@ fn a_leaf_whose_writes_the_source_has_lost_is_no_increment_of_another_replica() 
 }
 
 #[test]
+fn no_sync_commits_into_a_snapshot_of_a_user() {
+    let mut site = Site::new();
+    site.sync("near", Fault::None);
+    site.run(Spec::CreateSnapshot { disk: site.disk, name: name("own"), description: String::new() });
+    for replica in ["far", "near"] {
+        site.sync(replica, Fault::None);
+    }
+    let state = &site.fixture.world.state;
+    assert!(state.snapshot_named(state.disks.get(&site.disk).unwrap(), &name("own")).is_some());
+}
+
+#[test]
 fn a_deleted_anchor_releases_the_kept_leaves() {
     let mut site = Site::new();
     for replica in ["far", "near", "near"] {
