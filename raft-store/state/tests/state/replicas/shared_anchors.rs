@@ -121,7 +121,7 @@ impl Site {
             let fails = changes.is_some() && fault == Fault::FailedCopy;
             let report = if fails { failure } else { self.fixture.world.answer(&assignment).unwrap() };
             self.fixture.report(txn, report);
-            return changes.filter(|_| !fails);
+            return if fails { None } else { changes };
         };
         let layers: Vec<Uuid> = order.disks[0].old.layers.iter().map(|layer| layer.volume).collect();
         let merged = layers.iter().position(|id| Some(*id) == order.volume);

@@ -117,7 +117,7 @@ fn write_back(sound: &Path, target: &Path) -> io::Result<()> {
     let mut offset = 0;
     while (&source).take(CHUNK_BYTES).read_to_end(&mut wanted)? > 0 {
         let mut found = vec![0; wanted.len()];
-        // A write often mends a sector that cannot be read.
+        // A write often repairs a sector that cannot be read.
         if file.read_exact_at(&mut found, offset).is_err() || found != wanted {
             file.write_all_at(&wanted, offset)?;
         }
