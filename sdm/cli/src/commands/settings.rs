@@ -9,7 +9,7 @@ use crate::output::Report;
 use crate::values::milliseconds;
 use crate::values::nearest;
 use crate::values::parse_duration;
-use crate::values::parse_size;
+use crate::values::parse_size_or_zero;
 use crate::views::List;
 use crate::views::Shown;
 use crate::views::TransactionText;
@@ -120,7 +120,7 @@ fn parse_value(key: &str, unit: Unit, text: &str) -> Result<u64, Refusal> {
     let (value, expected) = match unit {
         Unit::Milliseconds if text == "0" => return Ok(0),
         Unit::Milliseconds => return parse_duration(key, text).map(milliseconds),
-        Unit::Bytes => return parse_size(key, text),
+        Unit::Bytes => return parse_size_or_zero(key, text),
         Unit::Count => (count_of(text), "a whole number, such as 20000"),
         Unit::Permille => (permille_of(text), "a percentage with at most one decimal, such as 2.5%"),
     };

@@ -22,9 +22,16 @@ const UNITLESS_BYTES_MIN: u64 = 1 << 20;
 
 /// Parses a size in bytes, which must be above zero and fit a file offset.
 pub fn parse_size(option: &str, text: &str) -> Result<u64, Refusal> {
-    let bad = |what: &str| {
-        Refusal::new(Class::Invalid, Reason::BadSize, format!("{option}: {} {what}", quoted(text))).hint(UNITS_HINT)
-    };
+    let bytes = parse_size_or_zero(option, text)?;
+    if bytes == 0 {
+        return Err(bad_size(option, text, &format!("is not greater than zero {EXAMPLES}")));
+    }
+    Ok(bytes)
+}
+
+/// Like [`parse_size`], but accepts zero.
+pub fn parse_size_or_zero(option: &str, text: &str) -> Result<u64, Refusal> {
+    let bad = |what: &str| bad_size(option, text, what);
     if text.contains(',') {
         return Err(bad(COMMA));
     }
@@ -33,8 +40,9 @@ pub fn parse_size(option: &str, text: &str) -> Result<u64, Refusal> {
     let not_a_size = || bad(&format!("is not a size {EXAMPLES}"));
     let (factor, is_decimal) = byte_unit(unit).ok_or_else(not_a_size)?;
     let bytes = scaled(number, factor).filter(|bytes| *bytes <= SIZE_BYTES_MAX).ok_or_else(not_a_size)?;
+    // Zero is the same in every unit.
     if bytes == 0 {
-        return Err(bad(&format!("is not greater than zero {EXAMPLES}")));
+        return Ok(0);
     }
     if factor == 1 && number.contains('.') {
         return Err(bad("has decimals, but no unit such as G"));
@@ -48,6 +56,10 @@ pub fn parse_size(option: &str, text: &str) -> Result<u64, Refusal> {
         return Err(bad(&what).hint(format!("use {binary} for the binary unit, or {bytes} for the decimal one")));
     }
     Ok(bytes)
+}
+
+fn bad_size(option: &str, text: &str, what: &str) -> Refusal {
+    Refusal::new(Class::Invalid, Reason::BadSize, format!("{option}: {} {what}", quoted(text))).hint(UNITS_HINT)
 }
 
 /// Like [`parse_size`], but warns about a small number without a unit.

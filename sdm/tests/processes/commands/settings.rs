@@ -32,6 +32,39 @@ fn a_change_takes_effect_once_and_is_recorded() {
 }
 
 #[test]
+fn every_setting_accepts_both_of_its_listed_bounds() {
+    let cluster = Cluster::start(&Topology::standard());
+    let sdm = cluster.sdm();
+    let table = sdm.run_for_people(&["settings"]).stdout;
+    let settings = items(&sdm.done(&["settings"]));
+    assert!(settings.iter().any(|setting| setting["key"] == "commit_size_min" && setting["min"] == 0));
+    for setting in settings.iter().filter(|setting| setting["read_only"] == false) {
+        let key = text_of(setting, "key");
+        let row = table.lines().find(|row| row.split(' ').next() == Some(key)).expect(key);
+        let cells: Vec<&str> = row.split_whitespace().collect();
+        let [_key, _value, _default, least, "to", most, ..] = cells[..] else { panic!("no bounds in {row:?}") };
+        // The retry delays and this timeout constrain each other.
+        let others: &[(&str, &str)] = match key {
+            "no_worker_timeout" => &[("retry_delay_max", "30s")],
+            "retry_delay_max" => &[("no_worker_timeout", "1d")],
+            "retry_delay_first" => &[("no_worker_timeout", "1d"), ("retry_delay_max", "1h")],
+            _ => &[],
+        };
+        for &(other, value) in others {
+            sdm.done(&["settings", "set", other, value]);
+        }
+        for (bound, value) in [(least, &setting["min"]), (most, &setting["max"])] {
+            assert_eq!(&sdm.done(&["settings", "set", key, bound])["setting"]["value"], value, "{key} {bound}");
+        }
+        sdm.done(&["settings", "reset", key]);
+        for &(other, _) in others.iter().rev() {
+            sdm.done(&["settings", "reset", other]);
+        }
+    }
+    assert_eq!(sdm.done(&["settings", "set", "commit_size_min", "0"])["setting"]["value"], 0);
+}
+
+#[test]
 fn values_are_read_as_people_type_them_and_unsafe_ones_are_refused() {
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
