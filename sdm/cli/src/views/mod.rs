@@ -25,6 +25,7 @@ pub use backup::BackupView;
 pub use catalog::disk::allocated_bytes;
 pub use catalog::disk_tree::DiskTree;
 pub use catalog::domain::new_domain_fields;
+pub use catalog::garbage::COLLECTION_PENDING;
 pub use catalog::garbage::GarbageDetail;
 pub use catalog::replica::ReplicaDetail;
 pub use catalog::replica::schedule_text;

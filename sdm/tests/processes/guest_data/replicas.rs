@@ -172,7 +172,8 @@ fn follow_the_model(fixture: &Fixture, to: &str, seed: u64, format: &str, option
     let oldest = fixture.points().remove(0);
     fixture.done(&format!("replica restore r --point {oldest} --to fast"));
     fixture.assert_image(&fixture.leaf("web-restored"), format, &points[&oldest]);
-    fixture.done("replica delete r --yes");
+    let deleted = fixture.sdm.run_for_people(&["replica", "delete", "r", "--yes"]).stdout;
+    assert!(deleted.starts_with("done: ") && deleted.contains("until it is collected"), "{deleted}");
     fixture.refused("disk show r.web").says(3, "DISK_NOT_FOUND", &[]);
     assert!(!fixture.done("disk show web")["snapshots"].to_string().contains("\"r."), "an anchor is left");
 }
@@ -275,6 +276,15 @@ fn points_expire_on_request_and_a_sync_keeps_a_written_target() {
     run("qemu-io", &["-c", "write -P 9 0 4k", text(&fixture.leaf("r.b"))]);
     assert_eq!(fixture.refused("replica sync r").reason(), "WRITTEN_SINCE_BASE");
     fixture.assert_holds("r.b", "9 0 4k");
+
+    let pruning = fixture.sdm.run_for_people(&["replica", "set", "r", "--prune", "--no-wait"]).stdout;
+    assert!(pruning.starts_with("started: "), "{pruning}");
+    until("the prune has ended", || {
+        let task = fixture.done("replica show r")["task"].clone();
+        if task.is_null() { Ok(()) } else { Err(task.to_string()) }
+    });
+    let deleting = fixture.sdm.run_for_people(&["replica", "delete", "r", "--yes", "--no-wait"]).stdout;
+    assert!(deleting.starts_with("started the deletion of replica r"), "{deleting}");
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn without_a_daemon_enabling_fails_and_the_domain_works_without_leases() {
     assert_eq!(sanlock_of(&sdm), Value::Null);
     sdm.done(&["disk", "create", "vm", "--domain", "d1", "--size", "1MiB"]);
     sdm.done(&["disk", "resize", "vm", "2MiB"]);
-    sdm.done(&["domain", "sanlock", "disable", "d1"]);
+    shows(&sdm, &["domain", "sanlock", "disable", "d1"], &["done: ", "leave the lockspace in the background"]);
 }
 
 #[test]
@@ -62,6 +62,8 @@ fn both_layers_are_shown_and_the_setting_survives_a_detach() {
         &["domain", "show", "d1"],
         &["1 of 1 workers joined", "none is fenced automatically", "host id 1: joined"],
     );
+    let enable = ["domain", "sanlock", "enable", "d1", "--io-timeout", "1s"];
+    shows(&sdm, &enable, &["1 of 1 workers joined", "none is fenced automatically"]);
     shows(&sdm, &["status"], &["NO_WATCHDOG", "sanlock   d1: 1 of 1 workers joined"]);
 
     let content = noise(cluster.scratch().path(), "content", 4);
@@ -100,10 +102,12 @@ fn both_layers_are_shown_and_the_setting_survives_a_detach() {
     let reattach = |options: &[&str]| {
         sdm.done(&["gc", "run"]);
         sdm.done(&["domain", "maintenance", "d1"]);
-        until("the domain is detached", || {
-            let detach = sdm.run(&["domain", "detach", "d1", "--yes"]);
-            if detach.code == 0 { Ok(()) } else { Err(detach.stdout + &detach.stderr) }
+        let has_sanlock = !sanlock_of(&sdm).is_null();
+        let detached = until("the domain is detached", || {
+            let detach = sdm.run_for_people(&["domain", "detach", "d1", "--yes"]);
+            if detach.code == 0 { Ok(detach.stdout) } else { Err(detach.stdout + &detach.stderr) }
         });
+        assert_eq!(detached.contains("leave the lockspace in the background"), has_sanlock, "{detached}");
         until("the host has left the lockspace", || match daemon.run(&["client", "status"]) {
             status if status.contains("\ns ") => Err(status),
             _ => Ok(()),

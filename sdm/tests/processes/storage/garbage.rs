@@ -96,7 +96,8 @@ fn trash_is_restorable_until_its_deletion_is_assigned() {
 
     // Delete permanently.
     let trash = to_trash(&sdm, "kept-before");
-    sdm.done(&["gc", "trash", "purge", &trash]);
+    let purged = sdm.run_for_people(&["gc", "trash", "purge", &trash]).stdout;
+    assert!(purged.starts_with("requested: ") && purged.contains("until it is collected"), "{purged}");
     collected(&sdm, &[&domain_dir]);
     sdm.refused(&["gc", "trash", "restore", &trash]).says(3, "GARBAGE_NOT_FOUND", &[&trash]);
     assert_eq!(ovirt::read_domain(&domain_dir).len(), 1);
@@ -110,6 +111,10 @@ fn trash_is_selected_by_disk_name_if_unambiguous() {
     create(&sdm, "twice", "share");
     let plan = sdm.done(&["disk", "delete", "twice", "--dry-run"]).to_string();
     assert!(plan.contains("deleted permanently and immediately") && plan.contains("--retention"), "{plan}");
+    create(&sdm, "once", "share");
+    let deleted = sdm.run_for_people(&["disk", "delete", "once"]).stdout;
+    assert!(deleted.contains("cannot be restored") && deleted.contains("until it is collected"), "{deleted}");
+    sdm.done(&["gc", "run"]);
     sdm.done(&["domain", "set", "share", "--retention", "1h"]);
     let plan = sdm.done(&["disk", "delete", "twice", "--dry-run"]).to_string();
     assert!(plan.contains("3600 s") && plan.contains("sdm gc trash restore twice"), "{plan}");

@@ -232,6 +232,9 @@ fn pauses_and_shared_limits_outlast_a_leader_and_a_worker() {
     let id = text_of(&job_where(&sdm, "pulled", "it has begun", has_begun), "id").to_owned();
     sdm.done(&["job", "pause", &id]);
     assert_eq!(share("copied"), json!([8192, "domain/share-1"]));
+    let drained = sdm.run_for_people(&["worker", "drain", "host-2"]).stdout;
+    assert!(drained.contains("before you stop it"), "{drained}");
+    sdm.done(&["worker", "undrain", "host-2"]);
 
     let leader = cluster.leader();
     cluster.kill(&leader);

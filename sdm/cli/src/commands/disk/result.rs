@@ -7,6 +7,7 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::age_text;
 use crate::output::bytes_text;
+use crate::views::COLLECTION_PENDING;
 use crate::views::TransactionText;
 use sdm_client::transfer::ContentHash;
 use sdm_proto::wire::v1;
@@ -107,9 +108,10 @@ impl DiskResult {
     /// Says whether and how a deleted disk can be restored.
     fn restore_hint(&self) -> String {
         match self.transaction.outcome.as_ref().filter(|outcome| !outcome.trash_id.is_empty()) {
-            None => "the disk cannot be restored: its domain does not retain deleted disks (sdm domain set DOMAIN \
-                 --retention 7d)\n"
-                .to_owned(),
+            None => format!(
+                "the disk cannot be restored: its domain does not retain deleted disks (sdm domain set DOMAIN \
+                 --retention 7d)\n{COLLECTION_PENDING}"
+            ),
             Some(v1::Outcome { trash_id: id, kept_ms, .. }) => {
                 format!("the disk can be restored for {}: sdm gc trash restore {id}\n", age_text(*kept_ms))
             }

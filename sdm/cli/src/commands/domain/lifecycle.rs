@@ -3,6 +3,7 @@
 use super::DomainResult;
 use super::devices::parse_devices;
 use super::domain_of;
+use super::sanlock::LEAVING_PENDING;
 use super::sanlock::SanlockOptions;
 use super::sanlock::require_sanlock_level;
 use crate::commands::common::confirm::Confirmation;
@@ -168,16 +169,22 @@ struct Storage {
     devices: Vec<String>,
     #[serde(skip)]
     is_local: bool,
+    #[serde(skip)]
+    has_sanlock: bool,
 }
 
 impl Storage {
     async fn of(context: &Context, reference: &str) -> Self {
         let Ok(domain) = domain_of(context, reference).await else { return Self::default() };
+        let has_sanlock = domain.sanlock.is_some();
         match domain.block {
-            Some(block) => Self { devices: block.luns.into_iter().map(|lun| lun.path).collect(), ..Self::default() },
+            Some(block) => {
+                let devices = block.luns.into_iter().map(|lun| lun.path).collect();
+                Self { devices, has_sanlock, ..Self::default() }
+            }
             None => {
                 let directory = format!("{}/{}", domain.path.trim_end_matches('/'), domain.id);
-                Self { directory, devices: Vec::new(), is_local: domain.local }
+                Self { directory, devices: Vec::new(), is_local: domain.local, has_sanlock }
             }
         }
     }
@@ -197,8 +204,9 @@ impl Report for RemovalResult {
             ("", false) => String::new(),
             (directory, false) => format!("; its directory is {directory}"),
         };
+        let leaving = if self.storage.has_sanlock { LEAVING_PENDING } else { "" };
         format!(
-            "domain {} was removed from this cluster{place}{}\n{}\n",
+            "domain {} was removed from this cluster{place}{}\n{leaving}{}\n",
             self.domain,
             self.transaction.mark(),
             self.hint

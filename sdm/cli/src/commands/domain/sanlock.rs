@@ -1,13 +1,16 @@
 //! `sdm domain sanlock enable` and `disable`, and the SANLock parts of `create` and `attach`.
 
 use super::DomainResult;
+use super::domain_of;
 use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::output::Report;
 use crate::values::parse_duration;
 use crate::values::parse_reference;
+use crate::views::TransactionText;
 use clap::Args;
 use clap::Subcommand;
 use sdm_client::new_request_id;
@@ -18,6 +21,11 @@ use sdm_proto::refusal::Class;
 use sdm_proto::text::quoted;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
+use serde::Serialize;
+
+/// The API does not list the hosts of a lockspace that is turned off, so a command cannot wait for them to leave.
+pub(super) const LEAVING_PENDING: &str = "the hosts leave the lockspace in the background; before you stop sanlock or \
+    remove the storage, check each host with: sanlock client status\n";
 
 #[derive(Subcommand, Debug)]
 #[command(defer = true)]
@@ -106,6 +114,26 @@ pub(super) async fn enable_for_new_domain(
     })
 }
 
+#[derive(Serialize)]
+#[serde(transparent)]
+struct SanlockResult(DomainResult);
+
+impl Report for SanlockResult {
+    fn text(&self) -> String {
+        let DomainResult { transaction, domain } = &self.0;
+        if let Some(unfinished) = transaction.unfinished() {
+            return unfinished;
+        }
+        let Some(domain) = domain else { return transaction.done() };
+        // Enabling commits when the first worker has joined.
+        let hosts = match &domain.sanlock {
+            Some(lockspace) => format!("{}\n", lockspace.description),
+            None => LEAVING_PENDING.to_owned(),
+        };
+        format!("{}{hosts}next: sdm domain show {}\n", transaction.done(), domain.name)
+    }
+}
+
 impl SanlockCommand {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (Self::Enable { domain, change, .. } | Self::Disable { domain, change }) = &self;
@@ -126,6 +154,8 @@ impl SanlockCommand {
                 change.submit_call(context, &header, &label, context.cluster.call(disable)).await?
             }
         };
-        DomainResult::print(context, txn, &domain).await
+        let Some(transaction) = txn else { return Ok(ExitCode::Done) };
+        let domain = domain_of(context, &domain).await.ok();
+        context.printer.print(&SanlockResult(DomainResult { transaction, domain }))
     }
 }

@@ -15,7 +15,9 @@ use crate::output::clock_text;
 use crate::values::parse_name;
 use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
+use crate::views::COLLECTION_PENDING;
 use crate::views::List;
+use crate::views::TransactionText;
 use clap::Args;
 use clap::Subcommand;
 use sdm_proto::wire::v1;
@@ -99,6 +101,24 @@ impl Report for Trash {
     }
 }
 
+#[derive(Serialize)]
+struct PurgeResult {
+    transaction: v1::Transaction,
+    #[serde(skip)]
+    is_all: bool,
+}
+
+impl Report for PurgeResult {
+    fn text(&self) -> String {
+        let txn = &self.transaction;
+        if let Some(unfinished) = txn.unfinished() {
+            return unfinished;
+        }
+        let again = if self.is_all { " (to see what remains: sdm gc trash list)" } else { "" };
+        format!("requested: {}{again}{}\n{COLLECTION_PENDING}next: sdm gc run\n", txn.summary, txn.mark())
+    }
+}
+
 impl TrashCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
@@ -158,8 +178,6 @@ impl PurgeTrash {
         let Some(txn) = self.change.submit_call(context, &header, &label, ask).await? else {
             return Ok(ExitCode::Done);
         };
-        let again = if self.all { " (to see what remains: sdm gc trash list)" } else { "" };
-        let done = format!("done: {}{again}", txn.summary);
-        print_done(context, txn, done)
+        context.printer.print(&PurgeResult { transaction: txn, is_all: self.all })
     }
 }

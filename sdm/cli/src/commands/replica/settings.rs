@@ -255,7 +255,7 @@ impl CreateReplica {
         {
             notes::warn(context, &notes::left_out(&vm, "not in the replica", |_| true));
         }
-        ReplicaResult::print(context, &self.name, created, Vec::new()).await
+        ReplicaResult::print(context, &self.name, created, Prune::NotRequested).await
     }
 }
 
@@ -333,14 +333,15 @@ async fn change_replica(
         confirmed.review(header, &send).await?;
     }
     let changed = change.submit_call(context, header, "change the replica", send(header.clone())).await?;
-    let mut expired = Vec::new();
-    if let Some(txn) = &changed
-        && request.prune
-        && change.waits()
-    {
-        expired = await_prune(context, before, txn).await?;
-    }
-    ReplicaResult::print(context, &before.name, changed, expired).await
+    let Some(txn) = changed else { return Ok(ExitCode::Done) };
+    let prune = if !request.prune {
+        Prune::NotRequested
+    } else if change.waits() {
+        Prune::Ended(await_prune(context, before, &txn).await?)
+    } else {
+        Prune::Started
+    };
+    ReplicaResult::print(context, &before.name, Some(txn), prune).await
 }
 
 async fn send_settings(
@@ -389,8 +390,16 @@ impl HoldPoint {
         }
         let send = send_settings(context, &request, header.clone());
         let changed = self.change.submit_call(context, &header, "change the hold", send).await?;
-        ReplicaResult::print(context, &self.replica, changed, Vec::new()).await
+        ReplicaResult::print(context, &self.replica, changed, Prune::NotRequested).await
     }
+}
+
+/// The transaction of a prune only starts the task that destroys the points.
+enum Prune {
+    NotRequested,
+    Started,
+    /// With the points that it has destroyed.
+    Ended(Vec<String>),
 }
 
 #[derive(Serialize)]
@@ -399,6 +408,8 @@ struct ReplicaResult {
     replica: Option<v1::Replica>,
     /// The points that a prune has destroyed.
     expired: Vec<String>,
+    #[serde(skip)]
+    is_pruning: bool,
 }
 
 impl ReplicaResult {
@@ -406,28 +417,41 @@ impl ReplicaResult {
         context: &Context,
         name: &str,
         txn: Option<v1::Transaction>,
-        expired: Vec<String>,
+        prune: Prune,
     ) -> Result<ExitCode, Failure> {
         let Some(transaction) = txn else { return Ok(ExitCode::Done) };
         let replica = replica_of(context, name).await.ok();
         if let Some(replica) = &replica {
             warn_of_omissions(context, replica);
         }
-        context.printer.print(&Self { transaction, replica, expired })
+        let (expired, is_pruning) = match prune {
+            Prune::NotRequested => (Vec::new(), false),
+            Prune::Started => (Vec::new(), true),
+            Prune::Ended(expired) => (expired, false),
+        };
+        context.printer.print(&Self { transaction, replica, expired, is_pruning })
     }
 }
 
 impl Report for ReplicaResult {
     fn text(&self) -> String {
-        let Some(replica) = &self.replica else { return self.transaction.done() };
+        let txn = &self.transaction;
+        if let Some(unfinished) = txn.unfinished() {
+            return unfinished;
+        }
+        let headline = if self.is_pruning {
+            format!("started: {}{}\nthe points stay until the prune has removed them\n", txn.summary, txn.mark())
+        } else {
+            txn.done()
+        };
+        let Some(replica) = &self.replica else { return headline };
         let next = if replica.points.is_empty() {
             format!("sdm replica sync {}", replica.name)
         } else {
             format!("sdm replica show {}", replica.name)
         };
         let expired: String = self.expired.iter().map(|name| format!("point {name} is gone\n")).collect();
-        let done = self.transaction.done();
         let schedule = schedule_text(replica);
-        format!("{done}{expired}schedule: {schedule}\nnext: {next}\n")
+        format!("{headline}{expired}schedule: {schedule}\nnext: {next}\n")
     }
 }

@@ -25,6 +25,7 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::bytes_text;
 use crate::values::parse_name;
+use crate::views::COLLECTION_PENDING;
 use crate::views::TransactionText;
 
 /// How soon the replica is read again while its task is between two transactions.
@@ -91,6 +92,9 @@ struct RemovalResult {
 
 impl Report for RemovalResult {
     fn text(&self) -> String {
+        if let Some(unfinished) = self.transaction.unfinished() {
+            return unfinished;
+        }
         let line = |disk: &v1::ReplicaDisk| {
             if disk.standing != "source" {
                 format!("disk {} has only older points of {}\n", disk.disk, disk.source)
@@ -101,6 +105,31 @@ impl Report for RemovalResult {
         self.transaction.done()
             + &self.disks.iter().map(line).collect::<String>()
             + &super::start_hint(self.vm.as_deref())
+    }
+}
+
+/// The transaction of a deletion only starts the task that deletes the disks.
+#[derive(Serialize)]
+struct DeletionResult {
+    #[serde(flatten)]
+    removal: RemovalResult,
+    #[serde(skip)]
+    replica: String,
+    #[serde(skip)]
+    has_waited: bool,
+}
+
+impl Report for DeletionResult {
+    fn text(&self) -> String {
+        let Self { removal, replica, has_waited } = self;
+        let txn = &removal.transaction;
+        if let Some(unfinished) = txn.unfinished() {
+            return unfinished;
+        }
+        if *has_waited {
+            return txn.done() + COLLECTION_PENDING;
+        }
+        format!("started the deletion of replica {replica}{}\nnext: sdm replica show {replica}\n", txn.mark())
     }
 }
 
@@ -261,6 +290,7 @@ impl RemoveReplica {
         if self.change.waits() {
             follow(context, &replica, &transaction).await?;
         }
-        context.printer.print(&RemovalResult { transaction, disks: Vec::new(), vm: None })
+        let removal = RemovalResult { transaction, disks: Vec::new(), vm: None };
+        context.printer.print(&DeletionResult { removal, replica, has_waited: self.change.waits() })
     }
 }

@@ -135,7 +135,7 @@ pub struct EjectMedium {
 
 #[derive(Serialize)]
 pub(super) struct VmResult {
-    transaction: v1::Transaction,
+    pub(super) transaction: v1::Transaction,
     /// The name of the new snapshots; null for other commands.
     snapshot: Option<String>,
 }

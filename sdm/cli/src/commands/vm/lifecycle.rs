@@ -12,11 +12,15 @@ use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::output::Report;
 use crate::values::parse_reference;
+use crate::views::COLLECTION_PENDING;
+use crate::views::TransactionText;
 use clap::Args;
 use sdm_client::services;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::wire::v1;
+use serde::Serialize;
 
 #[derive(Args, Debug)]
 pub struct RenameVm {
@@ -47,6 +51,17 @@ pub struct AcknowledgeVm {
     vm: String,
     #[command(flatten)]
     change: Change,
+}
+
+#[derive(Serialize)]
+#[serde(transparent)]
+struct DeletionResult(VmResult);
+
+impl Report for DeletionResult {
+    fn text(&self) -> String {
+        let txn = &self.0.transaction;
+        txn.unfinished().unwrap_or_else(|| txn.done() + COLLECTION_PENDING)
+    }
 }
 
 impl RenameVm {
@@ -85,7 +100,7 @@ impl DeleteVm {
             Err(_) => Vec::new(),
         };
         let txn = self.change.submit_call(context, &header, "delete the VM", send(header.clone())).await?;
-        notes::print(context, txn.map(VmResult::of), notes)
+        notes::print(context, txn.map(VmResult::of).map(DeletionResult), notes)
     }
 }
 

@@ -10,6 +10,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
+use crate::output::plural;
 use crate::values::parse_duration;
 use crate::values::parse_reference;
 use crate::views::Shown;
@@ -89,9 +90,9 @@ pub struct FenceWorker {
 struct WorkerResult {
     transaction: v1::Transaction,
     worker: Option<WorkerView>,
-    /// The space that the worker blocked until this change.
+    /// The space that the worker blocked before this change.
     #[serde(skip)]
-    unblocked: Vec<v1::BlockedSpace>,
+    blocked_before: Vec<v1::BlockedSpace>,
 }
 
 #[derive(Serialize)]
@@ -123,15 +124,14 @@ impl WorkerResult {
         let state = one_line(&view.state_text());
         let mark = self.transaction.mark();
         let reference = if view.has_namesake { &view.worker.id } else { &view.worker.name };
-        let line = |space: &v1::BlockedSpace| {
-            format!(
-                "it no longer blocks {} of domain {}; to free that now: sdm gc run\n",
-                space.amount_text(),
-                space.domain
-            )
-        };
-        let unblocked: String = self.unblocked.iter().map(line).collect();
-        let mut text = format!("worker {} is {state}{mark}\n{unblocked}", view.label());
+        let mut text = format!("worker {} is {state}{mark}\n", view.label());
+        for space in &self.blocked_before {
+            text += &blocked_space_text(space, &view.worker.blocked_space);
+        }
+        if view.worker.state == "draining" && view.worker.assignments > 0 {
+            let work = plural(view.worker.assignments, "assignment");
+            text += &format!("it still has {work}; before you stop it, check: sdm worker show {reference}\n");
+        }
         if vms.is_empty() {
             return format!("{text}next: sdm worker show {reference}\n");
         }
@@ -144,6 +144,17 @@ impl WorkerResult {
             return format!("{text}next: {}\n", one_line(&vm.hint));
         }
         format!("{text}next: sdm vm migrate --from {reference} --to WORKER\n")
+    }
+}
+
+/// With SCSI fencing, space stays blocked until another host has revoked the worker's key.
+fn blocked_space_text(before: &v1::BlockedSpace, now: &[v1::BlockedSpace]) -> String {
+    let domain = &before.domain;
+    match now.iter().find(|space| space.domain == *domain) {
+        Some(space) => format!("it still blocks {} of domain {domain}\n  hint: {}\n", space.amount_text(), space.hint),
+        None => {
+            format!("it no longer blocks {} of domain {domain}; to free that now: sdm gc run\n", before.amount_text())
+        }
     }
 }
 
@@ -187,7 +198,7 @@ async fn result_of(context: &Context, txn: v1::Transaction, worker: Option<&str>
     if let Some(WorkerView { worker, has_namesake }) = &mut worker {
         *has_namesake = worker_of(context, &worker.name).await.is_ok_and(|named| named.worker.id != worker.id);
     }
-    WorkerResult { transaction: txn, worker, unblocked: Vec::new() }
+    WorkerResult { transaction: txn, worker, blocked_before: Vec::new() }
 }
 
 impl ChangeWorker {
@@ -263,8 +274,8 @@ impl ConfirmDown {
             worker_of(context, &request.worker).await.ok().filter(|view| view.worker.session_id == self.session);
         let label = format!("confirm {} down", self.worker);
         let Some(txn) = self.change.submit(context, &header, &label, confirm).await? else { return Ok(ExitCode::Done) };
-        let unblocked = before.map(|view| view.worker.blocked_space).unwrap_or_default();
-        context.printer.print(&WorkerResult { unblocked, ..result_of(context, txn, Some(&request.worker)).await })
+        let blocked_before = before.map(|view| view.worker.blocked_space).unwrap_or_default();
+        context.printer.print(&WorkerResult { blocked_before, ..result_of(context, txn, Some(&request.worker)).await })
     }
 }
 
@@ -303,4 +314,17 @@ fn require_reason(header: &v1::MutationHeader) -> Result<(), Refusal> {
     }
     Err(Refusal::new(Class::Invalid, Reason::ReasonNeeded, "confirming a host down requires --reason")
         .hint("pass --reason TEXT to record in the audit log how you know that the host is down"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn space_is_reported_as_unblocked_only_when_it_is() {
+        let space = |domain: &str| v1::BlockedSpace { domain: domain.to_owned(), ..Default::default() };
+        let now = [space("reserved")];
+        assert!(blocked_space_text(&space("reserved"), &now).starts_with("it still blocks"));
+        assert!(blocked_space_text(&space("plain"), &now).starts_with("it no longer blocks"));
+    }
 }

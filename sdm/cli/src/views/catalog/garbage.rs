@@ -9,6 +9,10 @@ use crate::views::list::Row;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
+/// Follows the result of a deletion, which commits before a worker touches the storage.
+pub const COLLECTION_PENDING: &str =
+    "the data stays on the storage and takes space until it is collected; to see what is left: sdm gc list\n";
+
 /// An item with its times, for `sdm gc show`.
 #[derive(Serialize)]
 #[serde(transparent)]
