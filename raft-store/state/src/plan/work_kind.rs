@@ -10,6 +10,7 @@ use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::commits::has_begun;
 use crate::plan::disk::volumes::hashed_volume;
 use crate::plan::disk::volumes::repaired_volume;
+use crate::plan::increments::current_copy;
 use crate::plan::vm::live_merge::Merge;
 use crate::shared_storage::block;
 use crate::state::State;
@@ -217,7 +218,13 @@ impl State {
             // Always live once it has started.
             | Spec::Vm(_) => WorkKind::Instant,
             Spec::RelocateDisk { .. } | chain_plan_operations!() => {
-                self.chain_plan(txn).map_or(WorkKind::Instant, |chain_plan| chain_plan.work_kind())
+                match self.chain_plan(txn).map_or(WorkKind::Instant, |chain_plan| chain_plan.work_kind()) {
+                    // The last probe can be older than a prune, so only the worker judges the free space.
+                    WorkKind::Job(plan) if current_copy(txn).is_some_and(|copy| copy.has_no_estimate) => {
+                        WorkKind::Job(JobPlan { reserved_bytes: 0, ..plan })
+                    }
+                    kind => kind,
+                }
             }
         }
     }

@@ -235,6 +235,15 @@ fn a_copy_whose_estimate_does_not_fit_is_repeated_without_one() {
 }
 
 #[test]
+fn a_probe_from_before_a_prune_does_not_refuse_a_sync() {
+    let mut fixture = Fixture::with_points(1);
+    let (session, domain) = (fixture.world.session_of("w1"), replica(&fixture.world).domain);
+    fixture.world.reach(session, domain, 0);
+    fixture.sync();
+    assert_eq!(fixture.points(), [1, 2]);
+}
+
+#[test]
 fn a_sync_takes_its_anchor_on_a_disk_that_has_the_most_snapshots() {
     let mut fixture = Fixture::new("9");
     let snapshot = |number| Spec::CreateSnapshot {
