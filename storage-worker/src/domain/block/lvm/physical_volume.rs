@@ -138,6 +138,7 @@ pub(super) fn is_intact(device: &Arc<dyn Lun>, id: &str) -> Result<bool, Storage
 /// Durably makes a device the physical volume that has this id and these extents, with an empty first metadata area.
 /// `pvcreate` cannot do that while a guest has a volume on the device. sdm's own label stays.
 pub(super) fn restore_label(device: &Arc<dyn Lun>, id: &str, extents: Part) -> Result<(), StorageError> {
+    require_room(device, extents)?;
     let second = find_second_area(device, extents)?;
     // A partition table or a file system has its signature here, which would make LVM refuse the device.
     device.zero(BLOCK_BYTES..extents.offset.min(MIB))?;
@@ -158,10 +159,20 @@ pub(super) fn restore_label(device: &Arc<dyn Lun>, id: &str, extents: Part) -> R
 
 /// Like `restore_label`, but it also drops the text of the second metadata area.
 pub(super) fn replace_label(device: &Arc<dyn Lun>, id: &str, extents: Part) -> Result<(), StorageError> {
+    require_room(device, extents)?;
     if let Some(area) = find_second_area(device, extents)? {
         Area::new(device, area.start, BLOCK_BYTES).write(&area_header(area.start, area.bytes(), area.is_ignored()))?;
     }
     restore_label(device, id, extents)
+}
+
+/// The offset of the extents comes from the group's text, which may be damaged.
+fn require_room(device: &Arc<dyn Lun>, extents: Part) -> Result<(), StorageError> {
+    if extents.offset >= 2 * BLOCK_BYTES {
+        return Ok(());
+    }
+    let why = format!("LVM's extents begin at byte {}, which leaves no room for its metadata", extents.offset);
+    Err(StorageError::new("write", device.path(), std::io::Error::other(why)))
 }
 
 fn find_second_area(device: &Arc<dyn Lun>, extents: Part) -> Result<Option<MetadataArea>, StorageError> {
