@@ -192,7 +192,7 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
             Err(error) => return Err(error),
         };
         if metadata.apply(change) {
-            clear_staged_metadata(self.driver(), &directory).await?;
+            clear_staged_metadata(self, &directory).await?;
             self.replace_metadata(&target, volume, &metadata).await?;
         }
         Ok(self.driver().sync_directory(&directory).await?)

@@ -11,7 +11,7 @@ use crate::domain::file::formats::metadata::edited;
 use crate::domain::file::formats::names::DOMAIN_METADATA;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::small_files::atomic_replace::StagedFile;
-use crate::domain::file::small_files::atomic_replace::clear;
+use crate::domain::file::small_files::atomic_replace::clear_if;
 use crate::domain::file::small_files::atomic_replace::is_staging_name;
 use crate::domain::file::small_files::whole_file::read_text;
 
@@ -19,8 +19,8 @@ use crate::domain::file::small_files::whole_file::read_text;
 pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Result<(), DomainError> {
     let domain = FileDomain::open(storage, &order.domain).await?;
     let changes = [("DESCRIPTION", order.description.clone())];
-    let Some(staged) =
-        stage_metadata(domain.driver(), &changes, Checksum::of(order.ovirt_checksum), &order.attempt).await?
+    let form = Checksum::of(order.ovirt_checksum);
+    let Some(staged) = stage_metadata(domain.driver(), &changes, form, &order.attempt, domain.require_ours()).await?
     else {
         return synced(domain.driver()).await;
     };
@@ -36,7 +36,7 @@ pub(crate) async fn change_metadata<D: DomainDriver>(
     form: Checksum,
     attempt: &str,
 ) -> Result<(), DomainError> {
-    if let Some(staged) = stage_metadata(driver, changes, form, attempt).await? {
+    if let Some(staged) = stage_metadata(driver, changes, form, attempt, async { Ok(()) }).await? {
         staged.publish(driver, Ok(())).await?;
     }
     synced(driver).await
@@ -48,10 +48,11 @@ async fn stage_metadata<D: DomainDriver>(
     changes: &[(&str, String)],
     form: Checksum,
     attempt: &str,
+    may_clear: impl Future<Output = Result<(), DomainError>>,
 ) -> Result<Option<StagedFile>, DomainError> {
     let dom_md = EntryPath::root().join("dom_md")?;
     let path = dom_md.join(DOMAIN_METADATA)?;
-    clear(driver, &dom_md, |name| is_staging_name(name, DOMAIN_METADATA)).await?;
+    clear_if(driver, &dom_md, |name| is_staging_name(name, DOMAIN_METADATA), may_clear).await?;
     let text = read_text(driver, &path).await?;
     let changed = edited(&text, changes, form).map_err(|error| DomainError::corrupt(&path, error))?;
     if changed == text {

@@ -18,7 +18,7 @@ use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::formats::volume_metadata::VolumeMetadata;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::small_files::atomic_replace::StagedFile;
-use crate::domain::file::small_files::atomic_replace::clear;
+use crate::domain::file::small_files::atomic_replace::clear_if;
 use crate::domain::file::small_files::whole_file::read_text;
 
 /// Atomically replaces each `.meta` file that differs from the order. Idempotent.
@@ -32,7 +32,7 @@ pub async fn project_placement<D: DomainDriver>(
         tracing::warn!(placement = %order.placement, "another program changed the chain; its .meta files are kept");
         return Ok(());
     }
-    clear_staged_metadata(domain.driver(), &directory).await?;
+    clear_staged_metadata(domain, &directory).await?;
     let placed = MetaTarget { placement: order.placement, creator: &order.token, attempt: &order.attempt };
     for spec in &order.volumes {
         // Only the existing file records the creation time, vdsm's operation counter and unknown keys.
@@ -56,10 +56,11 @@ pub async fn project_placement<D: DomainDriver>(
 
 /// Removes the staging files that failed attempts have left in a placement.
 pub(crate) async fn clear_staged_metadata<D: DomainDriver>(
-    driver: &D,
+    domain: &FileDomain<D>,
     directory: &EntryPath,
 ) -> Result<(), DomainError> {
-    clear(driver, directory, |name| PlacementFile::of(name) == Some(PlacementFile::NextMetadata)).await
+    let is_staged = |name: &str| PlacementFile::of(name) == Some(PlacementFile::NextMetadata);
+    clear_if(domain.driver(), directory, is_staged, domain.require_ours()).await
 }
 
 /// Whether another program has added a volume or merged the leaf away. The `.meta` files are then the only record of

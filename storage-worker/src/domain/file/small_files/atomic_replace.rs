@@ -93,10 +93,23 @@ pub(crate) async fn clear<D: DomainDriver>(
     directory: &EntryPath,
     is_left: impl Fn(&str) -> bool,
 ) -> Result<(), DomainError> {
-    for entry in driver.list(directory).await? {
-        if entry.kind != EntryKind::File || !is_left(&entry.name) {
-            continue;
-        }
+    clear_if(driver, directory, is_left, async { Ok(()) }).await
+}
+
+/// Like `clear`, but only if `allowed` is `Ok` after the listing. A file that was listed before a check of the domain's
+/// owner cannot be that of a later owner.
+pub(crate) async fn clear_if<D: DomainDriver>(
+    driver: &D,
+    directory: &EntryPath,
+    is_left: impl Fn(&str) -> bool,
+    allowed: impl Future<Output = Result<(), DomainError>>,
+) -> Result<(), DomainError> {
+    let mut entries = driver.list(directory).await?;
+    entries.retain(|entry| entry.kind == EntryKind::File && is_left(&entry.name));
+    if !entries.is_empty() {
+        allowed.await?;
+    }
+    for entry in entries {
         remove(driver, &directory.join(&entry.name)?).await?;
     }
     Ok(())
