@@ -10,6 +10,7 @@ use crate::domain::block::disks::extent_file::ExtentFile;
 use crate::domain::block::disks::formats::owner_record::OwnerRecord;
 use crate::domain::block::disks::formats::owner_record::chunks;
 use crate::domain::block::disks::formats::owner_record::record_areas;
+use crate::domain::block::disks::formats::slot::Slot;
 use crate::domain::block::disks::records::Records;
 use crate::domain::block::disks::volume_context::VolumeContext;
 use crate::driver::DomainFile;
@@ -44,10 +45,17 @@ pub(in crate::domain::block::disks) fn seal_volume(
         None
     } else {
         match shorten(luns, volume_context, &allocation, order.kept_bytes) {
-            // The seal must finish, so that `volume repair` or the collector can run. They need the whole map.
+            // The seal must finish, so that `volume repair` or the collector can run. Without a length,
+            // they need the whole map.
             Err(DomainError::Volume(error)) if !matches!(error, VolumeError::Cancelled) => {
                 tracing::warn!(volume = %allocation.volume, %error, "a volume keeps its spare extents");
-                Some(whole)
+                // No owner records follow the length, and a check of the LUNs would take that for a restore.
+                let record = Slot::read(luns, allocation.slot)?.record.valid();
+                Some(
+                    record
+                        .filter(|record| record.allocation == allocation.id)
+                        .map_or(whole, |own| own.bytes.min(whole)),
+                )
             }
             shortened => Some(shortened?),
         }
