@@ -203,7 +203,7 @@ impl State {
             }
             Spec::Domain(DomainChange::CreateBlock(create)) => WorkKind::AtPath { location: create.location(), makes: false },
             Spec::Domain(DomainChange::Accept(accept)) => WorkKind::AtPath { location: accept.location(), makes: false },
-            Spec::Domain(DomainChange::Extend { domain, .. } | DomainChange::Repair { domain } | DomainChange::Reduce { domain, .. }) => {
+            Spec::Domain(DomainChange::Extend { domain, .. } | DomainChange::Repair { domain, .. } | DomainChange::Reduce { domain, .. }) => {
                 WorkKind::InPlace { domain: *domain, more_bytes: 0, builds: false }
             }
             Spec::Domain(DomainChange::Discard { domain }) => WorkKind::Step { domain: *domain, builds: true },
@@ -218,13 +218,14 @@ impl State {
             // Always live once it has started.
             | Spec::Vm(_) => WorkKind::Instant,
             Spec::RelocateDisk { .. } | chain_plan_operations!() => {
-                match self.chain_plan(txn).map_or(WorkKind::Instant, |chain_plan| chain_plan.work_kind()) {
-                    // The last probe can be older than a prune, so only the worker judges the free space.
-                    WorkKind::Job(plan) if current_copy(txn).is_some_and(|copy| copy.has_no_estimate) => {
-                        WorkKind::Job(JobPlan { reserved_bytes: 0, ..plan })
-                    }
-                    kind => kind,
+                let mut kind = self.chain_plan(txn).map_or(WorkKind::Instant, |chain_plan| chain_plan.work_kind());
+                // The last probe can be older than a prune, so only the worker judges the free space.
+                if let WorkKind::Job(plan) = &mut kind
+                    && current_copy(txn).is_some_and(|copy| copy.has_no_estimate)
+                {
+                    plan.reserved_bytes = 0;
                 }
+                kind
             }
         }
     }
