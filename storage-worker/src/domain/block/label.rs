@@ -1,6 +1,6 @@
 //! The label that ties a LUN to its domain. It is in sector 4, after the sectors in which LVM looks for its own label and
 //! before LVM's metadata. LVM may write an older copy of it back, so it does not change while the domain is in use.
-//! The header repeats all of its fields, so a lost label can be written again.
+//! The header repeats the fields that identify the LUN, so a lost label can be written again.
 
 use crate::driver::StorageError;
 use std::sync::Arc;
@@ -33,6 +33,9 @@ pub(super) struct Label {
     pub header_offset: u64,
     /// The domain was found to be empty, and the LUN is being wiped.
     pub is_deleted: bool,
+    /// The cluster that has labeled the LUN while it was empty. An acceptance, an attach and a repair drop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claimed_by: Option<Uuid>,
 }
 
 /// Whether a device or a file that begins with these bytes is a LUN of a block domain.
@@ -70,7 +73,14 @@ impl Label {
     /// The label of the LUN at this position of a layout.
     pub fn of(layout: &Layout, position: usize) -> Self {
         let wwid = layout.summary.luns[position].wwid.clone();
-        Self { domain: layout.domain, position, wwid, header_offset: layout.header_offset, is_deleted: false }
+        Self {
+            domain: layout.domain,
+            position,
+            wwid,
+            header_offset: layout.header_offset,
+            is_deleted: false,
+            claimed_by: None,
+        }
     }
 
     /// Durably writes the label, and keeps LVM's. This changes one sector, so it cannot be torn.

@@ -45,6 +45,7 @@ mod volume_context;
 
 pub use domain::BlockDomains;
 pub use error::VolumeError;
+pub(super) use formats::owner_record::recorded_volumes;
 pub use guests::devices::map_volumes;
 pub(super) use handover::former_group;
 pub use recovery::OfflineDomain;

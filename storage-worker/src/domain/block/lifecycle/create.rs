@@ -39,7 +39,7 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
     }
     let mut all = Vec::new();
     open_new(storage, &options.devices, &mut all).await?;
-    let claims = claim_empty(root.domain, &all, 0)?;
+    let claims = claim_empty(root, &all, 0)?;
     let mut layout = Layout::new(root.domain, options, &*all[0], all[0].properties()?.sector_bytes)?;
     all[1..].iter().try_for_each(|lun| layout.add(&**lun))?;
     Header::check_size(&layout)?;
@@ -59,7 +59,7 @@ pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -
     let summary = luns.layout();
     let group = VolumeGroup::new(&luns, description)?;
     let writer = GroupWriter::new(&luns)?;
-    write_labels(layout, &luns.all, 0)?;
+    write_labels(&luns, 0)?;
     luns.on_first(layout.metadata_offset, MIB + u64::from(summary.volume_slots) * METADATA_BYTES).zero()?;
     luns.on_first(layout.header_offset, MIB + u64::from(summary.mark_slots) * MARK_BYTES).zero()?;
     clear_records(&luns, 0)?;

@@ -7,6 +7,7 @@ use sdm_proto::block::LUNS_MAX;
 use super::create::clear_records;
 use super::new_luns::claim_empty;
 use super::new_luns::open_new;
+use super::new_luns::require_no_volumes;
 use super::new_luns::write_labels;
 use crate::domain::DomainError;
 use crate::domain::block::LunError;
@@ -30,7 +31,7 @@ pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Res
         return Err(LunError::BadLayout(format!("a block domain has at most {LUNS_MAX} LUNs")).into());
     }
     open_new(storage, &paths, &mut all).await?;
-    let claims = claim_empty(old.domain(), &all, present)?;
+    let claims = claim_empty(&order.domain, &all, present)?;
     let mut layout = Layout::clone(&old.layout);
     let usable = GroupWriter::new(&old)?.usable_bytes()?;
     for (position, lun) in all.iter().enumerate() {
@@ -40,11 +41,12 @@ pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Res
         layout.generation += 1;
         Header::check_size(&layout)?;
         let new = Luns::new(all, layout.clone(), *old.owner())?;
+        require_no_volumes(&new, present)?;
         let mut group = VolumeGroup::of(&old)?;
         let writer = GroupWriter::new(&new)?;
         group.follow_luns(&new)?;
         group.claim(&new, &old.name()?)?;
-        write_labels(&layout, &new.all, present)?;
+        write_labels(&new, present)?;
         clear_records(&new, old.layout().extents)?;
         new.flush()?;
         drop(claims);

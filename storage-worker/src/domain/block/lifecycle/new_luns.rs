@@ -4,18 +4,23 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sdm_proto::human::bytes_text;
+use sdm_proto::human::plural;
+use sdm_proto::location::DomainRoot;
 use uuid::Uuid;
 
 use super::emptiness::find_data;
 use crate::domain::DomainError;
 use crate::domain::block::LunError;
+use crate::domain::block::Luns;
+use crate::domain::block::disks::recorded_volumes;
 use crate::domain::block::label::Label;
-use crate::domain::block::layout::Layout;
 use crate::domain::block::luns::open_lun;
 use crate::driver::Lun;
 use crate::driver::LunAccess;
 use crate::driver::Storage;
 use crate::driver::StorageErrorKind;
+
+const VOLUMES_NAMED_MAX: usize = 8;
 
 /// The claims that keep this host from using the LUNs otherwise.
 pub(super) type Claims = Vec<Box<dyn Send + Sync>>;
@@ -55,7 +60,7 @@ pub(in crate::domain::block) async fn open_new<S: Storage>(
 }
 
 /// Checks that the LUNs after the `present` ones are unused and empty, or that an earlier attempt has labeled them.
-pub(super) fn claim_empty(domain: Uuid, all: &[Arc<dyn Lun>], present: usize) -> Result<Claims, DomainError> {
+pub(super) fn claim_empty(root: &DomainRoot, all: &[Arc<dyn Lun>], present: usize) -> Result<Claims, DomainError> {
     let mut claims = Vec::new();
     for lun in &all[present..] {
         let path = lun.path().to_owned();
@@ -66,7 +71,16 @@ pub(super) fn claim_empty(domain: Uuid, all: &[Arc<dyn Lun>], present: usize) ->
         let label = Label::read(lun)?;
         let content = match &label {
             Some(label) if label.wwid != lun.wwid() => format!("a clone of a LUN of the block domain {}", label.domain),
-            Some(label) if label.domain == domain => continue,
+            // The id of a new domain is that of one transaction. Later, copies carry it to other clusters.
+            Some(label) if label.domain == root.domain && (present == 0 || label.claimed_by == Some(root.cluster)) => {
+                continue;
+            }
+            Some(label) if label.domain == root.domain => {
+                format!(
+                    "a part of domain {} that this cluster has not labeled, and that another one may use",
+                    label.domain
+                )
+            }
             Some(label) => format!("the block domain {}, or a part of it", label.domain),
             None => match find_data(&**lun)? {
                 None => continue,
@@ -83,10 +97,25 @@ pub(super) fn claim_empty(domain: Uuid, all: &[Arc<dyn Lun>], present: usize) ->
     Ok(claims)
 }
 
+/// Refuses a new LUN that has left the domain with volumes on it. Its label alone looks like that of an earlier attempt.
+pub(super) fn require_no_volumes(luns: &Luns, present: usize) -> Result<(), DomainError> {
+    for (position, lun) in luns.all.iter().enumerate().skip(present) {
+        let volumes = recorded_volumes(luns, &luns.layout.extents_on(position).extents)?;
+        if volumes.is_empty() {
+            continue;
+        }
+        let named: Vec<String> = volumes.iter().take(VOLUMES_NAMED_MAX).map(Uuid::to_string).collect();
+        let content = format!("extents of {}, among them {}", plural(volumes.len() as u64, "volume"), named.join(", "));
+        let (path, is_device) = (lun.path().to_owned(), lun.properties()?.is_device);
+        return Err(LunError::NotEmpty { path, content, is_device, is_domain: true, bytes: lun.bytes() }.into());
+    }
+    Ok(())
+}
+
 /// Durably labels the LUNs after the `present` ones. That comes before any other write, so that a retry accepts them.
-pub(super) fn write_labels(layout: &Layout, all: &[Arc<dyn Lun>], present: usize) -> Result<(), DomainError> {
-    for (position, lun) in all.iter().enumerate().skip(present) {
-        Label::of(layout, position).write(lun)?;
+pub(super) fn write_labels(luns: &Luns, present: usize) -> Result<(), DomainError> {
+    for (position, lun) in luns.all.iter().enumerate().skip(present) {
+        Label { claimed_by: Some(luns.owner().cluster), ..Label::of(&luns.layout, position) }.write(lun)?;
     }
     Ok(())
 }

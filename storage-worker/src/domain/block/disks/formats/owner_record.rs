@@ -1,9 +1,11 @@
 //! Defines the owner record of an extent, and locates and writes the records of an allocation.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use sdm_proto::block::Allocation;
 use sdm_proto::block::ExtentRange;
+use sdm_proto::block::ExtentSet;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -59,18 +61,37 @@ pub(in crate::domain::block::disks) fn chunks(table: Area) -> impl Iterator<Item
     starts.map(move |start| Area::new(&table.lun, table.offset + start, CHUNK_BYTES.min(table.bytes - start)))
 }
 
+/// Reads the valid records of these extents.
+fn visit_records(luns: &Luns, run: ExtentRange, mut visit: impl FnMut(OwnerRecord)) -> Result<(), DomainError> {
+    for area in luns.records(run).into_iter().flat_map(|(_, table)| chunks(table)) {
+        let bytes = area.read()?;
+        bytes
+            .chunks_exact(RECORD_BYTES as usize)
+            .filter_map(|block| OwnerRecord::decode(block).valid())
+            .for_each(&mut visit);
+    }
+    Ok(())
+}
+
 /// The number of extents that claim the same position of the same allocation. It reads all records of the domain.
 pub(in crate::domain::block::disks) fn count_records(luns: &Luns, record: &OwnerRecord) -> Result<usize, DomainError> {
-    let is_same = |other: OwnerRecord| (other.allocation, other.position) == (record.allocation, record.position);
     let mut count = 0;
-    for (_, table) in luns.records(ExtentRange { first: 0, count: luns.layout().extents }) {
-        for area in chunks(table) {
-            let bytes = area.read()?;
-            let blocks = bytes.chunks_exact(RECORD_BYTES as usize);
-            count += blocks.filter(|block| OwnerRecord::decode(block).valid().is_some_and(is_same)).count();
-        }
-    }
+    visit_records(luns, ExtentRange { first: 0, count: luns.layout().extents }, |other| {
+        count += usize::from((other.allocation, other.position) == (record.allocation, record.position));
+    })?;
     Ok(count)
+}
+
+/// The volumes that the records of these extents name.
+pub(in crate::domain::block) fn recorded_volumes(
+    luns: &Luns,
+    extents: &ExtentSet,
+) -> Result<BTreeSet<Uuid>, DomainError> {
+    let mut volumes = BTreeSet::new();
+    for run in extents.runs() {
+        visit_records(luns, *run, |record| _ = volumes.insert(record.volume))?;
+    }
+    Ok(volumes)
 }
 
 /// The extents at these positions of an allocation.
