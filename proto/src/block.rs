@@ -6,7 +6,9 @@
 use crate::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::ops::Range;
+use std::path::PathBuf;
 use uuid::Uuid;
 
 /// The default size of an extent, which is that of oVirt.
@@ -325,6 +327,12 @@ pub struct LunExtents {
 pub struct ExpectedLuns {
     /// Set once the domain has accepted LUNs. Its former first LUN still has a valid label and header.
     pub first_wwid: Option<String>,
+    /// The WWID of the first LUN in the catalog. A worker looks for it if the path does not lead to the domain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sought_wwid: Option<String>,
+    /// The directories of the recorded paths, in which a worker looks for a LUN whose path has changed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub directories: BTreeSet<PathBuf>,
     /// The WWIDs of the LUNs that the order does not open.
     pub missing: Vec<String>,
     /// The order tries all LUNs, and reports the missing ones instead of failing.
@@ -357,6 +365,8 @@ pub enum LunFaultKind {
     ForeignReservation,
     /// The LUN has a key that the cluster does not know, or has revoked.
     UnknownKey,
+    /// The host has found the LUN at another path than the recorded one. Stored from level 11 on.
+    PathChanged,
     /// Also stands for the faults of later releases.
     #[serde(other)]
     Unknown,

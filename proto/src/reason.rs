@@ -565,7 +565,7 @@ pub enum Reason {
     LunMissing,
     /// The device holds a signature or other data, so it was not written.
     LunNotEmpty,
-    /// The LUNs of a block domain are older than the catalog. `sdm domain accept` reads them again.
+    /// The LUNs of a block domain are older than the catalog, or their records were overwritten.
     LunRestored,
     /// A LUN is smaller than the part of it that its block domain uses.
     LunShrunk,
@@ -872,6 +872,8 @@ pub enum Reason {
     RecordWrong,
     /// The member was removed from the cluster.
     RemovedMember,
+    /// No worker could rewrite the metadata or the records of a disk.
+    RepairFailed,
     /// A member cannot decode the leader's reply.
     ReplyUnreadable,
     /// The request id was not issued by this cluster.
@@ -1124,6 +1126,8 @@ pub enum Reason {
     VolumeNotFound,
     /// Another placement also has the volume, so it must not be changed in place. See also `SHARED_VOLUME`.
     VolumeShared,
+    /// The volume has not been compared with its checksum since its LUNs were accepted or repaired.
+    VolumeUnconfirmed,
     /// No disk uses the volume.
     VolumeUnused,
     /// The purge request must give either ids or `all`.

@@ -31,6 +31,8 @@ use sdm_state::tables::tasks::Action;
 use sdm_state::tables::tasks::Awaited;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::Txn;
+use sdm_state::tables::txn::domain_spec::AcceptDomain;
+use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tasks;
 use sdm_state::tasks::Next;
 use std::collections::BTreeSet;
@@ -39,15 +41,23 @@ use std::time::Duration;
 
 /// How often the schedules are checked. This is also the shortest interval, and the pause after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How often a task that waits for garbage is checked, because a deletion does not wake this loop.
-const GARBAGE_PAUSE: Duration = Duration::from_millis(100);
+/// How often a task that waits for garbage or metadata is checked, because that work does not wake this loop.
+const UPKEEP_PAUSE: Duration = Duration::from_millis(100);
 /// The tasks that are advanced at a time. A step may first wait for a worker to measure its disks.
 const TASKS_AT_ONCE: usize = 16;
 /// How long a sync waits for a worker that has just started to probe the replica's domain.
 const PROBE_WAIT_MS: u64 = 30_000;
 
-/// Reads the disks of a domain that has accepted LUNs, and returns the task's report.
-pub(crate) type ReadLuns = fn(Core, DomainId) -> BoxFuture<'static, Result<Vec<u8>, Refusal>>;
+/// What the leader reads from the LUNs for an acceptance.
+#[derive(Clone, Copy)]
+pub(crate) struct LunReaders {
+    /// Adds the volumes that need new ids, before the LUNs are relabeled.
+    pub with_renaming: fn(Core, AcceptDomain) -> Reading<AcceptDomain>,
+    /// Reads the disks after that, and returns the task's report.
+    pub read_disks: fn(Core, DomainId) -> Reading<Vec<u8>>,
+}
+
+type Reading<T> = BoxFuture<'static, Result<T, Refusal>>;
 
 /// The row that holds a task.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,7 +70,7 @@ enum Key {
 type Work = BoxFuture<'static, Result<(), Refusal>>;
 
 /// Runs until the member closes.
-pub(crate) async fn run(core: Core, read_luns: ReadLuns) {
+pub(crate) async fn run(core: Core, readers: LunReaders) {
     let rounds = async {
         let mut changes = core.watch_row(Touched::Tasks);
         let mut running = FuturesUnordered::new();
@@ -68,12 +78,12 @@ pub(crate) async fn run(core: Core, read_luns: ReadLuns) {
         let mut pause = PAUSE;
         loop {
             tokio::select! {
-                            biased;
-                            Some(key) = running.next() => {
-             busy.remove(&key);
+                biased;
+                Some(key) = running.next() => {
+                    busy.remove(&key);
+                }
+                _ = tokio::time::timeout(pause, changes.changed()) => {}
             }
-                            _ = tokio::time::timeout(pause, changes.changed()) => {}
-                        }
             pause = PAUSE;
             let view = core.view();
             let is_leader = core.leadership().borrow().own.is_some();
@@ -82,12 +92,12 @@ pub(crate) async fn run(core: Core, read_luns: ReadLuns) {
                 busy.clear();
                 continue;
             }
-            for (key, work) in due_work(&core, &view, &busy, read_luns) {
+            for (key, work) in due_work(&core, &view, &busy, readers) {
                 busy.insert(key.clone());
                 running.push(finish(key, work));
             }
-            if tasks::open_tasks(&view.state).any(awaits_garbage) {
-                pause = GARBAGE_PAUSE;
+            if tasks::open_tasks(&view.state).any(awaits_upkeep) {
+                pause = UPKEEP_PAUSE;
             }
         }
     };
@@ -102,12 +112,12 @@ async fn finish(key: Key, work: Work) -> Key {
     key
 }
 
-fn awaits_garbage(txn: &Txn) -> bool {
+fn awaits_upkeep(txn: &Txn) -> bool {
     let wait = txn.task().and_then(|task| task.wait.as_ref());
-    wait.is_some_and(|wait| matches!(wait.awaited, Awaited::Garbage(_)))
+    wait.is_some_and(|wait| matches!(wait.awaited, Awaited::Garbage(_) | Awaited::Metadata))
 }
 
-fn due_work(core: &Core, view: &Arc<StateView>, busy: &BTreeSet<Key>, read_luns: ReadLuns) -> Vec<(Key, Work)> {
+fn due_work(core: &Core, view: &Arc<StateView>, busy: &BTreeSet<Key>, readers: LunReaders) -> Vec<(Key, Work)> {
     let state = &view.state;
     let mut due: Vec<(Key, Work)> = Vec::new();
     let room = TASKS_AT_ONCE.saturating_sub(busy.len());
@@ -126,7 +136,7 @@ fn due_work(core: &Core, view: &Arc<StateView>, busy: &BTreeSet<Key>, read_luns:
         let next = tasks::next(state, txn);
         let garbage = tasks::collectable(state, txn);
         if next.is_some() || !garbage.is_empty() {
-            due.push((key, Box::pin(advance(core.clone(), view.clone(), txn.id, (next, garbage), read_luns))));
+            due.push((key, Box::pin(advance(core.clone(), view.clone(), txn.id, (next, garbage), readers))));
         }
     }
     due
@@ -144,7 +154,7 @@ async fn advance(
     view: Arc<StateView>,
     id: TxnId,
     (next, garbage): (Option<Next>, Vec<Token>),
-    read_luns: ReadLuns,
+    readers: LunReaders,
 ) -> Result<(), Refusal> {
     let Some(task) = view.state.txns.get(&id).and_then(Txn::task) else { return Ok(()) };
     if !garbage.is_empty() {
@@ -157,17 +167,23 @@ async fn advance(
     // An ended task must not take the gate that a test has closed for the next one.
     let is_open = || core.view().state.txns.get(&id).is_some_and(|txn| !txn.phase.is_final());
     while is_open() && failpoint::holds(&format!("task.after-step-{}", task.done.steps)) {
-        tokio::time::sleep(GARBAGE_PAUSE).await;
+        tokio::time::sleep(UPKEEP_PAUSE).await;
     }
     let mut action = match next {
         Next::Propose(action) => action,
-        Next::Read(domain) => match read_luns(core.clone(), domain).await {
+        Next::Read(domain) => match (readers.read_disks)(core.clone(), domain).await {
             Ok(report) => Action::End { left: Vec::new(), report },
             Err(refusal) => tasks::after_failure(task, refusal.clone()).ok_or(refusal)?,
         },
     };
     if let Action::Begin(step) = &mut action {
         step.refusal = inspect_step(&core, &view.state, &step.spec, task.under).await;
+        if let Spec::Domain(DomainChange::Accept(accept)) = &mut step.spec {
+            match (readers.with_renaming)(core.clone(), AcceptDomain::clone(accept)).await {
+                Ok(completed) => **accept = completed,
+                Err(refusal) => action = tasks::after_failure(task, refusal.clone()).ok_or(refusal)?,
+            }
+        }
     }
     let propose = async |action| {
         let command = Command::AdvanceTask { task: id, sequence: task.sequence, unix_ms: unix_ms(), action };

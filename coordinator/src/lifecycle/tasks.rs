@@ -48,6 +48,7 @@ use crate::query_pool::QueryPool;
 use crate::raft::PeerNetwork;
 use crate::server;
 use crate::services::backup::read_accepted_luns;
+use crate::services::domain::acceptance::with_renaming;
 use crate::services::domain::lun_checks;
 use crate::services::gc::audit_schedule;
 use openraft::RaftLogReader;
@@ -190,7 +191,8 @@ impl Tasks {
         self.loops.spawn(Collector::new(self.core.clone()).run());
         self.loops.spawn(leaf_sizes::run(self.core.clone()));
         self.loops.spawn(merges::run(self.core.clone()));
-        self.loops.spawn(tasks::run(self.core.clone(), read_accepted_luns));
+        let readers = tasks::LunReaders { with_renaming, read_disks: read_accepted_luns };
+        self.loops.spawn(tasks::run(self.core.clone(), readers));
         self.loops.spawn(worker_ports::run(self.core.clone()));
         self.loops.spawn(audit_schedule::run(self.core.clone()));
         self.loops.spawn(lun_checks::run(self.core.clone()));

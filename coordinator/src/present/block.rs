@@ -66,7 +66,9 @@ pub(crate) fn storage(state: &State, domain: &Domain, now_ms: u64) -> Option<v1:
 
 fn shown_lun(state: &State, domain: DomainId, row: &BlockDomain, lun: &Lun) -> v1::Lun {
     let Lun { path, wwid, bytes } = lun.clone();
-    let active = v1::Lun { path, wwid, bytes, state: "active".to_owned(), ..Default::default() };
+    let other_path_workers =
+        luns::workers_with_other_path(state, domain, &wwid).map(|worker| worker.identity.name.to_string()).collect();
+    let active = v1::Lun { path, wwid, bytes, other_path_workers, state: "active".to_owned(), ..Default::default() };
     let Some(closed) = row.closed_lun(&lun.wwid) else { return active };
     let disks: BTreeSet<&str> = luns::disks_on(state, domain, &closed.extents).map(|disk| disk.name.as_str()).collect();
     v1::Lun {

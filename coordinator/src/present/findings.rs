@@ -12,6 +12,7 @@ use sdm_state::shared_storage::block;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::work::Work;
 
 /// Findings that mean that a volume's data is wrong or could not be read.
 const DAMAGE: [Reason; 7] = [
@@ -32,6 +33,11 @@ pub(crate) fn is_damage(reason: &str) -> bool {
 pub(crate) fn keeps_checksums(row: &Volume, after: &State) -> bool {
     let is_same = |now: &Volume| now.blake3 == row.blake3 && (row.digest.is_none() || now.digest == row.digest);
     after.volumes.get(&row.id).is_some_and(is_same)
+}
+
+/// A projection that only waits for a possible late writer counts as written.
+pub(crate) fn pending_rewrite(state: &State, placement: PlacementId) -> Option<&Work> {
+    state.projections.get(&placement).map(|row| &row.work).filter(|work| !state.rests(work))
 }
 
 /// Adds the disk name and a hint to a finding. Returns `None` if the catalog explains the difference or the disk has
@@ -55,9 +61,9 @@ pub(crate) fn present_finding(
     if !block::has_same_map(before, after, placement) {
         return None;
     }
-    // A projection that only waits for a possible late writer counts as written.
-    let follows = |state: &State| state.projections.get(&placement).is_some_and(|row| !state.rests(&row.work));
-    if finding.projection_mends && (follows(before) || follows(after)) {
+    // A rewrite that began or ended during the comparison makes the finding void.
+    let pending = pending_rewrite(after, placement).filter(|_| finding.projection_mends);
+    if finding.projection_mends && pending_rewrite(before, placement).is_some() != pending.is_some() {
         return None;
     }
     let reason = finding.reason.parse::<Reason>().ok();
@@ -90,8 +96,14 @@ pub(crate) fn present_finding(
     }
     let name = disk.name.as_str();
     let is_block = after.domain_of(&disk).is_some_and(|domain| domain.block.is_some());
+    let domain = after.domain_of(&disk).map_or("DOMAIN", |domain| domain.name.as_str());
     let damaged_replica = if is_damage(&finding.reason) { replica } else { None };
+    let outdated = after.domain_of(&disk).and_then(|domain| block::refuse_outdated(after, domain.id).err());
+    let outdated = outdated.map(|refusal| refusal.hint.to_string());
     let hint = match reason {
+        _ if outdated.is_some() && (finding.projection_mends || is_damage(&finding.reason)) => {
+            outdated.unwrap_or_default()
+        }
         _ if finding.projection_mends => format!("sdm volume repair {name}"),
         Some(Reason::StableNameMissing) => format!(
             "after `sdm replica verify {0}` has found this, the next sync restores the names: sdm replica sync {0}",
@@ -115,9 +127,9 @@ pub(crate) fn present_finding(
             finding.volume_id
         ),
         Some(Reason::RecordWrong | Reason::MarkWrong) if is_block => repair_hint(name),
-        Some(Reason::PlacementMissing) if is_block => format!(
-            "if the LUN was restored from a snapshot, it may have an earlier state of the disk, which `sdm offline recover \
-             --device LUN --to DIR` copies out; otherwise {}",
+        Some(Reason::PlacementMissing | Reason::VolumeMissing) if is_block => format!(
+            "if the array has restored the LUN: sdm domain accept {domain} --dry-run; if another program has overwritten \
+             its records: sdm domain repair {domain} --trust-catalog; otherwise {}",
             damage_hint(name)
         ),
         _ if is_block && is_damage(&finding.reason) => damage_hint(name),
@@ -154,7 +166,11 @@ pub(crate) fn present_finding(
         disk: disk.name.to_string(),
         placement_id: finding.placement_id,
         volume_id: finding.volume_id,
-        message: finding.words,
+        message: match pending.map(|work| &work.last_error) {
+            Some(Some(error)) => format!("{}; the pending rewrite has failed: {error}", finding.words),
+            Some(None) => format!("{}; a rewrite is pending", finding.words),
+            None => finding.words,
+        },
         reason: finding.reason,
         hint,
     })

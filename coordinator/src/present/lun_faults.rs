@@ -121,7 +121,7 @@ fn warning(state: &State, domain: &Domain, worker: &Worker, fault: LunFault) -> 
                 "remove all keys, and register the workers again: sdm domain fencing disable {name}, then {enable}"
             ),
         ),
-        LunFaultKind::Unknown => return None,
+        LunFaultKind::PathChanged | LunFaultKind::Unknown => return None,
     };
     Some(super::check(code, "warn", message, hint))
 }

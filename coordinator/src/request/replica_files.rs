@@ -1,4 +1,5 @@
 //! Records what a check has found in the files of replicas, so that damage stays reported after the command has ended.
+//! It also confirms the volumes of any disk on accepted LUNs.
 
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::reason::Reason;
@@ -8,6 +9,8 @@ use sdm_proto::wire::v1::volume_check::Status;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::holding_replica;
+use sdm_state::shared_storage::block;
+use sdm_state::shared_storage::confirmation::is_unconfirmed;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::replicas::CheckResult;
@@ -61,7 +64,7 @@ fn at_level(state: &State, result: CheckResult) -> CheckResult {
 
 /// `before` is the state with which the worker has compared the storage. After a failure, the next check records again.
 pub(crate) async fn record(core: &Core, before: &State, findings: &[v1::DomainFinding], checks: &[v1::VolumeCheck]) {
-    if before.meta.feature_level < LEVEL_10 || before.replicas.is_empty() {
+    if before.meta.feature_level < LEVEL_10 {
         return;
     }
     let names: BTreeSet<_> =
@@ -70,12 +73,19 @@ pub(crate) async fn record(core: &Core, before: &State, findings: &[v1::DomainFi
         let Some(disk) = name.parse().ok().and_then(|name| before.disk_named(&name)) else { continue };
         let found = |volume: &Volume| Some((volume.id, at_level(before, result(disk, volume, findings, checks)?)));
         let files: Vec<_> = before.chain(disk.id).filter_map(found).collect();
-        if files.is_empty() || holding_replica(before, disk.id).is_none() {
+        let has_unconfirmed = before.chain(disk.id).any(|volume| is_unconfirmed(before, disk, volume));
+        if files.is_empty() || (holding_replica(before, disk.id).is_none() && !has_unconfirmed) {
+            continue;
+        }
+        // The worker may have read the LUNs that the domain had before.
+        let acceptance = |state| block::acceptance(state, before.domain_of(disk)?.id).map(|known| known.token);
+        let view = core.view();
+        if acceptance(before) != acceptance(&view.state) {
             continue;
         }
         let command = Command::RecordChecks { placement: disk.placement, unix_ms: unix_ms(), files };
         if let Err(refusal) = Call::begin(core).propose(command).await {
-            tracing::warn!(disk = %disk.name, %refusal, "could not record the check of a replica's files");
+            tracing::warn!(disk = %disk.name, %refusal, "could not record the check of a disk's files");
         }
     }
 }

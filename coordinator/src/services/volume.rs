@@ -8,6 +8,7 @@ use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -16,6 +17,8 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::remedies::set_legal_warning;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::tasks::Goal;
+use sdm_state::tables::tasks::Repair;
 use sdm_state::tables::txn::Spec;
 
 pub(crate) async fn get_volume(core: &Core, request: v1::GetVolumeRequest) -> Result<v1::GetVolumeResponse, Refusal> {
@@ -76,7 +79,11 @@ pub(crate) async fn repair_projection(
     request: v1::RepairProjectionRequest,
 ) -> Result<MutationResult, Refusal> {
     let hash = RequestHash::of("projection-repair").text("disk", &request.disk);
-    let resolve = |state: &_| Ok(Spec::RepairProjection { disk: resolve::disk(state, &request.disk)?.id });
+    let resolve = |state: &State| {
+        let repair = Repair::Disk(resolve::disk(state, &request.disk)?.id);
+        let has_tasks = state.meta.feature_level >= LEVEL_11;
+        Ok(if has_tasks { Spec::Task(Box::new(Goal::Repair(repair))) } else { repair.step() })
+    };
     Mutation::parse(request.header, hash)?.begin(core, resolve).await
 }
 

@@ -171,6 +171,7 @@ impl Reader<'_> {
                 disk_description: order.disk_description.clone(),
                 volumes: wire::read_layers(&order.layers)?,
                 attempt,
+                records: Default::default(),
             }),
             WireOrder::RenameDomain(order) => Order::RenameDomain(RenameDomain {
                 domain: self.root(&order.domain)?,

@@ -138,6 +138,7 @@ fn placement_orders() -> Vec<Order> {
             attempt: attempt.clone(),
         }),
         Order::ProjectPlacement(ProjectPlacement {
+            records: Default::default(),
             domain: domain.clone(),
             placement: at,
             token: token.clone(),

@@ -4,10 +4,12 @@ use crate::block::BlockLayout;
 use crate::block::Lun;
 use crate::block::LunExtents;
 use crate::block::PlacementMap;
+use crate::ids::VolumeId;
 use crate::location::DomainRoot;
 use crate::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use uuid::Uuid;
 
 /// The longest part of a directory's name that comes from the disk's name.
@@ -44,6 +46,33 @@ pub struct AcceptedLuns {
     pub signature: Option<Uuid>,
     /// Whether the former owner's hosts must be absent from the lockspace.
     pub needs_absence: bool,
+    /// From feature level 11 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renaming: Option<Renaming>,
+}
+
+/// The volumes that get new ids, because a disk outside the LUNs may have other data under theirs. LUNs store this type,
+/// so never rename a field.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Renaming {
+    /// The new ids derive from it.
+    pub salt: Uuid,
+    pub volumes: BTreeSet<Uuid>,
+}
+
+impl Renaming {
+    /// The header of a domain has room for this many.
+    pub const VOLUMES_MAX: usize = 200;
+
+    /// Idempotent, because no new id is one of `volumes`.
+    #[must_use]
+    pub fn applied_to(&self, volume: Uuid) -> Uuid {
+        if self.volumes.contains(&volume) {
+            VolumeId::derive("renamed volume", &[self.salt.as_bytes(), volume.as_bytes()]).uuid()
+        } else {
+            volume
+        }
+    }
 }
 
 /// Read-only.
@@ -56,7 +85,12 @@ pub struct QueryLuns {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LunQuery {
     /// The extents of the LUN with this WWID. Refused if the domain cannot work without that LUN.
-    Extents { wwid: String },
+    Extents {
+        wwid: String,
+        /// The path by which an operator has named the LUN. Refused if the host has the LUN elsewhere.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        path: Option<String>,
+    },
     /// Which domain these devices hold, whichever cluster owns it.
     Identity { devices: Vec<String>, needs_absence: bool },
     /// One page of the disks on these devices, by rising placement id.
@@ -123,6 +157,9 @@ pub struct StoredDisk {
     pub spans_luns: bool,
     /// A guest was writing a thin volume of it.
     pub was_in_use: bool,
+    /// Whether a guest has switched to it, if it was built for a running one. Only a cluster's query sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_switched: Option<bool>,
     /// Why it cannot be recovered completely.
     pub problems: Vec<String>,
 }
@@ -146,4 +183,6 @@ pub struct RecordSample {
     pub lacking: Vec<(Uuid, u32)>,
     /// The creators of the marks in free slots, if they were attempts of this cluster.
     pub marks: Vec<Token>,
+    #[serde(default)]
+    pub has_lost_label: bool,
 }

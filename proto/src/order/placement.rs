@@ -262,6 +262,23 @@ pub struct ProjectPlacement {
     pub volumes: Vec<VolumeSpec>,
     /// The attempt's token, used in the names of staging files.
     pub attempt: String,
+    #[serde(default, skip_serializing_if = "RecordRepair::is_default")]
+    pub records: RecordRepair,
+}
+
+/// Which missing records of a block domain a projection may write.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordRepair {
+    /// Even those of a volume of which no record is left, as after an array's restore.
+    pub trusts_catalog: bool,
+    /// Whether a guest's host extends the leaf. Releases before 0.5 do not say.
+    pub is_growing: Option<bool>,
+}
+
+impl RecordRepair {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The source of a new placement's bytes.

@@ -17,6 +17,7 @@ use crate::tables::locks::Resource;
 use crate::tables::replicas::CheckResult;
 use crate::tables::runs::Halt;
 use crate::tables::runs::RunRequest;
+use crate::tables::shared_storage::extents::Suspicion;
 use crate::tables::shared_storage::leases::LockspaceReports;
 use crate::tables::tasks::Action;
 use crate::tables::txn::Spec;
@@ -144,7 +145,13 @@ pub enum Command {
     /// Such a step for a domain that has accepted LUNs. It is refused once another acceptance has begun.
     ReconcileAccepted { domain: DomainId, acceptance: Token, step: Reconcile },
     /// Records that the LUNs of a domain are older than the state. `acceptance` is the last one before they were read.
-    ReportOutdated { domain: DomainId, acceptance: Option<Token>, evidence: Text },
+    ReportOutdated {
+        domain: DomainId,
+        acceptance: Option<Token>,
+        evidence: Text,
+        #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+        suspicion: Suspicion,
+    },
     /// Records the sizes that a worker found for leaves that guests write or have written.
     RecordMeasurements { measurements: Vec<Measurement> },
     /// A member reports that this session's worker cannot pause or limit jobs. The worker's identity cannot say so,
@@ -337,6 +344,7 @@ impl Command {
             Self::Run { request: RunRequest::ReportChain(_) | RunRequest::ReportReserve(_), .. } => LEVEL_9,
             Self::RecordChecks { files, .. } => files.iter().map(|(_, result)| result.level()).fold(LEVEL_10, u32::max),
             Self::BeginMerge { .. } | Self::ReportJobSlots { .. } => LEVEL_10,
+            Self::ReportOutdated { suspicion, .. } if *suspicion != Suspicion::Restored => LEVEL_11,
             Self::ReconcileAccepted { .. } | Self::ReportOutdated { .. } => LEVEL_10,
             Self::Reconcile(Reconcile::Forget { .. }) => LEVEL_10,
             Self::Certificates(change) if change.needs_level_11() => LEVEL_11,

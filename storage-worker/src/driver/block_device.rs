@@ -29,10 +29,23 @@ impl BlockDevice {
 
     /// Empty if the device has none. `file` is the open device.
     pub fn wwid(&self, file: BorrowedFd<'_>) -> String {
-        let is_loop = self.0.join("loop").exists() || self.0.join("../loop").exists();
-        let whole = if is_loop { loop_wwid(file) } else { None };
+        let whole = if self.is_loop() { loop_wwid(file) } else { None };
         let wwid = whole.map(|whole| self.with_partition(whole)).or_else(|| self.identifier()).unwrap_or_default();
         if wwid.len() > WWID_BYTES_MAX { hex(blake3::hash(wwid.as_bytes()).as_bytes()) } else { wwid }
+    }
+
+    pub fn is_loop(&self) -> bool {
+        self.0.join("loop").exists() || self.0.join("../loop").exists()
+    }
+
+    fn is_multipath(&self) -> bool {
+        self.attribute("dm/uuid").is_some_and(|uuid| uuid.starts_with("mpath-"))
+    }
+
+    /// Also true for a partition of such a path.
+    pub fn is_path_of_multipath(&self) -> bool {
+        let holders = if self.attribute("partition").is_some() { "../holders" } else { "holders" };
+        self.related(holders).iter().any(Self::is_multipath)
     }
 
     fn with_partition(&self, whole: String) -> String {
@@ -74,8 +87,7 @@ impl BlockDevice {
     pub fn user(&self) -> Option<String> {
         if let Some(holder) = self.related("holders").first() {
             let name = holder.attribute("dm/name").map_or_else(|| holder.name(), |name| format!("mapper/{name}"));
-            let is_multipath = holder.attribute("dm/uuid").is_some_and(|uuid| uuid.starts_with("mpath-"));
-            return Some(if is_multipath {
+            return Some(if holder.is_multipath() {
                 format!("the multipath device /dev/{name}, of which it is one path")
             } else {
                 format!("the device /dev/{name}")

@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::os::fd::BorrowedFd;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustix::fs::AtFlags;
@@ -40,6 +41,7 @@ use super::StorageError;
 use super::StorageErrorKind;
 use super::access::locate;
 use super::lun_handle::LunHandle;
+use super::lun_search;
 use super::ownership;
 use super::ownership::ownership_of;
 use super::shared_sync;
@@ -74,6 +76,10 @@ impl Storage for FileStorage {
 
     async fn open_lun(&self, path: &Path, access: LunAccess) -> Result<Arc<dyn Lun>, StorageError> {
         Ok(Arc::new(LunHandle::open(path, access)?))
+    }
+
+    fn find_lun(&self, directory: &Path, wwid: &str) -> Option<PathBuf> {
+        lun_search::find(directory, wwid)
     }
 }
 

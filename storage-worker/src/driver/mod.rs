@@ -8,6 +8,7 @@
 //! - `ownership`, `access`, `user`: the owner, group and mode of new entries; the user that accesses the storage.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
 //! - `lun`, `lun_handle`, `block_device`: the LUNs of block domains; the real ones; their WWIDs and users.
+//! - `lun_search`: finds a LUN whose path has changed.
 //! - `throttled`: pauses and limits the I/O of another driver.
 //! - `entry_path`, `error`: shared types.
 //!
@@ -37,6 +38,7 @@ mod image_lock;
 mod lock_holders;
 mod lun;
 mod lun_handle;
+mod lun_search;
 mod mount;
 mod mount_check;
 mod ownership;
@@ -48,6 +50,7 @@ use std::any::Any;
 use std::future::Future;
 use std::ops::Range;
 use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use sdm_proto::ownership::Ownership;
@@ -102,6 +105,11 @@ pub trait Storage: Send + Sync + 'static {
         path: &Path,
         access: LunAccess,
     ) -> impl Future<Output = Result<Arc<dyn Lun>, StorageError>> + Send;
+
+    /// Looks for the LUN with this WWID in a directory.
+    fn find_lun(&self, _directory: &Path, _wwid: &str) -> Option<PathBuf> {
+        None
+    }
 }
 
 /// Access to everything below a root directory. Every error names the call and the entry.

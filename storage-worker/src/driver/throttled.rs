@@ -24,6 +24,7 @@ use crate::order::OrderContext;
 use crate::order::Throttle;
 use std::ops::Range;
 use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -101,6 +102,10 @@ impl<S: Storage> Storage for Throttled<S> {
     async fn open_lun(&self, path: &Path, access: LunAccess) -> Result<Arc<dyn Lun>, StorageError> {
         self.gate.settle().await;
         Ok(Arc::new(self.wrap(self.inner.open_lun(path, access).await?)))
+    }
+
+    fn find_lun(&self, directory: &Path, wwid: &str) -> Option<PathBuf> {
+        self.inner.find_lun(directory, wwid)
     }
 }
 

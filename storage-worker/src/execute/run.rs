@@ -87,7 +87,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
     let is_block = order.domain().location.is_block();
     Ok(match order {
         // Orders for a domain of any kind.
-        Order::ProbeDomain(root) => Done::DomainProbed(domains.open(root).await?.report().await?),
+        Order::ProbeDomain(root) => Done::DomainProbed(Box::new(domains.open(root).await?.report().await?)),
         Order::InspectDomain(order) => Done::Inspected(domains.list(order).await?),
         Order::CreateDisk(order) => placed(create_disk(domains, order, context).await?),
         Order::BuildPlacement(order) => placed(build_placement(domains, order, context).await?),
@@ -164,7 +164,7 @@ async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderCon
             let (probe, owner_mismatch) = probe_storage(storage, root).await?;
             Done::StorageProbed { probe, owner_mismatch }
         }
-        Order::CreateDomain(order) => Done::DomainCreated(create_domain(storage, order).await?),
+        Order::CreateDomain(order) => Done::DomainCreated(Box::new(create_domain(storage, order).await?)),
         Order::DeleteDomain(order) => Done::Deleted(delete_domain(storage, order).await?),
         Order::FormatDomain(order) => Done::Deleted(format_domain(storage, order).await?),
         Order::AdoptDomain(order) => adopt_domain(storage, order).await.map(|()| Done::Adopted)?,

@@ -8,6 +8,7 @@ use sdm_proto::guests::SealedVolume;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::PathBuf;
 
 use sdm_proto::ovirt::ImagePage;
 use sdm_proto::ownership::Ownership;
@@ -37,13 +38,13 @@ pub enum Outcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Done {
     /// The domain is present and owned by this cluster.
-    DomainProbed(DomainReport),
+    DomainProbed(Box<DomainReport>),
     StorageProbed {
         probe: StorageProbe,
         owner_mismatch: Option<String>,
     },
     /// The domain exists under its final name.
-    DomainCreated(DomainReport),
+    DomainCreated(Box<DomainReport>),
     /// The placement is durable under its final name.
     Placed(PlacementReport),
     /// Everything was sent and hashed.
@@ -152,6 +153,9 @@ pub struct DomainReport {
     pub lun_faults: Vec<LunFault>,
     #[serde(default)]
     pub missing_luns: Vec<sdm_proto::block::LunExtents>,
+    /// Where the host has the first LUN of a block domain.
+    #[serde(default)]
+    pub first_lun: Option<PathBuf>,
 }
 
 /// A domain's owner, and one page of the entries under its `images/`.

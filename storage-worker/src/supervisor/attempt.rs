@@ -2,6 +2,7 @@
 //! attempt start; `stall` has the one exception.
 
 use super::domain_process::DomainProcess;
+use super::first_luns::FirstLuns;
 use super::streams;
 use super::unreaped::Unreaped;
 use super::write_queue::WritePermit;
@@ -61,6 +62,7 @@ pub(crate) struct AttemptContext {
     pub(crate) metrics: Arc<WorkerMetrics>,
     /// The order may have left its guest suspended or frozen.
     pub(crate) live_order_ended: Arc<Notify>,
+    pub(crate) first_luns: FirstLuns,
 }
 
 /// A message from an attempt to the supervisor.
@@ -252,7 +254,10 @@ impl Attempt {
         })?;
         let process = IoProcess::counted(child, self.context.metrics.io.clone());
         tracing::debug!(token = self.token, pid = process.pid(), "started an I/O process for the attempt");
-        let claim = self.assignment.lease.clone().map(|lease| LeaseClaim { lease, attempt: self.token.clone() });
+        let claim = self.assignment.lease.clone().map(|mut lease| {
+            lease.lockspace = self.context.first_luns.located(&lease.lockspace);
+            LeaseClaim { lease, attempt: self.token.clone() }
+        });
         // An earlier process of this attempt may have asked for more extents, and used them.
         let written = order.domain().domain;
         let is_live = matches!(order, Order::Live(_));

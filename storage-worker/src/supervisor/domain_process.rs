@@ -1,6 +1,7 @@
 //! Manages one domain's I/O process, which runs probes and short steps. A process that misses a probe deadline is
 //! killed and replaced, unless too many killed ones have not exited. Other domains are not affected.
 
+use super::first_luns::FirstLuns;
 use super::reachability::Probe;
 use super::reachability::Reachability;
 use crate::data_dir::ChildrenLock;
@@ -18,6 +19,7 @@ use crate::process::OrderEnd;
 use crate::process::RunningOrder;
 use sdm_proto::block::ExpectedLuns;
 use sdm_proto::block::LunFault;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
 use sdm_proto::runtime::Clock;
@@ -91,6 +93,7 @@ pub(super) struct DomainProcesses {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) outbox: Outbox,
     pub(super) metrics: Arc<WorkerMetrics>,
+    pub(super) first_luns: FirstLuns,
 }
 
 impl DomainProcesses {
@@ -327,7 +330,12 @@ impl WatchedDomain {
             return;
         }
         if let Probe::Good(report) = &mut probe {
+            // A member keeps only the first faults, and changed paths are the least important ones.
             report.lun_faults.extend(&self.key_faults);
+            report.lun_faults.sort_by_key(|fault| fault.kind == LunFaultKind::PathChanged);
+            if let Some(found) = report.first_lun.clone() {
+                self.from.first_luns.record(self.root.domain, self.root.path().to_owned(), found);
+            }
         }
         let path = self.root.path().display().to_string();
         let is_good = matches!(probe, Probe::Good(_));
@@ -360,7 +368,7 @@ impl WatchedDomain {
 fn found(end: OrderEnd) -> Probe {
     let bad = |reason: Reason, message: String| Probe::Bad { reason: reason.into(), message };
     match end {
-        OrderEnd::Outcome(Outcome::Done(order::Done::DomainProbed(report))) => Probe::Good(report),
+        OrderEnd::Outcome(Outcome::Done(order::Done::DomainProbed(report))) => Probe::Good(*report),
         OrderEnd::Outcome(Outcome::Refused(refusal)) => bad(refusal.code, refusal.message),
         OrderEnd::Outcome(Outcome::Failed(failure)) => bad(Reason::IoError, failure.message),
         OrderEnd::Outcome(outcome) => Probe::Bad {

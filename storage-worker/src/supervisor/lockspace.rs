@@ -1,5 +1,6 @@
 //! Joins one lockspace, rejoins it when sanlock drops it, reports on it, and finally leaves it.
 
+use super::first_luns::FirstLuns;
 use crate::gateway::DesiredState;
 use crate::gateway::Outbox;
 use crate::lease::LeaseDaemon;
@@ -14,6 +15,8 @@ use sdm_proto::reason::Reason;
 use sdm_proto::runtime::Clock;
 use sdm_proto::wire::internal::v1::LockspaceReport;
 use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -36,6 +39,9 @@ pub(super) struct LockspaceTask {
     pub outbox: Outbox,
     pub desired: watch::Receiver<DesiredState>,
     pub lockspace: Lockspace,
+    pub first_luns: FirstLuns,
+    /// With the path of the last join, by which sanlock knows the lockspace.
+    pub joined: Mutex<Lockspace>,
 }
 
 impl LockspaceTask {
@@ -71,12 +77,14 @@ impl LockspaceTask {
             // leases back before the worker knows whether the VM still has a run.
             let may_join = self.desired.borrow().assignments.is_some();
             if !may_join && joining.take().is_some() {
-                _ = self.daemon.leave(self.lockspace.clone()).await;
+                _ = self.request_leave().await;
                 continue;
             }
             match &membership {
                 Ok(Membership::Absent) if may_join && joining.is_none() && self.clock.now_ms() >= join_at_ms => {
-                    joining = Some(self.daemon.join(self.lockspace.clone(), now.io_timeout_s));
+                    let located = self.first_luns.located(&self.lockspace);
+                    self.joined.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&located);
+                    joining = Some(self.daemon.join(located, now.io_timeout_s));
                 }
                 Ok(Membership::Joined(_)) | Err(_) => failure = None,
                 Ok(_) => {}
@@ -137,6 +145,16 @@ impl LockspaceTask {
         }
     }
 
+    /// An earlier process of the worker may have joined at the LUN's present path.
+    async fn request_leave(&self) -> Result<(), LeaseError> {
+        let joined = self.joined.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let located = self.first_luns.located(&self.lockspace);
+        match self.daemon.leave(joined.clone()).await {
+            Err(LeaseError::NotJoined) if located != joined => self.daemon.leave(located).await,
+            left => left,
+        }
+    }
+
     /// Asks the daemon to leave. Returns true once this worker is not in the lockspace.
     async fn leave(&self) -> bool {
         let membership = self.daemon.membership(self.lockspace.domain).await;
@@ -144,7 +162,7 @@ impl LockspaceTask {
             return true;
         }
         // This is sent even if the host is absent, because a join may just have started.
-        let left = self.daemon.leave(self.lockspace.clone()).await;
+        let left = self.request_leave().await;
         left == Err(LeaseError::NotJoined) || (left.is_ok() && membership == Ok(Membership::Absent))
     }
 }

@@ -4,6 +4,7 @@
 //! The daemon outlives the worker. The data directory therefore lists the lockspaces that the worker has joined, so
 //! that it can leave one that was withdrawn while it was down. Without lockspaces, the daemon is never contacted.
 
+use super::first_luns::FirstLuns;
 use super::lockspace::LockspaceTask;
 use super::lockspace::Wanted;
 use crate::assignment::AllowedPaths;
@@ -19,6 +20,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +34,7 @@ pub(super) struct Lockspaces {
     pub reach: AllowedPaths,
     pub outbox: Outbox,
     pub desired: watch::Receiver<DesiredState>,
+    pub first_luns: FirstLuns,
 }
 
 /// The lockspace of each domain's task, and the channel that tells it to leave with `None`.
@@ -92,7 +95,9 @@ impl Lockspaces {
                     let outbox = self.outbox.clone();
                     let desired = self.desired.clone();
                     let lockspace = lockspace.clone();
-                    let task = LockspaceTask { daemon, clock, outbox, desired, lockspace };
+                    let first_luns = self.first_luns.clone();
+                    let joined = Mutex::new(lockspace.clone());
+                    let task = LockspaceTask { daemon, clock, outbox, desired, lockspace, first_luns, joined };
                     running.spawn(task.run(sender.subscribe()));
                 }
             }

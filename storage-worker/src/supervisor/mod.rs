@@ -13,7 +13,7 @@
 //! - `attempt`, `streams`, `stall`: run one attempt, its byte stream, and its hang detection.
 //! - `release`: tells the cluster when this host has let go of a closed attempt's extents.
 //! - `domain_process`, `reachability`: each domain's process and probes.
-//! - `lockspaces`, `lockspace`: the host's membership in sanlock lockspaces.
+//! - `lockspaces`, `lockspace`, `first_luns`: the host's membership in sanlock lockspaces; the paths that sanlock opens.
 //! - `guest_recovery`: resumes and thaws guests after an interrupted order.
 //! - `runs`: the stable paths of attached disks, and the runs of this host's VMs.
 //! - `volumes`: the devices of attached disks in block domains, and their growth.
@@ -21,6 +21,7 @@
 
 mod attempt;
 mod domain_process;
+mod first_luns;
 mod guest_recovery;
 mod handover;
 mod lockspace;

@@ -153,6 +153,7 @@ mod tests {
             mount: None,
             lun_faults: Vec::new(),
             missing_luns: Vec::new(),
+            first_lun: None,
         })
     }
 

@@ -127,6 +127,7 @@ impl Supervisor {
             clock: Arc::clone(&context.clock),
             outbox: outbox.clone(),
             metrics: Arc::clone(&context.metrics),
+            first_luns: context.first_luns.clone(),
         };
         Self {
             context,

@@ -2,6 +2,7 @@
 //! server until shutdown or a refusal by the cluster.
 
 use super::attempt::AttemptContext;
+use super::first_luns::FirstLuns;
 use super::lockspaces::Lockspaces;
 use super::reconciler::Supervisor;
 use super::unreaped::Unreaped;
@@ -326,6 +327,7 @@ impl Parts {
             identity: identity.clone(),
             clock: Arc::clone(&config.clock),
         };
+        let first_luns = FirstLuns::default();
         let lockspaces = Lockspaces {
             daemon: config.processes.lease_daemon(),
             data_dir,
@@ -334,6 +336,7 @@ impl Parts {
             reach,
             outbox: outbox.clone(),
             desired: desired.clone(),
+            first_luns: first_luns.clone(),
         };
         let context = AttemptContext {
             processes: config.processes,
@@ -347,6 +350,7 @@ impl Parts {
             write_queue,
             metrics: Arc::clone(&metrics),
             live_order_ended: Arc::default(),
+            first_luns,
         };
         Self {
             gateway,

@@ -343,6 +343,7 @@ async fn domain_is_not_created_under_a_vanished_mount() {
 fn projection(domain: &DomainRoot, attempt: &str, name: &str) -> Order {
     let Order::CreateDisk(order) = create(domain) else { unreachable!() };
     Order::ProjectPlacement(ProjectPlacement {
+        records: Default::default(),
         domain: domain.clone(),
         placement: order.placement.placement,
         token: order.placement.token,

@@ -250,6 +250,7 @@ async fn projection_writes_given_values_and_keeps_creation_time() {
     let mut volumes = order.placement.volumes;
     volumes[0].illegal = true;
     let project = ProjectPlacement {
+        records: Default::default(),
         domain: domain.clone(),
         placement: Uuid::from_u128(0xF000_0001),
         token: "1-1-0".to_owned(),

@@ -54,8 +54,9 @@ impl OrderRunner for Stuck {
                     mount: None,
                     lun_faults: Vec::new(),
                     missing_luns: Vec::new(),
+                    first_lun: None,
                 };
-                return order::Outcome::Done(order::Done::DomainProbed(report));
+                return order::Outcome::Done(order::Done::DomainProbed(Box::new(report)));
             }
             running.send_modify(|running| *running += 1);
             let mut released = released.subscribe();

@@ -153,6 +153,9 @@ fn restore(lab: &Lab, disks: &[Disk]) -> Result<()> {
     wait_for_hosts(lab, "san")?;
     lab.sdm_refused("disk export late copy.raw", "DISK_ILLEGAL")?;
     lab.sdm("disk delete late --yes")?;
+    for row in lab.sdm("gc list")?["items"].as_array().into_iter().flatten().filter(|row| row["state"] == "held") {
+        lab.sdm(&format!("gc unhold {} --yes", row["id"].as_str().unwrap_or_default()))?;
+    }
     check_domain(lab, "san")?;
     compare_in_host(lab, disks)?;
     lab.step("the restored LUNs are accepted, and the deleted disk is back");

@@ -306,7 +306,7 @@ impl<'s> DomainClient<'s> {
         let erased = self.shared.storage.files.erase_lun_start(&Path::new(directory).join("first"), ERASED_BYTES);
         erased.map_err(|error| error.to_string())?;
         let repair = |link, header| {
-            let request = v1::RepairDomainRequest { header, domain: domain.to_owned() };
+            let request = v1::RepairDomainRequest { header, domain: domain.to_owned(), trust_catalog: false };
             async move { domains(link).repair_domain(request).await }
         };
         self.insist("domain-repaired", domain, repair).await

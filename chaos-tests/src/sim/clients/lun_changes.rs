@@ -67,6 +67,7 @@ impl DomainClient<'_> {
                 domain: SPARE.to_owned(),
                 device: lun.to_owned(),
                 to_domain: String::new(),
+                thin: false,
             };
             domains(link).drain_domain(request).await
         };

@@ -175,7 +175,7 @@ fn between_steps(state: &State, txn: &Txn, task: &Task) -> NextAction {
             commands.push(suggest("list the workers", "sdm worker list".to_owned()));
             ("unassigned", "nobody", "the next step is tried without that worker")
         }
-        Some(Awaited::Garbage(_)) | None => ("running", "nobody", ""),
+        Some(Awaited::Garbage(_) | Awaited::Metadata) | None => ("running", "nobody", ""),
     };
     let until_ms = task.wait.as_ref().and_then(|wait| wait.until_ms).unwrap_or(0);
     let status = v1::Standing {

@@ -51,6 +51,9 @@ pub(crate) fn task_preview(state: &State, goal: &Goal, preview: &Preview) -> v1:
 
 /// The fields that do not change. It lists the first `vms` of a build's VMs.
 fn of_goal(goal: &Goal, vms: usize) -> v1::Task {
+    if let Goal::Drain(drain) = goal {
+        return v1::Task { notes: drain.notes.iter().map(ToString::to_string).collect(), ..Default::default() };
+    }
     let Some(build) = goal.build() else { return v1::Task::default() };
     let has_seed = matches!(build.origin, Origin::Clone { seed: Some(_), .. });
     let vm = |(round, name): (usize, &String)| {
@@ -114,6 +117,7 @@ pub(super) fn wait_text(state: &State, txn: &Txn, task: &Task) -> String {
         Some(Awaited::Client) => "the data of the next disk from the client".to_owned(),
         _ if txn.paused => "a request to resume the job".to_owned(),
         Some(Awaited::Worker) => "the return of a worker that the next step needs".to_owned(),
+        Some(Awaited::Metadata) => "a worker to rewrite the metadata".to_owned(),
         Some(Awaited::Garbage(domain)) => {
             format!("the deletion of old copies in domain {}", crate::present::domain_label(state, domain))
         }

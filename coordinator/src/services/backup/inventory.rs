@@ -57,6 +57,8 @@ pub(crate) struct DomainInventory {
     looked_for: Vec<(PlacementId, DiskId)>,
     /// Volumes whose files were found, in any directory.
     volumes: BTreeSet<VolumeId>,
+    /// The volumes on accepted LUNs whose metadata cannot be read.
+    unreadable: BTreeSet<(PlacementId, VolumeId)>,
     /// Known disks that have a placement here that is not in the catalog.
     later: BTreeSet<DiskId>,
     /// Volumes that are larger than the catalog records.
@@ -185,6 +187,11 @@ impl DomainInventory {
             self.placements.push(image.clone());
             self.volumes.extend(there.iter().filter_map(|id| id.parse::<VolumeId>().ok()));
         }
+        if let Some(row) = row.filter(|_| block::is_accepting(state, self.domain)) {
+            let unreadable = image.volumes.iter().filter(|volume| volume.format.is_empty());
+            self.unreadable
+                .extend(unreadable.filter_map(|volume| Some((row.placement, volume.volume_id.parse().ok()?))));
+        }
         let lacks = row.and_then(|row| row.volumes.iter().find(|id| !there.contains(id.to_string().as_str())));
         let what = match (image.kind(), lacks) {
             (Kind::Placement, None) => {
@@ -287,7 +294,8 @@ impl DomainInventory {
         let chains = self.looked_for.iter().filter_map(|(at, disk)| Some((*at, state.disks.get(disk)?)));
         let read = chains.flat_map(|(placement, disk)| {
             disk.volumes.iter().map(move |volume| {
-                let presence = if self.differences.damaged.contains_key(&(placement, *volume)) {
+                let key = (placement, *volume);
+                let presence = if self.differences.damaged.contains_key(&key) || self.unreadable.contains(&key) {
                     VolumePresence::Damaged
                 } else if self.volumes.contains(volume) {
                     VolumePresence::There

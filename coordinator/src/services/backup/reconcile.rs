@@ -123,7 +123,7 @@ impl Reconciliation {
     /// The readings of accepted LUNs are compared with a state that has no old maps and no old garbage.
     async fn forget_old_maps(&mut self) -> Result<(), Refusal> {
         for domain in self.domains.iter().map(|domain| domain.id) {
-            while let Some(Acceptance { token, stage: AcceptanceStage::Forgetting }) =
+            while let Some(Acceptance { token, stage: AcceptanceStage::Forgetting, .. }) =
                 block::acceptance(&self.view.state, domain)
             {
                 let command =

@@ -22,6 +22,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::holding_replica;
 use sdm_state::shared_storage::block;
+use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Placement;
 use sdm_state::tables::cluster::restore::DiskAdoption;
@@ -298,12 +299,17 @@ fn adoption(
     let (disk, volumes) = rows.map_err(|why| {
         let message = format!("placement {} cannot be adopted: {why}", placement.id);
         let other = match block::layout(state, placement.domain) {
+            Some(_) if shown.in_catalog => {
+                let name = state.domains.get(&placement.domain).map_or("DOMAIN", |domain| domain.name.as_str());
+                format!("rewrite its records, if they were overwritten: sdm domain repair {name} --trust-catalog")
+            }
             Some(_) => format!("give it up: sdm backup reconcile --discard {}", placement.id),
             None => "restore the missing files and run `sdm backup reconcile` again".to_owned(),
         };
         Refusal::new(Class::Precondition, Reason::NotAdoptable, message)
             .hint(format!("choose another candidate, or {other}"))
     })?;
+    refuse_two_contents(state, placement, image)?;
     let others = candidates.iter().filter(|other| other.placement.id != placement.id);
     let others = others.map(|other| (other.placement.clone(), recovery_chain::allocated_bytes(&other.image)));
     Ok(DiskAdoption {
@@ -313,6 +319,19 @@ fn adoption(
         disk,
         volumes,
     })
+}
+
+/// Refuses a placement whose volume was rewritten, while a disk in another domain still has the former data under that id.
+fn refuse_two_contents(state: &State, placement: &Placement, image: &wire::FoundImage) -> Result<(), Refusal> {
+    let Some(volume) = recovery_chain::rewritten_volume(state, image) else { return Ok(()) };
+    let mut others = state.users_of(volume).filter(|id| *id != placement.disk).filter_map(|id| state.disks.get(&id));
+    let is_elsewhere = |disk: &&Disk| state.domain_of(disk).is_some_and(|domain| domain.id != placement.domain);
+    let Some(Disk { name, .. }) = others.find(|disk| is_elsewhere(disk) && state.is_legal(disk)) else { return Ok(()) };
+    let message = format!("placement {} has other data in volume {volume} than disk {name}", placement.id);
+    Err(Refusal::new(Class::Precondition, Reason::NotAdoptable, message).hint(format!(
+        "release a suspended cluster, and give that disk volumes of its own: sdm disk flatten {name}; then run `sdm backup \
+         reconcile` again"
+    )))
 }
 
 async fn recover(

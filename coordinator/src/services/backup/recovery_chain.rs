@@ -156,7 +156,7 @@ pub(crate) fn disk_rows(
     }
     let ids = volumes.iter().map(|row| row.id).collect();
     let disk = match state.disks.get(&placement.disk) {
-        Some(known) => Disk { placement: placement.id, volumes: ids, ..known.clone() },
+        Some(known) => Disk { placement: placement.id, volumes: ids, has_lost_copy: false, ..known.clone() },
         None => Disk {
             id: placement.disk,
             name: free_name(state, placement.disk, &top.disk_name)?,
@@ -169,11 +169,25 @@ pub(crate) fn disk_rows(
             template: top.role == "SHARED",
             unmeasured_since: None,
             foreign_chain: None,
+            has_lost_copy: false,
             ovirt: None,
             labels: Default::default(),
         },
     };
     Ok((disk, volumes))
+}
+
+/// A shared volume that the placement has with other data than the catalog knows, because a commit has written it since.
+pub(crate) fn rewritten_volume(state: &State, image: &wire::FoundImage) -> Option<VolumeId> {
+    let is_rewritten = |found: &wire::FoundVolume, known: &Volume| {
+        let committed = found.committed_volume_id.parse::<VolumeId>().ok();
+        let is_new_commit = committed.is_some_and(|upper| !known.overwritten || state.volumes.contains(&upper));
+        is_new_commit && known.snapshot.is_some()
+    };
+    let known =
+        image.volumes.iter().filter_map(|found| Some((found, state.volumes.get(&found.volume_id.parse().ok()?)?)));
+    let mut shared = known.filter(|(_, known)| state.users_of(known.id).nth(1).is_some());
+    shared.find(|(found, known)| is_rewritten(found, known)).map(|(_, known)| known.id)
 }
 
 /// Whether the mark has another snapshot in the volume than the catalog. A commit moves a snapshot to the volume below.

@@ -11,6 +11,7 @@ use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
+use futures_util::future::BoxFuture;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
@@ -21,12 +22,15 @@ use sdm_proto::order::AcceptedLuns;
 use sdm_proto::order::LunAnswer;
 use sdm_proto::order::LunIdentity;
 use sdm_proto::order::LunQuery;
+use sdm_proto::order::Renaming;
+use sdm_proto::order::StoredDisk;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::shared_storage::block::is_accepting;
+use sdm_state::shared_storage::renaming::unproven_volumes;
 use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::tasks::Goal;
 use sdm_state::tables::txn::Spec;
@@ -95,13 +99,59 @@ pub(super) async fn examine(
                 .collect();
         }
     }
-    let root = root_of(state, &devices);
-    let answer = query(core, state, root, LunQuery::Identity { devices, needs_absence: false }).await?;
-    let LunAnswer::Identity(identity) = answer else { return Err(bad_answer()) };
+    let identity = read_identity(core, state, devices).await?;
     if !is_bounded(&BlockLayout { luns: identity.luns.clone(), ..identity.layout.clone() }) {
         return Err(bad_answer());
     }
     Ok((decide(state, request, known, &identity)?, *identity))
+}
+
+/// The acceptance with the volumes that need new ids. The leader reads the LUNs for it, because that can take longer
+/// than a client waits for an answer.
+pub(crate) fn with_renaming(core: Core, mut accept: AcceptDomain) -> BoxFuture<'static, Result<AcceptDomain, Refusal>> {
+    Box::pin(async move {
+        let view = core.view();
+        let state = &view.state;
+        let devices: Vec<String> = accept.found.luns.iter().map(|lun| lun.path.clone()).collect();
+        let identity = read_identity(&core, state, devices.clone()).await?;
+        if identity.pending_domain.is_some() {
+            // The header has the list of the interrupted acceptance, and an older worker would ignore it.
+            accept.found.renaming = Some(Renaming { salt: random_id(), volumes: Default::default() });
+            return Ok(accept);
+        }
+        // A clone replaces all ids.
+        if identity.domain != accept.domain.uuid() {
+            return Ok(accept);
+        }
+        let volumes = unproven_volumes(state, &accept, &read_disks(&core, state, &devices).await?)?;
+        accept.found.renaming = (!volumes.is_empty()).then(|| Renaming { salt: random_id(), volumes });
+        Ok(accept)
+    })
+}
+
+async fn read_identity(core: &Core, state: &State, devices: Vec<String>) -> Result<Box<LunIdentity>, Refusal> {
+    let root = root_of(state, &devices);
+    let answer = query(core, state, root, LunQuery::Identity { devices, needs_absence: false }).await?;
+    let LunAnswer::Identity(identity) = answer else { return Err(bad_answer()) };
+    Ok(identity)
+}
+
+pub(super) async fn read_disks(core: &Core, state: &State, devices: &[String]) -> Result<Vec<StoredDisk>, Refusal> {
+    let mut stored: Vec<StoredDisk> = Vec::new();
+    loop {
+        let after = stored.last().map(|disk| disk.placement);
+        let page = LunQuery::Disks { devices: devices.to_vec(), after };
+        let LunAnswer::Disks { disks, is_last } = query(core, state, root_of(state, devices), page).await? else {
+            return Err(bad_answer());
+        };
+        stored.extend(disks);
+        if is_last {
+            return Ok(stored);
+        }
+        if stored.last().map(|disk| disk.placement) <= after {
+            return Err(bad_answer());
+        }
+    }
 }
 
 fn random_id() -> Uuid {
@@ -154,6 +204,7 @@ fn decide(
         generation: identity.generation,
         signature: (is_new_clone || !is_own).then(random_id),
         needs_absence: !is_own && !is_clone,
+        renaming: None,
     };
     Ok(AcceptDomain {
         domain: if is_new_clone { DomainId::from_uuid(random_id()) } else { found_id },

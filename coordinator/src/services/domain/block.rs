@@ -23,7 +23,11 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::shared_storage::block;
 use sdm_state::tables::cluster::workers::Worker;
+use sdm_state::tables::shared_storage::extents::Suspicion;
+use sdm_state::tables::tasks::Goal;
+use sdm_state::tables::tasks::Repair;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::CreateBlockDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
@@ -78,8 +82,21 @@ pub(crate) async fn extend_domain(core: &Core, request: v1::ExtendDomainRequest)
 }
 
 pub(crate) async fn repair_domain(core: &Core, request: v1::RepairDomainRequest) -> Result<MutationResult, Refusal> {
-    let repair = |domain| DomainChange::Repair { domain };
-    super::lifecycle::change(core, request.header, "domain-repair", &request.domain, repair).await
+    let mut hash = RequestHash::of("domain-repair").text("domain", &request.domain);
+    // A request without it keeps the hash that release 0.4 gave it.
+    if request.trust_catalog {
+        hash = hash.flag("trust-catalog", true);
+    }
+    let resolve = |state: &State| {
+        let domain = resolve::domain(state, &request.domain)?.id;
+        let is_overwritten = block::row(state, domain).is_some_and(|row| row.suspicion == Suspicion::Overwritten);
+        Ok(if request.trust_catalog || is_overwritten {
+            Spec::Task(Box::new(Goal::Repair(Repair::Domain(domain))))
+        } else {
+            Spec::Domain(DomainChange::Repair { domain, trusts_catalog: false })
+        })
+    };
+    Mutation::parse(request.header.clone(), hash)?.begin(core, resolve).await
 }
 
 pub(crate) async fn discard_domain(core: &Core, request: v1::DiscardDomainRequest) -> Result<MutationResult, Refusal> {

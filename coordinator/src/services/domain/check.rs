@@ -7,6 +7,7 @@ use super::checksums::volume_checks;
 use super::probe::probe;
 use super::records;
 use crate::consensus::core::Core;
+use crate::present::findings::pending_rewrite;
 use crate::present::findings::present_finding;
 use crate::request::call::Call;
 use crate::request::expected_files::check_request;
@@ -32,6 +33,7 @@ use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::records::describe;
 use sdm_state::tables::catalog::Domain;
 use std::collections::BTreeSet;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -44,6 +46,10 @@ const BATCH_HASHED: usize = 1;
 
 /// The most findings that are reported individually.
 const FINDINGS_MAX: u64 = 10_000;
+
+/// How long a check waits for the rewrites of metadata that follow a change, so that it does not report them.
+const REWRITE_WAIT: Duration = Duration::from_secs(5);
+const REWRITE_POLL: Duration = Duration::from_millis(20);
 
 /// Findings buffered for a slow client.
 const FINDINGS_WAITING: usize = 16;
@@ -123,7 +129,10 @@ impl DomainCheck {
         let own_files = (!self.lists_verified).then(Vec::new);
         let mut last_worker = None;
         let mut reported = BTreeSet::new();
+        let mut awaits_rewrites = true;
         for batch in own_files.into_iter().chain(self.batches()) {
+            awaits_rewrites =
+                awaits_rewrites && tokio::time::timeout(REWRITE_WAIT, self.await_rewrites(&batch)).await.is_ok();
             // Use the current catalog for each batch, so that a long check does not compare stale rows with the
             // storage.
             let before = self.core.view();
@@ -165,6 +174,17 @@ impl DomainCheck {
             probe(&self.core, &self.domain, &mut summary).await;
         }
         Ok(summary)
+    }
+
+    async fn await_rewrites(&self, disks: &[DiskId]) {
+        let is_pending = |state: &State| {
+            let mut rewrites = disks.iter().filter_map(|id| pending_rewrite(state, state.disks.get(id)?.placement));
+            let is_outdated = block::refuse_outdated(state, self.domain.id).is_err();
+            !is_outdated && rewrites.any(|work| work.failed_at.is_empty())
+        };
+        while is_pending(&self.core.view().state) {
+            tokio::time::sleep(REWRITE_POLL).await;
+        }
     }
 
     fn batches(&self) -> Vec<Vec<DiskId>> {

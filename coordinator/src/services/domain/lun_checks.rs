@@ -10,6 +10,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::luns;
+use sdm_state::shared_storage::luns::Evidence;
 use std::time::Duration;
 
 /// How often the setting is read. This is also the shortest useful interval.
@@ -61,8 +62,15 @@ async fn check_domain(core: &Core, domain: DomainId) -> Result<(), Refusal> {
         return Ok(());
     }
     let after = Call::begin(core).read().await?;
-    let Some(evidence) = luns::evidence_of_restore(state, &after.state, &found) else { return Ok(()) };
-    tracing::warn!(%domain, evidence, "the LUNs are older than the catalog");
+    // A repair may have begun meanwhile.
+    if !luns::is_checked(&after.state, domain) {
+        return Ok(());
+    }
+    let Some(Evidence { words, suspicion }) = luns::evidence_of_restore(state, &after.state, &found) else {
+        return Ok(());
+    };
+    tracing::warn!(%domain, evidence = words, ?suspicion, "the LUNs contradict the catalog");
     let acceptance = block::acceptance(state, domain).map(|acceptance| acceptance.token);
-    Call::begin(core).propose(Command::ReportOutdated { domain, acceptance, evidence: evidence.into() }).await.map(drop)
+    let report = Command::ReportOutdated { domain, acceptance, evidence: words.into(), suspicion };
+    Call::begin(core).propose(report).await.map(drop)
 }

@@ -24,13 +24,14 @@ use sdm_proto::wire::internal::v1::QueryLunsRequest;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::shared_storage::block;
+use sdm_state::shared_storage::luns;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 use sdm_state::tasks;
 
 pub(crate) async fn drain_domain(core: &Core, mut request: v1::DrainDomainRequest) -> Result<MutationResult, Refusal> {
     let mutation = Mutation::parse(request.header.take(), RequestHash::of("domain-drain-task").message(&request))?;
-    let v1::DrainDomainRequest { domain, to_domain, device, .. } = request;
+    let v1::DrainDomainRequest { domain, to_domain, device, thin, .. } = request;
     if to_domain.is_empty() == device.is_empty() {
         return Err(Refusal::new(Class::Invalid, Reason::BadRequest, "a drain needs either a target domain or a LUN")
             .hint("pass --to or --device"));
@@ -44,7 +45,11 @@ pub(crate) async fn drain_domain(core: &Core, mut request: v1::DrainDomainReques
         let lun = lun.transpose()?.map(|(_, lun)| lun);
         let domain = resolve::domain(state, &domain)?.id;
         let to = if lun.is_some() { domain } else { resolve::domain(state, &to_domain)?.id };
-        Ok(Spec::Task(Box::new(tasks::drain_goal(state, domain, to, lun))))
+        if thin && (block::layout(state, to).is_none() || block::layout(state, domain).is_some()) {
+            let message = "only a drain from a file domain to a block domain can make disks thin";
+            return Err(Refusal::new(Class::Invalid, Reason::BadRequest, message).hint("leave out --thin"));
+        }
+        Ok(Spec::Task(Box::new(tasks::drain_goal(state, domain, to, lun, thin))))
     };
     mutation.begin(core, spec).await
 }
@@ -90,7 +95,18 @@ pub(in crate::services) async fn find_lun(
         return Err(Refusal::new(Class::NotFound, Reason::LunMissing, message)
             .hint(format!("its LUNs are {}", paths.join(", "))));
     };
-    match query(core, state, root, LunQuery::Extents { wwid: lun.wwid.clone() }).await {
+    // The operator may mean the LUN to which that path leads now.
+    if let Some(worker) =
+        luns::workers_with_other_path(state, domain.id, &lun.wwid).next().filter(|_| lun.wwid != device)
+    {
+        let host = &worker.identity.name;
+        let message =
+            format!("on host {host}, the path {} no longer leads to the LUN with the WWID {}", lun.path, lun.wwid);
+        return Err(Refusal::new(Class::Invalid, Reason::LunUnsuitable, message)
+            .hint(format!("give --device the WWID of the LUN that you mean: sdm domain show {name}")));
+    }
+    let path = (lun.wwid != device).then(|| lun.path.clone());
+    match query(core, state, root, LunQuery::Extents { wwid: lun.wwid.clone(), path }).await {
         Ok(LunAnswer::Extents(found)) => Ok((domain.id, found)),
         Ok(LunAnswer::Identity(_) | LunAnswer::Disks { .. } | LunAnswer::Sample(_)) => Err(bad_answer()),
         Err(refusal) => match row.closed_lun(&lun.wwid) {

@@ -3,7 +3,7 @@
 //! - `api`: the gRPC handlers; create, set, get and list.
 //! - `block`: creating and extending block domains.
 //! - `luns`: draining a domain or a LUN, and removing a LUN. `lun_checks`: notices a restored one.
-//! - `acceptance`, `lun_survey`: accepts changed LUNs; shows what they hold.
+//! - `acceptance`: accepts changed LUNs. `lun_survey`, `surveyed_disks`: what they hold, and what becomes of it.
 //! - `lifecycle`: maintenance, rename, detach, attach, delete and forget.
 //! - `sanlock`: turning SANLock on and off.
 //! - `survey`: what an attach would do with the disks that oVirt created.
@@ -11,7 +11,7 @@
 //! - `records`: scans the owner records of a block domain, for a check, an audit or a reconcile.
 //! - `probe`: tests the features of a domain's storage.
 
-mod acceptance;
+pub(crate) mod acceptance;
 mod api;
 mod block;
 pub(crate) mod check;
@@ -24,6 +24,7 @@ mod probe;
 pub(crate) mod records;
 pub(crate) mod sanlock;
 mod survey;
+mod surveyed_disks;
 
 pub(crate) use acceptance::accept_luns;
 pub(crate) use api::*;

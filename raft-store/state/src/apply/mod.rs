@@ -189,9 +189,9 @@ impl State {
                 block::acceptance::require_current(self, *domain, Some(*acceptance))
                     .and_then(|()| self.reconcile(context, step))
             }
-            Command::ReportOutdated { domain, acceptance, evidence } => {
+            Command::ReportOutdated { domain, acceptance, evidence, suspicion } => {
                 block::acceptance::require_current(self, *domain, *acceptance)
-                    .and_then(|()| block::acceptance::mark_outdated(self, *domain, evidence))
+                    .and_then(|()| block::acceptance::mark_outdated(self, *domain, evidence, *suspicion))
             }
             Command::RecordMeasurements { measurements } => record_measurements(self, context, measurements),
             Command::RecordChecks { placement, unix_ms, files } => {

@@ -68,7 +68,7 @@ impl State {
             let order = DiscardExtents { domain: self.root(*domain)?, placement, attempt: attempt.token };
             return Some(Order::DiscardExtents(order));
         }
-        if let DomainChange::Repair { domain } = change {
+        if let DomainChange::Repair { domain, .. } = change {
             let row = self.domains.get(domain)?;
             return Some(Order::RepairDomain(RepairDomain {
                 domain: self.root(*domain)?,

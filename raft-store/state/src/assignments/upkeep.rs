@@ -2,6 +2,8 @@
 
 use super::volumes::placed_chain;
 use super::volumes::uuids;
+use crate::shared_storage::block;
+use crate::shared_storage::luns::is_catalog_trusted;
 use crate::state::State;
 use crate::tables::catalog::Volume;
 use crate::tables::work::Attempt;
@@ -13,6 +15,7 @@ use sdm_proto::order::DeletePlacement;
 use sdm_proto::order::FormatDomain;
 use sdm_proto::order::Order;
 use sdm_proto::order::ProjectPlacement;
+use sdm_proto::order::RecordRepair;
 use sdm_proto::order::RenameDomain;
 use sdm_proto::token::Token;
 
@@ -40,6 +43,11 @@ impl State {
             disk_description: disk.description.clone(),
             volumes: placed_chain(volumes.iter(), disk.template, &shared),
             attempt: attempt.token.to_string(),
+            records: RecordRepair {
+                trusts_catalog: is_catalog_trusted(self, placement.domain),
+                is_growing: block::layout(self, placement.domain)
+                    .map(|_| block::grants_on(self, id).any(|grant| grant.growth().is_some())),
+            },
         };
         Some((placement.txn, Order::ProjectPlacement(order)))
     }

@@ -90,7 +90,8 @@ fn linked_placements_are_locked(state: &State, violations: &mut Vec<String>) {
     for txn in state.open_txns_from(0) {
         let lock = txn.lock.and_then(|id| state.locks.get(&id));
         for placement in txn.marker.iter().flat_map(|marker| marker.links.values()) {
-            let disk = state.placements.get(placement).map(|row| Resource::Disk(row.disk));
+            let row = state.placements.get(placement).or_else(|| Some(&state.trash_at(*placement)?.placement));
+            let disk = row.map(|row| Resource::Disk(row.disk));
             if !lock.zip(disk).is_some_and(|(lock, disk)| lock.resources.contains_key(&disk)) {
                 violations.push(format!("transaction {} links from placement {placement} without a lock", txn.id));
             }

@@ -30,6 +30,7 @@ use super::domain::block_space::data_bytes;
 use super::plan;
 use super::replicas::anchors::base_layers;
 use super::replicas::shared_anchors::placement_of;
+use crate::shared_storage::confirmation::refuse_unconfirmed;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
@@ -134,6 +135,7 @@ pub(super) fn plan_import(state: &State, disk: DiskId, increment: &Increment) ->
     let name = &disk.name;
     let Increment { base_id, base_name, snapshot_name, .. } = increment;
     state.refuse_illegal(disk)?;
+    refuse_unconfirmed(state, disk, state.chain(disk.id))?;
     state.check_size(increment.virtual_size)?;
     let holds_base = |row: &Volume| {
         row.snapshot_id() == Some(*base_id) || row.snapshot.as_ref().is_some_and(|own| own.origin == Some(*base_id))

@@ -141,12 +141,15 @@ impl State {
             .is_some_and(|txn| matches!(txn.spec, Spec::Domain(DomainChange::Reduce { .. } | DomainChange::Accept(_))));
         let needs_0_4 = changes_luns || relocates || skips_leaf || commits_down || block::is_long_disposal(self, owner);
         let writes_seed = self.owning_txn(owner).is_some_and(|txn| seed_of(self, txn).is_some());
+        let renames = self.owning_txn(owner).is_some_and(
+            |txn| matches!(&txn.spec, Spec::Domain(DomainChange::Accept(accept)) if accept.found.renaming.is_some()),
+        );
         let supports = |id: &WorkerId, level| self.workers.get(id).is_some_and(|worker| worker.supports(level));
         let is_too_old = |id: &WorkerId| {
             (ignores_limits(self, *id) && (is_throttled() || initializes()))
                 || (needs_new && !supports(id, LEVEL_9))
                 || (needs_0_4 && !supports(id, LEVEL_10))
-                || (writes_seed && !supports(id, LEVEL_11))
+                || ((writes_seed || renames) && !supports(id, LEVEL_11))
         };
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let prefers_new = self.prefers_stable_names(owner);

@@ -10,6 +10,7 @@ use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Grant;
 use crate::tables::shared_storage::extents::Reserve;
+use crate::tables::shared_storage::extents::Suspicion;
 use crate::tables::shared_storage::reservations::KeyState;
 use crate::tables::work::Owner;
 use sdm_proto::block::Allocation;
@@ -70,6 +71,12 @@ pub fn is_accepting(state: &State, domain: DomainId) -> bool {
     acceptance(state, domain).is_some_and(|acceptance| acceptance.stage != AcceptanceStage::Done)
 }
 
+/// See [`Acceptance::follows_restore`].
+#[must_use]
+pub fn follows_restore(state: &State, domain: DomainId) -> bool {
+    acceptance(state, domain).is_some_and(|acceptance| acceptance.follows_restore)
+}
+
 /// Whether a placement with this token may have come with accepted LUNs.
 #[must_use]
 pub fn predates_acceptance(state: &State, domain: DomainId, token: Token) -> bool {
@@ -77,14 +84,26 @@ pub fn predates_acceptance(state: &State, domain: DomainId, token: Token) -> boo
 }
 
 /// # Errors
-/// `LUN_RESTORED` if the LUNs are known to be older than the state.
+/// `LUN_RESTORED` if the LUNs are older than the state, or may be.
 pub fn refuse_outdated(state: &State, domain: DomainId) -> Result<(), Refusal> {
     let Some(Domain { name, block: Some(block), .. }) = state.domains.get(&domain) else { return Ok(()) };
     let Some(evidence) = &block.outdated else { return Ok(()) };
-    let message = format!(
-        "the LUNs of domain {name} are older than the catalog, so nothing is allocated or collected there: {evidence}"
-    );
-    let hint = format!("stop the domain's VMs, and see what the LUNs hold: sdm domain accept {name} --dry-run");
+    let accept = format!("stop the domain's VMs, and see what the LUNs hold: sdm domain accept {name} --dry-run");
+    let repair = format!("rewrite the records from the catalog: sdm domain repair {name}");
+    let (finding, hint) = match block.suspicion {
+        Suspicion::Restored => ("are older than the catalog", accept),
+        Suspicion::RestoredOrOverwritten => (
+            "were restored or overwritten, and sdm cannot tell which",
+            format!(
+                "if the array has restored them, {accept}; if another program has overwritten them, {repair} --trust-catalog"
+            ),
+        ),
+        Suspicion::Overwritten => {
+            ("have lost a label and records", format!("find out what else writes to the LUNs, and then {repair}"))
+        }
+    };
+    let message =
+        format!("the LUNs of domain {name} {finding}, so nothing is allocated or collected there: {evidence}");
     Err(Refusal::new(Class::Precondition, Reason::LunRestored, message).hint(hint))
 }
 

@@ -5,7 +5,10 @@ use super::luns;
 use crate::index::volume_users::VolumeUser;
 use crate::state::State;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::Volume;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
@@ -35,23 +38,40 @@ pub(crate) fn user_of_other_copy(state: &State, placement: PlacementId, volume: 
     })
 }
 
-/// The volume that becomes illegal if the placement's copy of `volume` is lost. The users of another copy must stay
-/// legal, so it is then the disk's leaf. A template has no volume of its own, and [`is_lost_template`] bars it instead.
-pub(crate) fn barred_volume(state: &State, placement: PlacementId, volume: VolumeId) -> Option<VolumeId> {
+/// Whether a checksum of the placement's copy of the volume holds for all of its copies.
+pub(crate) fn are_copies_equal(state: &State, placement: PlacementId, volume: &Volume) -> bool {
+    state.meta.feature_level < LEVEL_11
+        || volume.has_equal_copies
+        || user_of_other_copy(state, placement, volume.id).is_none()
+}
+
+/// What becomes illegal if one copy of a volume is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Barred {
+    Volume(VolumeId),
+    /// A template has no volume of its own.
+    Template(DiskId),
+}
+
+/// The users of another copy must stay legal, so the loss of one of several copies bars the disk's leaf.
+pub(crate) fn barred(state: &State, placement: PlacementId, volume: VolumeId) -> Option<Barred> {
     if user_of_other_copy(state, placement, volume).is_none() {
-        return Some(volume);
+        return Some(Barred::Volume(volume));
     }
     let disk = match state.placements.get(&placement) {
         Some(row) => state.disks.get(&row.disk)?,
         None => &state.trash_at(placement)?.disk,
     };
-    if is_lost_template(state, disk) { None } else { disk.volumes.last().copied() }
+    if disk.template && state.meta.feature_level >= LEVEL_11 {
+        return Some(Barred::Template(disk.id));
+    }
+    if is_lost_template(state, disk) { None } else { disk.volumes.last().copied().map(Barred::Volume) }
 }
 
-/// Whether the disk is a template that had data on a lost LUN, or that its domain's accepted LUNs lack.
+/// Whether the disk is a template whose copy is damaged, had data on a lost LUN, or is not on the accepted LUNs.
 pub(crate) fn is_lost_template(state: &State, disk: &Disk) -> bool {
-    if !disk.template {
-        return false;
+    if !disk.template || disk.has_lost_copy {
+        return disk.has_lost_copy;
     }
     let Some(domain) = state.domain_of_placement(disk.placement) else { return false };
     let Some(layout) = block::layout(state, domain) else { return false };
@@ -65,7 +85,11 @@ pub(crate) fn refuse_lost_template(state: &State, disk: &Disk) -> Result<(), Ref
     if !is_lost_template(state, disk) || is_unmapped() {
         return Ok(());
     }
-    let message = format!("template {} is illegal: the LUNs of its domain no longer have its data", disk.name);
-    Err(Refusal::new(Class::Precondition, Reason::DiskIllegal, message)
-        .hint(format!("delete it; its clones that have another copy keep working: sdm template delete {}", disk.name)))
+    let name = &disk.name;
+    let message = format!("template {name} is illegal: its copy of its volumes is missing or damaged");
+    let mut hint = format!("delete it; its clones that have another copy keep working: sdm template delete {name}");
+    if let Some(volume) = disk.volumes.last().filter(|_| disk.has_lost_copy) {
+        hint += &format!("; or, after its data is back: sdm volume set-legal {volume} --reason TEXT");
+    }
+    Err(Refusal::new(Class::Precondition, Reason::DiskIllegal, message).hint(hint))
 }

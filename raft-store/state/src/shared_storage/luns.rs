@@ -2,15 +2,22 @@
 
 use super::block;
 use crate::state::State;
+use crate::state::tasks::open_tasks;
 use crate::tables::catalog::Disk;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::shared_storage::extents::Fence;
 use crate::tables::shared_storage::extents::Grant;
+use crate::tables::shared_storage::extents::Suspicion;
+use crate::tables::tasks::Goal;
+use crate::tables::tasks::Repair;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::ExtentSet;
 use sdm_proto::block::Lun;
+use sdm_proto::block::LunFault;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
@@ -35,6 +42,19 @@ const LACKING_RECORDS_MIN: u32 = 2;
 #[must_use]
 pub fn with_wwid<'s>(state: &'s State, domain: DomainId, wwid: &str) -> Option<&'s Lun> {
     block::layout(state, domain)?.luns.iter().find(|lun| lun.wwid == wwid)
+}
+
+/// The live workers whose hosts have the LUN at another path than the recorded one.
+pub fn workers_with_other_path<'s>(
+    state: &'s State,
+    domain: DomainId,
+    wwid: &str,
+) -> impl Iterator<Item = &'s Worker> + use<'s> {
+    let position = block::layout(state, domain).and_then(|layout| layout.luns.iter().position(|lun| lun.wwid == wwid));
+    let is_moved =
+        move |fault: &LunFault| fault.kind == LunFaultKind::PathChanged && Some(fault.lun.into()) == position;
+    let workers = state.workers.values().filter(|row| row.is_live());
+    workers.filter(move |row| row.domains.get(&domain).is_some_and(|probe| probe.lun_faults.iter().any(is_moved)))
 }
 
 #[must_use]
@@ -83,7 +103,7 @@ pub fn missing_refusal(state: &State, domain: DomainId, wwid: &str, consequence:
     let path = with_wwid(state, domain, wwid).map_or(wwid, |lun| &lun.path);
     let message = format!("the LUN {path} of domain {name} is missing, {consequence}");
     let hint = format!(
-        "present the LUN at that path again, or name the paths of all LUNs to `sdm domain accept`; if it is permanently \
+        "present the LUN again, in the same directory, or name the paths of all LUNs to `sdm domain accept`; if it is permanently \
          lost: sdm domain reduce {name} --device {}",
         shell_word(path)
     );
@@ -114,6 +134,21 @@ pub(crate) fn refuse_guest(state: &State, disk: &Disk) -> Result<(), Refusal> {
 /// `LUN_RESTORED` or `LUN_MISSING`.
 pub fn require_all(state: &State, domain: DomainId) -> Result<(), Refusal> {
     block::refuse_outdated(state, domain)?;
+    refuse_missing(state, domain)
+}
+
+/// Refuses a repair that trusts the catalog, if a LUN is missing or is known to be restored.
+///
+/// # Errors
+/// `LUN_RESTORED` or `LUN_MISSING`.
+pub fn require_trust_possible(state: &State, domain: DomainId) -> Result<(), Refusal> {
+    if block::row(state, domain).is_some_and(|block| block.suspicion == Suspicion::Restored) {
+        block::refuse_outdated(state, domain)?;
+    }
+    refuse_missing(state, domain)
+}
+
+fn refuse_missing(state: &State, domain: DomainId) -> Result<(), Refusal> {
     let Some(lun) = block::row(state, domain).and_then(|block| block.missing.first()) else { return Ok(()) };
     Err(missing_refusal(state, domain, &lun.wwid, "and this operation needs all LUNs"))
 }
@@ -140,6 +175,7 @@ pub fn is_checked(state: &State, domain: DomainId) -> bool {
         && state.workers_reaching(domain).next().is_some()
         && state.domains.get(&domain).is_some_and(|row| !row.state.is_hidden())
         && !state.is_domain_locked(domain)
+        && !is_catalog_trusted(state, domain)
         && require_all(state, domain).is_ok()
 }
 
@@ -177,9 +213,22 @@ fn was_sealed(before: &State, after: &State, placement: PlacementId) -> bool {
     block::grants_on(before, placement).any(|grant| grant.growth().is_some() && !after.grants.contains(&grant.id))
 }
 
-/// Says why the LUNs are older than the state, if they are. The sample was chosen from `before`, and read before `after`.
+/// Why the LUNs are taken to be older than the state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Evidence {
+    pub words: String,
+    pub suspicion: Suspicion,
+}
+
+/// The sample was chosen from `before`, and read before `after`.
 #[must_use]
-pub fn evidence_of_restore(before: &State, after: &State, found: &RecordSample) -> Option<String> {
+pub fn evidence_of_restore(before: &State, after: &State, found: &RecordSample) -> Option<Evidence> {
+    // A later attempt may have taken the slot since.
+    let now = (before.meta.epoch, before.meta.applied_index);
+    if found.marks.iter().any(|token| (token.epoch, token.index) <= now) {
+        let words = "they have a disk, or a state of a disk, that was deleted".to_owned();
+        return Some(Evidence { words, suspicion: Suspicion::Restored });
+    }
     let mut lacking = 0_u32;
     for (placement, count) in &found.lacking {
         let placement = PlacementId::from_uuid(*placement);
@@ -189,11 +238,23 @@ pub fn evidence_of_restore(before: &State, after: &State, found: &RecordSample) 
         }
         lacking = lacking.saturating_add(*count);
         if lacking >= LACKING_RECORDS_MIN {
-            return Some(format!("they lack the records of disk {}", disk.name));
+            let words = format!("they lack the records of disk {}", disk.name);
+            let suspicion = match found.has_lost_label {
+                _ if after.meta.feature_level < LEVEL_11 => Suspicion::Restored,
+                true => Suspicion::Overwritten,
+                false => Suspicion::RestoredOrOverwritten,
+            };
+            return Some(Evidence { words, suspicion });
         }
     }
-    // A later attempt may have taken the slot since.
-    let now = (before.meta.epoch, before.meta.applied_index);
-    let has_deleted_mark = found.marks.iter().any(|token| (token.epoch, token.index) <= now);
-    has_deleted_mark.then(|| "they have a disk, or a state of a disk, that was deleted".to_owned())
+    None
+}
+
+/// Whether a task rewrites the domain's records, because the operator has decided that the catalog is right.
+#[must_use]
+pub fn is_catalog_trusted(state: &State, domain: DomainId) -> bool {
+    open_tasks(state).any(|txn| {
+        txn.spec.goal() == Some(&Goal::Repair(Repair::Domain(domain)))
+            && txn.task().is_some_and(|task| task.done.steps > 0)
+    })
 }

@@ -6,11 +6,14 @@
 //! - `lockspaces`, `forecasts`: sanlock's lockspaces, and when it fences a lost worker.
 //! - `reservations`: the keys of SCSI reservations.
 //! - `copies`: the copies of a shared volume during a drain.
+//! - `confirmation`, `renaming`: the volumes on accepted LUNs that must be verified, or that need new ids.
 
 pub mod block;
+pub mod confirmation;
 pub(crate) mod copies;
 pub mod forecasts;
 pub mod lockspaces;
 pub mod luns;
 pub mod records;
+pub mod renaming;
 pub mod reservations;

@@ -57,7 +57,7 @@ impl State {
     /// Whether all volumes of the disk may be used.
     #[must_use]
     pub fn is_legal(&self, disk: &Disk) -> bool {
-        disk.volumes.iter().all(|id| self.volumes.get(id).is_some_and(|volume| volume.legal))
+        !disk.has_lost_copy && disk.volumes.iter().all(|id| self.volumes.get(id).is_some_and(|volume| volume.legal))
     }
 
     /// Describes who marked the volume illegal, when and why, if known.

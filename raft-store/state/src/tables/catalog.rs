@@ -1,6 +1,7 @@
 //! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
 use crate::tables::gc::audits::LastAudit;
+use crate::tables::replicas::CheckResult;
 use crate::tables::replicas::FileCheck;
 use crate::tables::runs::ForeignChain;
 use crate::tables::shared_storage::extents::BlockDomain;
@@ -204,6 +205,9 @@ pub struct Disk {
     /// Set from level 9 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub foreign_chain: Option<Box<ForeignChain>>,
+    /// Set for a template whose copy of its volumes is missing or damaged, while clones use another copy. From level 11 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_copy: bool,
 }
 
 /// What the `.meta` files of an adopted disk must keep.
@@ -235,6 +239,7 @@ impl Disk {
             template: false,
             unmeasured_since: None,
             foreign_chain: None,
+            has_lost_copy: false,
             ovirt: None,
             labels: Default::default(),
         }
@@ -377,6 +382,12 @@ impl Volume {
     #[must_use]
     pub fn without_checksums(self) -> Self {
         Self { blake3: None, digest: None, check: None, unwritten: false, has_equal_copies: false, ..self }
+    }
+
+    /// The row of a frozen volume on LUNs that may have changed. Its checksums and its known damage await a reading.
+    pub(crate) fn without_assurances(self) -> Self {
+        let check = self.check.clone().filter(|check| check.result != CheckResult::Sound);
+        Self { check, unwritten: false, has_equal_copies: false, ..self }
     }
 
     /// Drops what holds only in the cluster that stores the row. Anything may write a detached domain.

@@ -1,5 +1,5 @@
-//! Placements whose `.meta` files are out of date. A row exists until a worker confirms the rewrite. No operation waits
-//! for these files or depends on their contents.
+//! Placements whose `.meta` files are out of date. A row exists until a worker confirms the rewrite. Only a repair waits
+//! for these files, and no operation depends on their contents.
 
 use crate::tables::work::Work;
 use sdm_proto::ids::PlacementId;

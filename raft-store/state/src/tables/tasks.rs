@@ -4,6 +4,7 @@ use crate::tables::catalog::Format;
 use crate::tables::sessions::Under;
 use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::AcceptDomain;
+use crate::tables::txn::domain_spec::DomainChange;
 use sdm_proto::block::LunExtents;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -64,6 +65,27 @@ pub enum Goal {
     },
     Drain(Drain),
     Accept(Box<AcceptDomain>),
+    Repair(Repair),
+}
+
+/// What a worker rewrites from the catalog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Repair {
+    /// The disk's metadata.
+    Disk(DiskId),
+    /// The labels of a block domain, and the records of all of its disks.
+    Domain(DomainId),
+}
+
+impl Repair {
+    /// The transaction that requests the rewrites.
+    #[must_use]
+    pub fn step(self) -> Spec {
+        match self {
+            Self::Disk(disk) => Spec::RepairProjection { disk },
+            Self::Domain(domain) => Spec::Domain(DomainChange::Repair { domain, trusts_catalog: true }),
+        }
+    }
 }
 
 impl Goal {
@@ -81,6 +103,8 @@ impl Goal {
             Self::RevertVm { .. } => "vm-revert",
             Self::Drain(_) => "domain-drain",
             Self::Accept(_) => "domain-accept",
+            Self::Repair(Repair::Disk(_)) => "projection-repair",
+            Self::Repair(Repair::Domain(_)) => "domain-repair",
         }
     }
 
@@ -231,6 +255,11 @@ pub struct Drain {
     pub lun: Option<LunExtents>,
     /// Ends a drain whose disks keep returning.
     pub steps_max: u64,
+    /// Whether sparse raw disks become qcow2 before they move.
+    pub makes_thin: bool,
+    /// The retention that an empty target gets, so that the moved disks keep their trash.
+    pub retention_ms: Option<u64>,
+    pub notes: Vec<Text>,
 }
 
 /// How far a task has come.
@@ -293,6 +322,8 @@ pub enum Awaited {
     Worker,
     /// The deletion of the domain's garbage, and the extents that hosts return.
     Garbage(DomainId),
+    /// The rewrites that a repair has requested.
+    Metadata,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -3,9 +3,11 @@
 use super::Need;
 use crate::plan::tasks::filled_domain;
 use crate::plan::tasks::space::amount_of;
+use crate::shared_storage::block;
 use crate::shared_storage::luns;
 use crate::state::State;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::Format;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::tasks::Drain;
 use crate::tables::tasks::FAILURES_MAX;
@@ -15,6 +17,7 @@ use crate::tables::tasks::Leftover;
 use crate::tables::tasks::Task;
 use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::txn::gc_spec::GarbageOrder;
 use crate::tables::work::Owner;
 use sdm_proto::block::LunExtents;
 use sdm_proto::human::plural;
@@ -35,9 +38,56 @@ const DELETION_ATTEMPTS_MAX: u32 = 3;
 
 /// `to` is the domain itself if `lun` is set.
 #[must_use]
-pub fn drain_goal(state: &State, domain: DomainId, to: DomainId, lun: Option<LunExtents>) -> Goal {
-    let steps_max = state.disks_in(domain) * u64::from(TRIES_MAX) + SPARE_STEPS;
-    Goal::Drain(Drain { domain, to, lun, steps_max })
+pub fn drain_goal(state: &State, domain: DomainId, to: DomainId, lun: Option<LunExtents>, makes_thin: bool) -> Goal {
+    let steps_max = state.disks_in(domain) * (u64::from(TRIES_MAX) + u64::from(makes_thin)) + SPARE_STEPS;
+    let mut drain = Drain { domain, to, lun, steps_max, makes_thin, retention_ms: None, notes: Vec::new() };
+    let Some(target) = state.domains.get(&to) else { return Goal::Drain(drain) };
+    let name = &target.name;
+    let retention_ms = state.retention_ms(domain);
+    if retention_ms > state.retention_ms(to) {
+        let seconds = retention_ms / 1000;
+        let is_new = target.retention_ms.is_none() && state.disks_in(to) == 0;
+        drain.retention_ms = is_new.then_some(retention_ms);
+        drain.notes.push(if is_new {
+            format!("domain {name} gets the retention of the drained domain, {seconds} s").into()
+        } else {
+            format!("domain {name} keeps deleted disks for a shorter time; to change that: sdm domain set {name} --retention {seconds}s").into()
+        });
+    }
+    if target.block.is_some() && block::layout(state, domain).is_none() {
+        let sparse = disks(state, &drain).into_iter().filter(|disk| is_sparse_raw(state, disk));
+        let count = sparse.filter(|disk| thinning(state, &drain, disk).is_none()).count() as u64;
+        if count > 0 {
+            let disks = plural(count, "sparse raw disk");
+            let remedy = "--thin converts a disk that is detached and has no snapshots or clones";
+            drain.notes.push(format!("{disks} will take the full size in domain {name}; {remedy}").into());
+        }
+    }
+    Goal::Drain(drain)
+}
+
+fn is_sparse_raw(state: &State, disk: &Disk) -> bool {
+    let base = state.chain(disk.id).next();
+    base.is_some_and(|row| row.format == Format::Raw && !row.preallocated && row.allocated_bytes < row.file_size)
+}
+
+/// Whether the drain would need less space if it made disks thin.
+pub(super) fn could_be_thinner(state: &State, drain: &Drain) -> bool {
+    let thin = Drain { makes_thin: true, ..drain.clone() };
+    let fills_luns = block::layout(state, drain.to).is_some() && block::layout(state, drain.domain).is_none();
+    !drain.makes_thin && fills_luns && disks(state, drain).iter().any(|disk| thinning(state, &thin, disk).is_some())
+}
+
+/// The conversion that comes before the disk's move, if any.
+pub(super) fn thinning(state: &State, drain: &Drain, disk: &Disk) -> Option<Spec> {
+    let spec = Spec::ConvertDisk { disk: disk.id, format: Format::Qcow2, preallocated: false };
+    (drain.makes_thin && is_sparse_raw(state, disk) && state.plan_admitted(&spec, None).is_ok()).then_some(spec)
+}
+
+pub(super) fn retention_change(state: &State, drain: &Drain) -> Option<Spec> {
+    let is_unset = state.domains.get(&drain.to).is_some_and(|target| target.retention_ms.is_none());
+    let order = GarbageOrder::SetRetention { domain: drain.to, retention_ms: Some(drain.retention_ms?) };
+    is_unset.then_some(Spec::Garbage(order))
 }
 
 /// The disks that have to move. Templates come first, so that their clones link the templates' files.
@@ -69,7 +119,11 @@ pub(super) fn need(state: &State, drain: &Drain, task: &Task) -> Result<Need, Re
     };
     let mut movable: Vec<&Disk> = all.iter().copied().filter(may_move).collect();
     movable.sort_by_key(|disk| tries(disk));
-    let mut steps: Vec<Spec> = movable.iter().map(|disk| Spec::RelocateDisk { disk: disk.id, to: drain.to }).collect();
+    let mut steps = Vec::from_iter(retention_change(state, drain).filter(|_| task.done.steps == 0));
+    for disk in movable {
+        steps.extend(thinning(state, drain, disk));
+        steps.push(Spec::RelocateDisk { disk: disk.id, to: drain.to });
+    }
     if task.done.steps >= drain.steps_max || task.failures.len() >= FAILURES_MAX {
         steps.clear();
     }

@@ -3,6 +3,7 @@
 //!
 //! - `builds`: the next step of a clone, an import or a restore, and the definitions of their VMs.
 //! - `drains`: the next step of a drain, and what it leaves.
+//! - `repairs`: the wait of a repair for its rewrites.
 //! - `next`: the next action of any task, with its waits.
 //! - `demand`: the space that several steps need together.
 //! - `preview`: the checks and the plan of a new task.
@@ -12,6 +13,7 @@ mod demand;
 mod drains;
 mod next;
 mod preview;
+mod repairs;
 
 pub use crate::state::tasks::open_step;
 pub use crate::state::tasks::open_tasks;
@@ -44,6 +46,7 @@ enum Need {
     },
     Collection(DomainId),
     Reading(DomainId),
+    Metadata,
     End(Vec<Leftover>),
 }
 

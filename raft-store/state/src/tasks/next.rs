@@ -4,6 +4,7 @@ use super::Need;
 use super::builds;
 use super::demand::Demand;
 use super::drains;
+use super::repairs;
 use crate::plan::tasks::filled_domain;
 use crate::plan::tasks::space::amount_of;
 use crate::plan::tasks::vms::remaining_steps;
@@ -52,6 +53,7 @@ pub fn next(state: &State, txn: &Txn) -> Option<Next> {
         Ok(Need::End(left)) => Action::End { left, report: Vec::new() },
         Ok(Need::Upload(remaining)) => start_wait(task, Awaited::Client, Some(remaining))?,
         Ok(Need::Collection(domain)) => start_wait(task, Awaited::Garbage(domain), None)?,
+        Ok(Need::Metadata) => start_wait(task, Awaited::Metadata, None)?,
         Ok(Need::Release { domain, otherwise }) if has_waited(task, Awaited::Garbage(domain)) => {
             Action::End { left: otherwise, report: Vec::new() }
         }
@@ -70,6 +72,7 @@ fn need(state: &State, goal: &Goal, task: &Task) -> Result<Need, Refusal> {
     match goal {
         Goal::Build(build) => builds::need(state, build, task),
         Goal::Drain(drain) => drains::need(state, drain, task),
+        Goal::Repair(repair) => repairs::need(state, *repair, task, has_waited(task, Awaited::Metadata)),
         Goal::Accept(accept) if task.done.steps > 0 => Ok(Need::Reading(accept.domain)),
         Goal::Accept(accept) => {
             let spec = Spec::Domain(DomainChange::Accept(accept.clone()));
@@ -151,7 +154,7 @@ pub fn collectable(state: &State, txn: &Txn) -> Vec<Token> {
     let domain = match (awaited, txn.spec.goal()) {
         (Some(Awaited::Garbage(domain)), _) => domain,
         (_, Some(Goal::Drain(drain))) => drain.domain,
-        (Some(Awaited::Client | Awaited::Worker) | None, _) => return Vec::new(),
+        (Some(Awaited::Client | Awaited::Worker | Awaited::Metadata) | None, _) => return Vec::new(),
     };
     if state.check_reachable(domain).is_err() || block::is_busy_deleting(state, domain) {
         return Vec::new();

@@ -16,6 +16,8 @@ use crate::runs::parsing;
 use crate::shared_storage::luns;
 use crate::state::State;
 use crate::state::tasks::open_tasks;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::Volume;
 use crate::tables::tasks::Build;
 use crate::tables::tasks::DiskSource;
 use crate::tables::tasks::Drain;
@@ -73,6 +75,10 @@ pub fn preview(state: &State, goal: &Goal, under: Option<Under>, limit: Option<R
     match goal {
         Goal::Build(build) => previewer.add_build(state, build)?,
         Goal::Drain(drain) => previewer.add_drain(state, drain)?,
+        Goal::Repair(repair) => {
+            previewer.add(state, &repair.step(), 1)?;
+            previewer.add_summary("wait until a worker has rewritten the metadata".to_owned());
+        }
         Goal::Accept(accept) => {
             previewer.add(state, &Spec::Domain(DomainChange::Accept(accept.clone())), 1)?;
             previewer.add_summary("read the disks on the LUNs".to_owned());
@@ -158,6 +164,18 @@ impl Previewer {
         self.demand.check(state)
     }
 
+    /// Gives the disk in `state` the size that it has after its conversion. The move frees the space of that copy again.
+    fn add_thinning(&mut self, state: &mut State, disk: DiskId, conversion: &Spec) -> Result<(), Refusal> {
+        let step = state.dry_run(conversion, self.under)?;
+        let file_size = step.placements.iter().map(|placement| placement.reserved_bytes).sum();
+        self.add_summary(step.summary);
+        let base = state.chain(disk).next().cloned();
+        if let Some(row) = base {
+            state.put_volume(Volume { format: Format::Qcow2, file_size, ..row });
+        }
+        Ok(())
+    }
+
     fn add_drain(&mut self, state: &State, drain: &Drain) -> Result<(), Refusal> {
         let mut marked = state.clone();
         if let Some(lun) = &drain.lun
@@ -170,8 +188,17 @@ impl Previewer {
             }
             marked.put_domain(domain);
         }
+        if let Some(spec) = drains::retention_change(state, drain) {
+            self.add(state, &spec, 1)?;
+        }
         let mut left = Vec::new();
         for disk in drains::disks(state, drain) {
+            if let Some(spec) = drains::thinning(state, drain, disk)
+                && let Err(refusal) = self.add_thinning(&mut marked, disk.id, &spec)
+            {
+                left.push(drains::left_disk(disk, refusal));
+                continue;
+            }
             match self.add(&marked, &Spec::RelocateDisk { disk: disk.id, to: drain.to }, 1) {
                 Ok(()) => self.preview.moves.push(disk.id),
                 Err(refusal) if refusal.is_any(&FATAL_TO_DRAIN) => return Err(refusal),
@@ -276,6 +303,7 @@ fn cannot_fit(state: &State, drain: &Drain, refusal: Refusal) -> Refusal {
     } else {
         format!("free space in domain {name} (`sdm gc run`)")
     };
+    let hint = if drains::could_be_thinner(state, drain) { format!("add --thin; or {hint}") } else { hint };
     Refusal { message, ..refusal }
         .hint(format!("{hint}; or move some disks elsewhere first: sdm disk move DISK --to DOMAIN --keep-sharing"))
 }

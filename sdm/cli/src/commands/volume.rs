@@ -4,7 +4,6 @@ use super::common::submit::Change;
 use super::disk::DiskResult;
 use super::disk::Verb;
 use crate::commands::common::JobMutation;
-use crate::commands::domain::domain_of_disk;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -18,6 +17,7 @@ use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::volume_service_client::VolumeServiceClient;
 use serde::Serialize;
@@ -129,12 +129,9 @@ impl RepairProjection {
         let repair = async |link| VolumeServiceClient::new(link).repair_projection(request.clone()).await;
         let txn = self.change.submit(context, &header, &format!("repair {}", self.disk), repair).await?;
         let Some(txn) = txn else { return Ok(ExitCode::Done) };
-        // The transaction only orders the repair, which a worker does afterwards.
-        if let Ok(domain) = domain_of_disk(context, &request.disk).await
-            && domain.state == "unreachable"
-        {
-            let message = format!("no worker reaches domain {}, so nothing is rewritten until one does", domain.name);
-            context.printer.warn(&message, &format!("sdm domain show {}", domain.name));
+        if txn.task.is_none() {
+            let message = "below feature level 11 the repair is only requested, and a worker does it later";
+            context.printer.warn(message, &format!("sdm disk verify {}", shell_word(&request.disk)));
         }
         context.printer.print(&RepairResult(DiskResult::of(context, Verb::Change, txn).await))
     }

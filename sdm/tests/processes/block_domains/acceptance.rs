@@ -18,18 +18,18 @@ use std::fs::rename;
 use std::path::Path;
 use std::path::PathBuf;
 
-fn copy_of(lun: &Path) -> PathBuf {
+pub(super) fn copy_of(lun: &Path) -> PathBuf {
     let copy = lun.with_extension("copy");
     run("cp", &[text(lun), text(&copy)]);
     copy
 }
 
-fn restore(lun: &Path) {
+pub(super) fn restore(lun: &Path) {
     let copy = lun.with_extension("copy");
     run("dd", &[&format!("if={}", text(&copy)), &format!("of={}", text(lun)), "bs=1M", "conv=notrunc"]);
 }
 
-fn states(accepted: &Value) -> Vec<String> {
+pub(super) fn states(accepted: &Value) -> Vec<String> {
     let disks = accepted["disks"].as_array().expect("disks");
     disks.iter().map(|disk| format!("{} {}", text_of(disk, "name"), text_of(disk, "state"))).collect()
 }
@@ -89,9 +89,9 @@ fn copies_replace_the_originals_and_those_are_never_written_again() {
 }
 
 #[test]
-fn a_lun_gets_another_path() {
+fn a_lun_gets_a_path_in_another_directory() {
     let mut fixture = with_clone();
-    let renamed = fixture.cluster.path("renamed");
+    let renamed = fixture.hidden_path("renamed");
     rename(&fixture.lun, &renamed).unwrap();
     fixture.lun = renamed;
     await_unreachable(&fixture);
@@ -137,9 +137,9 @@ fn restored_lun_is_noticed_and_its_older_disks_come_back() {
     );
     assert_eq!(fixture.done("disk show moved")["domain"], "other");
     assert_eq!(fixture.done("disk show created")["volumes"][0]["legal"], false);
-    let held = list(&fixture.sdm, "gc");
-    assert_eq!(held.len(), 1, "{held:?}");
-    fixture.done(&format!("gc unhold {} --yes", text_of(&held[0], "id")));
+    fixture.done("domain repair san --trust-catalog");
+    assert_eq!(fixture.done("disk show created")["volumes"][0]["legal"], false);
+    fixture.release_garbage();
     fixture.done("disk delete created");
     fixture.import("new", 4);
     fixture.check();
@@ -209,6 +209,7 @@ fn new_cluster_takes_a_domain_over_and_the_old_one_stops_writing() {
     let accept = format!("domain accept san --device {}", text(&fixture.lun));
     assert_eq!(fixture.refused(&format!("{accept} --clone")).reason(), "OTHER_CLUSTERS_DOMAIN");
     let refused = fixture.refused(&accept);
+    assert!(refused.blockers().concat().contains("web"), "{refused:?}");
     let (_, option) = refused.hint().split_once("add: ").expect("the option");
     assert_eq!(states(&fixture.done(&format!("{accept} {option}"))), ["a-clone new", "web new"]);
     await_unreachable(&old);
@@ -281,6 +282,7 @@ fn copy_of_the_first_lun_is_accepted_without_the_other_original_but_not_with_it(
     }
     fixture.done("domain set san --retention 0");
     fixture.done("disk delete split");
+    fixture.release_garbage();
     fixture.check();
     fixture.done("domain check san --hash");
 }
@@ -302,4 +304,17 @@ fn disk_with_two_placements_is_reported_until_it_is_decided() {
     let adopted = fixture.done(&format!("backup reconcile --adopt {}", text_of(&candidates[1], "placement_id")));
     fixture.assert_holds(text_of(&adopted["disks"][0], "name"), "web");
     assert!(!fixture.done("status").to_string().contains("NOT_RECONCILED"));
+}
+
+#[test]
+fn empty_lun_that_another_cluster_has_taken_over_is_not_added() {
+    let old = Fixture::start(4);
+    let [first, second] = [&old.lun, &old.add_lun(4)].map(|lun| copy_of(lun));
+    let cluster = Cluster::start(&Topology::standard());
+    let new = Fixture { sdm: cluster.sdm(), lun: first.clone(), cluster };
+    let accept = format!("domain accept san --device {} --device {}", text(&first), text(&second));
+    let refused = new.refused(&accept);
+    new.done(&format!("{accept} {}", refused.hint().split_once("add: ").expect("the option").1));
+    old.refused(&format!("domain extend san --device {}", text(&second))).says(5, "LUN_NOT_EMPTY", &["another one"]);
+    new.import("web", 8);
 }

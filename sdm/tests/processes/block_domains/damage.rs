@@ -40,7 +40,7 @@ fn assert_recovers(fixture: &Fixture) {
 fn cloned_lun_is_never_written() {
     let fixture = Fixture::start(8);
     fixture.import("web", 4);
-    let [clone, original] = ["clone", "original"].map(|name| fixture.cluster.path(name));
+    let [clone, original] = ["clone", "original"].map(|name| fixture.hidden_path(name));
     run("cp", &[text(&fixture.lun), text(&clone)]);
     let change_time = clone.metadata().unwrap().modified().unwrap();
     std::fs::hard_link(&fixture.lun, &original).unwrap();

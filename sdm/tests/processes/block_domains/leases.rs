@@ -58,6 +58,17 @@ fn sanlock_is_on_by_default_and_a_held_lease_stops_a_second_writer() {
     fixture.done(&format!("txn watch {resize}"));
     fixture.check();
 
+    // sanlock opens the LUN by its path for each lease.
+    let renamed = fixture.cluster.path("renamed");
+    std::fs::rename(&fixture.lun, &renamed).unwrap();
+    super::paths::await_other_path(&fixture, 0, "host-1");
+    fixture.done("disk resize web 9MiB");
+    std::fs::rename(&renamed, &fixture.lun).unwrap();
+    until("the LUN is at its path again", || match fixture.done("domain show san")["block"]["luns"][0].clone() {
+        lun if lun["other_path_workers"][0].is_null() => Ok(()),
+        lun => Err(lun.to_string()),
+    });
+
     fixture.done("disk delete web");
     fixture.delete_domain();
     // A daemon lists a lockspace for up to a second after it has released its host id.

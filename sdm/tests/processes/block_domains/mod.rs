@@ -6,19 +6,28 @@
 //! - `damage`: cloned and shrunken LUNs, and damaged records.
 //! - `removal`: missing and removed LUNs.
 //! - `acceptance`: LUNs that were copied, restored or renamed, or whose cluster is lost.
+//! - `evidence`, `volume_ids`: the checksums that an acceptance keeps; one content for each volume id.
+//! - `overwritten`: LUNs that have lost records, and repairs.
+//! - `paths`: LUNs whose paths change.
+//! - `filling`: a drain from a file domain.
 //! - `recovery`: a restore from an old backup, and recovery without a cluster.
 //! - `handover`: a detach and an attach without LVM.
 //! - `leases`: SANLock on a LUN.
 
 mod acceptance;
 mod damage;
+mod evidence;
+mod filling;
 mod handover;
 mod leases;
 mod life_cycle;
+mod overwritten;
+mod paths;
 mod recovery;
 mod removal;
 mod space;
 mod thin_array;
+mod volume_ids;
 
 use crate::images::differing_bytes;
 use crate::images::noise;
@@ -32,6 +41,7 @@ use sdm_test_cluster::Sdm;
 use sdm_test_cluster::Topology;
 use sdm_test_cluster::list;
 use sdm_test_cluster::split_arguments;
+use sdm_test_cluster::text_of;
 use sdm_test_processes::text;
 use sdm_test_processes::until;
 use serde_json::Value;
@@ -88,6 +98,29 @@ impl Fixture {
         self.done(&self.export_line(disk));
         let [expected, exported] = [original, "exported"].map(|name| self.cluster.path(name));
         assert_eq!(differing_bytes(&expected, &exported), None, "{disk} differs from {original}");
+    }
+
+    /// A path in another directory, where no worker looks for a LUN.
+    fn hidden_path(&self, name: &str) -> PathBuf {
+        let directory = self.cluster.path("hidden");
+        std::fs::create_dir_all(&directory).unwrap();
+        directory.join(name)
+    }
+
+    /// Accepts the domain's LUNs as they are now.
+    #[track_caller]
+    fn accept(&self) -> Value {
+        self.done("domain maintenance san");
+        let accepted = self.done("domain accept san");
+        self.done("domain activate san");
+        accepted
+    }
+
+    #[track_caller]
+    fn release_garbage(&self) {
+        for row in list(&self.sdm, "gc").iter().filter(|row| row["state"] == "held") {
+            self.done(&format!("gc unhold {} --yes", text_of(row, "id")));
+        }
     }
 
     /// Adds a LUN with this many extents to the domain.

@@ -11,7 +11,7 @@ use std::fs::rename;
 use std::path::PathBuf;
 
 /// The disk `first` is on the first LUN, which has 4 free extents, and the disk `second` is on the second one.
-fn with_two_luns() -> (Fixture, PathBuf) {
+pub(super) fn with_two_luns() -> (Fixture, PathBuf) {
     let fixture = Fixture::start(6);
     fixture.import("first", 2);
     fixture.import("filler", 4);
@@ -25,7 +25,7 @@ fn with_two_luns() -> (Fixture, PathBuf) {
 #[test]
 fn missing_lun_stops_only_its_disks_until_it_returns() {
     let (fixture, second) = with_two_luns();
-    let away = fixture.cluster.path("away");
+    let away = fixture.hidden_path("away");
     rename(&second, &away).unwrap();
     let warning = await_warning(&fixture, "LUN_MISSING");
     assert!(text_of(&warning, "message").contains(text(&second)), "{warning}");
@@ -100,4 +100,15 @@ fn snapshot_beneath_a_lost_leaf_outlasts_an_acceptance_and_is_reverted_to() {
     }
     fixture.done("snapshot revert first intact");
     fixture.assert_holds("first", "first");
+}
+
+#[test]
+fn lost_lun_that_returns_is_not_taken_with_its_volumes() {
+    let (fixture, second) = with_two_luns();
+    let volume = text_of(&fixture.done("disk show second")["volumes"][0], "id").to_owned();
+    let away = fixture.hidden_path("away");
+    rename(&second, &away).unwrap();
+    fixture.done(&format!("domain reduce san --device {} --lost", text(&second)));
+    rename(&away, &second).unwrap();
+    fixture.refused(&format!("domain extend san --device {}", text(&second))).says(5, "LUN_NOT_EMPTY", &[&volume]);
 }

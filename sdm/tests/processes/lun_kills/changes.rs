@@ -154,6 +154,9 @@ impl ChangedDomain {
             Change::Restore => {
                 assert_eq!(done(cluster, "disk show late")["volumes"][0]["legal"], false);
                 done(cluster, "disk delete late");
+                for row in items(&done(cluster, "gc list")).iter().filter(|row| row["state"] == "held") {
+                    done(cluster, &format!("gc unhold {} --yes", text_of(row, "id")));
+                }
             }
             Change::Clone => {
                 cluster.await_reach("copy", &[WORKER]);

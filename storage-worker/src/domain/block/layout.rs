@@ -6,6 +6,7 @@ use sdm_proto::block::BlockOptions;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::ExtentSet;
 use sdm_proto::block::LunExtents;
+use sdm_proto::order::Renaming;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -62,6 +63,8 @@ pub(super) struct PendingIdentity {
     pub wwids: Vec<String>,
     /// See [`sdm_proto::order::AcceptedLuns::signature`].
     pub signature: Option<Uuid>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renaming: Option<Renaming>,
 }
 
 /// The position in the segments of a removed LUN. Release 0.3 takes such a header for damaged, and so never uses it.

@@ -21,6 +21,8 @@ use super::layout::MARK_BYTES;
 use super::layout::METADATA_BYTES;
 use super::layout::MIB;
 use super::layout::RECORD_BYTES;
+use super::lun_paths::open_first;
+use super::lun_paths::open_member;
 use super::missing_lun::MissingLun;
 use crate::domain::DomainError;
 use crate::driver::Lun;
@@ -60,7 +62,7 @@ impl Luns {
 
     /// Like `open`, but accepts any cluster of the pool.
     pub async fn open_in_pool<S: Storage>(storage: &S, root: &DomainRoot) -> Result<Self, DomainError> {
-        let first = open_lun(storage, root.path(), LunAccess::Write).await?;
+        let first = open_first(storage, root).await?;
         let mut unlabeled = Vec::new();
         let label = match Label::read_intact(&first)? {
             Some(label) => Some(label),
@@ -77,7 +79,7 @@ impl Luns {
             let opened = if expected.missing.contains(&known.wwid) && !expected.finds_missing {
                 None
             } else {
-                match open_verified(storage, root.domain, known).await {
+                match open_verified(storage, root, known).await {
                     Err(error) if expected.finds_missing && is_absence(&error) && !layout.is_essential(position) => {
                         None
                     }
@@ -101,6 +103,11 @@ impl Luns {
     /// The LUNs that are not missing, with their positions.
     pub(super) fn present(&self) -> impl Iterator<Item = (usize, &Arc<dyn Lun>)> {
         self.all.iter().enumerate().filter(|(position, _)| !self.missing.contains(position))
+    }
+
+    /// The LUNs that were found at other paths than the header records, with their positions.
+    pub(super) fn moved(&self) -> impl Iterator<Item = (usize, &Arc<dyn Lun>)> {
+        self.present().filter(|(position, lun)| lun.path() != self.layout().luns[*position].path)
     }
 
     /// Fails if a LUN has lost its label. Another program may take it for its own, so it must get no new data.
@@ -292,24 +299,16 @@ pub(super) async fn open_lun<S: Storage>(
     })
 }
 
-/// Opens a LUN that the header names.
-pub(super) async fn open_member<S: Storage>(storage: &S, path: &str) -> Result<Arc<dyn Lun>, DomainError> {
-    open_lun(storage, Path::new(path), LunAccess::Write).await.map_err(|error| match error {
-        DomainError::Lun(LunError::PathMissing { path }) => LunError::Missing { path }.into(),
-        error => error,
-    })
-}
-
 /// Opens a LUN after the first one. It may have lost its label.
 async fn open_verified<S: Storage>(
     storage: &S,
-    domain: Uuid,
+    root: &DomainRoot,
     known: &sdm_proto::block::Lun,
 ) -> Result<(Arc<dyn Lun>, Option<Label>), DomainError> {
-    let lun = open_member(storage, &known.path).await?;
+    let lun = open_member(storage, root, &known.path, &known.wwid).await?;
     let label = Label::read_intact(&lun)?;
     let is_member = match &label {
-        Some(label) => label.domain == domain && label.wwid == known.wwid && !label.is_deleted,
+        Some(label) => label.domain == root.domain && label.wwid == known.wwid && !label.is_deleted,
         None => lun.wwid() == known.wwid,
     };
     if !is_member {

@@ -11,7 +11,7 @@
 //!
 //! - `checksummed`: the checksummed form of everything that sdm stores on a LUN.
 //! - `area`, `label`, `layout`, `header`: a range of a LUN; what identifies a LUN; where the areas are; owner and name.
-//! - `luns`, `missing_lun`: opens and verifies the LUNs of a domain; stands in for a lost one.
+//! - `luns`, `lun_paths`, `missing_lun`: opens and verifies the LUNs of a domain; finds a moved one; stands in for a lost one.
 //! - `lifecycle`: creates, extends, reduces, repairs, renames, takes over and deletes a domain.
 //! - `lvm`: the volume group.
 //! - `disks`: placements and volumes in the extents, and their recovery without a cluster.
@@ -25,6 +25,7 @@ mod header;
 mod label;
 mod layout;
 mod lifecycle;
+mod lun_paths;
 mod luns;
 mod lvm;
 mod missing_lun;

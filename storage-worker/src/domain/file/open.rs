@@ -174,6 +174,7 @@ pub(crate) async fn report<D: DomainDriver>(driver: &D) -> Result<DomainReport, 
         ownership: driver.ownership().map(|ownership| ownership.files),
         lun_faults: Vec::new(),
         missing_luns: Vec::new(),
+        first_lun: None,
         mount: None,
     })
 }

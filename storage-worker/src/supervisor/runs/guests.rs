@@ -222,7 +222,7 @@ impl Guest<'_> {
             Some(running.ended().await)
         };
         let end = self.host.until(self.host.clock.now_ms() + PROBE_WAIT_MS, probe).await.flatten();
-        if let Some(OrderEnd::Outcome(Outcome::Done(Done::DomainProbed(report)))) = end { Some(report) } else { None }
+        if let Some(OrderEnd::Outcome(Outcome::Done(Done::DomainProbed(report)))) = end { Some(*report) } else { None }
     }
 }
 

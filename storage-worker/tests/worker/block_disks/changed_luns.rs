@@ -17,6 +17,7 @@ use sdm_proto::order::LunQuery;
 use sdm_proto::order::Order;
 use sdm_proto::order::QueryLuns;
 use sdm_proto::order::ReduceDomain;
+use sdm_proto::order::Renaming;
 use sdm_proto::order::ScanRecords;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::block::Luns;
@@ -29,7 +30,7 @@ use std::path::PathBuf;
 use uuid::Uuid;
 
 async fn removal(fixture: &Fixture) -> ReduceDomain {
-    let query = LunQuery::Extents { wwid: fixture.luns().await.layout().luns[1].wwid.clone() };
+    let query = LunQuery::Extents { wwid: fixture.luns().await.layout().luns[1].wwid.clone(), path: None };
     let answer = done(fixture.run(Order::QueryLuns(QueryLuns { domain: fixture.root.clone(), query })).await);
     let Done::LunsQueried(LunAnswer::Extents(lun)) = answer else { panic!("{answer:?}") };
     ReduceDomain { domain: fixture.root.clone(), path: LUNS[1].0.to_owned(), lun }
@@ -72,6 +73,7 @@ async fn cloning(fixture: &Fixture, number: u128) -> AcceptLuns {
         domain: DomainRoot { domain: id, cluster: id, ..fixture.root.clone() },
         description: "clone".to_owned(),
         found: AcceptedLuns {
+            renaming: None,
             luns,
             cluster: fixture.root.cluster,
             generation: 1,
@@ -110,6 +112,27 @@ async fn new_identity_survives_a_power_cut_at_every_call() {
         }
     };
     cut_at_every_call(async || Fixture::with_snapshot().await.storage, Order::AcceptLuns(order.clone()), check).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn renaming_survives_a_power_cut_at_every_call() {
+    let fixture = Fixture::with_snapshot().await;
+    let paths = LUNS.map(|(path, _)| PathBuf::from(path));
+    let base = OfflineDomain::open(&fixture.storage, &paths, false).await.unwrap().disks()[0].volumes[0];
+    let renaming = Renaming { salt: Uuid::from_u128(9), volumes: [base].into() };
+    let mut order = AcceptLuns { domain: fixture.root.clone(), ..cloning(&fixture, 70).await };
+    (order.found.signature, order.found.renaming) = (None, Some(renaming.clone()));
+    let former = contents(&fixture.storage, &fixture.root).await;
+    layout_after(&fixture.storage, Order::AcceptLuns(order.clone())).await;
+    let expected = contents(&fixture.storage, &fixture.root).await;
+    assert_eq!(expected, former.replace(&base.to_string(), &renaming.applied_to(base).to_string()));
+    let check = async |storage: &SimulatedStorage, is_done: bool| {
+        if is_done || Luns::open(storage, &fixture.root).await.is_ok() {
+            let found = contents(storage, &fixture.root).await;
+            assert!(found == expected || (!is_done && found == former), "{found}");
+        }
+    };
+    cut_at_every_call(async || Fixture::with_snapshot().await.storage, Order::AcceptLuns(order), check).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -139,6 +139,7 @@ impl Fixture {
 
     async fn project(&self, number: u128, name: &str, volumes: Vec<VolumeSpec>) -> Outcome {
         let order = ProjectPlacement {
+            records: Default::default(),
             domain: self.root(&[number]),
             placement: placement_id(number),
             token: format!("1-{number}-0"),

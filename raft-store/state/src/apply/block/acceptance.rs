@@ -5,6 +5,7 @@
 //! reconcile:    drop the maps ──▶ read the maps ──▶ adopt the disks ──▶ mapped
 //! ```
 
+use super::former_maps;
 use super::grants;
 use super::keys;
 use super::luns::change_row;
@@ -13,18 +14,24 @@ use crate::apply::domain::sanlock;
 use crate::shared_storage::block;
 use crate::shared_storage::luns;
 use crate::state::State;
+use crate::state::extents::put_allocation;
 use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
 use crate::state::runs::forget_saves;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::IllegalReason;
+use crate::tables::gc::garbage::Garbage;
 use crate::tables::reply::Reply;
 use crate::tables::shared_storage::extents::Acceptance;
 use crate::tables::shared_storage::extents::AcceptanceStage;
 use crate::tables::shared_storage::extents::BlockDomain;
+use crate::tables::shared_storage::extents::DomainAllocation;
+use crate::tables::shared_storage::extents::Suspicion;
 use crate::tables::txn::domain_spec::AcceptDomain;
 use sdm_proto::block::LayoutResult;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
@@ -33,9 +40,17 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 
-pub(in crate::apply) fn mark_outdated(state: &mut State, id: DomainId, evidence: &Text) -> Result<Reply, Refusal> {
+pub(in crate::apply) fn mark_outdated(
+    state: &mut State,
+    id: DomainId,
+    evidence: &Text,
+    suspicion: Suspicion,
+) -> Result<Reply, Refusal> {
     block::refuse_unmapped(state, id)?;
-    change_row(state, id, |block| block.outdated = Some(evidence.clone()));
+    change_row(state, id, |block| {
+        block.outdated = Some(evidence.clone());
+        block.suspicion = suspicion;
+    });
     Ok(Reply::Done)
 }
 
@@ -49,13 +64,17 @@ pub(in crate::apply) fn begin(state: &mut State, context: &mut ApplyContext, acc
             AcceptanceStage::Relabeling { sanlock: domain.sanlock }
         }
     };
+    let is_proven = |block: &BlockDomain| block.outdated.is_some() && block.suspicion == Suspicion::Restored;
+    let is_repeated = block::is_accepting(state, id) && block::follows_restore(state, id);
+    let follows_restore =
+        state.meta.feature_level >= LEVEL_11 && (is_repeated || domain.block.as_deref().is_some_and(is_proven));
     sanlock::disable(state, context, Domain { location: accept.location(), adopted_epoch: None, ..domain });
-    let acceptance = Some(Acceptance { token: context.next_token(state), stage });
+    let acceptance = Some(Acceptance { token: context.next_token(state), stage, follows_restore });
     change_row(state, id, |block| {
         block.layout.luns.clone_from(&accept.found.luns);
         block.is_mapped = false;
         block.acceptance = acceptance;
-        block.outdated = None;
+        block.clear_outdated();
         block.array_full_ms = None;
         block.draining.clear();
         block.missing.clear();
@@ -99,9 +118,10 @@ pub(super) fn commit(
     domain.adopted_epoch = Some(state.meta.epoch);
     state.put_domain(domain);
     let token = context.next_token(state);
+    let follows_restore = block::follows_restore(state, id);
     change_row(state, id, |block| {
         block.is_mapped = false;
-        block.acceptance = Some(Acceptance { token, stage: AcceptanceStage::Forgetting });
+        block.acceptance = Some(Acceptance { token, stage: AcceptanceStage::Forgetting, follows_restore });
     });
     sanlock::give_host_ids(state);
     keys::renew_all(state, context, id, 0);
@@ -128,36 +148,62 @@ fn set_stage(state: &mut State, id: DomainId, stage: AcceptanceStage) {
     change_row(state, id, |block| block.acceptance = block.acceptance.map(|known| Acceptance { stage, ..known }));
 }
 
-/// Drops one batch of maps, with the checksums of their volumes, and of garbage. What was garbage may be the only
-/// placement of a disk on the accepted LUNs.
-pub(in crate::apply) fn forget(state: &mut State, id: DomainId) -> Result<Reply, Refusal> {
+/// Runs when a disk gets a placement that the catalog did not have.
+pub(in crate::apply) fn note_restore(state: &mut State, id: DomainId) {
+    if state.meta.feature_level >= LEVEL_11 && block::is_accepting(state, id) {
+        let noted = |known| Acceptance { follows_restore: true, ..known };
+        change_row(state, id, |block| block.acceptance = block.acceptance.map(noted));
+    }
+}
+
+/// Drops one batch of maps and of garbage. What was garbage may be the only placement of a disk on the accepted LUNs.
+pub(in crate::apply) fn forget(state: &mut State, context: &mut ApplyContext, id: DomainId) -> Result<Reply, Refusal> {
     if block::acceptance(state, id).is_none_or(|acceptance| acceptance.stage != AcceptanceStage::Forgetting) {
         return require_no_old_maps(state, id).map(|()| Reply::Done);
     }
+    let keeps_evidence = state.meta.feature_level >= LEVEL_11;
     let most = usize::try_from(state.meta.settings.work_per_entry).unwrap_or(usize::MAX).max(1);
-    let garbage = state.garbage_in(id).filter(|row| row.trash.is_none() || row.is_deletion_assigned());
-    let garbage: Vec<_> = garbage.map(|row| row.id).take(most).collect();
+    let is_kept = |row: &Garbage| row.trash.is_some() || (row.former_map.is_some() && row.held.is_some());
+    let garbage = state.garbage_in(id).filter(|row| !is_kept(row) || row.is_deletion_assigned());
+    let garbage: Vec<Garbage> = garbage.take(most).cloned().collect();
     let index = &state.index.extents;
-    let placements: Vec<_> = index.maps.get(id).chain(index.retired.get(id)).take(most).collect();
+    let mut placements: Vec<_> = index.maps.get(id).chain(index.retired.get(id)).take(most).collect();
     if garbage.is_empty() && placements.is_empty() {
         set_stage(state, id, AcceptanceStage::Reading);
     }
+    // The maps that are left after the garbage are those whose extents may hold data that somebody wants.
+    if keeps_evidence && !garbage.is_empty() {
+        placements = garbage.iter().filter(|row| row.held.is_none()).filter_map(|row| row.placement).collect();
+    } else if keeps_evidence {
+        former_maps::store(state, context, id, &placements);
+    }
     for row in garbage {
-        state.remove_garbage(row);
+        state.remove_garbage(row.id);
     }
     for placement in placements {
-        let allocations = state.extent_maps.get(&placement).into_iter().flat_map(|map| block::allocations(state, map));
-        let volumes = allocations.filter_map(|allocation| state.volumes.get(&VolumeId::from_uuid(allocation.volume)));
-        for row in volumes.filter(|row| row.has_known_data()).cloned().collect::<Vec<_>>() {
-            state.put_volume(row.without_checksums());
-        }
-        // The saved memory of a VM has caches of newer data.
-        if let Some(disk) = state.placements.get(&placement).map(|row| row.disk) {
-            forget_saves(state, disk);
-        }
+        forget_data(state, placement);
         remove_map(state, placement);
     }
     Ok(Reply::Done)
+}
+
+/// Drops what the catalog knows of the placement's data, but not the checksums and the damage of its frozen volumes.
+fn forget_data(state: &mut State, placement: PlacementId) {
+    let disk = state.placements.get(&placement).and_then(|row| state.disks.get(&row.disk));
+    let id = disk.map(|disk| disk.id);
+    let disk = disk.or_else(|| Some(&state.trash_at(placement)?.disk));
+    let leaf = disk.filter(|disk| !disk.template).and_then(|disk| disk.volumes.last().copied());
+    let allocations = state.extent_maps.get(&placement).into_iter().flat_map(|map| block::allocations(state, map));
+    let volumes = allocations.filter_map(|allocation| state.volumes.get(&VolumeId::from_uuid(allocation.volume)));
+    for row in volumes.filter(|row| row.has_known_data()).cloned().collect::<Vec<_>>() {
+        let is_kept = state.meta.feature_level >= LEVEL_11 && Some(row.id) != leaf;
+        state.put_volume(if is_kept { row.without_assurances() } else { row.without_checksums() });
+    }
+    if let Some(id) = id {
+        // The saved memory of a VM has caches of newer data.
+        forget_saves(state, id);
+        state.set_lost_copy(id, false);
+    }
 }
 
 /// Runs when the domain is mapped. The trash is held, because the operator may have restored the LUNs to get it back.
@@ -173,5 +219,13 @@ pub(super) fn finish(state: &mut State, id: DomainId) {
         }
         super::restore::hold(state, &mut row, "the domain has accepted LUNs that may be from before this deletion");
         state.put_garbage(row);
+    }
+}
+
+/// Records that a reading has found the placement's copy of the volume equal to its checksum.
+pub(in crate::apply) fn confirm(state: &mut State, placement: PlacementId, volume: VolumeId) {
+    let id = block::allocation_of(state, placement, volume).map(|allocation| allocation.id);
+    if let Some(row) = id.and_then(|id| state.allocations.get(&id)).filter(|row| row.is_unconfirmed).cloned() {
+        put_allocation(state, DomainAllocation { is_unconfirmed: false, ..row });
     }
 }

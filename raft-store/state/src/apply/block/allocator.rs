@@ -82,7 +82,7 @@ pub(super) fn allocate(
         }
     }
     for allocation in new {
-        put_allocation(state, DomainAllocation { domain, allocation });
+        put_allocation(state, DomainAllocation::new(domain, allocation));
     }
     put_map(state, ExtentMap { placement, domain, slot: pools.mark_slots.lowest(), allocations, reuse: Reuse::AtOnce });
     Ok(())
@@ -90,7 +90,7 @@ pub(super) fn allocate(
 
 /// Makes an allocation hold at least `bytes`. Returns the bytes that it lacks if they cannot be granted.
 pub(super) fn grow(state: &mut State, id: Token, bytes: u64) -> Result<(), u64> {
-    let DomainAllocation { domain, allocation } = state.allocations.get(&id).cloned().ok_or(bytes)?;
+    let DomainAllocation { domain, allocation, is_unconfirmed } = state.allocations.get(&id).cloned().ok_or(bytes)?;
     let layout = block::layout(state, domain).ok_or(bytes)?;
     let present = allocation.extent_count();
     let missing = layout.extents_for(bytes).saturating_sub(present);
@@ -105,7 +105,7 @@ pub(super) fn grow(state: &mut State, id: Token, bytes: u64) -> Result<(), u64> 
     let available_headroom = pools.extents.free().saturating_sub(missing) / HEADROOM_SHARE;
     let headroom = if is_attached { 0 } else { wanted_headroom.min(available_headroom) };
     let allocation = extended(&mut pools, allocation, missing + headroom).ok_or(missing_bytes)?;
-    put_allocation(state, DomainAllocation { domain, allocation });
+    put_allocation(state, DomainAllocation { domain, allocation, is_unconfirmed });
     Ok(())
 }
 
@@ -142,7 +142,7 @@ pub(super) fn retire(state: &mut State, domain: DomainId, extents: impl Iterator
     for extent in extents {
         allocation.append(ExtentRange::one(extent));
     }
-    put_allocation(state, DomainAllocation { domain, allocation });
+    put_allocation(state, DomainAllocation::new(domain, allocation));
     put_map(state, ExtentMap { placement, domain, slot: None, allocations: vec![id], reuse: Reuse::Retired });
 }
 

@@ -79,7 +79,7 @@ pub(super) fn take_batch(state: &mut State, context: &mut ApplyContext, owner: O
     if !runs.is_empty() {
         let id = context.next_token(state);
         let allocation = Allocation { id, volume: placement.uuid(), slot: NO_SLOT, runs };
-        put_allocation(state, DomainAllocation { domain, allocation });
+        put_allocation(state, DomainAllocation::new(domain, allocation));
         put_map(state, ExtentMap { placement, domain, slot: None, allocations: vec![id], reuse: Reuse::AtOnce });
     } else if let Some((_, retired)) = retired {
         take_retired(state, context, retired, placement);
@@ -124,7 +124,7 @@ fn take_retired(state: &mut State, context: &mut ApplyContext, retired: Placemen
         // An array may have restored the deleted volume, whose records must then count as another owner's.
         let allocation = Allocation { id: context.next_token(state), volume: placement.uuid(), ..allocation };
         allocations.push(allocation.id);
-        put_allocation(state, DomainAllocation { domain: map.domain, allocation });
+        put_allocation(state, DomainAllocation::new(map.domain, allocation));
     }
     put_map(state, ExtentMap { placement, allocations, reuse: Reuse::Last, ..map });
 }

@@ -3,10 +3,12 @@
 use super::acceptance;
 use super::grants::RELEASE_WAIT_MS;
 use super::keys;
+use super::trust;
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::give_host_ids;
 use crate::plan::domain::block_domains::refuse_former_writers;
 use crate::shared_storage::block;
+use crate::shared_storage::luns::is_catalog_trusted;
 use crate::state::State;
 use crate::state::extents::remove_grant;
 use crate::state::extents::remove_map;
@@ -32,7 +34,8 @@ use sdm_proto::ids::DomainId;
 pub(in crate::apply) fn is_held_back(state: &mut State, context: &mut ApplyContext, owner: Owner) -> bool {
     // A projection rewrites missing records, which would hide that a restored LUN lacks the data too.
     if let Owner::Projection(placement) = owner {
-        return state.domain_of_placement(placement).is_some_and(|id| block::refuse_outdated(state, id).is_err());
+        let is_outdated = |id| block::refuse_outdated(state, id).is_err() && !is_catalog_trusted(state, id);
+        return state.domain_of_placement(placement).is_some_and(is_outdated);
     }
     let Some(txn) = state.owning_txn(owner) else { return false };
     let Spec::Domain(change) = &txn.spec else { return false };
@@ -95,7 +98,12 @@ pub(in crate::apply) fn commit_layout(
         step.attempt = None;
     }
     state.note(&mut txn, format!("committed attempt {} ({})", attempt.number, attempt.token));
+    let trusts_catalog = matches!(txn.spec, Spec::Domain(DomainChange::Repair { trusts_catalog: true, .. }));
     state.end(context, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
+    // The task may have been aborted meanwhile.
+    if trusts_catalog && is_catalog_trusted(state, id) {
+        trust::begin(state, context, id);
+    }
 }
 
 fn fail_attempt(state: &mut State, context: &mut ApplyContext, owner: Owner, attempt: &Attempt) {
@@ -134,7 +142,7 @@ fn domain_with_layout(state: &State, txn: &Txn, result: &LayoutResult) -> Option
         return Some(Domain { block, sanlock: has_sanlock.then_some(sanlock), ..new });
     }
     // A repair changes no layout, even if a restored LUN has an older one.
-    if let DomainChange::Repair { domain } = change {
+    if let DomainChange::Repair { domain, .. } = change {
         return state.domains.get(domain).cloned();
     }
     if let DomainChange::Reduce { domain, lun, .. } = change {
@@ -182,7 +190,7 @@ pub(in crate::apply) fn forget_extents(state: &mut State) {
     for mut domain in state.domains.values().cloned().collect::<Vec<_>>() {
         let Some(block) = &mut domain.block else { continue };
         block.is_mapped = false;
-        block.outdated = None;
+        block.clear_outdated();
         block.missing.clear();
         block.draining.clear();
         // The reconcile of a restored cluster must take the domain over, and reads all maps anyway.

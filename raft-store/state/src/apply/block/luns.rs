@@ -5,8 +5,8 @@ use crate::apply::ApplyContext;
 use crate::apply::replicas;
 use crate::shared_storage::block;
 use crate::shared_storage::copies;
+use crate::shared_storage::copies::Barred;
 use crate::state::State;
-use crate::tables::catalog::IllegalReason;
 use crate::tables::cluster::workers::DomainProbe;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::shared_storage::extents::BlockDomain;
@@ -48,14 +48,14 @@ pub(super) fn removed(state: &mut State, context: &mut ApplyContext, id: DomainI
     for map in maps {
         for allocation in block::allocations(state, map) {
             if allocation.runs.iter().any(|run| layout.removed.overlaps(*run)) {
-                lost.extend(copies::barred_volume(state, map.placement, VolumeId::from_uuid(allocation.volume)));
+                lost.extend(copies::barred(state, map.placement, VolumeId::from_uuid(allocation.volume)));
             }
         }
     }
     let reason = "it had data on a LUN that is lost";
-    for volume in lost {
-        if let Some(row) = state.volumes.get(&volume).cloned() {
-            state.put_legality(row, false, "", IllegalReason::Other(reason.into()));
+    for barred in lost {
+        state.bar(barred, reason);
+        if let Barred::Volume(volume) = barred {
             replicas::record_loss(state, volume, reason);
         }
     }

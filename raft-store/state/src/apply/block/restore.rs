@@ -4,6 +4,7 @@
 //! taken from a map either, so an entry can be repeated, and two reconciles can run at the same time.
 
 use super::acceptance;
+use super::former_maps;
 use super::lifecycle::is_growth;
 use crate::apply::ApplyContext;
 use crate::shared_storage::block;
@@ -26,6 +27,7 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::RecordedPlacement;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -190,6 +192,7 @@ fn hold_if_only_garbage(state: &mut State, allocation: Token, garbage: &BTreeMap
 pub(in crate::apply) fn finish_maps(state: &mut State, id: DomainId) -> Result<Reply, Refusal> {
     if let Some(mut domain) = unmapped(state, id)? {
         complete_chains(state, id);
+        former_maps::hold_unclaimed(state, id);
         let attached: Vec<_> = state.attachments_in(id).map(|attachment| attachment.disk).collect();
         for disk in attached {
             mark_changed(state, disk);
@@ -277,7 +280,7 @@ fn renamed_if_elsewhere(state: &State, domain: DomainId, found: &RecordedPlaceme
 
 /// Adds what is free of `found` to its map, which is created if necessary. A host that the state does not know of may
 /// still read or write it.
-fn extend_map(state: &mut State, domain: DomainId, found: &RecordedPlacement) {
+pub(super) fn extend_map(state: &mut State, domain: DomainId, found: &RecordedPlacement) {
     let placement = PlacementId::from_uuid(found.map.placement);
     let empty = ExtentMap { placement, domain, slot: None, allocations: Vec::new(), reuse: Reuse::Last };
     let mut map = state.extent_maps.get(&placement).cloned().unwrap_or(empty);
@@ -317,6 +320,7 @@ fn extend_allocation(state: &mut State, domain: DomainId, found: &Allocation) ->
     if allocation.runs.is_empty() {
         return None;
     }
-    put_allocation(state, DomainAllocation { domain, allocation });
+    let is_unconfirmed = state.meta.feature_level >= LEVEL_11 && block::is_accepting(state, domain);
+    put_allocation(state, DomainAllocation { domain, allocation, is_unconfirmed });
     Some(id)
 }

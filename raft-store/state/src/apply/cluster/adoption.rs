@@ -1,9 +1,12 @@
 //! Adopts a disk that was changed or created after the backup from which the cluster was restored.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::acceptance::note_restore;
 use crate::index::volume_users::VolumeUser;
 use crate::runs;
 use crate::shared_storage::block;
+use crate::shared_storage::copies;
+use crate::shared_storage::copies::Barred;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
@@ -18,6 +21,7 @@ use crate::tables::reply::Reply;
 use crate::tables::shared_storage::extents::Reuse;
 use crate::tables::txn::domain_spec::DomainContents;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
@@ -83,6 +87,17 @@ fn disk_of(state: &State, user: VolumeUser) -> Option<(&Disk, DomainId)> {
     }
 }
 
+/// Whether accepted LUNs should have the data that the catalog's checksums describe. The acceptance has dropped those of
+/// the catalog's leaves.
+fn is_same_frozen_volume(state: &State, adoption: &DiskAdoption, known: &Volume, found: &Volume) -> bool {
+    let is_frozen = adoption.disk.template || adoption.disk.volumes.last() != Some(&found.id);
+    state.meta.feature_level >= LEVEL_11
+        && block::acceptance(state, adoption.placement.domain).is_some()
+        && is_frozen
+        && (known.parent, known.format, known.file_size) == (found.parent, found.format, found.file_size)
+        && (known.overwritten, known.snapshot_id()) == (found.overwritten, found.snapshot_id())
+}
+
 /// The row that a volume of the adopted chain gets. A volume that another disk uses must fit that disk's chain.
 fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<Volume, Refusal> {
     let Some(known) = state.volumes.get(&found.id) else { return Ok(found.clone()) };
@@ -93,7 +108,11 @@ fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<
     // A leaf has one user, so the first other user decides.
     let user = state.volume_users(found.id).find(|user| *user != VolumeUser::Disk(adoption.disk.id));
     let Some((other, domain)) = user.and_then(|user| disk_of(state, user)) else {
-        return Ok(Volume { legal, illegal_mark, ..found.clone() });
+        let row = Volume { legal, illegal_mark, ..found.clone() };
+        if !is_same_frozen_volume(state, adoption, known, found) {
+            return Ok(row);
+        }
+        return Ok(Volume { blake3: known.blake3, digest: known.digest, check: known.check.clone(), ..row });
     };
     let is_written_by = |disk: &Disk| !disk.template && disk.volumes.last() == Some(&found.id);
     // From level 10 on, the users of a volume can move to another domain one at a time.
@@ -103,10 +122,17 @@ fn volume_row(state: &State, adoption: &DiskAdoption, found: &Volume) -> Result<
         let name = &adoption.disk.name;
         let other = &other.name;
         let message = format!("disk {name} uses volume {} in a way that conflicts with disk {other}", found.id);
-        let hint = format!(
-            "adopt disk {other} first, then run `sdm backup reconcile` again; if the storage has no placement \
-             of {other}, release a suspended cluster and remove {other} from the catalog and the trash instead"
-        );
+        let hint = if domain == adoption.placement.domain {
+            format!(
+                "adopt disk {other} first, then run `sdm backup reconcile` again; if the storage has no placement \
+                 of {other}, release a suspended cluster and remove {other} from the catalog and the trash instead"
+            )
+        } else {
+            format!(
+                "release a suspended cluster, and give that disk volumes of its own: sdm disk flatten {other}; then run \
+                 `sdm backup reconcile` again"
+            )
+        };
         return Err(refusal(message, hint));
     }
     let snapshot = if known.disk == adoption.disk.id { &found.snapshot } else { &known.snapshot };
@@ -173,11 +199,11 @@ impl State {
             self.remove_projection(replaced);
             self.remove_placement(replaced);
         }
-        for volume in volumes {
-            self.put_volume(volume);
+        if *replaces != Some(placement.id) {
+            note_restore(self, placement.domain);
         }
         self.put_placement(placement.clone());
-        self.put_disk(disk.clone());
+        self.put_adopted_volumes(disk, volumes);
         let old_chain = old.map(|old| old.volumes).unwrap_or_default();
         let dropped: Vec<VolumeId> = old_chain.into_iter().filter(|id| !disk.volumes.contains(id)).collect();
         self.drop_volumes(disk.id, &dropped);
@@ -190,6 +216,26 @@ impl State {
             self.want_projection(sharer);
         }
         Ok(Reply::Done)
+    }
+
+    /// Stores the disk and its volumes. A fault of its copy of a volume must not bar the users of another copy.
+    fn put_adopted_volumes(&mut self, disk: &Disk, volumes: Vec<Volume>) {
+        let is_newly_barred = |row: &&Volume| !row.legal && self.volumes.get(&row.id).is_some_and(|known| known.legal);
+        let newly_barred: Vec<VolumeId> = volumes.iter().filter(is_newly_barred).map(|row| row.id).collect();
+        for volume in volumes {
+            self.put_volume(volume);
+        }
+        self.put_disk(disk.clone());
+        if self.meta.feature_level < LEVEL_11 {
+            return;
+        }
+        for id in newly_barred {
+            let barred = copies::barred(self, disk.placement, id).filter(|barred| *barred != Barred::Volume(id));
+            if let Some((barred, row)) = barred.zip(self.volumes.get(&id).cloned()) {
+                self.put_volume(Volume { legal: true, illegal_mark: None, ..row });
+                self.bar_lost_copy(barred);
+            }
+        }
     }
 
     pub(in crate::apply) fn discard_unknown(

@@ -15,6 +15,7 @@ use crate::apply::vm::fencing::forget_evidence;
 use crate::command::AddMember;
 use crate::shared_storage::block;
 use crate::shared_storage::copies;
+use crate::shared_storage::copies::Barred;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
@@ -23,6 +24,7 @@ use crate::tables::catalog::Leaving;
 use crate::tables::catalog::Volume;
 use crate::tables::cluster::restore::DAMAGED_RECORDS;
 use crate::tables::cluster::restore::GrownVolume;
+use crate::tables::cluster::restore::LOST_COPY;
 use crate::tables::cluster::restore::MARKED_DISKS_MAX;
 use crate::tables::cluster::restore::ReadVolume;
 use crate::tables::cluster::restore::Reconcile;
@@ -242,7 +244,7 @@ impl State {
             Reconcile::GrownVolumes { volumes } => self.record_grown_sizes(volumes),
             Reconcile::AdoptDisk(adoption) => self.adopt_disk(context, adoption),
             Reconcile::Discard { placement, bytes } => self.discard_unknown(context, placement, *bytes),
-            Reconcile::Forget { domain } => acceptance::forget(self, *domain),
+            Reconcile::Forget { domain } => acceptance::forget(self, context, *domain),
             Reconcile::Layout { domain, layout } => restore_layout(self, *domain, layout),
             Reconcile::Maps { domain, placements } => restore_maps(self, context, *domain, placements),
             Reconcile::Mapped { domain } => finish_maps(self, *domain),
@@ -301,13 +303,13 @@ impl State {
 
     fn mark_volumes(&mut self, volumes: &[ReadVolume]) -> Result<Reply, Refusal> {
         check_volume_count(volumes.len())?;
-        let mut leaves_over_lost_copies = Vec::new();
+        let mut over_lost_copies = Vec::new();
         for read in volumes.iter().filter(|read| self.placements.contains(&read.placement)).collect::<Vec<_>>() {
             let Some(row) = self.volumes.get(&read.volume).cloned() else { continue };
             if matches!(read.presence, VolumePresence::Missing | VolumePresence::Damaged) {
-                let barred = copies::barred_volume(self, read.placement, read.volume);
-                if barred != Some(read.volume) {
-                    leaves_over_lost_copies.extend(barred);
+                let barred = copies::barred(self, read.placement, read.volume);
+                if barred != Some(Barred::Volume(read.volume)) {
+                    over_lost_copies.extend(barred);
                     continue;
                 }
             }
@@ -332,13 +334,18 @@ impl State {
                 | VolumePresence::Damaged => {}
             }
         }
-        for leaf in leaves_over_lost_copies {
-            if let Some(row) = self.volumes.get(&leaf).filter(|row| row.legal).cloned() {
-                let reason = "the disk's copy of a shared volume is missing or damaged";
-                self.put_legality(row, false, "", IllegalReason::Other(reason.into()));
-            }
+        for barred in over_lost_copies {
+            self.bar_lost_copy(barred);
         }
         Ok(Reply::Done)
+    }
+
+    /// An earlier reason stays.
+    pub(super) fn bar_lost_copy(&mut self, barred: Barred) {
+        let is_barred = matches!(barred, Barred::Volume(id) if self.volumes.get(&id).is_some_and(|row| !row.legal));
+        if !is_barred {
+            self.bar(barred, LOST_COPY);
+        }
     }
 
     /// Whether no disk has a layer above the volume. Such a layer must not be smaller than its parent.

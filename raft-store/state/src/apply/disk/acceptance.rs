@@ -1,6 +1,7 @@
 //! Commits `sdm volume accept`: the catalog takes the hash and the size that a worker measured.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::acceptance::confirm;
 use crate::apply::replicas;
 use crate::measurement::grown_size;
 use crate::state::State;
@@ -61,6 +62,7 @@ impl State {
                 digest,
                 ..row.without_checksums()
             });
+            confirm(self, disk.placement, result.volume);
             replicas::require_comparison_of_users(self, result.volume);
             if has_grown {
                 self.note(txn, format!("the disk has grown to {virtual_size} bytes"));

@@ -5,6 +5,7 @@ use crate::apply::ApplyContext;
 use crate::apply::replicas;
 use crate::apply::vm::foreign_chain;
 use crate::chain_plan_operations;
+use crate::shared_storage::copies::Barred;
 use crate::special_operations;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -19,6 +20,7 @@ use crate::tables::txn::description::InPlace;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -60,6 +62,9 @@ impl State {
                 (disk, format!("the foreign chain was {}", if committed { "committed" } else { "discarded" }))
             }
             Spec::RepairProjection { disk } => {
+                if let Some(row) = self.disks.get(&disk).filter(|_| self.meta.feature_level >= LEVEL_11) {
+                    self.retry_projection(row.placement);
+                }
                 self.change_disk(context, disk, |_| {});
                 (disk, "a metadata rewrite was requested".to_owned())
             }
@@ -97,9 +102,11 @@ impl State {
         let Some(row) = self.volumes.get(&id).cloned() else { return };
         let by = if request.initiator.is_empty() { "an operator" } else { &request.initiator };
         self.put_legality(row, legal, by, IllegalReason::from(request.reason.clone()));
-        let users: Vec<PlacementId> =
-            self.users_of(id).filter_map(|disk| self.disks.get(&disk)).map(|disk| disk.placement).collect();
-        for placement in users {
+        let users = self.users_of(id).filter_map(|disk| self.disks.get(&disk));
+        for (disk, placement) in users.map(|disk| (disk.id, disk.placement)).collect::<Vec<_>>() {
+            if legal {
+                self.set_lost_copy(disk, false);
+            }
             self.project(context, placement);
         }
     }
@@ -111,6 +118,24 @@ impl State {
         replicas::require_comparison_of_users(self, row.id);
         let illegal_mark = (!legal).then(|| Box::new(IllegalMark { since_ms, by, reason }));
         self.put_volume(Volume { legal, illegal_mark, ..row });
+    }
+
+    /// Makes a disk illegal without an operator's request.
+    pub(in crate::apply) fn bar(&mut self, barred: Barred, reason: &str) {
+        match barred {
+            Barred::Volume(id) => {
+                if let Some(row) = self.volumes.get(&id).cloned() {
+                    self.put_legality(row, false, "", IllegalReason::Other(reason.into()));
+                }
+            }
+            Barred::Template(id) => self.set_lost_copy(id, true),
+        }
+    }
+
+    pub(in crate::apply) fn set_lost_copy(&mut self, id: DiskId, has_lost_copy: bool) {
+        if let Some(disk) = self.disks.get(&id).filter(|disk| disk.has_lost_copy != has_lost_copy).cloned() {
+            self.put_disk(Disk { has_lost_copy, ..disk });
+        }
     }
 
     /// Requests and assigns a rewrite of the placement's metadata.
@@ -149,6 +174,16 @@ impl State {
             None => fresh,
         };
         self.put_projection(projection);
+    }
+
+    /// Requests a rewrite for a repair, which neither waits for the pause after earlier failures nor counts them.
+    pub(in crate::apply) fn retry_projection(&mut self, placement: PlacementId) {
+        self.want_projection(placement);
+        let Some(mut row) = self.projections.get(&placement).cloned() else { return };
+        row.work.retry_at_ms = self.meta.clock_ms;
+        row.work.advances = row.work.attempts.into();
+        row.work.failed_at.clear();
+        self.put_projection(row);
     }
 
     /// Handles a finished metadata write.

@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
+use crate::plan::disk::relocation::is_linked_by_move;
 use crate::plan::replicas::anchors::is_read_by_sync;
 use crate::shared_storage::block;
 use crate::state::State;
@@ -43,10 +44,12 @@ impl State {
             && (garbage.place.whole_domain || !self.is_domain_locked(garbage.place.domain))
     }
 
-    /// Whether a host may still use the item's extents, or a sync has yet to copy its leaf.
+    /// Whether a host may still use the item's extents, a sync has yet to copy its leaf, or a move links its files.
     #[must_use]
     pub fn is_garbage_blocked(&self, garbage: &Garbage) -> bool {
-        garbage.placement.is_some_and(|placement| grants::is_granted(self, placement)) || is_read_by_sync(self, garbage)
+        garbage.placement.is_some_and(|placement| grants::is_granted(self, placement))
+            || is_read_by_sync(self, garbage)
+            || is_linked_by_move(self, garbage)
     }
 
     pub(in crate::apply) fn collect(

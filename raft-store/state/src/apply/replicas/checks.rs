@@ -1,5 +1,6 @@
 //! Records the verifications of a replica's files, and the damage that other transactions meet in them.
 
+use crate::apply::block::acceptance::confirm;
 use crate::plan::increments::current_copy;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
@@ -40,7 +41,10 @@ pub(super) fn result_of(state: &State, refusal: &Refusal) -> CheckResult {
 pub(in crate::apply) fn record_loss(state: &mut State, volume: VolumeId, reason: &str) {
     let Some(row) = state.volumes.get(&volume).cloned() else { return };
     if state.meta.feature_level >= LEVEL_10 && holding_replica(state, row.disk).is_some() {
-        state.put_volume(row.without_checksums());
+        // The checksum shows whether a repair of the records has brought the data back.
+        if state.meta.feature_level < LEVEL_11 {
+            state.put_volume(row.without_checksums());
+        }
         record(state, volume, 0, CheckResult::Damaged(reason.into()));
     }
 }
@@ -56,6 +60,9 @@ pub(in crate::apply) fn record_checks(
     let Some(disk) = state.placements.get(&placement).and_then(|row| state.disks.get(&row.disk)).cloned() else {
         return Ok(Reply::Done);
     };
+    for (volume, _) in files.iter().filter(|(_, result)| matches!(result, CheckResult::Sound | CheckResult::Unnamed)) {
+        confirm(state, placement, *volume);
+    }
     let Some(replica) = holding_replica(state, disk.id) else { return Ok(Reply::Done) };
     let is_merged_in_place = replica.task.as_ref().is_some_and(|task| task.progress.in_place.is_some());
     for (volume, result) in files.iter().filter(|(volume, _)| disk.volumes.contains(volume)) {

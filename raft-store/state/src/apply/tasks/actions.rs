@@ -178,7 +178,7 @@ pub(in crate::apply) fn begin_upload(
 fn wait(state: &mut State, mut txn: Txn, awaited: Awaited) {
     let duration_ms = match awaited {
         Awaited::Client => state.meta.settings.peer_absence_max_ms,
-        Awaited::Worker => state.meta.settings.unassigned_max_ms,
+        Awaited::Worker | Awaited::Metadata => state.meta.settings.unassigned_max_ms,
         Awaited::Garbage(_) => RELEASE_WAIT_MS,
     };
     if let Some(task) = txn.progress.task_mut() {

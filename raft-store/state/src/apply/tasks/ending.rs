@@ -3,6 +3,7 @@
 use super::put_task;
 use crate::apply::ApplyContext;
 use crate::apply::block::luns::set_draining;
+use crate::apply::block::trust;
 use crate::plan::domain::block_domains::empty_luns;
 use crate::plan::plan_deletion;
 use crate::plan::tasks::vms::has_snapshot;
@@ -17,6 +18,7 @@ use crate::tables::tasks::Drain;
 use crate::tables::tasks::Goal;
 use crate::tables::tasks::Leftover;
 use crate::tables::tasks::Origin;
+use crate::tables::tasks::Repair;
 use crate::tables::tasks::Task;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
@@ -36,6 +38,8 @@ pub(super) fn commit(state: &mut State, context: &mut ApplyContext, mut txn: Txn
     let mut outcome = match txn.spec.goal() {
         Some(Goal::RevertVm { .. }) => last.clone(),
         Some(Goal::Accept(accept)) => Outcome { domain: Some(accept.domain), ..Outcome::default() },
+        Some(Goal::Repair(Repair::Disk(disk))) => state.outcome_of_disk(*disk),
+        Some(Goal::Repair(Repair::Domain(domain))) => Outcome { domain: Some(*domain), ..Outcome::default() },
         Some(Goal::Build(_) | Goal::MoveVm { .. } | Goal::DeleteVmSnapshot { .. } | Goal::Drain(_)) | None => {
             Outcome::default()
         }
@@ -45,6 +49,7 @@ pub(super) fn commit(state: &mut State, context: &mut ApplyContext, mut txn: Txn
         task.remaining = Amount::default();
         task.disks.clear();
     }
+    end_trust(state, context, &txn);
     state.note(&mut txn, "committed");
     state.end(context, txn, Phase::Committed(outcome));
 }
@@ -102,8 +107,18 @@ pub(super) fn fail(state: &mut State, context: &mut ApplyContext, mut txn: Txn, 
             set_draining(state, context, *domain, lun, false);
         }
     }
+    end_trust(state, context, &txn);
     state.note(&mut txn, format!("aborted: {refusal}"));
     state.end(context, txn, Phase::Aborted(refusal));
+}
+
+fn end_trust(state: &mut State, context: &mut ApplyContext, txn: &Txn) {
+    if let Some((Goal::Repair(Repair::Domain(domain)), task)) = txn.spec.goal().zip(txn.task())
+        && task.done.steps > 0
+        && txn.pending_abort.is_none()
+    {
+        trust::end(state, context, *domain);
+    }
 }
 
 /// No guest has written these disks, so they bypass the trash. A disk that a definition has named meanwhile stays.
@@ -186,6 +201,11 @@ fn remains(state: &State, goal: &Goal, task: &Task) -> String {
             "the domain cannot be used until `sdm domain accept` is repeated".to_owned()
         }
         Goal::Accept(_) => "no domain is waiting for this acceptance".to_owned(),
+        Goal::Repair(_) if task.done.steps == 0 => "no metadata of a disk was rewritten".to_owned(),
+        Goal::Repair(Repair::Domain(domain)) if block::refuse_outdated(state, *domain).is_err() => {
+            "the domain takes no work until a repair has rewritten the records of all legal disks".to_owned()
+        }
+        Goal::Repair(_) => "what was rewritten stays".to_owned(),
     }
 }
 

@@ -2,6 +2,7 @@
 //! locks in the same entry.
 
 use crate::apply::ApplyContext;
+use crate::apply::block::acceptance::confirm;
 use crate::apply::block::discard;
 use crate::apply::disk::acceptance::check_not_shrunk;
 use crate::apply::disk::commits;
@@ -20,6 +21,7 @@ use crate::chain_plan_operations;
 use crate::command::VerifiedVolume;
 use crate::immediate_operations;
 use crate::plan::work_kind::WorkKind;
+use crate::shared_storage::copies;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
@@ -269,7 +271,12 @@ impl State {
                 }
                 self.commit_export(disk, snapshot, format, volumes)
             }
-            Spec::VerifyVolume { disk, .. } => self.outcome_of_disk(disk),
+            Spec::VerifyVolume { disk, volume } => {
+                if let Some(placement) = self.disks.get(&disk).map(|row| row.placement) {
+                    confirm(self, placement, volume);
+                }
+                self.outcome_of_disk(disk)
+            }
             Spec::Noop { .. } => Outcome::default(),
             Spec::Domain(_) | Spec::Vm(_) | chain_plan_operations!() | immediate_operations!() => return,
         };
@@ -442,7 +449,9 @@ impl State {
             let Some(mut volume) = self.volumes.get(&result.volume).cloned() else { continue };
             volume.file_size = result.file_size;
             volume.allocated_bytes = result.allocated_bytes;
-            volume.record_checksums(result);
+            if copies::are_copies_equal(self, disk.placement, &volume) {
+                volume.record_checksums(result);
+            }
             self.put_volume(volume);
         }
         disk.placement = placement;

@@ -30,10 +30,12 @@ use crate::tables::work::CatalogSection;
 use crate::tables::work::Owner;
 use crate::tables::work::Report;
 use crate::tables::work::VolumeResult;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::failpoint;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::human::plural;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -125,6 +127,12 @@ impl State {
                 if self.meta.feature_level < LEVEL_10 {
                     probe.lun_faults.clear();
                     probe.missing_luns.clear();
+                }
+                for fault in &mut probe.lun_faults {
+                    // That is how a member of release 0.4 reads it.
+                    if fault.kind == LunFaultKind::PathChanged && self.meta.feature_level < LEVEL_11 {
+                        fault.kind = LunFaultKind::Unknown;
+                    }
                 }
                 worker.domains.insert(item.domain, probe);
             }

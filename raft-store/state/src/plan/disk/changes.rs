@@ -94,7 +94,9 @@ impl State {
         let (disk, domain) = self.known_disk(disk)?;
         self.place_in_chain(disk, volume)?;
         let word = if legal { "legal" } else { "illegal" };
-        if self.volumes.get(&volume).is_some_and(|row| row.legal == legal) {
+        let frees_template =
+            legal && self.users_of(volume).any(|id| self.disks.get(&id).is_some_and(|row| row.has_lost_copy));
+        if self.volumes.get(&volume).is_some_and(|row| row.legal == legal) && !frees_template {
             let message = format!("volume {volume} of disk {} is already {word}", disk.name);
             return Err(Refusal::new(Class::Precondition, Reason::AlreadySo, message).hint("no change is needed"));
         }

@@ -8,6 +8,7 @@ use crate::plan::disk_label;
 use crate::plan::disk_name;
 use crate::plan::domain_word;
 use crate::plan::plan;
+use crate::shared_storage::confirmation::refuse_unconfirmed;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
@@ -129,6 +130,7 @@ impl State {
         self.check_new_disk(name)?;
         self.check_snapshot(disk, *snapshot)?;
         self.refuse_illegal(disk)?;
+        refuse_unconfirmed(self, disk, self.seen_chain(disk.id, *snapshot))?;
         // Freezing the source replaces its leaf, so the old leaf must have no writer. An unwritten leaf is locked in the
         // same way, because it is frozen after all if a worker finds data in it.
         let may_freeze = snapshot.is_none() && !disk.template;

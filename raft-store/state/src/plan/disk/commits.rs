@@ -6,6 +6,7 @@ use crate::plan::domain::block_space::data_bytes;
 use crate::plan::replicas::anchors::is_read_by_sync;
 use crate::plan::vm::live_merge::Merge;
 use crate::runs::run_of_disk;
+use crate::shared_storage::confirmation::refuse_unconfirmed;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::tables::catalog::Format;
@@ -41,6 +42,8 @@ pub(crate) fn possible_commit(state: &State, disk: DiskId, volume: VolumeId) -> 
     if !is_own || merge.disk.foreign_chain.is_some() || !has_one_size(&merge) {
         return None;
     }
+    // A copy verifies both layers.
+    refuse_unconfirmed(state, merge.disk, [merge.lower, merge.upper]).ok()?;
     let is_kept = |row: &Garbage| row.held.is_some() || row.due_ms > state.meta.clock_ms || is_read_by_sync(state, row);
     if state.is_used_beside(merge.disk, volume) || linking_garbage(state, &merge).any(is_kept) {
         return None;

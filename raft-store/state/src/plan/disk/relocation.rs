@@ -3,6 +3,7 @@
 //! A volume does not change while it has several users, so it can have several copies. The first user that moves copies
 //! it, and each later one links that copy.
 
+use crate::index::volume_users::VolumeUser;
 use crate::plan::Plan;
 use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::Layer;
@@ -21,6 +22,7 @@ use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::cluster::workers::Worker;
+use crate::tables::gc::garbage::Garbage;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
@@ -30,6 +32,7 @@ use crate::tables::txn::Marker;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -86,12 +89,54 @@ fn holders<'s>(state: &'s State, disk: &Disk, to: DomainId) -> BTreeMap<VolumeId
             let copy = allocation(user).map(|allocation| allocation.id);
             (copy, user.id == disk.id, Some(user.id) == previous, user.template)
         };
-        if let Some(holder) = state.users_in(volume, to).filter(is_usable).max_by_key(preference) {
+        let in_trash = || trashed_users(state, volume, to).find(is_usable);
+        if let Some(holder) = state.users_in(volume, to).filter(is_usable).max_by_key(preference).or_else(in_trash) {
             previous = Some(holder.id);
             holders.insert(volume, holder);
         }
     }
     holders
+}
+
+/// The disks in the trash of a file domain that have the volume. The catalog knows one file of a volume in such a domain,
+/// so a move must not add a second one.
+fn trashed_users(state: &State, volume: VolumeId, domain: DomainId) -> impl Iterator<Item = &Disk> {
+    let applies = state.meta.feature_level >= LEVEL_11 && block::row(state, domain).is_none();
+    state.volume_users(volume).take_while(move |_| applies).filter_map(move |user| match user {
+        VolumeUser::Disk(_) => None,
+        VolumeUser::Trash(id) => {
+            let row = state.garbage.get(&id).filter(|row| row.place.domain == domain)?;
+            Some(&state.restorable(row).ok()?.disk)
+        }
+    })
+}
+
+/// Whether a move links files of this disk in the trash.
+pub(crate) fn is_linked_by_move(state: &State, garbage: &Garbage) -> bool {
+    let Some(trash) = &garbage.trash else { return false };
+    let mut markers = state.open_txns_from(0).filter_map(|txn| txn.marker.as_ref());
+    markers.any(|marker| marker.links.values().any(|placement| *placement == trash.placement.id))
+}
+
+/// Refuses to add a second file of a volume to a file domain, unless both are known to be equal.
+fn refuse_second_file(state: &State, disk: &Disk, to: &Domain) -> Result<(), Refusal> {
+    if state.meta.feature_level < LEVEL_11 || to.block.is_some() {
+        return Ok(());
+    }
+    let linked = holders(state, disk, to.id);
+    for volume in state.chain(disk.id).filter(|row| !row.has_equal_copies && !linked.contains_key(&row.id)) {
+        let mut users = state.users_in(volume.id, to.id).chain(trashed_users(state, volume.id, to.id));
+        let Some(Disk { name: other, .. }) = users.next() else { continue };
+        let message = format!(
+            "domain {} has another file of volume {} in disk {other}, which cannot be used",
+            to.name, volume.id
+        );
+        return Err(Refusal::new(Class::Precondition, Reason::SharedVolume, message).hint(format!(
+            "see `sdm disk show {other}`; or give the moved disk volumes of its own first: sdm disk flatten {}",
+            disk.name
+        )));
+    }
+    Ok(())
 }
 
 /// Fixes what is linked, so that the order stays the same if a LUN's state changes.
@@ -142,6 +187,7 @@ pub(crate) fn check_start(state: &State, txn: &Txn) -> Result<(), Refusal> {
     }
     if from.id != to.id {
         refuse_saved(state, disk)?;
+        refuse_second_file(state, disk, to)?;
         return refuse_source_beside_replica(state, disk, to);
     }
     let kept = holders(state, disk, to.id).into_values().filter(|holder| holder.id == disk.id);

@@ -8,6 +8,7 @@ use crate::plan::vm::live_merge::Merge;
 use crate::runs::foreign_chain;
 use crate::runs::run_of_disk;
 use crate::shared_storage::block;
+use crate::shared_storage::confirmation::refuse_unconfirmed;
 use crate::state::State;
 use crate::state::replicas::replicas_of;
 use crate::tables::attachments::Access;
@@ -204,6 +205,9 @@ impl State {
         }
         if let Some(merge) = run_of_disk(self, disk.id).and_then(|_| Merge::choose(self, disk, volume, in_place)) {
             merge.check(self, &what)?;
+        }
+        if in_place {
+            refuse_unconfirmed(self, disk, self.chain(disk.id).skip(at).take(2))?;
         }
         let how = if in_place { ", merged in place" } else { "" };
         let summary = format!("delete {word} of disk {} in {}{how}", disk.name, domain.name);

@@ -12,6 +12,7 @@ use crate::plan::plan;
 use crate::plan::tasks;
 use crate::shared_storage::block;
 use crate::shared_storage::luns::require_all;
+use crate::shared_storage::luns::require_trust_possible;
 use crate::state::State;
 use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Domain;
@@ -68,13 +69,17 @@ impl State {
             match change {
                 DomainChange::Detach { domain } | DomainChange::Delete { domain } => {
                     require_all(self, *domain)?;
+                    if matches!(change, DomainChange::Delete { .. }) {
+                        luns::refuse_changed_paths(self, *domain)?;
+                    }
                     self.refuse_domain_in_use(*domain, spec, own_lock)?;
                 }
                 DomainChange::Forget { domain } => self.refuse_forget(*domain, own_lock)?,
                 DomainChange::Reduce { domain, lun, is_lost } => luns::refuse_lun_in_use(self, *domain, lun, *is_lost)?,
                 DomainChange::Accept(accept) => luns::refuse_accept(self, accept, own_lock)?,
+                DomainChange::Repair { domain, trusts_catalog: true } => require_trust_possible(self, *domain)?,
                 DomainChange::Extend { domain, .. }
-                | DomainChange::Repair { domain }
+                | DomainChange::Repair { domain, trusts_catalog: false }
                 | DomainChange::Discard { domain } => {
                     require_all(self, *domain)?;
                 }
@@ -137,7 +142,7 @@ impl State {
             DomainChange::Activate { domain } => self.plan_domain_state(*domain, "activate domain", ""),
             DomainChange::CreateBlock(create) => block_domains::plan_create(self, create),
             DomainChange::Extend { domain, devices } => block_domains::plan_extend(self, *domain, devices),
-            DomainChange::Repair { domain } => block_domains::plan_repair(self, *domain),
+            DomainChange::Repair { domain, .. } => block_domains::plan_repair(self, *domain),
             DomainChange::Drain { domain, lun, is_on } => luns::plan_drain(self, *domain, lun, *is_on),
             DomainChange::Reduce { domain, lun, .. } => luns::plan_reduce(self, *domain, lun),
             DomainChange::Accept(accept) => luns::plan_accept(self, accept),

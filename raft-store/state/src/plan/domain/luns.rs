@@ -11,6 +11,7 @@ use crate::shared_storage::block;
 use crate::shared_storage::luns;
 use crate::state::State;
 use crate::tables::catalog::Domain;
+use crate::tables::cluster::workers::Worker;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
@@ -18,6 +19,7 @@ use crate::tables::txn::domain_spec::AcceptDomain;
 use sdm_proto::block::Lun;
 use sdm_proto::block::LunExtents;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Blocker;
@@ -111,6 +113,21 @@ pub(super) fn refuse_lun_in_use(state: &State, id: DomainId, lun: &LunExtents, i
     refuse_blocked(blockers, format!("the LUN {path} of domain {name} is in use; nothing was changed"), &hint)
 }
 
+/// The LUNs of a deleted domain are wiped after it has left the catalog, so only at their recorded paths.
+pub(super) fn refuse_changed_paths(state: &State, id: DomainId) -> Result<(), Refusal> {
+    let domain = state.known_domain(id)?;
+    let mut all = domain.block.iter().flat_map(|block| &block.layout.luns);
+    let Some(lun) = all.find(|lun| luns::workers_with_other_path(state, id, &lun.wwid).next().is_some()) else {
+        return Ok(());
+    };
+    let message = format!("the LUN with the WWID {} is no longer at {}; nothing was changed", lun.wwid, lun.path);
+    let hint = format!(
+        "record the present paths first, with one --device for each LUN: sdm domain accept {} --device PATH",
+        domain.name
+    );
+    Err(Refusal::new(Class::Precondition, Reason::LunUnsuitable, message).hint(hint))
+}
+
 fn refuse_blocked(blockers: Vec<Blocker>, message: String, hint: &str) -> Result<(), Refusal> {
     if blockers.is_empty() {
         return Ok(());
@@ -173,6 +190,12 @@ pub(super) fn refuse_accept(state: &State, accept: &AcceptDomain, own_lock: Opti
         return Err(Refusal::new(Class::Precondition, Reason::DomainActive, message).hint(hint));
     }
     refuse_old_workers(state, domain)?;
+    let is_current =
+        |worker: &Worker| worker.takes_work() && worker.supports(LEVEL_11) && worker.owns(&accept.location());
+    if accept.found.renaming.is_some() && !state.workers.values().any(is_current) {
+        let message = format!("no live worker is new enough to give volumes of domain {name} new ids");
+        return Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade the workers"));
+    }
     let mut blockers = state.domain_locks(id, own_lock, &[]);
     blockers.extend(state.attachments_in(id).take(BLOCKERS_SHOWN).map(|row| state.attachment_blocker(row)));
     let grants = state.grants.values().filter(|grant| grant.domain == id && !luns::is_fenced(state, grant));

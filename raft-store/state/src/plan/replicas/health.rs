@@ -1,5 +1,6 @@
 //! Finds a replica's damaged files, its sound points, and the files that are due for verification.
 
+use crate::shared_storage::confirmation::is_unconfirmed;
 use crate::state::State;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Snapshot;
@@ -30,6 +31,14 @@ pub(super) fn is_damaged_file(row: &Volume) -> bool {
         IllegalReason::Other(_) => !mark.by.is_empty(),
     });
     is_marked || row.check.as_ref().is_some_and(|check| check.result.is_damage())
+}
+
+/// Whether sdm has barred the file because its LUN or its records are lost. No verification can read it.
+fn lacks_records(state: &State, row: &Volume) -> bool {
+    let mark = row.illegal_mark.as_ref().filter(|mark| mark.by.is_empty());
+    state.meta.feature_level >= LEVEL_11
+        && mark.is_some_and(|mark| matches!(mark.reason, IllegalReason::Other(_)))
+        && is_damaged_file(row)
 }
 
 pub(super) fn is_absent(row: &Volume) -> bool {
@@ -173,7 +182,7 @@ pub(super) fn verification(task: &ReplicaTask, disk: DiskId, row: &Volume) -> Op
     is_needed.then_some(Spec::VerifyVolume { disk, volume: row.id })
 }
 
-/// Verifies the next suspect file. Before a copy, it also verifies those that are due, absent or damaged: an operator may
+/// Verifies the next suspect or unconfirmed file. Before a copy, it also verifies those that are due, absent or damaged: an operator may
 /// have put a sound copy back, and a repair would then copy all data without need.
 pub(crate) fn verify_step(state: &State, replica: &Replica, task: &ReplicaTask) -> Option<Spec> {
     if state.meta.feature_level < LEVEL_10 {
@@ -183,11 +192,13 @@ pub(crate) fn verify_step(state: &State, replica: &Replica, task: &ReplicaTask) 
     for own in &replica.disks {
         let Some(disk) = own.target else { continue };
         // An operator marks a file as illegal if the storage cannot read it.
-        for row in state.chain(disk).filter(|row| row.legal || !own.is_retired()) {
+        for row in state.chain(disk).filter(|row| row.legal || !(own.is_retired() || lacks_records(state, row))) {
             // The damage of a retired chain can stay for long, and each sync would read the file again.
             let may_be_sound = is_absent(row) || (is_damaged_file(row) && !own.is_retired());
             let is_due = may_be_sound || is_unnamed(row) || is_check_due(state, &replica.policy, row);
-            if (is_suspect(row) || (precedes_copy && is_due))
+            let is_unchecked =
+                !is_damaged_file(row) && state.disks.get(&disk).is_some_and(|disk| is_unconfirmed(state, disk, row));
+            if (is_suspect(row) || is_unchecked || (precedes_copy && is_due))
                 && let Some(spec) = verification(task, disk, row)
             {
                 return Some(spec);

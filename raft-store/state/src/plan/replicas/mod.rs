@@ -17,6 +17,7 @@ mod requests;
 pub(crate) mod shared_anchors;
 
 use crate::shared_storage::block;
+use crate::shared_storage::confirmation::refuse_unconfirmed;
 use crate::tables::replicas::RETIRED_MAX;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_11;
@@ -143,6 +144,10 @@ pub(super) fn plan_point(
                 if copy.sound_layers.is_none() {
                     state.refuse_illegal(target)?;
                     check_room_for_point(state, replica, target)?;
+                }
+                if !copy.is_full() {
+                    let kept = state.chain(target.id).take(copy.sound_layers.unwrap_or(usize::MAX));
+                    refuse_unconfirmed(state, target, kept)?;
                 }
                 locks.push((Resource::Disk(target.id), Mode::Exclusive));
                 if state.meta.feature_level >= LEVEL_10 {

@@ -10,6 +10,7 @@ pub(crate) mod vms;
 
 use crate::plan::Plan;
 use crate::plan::plan;
+use crate::shared_storage::block;
 use crate::shared_storage::luns;
 use crate::state::State;
 use crate::state::tasks::drain_of;
@@ -19,6 +20,7 @@ use crate::tables::locks::Resource;
 use crate::tables::replicas::ReplicaChange;
 use crate::tables::tasks::Drain;
 use crate::tables::tasks::Goal;
+use crate::tables::tasks::Repair;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::Creation;
@@ -43,12 +45,30 @@ pub(super) fn plan_task(state: &State, goal: &Goal) -> Result<Plan, Refusal> {
         }
         Goal::RevertVm { vm, .. } => vms::plan_revert(state, *vm, goal),
         Goal::Drain(drain) => plan_drain(state, drain),
+        Goal::Repair(repair) => plan_repair(state, *repair),
         Goal::Accept(accept) => {
             let step = state.plan_admitted(&Spec::Domain(DomainChange::Accept(accept.clone())), None)?;
             let lock = (Resource::Name(format!("accept/{}", accept.domain)), Mode::Exclusive);
             Ok(plan(vec![lock], format!("{}, and read its disks", step.summary), &step.objects))
         }
     }
+}
+
+fn plan_repair(state: &State, repair: Repair) -> Result<Plan, Refusal> {
+    let mut step = state.plan_admitted(&repair.step(), None)?;
+    let object = match repair {
+        Repair::Disk(disk) => {
+            let domain = state.known_disk(disk)?.1.id;
+            block::refuse_outdated(state, domain)?;
+            state.check_reachable(domain)?;
+            disk.to_string()
+        }
+        Repair::Domain(domain) => {
+            step.summary += ", and rewrite the records of its disks from the catalog";
+            domain.to_string()
+        }
+    };
+    Ok(plan(vec![(Resource::Name(format!("repair/{object}")), Mode::Exclusive)], step.summary, &step.objects))
 }
 
 fn plan_drain(state: &State, drain: &Drain) -> Result<Plan, Refusal> {

@@ -39,7 +39,7 @@ pub(crate) fn remaining_steps(state: &State, goal: &Goal) -> Vec<Spec> {
             }
             steps.push(Spec::RevertVm { vm, disks: disks.clone(), snapshots: snapshots.clone(), discard_newer });
         }
-        Goal::Build(_) | Goal::Drain(_) | Goal::Accept(_) => {}
+        Goal::Build(_) | Goal::Drain(_) | Goal::Accept(_) | Goal::Repair(_) => {}
     }
     steps
 }

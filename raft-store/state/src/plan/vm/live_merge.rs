@@ -14,6 +14,7 @@ use crate::plan::chain_plan::linked;
 use crate::plan::work_kind::JobPlan;
 use crate::runs::qemu::avoids_active_commit;
 use crate::shared_storage::block;
+use crate::shared_storage::confirmation::refuse_unconfirmed;
 use crate::state::State;
 use crate::tables::catalog::CHANGE_BYTES_MIN;
 use crate::tables::catalog::Disk;
@@ -110,8 +111,9 @@ impl<'s> Merge<'s> {
         if self.method.is_commit() { Operation::MergeByCommit } else { Operation::MergeByPull }
     }
 
-    /// Refuses to commit into a volume that anything else needs.
+    /// Refuses to merge unconfirmed volumes, and to commit into a volume that anything else needs.
     pub fn check(&self, state: &State, what: &str) -> Result<(), Refusal> {
+        refuse_unconfirmed(state, self.disk, [self.lower, self.upper])?;
         if !self.method.is_commit() {
             return Ok(());
         }

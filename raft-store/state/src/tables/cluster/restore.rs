@@ -25,6 +25,9 @@ pub const MARKED_DISKS_MAX: usize = 2048;
 /// Why a volume of a block domain is illegal.
 pub const DAMAGED_RECORDS: &str = "its owner records on the LUN are missing, damaged or contradictory";
 
+/// Why a leaf is illegal whose disk has lost one of several copies of a volume. It is stored, so never reword it.
+pub const LOST_COPY: &str = "the disk's copy of a shared volume is missing or damaged";
+
 /// Where a restored cluster comes from.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Restored {

@@ -6,6 +6,7 @@ use crate::tables::catalog::Domain;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::work::Work;
+use sdm_proto::block::PlacementMap;
 use sdm_proto::failpoint;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
@@ -113,6 +114,10 @@ pub struct Garbage {
     /// Set while it is held because its leaf may have writes that the disk lacks. From level 11 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_writes: Option<Box<LostWrites>>,
+    /// The map from before an acceptance. The garbage has those of its extents that no record on the LUNs claims. From
+    /// level 11 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_map: Option<Box<PlacementMap>>,
 }
 
 /// What a sync has found when it compared an anchor with the leaf that QEMU had committed into it.
@@ -193,6 +198,7 @@ impl Garbage {
             reader: None,
             leaf_of: None,
             lost_writes: None,
+            former_map: None,
         }
     }
 

@@ -27,6 +27,7 @@ use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
+use std::path::Path;
 
 /// What a block domain has besides the fields of every domain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -52,9 +53,24 @@ pub struct BlockDomain {
     /// The evidence that the LUNs are older than the state. Nothing is allocated, collected or repaired while it is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outdated: Option<Text>,
+    /// What that evidence points to. From level 11 on.
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub suspicion: Suspicion,
     /// The last `sdm domain accept`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acceptance: Option<Acceptance>,
+}
+
+/// Why LUNs contradict the state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Suspicion {
+    /// They have something that was deleted.
+    #[default]
+    Restored,
+    /// They only lack records.
+    RestoredOrOverwritten,
+    /// They lack records and a label, which no restore removes.
+    Overwritten,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -62,6 +78,10 @@ pub struct Acceptance {
     /// Later than the token of every placement that the LUNs had.
     pub token: Token,
     pub stage: AcceptanceStage,
+    /// Whether the LUNs had something that the catalog had deleted, so that the disks which they lack are really gone.
+    /// From level 11 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_restore: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -80,6 +100,16 @@ pub enum AcceptanceStage {
 pub struct DomainAllocation {
     pub domain: DomainId,
     pub allocation: Allocation,
+    /// Set while no reading has compared its data with the volume's checksum, after an acceptance or a repair that
+    /// trusts the catalog. From level 11 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unconfirmed: bool,
+}
+
+impl DomainAllocation {
+    pub(crate) fn new(domain: DomainId, allocation: Allocation) -> Self {
+        Self { domain, allocation, is_unconfirmed: false }
+    }
 }
 
 /// The storage of one placement, from the assignment of the attempt that builds it until its garbage is deleted.
@@ -211,8 +241,14 @@ impl BlockDomain {
             draining: Vec::new(),
             missing: Vec::new(),
             outdated: None,
+            suspicion: Suspicion::default(),
             acceptance: None,
         }
+    }
+
+    pub(crate) fn clear_outdated(&mut self) {
+        self.outdated = None;
+        self.suspicion = Suspicion::default();
     }
 
     /// The extents of the draining, missing and removed LUNs.
@@ -244,6 +280,13 @@ impl BlockDomain {
         let first = self.acceptance.and(self.layout.luns.first());
         let expected = ExpectedLuns {
             first_wwid: first.map(|lun| lun.wwid.clone()),
+            sought_wwid: self.layout.luns.first().map(|lun| lun.wwid.clone()),
+            directories: self
+                .layout
+                .luns
+                .iter()
+                .filter_map(|lun| Some(Path::new(&lun.path).parent()?.to_owned()))
+                .collect(),
             missing: self.missing.iter().filter(|lun| is_skipped(lun)).map(|lun| lun.wwid.clone()).collect(),
             finds_missing: false,
         };

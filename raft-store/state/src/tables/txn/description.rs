@@ -406,8 +406,13 @@ fn describe_domain_change(change: &DomainChange) -> Description<'_> {
             Description { level: LEVEL_9, in_place, leased_domain: Some(domain), ..base }
         }
         DomainChange::Drain { .. } => Description { level: LEVEL_10, ..base },
-        DomainChange::Accept(_) => Description { level: LEVEL_10, in_place, ..base },
-        DomainChange::Repair { domain } | DomainChange::Reduce { domain, .. } => {
+        DomainChange::Accept(ref accept) => {
+            Description { level: if accept.found.renaming.is_some() { LEVEL_11 } else { LEVEL_10 }, in_place, ..base }
+        }
+        DomainChange::Repair { domain, trusts_catalog: true } => {
+            Description { level: LEVEL_11, in_place, leased_domain: Some(domain), ..base }
+        }
+        DomainChange::Repair { domain, trusts_catalog: false } | DomainChange::Reduce { domain, .. } => {
             Description { level: LEVEL_10, in_place, leased_domain: Some(domain), ..base }
         }
     }

@@ -50,7 +50,12 @@ pub enum DomainChange {
     /// Turns fencing by SCSI reservations on or off. The workers change the LUNs after the transaction.
     SetFencing { domain: DomainId, is_on: bool },
     /// Rewrites what is damaged of a block domain's labels, header and volume group.
-    Repair { domain: DomainId },
+    Repair {
+        domain: DomainId,
+        /// The records of all disks are then rewritten from the catalog. Only a task sets it, from level 11 on.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        trusts_catalog: bool,
+    },
     /// Changes what a block domain does with the data of deleted volumes. `None` keeps a value.
     SetDisposal { domain: DomainId, discards: Option<bool>, erases: Option<bool> },
     /// Discards all free extents of a block domain.
@@ -250,7 +255,7 @@ impl DomainChange {
             | Self::EnableSanlock { domain, .. }
             | Self::DisableSanlock { domain }
             | Self::Extend { domain, .. }
-            | Self::Repair { domain }
+            | Self::Repair { domain, .. }
             | Self::Drain { domain, .. }
             | Self::Reduce { domain, .. }
             | Self::SetDisposal { domain, .. }

@@ -167,7 +167,7 @@ fn records_that_a_seal_has_cleared_are_no_evidence_of_a_restore() {
     fixture.report("w1");
     let before = fixture.fixture.world.state.clone();
     let placement = before.disks.get(&fixture.fixture.disks[0]).unwrap().placement;
-    let sample = RecordSample { lacking: vec![(placement.uuid(), 2)], marks: Vec::new() };
+    let sample = RecordSample { lacking: vec![(placement.uuid(), 2)], ..Default::default() };
     assert!(luns::evidence_of_restore(&before, &before, &sample).is_some());
 
     fixture.fixture.end("w1", 0, false);

@@ -214,7 +214,9 @@ impl History for BlockHistory {
             }
             Action::SetFencing => set_fencing(history, rng.chance(70)),
             Action::CloseLun => close_lun(history, rng),
-            Action::Repair => history.begin(Spec::Domain(DomainChange::Repair { domain: history.domains[1] })),
+            Action::Repair => {
+                history.begin(Spec::Domain(DomainChange::Repair { domain: history.domains[1], trusts_catalog: false }))
+            }
             Action::SetDisposal => {
                 let discards = Some(rng.chance(50));
                 let erases = Some(rng.chance(50));

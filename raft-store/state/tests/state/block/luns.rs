@@ -17,6 +17,7 @@ use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::luns;
 use sdm_state::tables::cluster::restore::Reconcile;
 use sdm_state::tables::runs::BeginKind;
+use sdm_state::tables::shared_storage::extents::AcceptanceStage;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
 
@@ -76,7 +77,7 @@ fn release_waits_for_a_missing_lun_only_if_its_grant_has_extents_there() {
         }
         let mut orders = HOSTS.iter().flat_map(|host| world.assignments(host)).map(|assignment| assignment.order);
         let release = orders.find(|order| matches!(order, Order::ReleaseExtents(_))).expect("a release");
-        assert_eq!(release.domain().luns.is_none(), is_on_missing_lun);
+        assert_eq!(release.domain().luns.as_ref().unwrap().missing.is_empty(), is_on_missing_lun);
     }
 }
 
@@ -85,7 +86,12 @@ fn outdated_domain_allocates_collects_and_repairs_nothing() {
     let (mut fixture, domain, _) = with_second_lun();
     fixture.commit(snapshot(&fixture, 0));
     fixture.settle();
-    fixture.fixture.world.apply(Command::ReportOutdated { domain, acceptance: None, evidence: String::new().into() });
+    fixture.fixture.world.apply(Command::ReportOutdated {
+        domain,
+        acceptance: None,
+        evidence: String::new().into(),
+        suspicion: Default::default(),
+    });
     fixture.fixture.fails(snapshot(&fixture, 1), "LUN_RESTORED");
     fixture.fixture.refused("w1", fixture.fixture.definition(0, &[0], BeginKind::Start), "LUN_RESTORED");
     let world = &mut fixture.fixture.world;
@@ -105,14 +111,12 @@ fn concurrent_work_and_one_lost_record_are_no_evidence_of_a_restore() {
     let placement = before.disks.get(&fixture.fixture.disks[0]).unwrap().placement.uuid();
     fixture.commit(snapshot(&fixture, 0));
     let after = &fixture.fixture.world.state;
-    let lacking = |count| RecordSample { lacking: vec![(placement, count)], marks: Vec::new() };
+    let lacking = |count| RecordSample { lacking: vec![(placement, count)], ..Default::default() };
     assert!(luns::evidence_of_restore(&before, &before, &lacking(2)).is_some());
     assert!(luns::evidence_of_restore(&before, &before, &lacking(1)).is_none());
     assert!(luns::evidence_of_restore(&before, after, &lacking(2)).is_none());
-    let marked = |index| RecordSample {
-        lacking: Vec::new(),
-        marks: vec![Token { epoch: before.meta.epoch, index, ordinal: 0 }],
-    };
+    let marked =
+        |index| RecordSample { marks: vec![Token { epoch: before.meta.epoch, index, ordinal: 0 }], ..lacking(0) };
     assert!(luns::evidence_of_restore(&before, after, &marked(before.applied_index())).is_some());
     assert!(luns::evidence_of_restore(&before, after, &marked(before.applied_index() + 1)).is_none());
 }
@@ -157,12 +161,13 @@ fn maps_of_an_earlier_acceptance_are_refused_and_garbage_is_dropped() {
     });
     let world = &mut fixture.fixture.world;
     let mapped = |acceptance| Command::ReconcileAccepted { domain, acceptance, step: Reconcile::Mapped { domain } };
-    for _ in 0..2 {
+    while block::acceptance(&world.state, domain).unwrap().stage == AcceptanceStage::Forgetting {
         assert_eq!(world.refused(mapped(current)).reason, "DOMAIN_UNMAPPED");
         world.apply(Command::ReconcileAccepted { domain, acceptance: current, step: Reconcile::Forget { domain } });
     }
-    assert!(world.state.extent_maps.is_empty() && world.state.garbage.is_empty() && world.state.saved_disks.is_empty());
-    assert!(world.state.volumes.values().all(|row| !row.unwritten && row.digest.is_none() && row.blake3.is_none()));
+    assert!(world.state.extent_maps.is_empty() && world.state.saved_disks.is_empty());
+    assert!(world.state.garbage.values().all(|row| row.former_map.is_some()));
+    assert!(world.state.volumes.values().all(|row| !row.unwritten));
     assert_eq!(world.refused(mapped(earlier)).reason, "DOMAIN_UNMAPPED");
     assert_eq!(world.refused(Command::Reconcile(Reconcile::Mapped { domain })).reason, "DOMAIN_UNMAPPED");
 }
@@ -178,6 +183,6 @@ fn lost_lun_is_no_evidence_of_a_restore_even_if_its_disk_is_legal() {
     let row = fixture.fixture.world.state.disks.get(&disk).unwrap().clone();
     fixture.commit(Spec::SetVolumeLegality { disk, volume: row.volumes[0], legal: true });
     let state = &fixture.fixture.world.state;
-    let sample = RecordSample { lacking: vec![(row.placement.uuid(), 4)], marks: Vec::new() };
+    let sample = RecordSample { lacking: vec![(row.placement.uuid(), 4)], ..Default::default() };
     assert_eq!(luns::evidence_of_restore(state, state, &sample), None);
 }

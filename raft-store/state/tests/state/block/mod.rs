@@ -1,5 +1,6 @@
 //! Tests of block domains.
 
+pub mod acceptance;
 pub mod array;
 pub mod cost;
 pub mod discard;

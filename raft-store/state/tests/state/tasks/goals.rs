@@ -17,6 +17,7 @@ use sdm_state::tables::tasks::DiskSource;
 use sdm_state::tables::tasks::Goal;
 use sdm_state::tables::tasks::NewDisk;
 use sdm_state::tables::tasks::Origin;
+use sdm_state::tables::tasks::Repair;
 use sdm_state::tables::tasks::Replacement;
 use sdm_state::tables::tasks::Upload;
 use sdm_state::tables::txn::Spec;
@@ -140,7 +141,8 @@ pub fn golden_scenario(world: &mut World, session: SessionRef) {
     commit(world, &|state| replacement(state, 7, source, from));
     commit(world, &|state| clone(state, 7, &["copy"], to));
     commit(world, &|_| import("imported", from, 0));
-    commit(world, &|state| tasks::drain_goal(state, from, to, None));
+    commit(world, &|state| tasks::drain_goal(state, from, to, None, false));
+    commit(world, &|_| Goal::Repair(Repair::Disk(source)));
     let task = world.begin(spec(import("waiting", to, 0)));
     leader::advance(world, task);
     world.apply(Command::RenewTask { task });

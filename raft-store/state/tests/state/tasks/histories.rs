@@ -84,7 +84,7 @@ impl TaskHistory {
             2 => goals::replacement(state, 1, disks[2], to),
             3 => goals::move_vm(state, 1, to),
             4 => goals::delete_snapshot(state, 1),
-            5 => tasks::drain_goal(state, domains[1 - side], to, None),
+            5 => tasks::drain_goal(state, domains[1 - side], to, None, false),
             _ => {
                 world.begin(goals::snapshot(state, 1));
                 return;

@@ -156,7 +156,7 @@ fn a_revert_that_would_be_refused_does_not_power_the_vm_off() {
 fn a_domain_that_is_being_emptied_gets_no_new_disks() {
     let mut fixture = with_vm();
     let [from, to] = fixture.domains;
-    let id = fixture.world.begin(spec(tasks::drain_goal(&fixture.world.state, from, to, None)));
+    let id = fixture.world.begin(spec(tasks::drain_goal(&fixture.world.state, from, to, None, false)));
     leader::run_steps(&mut fixture.world, id, 1);
     let [moved, _, waiting] = fixture.disks;
     let description = String::new;

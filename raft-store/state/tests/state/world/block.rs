@@ -127,6 +127,7 @@ impl World {
     pub fn acceptance(&self, domain: DomainId) -> Spec {
         let luns = block::layout(&self.state, domain).expect("a block domain").luns.clone();
         let found = AcceptedLuns {
+            renaming: None,
             luns,
             cluster: self.state.cluster_id().uuid(),
             generation: 1,

@@ -91,9 +91,10 @@ impl Accepted {
             return text
                 + "an earlier command was interrupted while it rewrote these LUNs, so their disks are not listed\n";
         }
-        let mut table = Table::new(&["DISK", "STATE", "NOTE"]);
+        let mut table = Table::new(&["DISK", "STATE", "AFTERWARDS", "NOTE"]);
         for disk in disks {
-            table.row(vec![one_line(&disk.name), disk.state.clone(), one_line(&disk.note)]);
+            let afterwards = if disk.illegal { "illegal" } else { "" };
+            table.row(vec![one_line(&disk.name), disk.state.clone(), afterwards.to_owned(), one_line(&disk.note)]);
         }
         text += &table.render();
         let spanning: Vec<String> =
@@ -133,12 +134,11 @@ impl Report for Accepted {
             let disks = plural(held as u64, "disk");
             text += &format!("note: other placements of {disks} are held garbage: sdm gc list --domain {name}\n");
         }
-        let next = if state == "maintenance" {
-            format!("sdm domain activate {name}")
-        } else {
-            format!("sdm domain check {name}")
-        };
-        text + &format!("domain {name} has accepted the LUNs\nnext: {next}\n")
+        text += &format!("domain {name} has accepted the LUNs\n");
+        if state == "maintenance" {
+            text += &format!("next: sdm domain activate {name}\n");
+        }
+        text + &format!("next: verify its snapshots, which clones and merges need: sdm domain check {name} --hash\n")
     }
 }
 

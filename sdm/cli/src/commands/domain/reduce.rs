@@ -18,7 +18,7 @@ use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 pub struct ReduceDomain {
     /// Domain name or id
     domain: String,
-    /// The LUN's path, as `sdm domain show` lists it
+    /// The LUN's path or WWID, as `sdm domain show` lists it
     #[arg(long, value_name = "PATH")]
     device: String,
     /// The LUN is missing and will never return; the disks that have data on it become illegal for good
@@ -36,7 +36,11 @@ impl ReduceDomain {
         let request = v1::ReduceDomainRequest {
             header: None,
             domain: parse_reference("DOMAIN", &self.domain)?,
-            device: parse_absolute_path("--device", &self.device)?,
+            device: if self.device.contains('/') {
+                parse_absolute_path("--device", &self.device)?
+            } else {
+                self.device.trim().to_owned()
+            },
             lost: self.lost,
         };
         require_level(context, "removals of LUNs", LEVEL_10).await?;

@@ -1,8 +1,9 @@
-//! `sdm domain repair`: rewrites the labels, the header and LVM's metadata on the LUNs of a block domain.
+//! `sdm domain repair`: rewrites the labels, the header, LVM's metadata and the disks' records on the LUNs of a block domain.
 
 use super::DomainResult;
 use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
+use crate::commands::common::task::require_tasks;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -17,6 +18,9 @@ use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 pub struct RepairDomain {
     /// Domain name or id
     domain: String,
+    /// The LUNs were overwritten and not restored: rewrite the records of all disks from the catalog
+    #[arg(long)]
+    trust_catalog: bool,
     #[command(flatten)]
     change: Change,
 }
@@ -26,7 +30,11 @@ impl RepairDomain {
         let header = self.change.mutation.header()?;
         let domain = parse_reference("DOMAIN", &self.domain)?;
         require_level(context, "repairs of block domains", LEVEL_10).await?;
-        let request = v1::RepairDomainRequest { header: Some(header.clone()), domain: domain.clone() };
+        let trust_catalog = self.trust_catalog;
+        if trust_catalog {
+            require_tasks(context, "repairs that trust the catalog").await?;
+        }
+        let request = v1::RepairDomainRequest { header: Some(header.clone()), domain: domain.clone(), trust_catalog };
         let repair = async |link| DomainServiceClient::new(link).repair_domain(request.clone()).await;
         let txn = self.change.submit(context, &header, &format!("repair {}", self.domain), repair).await?;
         if txn.is_some() {

@@ -12,6 +12,9 @@ pub(in crate::views) fn layout_fields(block: &v1::BlockStorage) -> Vec<Field> {
     let mut fields: Vec<Field> = Vec::new();
     for lun in &block.luns {
         fields.push(("LUN", format!("{}   {}   WWID {}", lun.path, bytes_text(lun.bytes), or_dash(&lun.wwid))));
+        if !lun.other_path_workers.is_empty() {
+            fields.push(("", format!("found by its WWID at another path on {}", lun.other_path_workers.join(", "))));
+        }
         // A member of release 0.3 sends no state.
         if !["", "active"].contains(&lun.state.as_str()) {
             let more = if lun.disk_count > lun.disks.len() as u64 { ", ..." } else { "" };

@@ -52,7 +52,9 @@ impl<S: Storage> BlockDomains<'_, S> {
         let has_same_wwids = found.layout().luns.iter().zip(luns.all.iter()).all(|(old, new)| old.wwid == new.wwid());
         let has_same_identity = has_same_wwids && found.domain() == luns.domain() && found.owner() == luns.owner();
         let loses_luns = found.header()?.layout().as_ref() != Some(&*found.layout);
-        if !has_same_identity || loses_luns || found.layout.pending.is_some() {
+        // An earlier attempt that has finished has raised the generation.
+        let renames = order.found.renaming.is_some() && found.layout.generation == order.found.generation;
+        if !has_same_identity || loses_luns || renames || found.layout.pending.is_some() {
             self.change_identity(&found, &luns, order).await.map_err(explain_conflict)?;
         }
         luns.verify_owner()?;
@@ -68,9 +70,13 @@ impl<S: Storage> BlockDomains<'_, S> {
         }
         let group = new_group(found, luns, &order.description)?;
         let signature = found.layout.pending.as_ref().and_then(|pending| pending.signature).or(order.found.signature);
+        let renaming = match &found.layout.pending {
+            Some(pending) => pending.renaming.as_ref(),
+            None => order.found.renaming.as_ref(),
+        };
         let wwids = order.found.luns.iter().map(|lun| lun.wwid.clone()).collect();
         let pending = Layout {
-            pending: Some(PendingIdentity { domain: luns.domain(), wwids, signature }),
+            pending: Some(PendingIdentity { domain: luns.domain(), wwids, signature, renaming: renaming.cloned() }),
             generation: found.layout.generation + 1,
             ..Layout::clone(&found.layout)
         };
@@ -88,8 +94,11 @@ impl<S: Storage> BlockDomains<'_, S> {
         }
         luns.verify_owner()?;
         require_layout(luns, &pending)?;
-        if let Some(id) = signature {
-            Signature { id, former_domain: found.domain(), luns, volume_context: &self.volume_context }.apply()?;
+        if signature.is_some() || renaming.is_some() {
+            let volume_context = &self.volume_context;
+            Signature { id: signature, renaming, former_domain: found.domain(), luns, volume_context }.apply()?;
+        }
+        if signature.is_some() {
             for (area, content) in lease_areas(luns, IO_TIMEOUT_S) {
                 initialize(&area, &content)?;
             }

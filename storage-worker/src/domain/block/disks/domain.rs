@@ -220,6 +220,7 @@ impl Domain for BlockDomain {
             mount: is_read_only.then(|| Mount { read_only: true, ..Mount::default() }),
             lun_faults,
             missing_luns: self.luns.missing.iter().map(|position| self.luns.layout.extents_on(*position)).collect(),
+            first_lun: Some(self.luns.all[0].path().into()),
         })
     }
 

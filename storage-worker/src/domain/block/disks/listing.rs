@@ -1,6 +1,5 @@
 //! Reports a scan in pages: as maps for a restore, and as named entries for an audit.
 
-use super::guests::switch_mark::has_switched;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RecordPage;
 use sdm_proto::block::RecordedPlacement;
@@ -117,9 +116,7 @@ fn kind_of(scan: &Scan, found: &ScannedPlacement, has_details: bool) -> Result<F
         for volume in scan.volumes_of(found) {
             details.push(details_of(scan, found, volume)?);
         }
-        if let Some(slot) = found.slot.and_then(|slot| scan.luns.mark(slot)) {
-            switched = has_switched(&slot, mark.placement)?.or(mark.mirror_target.then_some(false));
-        }
+        switched = scan.has_switched(mark.placement)?;
     }
     Ok(FoundKind::Placement {
         cluster: mark.cluster,

@@ -115,13 +115,15 @@ fn project_volume(domain: &BlockDomain, order: &ProjectPlacement, spec: &VolumeS
     let records = Records::read(luns, &mapped.allocation)?;
     let record = match records.slot.record {
         Decoded::Valid(record) => record,
-        Decoded::Empty | Decoded::Damaged => rebuilt_record(domain, order.placement, spec, mapped, &records)?,
+        Decoded::Empty | Decoded::Damaged => rebuilt_record(domain, order, spec, mapped, &records)?,
     };
-    let used = records.claims_within(&record)?.len() as u32;
+    let claims = records.claims_within(&record)?;
     luns.verify_owner()?;
     // The host of a guest and the seal write these records too, so what was read may be outdated.
-    if record.before_guest.is_none() {
-        repair_owner_records(luns, &records, used, record.creator)?;
+    if record.before_guest.is_none() || order.records.is_growing == Some(false) {
+        repair_owner_records(luns, &records, claims.len() as u32, record.creator)?;
+    } else if claims.iter().any(|claim| matches!(claim, Claim::Empty | Claim::Damaged)) {
+        return Err(VolumeError::Damaged(format!("an owner record of volume {}, which a VM uses,", spec.volume)).into());
     }
     if records.slot.record != Decoded::Valid(record) {
         record.write(luns, allocation)?;
@@ -171,19 +173,23 @@ fn repair_owner_records(luns: &Luns, records: &Records<'_>, used: u32, creator: 
 /// image must pass its check.
 fn rebuilt_record(
     domain: &BlockDomain,
-    placement: Uuid,
+    order: &ProjectPlacement,
     spec: &VolumeSpec,
     mapped: &MappedVolume,
     records: &Records<'_>,
 ) -> Result<VolumeRecord, DomainError> {
     let lost = |why: &str| VolumeError::Lost(format!("the record of volume {} cannot be rebuilt: {why}", spec.volume));
+    if order.records.is_growing == Some(true) && order.volumes.last() == Some(spec) {
+        return Err(lost("a VM uses it, so its size is unknown").into());
+    }
     // A scan takes a mark that is older than the creator of one of its volumes for that of a failed attempt.
     let creator = match records.claims.first() {
         Some(Claim::Own(creator)) => *creator,
-        _ => Creator { placement, token: Token::default(), cluster: domain.root.cluster },
+        _ => Creator { placement: order.placement, token: Token::default(), cluster: domain.root.cluster },
     };
     let record = VolumeRecord::new(&mapped.allocation, spec.file_bytes, creator);
-    if spec.file_bytes == 0 || records.claims_within(&record)?.contains(&Claim::Empty) {
+    let lacks_claims = records.claims_within(&record)?.contains(&Claim::Empty);
+    if spec.file_bytes == 0 || (lacks_claims && !order.records.trusts_catalog) {
         return Err(lost("its extents have no owner records, or its size is unknown").into());
     }
     if spec.format == VolumeFormat::Qcow2 {

@@ -37,13 +37,19 @@ const DISKS_PER_PAGE: usize = 1000;
 impl<S: Storage> BlockDomains<'_, S> {
     pub async fn query(&self, order: &QueryLuns) -> Result<LunAnswer, DomainError> {
         match &order.query {
-            LunQuery::Extents { wwid } => {
+            LunQuery::Extents { wwid, path } => {
                 let luns = Luns::open(self.storage, &order.domain).await?;
                 let Some(position) = luns.layout.position_of(wwid) else {
                     let message = format!("the domain's header has no LUN with the WWID {wwid}");
                     let hint = "if its removal was aborted, repeat `sdm domain reduce`";
                     return Err(LunError::refused(Reason::LayoutWrong, message, hint).into());
                 };
+                let actual = luns.all[position].path();
+                if let Some(path) = path.as_ref().filter(|_| luns.moved().any(|(moved, _)| moved == position)) {
+                    let message = format!("the LUN with the WWID {wwid} is no longer at {path}, but at {actual}");
+                    let hint = "give --device the WWID of the LUN that you mean";
+                    return Err(LunError::refused(Reason::LunUnsuitable, message, hint).into());
+                }
                 reduce::without(&luns, position)?;
                 Ok(LunAnswer::Extents(luns.layout.extents_on(position)))
             }
@@ -56,11 +62,15 @@ impl<S: Storage> BlockDomains<'_, S> {
             }
             LunQuery::Disks { devices, after } => {
                 let scan = Scan::read(open_changed(self.storage, devices).await?, &self.volume_context)?.strict();
-                let mut disks = OfflineDomain { scan }.disks();
+                let domain = OfflineDomain { scan };
+                let mut disks = domain.disks();
                 disks.retain(|disk| Some(disk.placement) > *after);
                 disks.sort_by_key(|disk| disk.placement);
                 let is_last = disks.len() <= DISKS_PER_PAGE;
                 disks.truncate(DISKS_PER_PAGE);
+                for disk in &mut disks {
+                    disk.has_switched = domain.scan.has_switched(disk.placement)?;
+                }
                 Ok(LunAnswer::Disks { disks, is_last })
             }
             LunQuery::Sample { maps, free_mark_slots } => {
@@ -170,7 +180,7 @@ fn identity_of(luns: &Luns) -> Result<LunIdentity, DomainError> {
 }
 
 fn read_sample(luns: &Luns, maps: &[PlacementMap], free_mark_slots: &[u32]) -> Result<RecordSample, DomainError> {
-    let mut sample = RecordSample::default();
+    let mut sample = RecordSample { has_lost_label: !luns.unlabeled.is_empty(), ..RecordSample::default() };
     for map in maps {
         let count = count_lacking(luns, map)?;
         if count > 0 {
@@ -196,7 +206,12 @@ fn count_lacking(luns: &Luns, map: &PlacementMap) -> Result<u32, DomainError> {
         count += 1;
     }
     for allocation in map.volumes.iter().map(|mapped| &mapped.allocation) {
-        if is_lacking(Slot::read(luns, allocation.slot)?.record, |record| record.allocation == allocation.id) {
+        let record = Slot::read(luns, allocation.slot)?.record;
+        // The seal of such a volume reports all of its extents as used, also those without an owner record.
+        if record == Decoded::Damaged {
+            continue;
+        }
+        if is_lacking(record, |record| record.allocation == allocation.id) {
             count += 1;
         }
         // The first LUN may be from before the domain grew.

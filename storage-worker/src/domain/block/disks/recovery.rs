@@ -136,6 +136,7 @@ impl OfflineDomain {
             is_superseded: false,
             spans_luns: parts.any(|part| part.lun > 0),
             was_in_use: found.iter().filter_map(|volume| volume.record).any(|record| record.before_guest.is_some()),
+            has_switched: None,
             problems,
         })
     }

@@ -19,6 +19,7 @@ use super::formats::owner_record::OwnerRecord;
 use super::formats::owner_record::chunks;
 use super::formats::slot::Slot;
 use super::formats::slot::VolumeRecord;
+use super::guests::switch_mark;
 use super::volume_context::VolumeContext;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
@@ -283,6 +284,14 @@ impl Scan {
     /// Base first.
     pub fn volumes_of<'s>(&'s self, placement: &'s ScannedPlacement) -> impl Iterator<Item = &'s ScannedVolume> {
         placement.allocations.iter().filter_map(|id| self.volumes.get(id))
+    }
+
+    /// Whether a guest has switched to the placement. `None` if it was not built for a running one.
+    pub fn has_switched(&self, placement: Uuid) -> Result<Option<bool>, DomainError> {
+        let Some(found) = self.placements.get(&placement) else { return Ok(None) };
+        let area = found.slot.and_then(|slot| self.luns.mark(slot));
+        let (Publication::Published(mark, _), Some(area)) = (&found.publication, area) else { return Ok(None) };
+        Ok(switch_mark::has_switched(&area, placement)?.or(mark.origin.mirror_target.then_some(false)))
     }
 
     /// Opens a volume for reading. The error says what is wrong with it.

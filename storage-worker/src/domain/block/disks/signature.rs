@@ -1,5 +1,5 @@
 //! Gives the records of a domain tokens and placement ids that no cluster has issued. In a clone, it also replaces the ids
-//! of the domain, the disks and the volumes.
+//! of the domain, the disks and the volumes. A renaming replaces the ids of some volumes, with or without new tokens.
 //!
 //! Each new id derives from the old one, and a rewritten record names the signature as its cluster. So a retry skips it.
 
@@ -13,15 +13,16 @@ use super::formats::owner_record::Creator;
 use super::formats::owner_record::OwnerRecord;
 use super::formats::owner_record::chunks;
 use super::formats::slot::Slot;
-use super::formats::slot::VolumeRecord;
 use super::formats::slot::write_metadata;
 use super::guests::switch_mark;
 use super::lease::first_block;
 use super::lease::initialize_lease;
+use super::lease::replace_other_lease;
 use super::scan::Publication;
 use super::scan::Scan;
 use super::volume_context::VolumeContext;
 use crate::domain::DomainError;
+use crate::domain::VolumeChange;
 use crate::domain::block::Luns;
 use crate::domain::block::MARK_BYTES;
 use crate::domain::block::METADATA_BYTES;
@@ -36,6 +37,7 @@ use sdm_proto::block::ExtentRange;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
+use sdm_proto::order::Renaming;
 use sdm_proto::ovirt::replacement_id;
 use sdm_proto::token::Token;
 use std::collections::BTreeSet;
@@ -57,10 +59,15 @@ struct JournalEntry {
     mark: Mark,
     properties: DiskProperties,
     has_switched: Option<bool>,
+    /// The salt of the renaming that wrote the entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    renaming: Option<Uuid>,
 }
 
 pub(super) struct Signature<'a> {
-    pub id: Uuid,
+    /// `None` if the records keep their tokens.
+    pub id: Option<Uuid>,
+    pub renaming: Option<&'a Renaming>,
     pub former_domain: Uuid,
     /// With the new identity.
     pub luns: &'a Luns,
@@ -73,7 +80,7 @@ impl Signature<'_> {
         self.rewrite_owner_records()?;
         self.rewrite_slots()?;
         self.rewrite_marks()?;
-        if self.is_clone() {
+        if self.is_clone() || self.renaming.is_some() {
             self.rename_backing_files()?;
         }
         Ok(self.luns.flush()?)
@@ -88,28 +95,13 @@ impl Signature<'_> {
         if self.is_clone() { replacement_id(DomainId::from_uuid(self.luns.domain()), id) } else { id }
     }
 
-    /// No cluster issues tokens in epoch 0. Tokens of different entries keep their order, which scans depend on.
-    fn token(&self, token: Token) -> Token {
-        if token == Token::default() {
-            return token;
-        }
-        let (_, salt) = PlacementId::derive("signed token", &[self.id.as_bytes(), token.to_string().as_bytes()])
-            .uuid()
-            .as_u64_pair();
-        let index = if token.epoch == 0 {
-            token.index >> 1
-        } else {
-            1 << 63 | token.epoch << INDEX_BITS | token.index << SPARE_BITS
-        };
-        Token { epoch: 0, index, ordinal: salt as u32 }
+    fn renamed(&self, volume: Uuid) -> Uuid {
+        self.renaming.map_or(volume, |renaming| renaming.applied_to(volume))
     }
 
-    fn creator(&self, former: Creator) -> Creator {
-        // The volumes of an attach name their placement, but not its token.
-        let is_adopted = former.token == Token::default();
-        let named = if is_adopted { Token::adopted(PlacementId::from_uuid(former.placement)) } else { former.token };
-        let placement = self.token(named).placement(ClusterId::from_uuid(self.id)).uuid();
-        Creator { placement, token: self.token(former.token), cluster: self.id }
+    /// The signature that a record of this cluster still has to get.
+    fn lacking(&self, cluster: Uuid) -> Option<Uuid> {
+        self.id.filter(|id| *id != cluster)
     }
 
     fn rewrite_owner_records(&self) -> Result<(), DomainError> {
@@ -120,18 +112,20 @@ impl Signature<'_> {
             let mut is_changed = false;
             for block in bytes.chunks_exact_mut(RECORD_BYTES as usize) {
                 let Decoded::Valid(former) = OwnerRecord::decode(block) else { continue };
-                if former.domain != self.former_domain || former.creator.cluster == self.id {
+                if former.domain != self.former_domain {
                     continue;
                 }
-                let record = OwnerRecord {
-                    domain: self.luns.domain(),
-                    allocation: self.token(former.allocation),
-                    volume: self.catalog_id(former.volume),
-                    creator: self.creator(former.creator),
-                    ..former
-                };
-                block.copy_from_slice(&record.encode()?);
-                is_changed = true;
+                let mut record = OwnerRecord { volume: self.renamed(former.volume), ..former };
+                if let Some(id) = self.lacking(former.creator.cluster) {
+                    record.domain = self.luns.domain();
+                    record.allocation = signed_token(id, record.allocation);
+                    record.volume = self.catalog_id(record.volume);
+                    record.creator = signed_creator(id, record.creator);
+                }
+                if record != former {
+                    block.copy_from_slice(&record.encode()?);
+                    is_changed = true;
+                }
             }
             if is_changed {
                 self.luns.verify_owner()?;
@@ -150,14 +144,11 @@ impl Signature<'_> {
             let Decoded::Valid(mut record) = record else { continue };
             self.volume_context.check_in()?;
             luns.verify_owner()?;
-            if record.creator.cluster != self.id {
-                let volume = self.catalog_id(record.volume);
-                record = VolumeRecord {
-                    allocation: self.token(record.allocation),
-                    volume,
-                    creator: self.creator(record.creator),
-                    ..record
-                };
+            record.volume = self.renamed(record.volume);
+            if let Some(id) = self.lacking(record.creator.cluster) {
+                record.allocation = signed_token(id, record.allocation);
+                record.volume = self.catalog_id(record.volume);
+                record.creator = signed_creator(id, record.creator);
             }
             let allocation = Allocation { id: record.allocation, volume: record.volume, slot, runs };
             record.write(luns, &allocation)?;
@@ -166,12 +157,21 @@ impl Signature<'_> {
                     metadata.domain = luns.domain();
                     metadata.parent = metadata.parent.map(|parent| self.catalog_id(parent));
                 }
-                metadata.image = record.creator.placement;
+                metadata.parent = metadata.parent.map(|parent| self.renamed(parent));
+                if let Some(upper) = metadata.committed() {
+                    metadata.apply(VolumeChange::CommitOf(self.renamed(upper)));
+                }
+                if self.id.is_some() {
+                    metadata.image = record.creator.placement;
+                }
                 write_metadata(luns, slot, &metadata)?;
             }
             // The new cluster gives the holder's host id to another host.
-            if self.is_clone() || format::lease_holder(&first_block(luns, &allocation)?.read()?).is_some() {
+            let is_held = self.id.is_some() && format::lease_holder(&first_block(luns, &allocation)?.read()?).is_some();
+            if self.is_clone() || is_held {
                 initialize_lease(luns, &allocation)?;
+            } else if self.renaming.is_some() {
+                replace_other_lease(luns, &allocation)?;
             }
         }
         Ok(())
@@ -182,14 +182,16 @@ impl Signature<'_> {
         // The entry may be one that an earlier attempt did not flush.
         self.luns.flush()?;
         let interrupted = checksummed::read_value::<JournalEntry>(&journal, JOURNAL_KIND)?;
-        if let Some(entry) = interrupted.filter(|entry| entry.mark.origin.cluster == self.id) {
+        let salt = self.renaming.map(|renaming| renaming.salt);
+        let is_own = |entry: &JournalEntry| self.lacking(entry.mark.origin.cluster).is_none() && entry.renaming == salt;
+        if let Some(entry) = interrupted.filter(is_own) {
             self.write_mark(&entry)?;
         }
         let mut former_marks = Vec::new();
         let entries = (self.luns.layout().mark_slots, MARK_BYTES);
         Scan::read_table(self.volume_context, self.luns.mark(0), entries, |slot, bytes| {
             if let MarkSlot { mark: Decoded::Valid(mark), properties } = MarkSlot::decode(bytes)
-                && mark.origin.cluster != self.id
+                && self.changes(&mark)
             {
                 former_marks.push((slot, mark, properties));
             }
@@ -201,7 +203,7 @@ impl Signature<'_> {
             let mark = self.mark(former);
             let mut properties = properties.unwrap_or_else(|| DiskProperties::of(mark.origin.placement, "", &[]));
             properties.placement = mark.origin.placement;
-            let entry = JournalEntry { slot, mark, properties, has_switched };
+            let entry = JournalEntry { slot, mark, properties, has_switched, renaming: salt };
             self.luns.verify_owner()?;
             checksummed::write_value(&journal, JOURNAL_KIND, &entry)?;
             self.write_mark(&entry)?;
@@ -220,23 +222,31 @@ impl Signature<'_> {
         Ok(area.lun.flush()?)
     }
 
+    fn changes(&self, Mark { origin, .. }: &Mark) -> bool {
+        self.lacking(origin.cluster).is_some()
+            || origin.volumes.iter().any(|report| self.renamed(report.volume) != report.volume)
+    }
+
     fn mark(&self, Mark { mut origin, mut volumes }: Mark) -> Mark {
-        let token = origin.token.parse().unwrap_or_default();
-        let creator = self.creator(Creator { placement: origin.placement, token, cluster: origin.cluster });
-        origin.pool = self.luns.owner().pool;
-        origin.cluster = creator.cluster;
-        origin.epoch = creator.token.epoch;
-        origin.domain = self.luns.domain();
-        origin.placement = creator.placement;
-        origin.token = creator.token.to_string();
-        origin.disk = origin.disk.map(|disk| self.catalog_id(disk));
+        let signature = self.lacking(origin.cluster);
+        if let Some(id) = signature {
+            let token = origin.token.parse().unwrap_or_default();
+            let creator = signed_creator(id, Creator { placement: origin.placement, token, cluster: origin.cluster });
+            origin.pool = self.luns.owner().pool;
+            origin.cluster = creator.cluster;
+            origin.epoch = creator.token.epoch;
+            origin.domain = self.luns.domain();
+            origin.placement = creator.placement;
+            origin.token = creator.token.to_string();
+            origin.disk = origin.disk.map(|disk| self.catalog_id(disk));
+        }
         for (report, marked) in origin.volumes.iter_mut().zip(&mut volumes) {
-            report.volume = self.catalog_id(report.volume);
+            report.volume = self.catalog_id(self.renamed(report.volume));
             // A new backing file name changes the checksums.
             report.hash = None;
             report.digest = None;
-            marked.allocation = self.token(marked.allocation);
-            marked.parent = marked.parent.map(|parent| self.catalog_id(parent));
+            marked.allocation = signature.map_or(marked.allocation, |id| signed_token(id, marked.allocation));
+            marked.parent = marked.parent.map(|parent| self.catalog_id(self.renamed(parent)));
         }
         Mark::fitted(origin, volumes)
     }
@@ -270,10 +280,33 @@ impl Signature<'_> {
 
     fn rename_backing_file(&self, file: &ExtentFile, parent: Uuid) -> Result<(), Qcow2Error> {
         let named = qcow2::read_foreign_header(file)?.backing.and_then(|name| name.parse().ok());
-        if named.is_some_and(|named| self.catalog_id(named) == parent) {
+        if named.is_some_and(|named| named != parent && self.catalog_id(self.renamed(named)) == parent) {
             file.allow(Access::Published)?;
             qcow2::rename_backing(file, &parent.to_string())?;
         }
         Ok(())
     }
+}
+
+/// No cluster issues tokens in epoch 0. Tokens of different entries keep their order, which scans depend on.
+fn signed_token(signature: Uuid, token: Token) -> Token {
+    if token == Token::default() {
+        return token;
+    }
+    let derived = PlacementId::derive("signed token", &[signature.as_bytes(), token.to_string().as_bytes()]);
+    let (_, salt) = derived.uuid().as_u64_pair();
+    let index = if token.epoch == 0 {
+        token.index >> 1
+    } else {
+        1 << 63 | token.epoch << INDEX_BITS | token.index << SPARE_BITS
+    };
+    Token { epoch: 0, index, ordinal: salt as u32 }
+}
+
+fn signed_creator(signature: Uuid, former: Creator) -> Creator {
+    // The volumes of an attach name their placement, but not its token.
+    let is_adopted = former.token == Token::default();
+    let named = if is_adopted { Token::adopted(PlacementId::from_uuid(former.placement)) } else { former.token };
+    let placement = signed_token(signature, named).placement(ClusterId::from_uuid(signature)).uuid();
+    Creator { placement, token: signed_token(signature, former.token), cluster: signature }
 }

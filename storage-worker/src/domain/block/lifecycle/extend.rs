@@ -3,6 +3,7 @@
 
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::LUNS_MAX;
+use sdm_proto::reason::Reason;
 
 use super::create::clear_records;
 use super::new_luns::claim_empty;
@@ -25,6 +26,14 @@ pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Res
     old.require_labels()?;
     let mut all = old.all.to_vec();
     let present = old.all.len();
+    if let Some((position, lun)) =
+        old.moved().find(|(position, _)| order.devices.contains(&old.layout().luns[*position].path))
+    {
+        let recorded = &old.layout().luns[position].path;
+        let message = format!("the domain records `{recorded}` as the path of its LUN that is now at `{}`", lun.path());
+        let hint = "name the new LUN by another path, such as its link in /dev/disk/by-id";
+        return Err(LunError::refused(Reason::LunUnsuitable, message, hint).into());
+    }
     let is_new = |path: &&String| old.layout().luns.iter().all(|lun| lun.path != **path);
     let paths: Vec<_> = order.devices.iter().filter(is_new).cloned().collect();
     if present + paths.len() > LUNS_MAX {

@@ -19,9 +19,9 @@ use crate::domain::block::layout::Layout;
 use crate::domain::block::layout::MARK_BYTES;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::layout::RECORD_BYTES;
+use crate::domain::block::lun_paths::open_first;
+use crate::domain::block::lun_paths::open_member;
 use crate::domain::block::luns::geometry_of;
-use crate::domain::block::luns::open_lun;
-use crate::domain::block::luns::open_member;
 use crate::domain::block::luns::read_in_pool;
 use crate::domain::block::luns::require_original;
 use crate::domain::block::luns::require_owner;
@@ -30,7 +30,6 @@ use crate::domain::live_hosts::TIMEOUTS_WATCHED;
 use crate::domain::live_hosts::find_live_hosts;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::Lun;
-use crate::driver::LunAccess;
 use crate::driver::Storage;
 use crate::driver::StorageError;
 use crate::order::FormatDomain;
@@ -43,7 +42,7 @@ use crate::order::FormatDomain;
 pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Result<(), DomainError> {
     let root = &order.domain;
     let is_own = |label: &Label| label.domain == root.domain;
-    let first = open_lun(storage, root.path(), LunAccess::Write).await?;
+    let first = open_first(storage, root).await?;
     // An earlier attempt may have erased the label without a flush.
     let Some(label) = Label::read(&first)?.filter(is_own) else { return Ok(first.flush()?) };
     require_original(&*first, &label.wwid)?;
@@ -54,7 +53,7 @@ pub async fn format_domain<S: Storage>(storage: &S, order: &FormatDomain) -> Res
     require_owner(root.domain, owner, Owner::of(root))?;
     let mut labeled = vec![(Arc::clone(&first), label)];
     for (position, known) in layout.summary.luns.iter().enumerate().skip(1) {
-        let lun = open_member(storage, &known.path).await?;
+        let lun = open_member(storage, root, &known.path, &known.wwid).await?;
         if lun.wwid() != known.wwid {
             return Err(LunError::Replaced { path: known.path.clone(), wwid: known.wwid.clone() }.into());
         }

@@ -32,6 +32,9 @@ pub(in crate::domain::block) fn find_faults(luns: &Luns, needs_mapper: bool) -> 
     if needs_mapper && luns.all[0].properties()?.is_device && !mapper::is_running() {
         add(LunFaultKind::NoMapper, 0);
     }
+    for (position, _) in luns.moved() {
+        add(LunFaultKind::PathChanged, position);
+    }
     Ok(faults)
 }
 

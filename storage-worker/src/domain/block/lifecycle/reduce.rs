@@ -8,7 +8,7 @@ use crate::domain::block::Luns;
 use crate::domain::block::label::Label;
 use crate::domain::block::layout::Layout;
 use crate::domain::block::layout::RECORD_BYTES;
-use crate::domain::block::luns::open_member;
+use crate::domain::block::lun_paths::open_member;
 use crate::domain::block::lvm::GroupWriter;
 use crate::domain::block::lvm::VolumeGroup;
 use crate::driver::Storage;
@@ -97,7 +97,7 @@ async fn erase_labels<S: Storage>(storage: &S, order: &ReduceDomain) -> Result<(
     if order.domain.luns.as_ref().is_some_and(|expected| expected.missing.contains(wwid)) {
         return Ok(());
     }
-    let lun = match open_member(storage, &order.path).await {
+    let lun = match open_member(storage, &order.domain, &order.path, wwid).await {
         Err(DomainError::Lun(LunError::Missing { .. })) => return Ok(()),
         opened => opened?,
     };

@@ -35,6 +35,7 @@ use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::cluster::restore::Reconcile;
 use sdm_state::tables::cluster::workers::WorkerChange;
+use sdm_state::tables::shared_storage::extents::Suspicion;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::AttachDomain;
 use sdm_state::tables::txn::domain_spec::DomainChange;
@@ -229,7 +230,12 @@ fn changed_luns(world: &mut World, session: SessionRef) {
     let lun = world.last_lun(domain);
     world.miss_lun("w1", domain, &lun);
     world.begin(Spec::Domain(DomainChange::Drain { domain, lun, is_on: true }));
-    world.apply(Command::ReportOutdated { domain, acceptance: Some(acceptance), evidence: words().into() });
+    world.apply(Command::ReportOutdated {
+        domain,
+        acceptance: Some(acceptance),
+        evidence: words().into(),
+        suspicion: Suspicion::Overwritten,
+    });
 }
 
 /// Covers creation, growth and a discard that meets a full array. It leaves a retired map, and a leased grant with a
@@ -238,7 +244,7 @@ pub fn block_domain(world: &mut World, session: SessionRef) {
     changed_luns(world, session);
     let domain = world.add_block_domain("w1", "san", 4, 8);
     done_by_w1(world, session, Spec::Domain(DomainChange::Extend { domain, devices: vec![lun("second", 4)] }));
-    done_by_w1(world, session, Spec::Domain(DomainChange::Repair { domain }));
+    done_by_w1(world, session, Spec::Domain(DomainChange::Repair { domain, trusts_catalog: false }));
     world.reach_with_faults(session, domain, 0, &[sdm_proto::block::LunFaultKind::LabelLost]);
     let [disk, read] = ["on-lun", "read-on-lun"].map(|disk| world.add_disk("w1", session, disk, domain));
     world.with_sanlock(domain, &["w1"]);

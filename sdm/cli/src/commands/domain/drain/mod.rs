@@ -36,6 +36,9 @@ pub struct DrainDomain {
     /// Move all disks, templates and replicas to this domain
     #[arg(long, value_name = "DOMAIN")]
     to: Option<String>,
+    /// Convert the sparse raw disks of stopped VMs to qcow2 first, because a raw disk takes its full size on a LUN
+    #[arg(long, requires = "to")]
+    thin: bool,
     /// Only stop allocating on the LUN
     #[arg(long, conflicts_with_all = ["to", "cancel", "limit"])]
     mark_only: bool,
@@ -59,7 +62,7 @@ impl DrainDomain {
             let request = v1::DrainLunRequest {
                 header: Some(header.clone()),
                 domain: domain.id.clone(),
-                device,
+                device: self.device.clone().unwrap_or_default(),
                 cancel: self.cancel,
             };
             let mark = async |link| services::domains(link).drain_lun(request.clone()).await;
@@ -74,8 +77,11 @@ impl DrainDomain {
             to_domain: if to.is_empty() { to } else { target.id },
             // A repetition finds no path for the WWID of a removed LUN, so the request has what was typed.
             device: self.device.clone().unwrap_or_default(),
+            thin: self.thin,
         };
-        let mut report = DrainReport { domain: domain.name, to: target.name, device, ..DrainReport::default() };
+        let named_device = request.device.clone();
+        let mut report =
+            DrainReport { domain: domain.name, to: target.name, device, named_device, ..DrainReport::default() };
         if header.dry_run {
             report.add_preview(context.cluster.drain_domain(&request).await?.preview.unwrap_or_default());
         } else {

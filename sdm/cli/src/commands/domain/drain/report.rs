@@ -14,6 +14,9 @@ pub(super) struct DrainReport {
     pub to: String,
     /// Empty if the whole domain is drained.
     pub device: String,
+    /// The LUN as the operator has named it. Its recorded path may lead to another LUN by now.
+    #[serde(skip)]
+    pub named_device: String,
     pub dry_run: bool,
     pub moved: Vec<MovedDisk>,
     /// The bytes that were copied. In a dry run, the most space that the drain takes in its target.
@@ -23,6 +26,7 @@ pub(super) struct DrainReport {
     pub removed: bool,
     /// Whether the LUN is still marked, and gets no new data.
     pub draining: bool,
+    pub notes: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -72,6 +76,7 @@ impl DrainReport {
         self.dry_run = true;
         self.moved = preview.moves.into_iter().map(planned).collect();
         self.bytes = preview.total_bytes;
+        self.notes = preview.notes;
         self.left = preview.left.into_iter().map(Left::from).collect();
     }
 
@@ -82,14 +87,16 @@ impl DrainReport {
         self.removed = !self.device.is_empty() && task.phase == "committed";
         self.moved = moves.iter().map(MovedDisk::of).collect();
         self.bytes = self.moved.iter().filter_map(|disk| disk.bytes).fold(0, u64::saturating_add);
-        self.left = task.task.unwrap_or_default().left.into_iter().map(Left::from).collect();
+        let v1::Task { left, notes, .. } = task.task.unwrap_or_default();
+        self.left = left.into_iter().map(Left::from).collect();
+        self.notes = notes;
         self.task_id = Some(task.id);
     }
 
     fn moves_text(&self) -> String {
         let disks = plural(self.moved.len() as u64, "disk");
         let bytes = bytes_text(self.bytes);
-        let route = match self.device.as_str() {
+        let route = match self.named_device.as_str() {
             "" => format!("from {} to {}", self.domain, self.to),
             device => format!("off {device}"),
         };
@@ -120,7 +127,7 @@ impl DrainReport {
     }
 
     fn conclusion(&self) -> String {
-        let Self { domain, to, device, .. } = self;
+        let Self { domain, to, named_device: device, .. } = self;
         if self.dry_run {
             "dry run: nothing was changed\n".to_owned()
         } else if self.removed {
@@ -142,6 +149,7 @@ impl DrainReport {
 
 impl Report for DrainReport {
     fn text(&self) -> String {
-        [self.moves_text(), self.left_text(), self.conclusion()].concat()
+        let notes = self.notes.iter().map(|note| format!("note: {note}\n")).collect();
+        [self.moves_text(), self.left_text(), notes, self.conclusion()].concat()
     }
 }

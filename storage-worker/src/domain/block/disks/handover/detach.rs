@@ -21,13 +21,12 @@ use crate::domain::block::disks::scan::ScannedPlacement;
 use crate::domain::block::disks::scan::ScannedVolume;
 use crate::domain::block::label::Label;
 use crate::domain::block::layout::Part;
-use crate::domain::block::luns::open_lun;
+use crate::domain::block::lun_paths::open_first;
 use crate::domain::block::luns::require_owner;
 use crate::domain::block::lvm::GroupWriter;
 use crate::domain::block::lvm::VolumeGroup;
 use crate::domain::file::Legality;
 use crate::domain::file::VolumeMetadata;
-use crate::driver::LunAccess;
 use crate::driver::Storage;
 use crate::order::DetachDomain;
 use crate::order::VolumeFormat;
@@ -47,7 +46,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         root: &DomainRoot,
         step: impl FnOnce(&Luns, VolumeGroup) -> Result<(), DomainError>,
     ) -> Result<(), DomainError> {
-        let first = [open_lun(self.storage, root.path(), LunAccess::Write).await?];
+        let first = [open_first(self.storage, root).await?];
         let is_returned = |group: VolumeGroup| !group.is_claimed() && group.name == root.domain.to_string();
         if Label::read_intact(&first[0])?.is_none() && VolumeGroup::read(&first).is_ok_and(is_returned) {
             return first[0].flush().map_err(DomainError::DetachUnfinished);
