@@ -76,6 +76,9 @@ impl Default for SimulatedStorage {
     }
 }
 
+/// The data of a LUN at one instant.
+pub struct LunSnapshot(Content);
+
 impl SimulatedStorage {
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(State {
@@ -122,11 +125,20 @@ impl SimulatedStorage {
 
     /// Durably puts a copy with a new WWID at the path of a LUN. No open handle reaches the copy.
     pub fn replace_lun_with_copy(&self, path: &Path) -> io::Result<()> {
+        self.restore_lun(path, self.snapshot_lun(path)?)
+    }
+
+    pub fn snapshot_lun(&self, path: &Path) -> io::Result<LunSnapshot> {
+        let state = self.state();
+        Ok(LunSnapshot(state.tree.content(state.tree.walk(ROOT, &path.to_string_lossy())?)?.clone()))
+    }
+
+    /// Like `replace_lun_with_copy`, but the copy has the data of an earlier instant.
+    pub fn restore_lun(&self, path: &Path, LunSnapshot(content): LunSnapshot) -> io::Result<()> {
         let text = path.to_string_lossy();
         let (directory, name) = text.rsplit_once('/').ok_or_else(|| errno(Errno::NOENT))?;
         let mut state = self.state();
         let directory = state.tree.walk(ROOT, directory)?;
-        let content = state.tree.content(state.tree.walk(directory, name)?)?.clone();
         state.tree.remove(directory, name, EntryKind::File)?;
         let copy = state.tree.add(directory, name, Node::File(content))?;
         state.tree.sync(copy)?;

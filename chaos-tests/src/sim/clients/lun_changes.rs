@@ -1,5 +1,5 @@
-//! Changes the LUNs of the spare domain during faults. In turn, it replaces the LUN that has the spare disk, and has the
-//! domain accept its LUNs, mostly under new WWIDs.
+//! Changes the LUNs of the spare domain during faults. In turn, it replaces the LUN that has the spare disk, has the
+//! domain accept its LUNs, mostly under new WWIDs, and restores them to an earlier instant.
 
 use super::disk_op::Op;
 use super::domain_client::DomainClient;
@@ -14,6 +14,7 @@ use crate::workload::Answer;
 use rand::RngExt;
 use sdm_client::services::domains;
 use sdm_client::services::garbage;
+use sdm_client::services::volumes;
 use sdm_proto::wire::v1;
 use sdm_state::tables::catalog::Domain;
 use std::path::Path;
@@ -30,13 +31,13 @@ impl DomainClient<'_> {
     }
 
     async fn replace_and_accept(&mut self) -> Result<(), String> {
-        let mut number: u32 = self.random.random_range(0..2);
+        let mut number: u32 = self.random.random_range(0..3);
         while self.pause().await {
             number += 1;
-            if number.is_multiple_of(2) {
-                self.replace_lun(number).await?;
-            } else {
-                self.accept_luns().await?;
+            match number % 3 {
+                0 => self.replace_lun(number).await?,
+                1 => self.accept_luns().await?,
+                _ => self.restore_luns().await?,
             }
         }
         Ok(())
@@ -48,7 +49,7 @@ impl DomainClient<'_> {
         found.cloned().ok_or_else(|| "the domain is gone".to_owned())
     }
 
-    fn spare_luns(&self) -> Result<Vec<String>, String> {
+    pub(super) fn spare_luns(&self) -> Result<Vec<String>, String> {
         let block = self.spare_domain()?.block.ok_or("the domain has no LUNs")?;
         Ok(block.layout.luns.iter().map(|lun| lun.path.clone()).collect())
     }
@@ -119,7 +120,24 @@ impl DomainClient<'_> {
         }
         self.shared.coverage().add("new-wwids-accepted", u64::from(has_new_wwids));
         self.set_active(true).await?;
-        self.release_garbage().await
+        self.release_garbage().await?;
+        self.repair_records().await
+    }
+
+    /// Both repairs are tasks that wait for a worker's rewrites.
+    async fn repair_records(&mut self) -> Result<(), String> {
+        if self.random.random() {
+            let repair = |link, header| {
+                let request = v1::RepairDomainRequest { header, domain: SPARE.to_owned(), trust_catalog: true };
+                async move { domains(link).repair_domain(request).await }
+            };
+            return self.insist("catalog-trusted", SPARE, repair).await;
+        }
+        let repair = |link, header| {
+            let request = v1::RepairProjectionRequest { header, disk: SPARE.to_owned() };
+            async move { volumes(link).repair_projection(request).await }
+        };
+        self.insist("disk-repaired", SPARE, repair).await
     }
 
     /// Either a task reconciles the domain, or the client does, like the command line of release 0.4.
@@ -141,7 +159,7 @@ impl DomainClient<'_> {
         Err(format!("the reconcile failed: {answer:?}"))
     }
 
-    async fn set_active(&mut self, is_active: bool) -> Result<(), String> {
+    pub(super) async fn set_active(&mut self, is_active: bool) -> Result<(), String> {
         let activate = |link, header| {
             let request = v1::ActivateDomainRequest { header, domain: SPARE.to_owned() };
             async move { domains(link).activate_domain(request).await }
@@ -165,7 +183,7 @@ impl DomainClient<'_> {
     }
 
     /// An acceptance holds the placements that were garbage before it.
-    async fn release_garbage(&mut self) -> Result<(), String> {
+    pub(super) async fn release_garbage(&mut self) -> Result<(), String> {
         let domain = self.spare_domain()?.id;
         let mut last_fault = Instant::now();
         loop {

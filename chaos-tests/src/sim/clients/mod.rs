@@ -3,7 +3,7 @@
 //! - `disk_client`, `disk_op`, `expected_disks`: disk operations and the expected catalog
 //! - `domain_client`: enables and disables SANLock, detaches and attaches a domain, adds LUNs
 //! - `drill`: kills as many members as the status tolerates, after a partial fault
-//! - `lun_changes`: replaces a domain's LUNs, and accepts copies of them
+//! - `lun_changes`, `lun_restore`: replace a domain's LUNs, and accept copies of them; restore them
 //! - `job_control`: pauses and rate limits
 //! - `machine`, `guest`, `image`, `overlay`: virtual machines that attach disks and write to them
 //! - `lease_client`: locks under short leases
@@ -24,6 +24,7 @@ pub(crate) mod image;
 pub(crate) mod job_control;
 pub(crate) mod lease_client;
 pub(crate) mod lun_changes;
+mod lun_restore;
 pub(crate) mod machine;
 pub(crate) mod membership_client;
 pub(crate) mod operator;

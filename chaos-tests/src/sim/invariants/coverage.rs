@@ -190,7 +190,7 @@ const VMS_MUST_COVER: [&str; 61] = [
 ];
 
 /// The coverage points of the workload `blocks`.
-const BLOCKS_MUST_COVER: [&str; 55] = [
+const BLOCKS_MUST_COVER: [&str; 59] = [
     "points-compared",
     "keys-revoked",
     "writes-stopped-by-reservation",
@@ -208,6 +208,10 @@ const BLOCKS_MUST_COVER: [&str; 55] = [
     "lun-drained-by-task",
     "luns-accepted-by-task",
     "new-wwids-accepted",
+    "restored-luns-accepted",
+    "copies-of-a-volume-compared",
+    "catalog-trusted",
+    "disk-repaired",
     "free-space-discarded",
     "extent-writes-checked",
     "collection-stalled",

@@ -2,6 +2,7 @@
 //! the clients' records, nothing may be open, locked or garbage, and the storage must match the catalog.
 
 use super::extents;
+use super::volume_ids;
 use crate::history::Guarantee;
 use crate::sim::clients::expected_disks::ExpectedDisks;
 use crate::sim::clients::expected_disks::ExpectedState;
@@ -351,6 +352,7 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, expected_disks: &Expe
             Err(why) => shared.violated(Guarantee::Kept, format!("disk {}: {why}", disk.name)),
         }
     }
+    volume_ids::check(shared, &listed).await;
     let known = expected_disks.disks().clone();
     for (name, known) in &known {
         let disk = by_name.get(name.as_str());
