@@ -10,7 +10,6 @@ use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::commits::has_begun;
 use crate::plan::disk::volumes::hashed_volume;
 use crate::plan::disk::volumes::repaired_volume;
-use crate::plan::increments::current_copy;
 use crate::plan::vm::live_merge::Merge;
 use crate::shared_storage::block;
 use crate::state::State;
@@ -23,6 +22,7 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::work::Owner;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::location::Location;
@@ -218,10 +218,14 @@ impl State {
             // Always live once it has started.
             | Spec::Vm(_) => WorkKind::Instant,
             Spec::RelocateDisk { .. } | chain_plan_operations!() => {
-                let mut kind = self.chain_plan(txn).map_or(WorkKind::Instant, |chain_plan| chain_plan.work_kind());
+                let Some(chain_plan) = self.chain_plan(txn) else { return WorkKind::Instant };
+                let has_no_estimate =
+                    chain_plan.layers.iter().any(|layer| matches!(layer.from, LayerSource::Changes { bytes: 0, .. }));
+                let mut kind = chain_plan.work_kind();
                 // The last probe can be older than a prune, so only the worker judges the free space.
                 if let WorkKind::Job(plan) = &mut kind
-                    && current_copy(txn).is_some_and(|copy| copy.has_no_estimate)
+                    && has_no_estimate
+                    && self.meta.feature_level >= LEVEL_11
                 {
                     plan.reserved_bytes = 0;
                 }

@@ -239,8 +239,15 @@ fn a_probe_from_before_a_prune_does_not_refuse_a_sync() {
     let mut fixture = Fixture::with_points(1);
     let (session, domain) = (fixture.world.session_of("w1"), replica(&fixture.world).domain);
     fixture.world.reach(session, domain, 0);
-    fixture.sync();
-    assert_eq!(fixture.points(), [1, 2]);
+    assert!(!fixture.sync()[0].1);
+    // A comparison never has an estimate.
+    let disk = fixture.disks[0];
+    let volume = fixture.world.state.chain(disk).last().unwrap().id;
+    for legal in [false, true] {
+        commit(&mut fixture.world, Spec::SetVolumeLegality { disk, volume, legal });
+    }
+    assert!(fixture.sync()[0].1);
+    assert_eq!(fixture.points(), [1, 2, 3]);
 }
 
 #[test]
