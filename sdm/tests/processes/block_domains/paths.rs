@@ -40,7 +40,11 @@ fn swapped_luns_keep_working_and_are_removed_only_by_wwid() {
     let wwid = text_of(&fixture.done("domain show san")["block"]["luns"][1], "wwid").to_owned();
     fixture.done("disk delete first");
     fixture.done("gc run");
-    fixture.done(&format!("domain drain san --device {wwid}"));
+    let drain = format!("domain drain san --device {wwid}");
+    // The first LUN is in the directory of the second one.
+    fixture.refused(&drain).says(2, "LUN_UNSUITABLE", &["no worker would find"]);
+    rename(&second, fixture.lun.with_file_name("beside")).unwrap();
+    fixture.done(&drain);
     fixture.assert_holds("second", "second");
     fixture.done("domain check san --hash");
 }

@@ -15,6 +15,7 @@ use crate::driver::Storage;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::order::ReduceDomain;
 use sdm_proto::reason::Reason;
+use std::path::Path;
 
 /// Idempotent. A refusal changes nothing.
 pub async fn reduce_domain<S: Storage>(storage: &S, order: &ReduceDomain) -> Result<BlockLayout, DomainError> {
@@ -62,6 +63,16 @@ pub(in crate::domain::block) fn without(luns: &Luns, position: usize) -> Result<
     let mut reduced = Luns::new(all, layout, *luns.owner())?;
     reduced.missing =
         luns.missing.iter().filter_map(|other| reduced.layout.position_of(luns.all[*other].wwid())).collect();
+    // Workers look for a moved LUN only in the directories of the recorded paths.
+    let is_searched = |path: &str| {
+        reduced.layout().luns.iter().any(|known| Path::new(&known.path).parent() == Path::new(path).parent())
+    };
+    if let Some((_, lun)) = reduced.moved().find(|(_, lun)| !is_searched(lun.path())) {
+        let message =
+            format!("after the removal, no worker would find the domain's LUN that is now at `{}`", lun.path());
+        let hint = "give that LUN its recorded path again, or record the present paths with `sdm domain accept`";
+        return Err(LunError::refused(Reason::LunUnsuitable, message, hint).into());
+    }
     if reduced.missing.is_empty()
         && let Some(name) = VolumeGroup::of(&reduced)?.volume_on_missing_lun()
     {
