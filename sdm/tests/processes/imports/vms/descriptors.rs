@@ -203,3 +203,10 @@ fn interface_that_loses_its_vlan_is_down() {
     assert_eq!(restricted.matches("<link").count(), 1);
     assert!(!output(&text, "--trust-definition").contains("down"));
 }
+
+#[test]
+fn vmwares_windows_9_is_not_windows_95() {
+    for (name, machine) in [("windows9_64Guest", "'q35'"), ("windows9Server64Guest", "'q35'"), ("win98Guest", "'pc'")] {
+        assert_has(&output(&descriptor("", "", &format!("<OperatingSystemSection osType='{name}'/>")), ""), &[machine]);
+    }
+}

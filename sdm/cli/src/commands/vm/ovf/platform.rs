@@ -7,20 +7,22 @@ use super::system::DISK;
 use super::system::IDE_CONTROLLER;
 use super::system::System;
 
-/// Parts of the names of guests that have no driver for SATA.
-const OLD_GUESTS: [&str; 12] = [
+/// Parts of the names of guests that have no driver for SATA. VMware's `windows9` is Windows 10.
+const OLD_GUESTS: [&str; 14] = [
     "winxp",
     "winnet",
     "win2000",
     "winnt",
-    "win9",
+    "win95",
+    "win98",
     "dosguest",
     "windowsxp",
     "windows2000",
     "windows2003",
     "server2003",
     "windowsnt",
-    "windows9",
+    "windows95",
+    "windows98",
 ];
 
 #[derive(Clone, Copy)]
