@@ -64,4 +64,5 @@ mutation_responses! {
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
     CreateReplicaResponse SetReplicaResponse SyncReplicaResponse PromoteReplicaResponse DeleteReplicaResponse
     CloneVmResponse ImportVmResponse MoveVmResponse DeleteVmSnapshotResponse RestoreReplicaResponse DrainDomainResponse
+    CreateVmResponse SetVmResponse RebootVmResponse
 }

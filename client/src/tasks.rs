@@ -28,6 +28,8 @@ macro_rules! operations {
 }
 
 operations! {
+    /// Creates a VM from an image or for an installer. Send their data when [`await_upload`] asks for it.
+    vms.create_vm(CreateVmRequest) -> CreateVmResponse;
     /// Clones a VM.
     vms.clone_vm(CloneVmRequest) -> CloneVmResponse;
     /// Creates a VM from images. Send their data when [`await_upload`] asks for it.

@@ -107,6 +107,7 @@ const MESSAGES: &[(&str, &[&str])] = &[
             "memory_bytes",
             "qemu",
             "backup",
+            "addresses_note",
         ],
     ),
     ("VmDevice", &[]),

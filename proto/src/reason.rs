@@ -1098,6 +1098,8 @@ pub enum Reason {
     Unreadable,
     /// The command line is invalid.
     Usage,
+    /// libvirt's own VM must not start, because `sdm vm adopt` has copied it into the cluster.
+    VmAdopted,
     /// Another VM is defined with this name or UUID.
     VmExists,
     /// A VM died with its host, and has been neither started nor acknowledged since.

@@ -17,6 +17,8 @@ use crate::edits::unset;
 use crate::elements;
 use crate::hardware::emulated_tpm;
 use crate::identity;
+use crate::layout;
+use crate::layout::name_order;
 use crate::omissions::host_devices;
 use crate::stored::foreign_elements;
 use crate::stored::source_element;
@@ -29,6 +31,9 @@ use std::collections::BTreeMap;
 
 /// The serial number that marks a disk as a cloud-init seed.
 const SEED_SERIAL: &str = "sdm-cloud-init";
+
+/// The length of `vdzzz`. It bounds the search for the name after a device.
+const DEVICE_BYTES_MAX: usize = 5;
 
 /// The definition of a restored VM, whose name has the suffix. A disk for which `replace` has no new name is left out.
 /// With a suffix, so are the writable disks outside the catalog.
@@ -62,35 +67,48 @@ pub fn clone_definition(
     name: &str,
     disks: &BTreeMap<String, String>,
     seed: Option<&str>,
+    kept_macs: &[String],
 ) -> Result<String, XmlError> {
     let document = document::parse(xml)?;
     let root = document.root_element();
     let mut edits = Vec::new();
     separate_from_original(&mut edits, root, name, &format!("-{name}"));
     remove_machine_ids(&mut edits, root);
-    remove_network_ids(&mut edits, root);
+    remove_network_ids(&mut edits, root, kept_macs);
     remove_listeners(&mut edits, root, name);
     edits.extend(host_devices(root).map(removal));
-    let mut used = template::device_names(root);
+    let mut new_seed = seed;
     for element in devices(root, "disk") {
         let Some(disk) = template::named_disk(element)? else { continue };
         if is_seed(element) {
-            used.remove(child_attribute(element, "target", "dev").unwrap_or_default());
-            edits.push(removal(element));
+            edits.push(match new_seed.take().zip(child(element, "source")) {
+                Some((seed, source)) => (source.range(), source_element(seed)),
+                None => removal(element),
+            });
         } else if let Some(clone) = disks.get(&disk) {
             replace_disk(&mut edits, element, clone);
         }
     }
-    if let (Some(seed), Some(list)) = (seed, child(root, "devices")) {
-        // libvirt boots from the disk with the first name, so the seed gets a late one.
-        // It is writable, so that snapshots, replicas, moves and deletions treat it as one of the VM's own disks.
-        let device =
-            elements::free_name("virtio", |device| used.contains(device) || (device.len() == 3 && device < "vdz"));
-        let source = source_element(seed);
-        let target = elements::target(&device, "virtio");
-        edits.push(append(list, &format!("  <disk>{source}{target}<serial>{SEED_SERIAL}</serial></disk>\n  ")));
+    let (Some(seed), Some(list)) = (new_seed, child(root, "devices")) else {
+        return Ok(apply(document.input_text(), edits));
+    };
+    edits.push(append(list, &seed_element(root, seed)));
+    Ok(layout::with_disks_in_order(apply(document.input_text(), edits)))
+}
+
+/// The seed is writable, so that snapshots, replicas, moves and deletions treat it as one of the VM's own disks.
+/// It gets the name after the last virtio disk, which is the name that the guest gives it, and libvirt never boots it.
+fn seed_element(root: Node<'_, '_>, seed: &str) -> String {
+    let mut used = template::device_names(root);
+    for disk in devices(root, "disk") {
+        template::name_device(&mut Vec::new(), disk, &mut used, &mut Vec::new());
     }
-    Ok(apply(document.input_text(), edits))
+    let last = used.iter().filter(|device| device.starts_with("vd")).map(|device| name_order(device)).max();
+    let last = last.filter(|(length, _)| *length <= DEVICE_BYTES_MAX);
+    let device = elements::free_name("virtio", |device| used.contains(device) || Some(name_order(device)) < last);
+    let source = source_element(seed);
+    let target = elements::target(&device, "virtio");
+    format!("  <disk>{source}{target}<serial>{SEED_SERIAL}</serial></disk>\n  ")
 }
 
 /// The cloud-init seed that [`clone_definition`] has added, as the XML names it.
@@ -120,6 +138,34 @@ pub fn shared_endpoints(xml: &str) -> Vec<String> {
         found.push("the SMBIOS serial number, which configures cloud-init".to_owned());
     }
     found
+}
+
+/// The settings that a clone keeps although they belong to the original.
+pub fn shared_settings(xml: &str) -> Vec<String> {
+    let Ok(document) = document::parse(xml) else { return Vec::new() };
+    let root = document.root_element();
+    let protected = devices(root, "graphics").filter(|graphics| graphics.has_attribute("passwd"));
+    let mut found: Vec<String> = protected.map(|graphics| format!("the password of {}", part_name(graphics))).collect();
+    let is_address = |node: Node<'_, '_>| {
+        is(node, "parameter") && node.attribute("name").is_some_and(|name| name == "IP" || name.starts_with("IPV6"))
+    };
+    for interface in emulated_interfaces(root) {
+        if child(interface, "filterref").is_some_and(|filter| filter.children().any(is_address)) {
+            found.push(format!("the IP address in the filter of {}, which blocks any other", part_name(interface)));
+        }
+    }
+    for medium in devices(root, "disk").filter(|disk| definition::is_read_only(*disk)) {
+        if definition::source_path(medium).is_some_and(is_seed_name) {
+            found.push(format!("{}, which seems to be a cloud-init seed with its identity", part_name(medium)));
+        }
+    }
+    found
+}
+
+/// Whether other programs give their cloud-init seeds such a name.
+pub fn is_seed_name(name: &str) -> bool {
+    let name = name.rsplit('/').next().unwrap_or_default().to_lowercase().replace(['-', '_'], "");
+    ["cidata", "cloudinit", "seed", "nocloud", "configdrive"].iter().any(|word| name.contains(word))
 }
 
 fn is_seed(disk: Node<'_, '_>) -> bool {
@@ -171,9 +217,12 @@ fn remove_machine_ids(edits: &mut Vec<Edit>, root: Node<'_, '_>) {
 }
 
 /// Removes the MAC addresses, and the names of the host's tap devices and switch ports.
-fn remove_network_ids(edits: &mut Vec<Edit>, root: Node<'_, '_>) {
+fn remove_network_ids(edits: &mut Vec<Edit>, root: Node<'_, '_>, kept_macs: &[String]) {
     for interface in emulated_interfaces(root) {
-        edits.extend(child(interface, "mac").map(removal));
+        let address = child_attribute(interface, "mac", "address").unwrap_or_default();
+        if !kept_macs.iter().any(|kept| kept.eq_ignore_ascii_case(address)) {
+            edits.extend(child(interface, "mac").map(removal));
+        }
         edits.extend(child(interface, "target").map(removal));
         if let Some(parameters) = child(interface, "virtualport").and_then(|port| child(port, "parameters")) {
             edits.extend(unset(parameters, "interfaceid"));

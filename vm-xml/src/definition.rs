@@ -6,6 +6,7 @@ use crate::document::child;
 use crate::document::child_attribute;
 use crate::document::devices;
 use crate::document::quoted;
+use crate::layout;
 use roxmltree::Node;
 use sdm_proto::vm::Mirror;
 use sdm_proto::vm::StableVolume;
@@ -53,6 +54,7 @@ fn vm(root: Node<'_, '_>) -> Result<Vm, XmlError> {
         leases: devices(root, "lease").filter_map(lease).collect(),
         has_agent: devices(root, "channel").any(is_agent),
         cdroms: devices(root, "disk").filter(|disk| is_cdrom(*disk)).filter_map(cdrom).collect(),
+        layout: layout::read(root),
     };
     for element in devices(root, "disk") {
         match disk(element)? {

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::path::PathBuf;
 
-const VARIABLES_DIRECTORY: &str = "/var/lib/libvirt/qemu/nvram";
-const TPM_DIRECTORY: &str = "/var/lib/libvirt/swtpm";
+pub(crate) const VARIABLES_DIRECTORY: &str = "/var/lib/libvirt/qemu/nvram";
+pub const TPM_DIRECTORY: &str = "/var/lib/libvirt/swtpm";
 
 pub struct FirmwareFile {
     /// One of `FIRMWARE_PARTS`.
@@ -92,7 +92,7 @@ pub(crate) fn memory_bytes(memory: Node<'_, '_>) -> Option<u64> {
     text(memory).trim().parse::<u64>().ok()?.checked_mul(base.pow(exponent as u32))
 }
 
-fn has_variables(os: Node<'_, '_>) -> bool {
+pub(crate) fn has_variables(os: Node<'_, '_>) -> bool {
     let is_uefi = os.attribute("firmware") == Some("efi") || child_attribute(os, "loader", "type") == Some("pflash");
     is_uefi && child_attribute(os, "loader", "stateless") != Some("yes")
 }

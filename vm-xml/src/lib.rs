@@ -3,21 +3,27 @@
 //! A module imports only the modules that are listed before it.
 //!
 //! - `document`: parses text within limits, and reports errors with their position.
+//! - `edits`: changes parts of a text.
+//! - `layout`: the machine type and the PCI addresses that libvirt has chosen.
 //! - `definition`: reads a VM's definition.
 //! - `elements`: writes disks, leases and the arguments of calls.
 //! - `safety`: refuses disk options that would corrupt an sdm disk.
-//! - `edits`: changes parts of a text.
 //! - `identity`: adds the UUID, MAC addresses and ports, so that a guest sees the same hardware at each start.
 //! - `template`: fills in the disks of a user's file.
+//! - `boot`: the order of the drives, and that of the boot devices.
 //! - `stored`: converts between a user's file and a stored definition.
 //! - `hardware`: the devices of a VM for display, and the files of its firmware.
 //! - `omissions`: the parts of a VM that sdm does not store.
 //! - `comparison`: the differences between two definitions.
 //! - `copies`: the definition of a restored or cloned VM.
+//! - `settings`: the definition of a new VM, and changes of its memory, CPUs and networks.
+//! - `adoption`: the disks of a libvirt VM, and the definition of its copy.
 //! - `fragments`: splits a definition for validation.
 
 #![forbid(unsafe_code)]
 
+mod adoption;
+mod boot;
 mod comparison;
 mod copies;
 mod definition;
@@ -27,16 +33,27 @@ mod elements;
 mod fragments;
 mod hardware;
 mod identity;
+mod layout;
 mod omissions;
 mod safety;
+mod settings;
 mod stored;
 mod template;
 
+pub use adoption::HostDisk;
+pub use adoption::HostSource;
+pub use adoption::adopted_definition;
+pub use adoption::host_disks;
+pub use boot::boot_disk;
+pub use boot::boot_order;
+pub use boot::sorted_drives;
 pub use comparison::differences;
 pub use copies::clone_definition;
 pub use copies::copy_definition;
+pub use copies::is_seed_name;
 pub use copies::seed_disk;
 pub use copies::shared_endpoints;
+pub use copies::shared_settings;
 pub use copies::with_name;
 pub use definition::layer_names;
 pub use definition::mentions_sdm_disk;
@@ -57,13 +74,18 @@ pub use elements::serial_element;
 pub use elements::snapshot;
 pub use fragments::fragments;
 pub use hardware::FirmwareFile;
+pub use hardware::TPM_DIRECTORY;
 pub use hardware::cpus_and_memory;
 pub use hardware::firmware_files;
 pub use hardware::hardware;
 pub use hardware::mac_addresses;
+pub use layout::next_disk_address;
 pub use omissions::Omission;
 pub use omissions::omissions;
 pub use safety::check_disks;
+pub use settings::NewVm;
+pub use settings::new_definition;
+pub use settings::with_settings;
 pub use stored::foreign_devices;
 pub use stored::parse_definition;
 pub use stored::render;

@@ -15,6 +15,7 @@ use crate::edits::removal;
 use crate::edits::set;
 use crate::elements;
 use crate::identity;
+use crate::layout;
 use crate::safety::check_disks;
 use crate::template;
 use crate::template::Template;
@@ -24,6 +25,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Drive;
+use sdm_proto::vm::MachineLayout;
 use sdm_proto::vm::STORED_BYTES_MAX;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -82,7 +84,7 @@ pub fn parse_definition(
         }
         .into());
     }
-    Ok(Definition { id, name: template.name().to_owned(), xml: xml.into(), drives })
+    Ok(Definition { id, name: template.name().to_owned(), xml: xml.into(), drives, layout: MachineLayout::default() })
 }
 
 /// Finds the most common typing errors also where libvirt's schema is not installed.
@@ -138,7 +140,7 @@ pub(crate) fn sources<'a, 'i>(root: Node<'a, 'i>) -> impl Iterator<Item = (Node<
         .filter_map(|disk| Some((disk, child(disk, "source").filter(|source| source.has_attribute("sdm"))?)))
 }
 
-/// The XML with the current name and drives, in the form that users write. `name_of` returns a disk's name or id.
+/// The XML with the current name, drives and layout, in the form that users write. `name_of` returns a disk's name or id.
 pub fn render(definition: &Definition, name_of: impl Fn(DiskId) -> String) -> String {
     let Ok(document) = document::parse(&definition.xml) else { return definition.xml.to_string() };
     let root = document.root_element();
@@ -156,7 +158,7 @@ pub fn render(definition: &Definition, name_of: impl Fn(DiskId) -> String) -> St
         let added: String = definition.drives.iter().filter_map(|drive| added_element(drive, &name_of)).collect();
         edits.push(append(list, &added));
     }
-    apply(document.input_text(), edits)
+    layout::with_layout(apply(document.input_text(), edits), &definition.layout)
 }
 
 /// The element of a drive that was added later and has a disk.

@@ -14,7 +14,9 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
+use sdm_proto::vm::FIRMWARE_PARTS;
 use sdm_proto::vm::Firmware;
+use sdm_proto::vm::MachineLayout;
 use sdm_proto::vm::QemuBuild;
 use sdm_proto::wire::internal::v1;
 use sdm_proto::wire::internal::v1::GuestState;
@@ -120,6 +122,7 @@ async fn add_firmware(core: &Core, vm: Uuid, reply: &mut v1::RunReply) -> Result
     if view.state.applied_index() < reply.applied_index {
         view = Call::begin(core).read().await?;
     }
+    reply.deleted_vms = view.state.meta.deleted_vms.iter().map(Uuid::to_string).collect();
     if let Some(row) = view.state.definitions.get(&vm) {
         let host = view.state.runs.get(&vm).and_then(|run| run.sides.last()).map(|side| side.worker);
         reply.firmware = row.firmware.to_wire();
@@ -143,7 +146,9 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
         Request::Firmware(report) => {
             let token = parse("token", &report.token)?;
             let firmware = Firmware::new(report.parts)?;
-            return Ok(RunRequest::ReportFirmware { token, firmware });
+            let is_fresh = |part: &String| report.fresh_parts.contains(part);
+            let fresh_parts = FIRMWARE_PARTS.map(str::to_owned).into_iter().filter(is_fresh).collect();
+            return Ok(RunRequest::ReportFirmware { token, firmware, fresh_parts });
         }
         Request::Chain(report) => return chain_report(report).map(RunRequest::ReportChain),
         Request::Qemu(report) => return qemu_report(&report),
@@ -212,7 +217,9 @@ fn devices_report(report: &v1::DevicesReport) -> Result<RunRequest, Refusal> {
     let shorten =
         |device: &String| device.chars().filter(|letter| !letter.is_control()).take(DEVICE_BYTES_MAX).collect();
     let foreign_devices = report.foreign_devices.iter().take(RUN_DISKS_MAX).map(shorten).collect();
-    Ok(RunRequest::ReportDevices { token: parse("token", &report.token)?, foreign_devices })
+    // A VM with an oversized layout works as one that has none.
+    let layout = decoded(&report.layout).ok().filter(MachineLayout::is_within_limits).unwrap_or_default();
+    Ok(RunRequest::ReportDevices { token: parse("token", &report.token)?, foreign_devices, layout })
 }
 
 fn reserve_report(encoded: &[u8]) -> Result<ReserveReport, Refusal> {

@@ -149,11 +149,16 @@ fn render(state: &State, definition: &Definition) -> String {
     xml::render(definition, |disk| runs::disk_name_or_id(state, disk))
 }
 
+/// With the current layout, an earlier definition differs only by what a user has changed.
+fn render_with_layout(state: &State, definition: &Definition, row: &DefinedVm) -> String {
+    render(state, &Definition { layout: row.definition.layout.clone(), ..definition.clone() })
+}
+
 /// The VM with its devices and snapshots.
 pub(crate) fn whole_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
     let mut vm = any_vm(state, id)?;
     if let Some(row) = state.definitions.get(&id) {
-        let text = render(state, effective(state, row));
+        let text = render_with_layout(state, effective(state, row), row);
         let mut hardware = xml::hardware(&text);
         // A drive that is empty in the definition may have a medium now.
         hardware.retain(|(_, text)| vm.disks.iter().all(|disk| !text.starts_with(&format!("{}:", disk.device))));
@@ -182,7 +187,7 @@ fn pending_changes(state: &State, row: &DefinedVm, run: &Run) -> Vec<String> {
             medium.disk = None;
         }
         definition.drives.retain(|drive| drive.is_cdrom || drive.disk.is_some_and(is_common));
-        render(state, &definition)
+        render_with_layout(state, &definition, row)
     });
     let mut changes = xml::differences(&old, &new);
     for disk in stored.disks().filter(|disk| !run.disks.contains_key(disk)) {
@@ -194,30 +199,39 @@ fn pending_changes(state: &State, row: &DefinedVm, run: &Run) -> Vec<String> {
     changes
 }
 
-/// The snapshots of the VM's writable disks, joined by name and oldest first.
+/// The VM's snapshots, joined by name and oldest first.
 fn snapshots(state: &State, vm: Uuid) -> Vec<v1::VmSnapshot> {
     let disks = runs::writable_disks(state, vm);
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
-    for disk in disks.iter().filter_map(|disk| state.disks.get(disk)) {
-        for snapshot in state.snapshots_of(disk).filter_map(|volume| volume.snapshot.as_ref()) {
-            by_name.entry(&snapshot.name).or_default().push((disk, snapshot));
-        }
+    for (disk, snapshot) in runs::snapshots_of_vm(state, vm) {
+        by_name.entry(&snapshot.name).or_default().push((disk, snapshot));
     }
-    let current = state.definitions.get(&vm).map(|row| render(state, &row.definition)).unwrap_or_default();
+    let row = state.definitions.get(&vm);
+    let current = row.map(|row| render(state, &row.definition)).unwrap_or_default();
     let mut snapshots = Vec::new();
     for (name, parts) in by_name {
         let (_, first) = parts[0];
-        let version = runs::version_at(state, vm, name.as_str());
-        let differences = version.map(|version| xml::differences(&render(state, &version.definition), &current));
+        let version = parts.iter().find_map(|(_, snapshot)| state.vm_versions.get(&(vm, snapshot.txn)));
+        let detached = parts.iter().filter(|(disk, _)| !disks.contains(&disk.id));
+        let detached_disks: Vec<String> = detached.map(|(disk, _)| disk.name.to_string()).collect();
+        let mut differences = Vec::new();
+        let mut unknown_firmware = Vec::new();
+        if let Some((version, row)) = version.zip(row) {
+            differences = xml::differences(&render_with_layout(state, &version.definition, row), &current);
+            let present = row.firmware.0.iter().filter(|(_, text)| !text.is_empty()).map(|(part, _)| part);
+            unknown_firmware = present.filter(|part| !version.firmware.0.contains_key(*part)).cloned().collect();
+        }
         snapshots.push(v1::VmSnapshot {
             name: name.to_string(),
             description: first.description.clone(),
             created_unix_ms: first.created_unix_ms,
             disks: parts.iter().map(|(disk, _)| disk.name.to_string()).collect(),
-            complete: parts.len() == disks.len(),
+            complete: parts.len() - detached_disks.len() == disks.len(),
             separate: parts.iter().any(|(_, snapshot)| snapshot.txn != first.txn),
             has_definition: version.is_some(),
-            differences: differences.unwrap_or_default(),
+            differences,
+            detached_disks,
+            unknown_firmware,
         });
     }
     snapshots.sort_by_key(|snapshot| snapshot.created_unix_ms);

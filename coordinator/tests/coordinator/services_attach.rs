@@ -17,6 +17,8 @@ use sdm_proto::wire::internal::v1::AdoptDomainResponse;
 use sdm_proto::wire::internal::v1::Assignment;
 use sdm_proto::wire::internal::v1::CheckPlacementsRequest;
 use sdm_proto::wire::internal::v1::CheckPlacementsResponse;
+use sdm_proto::wire::internal::v1::GetGuestAddressesRequest;
+use sdm_proto::wire::internal::v1::GetGuestAddressesResponse;
 use sdm_proto::wire::internal::v1::GetProgressRequest;
 use sdm_proto::wire::internal::v1::GetProgressResponse;
 use sdm_proto::wire::internal::v1::InspectDomainRequest;
@@ -73,6 +75,13 @@ impl WorkerDataService for Detached {
     }
 
     async fn query_luns(&self, _: Request<QueryLunsRequest>) -> Result<Response<QueryLunsResponse>, Status> {
+        Err(Status::unimplemented("not needed by this test"))
+    }
+
+    async fn get_guest_addresses(
+        &self,
+        _: Request<GetGuestAddressesRequest>,
+    ) -> Result<Response<GetGuestAddressesResponse>, Status> {
         Err(Status::unimplemented("not needed by this test"))
     }
 

@@ -14,6 +14,8 @@ use sdm_proto::wire::internal::v1::AdoptDomainRequest;
 use sdm_proto::wire::internal::v1::AdoptDomainResponse;
 use sdm_proto::wire::internal::v1::CheckPlacementsRequest;
 use sdm_proto::wire::internal::v1::CheckPlacementsResponse;
+use sdm_proto::wire::internal::v1::GetGuestAddressesRequest;
+use sdm_proto::wire::internal::v1::GetGuestAddressesResponse;
 use sdm_proto::wire::internal::v1::GetProgressRequest;
 use sdm_proto::wire::internal::v1::GetProgressResponse;
 use sdm_proto::wire::internal::v1::InspectDomainRequest;
@@ -80,6 +82,13 @@ impl WorkerDataService for HalfDone {
     }
 
     async fn query_luns(&self, _: Request<QueryLunsRequest>) -> Result<Response<QueryLunsResponse>, Status> {
+        Err(Status::unimplemented("not needed by this test"))
+    }
+
+    async fn get_guest_addresses(
+        &self,
+        _: Request<GetGuestAddressesRequest>,
+    ) -> Result<Response<GetGuestAddressesResponse>, Status> {
         Err(Status::unimplemented("not needed by this test"))
     }
 

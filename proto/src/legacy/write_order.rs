@@ -268,6 +268,7 @@ fn live(order: &LiveOrder) -> Option<v1::LiveOrder> {
         LiveAction::Stop => Action::Stop,
         LiveAction::Insert
         | LiveAction::Resume
+        | LiveAction::Reboot
         | LiveAction::Recover
         | LiveAction::CommitLeaves
         | LiveAction::SwitchLeaves => return None,

@@ -78,6 +78,8 @@ pub enum LiveAction {
     /// Unplugs the disk, or ejects it from a CD-ROM drive.
     Unplug,
     Resume,
+    /// Asks the guest to reboot, unless an earlier attempt may have done so.
+    Reboot,
     /// Shuts the VM down, or with `force` ends QEMU.
     Stop,
     /// Resumes or thaws a guest that an interrupted order left behind. Only the supervisor sends it.

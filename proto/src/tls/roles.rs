@@ -26,7 +26,11 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.internal.v1.MemberService", MEMBERS, &["SearchArchive", "FetchArchive"]),
     ("sdm.internal.v1.RaftService", MEMBERS, &["Append", "StreamAppend", "Vote", "PreVote"]),
     ("sdm.internal.v1.RaftService", MEMBERS, &["InstallSnapshot", "TransferLeader"]),
-    ("sdm.internal.v1.WorkerDataService", MEMBERS, &["GetProgress", "InspectDomain", "AdoptDomain"]),
+    (
+        "sdm.internal.v1.WorkerDataService",
+        MEMBERS,
+        &["GetProgress", "InspectDomain", "AdoptDomain", "GetGuestAddresses"],
+    ),
     ("sdm.internal.v1.WorkerDataService", MEMBERS, &["CheckPlacements", "MeasureLeaves", "ScanRecords", "QueryLuns"]),
     ("sdm.internal.v1.WorkerDataService", WORKERS, &["Pull"]),
     ("sdm.internal.v1.WorkerGatewayService", WORKERS, &["OpenSession"]),
@@ -76,12 +80,13 @@ const TABLE: &[(&str, &[Role], &[&str])] = &[
     ("sdm.v1.TransactionService", OPERATORS, &["AbortTransaction", "RetryTransaction", "BeginNoop", "RenewTask"]),
     ("sdm.v1.TransferService", OPERATORS, &["Upload", "GetUploadOffset", "Download", "Read", "GetTransferFeatures"]),
     ("sdm.v1.VmService", VIEWERS, &["ListVms", "GetVm", "GetVmDisks"]),
-    ("sdm.v1.VmService", OPERATORS, &["StopVm", "AttachVmDisk", "DetachVmDisk", "SnapshotVm"]),
+    ("sdm.v1.VmService", OPERATORS, &["StopVm", "RebootVm", "AttachVmDisk", "DetachVmDisk", "SnapshotVm"]),
     ("sdm.v1.VmService", OPERATORS, &["ResumeVm", "RevertVm", "AcknowledgeVm", "MoveVm", "DeleteVmSnapshot"]),
     // A definition may have secrets. Commands on a member's host use its identity to start VMs.
     ("sdm.v1.VmService", &[Role::Operator, Role::Admin, Role::Member], &["GetVmDefinition"]),
     // A definition can give a guest any file of its host.
     ("sdm.v1.VmService", ADMINS, &["DefineVm", "UndefineVm", "EditVm", "RenameVm", "DeleteVm", "CloneVm", "ImportVm"]),
+    ("sdm.v1.VmService", ADMINS, &["CreateVm", "SetVm"]),
     ("sdm.v1.VolumeService", VIEWERS, &["GetVolume"]),
     ("sdm.v1.VolumeService", ADMINS, &["SetVolumeLegality", "AcceptVolume", "RepairProjection"]),
     (

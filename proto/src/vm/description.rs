@@ -1,5 +1,6 @@
 //! A VM as libvirt describes it.
 
+use super::MachineLayout;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -24,6 +25,8 @@ pub struct Vm {
     /// The CD-ROM drives by device name, each with whether it has a medium.
     #[serde(default)]
     pub cdroms: BTreeMap<String, bool>,
+    #[serde(default)]
+    pub layout: MachineLayout,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

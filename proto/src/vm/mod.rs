@@ -2,6 +2,7 @@
 //!
 //! - [`paths`]: the stable paths of attached disks.
 //! - `capacity`: the declared size of an imported disk.
+//! - `layout`: the machine type and the addresses that libvirt has chosen.
 //! - `description`: a running VM.
 //! - `qemu`: the known faults of QEMU.
 //! - `seed`: the configuration for cloud-init.
@@ -9,6 +10,7 @@
 
 mod capacity;
 mod description;
+mod layout;
 pub mod paths;
 mod qemu;
 mod seed;
@@ -16,6 +18,7 @@ mod stored;
 
 pub use capacity::*;
 pub use description::*;
+pub use layout::*;
 pub use qemu::*;
 pub use seed::*;
 pub use stored::*;

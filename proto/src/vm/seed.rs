@@ -1,4 +1,4 @@
-//! The configuration that cloud-init reads from a clone's seed disk.
+//! The configuration that cloud-init reads from a VM's seed disk.
 
 use crate::reason::Reason;
 use crate::refusal::Class;
@@ -9,6 +9,9 @@ use serde::Serialize;
 
 /// The size of a seed disk.
 pub const SEED_BYTES: u64 = 4 << 20;
+
+/// It follows the VM's name in the name of the seed disk.
+pub const SEED_SUFFIX: &str = "-seed";
 
 /// In a host name, it stands for the VM's name.
 pub const NAME_PLACEHOLDER: &str = "{name}";

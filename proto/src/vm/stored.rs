@@ -1,6 +1,8 @@
 //! What the cluster stores of a VM: its definition and its firmware state (docs/adr/0036).
 
+use super::MachineLayout;
 use crate::ids::DiskId;
+use crate::ids::PoolId;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
@@ -17,6 +19,9 @@ pub const STORED_BYTES_MAX: usize = 96 << 10;
 pub const FIRMWARE_PARTS: [&str; 3] = [UEFI_PART, "tpm2", "tpm1.2"];
 pub const UEFI_PART: &str = "uefi";
 
+/// The label of a read-only disk that was created with a VM, and is deleted with it. Its value is the VM's UUID.
+pub const OWNER_LABEL: &str = "sdm/vm";
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Definition {
     pub id: Uuid,
@@ -26,6 +31,9 @@ pub struct Definition {
     pub xml: Arc<str>,
     /// These are apart from the XML, so that the state machine changes them without a parser.
     pub drives: Vec<Drive>,
+    /// It fills in what the XML leaves to libvirt. Set from level 11 on, once the VM has run.
+    #[serde(default, skip_serializing_if = "MachineLayout::is_empty")]
+    pub layout: MachineLayout,
 }
 
 /// A device that has a disk of the catalog, or an empty CD-ROM drive.
@@ -99,7 +107,7 @@ impl Firmware {
     }
 }
 
-/// The UUID of a definition that has none. It is the same on every host, so that the cluster recognizes a second start.
+/// A UUID that follows from a text alone.
 #[must_use]
 pub fn default_id(name: &str) -> Uuid {
     let mut bytes = [0; 16];
@@ -107,8 +115,10 @@ pub fn default_id(name: &str) -> Uuid {
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
 }
 
-/// The UUIDs that a new VM of this name tries in turn, because a renamed VM keeps its UUID.
-pub fn default_ids(name: &str) -> impl Iterator<Item = Uuid> {
-    let others = (2_u32..).map(move |number| default_id(&format!("{name}/{number}")));
-    std::iter::once(default_id(name)).chain(others)
+/// The UUIDs that a VM without one tries in turn, because a renamed VM keeps its UUID. They are the same on every host,
+/// so that the cluster recognizes a second start. Without a pool they are those of release 0.4, in every cluster.
+pub fn default_ids(pool: Option<PoolId>, name: &str) -> impl Iterator<Item = Uuid> {
+    let name = pool.map_or_else(|| name.to_owned(), |pool| format!("{pool}/{name}"));
+    let first = default_id(&name);
+    std::iter::once(first).chain((2_u32..).map(move |number| default_id(&format!("{name}/{number}"))))
 }

@@ -340,6 +340,9 @@ impl Command {
             Self::AdvanceTask { .. } | Self::BeginUpload { .. } | Self::RenewTask { .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportQemu { .. } | RunRequest::ReportDevices { .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { halt: Some(Halt::NeedsRestart), .. }, .. } => LEVEL_11,
+            Self::Run { request: RunRequest::ReportFirmware { fresh_parts, .. }, .. } if !fresh_parts.is_empty() => {
+                LEVEL_11
+            }
             Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,
             Self::Run { request: RunRequest::ReportChain(_) | RunRequest::ReportReserve(_), .. } => LEVEL_9,
             Self::RecordChecks { files, .. } => files.iter().map(|(_, result)| result.level()).fold(LEVEL_10, u32::max),

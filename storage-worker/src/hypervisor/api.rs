@@ -6,6 +6,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use serde::Deserialize;
 use serde::Serialize;
+use std::net::IpAddr;
 use uuid::Uuid;
 
 pub use sdm_proto::vm::Mirror;
@@ -73,6 +74,8 @@ pub enum Call {
     Freeze,
     Thaw,
     Shutdown,
+    /// Only asks the guest.
+    Reboot,
     Destroy,
     /// Makes each existing file the new leaf of its device, atomically.
     Snapshot {
@@ -171,6 +174,14 @@ impl HypervisorError {
                 "each virtio disk of a q35 machine needs a port; add <controller type='pci' model='pcie-root-port'/> \
                  elements to the definition, and start the VM again"
             }
+            Self::Refused { message } if message.contains("network '") || message.contains("Network not found") => {
+                "`virsh net-list --all` lists this host's networks; start one with `virsh net-start NAME` and `virsh \
+                 net-autostart NAME`, or choose another: sdm vm set VM --network NAME"
+            }
+            Self::Refused { message } if message.contains("machine type") => {
+                "the VM keeps the machine type with which it last ran; upgrade this host's QEMU, or name another \
+                 version with `sdm vm edit VM`"
+            }
             Self::NotRunning | Self::Refused { .. } => "",
         }
     }
@@ -226,6 +237,9 @@ pub trait Hypervisor: Send + Sync + std::fmt::Debug + 'static {
 
     /// The build of the VM's own process, which an upgrade of the package does not change.
     fn qemu(&self, vm: Uuid) -> Answer<'_, QemuBuild>;
+
+    /// The guest's addresses, IPv4 first. `None` if the VM has no network interface.
+    fn addresses(&self, vm: Uuid) -> Answer<'_, Option<Vec<IpAddr>>>;
 
     /// The writes that the device has completed for the guest.
     fn write_count(&self, vm: Uuid, device: String) -> Answer<'_, u64>;

@@ -268,6 +268,7 @@ fn suffix(kind: NoteKind) -> &'static str {
         NoteKind::Volumes => ".volumes",
         NoteKind::StoredFirmware => ".stored",
         NoteKind::CurrentFirmware => ".firmware",
+        NoteKind::FreshFirmware => ".fresh",
         NoteKind::FirmwareWatch => ".watch",
         NoteKind::Unreleased => ".unreleased",
         NoteKind::Scan => ".scan",

@@ -4,6 +4,7 @@
 use super::DiskRunDir;
 use super::NoteKind;
 use super::RunDir;
+use super::adoption;
 use super::disk::if_present;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -11,6 +12,7 @@ use flate2::Compression;
 use flate2::read::ZlibDecoder;
 use flate2::read::ZlibEncoder;
 use sdm_proto::vm::UEFI_PART;
+use sdm_vm_xml::TPM_DIRECTORY;
 use sdm_vm_xml::firmware_files;
 use serde::Deserialize;
 use serde::Serialize;
@@ -31,16 +33,59 @@ use uuid::Uuid;
 /// The size of the UEFI variables on Arm, which are the largest.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
+/// Where libvirt keeps the XML of defined and of running VMs.
+const DEFINITION_DIRECTORIES: [&str; 2] = ["/etc/libvirt/qemu", "/run/libvirt/qemu"];
+
 /// How often the hook polls the files, and the worker the note.
 pub(crate) const POLL_INTERVAL_MS: u64 = 500;
 
 /// The content of a `NoteKind::StoredFirmware`.
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct StoredFirmware {
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoredFirmware {
     /// An empty text asks for a reset: its files are removed, and libvirt creates new ones.
     pub parts: BTreeMap<String, String>,
     /// This host reported the parts, so its own files are at least as new.
     pub is_own: bool,
+    /// The guest migrates here or resumes from saved memory, so it has state even if nobody has reported any.
+    pub has_run: bool,
+    pub deleted_vms: Vec<Uuid>,
+}
+
+impl StoredFirmware {
+    /// Reads and removes the note that the worker has written for this start.
+    pub fn take(vm: Uuid) -> io::Result<Self> {
+        let notes = DiskRunDir::default();
+        let Some(note) = notes.note(NoteKind::StoredFirmware, vm)? else { return Ok(Self::default()) };
+        notes.remove_note(NoteKind::StoredFirmware, vm)?;
+        Ok(serde_json::from_slice(&note)?)
+    }
+
+    /// Removes the keys of deleted VMs from this host. The next start repeats a removal that fails.
+    pub fn remove_deleted_tpms(&self) {
+        for vm in &self.deleted_vms {
+            let directory = Path::new(TPM_DIRECTORY).join(vm.to_string());
+            if directory.exists() && matches!(libvirt_knows(*vm), Ok(false)) {
+                _ = fs::remove_dir_all(directory);
+            }
+        }
+    }
+}
+
+/// Whether libvirt defines or runs a VM with this UUID, such as the original of an adopted VM. The hook cannot ask libvirt.
+fn libvirt_knows(vm: Uuid) -> io::Result<bool> {
+    let element = format!("<uuid>{vm}</uuid>");
+    for directory in DEFINITION_DIRECTORIES {
+        for entry in if_present(fs::read_dir(directory))?.into_iter().flatten() {
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == "xml")
+                && if_present(fs::read_to_string(path))?.is_some_and(|xml| xml.contains(&element))
+            {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 /// The content of a `NoteKind::CurrentFirmware`: the parts, or why they cannot be read.
@@ -68,17 +113,16 @@ impl FirmwareFiles {
     }
 
     /// Writes the stored state. Call it when the run has begun, and before QEMU starts.
-    pub fn install(&self) -> io::Result<()> {
-        let stored: StoredFirmware = match self.notes.note(NoteKind::StoredFirmware, self.vm)? {
-            Some(note) => serde_json::from_slice(&note)?,
-            None => StoredFirmware::default(),
-        };
+    pub fn install(&self, stored: &StoredFirmware) -> io::Result<()> {
+        adoption::set_original_tpm_aside(self.vm)?;
+        let mut fresh_parts = Vec::new();
         for (part, path) in &self.files {
             // The path of a TPM has the VM's UUID, so it is neither shared nor changed.
             let links = if *part == UEFI_PART { self.links_of_variables(path) } else { Vec::new() };
             let is_outdated = links.iter().any(|(link, target)| fs::read_link(link).is_ok_and(|old| old != *target));
             let is_own = stored.is_own && !is_outdated;
             match stored.parts.get(*part).map(String::as_str) {
+                None if !stored.has_run && !path.try_exists()? => fresh_parts.push(*part),
                 None => {}
                 // This host has done the reset, but could not report the new state.
                 Some("") if is_own => {}
@@ -99,7 +143,10 @@ impl FirmwareFiles {
                 if_present(set_link(link, target))?;
             }
         }
-        self.notes.remove_note(NoteKind::StoredFirmware, self.vm)
+        if fresh_parts.is_empty() {
+            return Ok(());
+        }
+        self.notes.write_note(NoteKind::FreshFirmware, self.vm, &serde_json::to_vec(&fresh_parts)?)
     }
 
     /// The symlinks that record which VM has last used the file, and which file this VM has last used, with their

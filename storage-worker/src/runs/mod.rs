@@ -2,10 +2,12 @@
 //!
 //! - `run_dir`: the interface to `/run/sdm`; `disk` implements it.
 //! - `hook`: the calls of libvirt's hook; `socket` carries them from `sdm hook` to the worker.
+//! - `adoption`: protects the original of an adopted VM.
 //! - `firmware`: moves UEFI variables and TPM state between libvirt's files and the worker.
 //! - `holding`: records the VMs whose disks this host has not released.
 //! - `apparmor`: the rules with which a confined QEMU opens its volumes.
 
+pub mod adoption;
 pub mod apparmor;
 mod disk;
 pub mod firmware;

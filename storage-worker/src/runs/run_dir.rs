@@ -52,6 +52,8 @@ pub enum NoteKind {
     StoredFirmware,
     /// The firmware state that the hook last read, for the cluster.
     CurrentFirmware,
+    /// The parts of the firmware state that neither the cluster nor this host had when the VM started.
+    FreshFirmware,
     /// It exists while the firmware files on this host are those of a guest, and it is locked while they are read.
     FirmwareWatch,
     /// This host has not released the VM's disks.

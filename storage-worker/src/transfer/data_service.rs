@@ -20,6 +20,8 @@ use sdm_proto::wire::internal::v1::AdoptDomainRequest;
 use sdm_proto::wire::internal::v1::AdoptDomainResponse;
 use sdm_proto::wire::internal::v1::CheckPlacementsRequest;
 use sdm_proto::wire::internal::v1::CheckPlacementsResponse;
+use sdm_proto::wire::internal::v1::GetGuestAddressesRequest;
+use sdm_proto::wire::internal::v1::GetGuestAddressesResponse;
 use sdm_proto::wire::internal::v1::GetProgressRequest;
 use sdm_proto::wire::internal::v1::GetProgressResponse;
 use sdm_proto::wire::internal::v1::InspectDomainRequest;
@@ -121,6 +123,14 @@ impl WorkerDataService for WorkerData {
 
     async fn query_luns(&self, request: Request<QueryLunsRequest>) -> Result<Response<QueryLunsResponse>, Status> {
         let answer = self.inspector.query(request.into_inner()).await;
+        answer.map(Response::new).map_err(|refusal| to_status(&refusal))
+    }
+
+    async fn get_guest_addresses(
+        &self,
+        request: Request<GetGuestAddressesRequest>,
+    ) -> Result<Response<GetGuestAddressesResponse>, Status> {
+        let answer = self.inspector.guest_addresses(&request.into_inner().vm_id).await;
         answer.map(Response::new).map_err(|refusal| to_status(&refusal))
     }
 

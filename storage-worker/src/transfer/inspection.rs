@@ -6,6 +6,7 @@ use crate::assignment::AllowedPaths;
 use crate::assignment::refusal_by_storage;
 use crate::assignment::validation::flaw_of_extents;
 use crate::data_dir::ChildrenLock;
+use crate::hypervisor::HypervisorError;
 use crate::order::AdoptDomain;
 use crate::order::CheckPlacements;
 use crate::order::DomainFinding;
@@ -91,6 +92,15 @@ impl Inspector {
         let slots = Arc::new(Semaphore::new(AT_ONCE));
         let reading = Arc::new(Semaphore::new(READ_AT_ONCE));
         Self { processes, counters, lock, reach, slots, reading }
+    }
+
+    pub(super) async fn guest_addresses(&self, vm: &str) -> Result<wire::GetGuestAddressesResponse, Refusal> {
+        let (Some(hypervisor), Ok(vm)) = (self.processes.hypervisor(), vm.parse()) else {
+            return Err(HypervisorError::NotRunning.into());
+        };
+        let found = hypervisor.addresses(vm).await?;
+        let addresses = found.iter().flatten().map(ToString::to_string).collect();
+        Ok(wire::GetGuestAddressesResponse { has_interface: found.is_some(), addresses })
     }
 
     pub(super) async fn inspect(

@@ -5,7 +5,7 @@
 //! - `pull`: the client side of a copy between workers. `pull_codec` frames its messages on both sides.
 //! - `chunks`, `reader_stream`: stream messages.
 //! - `progress`: live progress of attempts.
-//! - `inspection`: reads, checks and adopts domains on a member's request.
+//! - `inspection`: reads, checks and adopts domains, and finds a guest's addresses, on a member's request.
 
 mod chunks;
 mod data_service;

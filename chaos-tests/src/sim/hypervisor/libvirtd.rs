@@ -366,6 +366,11 @@ impl Hypervisor for Libvirtd {
         .boxed()
     }
 
+    /// A simulated VM has no network interface.
+    fn addresses(&self, _: Uuid) -> Answer<'_, Option<Vec<std::net::IpAddr>>> {
+        std::future::ready(Ok(None)).boxed()
+    }
+
     fn paused_vms(&self) -> Answer<'_, Vec<Uuid>> {
         in_time(async move {
             self.connect(None).await?;

@@ -244,6 +244,8 @@ impl Qemu {
                 step = Some(Step::Frozen);
             }
             Call::Thaw => self.agent()?.is_frozen = false,
+            // QEMU and its disks stay as they are.
+            Call::Reboot => require(self.state == VmState::Running, "the guest is not running")?,
             Call::Shutdown | Call::Destroy => self.exit_at = self.exit_at.or_else(|| soon(host)),
             Call::Snapshot { leaves } => {
                 let mut opened = Vec::new();

@@ -42,6 +42,7 @@ pub(in crate::present) fn activity(state: &State, txn: &Txn, live: &Live, attemp
         Stage::Plug => format!("plugging the disk into VM {vm}"),
         Stage::Unplug => format!("waiting for VM {vm} to release the disk"),
         Stage::Resume => format!("resuming VM {vm}"),
+        Stage::Reboot => format!("asking VM {vm} to reboot"),
         Stage::Stop => format!("waiting for VM {vm} to stop"),
     };
     format!("{what} on host {worker}")

@@ -55,11 +55,10 @@ fn of_goal(goal: &Goal, vms: usize) -> v1::Task {
         return v1::Task { notes: drain.notes.iter().map(ToString::to_string).collect(), ..Default::default() };
     }
     let Some(build) = goal.build() else { return v1::Task::default() };
-    let has_seed = matches!(build.origin, Origin::Clone { seed: Some(_), .. });
     let vm = |(round, name): (usize, &String)| {
-        let names = build.disks.iter().filter_map(|disk| build.disk_name(round, disk).ok());
-        let mut disks: Vec<String> = names.map(String::from).collect();
-        let seed = if has_seed { disks.pop().unwrap_or_default() } else { String::new() };
+        let name_of = |disk| build.disk_name(round, disk).ok().map(String::from);
+        let disks = build.disks.iter().filter(|disk| !build.is_seed(disk)).filter_map(name_of).collect();
+        let seed = build.disks.iter().find(|disk| build.is_seed(disk)).and_then(name_of).unwrap_or_default();
         v1::TaskVm { name: name.clone(), disks, seed }
     };
     let replaced = build.replacement().into_iter().flat_map(|replacement| &replacement.old_disks);

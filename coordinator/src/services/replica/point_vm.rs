@@ -3,6 +3,7 @@
 use crate::request::resolve;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::Firmware;
 use sdm_state::State;
 use sdm_state::replicas::vm_at;
 use sdm_state::runs;
@@ -56,6 +57,19 @@ fn note_omissions(text: &str, is_kept: bool, notes: &mut Vec<String>) {
     }
 }
 
+/// Names the firmware state that the point lacks. A copy then gets a new one, and never the files of an earlier VM.
+pub(super) fn complete_firmware(text: &str, firmware: &mut Firmware, is_copy: bool, notes: &mut Vec<String>) {
+    for xml::FirmwareFile { part, path, .. } in xml::firmware_files(text) {
+        if path.is_none() || firmware.0.contains_key(part) {
+            continue;
+        }
+        notes.push(format!("not restored: the {part} state, which the cluster did not have at that time"));
+        if is_copy {
+            firmware.0.insert(part.to_owned(), Default::default());
+        }
+    }
+}
+
 /// The definition of the point for the VM that has this name now.
 pub(super) fn replacement(
     state: &State,
@@ -104,5 +118,7 @@ pub(super) fn promoted(state: &State, replica: &Replica) -> Result<Option<Promot
     let text = copy(state, &stored.xml, &suffix, disks, &mut notes)?;
     let vm = parsing::choose_id(state, &xml::Template::parse(&text)?, true);
     let definition = *crate::services::vm::parse(state, &text, vm)?;
-    Ok(Some(PromotedVm { definition, firmware: stored.firmware, notes: notes.into_iter().map(Into::into).collect() }))
+    let mut firmware = stored.firmware;
+    complete_firmware(&text, &mut firmware, true, &mut notes);
+    Ok(Some(PromotedVm { definition, firmware, notes: notes.into_iter().map(Into::into).collect() }))
 }

@@ -87,6 +87,8 @@ struct PointDisk {
     /// A directory of release 0.4 has only names.
     source_id: Option<DiskId>,
     data: DiskSource,
+    /// 0 for a disk that the cluster copies.
+    size_min: u64,
     properties: DiskProperties,
 }
 
@@ -133,7 +135,7 @@ impl Point {
             let properties = own.properties.clone();
             let current = replica.current_disks().find(|disk| disk.name == own.name).unwrap_or(own);
             let source_id = Some(present_source(state, current));
-            disks.push(PointDisk { source: own.name.clone(), source_id, data, properties });
+            disks.push(PointDisk { source: own.name.clone(), source_id, data, size_min: 0, properties });
         }
         let mut vm = None;
         if is_whole {
@@ -158,17 +160,12 @@ impl Point {
             let labels = disk.labels.into_iter().collect();
             check_labels(&labels)?;
             let allocated_bytes = disk.allocated_bytes;
-            let upload = Upload {
-                file_size: allocated_bytes,
-                allocated_bytes,
-                size_min: disk.size,
-                format: Some(format),
-                preallocated,
-            };
+            let upload = Upload { file_size: allocated_bytes, allocated_bytes, format: Some(format), preallocated };
             disks.push(PointDisk {
                 source: resolve::new_name(&disk.source)?,
                 source_id: disk.source_id.parse().ok(),
                 data: DiskSource::Upload(upload),
+                size_min: disk.size,
                 properties: DiskProperties { description: description(disk.description)?, labels, preallocated },
             });
         }
@@ -190,12 +187,13 @@ impl Point {
             };
             let name = resolve::new_name(&format!("{}{suffix}", disk.source))?.into();
             let DiskProperties { description, labels, .. } = disk.properties.clone();
-            disks.push(NewDisk { description, labels, ..NewDisk::new(name, domain, disk.data.clone()) });
+            let size_min = disk.size_min;
+            disks.push(NewDisk { description, labels, size_min, ..NewDisk::new(name, domain, disk.data.clone()) });
         }
 
         let names =
             self.disks.iter().zip(&disks).map(|(disk, new)| (disk.source.to_string(), new.name.clone())).collect();
-        let ManifestVm { xml: stored, firmware } =
+        let ManifestVm { xml: stored, mut firmware } =
             self.vm.take().unwrap_or(ManifestVm { xml: String::new(), firmware: Firmware::default() });
         let mut text = String::new();
         let mut replacement = None;
@@ -205,13 +203,17 @@ impl Point {
         } else if !stored.is_empty() {
             text = point_vm::copy(state, &stored, suffix, names, &mut self.notes)?;
         }
+        let is_copy = replaced.is_none() && !suffix.is_empty();
+        point_vm::complete_firmware(&text, &mut firmware, is_copy, &mut self.notes);
         let vms = if text.is_empty() { Vec::new() } else { vec![xml::Template::parse(&text)?.name().to_owned()] };
         Ok(Build {
             origin: Origin::Restore { replica, point: self.name, replacement },
             vms,
             xml: text.into(),
+            kept_macs: Vec::new(),
             firmware,
             disks,
+            seed: None,
             notes: self.notes.into_iter().map(Into::into).collect(),
         })
     }

@@ -1,5 +1,6 @@
 //! Starts the task that clones a VM: finds the definition, the disks and the firmware state that each clone gets.
 
+use super::new_disks;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::mutation::Mutation;
@@ -16,7 +17,6 @@ use sdm_proto::text::quoted;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Firmware;
 use sdm_proto::vm::SEED_BYTES;
-use sdm_proto::vm::Seed;
 use sdm_proto::vm::UEFI_PART;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -28,7 +28,6 @@ use sdm_state::tables::tasks::DiskSource;
 use sdm_state::tables::tasks::Goal;
 use sdm_state::tables::tasks::NewDisk;
 use sdm_state::tables::tasks::Origin;
-use sdm_state::tables::tasks::Upload;
 use sdm_state::tables::txn::Spec;
 use sdm_vm_xml as xml;
 use sdm_vm_xml::Omission;
@@ -93,14 +92,29 @@ fn build(state: &State, request: &v1::CloneVmRequest) -> Result<Build, Refusal> 
     for replacement in &request.templates {
         source.use_template(state, replacement)?;
     }
+    let settings = request.settings.clone().unwrap_or_default();
+    let kept_macs = given_macs(&settings);
+    if !kept_macs.is_empty() && request.names.len() > 1 {
+        let hint = "leave out the MAC address, and each clone gets its own";
+        return Err(
+            Refusal::new(Class::Invalid, Reason::BadRequest, "all clones would have one MAC address").hint(hint)
+        );
+    }
+    source.xml = xml::with_settings(&source.xml, &settings)?;
     let firmware = source.choose_firmware(request.keep_tpm);
     source.note_omissions();
 
     let to = if request.to_domain.is_empty() { None } else { Some(resolve::domain(state, &request.to_domain)?.id) };
     let kind = clone_kind(request.kind)?;
+    let boot_disk = xml::boot_disk(&source.xml);
     let mut disks = Vec::new();
     for (number, own) in (1..).zip(&source.disks) {
-        disks.push(own.new_disk(state, number, to, kind)?);
+        let mut new =
+            cloned_disk(state, (own.disk, own.snapshot.unwrap_or_default()), format!("-disk{number}"), to, kind)?;
+        if boot_disk.as_ref() == Some(&own.reference) {
+            new_disks::set_size(state, &mut new, request.disk_size)?;
+        }
+        disks.push(NewDisk { reference: own.reference.clone(), ..new });
     }
     let Some(seed_domain) = disks.first().map(|disk| disk.domain) else {
         let message = "the VM writes no disk of the catalog, so there is nothing to clone";
@@ -113,48 +127,41 @@ fn build(state: &State, request: &v1::CloneVmRequest) -> Result<Build, Refusal> 
         source.notes.push("not cloned: the cloud-init seed; each clone has a new one".to_owned());
         seed.get_or_insert_default();
     }
-    if let Some(seed) = &seed {
-        let upload = DiskSource::Upload(Upload { file_size: SEED_BYTES, ..Upload::default() });
-        disks.push(NewDisk::new(
-            "-seed".to_owned(),
-            seed_domain,
-            if seed.uploaded { upload } else { DiskSource::Seed },
-        ));
-    }
+    let seed = seed.map(|seed| new_disks::add_seed(&mut disks, seed_domain, seed));
     let origin = Origin::Clone {
         source: xml::Template::parse(&source.xml)?.name().to_owned(),
         stopped: source.vm.filter(|vm| source.reads_current_content(state, *vm)),
-        seed: seed.map(stored_seed),
     };
     let notes = source.notes.into_iter().map(Into::into).collect();
-    Ok(Build { origin, vms: request.names.clone(), xml: source.xml.into(), firmware, disks, notes })
+    Ok(Build { origin, vms: request.names.clone(), xml: source.xml.into(), kept_macs, firmware, disks, seed, notes })
 }
 
-fn stored_seed(seed: v1::CloudInitSeed) -> Seed {
-    let v1::CloudInitSeed { hostname, ssh_keys, user_data, network_config, uploaded: _ } = seed;
-    Seed { hostname, ssh_keys, user_data: user_data.into(), network_config }
+pub(super) fn given_macs(settings: &v1::VmSettings) -> Vec<String> {
+    settings.networks.iter().map(|network| network.mac.clone()).filter(|mac| !mac.is_empty()).collect()
 }
 
-impl SourceDisk<'_> {
-    /// A clone in another domain is a full one.
-    fn new_disk(
-        &self,
-        state: &State,
-        number: usize,
-        to: Option<DomainId>,
-        kind: v1::CloneKind,
-    ) -> Result<NewDisk, Refusal> {
-        let snapshot = resolve::snapshot_if_any(state, self.disk, self.snapshot.unwrap_or_default())?;
-        let disk = self.disk.id;
-        let is_linked = to.is_none() && choose_kind(kind, self.disk, snapshot.is_some()).0 == v1::CloneKind::Linked;
-        let source = if is_linked {
-            DiskSource::Link { disk, snapshot }
-        } else {
-            DiskSource::Copy { disk, snapshot, format: None, preallocated: false }
-        };
-        let domain = to.unwrap_or(resolve::domain_of(state, self.disk)?.id);
-        Ok(NewDisk { reference: self.reference.clone(), ..NewDisk::new(format!("-disk{number}"), domain, source) })
-    }
+/// An empty `snapshot` means the current content. A clone in another domain is a full one.
+pub(super) fn cloned_disk(
+    state: &State,
+    (disk, snapshot): (&Disk, &str),
+    suffix: String,
+    to: Option<DomainId>,
+    kind: v1::CloneKind,
+) -> Result<NewDisk, Refusal> {
+    let snapshot = resolve::snapshot_if_any(state, disk, snapshot)?;
+    let is_linked = to.is_none() && choose_kind(kind, disk, snapshot.is_some()).0 == v1::CloneKind::Linked;
+    let source = if is_linked {
+        DiskSource::Link { disk: disk.id, snapshot }
+    } else {
+        DiskSource::Copy { disk: disk.id, snapshot, format: None, preallocated: false }
+    };
+    Ok(NewDisk::new(suffix, to.unwrap_or(resolve::domain_of(state, disk)?.id), source))
+}
+
+/// Whether a medium has the name or the size of another program's seed.
+fn is_foreign_seed(state: &State, disk: &Disk) -> bool {
+    let is_small = state.chain(disk.id).last().is_some_and(|leaf| leaf.virtual_size <= SEED_BYTES);
+    is_small || xml::is_seed_name(disk.name.as_str())
 }
 
 impl<'s> Source<'s> {
@@ -174,9 +181,8 @@ impl<'s> Source<'s> {
                 definition = &version.definition;
                 firmware = &version.firmware;
             }
-            let defined: Vec<String> = definition.disks().map(|disk| runs::disk_name_or_id(state, disk)).collect();
-            for disk in found.disks.iter().filter(|disk| !defined.contains(disk)) {
-                notes.push(format!("not cloned: disk {disk}, which was not in the VM's definition"));
+            for disk in runs::unrecorded_disks(state, definition, &found.name) {
+                notes.push(format!("not cloned: disk {}, which was not in the VM's definition", disk.name));
             }
         }
         // Unlike a name, the id of a shared disk cannot change while the task runs.
@@ -196,6 +202,13 @@ impl<'s> Source<'s> {
             match resolve::disk(state, &used.disk) {
                 Ok(disk) if used.read_only => {
                     self.notes.push(format!("shared with the original: disk {}, which the VM only reads", disk.name));
+                    if is_foreign_seed(state, disk) {
+                        self.notes.push(format!(
+                            "if disk {} is a cloud-init seed, each clone takes the original's identity from it; eject \
+                             it, and pass --cloud-init",
+                            disk.name
+                        ));
+                    }
                 }
                 Ok(disk) => self.disks.push(SourceDisk { reference: used.disk, disk, snapshot }),
                 Err(refusal) if refusal.reason == Reason::DiskNotFound && snapshot.is_some() => {
@@ -261,7 +274,7 @@ impl<'s> Source<'s> {
                 }
             });
         }
-        for part in xml::shared_endpoints(&self.xml) {
+        for part in [xml::shared_endpoints(&self.xml), xml::shared_settings(&self.xml)].concat() {
             self.notes.push(format!("shared with the original: {part}; change it with `sdm vm edit`"));
         }
     }

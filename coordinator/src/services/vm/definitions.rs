@@ -17,12 +17,14 @@ use sdm_proto::tls;
 use sdm_proto::tls::Role;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Firmware;
+use sdm_proto::vm::OWNER_LABEL;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::runs;
 use sdm_state::runs::Medium;
 use sdm_state::runs::parsing;
 use sdm_state::runs::vm_label;
+use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::definitions::DefinitionChange;
 use sdm_state::tables::runs::Uuid;
 use sdm_state::tables::txn::Spec;
@@ -72,6 +74,21 @@ pub(crate) async fn edit_vm(core: &Core, request: v1::EditVmRequest) -> Result<M
     Mutation::parse(header, hash)?.begin(core, spec).await
 }
 
+pub(crate) async fn set_vm(core: &Core, mut request: v1::SetVmRequest) -> Result<MutationResult, Refusal> {
+    let header = request.header.take();
+    let spec = |state: &State| {
+        let row = runs::find_defined(state, &request.vm)?;
+        let text = xml::render(&row.definition, |disk| disk.to_string());
+        let text = xml::with_settings(&text, &request.settings.clone().unwrap_or_default())?;
+        let definition = parse(state, &text, row.definition.id)?;
+        Ok(Spec::Definition {
+            vm: definition.id,
+            change: DefinitionChange::Edit { definition, version: row.version() },
+        })
+    };
+    Mutation::parse(header, RequestHash::of("vm-set").message(&request))?.begin(core, spec).await
+}
+
 pub(crate) async fn rename_vm(core: &Core, request: v1::RenameVmRequest) -> Result<MutationResult, Refusal> {
     let v1::RenameVmRequest { header, vm, name } = request;
     let hash = RequestHash::of("vm-rename").text("vm", &vm).text("name", &name);
@@ -112,13 +129,21 @@ pub(crate) async fn delete_vm(core: &Core, request: v1::DeleteVmRequest) -> Resu
     mutation.begin(core, spec).await
 }
 
-/// The writable disks, without those in `keep`.
+/// Whether the disk was created as a medium of this VM, and nothing else uses it.
+fn is_own_medium(state: &State, disk: &Disk, vm: Uuid) -> bool {
+    let is_shared = runs::definitions_of(state, disk.id).any(|other| other.id != vm)
+        || state.attachments_of(disk.id).next().is_some();
+    disk.labels.get(OWNER_LABEL) == Some(&vm.to_string()) && !disk.template && !is_shared
+}
+
+/// The writable disks and the VM's own media, without those in `keep`.
 fn deleted_disks(state: &State, vm: &str, keep: &[String]) -> Result<Vec<DiskId>, Refusal> {
     let definition = runs::find_definition(state, vm)?;
     let mut disks = Vec::new();
     for (drive, medium) in runs::drives(state, definition) {
         match medium {
             Medium::Present(disk) if !drive.read_only && !disk.template => disks.push(disk.id),
+            Medium::Present(disk) if is_own_medium(state, disk, definition.id) => disks.push(disk.id),
             // The plan names the disks that stay.
             Medium::Present(_) | Medium::Absent(_) => {}
         }
@@ -168,9 +193,13 @@ pub(crate) async fn get_vm_definition(
     };
     let disk_name = |disk: DiskId| if request.disk_ids { disk.to_string() } else { runs::disk_name_or_id(state, disk) };
     let xml = xml::render(&Definition { name: current.name.clone(), ..definition.clone() }, disk_name);
+    let mut notes: Vec<String> = xml::omissions(&xml).iter().map(|omission| format!("left out: {omission}")).collect();
+    for disk in runs::unrecorded_disks(state, definition, &request.snapshot) {
+        notes.push(format!("left out: disk {}, which was not in the VM's definition", disk.name));
+    }
     Ok(v1::GetVmDefinitionResponse {
         firmware: if request.with_firmware { firmware.to_wire() } else { Default::default() },
-        notes: xml::omissions(&xml).iter().map(|omission| format!("left out: {omission}")).collect(),
+        notes,
         version: row.version(),
         xml,
     })

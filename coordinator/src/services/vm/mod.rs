@@ -1,13 +1,19 @@
 //! `VmService`: lists VMs, and begins the transactions that concern a whole VM.
 //!
+//! - `addresses`: asks a host for the IP addresses of a guest.
 //! - `definitions`: reads and changes stored definitions.
-//! - `cloning`, `tasks`: the tasks that clone a VM; those that import, move or merge one.
+//! - `new_disks`: what the disks of all new VMs have in common.
+//! - `cloning`, `creation`, `tasks`: the tasks that clone a VM; that create one; that import, move or merge one.
 
+mod addresses;
 mod cloning;
+mod creation;
 mod definitions;
+mod new_disks;
 mod tasks;
 
 pub(crate) use cloning::clone_vm;
+pub(crate) use creation::create_vm;
 pub(crate) use definitions::*;
 pub(crate) use tasks::*;
 
@@ -64,10 +70,17 @@ pub(crate) async fn list_vms(core: &Core, request: v1::ListVmsRequest) -> Result
 pub(crate) async fn get_vm(core: &Core, request: v1::GetVmRequest) -> Result<v1::GetVmResponse, Refusal> {
     let view = Call::begin(core).read().await?;
     let state = &view.state;
-    Ok(v1::GetVmResponse {
-        vm: present::whole_vm(state, runs::find_vm(state, &request.vm)?),
-        revision: state.applied_index(),
-    })
+    let id = runs::find_vm(state, &request.vm)?;
+    let mut vm = present::whole_vm(state, id);
+    if request.with_addresses
+        && let Some(vm) = &mut vm
+    {
+        match addresses::of_guest(core, state, id).await {
+            Ok(addresses) => vm.addresses = addresses,
+            Err(note) => vm.addresses_note = note,
+        }
+    }
+    Ok(v1::GetVmResponse { vm, revision: state.applied_index() })
 }
 
 pub(crate) async fn get_vm_disks(
@@ -81,7 +94,11 @@ pub(crate) async fn get_vm_disks(
     let view = Call::begin(core).read().await?;
     let state = &view.state;
     let disks = request.disks.iter().map(|text| Ok(present::vm_disk(state, resolve::disk(state, text)?)));
-    Ok(v1::GetVmDisksResponse { disks: disks.collect::<Result<_, Refusal>>()?, revision: state.applied_index() })
+    let vm_id = match request.vm_name.as_str() {
+        "" => String::new(),
+        name => runs::parsing::id_for_file(state, name).to_string(),
+    };
+    Ok(v1::GetVmDisksResponse { disks: disks.collect::<Result<_, Refusal>>()?, revision: state.applied_index(), vm_id })
 }
 
 pub(crate) async fn stop_vm(core: &Core, request: v1::StopVmRequest) -> Result<MutationResult, Refusal> {
@@ -182,6 +199,11 @@ fn choose_device(
 pub(crate) async fn resume_vm(core: &Core, request: v1::ResumeVmRequest) -> Result<MutationResult, Refusal> {
     let spec = |state: &State| Ok(Spec::Vm(VmChange::Resume { vm: find_run(state, &request.vm)?.id }));
     Mutation::parse(request.header, RequestHash::of("vm-resume").text("vm", &request.vm))?.begin(core, spec).await
+}
+
+pub(crate) async fn reboot_vm(core: &Core, request: v1::RebootVmRequest) -> Result<MutationResult, Refusal> {
+    let spec = |state: &State| Ok(Spec::Vm(VmChange::Reboot { vm: find_run(state, &request.vm)?.id }));
+    Mutation::parse(request.header, RequestHash::of("vm-reboot").text("vm", &request.vm))?.begin(core, spec).await
 }
 
 pub(crate) async fn revert_vm(core: &Core, request: v1::RevertVmRequest) -> Result<MutationResult, Refusal> {

@@ -1,5 +1,6 @@
 //! Starts the tasks that import a VM, move its disks, or delete a snapshot from them.
 
+use super::new_disks;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::mutation::Mutation;
@@ -36,14 +37,25 @@ pub(crate) async fn import_vm(core: &Core, request: v1::ImportVmRequest) -> Resu
     // The estimates are not hashed, because a dry run has better ones than the request that follows it.
     let mut hash = RequestHash::of("vm-import").text("xml", &text).map("firmware", &firmware).text("domain", &domain);
     for disk in &disks {
-        hash = hash.text("disk", &disk.name).number("size", disk.size).flag("empty", disk.empty);
+        hash =
+            hash.text("disk", &disk.name).number("size", disk.size).flag("empty", disk.empty).flag("seed", disk.seed);
     }
     let firmware = Firmware::new(firmware)?;
     let spec = |state: &State| {
         let domain = resolve::domain(state, &domain)?.id;
-        let disks = disks.iter().map(|disk| imported_disk(disk, domain)).collect::<Result<_, _>>()?;
-        let build =
-            Build { origin: Origin::Import, vms: vec![name], xml: text.into(), firmware, disks, notes: Vec::new() };
+        let seed = disks.iter().any(|disk| disk.seed).then(Box::default);
+        let mut disks = disks.iter().map(|disk| imported_disk(disk, domain)).collect::<Result<Vec<_>, _>>()?;
+        new_disks::label_media(state, &text, &mut disks, |disk| &disk.name)?;
+        let build = Build {
+            origin: Origin::Import,
+            vms: vec![name],
+            xml: text.into(),
+            kept_macs: Vec::new(),
+            firmware,
+            disks,
+            seed,
+            notes: Vec::new(),
+        };
         Ok(Spec::Task(Box::new(Goal::Build(build))))
     };
     Mutation::parse(header, hash)?.begin(core, spec).await
@@ -51,13 +63,16 @@ pub(crate) async fn import_vm(core: &Core, request: v1::ImportVmRequest) -> Resu
 
 fn imported_disk(disk: &v1::ImportedDisk, domain: DomainId) -> Result<NewDisk, Refusal> {
     let &v1::ImportedDisk { size, file_size, allocated_bytes, .. } = disk;
-    let source = if disk.empty {
+    let mut size_min = 0;
+    let source = if disk.seed {
+        DiskSource::Seed
+    } else if disk.empty {
         DiskSource::Empty { size: rounded(size)? }
     } else {
-        let size_min = if size == 0 { 0 } else { rounded(size)? };
-        DiskSource::Upload(Upload { file_size, allocated_bytes, size_min, ..Upload::default() })
+        size_min = if size == 0 { 0 } else { rounded(size)? };
+        DiskSource::Upload(Upload { file_size, allocated_bytes, ..Upload::default() })
     };
-    Ok(NewDisk::new(resolve::new_name(&disk.name)?.into(), domain, source))
+    Ok(NewDisk { size_min, ..NewDisk::new(resolve::new_name(&disk.name)?.into(), domain, source) })
 }
 
 pub(crate) async fn move_vm(core: &Core, request: v1::MoveVmRequest) -> Result<MutationResult, Refusal> {
@@ -80,9 +95,15 @@ pub(crate) async fn delete_vm_snapshot(
     let hash = RequestHash::of("vm-delete-snapshot").text("vm", &vm).text("snapshot", &snapshot);
     let spec = |state: &State| {
         let vm = runs::find_vm(state, &vm)?;
-        let disks = runs::whole_disks(state, vm)?;
+        let mut disks = runs::whole_disks(state, vm)?;
         let name =
             resolve::new_name(&present::whole_vm(state, vm).unwrap_or_default().snapshot_named(&snapshot)?.name)?;
+        // The snapshot is also on the disks that the VM had at that time.
+        for (disk, found) in runs::snapshots_of_vm(state, vm) {
+            if found.name == name && disks.iter().all(|own| own.id != disk.id) {
+                disks.push(disk);
+            }
+        }
         let id_on = |disk: &Disk| Some((disk.id, state.snapshot_named(disk, &name)?.snapshot_id()?));
         let snapshots = disks.into_iter().filter_map(id_on).collect();
         Ok(Spec::Task(Box::new(Goal::DeleteVmSnapshot { vm, name, snapshots })))

@@ -61,6 +61,7 @@ impl State {
             Stage::Unplug => LiveAction::Unplug,
             Stage::Stop => LiveAction::Stop,
             Stage::Resume => LiveAction::Resume,
+            Stage::Reboot => LiveAction::Reboot,
         };
         let mut order = LiveOrder {
             action,
@@ -104,7 +105,7 @@ impl State {
             }
             LiveForm::AddLeaf
             | LiveForm::Move { .. }
-            | LiveForm::Vm(VmChange::Unplug { .. } | VmChange::Resume { .. }) => {}
+            | LiveForm::Vm(VmChange::Unplug { .. } | VmChange::Resume { .. } | VmChange::Reboot { .. }) => {}
         }
         order.disks = live.disks.iter().map(|disk| self.live_disk(txn, &order, *disk)).collect::<Option<_>>()?;
         Some((Order::Live(order), None))

@@ -119,6 +119,8 @@ fn has_same_configuration(before: &Meta, after: &Meta) -> bool {
         unsettled: _,
         events_floor: _,
         last_host_id: _,
+        has_own_vm_ids: _,
+        deleted_vms: _,
     } = before;
     *cluster_id == after.cluster_id
         && *pool_id == after.pool_id

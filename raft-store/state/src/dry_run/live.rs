@@ -80,6 +80,7 @@ fn actions(state: &State, spec: &Spec, live: &Live) -> (Vec<String>, usize) {
             (vec![format!("have libvirt stop {vm}; its disks are detached when it has stopped")], 1)
         }
         (Operation::Resume, _) => (vec![format!("have libvirt resume {vm}")], 1),
+        (Operation::Reboot, _) => (vec![format!("have libvirt ask the guest of {vm} to reboot")], 1),
         (Operation::Plug, _) => (vec![format!("attach the disk, and have libvirt plug it into {vm}")], 1),
         (Operation::Unplug, _) => (vec![format!("ask the guest of {vm} to release the disk, then detach it")], 1),
     }

@@ -9,6 +9,7 @@ use crate::tables::runs::Uuid;
 use crate::tables::runs::vm_label;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::UEFI_PART;
+use sdm_vm_xml as xml;
 
 pub(crate) fn of_change(state: &State, vm: Uuid, change: &DefinitionChange) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -21,7 +22,10 @@ pub(crate) fn of_change(state: &State, vm: Uuid, change: &DefinitionChange) -> V
             }
             warnings.extend(of_definition(state, definition));
         }
-        DefinitionChange::Edit { definition, .. } => warnings.extend(of_definition(state, definition)),
+        DefinitionChange::Edit { definition, .. } => {
+            warnings.extend(removed_interfaces(state, definition));
+            warnings.extend(of_definition(state, definition));
+        }
         DefinitionChange::Restore { .. } => warnings.extend(lost_firmware(state, vm, "the VM loses its present")),
         DefinitionChange::Undefine => warnings.extend(lost_firmware(state, vm, "the VM and its snapshots lose their")),
         DefinitionChange::Delete(disks) => {
@@ -65,6 +69,12 @@ fn unknown_variables(state: &State, vm: Uuid, name: &str) -> Option<String> {
             new.display()
         )
     })
+}
+
+fn removed_interfaces(state: &State, definition: &Definition) -> Vec<String> {
+    let Some(old) = state.definitions.get(&definition.id) else { return Vec::new() };
+    let [old, new] = [&old.definition, definition].map(|definition| xml::mac_addresses(&definition.xml));
+    old.difference(&new).map(|mac| format!("the VM no longer has an interface with the MAC address {mac}")).collect()
 }
 
 fn of_definition(state: &State, definition: &Definition) -> Vec<String> {

@@ -31,6 +31,7 @@ fn rules(state: &State, txn: &Txn, live: &Live) -> [(bool, &'static str); 6] {
         | Stage::Plug
         | Stage::Unplug
         | Stage::Resume
+        | Stage::Reboot
         | Stage::Stop => txn.built.len() == if live.operation.builds() { live.disks.len() } else { 0 },
     };
     let in_place = work.is_some_and(|work| work.in_place);

@@ -3,11 +3,14 @@
 use super::find_run;
 use super::runs_named;
 use crate::state::State;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Snapshot;
 use crate::tables::definitions::DefinedVm;
 use crate::tables::definitions::VmVersion;
 use crate::tables::runs::Uuid;
 use crate::tables::runs::is_plain;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -77,11 +80,46 @@ pub fn disk_name_or_id(state: &State, disk: DiskId) -> String {
     state.disks.get(&disk).map_or_else(|| disk.to_string(), |disk| disk.name.to_string())
 }
 
+/// The versions of a VM, or those of a replica's points.
+pub fn versions_of(state: &State, owner: Uuid) -> impl Iterator<Item = &VmVersion> {
+    let later = state.vm_versions.from_key(&(owner, TxnId::default()));
+    later.take_while(move |((of, _), _)| *of == owner).map(|(_, version)| version)
+}
+
+/// The snapshots on the VM's writable disks, and then those that it has taken of disks that it no longer has.
+#[must_use]
+pub fn snapshots_of_vm(state: &State, vm: Uuid) -> Vec<(&Disk, &Snapshot)> {
+    let snapshots_on = |id: DiskId| {
+        let volumes =
+            state.disks.get(&id).into_iter().flat_map(|disk| state.snapshots_of(disk).map(move |row| (disk, row)));
+        volumes.filter_map(|(disk, volume)| Some((disk, volume.snapshot.as_ref()?)))
+    };
+    let current = writable_disks(state, vm);
+    let mut found: Vec<_> = current.iter().flat_map(|disk| snapshots_on(*disk)).collect();
+    for version in versions_of(state, vm) {
+        let detached = version.definition.writable_disks().filter(|disk| !current.contains(disk));
+        for (disk, snapshot) in detached.flat_map(snapshots_on).filter(|(_, snapshot)| snapshot.txn == version.key.1) {
+            // The name may belong to a later snapshot by now.
+            let namesake = found.iter().find(|(_, other)| other.name == snapshot.name);
+            if namesake.is_none_or(|(_, other)| other.txn == snapshot.txn) {
+                found.push((disk, snapshot));
+            }
+        }
+    }
+    found
+}
+
 /// The VM as it was at the snapshot of this name, if that was taken of the whole VM.
 #[must_use]
 pub fn version_at<'s>(state: &'s State, vm: Uuid, snapshot: &str) -> Option<&'s VmVersion> {
-    let disks = state.definitions.get(&vm)?.definition.writable_disks().filter_map(|disk| state.disks.get(&disk));
-    let mut snapshots = disks.flat_map(|disk| state.snapshots_of(disk)).filter_map(|volume| volume.snapshot.as_ref());
-    let first = snapshots.find(|found| found.name.as_str() == snapshot)?;
-    state.vm_versions.get(&(vm, first.txn))
+    let mut named = snapshots_of_vm(state, vm).into_iter().filter(|(_, found)| found.name.as_str() == snapshot);
+    named.find_map(|(_, found)| state.vm_versions.get(&(vm, found.txn)))
+}
+
+/// The disks that have the VM's snapshot although its definition of that time lacks them. Below level 11, a snapshot
+/// did not record hot-plugged disks.
+#[must_use]
+pub fn unrecorded_disks<'s>(state: &'s State, recorded: &Definition, snapshot: &str) -> Vec<&'s Disk> {
+    let named = snapshots_of_vm(state, recorded.id).into_iter().filter(|(_, found)| found.name.as_str() == snapshot);
+    named.map(|(disk, _)| disk).filter(|disk| recorded.drive_of(disk.id).is_none()).collect()
 }

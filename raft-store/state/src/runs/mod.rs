@@ -1,5 +1,6 @@
 //! Read-only questions about running VMs.
 //!
+//! - `capture`: the definition that a snapshot records.
 //! - `conflicts`: what two definitions must not share.
 //! - `definitions`: VMs that are defined in the cluster.
 //! - `drives`: the present and the absent disks of a definition.
@@ -11,6 +12,7 @@
 //! - `qemu`: the known faults of the QEMU that runs a VM.
 //! - `restore`: what a cluster that was restored from a backup cannot know about them.
 
+pub mod capture;
 pub mod conflicts;
 mod definitions;
 mod drives;

@@ -4,6 +4,7 @@ use crate::runs::conflicts;
 use crate::state::State;
 use crate::tables::runs::vm_label;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::PoolId;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -26,7 +27,23 @@ pub(crate) fn default_id_of(state: &State, name: &str, only_new: bool) -> Uuid {
     // A replica that has outlived its VM must not take a clone or an import for that VM, and expire the old points.
     let is_reserved = |id: &Uuid| only_new && state.replicas.values().any(|replica| replica.vm == Some(*id));
     let is_free = |id: &Uuid| !state.definitions.contains(id) && !is_reserved(id);
-    known.or_else(|| default_ids(name).find(is_free)).unwrap_or_default()
+    let pool = if only_new { Some(state.meta.pool_id) } else { pool_of_files(state) };
+    known.or_else(|| default_ids(pool, name).find(is_free)).unwrap_or_default()
+}
+
+/// The UUID for a start from a file that has none. With that of a renamed VM, the guest would get its firmware state.
+#[must_use]
+pub fn id_for_file(state: &State, name: &str) -> Uuid {
+    let belongs_to_other = |id: &Uuid| match state.runs.get(id) {
+        Some(run) => run.name != name,
+        None => state.definitions.get(id).is_some_and(|row| row.definition.name != name),
+    };
+    default_ids(pool_of_files(state), name).find(|id| !belongs_to_other(id)).unwrap_or_default()
+}
+
+/// In an upgraded cluster, a file may describe a stopped VM that an earlier release has started, which keeps its UUID.
+fn pool_of_files(state: &State) -> Option<PoolId> {
+    state.meta.has_own_vm_ids.then_some(state.meta.pool_id)
 }
 
 /// `resolve` finds a disk by its name or id.
@@ -41,7 +58,8 @@ pub fn parse(
 ) -> Result<Box<Definition>, Refusal> {
     // This needs no disks, so a dry run finds the conflict before they are copied.
     let name = xml::Template::parse(text)?.name().to_owned();
-    refuse_shared_firmware(state, &Definition { id: vm, name, xml: text.into(), drives: Vec::new() })?;
+    let unparsed = Definition { id: vm, name, xml: text.into(), drives: Vec::new(), layout: Default::default() };
+    refuse_shared_firmware(state, &unparsed)?;
     Ok(Box::new(xml::parse_definition(text, vm, resolve)?))
 }
 

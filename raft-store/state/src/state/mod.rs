@@ -120,6 +120,12 @@ pub struct Meta {
     /// The sanlock host id that was given out last.
     #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
     pub last_host_id: u32,
+    /// The cluster was founded at level 11 or later, so none of its VMs has a UUID that follows from its name alone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_own_vm_ids: bool,
+    /// The VMs with firmware state that were deleted last, oldest first. Hosts remove their TPM state. From level 11 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deleted_vms: Vec<Uuid>,
 }
 
 /// The replicated state. A clone is O(1).

@@ -3,9 +3,9 @@
 use crate::index::changed_rows::Touched;
 use crate::index::deadlines;
 use crate::state::State;
+use crate::tables::tasks::DiskSource;
 use crate::tables::tasks::Drain;
 use crate::tables::tasks::Goal;
-use crate::tables::tasks::Origin;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::DomainId;
@@ -43,12 +43,14 @@ pub(crate) fn drain_of(state: &State, domain: DomainId) -> Option<&Txn> {
     )
 }
 
-/// The seed that the step writes, if it creates that disk of a clone.
+/// The seed that the step writes, if it creates that disk of a VM.
 pub(crate) fn seed_of(state: &State, step: &Txn) -> Option<VmSeed> {
     let txn = state.txns.get(&step.task_id?)?;
     let build = txn.spec.goal()?.build()?;
-    let (Origin::Clone { seed: Some(seed), .. }, Spec::CreateDisk { .. }) = (&build.origin, &step.spec) else {
+    let seed = build.seed.as_ref()?;
+    let next = build.disks.get(txn.task()?.disks.len())?;
+    if next.source != DiskSource::Seed || !matches!(step.spec, Spec::CreateDisk { .. }) {
         return None;
-    };
+    }
     seed.for_vm(build.vms.get(txn.task()?.defined)?, step.id.to_string()).ok()
 }

@@ -17,6 +17,9 @@ use serde::Serialize;
 /// Each member has all of them in memory, and one can take 384 KiB.
 pub const DEFINITIONS_MAX: usize = 5_000;
 
+/// Each start of a VM tells its host this many deleted VMs.
+pub const DELETED_VMS_MAX: usize = 256;
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DefinedVm {
     pub definition: Definition,
@@ -42,7 +45,9 @@ impl DefinedVm {
     /// A hash of the definition, by which an edit detects another change. Log entries have it, so it must not change.
     #[must_use]
     pub fn version(&self) -> String {
-        let bytes = rmp_serde::to_vec_named(&self.definition).unwrap_or_default();
+        // A start of the VM is no change.
+        let definition = Definition { layout: Default::default(), ..self.definition.clone() };
+        let bytes = rmp_serde::to_vec_named(&definition).unwrap_or_default();
         blake3::hash(&bytes).to_hex().to_string()
     }
 }
@@ -55,12 +60,13 @@ pub struct Interruption {
     pub at_ms: u64,
 }
 
-/// A VM as it was at one of its snapshots, or at a point of its replica.
+/// A VM as it was at one of its snapshots, or at a point of its replica. From level 11 on it describes the VM that ran.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct VmVersion {
     /// The VM and the snapshot's transaction, or the transactions that created the replica and started the sync.
     pub key: (Uuid, TxnId),
     pub definition: Definition,
+    /// A part is empty if the VM had none yet, and is missing if the cluster did not know it.
     pub firmware: Firmware,
 }
 

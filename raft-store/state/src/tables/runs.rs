@@ -25,6 +25,7 @@ use sdm_proto::text::shell_word;
 use sdm_proto::token::Token;
 use sdm_proto::vm::Drive;
 use sdm_proto::vm::Firmware;
+use sdm_proto::vm::MachineLayout;
 use sdm_proto::vm::QemuBuild;
 use serde::Deserialize;
 use serde::Serialize;
@@ -163,16 +164,21 @@ pub enum RunRequest {
     ReportFirmware {
         token: Token,
         firmware: Firmware,
+        /// The parts that neither the cluster nor the host had at the start. Set from level 11 on.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        fresh_parts: Vec<String>,
     },
     /// The QEMU process of the side with this token.
     ReportQemu {
         token: Token,
         qemu: QemuBuild,
     },
-    /// The [`Run::foreign_devices`] that the side with this token has.
+    /// The [`Run::foreign_devices`] and the layout that the side with this token has.
     ReportDevices {
         token: Token,
         foreign_devices: Vec<String>,
+        #[serde(default, skip_serializing_if = "MachineLayout::is_empty")]
+        layout: MachineLayout,
     },
 }
 
@@ -272,6 +278,8 @@ pub enum VmChange {
     },
     /// Resumes a paused guest.
     Resume { vm: Uuid },
+    /// Asks the guest to reboot.
+    Reboot { vm: Uuid },
 }
 
 impl VmChange {
@@ -283,13 +291,18 @@ impl VmChange {
             Self::Plug { .. } => "vm-attach",
             Self::Unplug { .. } => "vm-detach",
             Self::Resume { .. } => "vm-resume",
+            Self::Reboot { .. } => "vm-reboot",
         }
     }
 
     #[must_use]
     pub fn vm(&self) -> Uuid {
         match self {
-            Self::Stop { vm, .. } | Self::Resume { vm } | Self::Plug { vm, .. } | Self::Unplug { vm, .. } => *vm,
+            Self::Stop { vm, .. }
+            | Self::Resume { vm }
+            | Self::Reboot { vm }
+            | Self::Plug { vm, .. }
+            | Self::Unplug { vm, .. } => *vm,
         }
     }
 
@@ -307,7 +320,9 @@ impl VmChange {
                 }))
             }
             Self::Unplug { disk, persistent: true, .. } => Some(DefinitionChange::Detach(disk)),
-            Self::Plug { .. } | Self::Unplug { .. } | Self::Stop { .. } | Self::Resume { .. } => None,
+            Self::Plug { .. } | Self::Unplug { .. } | Self::Stop { .. } | Self::Resume { .. } | Self::Reboot { .. } => {
+                None
+            }
         }
     }
 
@@ -315,7 +330,7 @@ impl VmChange {
     #[must_use]
     pub fn disk(&self) -> Option<DiskId> {
         match self {
-            Self::Stop { .. } | Self::Resume { .. } => None,
+            Self::Stop { .. } | Self::Resume { .. } | Self::Reboot { .. } => None,
             Self::Plug { disk, .. } | Self::Unplug { disk, .. } => Some(*disk),
         }
     }

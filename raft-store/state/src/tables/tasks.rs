@@ -18,6 +18,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::text::Text;
 use sdm_proto::values::labels::Labels;
 use sdm_proto::vm::Firmware;
+use sdm_proto::vm::SEED_SUFFIX;
 use sdm_proto::vm::Seed;
 use serde::Deserialize;
 use serde::Serialize;
@@ -95,6 +96,7 @@ impl Goal {
         match self {
             Self::Build(build) => match build.origin {
                 Origin::Clone { .. } => "vm-clone",
+                Origin::Create => "vm-create",
                 Origin::Import => "vm-import",
                 Origin::Restore { .. } => "replica-restore",
             },
@@ -126,10 +128,14 @@ pub struct Build {
     pub origin: Origin,
     /// The names of the VMs. Empty if only disks are created.
     pub vms: Vec<String>,
-    /// The source's definition for a clone, and otherwise the new one. It is dropped when the task ends.
+    /// The model's definition for a clone or a creation, and otherwise the new one. It is dropped when the task ends.
     pub xml: Arc<str>,
+    /// The MAC addresses of the model that the request has given, and that a copy therefore keeps.
+    pub kept_macs: Vec<String>,
     pub firmware: Firmware,
     pub disks: Vec<NewDisk>,
+    /// If it is set, one of the disks is the seed.
+    pub seed: Option<Box<Seed>>,
     pub notes: Vec<Text>,
 }
 
@@ -139,13 +145,24 @@ impl Build {
         self.vms.len().max(1)
     }
 
+    /// The name of the round's VM, if that VM and its disks are made from a model.
+    #[must_use]
+    pub fn copy_named(&self, round: usize) -> Option<&str> {
+        match self.origin {
+            Origin::Clone { .. } | Origin::Create => self.vms.get(round).map(String::as_str),
+            Origin::Import | Origin::Restore { .. } => None,
+        }
+    }
+
+    #[must_use]
+    pub fn is_seed(&self, disk: &NewDisk) -> bool {
+        self.seed.is_some() && disk.name.ends_with(SEED_SUFFIX)
+    }
+
     /// # Errors
     /// BAD_NAME, if the name of a clone is too long for those of its disks.
     pub fn disk_name(&self, round: usize, disk: &NewDisk) -> Result<Name, Refusal> {
-        let prefix = match (&self.origin, self.vms.get(round)) {
-            (Origin::Clone { .. }, Some(vm)) => vm.as_str(),
-            (Origin::Clone { .. } | Origin::Import | Origin::Restore { .. }, _) => "",
-        };
+        let prefix = self.copy_named(round).unwrap_or_default();
         format!("{prefix}{}", disk.name).parse::<Name>().map_err(|error| {
             Refusal::new(Class::Invalid, Reason::BadName, error.to_string()).hint("choose a shorter name")
         })
@@ -174,9 +191,9 @@ pub enum Origin {
         source: String,
         /// The VM that must not run, because the current content of its disks is cloned.
         stopped: Option<Uuid>,
-        /// If it is set, the last disk is the seed.
-        seed: Option<Seed>,
     },
+    /// A clone of a definition that the member has written.
+    Create,
     Import,
     Restore {
         replica: Name,
@@ -203,6 +220,8 @@ pub struct NewDisk {
     pub reference: String,
     pub domain: DomainId,
     pub source: DiskSource,
+    /// The disk grows to this size once it has its data.
+    pub size_min: u64,
     pub description: String,
     pub labels: Labels,
 }
@@ -210,7 +229,15 @@ pub struct NewDisk {
 impl NewDisk {
     #[must_use]
     pub fn new(name: String, domain: DomainId, source: DiskSource) -> Self {
-        Self { name, reference: String::new(), domain, source, description: String::new(), labels: Labels::new() }
+        Self {
+            name,
+            reference: String::new(),
+            domain,
+            source,
+            size_min: 0,
+            description: String::new(),
+            labels: Labels::new(),
+        }
     }
 }
 
@@ -229,7 +256,7 @@ pub enum DiskSource {
     Empty {
         size: u64,
     },
-    /// A worker writes the clone's seed.
+    /// A worker writes the VM's seed.
     Seed,
     Upload(Upload),
 }
@@ -240,8 +267,6 @@ pub struct Upload {
     /// Estimates, as in `Spec::ImportDisk`.
     pub file_size: u64,
     pub allocated_bytes: u64,
-    /// The disk then grows to this size.
-    pub size_min: u64,
     /// The disk is then converted to this format.
     pub format: Option<Format>,
     pub preallocated: bool,

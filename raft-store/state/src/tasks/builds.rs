@@ -10,7 +10,6 @@ use crate::tables::definitions::DefinitionChange;
 use crate::tables::tasks::Amount;
 use crate::tables::tasks::Build;
 use crate::tables::tasks::DiskSource;
-use crate::tables::tasks::Origin;
 use crate::tables::tasks::Task;
 use crate::tables::txn::Spec;
 use sdm_proto::ids::DiskId;
@@ -82,13 +81,13 @@ pub(super) fn definition(
     for disk in &build.disks {
         names.push(String::from(build.disk_name(round, disk)?));
     }
-    let text = match (&build.origin, build.vms.get(round)) {
-        (Origin::Clone { seed, .. }, Some(vm)) => {
-            let seed_name = if seed.is_some() { names.last().map(String::as_str) } else { None };
+    let text = match build.copy_named(round) {
+        Some(vm) => {
+            let seed = build.disks.iter().position(|disk| build.is_seed(disk)).map(|position| names[position].as_str());
             let clones = build.disks.iter().map(|disk| disk.reference.clone()).zip(names.clone()).collect();
-            xml::clone_definition(&build.xml, vm, &clones, seed_name)?
+            xml::clone_definition(&build.xml, vm, &clones, seed, &build.kept_macs)?
         }
-        (Origin::Clone { .. } | Origin::Import | Origin::Restore { .. }, _) => build.xml.to_string(),
+        None => build.xml.to_string(),
     };
     let vm = match build.replacement() {
         Some(replacement) => replacement.vm,

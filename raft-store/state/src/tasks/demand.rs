@@ -67,14 +67,14 @@ impl Demand {
     }
 
     /// Adds the second copy that an uploaded qcow2 image needs to get another format or its preallocation.
-    pub(super) fn add_conversion(&mut self, state: &State, domain: DomainId, upload: &Upload) {
+    pub(super) fn add_conversion(&mut self, state: &State, domain: DomainId, upload: &Upload, size: u64) {
         let is_raw = upload.format == Some(Format::Raw);
         if !is_raw && !upload.preallocated {
             return;
         }
         let has_holes = !upload.preallocated && block::layout(state, domain).is_none();
         let usage = self.domains.entry(domain).or_default();
-        usage.take(if has_holes { upload.allocated_bytes } else { upload.size_min });
+        usage.take(if has_holes { upload.allocated_bytes } else { size });
         usage.bytes = usage.bytes.saturating_sub(upload.allocated_bytes);
     }
 

@@ -139,10 +139,12 @@ impl Previewer {
         let rounds = u32::try_from(build.rounds()).unwrap_or(u32::MAX);
         for disk in &build.disks {
             self.add(state, &creation(build, 0, disk)?, rounds)?;
+            if disk.size_min > 0 {
+                state.check_size(disk.size_min)?;
+            }
             match &disk.source {
-                DiskSource::Upload(upload) if upload.size_min > 0 => {
-                    state.check_size(upload.size_min)?;
-                    self.demand.add_conversion(state, disk.domain, upload);
+                DiskSource::Upload(upload) if disk.size_min > 0 => {
+                    self.demand.add_conversion(state, disk.domain, upload, disk.size_min);
                 }
                 DiskSource::Seed => require_seed_writer(state, disk.domain)?,
                 DiskSource::Upload(_)
@@ -256,7 +258,7 @@ fn check_open_tasks(state: &State, build: &Build) -> Result<(), Refusal> {
 
 /// Checks the names of all rounds, and the host names of clones.
 fn check_names(state: &State, build: &Build) -> Result<(), Refusal> {
-    let is_clone = matches!(build.origin, Origin::Clone { .. });
+    let is_clone = build.copy_named(0).is_some();
     if !is_clone && !build.vms.is_empty() && build.replacement().is_none() {
         let template = xml::Template::parse(&build.xml)?;
         check_name(state, parsing::choose_id(state, &template, true), template.name(), true)?;
@@ -269,11 +271,11 @@ fn check_names(state: &State, build: &Build) -> Result<(), Refusal> {
     }
     let mut disks = BTreeSet::new();
     for round in 0..build.rounds() {
-        if let (Origin::Clone { seed, .. }, Some(vm)) = (&build.origin, build.vms.get(round)) {
+        if let Some(vm) = build.copy_named(round) {
             check_name(state, parsing::default_id_of(state, vm, true), vm, true)?;
-            if let Some(seed) = seed {
-                seed.hostname_of(vm)?;
-            }
+        }
+        if let Some((seed, vm)) = build.seed.as_ref().zip(build.vms.get(round)) {
+            seed.hostname_of(vm)?;
         }
         for disk in &build.disks {
             let name = build.disk_name(round, disk)?;

@@ -16,6 +16,7 @@ use sdm_storage_worker::runs::apparmor;
 use sdm_storage_worker::runs::apparmor::Profile;
 use sdm_storage_worker::runs::ask_worker;
 use sdm_storage_worker::runs::firmware::FirmwareFiles;
+use sdm_storage_worker::runs::firmware::StoredFirmware;
 use sdm_storage_worker::runs::holding::holds_disks;
 use sdm_storage_worker::runs::is_worker_listening;
 use std::ffi::OsString;
@@ -107,19 +108,26 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
     }
     let confined = confine(operation, vm.id, &text);
     let firmware = FirmwareFiles::of(vm.id, &text);
-    let ask = || ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm: vm.clone() }).and(confined);
-    let Some(firmware) = firmware else { return ask() };
+    let ask = || ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm: vm.clone() }).and(confined.clone());
     let failed = |error| {
         let message = format!("cannot pass on the VM's UEFI variables or TPM state: {error}");
         Refusal::new(Class::Precondition, Reason::FolderUnusable, message)
             .hint("check that /var/lib/libvirt and /run have space")
     };
+    let begin = || {
+        ask()?;
+        let stored = StoredFirmware::take(vm.id).map_err(failed)?;
+        stored.remove_deleted_tpms();
+        Ok::<_, Refusal>(stored)
+    };
+    let Some(firmware) = firmware else {
+        return if operation == HookOperation::Prepare { begin().map(drop) } else { ask() };
+    };
     let watch = || firmware.begin_watch().and_then(|()| start_watcher(&vm.name, &text)).map_err(failed);
     match operation {
         HookOperation::Prepare => {
             firmware.end_watch().map_err(failed)?;
-            ask()?;
-            firmware.install().map_err(failed)
+            firmware.install(&begin()?).map_err(failed)
         }
         HookOperation::Start => {
             ask()?;

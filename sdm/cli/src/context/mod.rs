@@ -122,6 +122,10 @@ impl Context {
         }
     }
 
+    pub fn timeout(&self) -> Option<Duration> {
+        self.expires.map(|(_, timeout)| timeout)
+    }
+
     /// Completes when `--timeout` expires, with its duration and a diagnosis made just before the deadline.
     pub async fn expired(&self) -> (Duration, Option<Refusal>) {
         let Some((at, timeout)) = self.expires else { return std::future::pending().await };

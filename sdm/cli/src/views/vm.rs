@@ -30,7 +30,8 @@ fn backup_text(vm: &v1::Vm) -> String {
 
 impl Row for v1::Vm {
     const HEADINGS: &'static [&'static str] = &["NAME", "STATE", "HOST", "DISKS", "BACKUP", "UUID"];
-    const EMPTY_TEXT: &'static str = "No VMs found. To list all: sdm vm list; to define one: sdm vm define FILE";
+    const EMPTY_TEXT: &'static str =
+        "No VMs found. To list all: sdm vm list; to create one: sdm vm create NAME --image FILE";
 
     fn cells(&self) -> Vec<String> {
         let mut disks: Vec<_> = self.disks.iter().map(|disk| disk.disk.clone()).collect();
@@ -59,6 +60,10 @@ impl Fields for v1::Vm {
             fields.push(("", format!("the guest {}", self.state_text)));
         }
         fields.push(("host", hosts(self)));
+        fields.extend(self.addresses.iter().map(|address| ("address", address.clone())));
+        if !self.addresses_note.is_empty() {
+            fields.push(("address", format!("unknown: {}", self.addresses_note)));
+        }
         fields.extend(unless_empty("emulator", &self.qemu));
         fields.extend(unless_empty("known faults", &self.qemu_faults.join(", ")));
         fields.push(("definition", if self.defined { "stored in the cluster" } else { "not stored" }.to_owned()));
@@ -102,6 +107,9 @@ impl Row for v1::VmSnapshot {
 
     fn cells(&self) -> Vec<String> {
         let mut disks = if self.complete { "all".to_owned() } else { format!("only {}", self.disks.join(", ")) };
+        if self.complete && !self.detached_disks.is_empty() {
+            disks += &format!(", and the detached {}", self.detached_disks.join(", "));
+        }
         if self.separate {
             disks += " (taken separately)";
         }

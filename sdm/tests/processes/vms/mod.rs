@@ -2,6 +2,7 @@
 //! that use failpoints need a debug build.
 //! Each module tests one feature, on a `Rig`.
 
+mod adoption;
 mod block_domains;
 mod commands;
 mod definitions;
@@ -12,6 +13,7 @@ mod kills;
 mod leases;
 mod linux_guest;
 mod lost_writes;
+mod machines;
 mod migration;
 mod operations;
 mod pacemaker;

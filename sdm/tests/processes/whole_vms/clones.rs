@@ -63,7 +63,8 @@ fn a_seed_belongs_to_one_clone() {
     fixture.write("key.pub", format!("\u{feff}# mine\r\n{KEY} a \"b\"\r\n"));
     fixture.write("cut.pub", &KEY[..60]);
     fixture.write("broken", "#cloud-config\nversion: 2\naddresses: [\n");
-    let doubtful = fixture.run("vm clone web a b --user-data broken --network-config broken --dry-run");
+    fixture.write("static", "version: 2\nethernets: {a: {addresses: [192.0.2.2/24]}}\n");
+    let doubtful = fixture.run("vm clone web a b --user-data broken --network-config static --dry-run");
     assert_has(&doubtful.stderr, &["--user-data: cloud-init may ignore", "same addresses"]);
     fixture.write("script", "\u{feff}#!/bin/sh\r\necho hello\r\n");
     fixture.write("key", "-----BEGIN OPENSSH PRIVATE KEY-----\n");

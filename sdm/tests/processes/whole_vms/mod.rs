@@ -2,6 +2,7 @@
 
 mod changes;
 mod clones;
+mod creation;
 
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Finished;

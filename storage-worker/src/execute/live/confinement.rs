@@ -49,6 +49,7 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
         | LiveAction::Plug
         | LiveAction::Insert
         | LiveAction::Resume
+        | LiveAction::Reboot
         | LiveAction::Stop
         | LiveAction::Recover => return None,
     };

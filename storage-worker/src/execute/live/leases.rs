@@ -250,6 +250,7 @@ mod tests {
             disks,
             other_devices: Vec::new(),
             foreign_devices: Vec::new(),
+            layout: Default::default(),
             leases: Vec::new(),
             has_agent: false,
             cdroms: [].into(),

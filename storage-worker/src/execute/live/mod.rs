@@ -195,6 +195,7 @@ impl<'l> Live<'l> {
             LiveAction::Plug | LiveAction::Insert => self.plug().await,
             LiveAction::Resume => self.resume_on_request().await.map(Into::into),
             LiveAction::Unplug => self.unplug().await.map(Into::into),
+            LiveAction::Reboot => self.reboot().await.map(Into::into),
             LiveAction::Stop => self.stop().await.map(Into::into),
         }
     }

@@ -123,6 +123,7 @@ mod tests {
             leases: Vec::new(),
             has_agent: false,
             cdroms: [].into(),
+            layout: Default::default(),
         };
         choose_device(&vm, device, bus).map(|(device, bus)| format!("{device} {bus}")).map_err(|refusal| refusal.code)
     }

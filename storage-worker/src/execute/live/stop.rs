@@ -1,4 +1,4 @@
-//! Stops a VM. The transaction commits when the run ends, which the hook and the supervisor report.
+//! Stops or reboots a VM. A stop commits when the run ends, which the hook and the supervisor report.
 
 use std::time::Duration;
 
@@ -45,6 +45,23 @@ impl Live<'_> {
         }
         self.await_end_of_run().await?;
         Ok(LiveOutcome::Applied)
+    }
+
+    /// A reboot leaves no trace in libvirt, and a second one could interrupt the guest's start, so it is never repeated.
+    pub(super) async fn reboot(&self) -> Result<LiveOutcome, OrderError> {
+        let name = shell_word(&self.order.vm_name);
+        if self.order.repeated {
+            let message = format!("an interrupted attempt may have asked the guest of VM {name} to reboot");
+            let hint = "repeat the command if the guest has not rebooted";
+            return Ok(LiveOutcome::Unchanged(cause(Reason::Aborted, message, hint)));
+        }
+        let _lock = self.lock_guest().await?;
+        if self.hypervisor()?.state(self.order.vm).await? != VmState::Running {
+            let message = format!("VM {name} is paused, so its guest cannot reboot");
+            let hint = format!("sdm vm resume {}", self.order.vm);
+            return Ok(LiveOutcome::Unchanged(cause(Reason::GuestPaused, message, hint)));
+        }
+        Ok(self.try_call(Call::Reboot).await?.map_or(LiveOutcome::Applied, LiveOutcome::Unchanged))
     }
 
     async fn destroy(&self) -> Result<LiveOutcome, OrderError> {

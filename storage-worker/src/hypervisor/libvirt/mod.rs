@@ -4,7 +4,9 @@
 //! - `requests`: procedures and their arguments.
 //! - `events`: thresholds and I/O errors.
 //! - `connection`: messages, authentication and libvirt's errors.
+//! - `addresses`: the IP addresses of a guest.
 
+mod addresses;
 mod connection;
 mod events;
 mod requests;
@@ -30,6 +32,7 @@ use sdm_proto::limits;
 use sdm_proto::vm::Backport;
 use sdm_proto::vm::QemuRelease;
 use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
@@ -321,6 +324,10 @@ impl Hypervisor for Libvirt {
                 Err(error) => Err(error),
             }
         })
+    }
+
+    fn addresses(&self, vm: Uuid) -> Answer<'_, Option<Vec<IpAddr>>> {
+        Box::pin(self.guest_addresses(vm))
     }
 
     fn write_count(&self, vm: Uuid, device: String) -> Answer<'_, u64> {

@@ -16,6 +16,7 @@ pub(super) enum Procedure {
     Destroy = 12,
     GetXml = 14,
     LookupByName = 23,
+    Reboot = 27,
     Resume = 28,
     Shutdown = 33,
     Suspend = 34,
@@ -42,6 +43,7 @@ pub(super) enum Procedure {
     Thaw = 336,
     GetGuestTime = 337,
     BlockCopy = 345,
+    GetInterfaceAddresses = 353,
     SetBlockThreshold = 386,
 }
 
@@ -97,6 +99,7 @@ pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String], vm_xml: &str) ->
         Call::Freeze => (Procedure::Freeze, of.u32(0).u32(0)),
         Call::Thaw => (Procedure::Thaw, of.u32(0).u32(0)),
         Call::Shutdown => (Procedure::Shutdown, of),
+        Call::Reboot => (Procedure::Reboot, of.u32(0)),
         Call::Destroy => (Procedure::Destroy, of),
         Call::Snapshot { leaves } => {
             let flags = flag::SNAPSHOT_NO_METADATA
@@ -131,7 +134,11 @@ pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String], vm_xml: &str) ->
         // libvirt replies when QEMU's event tells it that the job has ended, so neither call needs polling.
         Call::CancelJob { device } => (Procedure::AbortBlockJob, of.string(device).u32(0)),
         Call::Pivot { device } => (Procedure::AbortBlockJob, of.string(device).u32(flag::ABORT_PIVOT)),
-        Call::AttachDisk(disk) => (Procedure::AttachDevice, device_xml(xml::disk_element(disk, true))),
+        Call::AttachDisk(disk) => {
+            let address = if disk.bus == "virtio" { xml::next_disk_address(vm_xml, &disk.device) } else { None };
+            let end = format!("{}</disk>", address.unwrap_or_default());
+            (Procedure::AttachDevice, device_xml(xml::disk_element(disk, true).replace("</disk>", &end)))
+        }
         Call::ChangeMedium { device, chain } => {
             let element = xml::medium_element(vm_xml, device, chain).unwrap_or_else(|| xml::device_reference(device));
             (Procedure::UpdateDevice, of.string(&fit(element)).u32(flag::DEVICE_LIVE | flag::DEVICE_FORCE))

@@ -1,5 +1,5 @@
-//! Compares the chains of this host's VMs with the catalog's, and reports those that another program has changed. It also
-//! reports the disks of each VM that are not in the catalog.
+//! Compares the chains of this host's VMs with the catalog's, and reports those that another program has changed.
+//! Each round also reports the devices.
 //!
 //! A chain can change just before the VM ends, so the definition that the hook gets at the end is compared too.
 
@@ -32,14 +32,12 @@ pub(super) struct KnownChain {
 }
 
 pub(super) async fn compare(host: Arc<VmHost>) {
-    // The foreign devices that the cluster has accepted, by the run's token.
-    let mut reported: BTreeMap<String, Vec<String>> = BTreeMap::new();
     loop {
         let count = host.view.borrow().set.runs.len() as u64;
         host.clock.sleep_until(host.clock.now_ms() + INTERVAL_MS.max(count * INTERVAL_PER_VM_MS)).await;
         let view = host.view.borrow().clone();
         host.known_chains().retain(|(token, _), _| view.set.runs.iter().any(|run| run.token == *token));
-        reported.retain(|token, _| view.set.runs.iter().any(|run| run.token == *token));
+        host.known_devices().retain(|token, _| view.set.runs.iter().any(|run| run.token == *token));
         if view.offline_since_ms.is_some() {
             continue;
         }
@@ -48,13 +46,7 @@ pub(super) async fn compare(host: Arc<VmHost>) {
             // libvirt does not answer about a VM whose hook runs.
             let described = host.until(host.clock.now_ms() + INTERVAL_MS, host.hypervisor.describe(id)).await;
             let Some(Ok(vm)) = described else { continue };
-            if run.is_level_11 && reported.get(&run.token) != Some(&vm.foreign_devices) {
-                let report =
-                    wire::DevicesReport { token: run.token.clone(), foreign_devices: vm.foreign_devices.clone() };
-                if host.ask(Request::Devices(report)).await.is_ok() {
-                    reported.insert(run.token.clone(), vm.foreign_devices.clone());
-                }
-            }
+            host.report_devices(run, &vm).await;
             for disk in &run.disks {
                 let Some(report) = host.unreported_chain(run, disk, &vm) else { continue };
                 // The next round repeats a report that fails.

@@ -47,7 +47,13 @@ impl VmHost {
         }
         // Even an empty report makes this host keep its files at the next start.
         let parts = firmware.unwrap_or_default().to_wire();
-        self.ask(Request::Firmware(wire::FirmwareReport { token: run.token.clone(), parts })).await?;
+        let mut fresh_parts = Vec::new();
+        if run.is_level_11
+            && let Some(note) = self.run_dir.note(NoteKind::FreshFirmware, vm).map_err(note_failed)?
+        {
+            fresh_parts = serde_json::from_slice(&note).unwrap_or_default();
+        }
+        self.ask(Request::Firmware(wire::FirmwareReport { token: run.token.clone(), parts, fresh_parts })).await?;
         reported.insert(run.token.clone(), hash);
         Ok(())
     }

@@ -27,6 +27,9 @@ const RETRY_MS: std::ops::RangeInclusive<u64> = 100..=1_000;
 /// How long `release` waits for the run's end, so that a start elsewhere can follow at once.
 const RELEASE_WAIT_MS: u64 = 2_000;
 
+/// Together with `RELEASE_WAIT_MS` it is less than the hook waits.
+const LAYOUT_WAIT_MS: u64 = 800;
+
 /// libvirt may probe QEMU's capabilities between `migrate` and `prepare`, which takes seconds. It calls no hook if the
 /// migration fails there, so the announcement must expire.
 const MIGRATION_ANNOUNCED_MS: u64 = 60_000;
@@ -70,6 +73,7 @@ impl VmHost {
                 let has_run = !starting().remove(&vm.id);
                 if has_run {
                     self.keep_last_chains(vm);
+                    self.report_last_layout(vm).await;
                 }
                 self.release(vm, saved).await
             }
@@ -126,7 +130,7 @@ impl VmHost {
         self.end(&self.current_view().await?, vm.id).await?;
         self.change_note_of(vm, |note| note.saved = false)?;
         // The VM may have run elsewhere since these notes were written.
-        for note in [NoteKind::CurrentFirmware, NoteKind::StoredFirmware] {
+        for note in [NoteKind::CurrentFirmware, NoteKind::StoredFirmware, NoteKind::FreshFirmware] {
             self.run_dir.remove_note(note, vm.id).map_err(note_failed)?;
         }
         let view = self.begin(vm, kind).await?;
@@ -177,6 +181,17 @@ impl VmHost {
             }
         }
         Ok(())
+    }
+
+    /// A disk may have been plugged since the last periodic report.
+    async fn report_last_layout(&self, vm: &Vm) {
+        let view = self.view.borrow().clone();
+        if let Some(run) = view.run_of(vm.id)
+            && run.is_defined
+            && view.offline_since_ms.is_none()
+        {
+            self.until(self.clock.now_ms() + LAYOUT_WAIT_MS, self.report_devices(run, vm)).await;
+        }
     }
 
     /// libvirt also calls it after a refused start. This host then has no part in the VM's run, and nothing ends.

@@ -37,6 +37,7 @@ pub(in crate::supervisor) struct VmHost {
     pub noting: std::sync::Mutex<()>,
     /// By the token of a run and the id of its disk.
     pub(super) chains: std::sync::Mutex<super::chains::KnownChains>,
+    pub(super) devices: std::sync::Mutex<super::devices::KnownDevices>,
     /// The hash of the firmware state that was last reported, by the token of its run.
     pub firmware: Mutex<std::collections::BTreeMap<String, blake3::Hash>>,
     /// The VMs whose latest start has not passed the `start` hook.

@@ -13,12 +13,14 @@
 //! - `comparison`: ends runs whose VM is gone, and adopts or suspends VMs without a run.
 //! - `guests`: reports paused and frozen guests, and resumes those that were paused for lack of space.
 //! - `qemu`: reports the known faults of each VM's QEMU.
+//! - `devices`: reports the layout, and the disks outside the catalog.
 //! - `chains`: reports chains that another program has changed.
 //! - `firmware`: reports UEFI variables and TPM state.
 //! - `leases`: prepares a VM's sanlock leases, and confirms that QEMU holds them.
 
 mod chains;
 mod comparison;
+mod devices;
 mod firmware;
 mod guests;
 mod hook_calls;
@@ -65,6 +67,7 @@ impl HostVms {
             asking: Default::default(),
             noting: Default::default(),
             chains: Default::default(),
+            devices: Default::default(),
             starting: Default::default(),
             firmware: Default::default(),
         });

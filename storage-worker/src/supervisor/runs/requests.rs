@@ -62,10 +62,15 @@ impl VmHost {
     pub(super) async fn begin(&self, vm: &Vm, kind: Kind) -> Result<View, Refusal> {
         let disks = vm.disks.iter().filter_map(|disk| run_disk(vm, disk)).collect();
         let begin = wire::BeginRun { vm_id: vm.id.to_string(), vm_name: vm.name.clone(), kind: kind.into(), disks };
-        let wire::RunReply { token, firmware, is_own_firmware, .. } =
+        let wire::RunReply { token, firmware, is_own_firmware, deleted_vms, .. } =
             self.ask(Request::Begin(begin)).await.map_err(|refusal| self.blame_version(vm, refusal))?;
-        if !firmware.is_empty() && kind != Kind::Found {
-            let stored = StoredFirmware { parts: firmware.into_iter().collect(), is_own: is_own_firmware };
+        let stored = StoredFirmware {
+            parts: firmware.into_iter().collect(),
+            is_own: is_own_firmware,
+            has_run: kind != Kind::Start,
+            deleted_vms: deleted_vms.iter().filter_map(|id| id.parse().ok()).collect(),
+        };
+        if stored != StoredFirmware::default() && kind != Kind::Found {
             self.run_dir
                 .write_note(NoteKind::StoredFirmware, vm.id, &serde_json::to_vec(&stored).unwrap_or_default())
                 .map_err(note_failed)?;

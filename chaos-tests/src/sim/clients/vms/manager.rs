@@ -117,7 +117,10 @@ impl Manager {
     async fn define(&mut self) -> Option<Vm> {
         let Definition { id, name, has_agent, disks, .. } = *self.vm;
         let call = |link| {
-            let request = v1::GetVmDisksRequest { disks: disks.iter().map(|name| (*name).to_owned()).collect() };
+            let request = v1::GetVmDisksRequest {
+                disks: disks.iter().map(|name| (*name).to_owned()).collect(),
+                ..Default::default()
+            };
             async move { vms(link).get_vm_disks(request).await }
         };
         let (disks, other_devices, leases) = (Vec::new(), Vec::new(), Vec::new());
@@ -127,6 +130,7 @@ impl Manager {
             disks,
             other_devices,
             foreign_devices: Vec::new(),
+            layout: Default::default(),
             leases,
             has_agent,
             cdroms: [("sda".to_owned(), false)].into(),

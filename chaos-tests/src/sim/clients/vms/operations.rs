@@ -68,6 +68,7 @@ impl Operations {
                 (10.., _) if !shared.plan.has_luns() => self.sync_repeatedly().await,
                 (1..5, Some(spare)) => self.plug_or_unplug(spare).await,
                 (1, None) if self.vm.id == super::RESUMED_VM => self.resume().await,
+                (2, None) if self.vm.id == super::RESUMED_VM => self.reboot().await,
                 (choice, _) => {
                     if choice % 2 == 0 {
                         disks = vec![disks[rand::random_range(0..disks.len())]];
@@ -164,6 +165,14 @@ impl Operations {
             |link, header| async move { vms(link).resume_vm(v1::ResumeVmRequest { header, vm: vm.to_owned() }).await };
         let id = self.client.submit("vm-resume", vm, resume).await;
         self.finish("vm-resume", id).await;
+    }
+
+    async fn reboot(&mut self) {
+        let vm = self.vm.name;
+        let reboot =
+            |link, header| async move { vms(link).reboot_vm(v1::RebootVmRequest { header, vm: vm.to_owned() }).await };
+        let id = self.client.submit("vm-reboot", vm, reboot).await;
+        self.finish("vm-reboot", id).await;
     }
 
     async fn plug_or_unplug(&mut self, disk: &str) {

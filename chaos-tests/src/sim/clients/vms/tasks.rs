@@ -1,4 +1,4 @@
-//! Runs the tasks for a whole stopped VM. A failed clone must leave only complete VMs, and any other task that commits
+//! Runs the tasks for a whole stopped VM. A failed clone or creation must leave only complete VMs, and any other task that commits
 //! must have changed all disks.
 
 use super::lifecycle::DISKS;
@@ -12,14 +12,17 @@ use sdm_client::services::vms;
 use sdm_proto::wire::v1;
 
 const CLONES: [&str; 2] = ["clone-1", "clone-2"];
+const CREATED: &str = "created";
 const SNAPSHOT: &str = "first";
+const GROWTH_BYTES: u64 = 64 << 10;
 
-fn disks_of(clone: &str) -> [String; 3] {
-    ["disk1", "disk2", "seed"].map(|disk| format!("{clone}-{disk}"))
+fn disks_of(vm: &str) -> Vec<String> {
+    let suffixes: &[&str] = if vm == CREATED { &["disk1", "seed"] } else { &["disk1", "disk2", "seed"] };
+    suffixes.iter().map(|disk| format!("{vm}-{disk}")).collect()
 }
 
 pub fn clone_disks() -> impl Iterator<Item = String> {
-    CLONES.into_iter().flat_map(disks_of)
+    CLONES.into_iter().chain([CREATED]).flat_map(disks_of)
 }
 
 pub async fn run(operations: &mut Operations) {
@@ -30,7 +33,11 @@ pub async fn run(operations: &mut Operations) {
             .await
     };
     operations.client.transact("stopped-snapshot", VM, snapshot).await;
-    clone(operations).await;
+    if rand::random_ratio(1, 3) {
+        create(operations).await;
+    } else {
+        clone(operations).await;
+    }
 
     let to = DOMAINS[rand::random_range(0..DOMAINS.len())].0;
     let move_vm = async |link, header| {
@@ -74,11 +81,34 @@ async fn clone(operations: &mut Operations) {
     let clone = async |link, header| vms(link).clone_vm(v1::CloneVmRequest { header, ..request.clone() }).await;
     let id = operations.client.submit("vm-clone", VM, clone).await;
     let has_committed = operations.finish("vm-clone", id).await;
+    check_and_delete(&mut operations.client, &CLONES, has_committed).await;
+}
+
+/// The new disk grows after its copy, in a step of its own.
+async fn create(operations: &mut Operations) {
+    let Some(source) = operations.client.disk(DISKS[0]).await else { return };
+    let request = v1::CreateVmRequest {
+        name: CREATED.to_owned(),
+        disk_size: source.virtual_size + GROWTH_BYTES,
+        image: Some(v1::VmImage { disk: source.id, ..Default::default() }),
+        ..Default::default()
+    };
+    let create = async |link, header| vms(link).create_vm(v1::CreateVmRequest { header, ..request.clone() }).await;
+    let id = operations.client.submit("vm-create", CREATED, create).await;
+    let has_committed = operations.finish("vm-create", id).await;
     let client = &mut operations.client;
-    for name in CLONES {
+    let created = client.disk(&disks_of(CREATED)[0]).await;
+    if has_committed && created.is_some_and(|disk| disk.virtual_size < request.disk_size) {
+        client.shared.violated(Guarantee::Kept, "a creation has committed, but its disk has not grown".to_owned());
+    }
+    check_and_delete(client, &[CREATED], has_committed).await;
+}
+
+async fn check_and_delete(client: &mut Client, names: &[&'static str], has_committed: bool) {
+    for &name in names {
         let parts = existing_parts(client, name).await;
         if parts.contains(&false) && (has_committed || parts.contains(&true)) {
-            let message = format!("the clone {name} (committed: {has_committed}) has these parts: {parts:?}");
+            let message = format!("the new VM {name} (committed: {has_committed}) has these parts: {parts:?}");
             client.shared.violated(Guarantee::NoPhantom, message);
         }
         let delete = async |link, header| {

@@ -11,6 +11,7 @@ use crate::tables::events::Kind;
 use crate::tables::reply::Reply;
 use sdm_proto::failpoint;
 use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -37,6 +38,7 @@ impl State {
         self.meta.epoch = found.epoch;
         // Taken from the entry, not from this build, so that every member computes the same state.
         self.meta.feature_level = found.member.feature_level_max;
+        self.meta.has_own_vm_ids = self.meta.feature_level >= LEVEL_11;
         self.meta.settings = found.settings.clone();
         self.put_member(member(FIRST_MEMBER, &found.member));
         Ok(Reply::Member(FIRST_MEMBER))

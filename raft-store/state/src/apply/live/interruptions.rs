@@ -166,7 +166,9 @@ pub(crate) fn run_ended(state: &mut State, context: &mut ApplyContext, vm: Uuid)
         }
         let is_host_live = state.workers.get(&live.worker).is_some_and(|host| host.is_live());
         match (live.stage, &work.attempt) {
-            (Stage::Build | Stage::Resume, _) => state.abort(context, id, stages::vm_stopped(&live.label()), true),
+            (Stage::Build | Stage::Resume | Stage::Reboot, _) => {
+                state.abort(context, id, stages::vm_stopped(&live.label()), true)
+            }
             (Stage::Stop | Stage::Unplug, _) => stages::commit(state, context, txn, &[]),
             // Its result may still arrive.
             (_, Some(attempt)) if is_host_live && !attempt.queued => {}

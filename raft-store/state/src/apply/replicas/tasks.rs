@@ -18,6 +18,7 @@ use crate::plan::replicas::known_replica;
 use crate::plan::replicas::locks::read_disk;
 use crate::plan::replicas::shared_anchors::is_listed_by_other;
 use crate::plan::replicas::shared_anchors::renewed_volume;
+use crate::replicas::coverage::vm_disks;
 use crate::replicas::keeps_anchor;
 use crate::replicas::next_step;
 use crate::state::State;
@@ -243,7 +244,9 @@ fn snapshot_failed(task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
 
 fn record_snapshots(state: &mut State, replica: &mut Replica, task: &ReplicaTask, txn: &Txn) {
     if let Some(vm) = replica.vm {
-        definitions::save_version(state, vm, (replica.created_by.uuid(), task.id));
+        // It has the excluded disks too, so that a restore names them.
+        let disks = vm_disks(state, vm).unwrap_or_default();
+        definitions::save_version(state, vm, (replica.created_by.uuid(), task.id), &disks);
     }
     for disk in replica.current_disks_mut() {
         let is_new = |row: &&Volume| row.snapshot.as_ref().is_some_and(|snapshot| snapshot.txn == txn.id);

@@ -17,7 +17,6 @@ use crate::tables::tasks::Amount;
 use crate::tables::tasks::Drain;
 use crate::tables::tasks::Goal;
 use crate::tables::tasks::Leftover;
-use crate::tables::tasks::Origin;
 use crate::tables::tasks::Repair;
 use crate::tables::tasks::Task;
 use crate::tables::txn::Outcome;
@@ -150,7 +149,7 @@ pub(in crate::apply) fn txn_ended(state: &State, txn: &mut Txn) {
     if let Goal::Build(build) = &mut **goal {
         build.xml = Default::default();
         build.firmware = Firmware::default();
-        if let Origin::Clone { seed: Some(seed), .. } = &mut build.origin {
+        if let Some(seed) = &mut build.seed {
             *seed = Default::default();
         }
     }

@@ -7,16 +7,16 @@ use crate::state::State;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::tasks::Build;
-use crate::tables::tasks::DiskSource;
 use crate::tables::tasks::FATAL_TO_DRAIN;
 use crate::tables::tasks::Failure;
 use crate::tables::tasks::Goal;
+use crate::tables::tasks::Origin;
 use crate::tables::tasks::Task;
-use crate::tables::tasks::Upload;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
+use sdm_proto::human::bytes_text;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::refusal::Refusal;
@@ -74,9 +74,16 @@ fn record_failure(task: &mut Task, disk: DiskId, refusal: &Refusal) {
 
 fn note_capacity(state: &State, build: &Build, task: &mut Task, step: &Spec, outcome: &Outcome) {
     let (Spec::ImportDisk { name, .. }, Some(new)) = (step, build.disks.get(task.disks.len())) else { return };
-    let DiskSource::Upload(Upload { size_min: capacity @ 1.., .. }) = new.source else { return };
     let Some(leaf) = outcome.disk.and_then(|disk| state.chain(disk).last()) else { return };
-    task.notes.extend(capacity_note(name.as_str(), leaf.virtual_size, capacity).map(Into::into));
+    if new.size_min == 0 {
+        return;
+    }
+    if build.origin != Origin::Create {
+        task.notes.extend(capacity_note(name.as_str(), leaf.virtual_size, new.size_min).map(Into::into));
+    } else if leaf.virtual_size > new.size_min {
+        let size = bytes_text(leaf.virtual_size);
+        task.notes.push(format!("{name} has {size}, because its image is larger than the requested size").into());
+    }
 }
 
 /// A new disk joins the task's lock set, which cannot conflict, because the disk's id is new. The definition of its

@@ -4,9 +4,11 @@ use crate::apply::ApplyContext;
 use crate::apply::replicas;
 use crate::plan::vm::definitions::revert_target;
 use crate::runs;
+use crate::runs::capture::captured_definition;
 use crate::state::State;
 use crate::state::definitions::put_definition;
 use crate::state::definitions::remove_definition;
+use crate::tables::definitions::DELETED_VMS_MAX;
 use crate::tables::definitions::DefinedVm;
 use crate::tables::definitions::DefinitionChange;
 use crate::tables::definitions::Interruption;
@@ -18,6 +20,7 @@ use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
@@ -26,6 +29,7 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Firmware;
+use sdm_proto::vm::MachineLayout;
 use std::collections::BTreeSet;
 
 /// Commits the transaction of a change.
@@ -53,7 +57,12 @@ pub(in crate::apply) fn commit(
 
 pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionChange) {
     let Some(mut row) = state.definitions.get(&vm).cloned() else {
-        if let DefinitionChange::Define { definition, firmware, .. } = change {
+        if let DefinitionChange::Define { definition, mut firmware, .. } = change {
+            // Hosts may still have the files of a deleted VM with this UUID.
+            if firmware.0.is_empty() && state.meta.deleted_vms.contains(&vm) {
+                firmware = Firmware::reset();
+            }
+            state.meta.deleted_vms.retain(|deleted| *deleted != vm);
             put_definition(state, DefinedVm::new(*definition, firmware));
         }
         return;
@@ -62,13 +71,15 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
     match change {
         DefinitionChange::Define { definition, firmware, .. }
         | DefinitionChange::Restore { definition, firmware, .. } => {
-            row.definition = *definition;
+            row.definition = Definition { layout: old.layout.clone(), ..*definition };
             if !firmware.0.is_empty() {
                 row.firmware = firmware;
                 row.firmware_host = None;
             }
         }
-        DefinitionChange::Edit { definition, .. } => row.definition = *definition,
+        DefinitionChange::Edit { definition, .. } => {
+            row.definition = Definition { layout: old.layout.clone(), ..*definition }
+        }
         DefinitionChange::Attach(drive) => {
             row.definition.drives.retain(|old| old.device != drive.device);
             row.definition.drives.push(drive);
@@ -90,15 +101,33 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
             row.definition.name = name;
         }
         DefinitionChange::Acknowledge => row.interruption = None,
-        DefinitionChange::Undefine | DefinitionChange::Delete(_) => {
-            remove_definition(state, vm);
-            return keep_versions(state, vm, &BTreeSet::new());
+        DefinitionChange::Undefine => return remove(state, vm),
+        DefinitionChange::Delete(_) => {
+            remember_deletion(state, &row);
+            return remove(state, vm);
         }
     }
     if state.meta.feature_level >= LEVEL_10 {
         keep_old_definition(&mut row, old, state.runs.contains(&vm));
     }
     put_definition(state, row);
+}
+
+fn remove(state: &mut State, vm: Uuid) {
+    remove_definition(state, vm);
+    keep_versions(state, vm, &BTreeSet::new());
+}
+
+fn remember_deletion(state: &mut State, row: &DefinedVm) {
+    let has_state = row.firmware.0.values().any(|part| !part.is_empty());
+    if state.meta.feature_level < LEVEL_11 || !has_state {
+        return;
+    }
+    let deleted = &mut state.meta.deleted_vms;
+    if deleted.len() == DELETED_VMS_MAX {
+        deleted.remove(0);
+    }
+    deleted.push(row.definition.id);
 }
 
 fn keep_old_definition(row: &mut DefinedVm, old: Definition, is_running: bool) {
@@ -113,11 +142,22 @@ fn keep_old_definition(row: &mut DefinedVm, old: Definition, is_running: bool) {
 
 /// Records that the VM runs. Only a start gives it the current definition.
 pub(super) fn run_began(state: &mut State, vm: Uuid, kind: BeginKind) {
+    // A file can start a VM with the UUID of a deleted one, whose files then are in use again.
+    state.meta.deleted_vms.retain(|deleted| *deleted != vm);
     let Some(old) = state.definitions.get(&vm) else { return };
     let mut row = DefinedVm { interruption: None, ..old.clone() };
     if kind == BeginKind::Start {
         row.started_with = None;
     }
+    if row != *old {
+        put_definition(state, row);
+    }
+}
+
+pub(super) fn record_layout(state: &mut State, vm: Uuid, running: &MachineLayout) {
+    let Some(old) = state.definitions.get(&vm) else { return };
+    let mut row = old.clone();
+    row.definition.layout.update(running);
     if row != *old {
         put_definition(state, row);
     }
@@ -141,12 +181,16 @@ pub(super) fn report_firmware(
     worker: WorkerId,
     token: Token,
     firmware: &Firmware,
+    fresh_parts: &[String],
 ) -> Result<(), Refusal> {
     let Some((run, _)) = runs::runs_at(state, worker).find(|(_, side)| side.token == token) else { return Ok(()) };
     if run.worker() != worker {
         return runs::refuse_migrating(state, run);
     }
     if let Some(mut row) = state.definitions.get(&run.id).cloned() {
+        for part in fresh_parts.iter().filter(|part| !row.firmware.0.contains_key(*part)) {
+            record_absence(state, row.definition.id, part);
+        }
         // A part that the host could not read keeps its last state.
         row.firmware.0.extend(firmware.0.clone());
         put_definition(state, DefinedVm { firmware_host: Some(worker), ..row });
@@ -154,16 +198,29 @@ pub(super) fn report_firmware(
     Ok(())
 }
 
-pub(in crate::apply) fn save_version(state: &mut State, vm: Uuid, key: (Uuid, TxnId)) {
-    if let Some(DefinedVm { definition, firmware, .. }) = state.definitions.get(&vm).cloned() {
-        state.vm_versions.put(key, VmVersion { key, definition, firmware });
+/// Records that the VM had no such state at its earlier snapshots. Only its first start shows that no host had any.
+fn record_absence(state: &mut State, vm: Uuid, part: &str) {
+    for mut version in runs::versions_of(state, vm).cloned().collect::<Vec<_>>() {
+        version.firmware.0.entry(part.to_owned()).or_default();
+        state.vm_versions.put(version.key, version);
     }
+}
+
+/// Saves the VM with snapshots of these writable disks.
+pub(in crate::apply) fn save_version(state: &mut State, vm: Uuid, key: (Uuid, TxnId), disks: &[DiskId]) {
+    let Some(row) = state.definitions.get(&vm) else { return };
+    let definition = if state.meta.feature_level >= LEVEL_11 {
+        captured_definition(row, state.runs.get(&vm), disks)
+    } else {
+        row.definition.clone()
+    };
+    let firmware = row.firmware.clone();
+    state.vm_versions.put(key, VmVersion { key, definition, firmware });
 }
 
 /// Removes the versions of a VM or a replica that are not in `kept`.
 pub(in crate::apply) fn keep_versions(state: &mut State, owner: Uuid, kept: &BTreeSet<TxnId>) {
-    let keys =
-        state.vm_versions.from_key(&(owner, TxnId::default())).map(|(key, _)| *key).take_while(|(of, _)| *of == owner);
+    let keys = runs::versions_of(state, owner).map(|version| version.key);
     for key in keys.filter(|(_, txn)| !kept.contains(txn)).collect::<Vec<_>>() {
         state.vm_versions.remove(&key);
     }
@@ -190,7 +247,8 @@ pub(in crate::apply) fn txn_ended(state: &mut State, txn: &mut Txn) {
         return;
     }
     if let Spec::SnapshotVm { vm, .. } | Spec::SnapshotDisks { vm: Some(vm), .. } = txn.spec {
-        save_version(state, vm, (vm, txn.id));
+        let disks = txn.live().map_or_else(|| runs::writable_disks(state, vm), |live| live.disks.clone());
+        save_version(state, vm, (vm, txn.id), &disks);
         remove_unused_versions(state, vm);
     } else if let Spec::RevertVm { vm, disks, snapshots, .. } = &txn.spec {
         revert_firmware(state, *vm, disks, snapshots);
@@ -213,15 +271,15 @@ fn revert_firmware(state: &mut State, vm: Uuid, disks: &[DiskId], snapshots: &[V
     put_definition(state, DefinedVm { firmware_host: None, ..row });
 }
 
-/// Removes each version of a VM whose snapshot is on none of the VM's disks.
+/// Removes each version of a VM whose snapshot is on none of the VM's disks. From level 11 on, those include the disks
+/// that the versions have.
 fn remove_unused_versions(state: &mut State, vm: Uuid) {
-    let mut kept = BTreeSet::new();
-    if let Some(row) = state.definitions.get(&vm) {
-        for volume in row.definition.disks().flat_map(|disk| state.chain(disk)) {
-            if let Some(snapshot) = &volume.snapshot {
-                kept.insert(snapshot.txn);
-            }
-        }
+    let mut disks: BTreeSet<DiskId> =
+        state.definitions.get(&vm).iter().flat_map(|row| row.definition.disks()).collect();
+    if state.meta.feature_level >= LEVEL_11 {
+        disks.extend(runs::versions_of(state, vm).flat_map(|version| version.definition.writable_disks()));
     }
+    let snapshots = disks.into_iter().flat_map(|disk| state.chain(disk)).filter_map(|volume| volume.snapshot.as_ref());
+    let kept = snapshots.map(|snapshot| snapshot.txn).collect();
     keep_versions(state, vm, &kept);
 }

@@ -83,9 +83,10 @@ pub(in crate::apply) fn request(
             }
             Ok(Reply::Done)
         }
-        RunRequest::ReportDevices { token, foreign_devices } => {
+        RunRequest::ReportDevices { token, foreign_devices, layout } => {
             let own = runs::runs_at(state, worker).find(|(_, side)| side.token == *token);
             if let Some(run) = own.map(|(run, _)| run.clone()) {
+                definitions::record_layout(state, run.id, layout);
                 put_run(state, Run { foreign_devices: Some(foreign_devices.clone()), ..run });
             }
             Ok(Reply::Done)
@@ -95,11 +96,11 @@ pub(in crate::apply) fn request(
             Ok(Reply::Done)
         }
         // A late copy must not replace a newer state.
-        RunRequest::ReportFirmware { token, firmware } => {
+        RunRequest::ReportFirmware { token, firmware, fresh_parts } => {
             if let Some(reply) = state.repeated(session, sequence)? {
                 return Ok(reply);
             }
-            definitions::report_firmware(state, worker, *token, firmware)?;
+            definitions::report_firmware(state, worker, *token, firmware, fresh_parts)?;
             state.remember(session, sequence, &Reply::Done);
             Ok(Reply::Done)
         }

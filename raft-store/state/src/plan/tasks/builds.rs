@@ -43,6 +43,7 @@ pub(super) fn plan_build(state: &State, build: &Build) -> Result<Plan, Refusal> 
             }
             format!("clone {} to {target}", runs::vm_label(source))
         }
+        Origin::Create => format!("create {target}"),
         Origin::Import => format!("import {target}"),
         Origin::Restore { replica, point, .. } => {
             objects.push(format!("replica/{replica}"));
@@ -108,18 +109,20 @@ pub(crate) fn creation(build: &Build, round: usize, new: &NewDisk) -> Result<Spe
     })
 }
 
-/// The next step that an uploaded disk needs to get its format, its size and its description.
+/// The next step that a new disk needs to get its format, its size and its description.
 pub(crate) fn completion(state: &State, new: &NewDisk, disk: DiskId) -> Option<Spec> {
-    let DiskSource::Upload(upload) = &new.source else { return None };
     let leaf = state.chain(disk).last()?;
-    if let Some(format) = upload.format
+    if let DiskSource::Upload(upload) = &new.source
+        && let Some(format) = upload.format
         && (leaf.format != format || (upload.preallocated && !leaf.preallocated))
     {
         return Some(Spec::ConvertDisk { disk, format, preallocated: upload.preallocated });
     }
-    if leaf.virtual_size.div_ceil(RAW_BLOCK_BYTES) < upload.size_min.div_ceil(RAW_BLOCK_BYTES) {
-        return Some(Spec::ResizeDisk { disk, size: upload.size_min });
+    if leaf.virtual_size.div_ceil(RAW_BLOCK_BYTES) < new.size_min.div_ceil(RAW_BLOCK_BYTES) {
+        return Some(Spec::ResizeDisk { disk, size: new.size_min });
     }
     let description = new.description.clone();
-    (state.disks.get(&disk)?.description != description).then_some(Spec::DescribeDisk { disk, description })
+    let is_upload = matches!(new.source, DiskSource::Upload(_));
+    (is_upload && state.disks.get(&disk)?.description != description)
+        .then_some(Spec::DescribeDisk { disk, description })
 }

@@ -1,4 +1,4 @@
-//! Plans stopping and resuming a VM, and plugging and unplugging its disks.
+//! Plans stopping, rebooting and resuming a VM, and plugging and unplugging its disks.
 
 use crate::plan::Plan;
 use crate::plan::disk_label;
@@ -48,6 +48,11 @@ pub(in crate::plan) fn plan_vm_change(state: &State, change: &VmChange) -> Resul
                 format!("resume VM {vm} on host {}", host.identity.name),
                 std::slice::from_ref(&object),
             ))
+        }
+        VmChange::Reboot { .. } => {
+            let summary = format!("ask the guest of VM {vm} on host {} to reboot", host.identity.name);
+            // A reboot during a shutdown would make libvirt start the guest again.
+            Ok(plan(vec![(runs::stop_lock(run.id, false), Mode::Exclusive)], summary, std::slice::from_ref(&object)))
         }
         // It locks no disk, so it works while a job holds them.
         VmChange::Stop { force, .. } => {

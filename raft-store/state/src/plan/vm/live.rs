@@ -3,6 +3,7 @@
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use std::collections::BTreeSet;
 
 use crate::index::extents::Room;
@@ -77,6 +78,7 @@ pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
             let operation = match change {
                 VmChange::Stop { .. } => Operation::Stop,
                 VmChange::Resume { .. } => Operation::Resume,
+                VmChange::Reboot { .. } => Operation::Reboot,
                 VmChange::Plug { .. } => Operation::Plug,
                 VmChange::Unplug { .. } => Operation::Unplug,
             };
@@ -235,7 +237,7 @@ pub(crate) fn work_kind(state: &State, txn: &Txn, live: &Live) -> WorkKind {
             WorkKind::Job(live_merge::job_plan(state, txn, domain))
         }
         (Stage::Grow, Some(LiveForm::Growth { size, .. })) => state.work_kind_of_resize(disk, size),
-        (Stage::Stop | Stage::Unplug | Stage::Resume, _) => WorkKind::Anywhere,
+        (Stage::Stop | Stage::Unplug | Stage::Resume | Stage::Reboot, _) => WorkKind::Anywhere,
         _ => WorkKind::InPlace { domain, more_bytes: 0, builds: false },
     }
 }
@@ -262,11 +264,12 @@ pub(crate) fn suits(state: &State, txn: &Txn, live: &Live, worker: &Worker) -> b
 pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), Refusal> {
     let host = check_host(state, live)?;
     let lacks_support = txn.spec.describe().needs_new_worker && !host.supports(LEVEL_9);
-    if lacks_support || relocation::is_too_old(txn, host) {
+    let cannot_reboot = live.operation == Operation::Reboot && !host.supports(LEVEL_11);
+    if lacks_support || cannot_reboot || relocation::is_too_old(txn, host) {
         let message = format!("the worker of host {} is too old for this operation", host.identity.name);
         return Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade that worker"));
     }
-    if matches!(live.operation, Operation::Stop | Operation::Unplug | Operation::Resume) {
+    if matches!(live.operation, Operation::Stop | Operation::Unplug | Operation::Resume | Operation::Reboot) {
         return Ok(());
     }
     let name = &host.identity.name;

@@ -355,6 +355,7 @@ impl Spec {
                         ..D::changing(change.kind(), if cdrom || persistent { LEVEL_9 } else { LEVEL_8 }, disk)
                     },
                     VmChange::Resume { .. } => D { needs_new_worker: true, ..D::new(change.kind(), LEVEL_9) },
+                    VmChange::Reboot { .. } => D::new(change.kind(), LEVEL_11),
                     VmChange::Unplug { persistent: true, .. } => D::new(change.kind(), LEVEL_9),
                     VmChange::Stop { .. } | VmChange::Unplug { .. } => D::new(change.kind(), LEVEL_8),
                 };

@@ -106,6 +106,8 @@ pub enum Operation {
     SnapshotByCommit,
     /// Puts an empty leaf on the disk of a move or a merge, which then begins again (docs/adr/0042). From level 11 on.
     AddLeaf,
+    /// From level 11 on.
+    Reboot,
 }
 
 /// Except for `Build` and `Rollback`, each stage is the `LiveAction` of the same name. A `SnapshotByCommit` has its own
@@ -128,6 +130,7 @@ pub enum Stage {
     Unplug,
     Stop,
     Resume,
+    Reboot,
 }
 
 impl Operation {
@@ -142,6 +145,7 @@ impl Operation {
             Self::MergeByCommit | Self::SnapshotByCommit => Stage::Commit,
             Self::Stop => Stage::Stop,
             Self::Resume => Stage::Resume,
+            Self::Reboot => Stage::Reboot,
             Self::Plug => Stage::Plug,
             Self::Unplug => Stage::Unplug,
         }
@@ -159,7 +163,7 @@ impl Stage {
     /// other stages end like any step.
     #[must_use]
     pub fn needs_result(self) -> bool {
-        !matches!(self, Self::Build | Self::Unplug | Self::Stop | Self::Resume)
+        !matches!(self, Self::Build | Self::Unplug | Self::Stop | Self::Resume | Self::Reboot)
     }
 
     #[must_use]

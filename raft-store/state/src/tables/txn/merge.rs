@@ -66,6 +66,7 @@ impl Operation {
             | Self::Plug
             | Self::Unplug
             | Self::Resume
+            | Self::Reboot
             | Self::AddLeaf => None,
         }
     }

@@ -283,7 +283,7 @@ pub enum PartialExport {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 85] = [
+    pub const KINDS: [&str; 87] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -326,6 +326,8 @@ impl Spec {
         "vm-delete",
         "vm-acknowledge",
         "vm-resume",
+        "vm-reboot",
+        "vm-create",
         "vm-revert",
         "vm-stop",
         "vm-attach",

@@ -81,7 +81,8 @@ fn a_vm_without_a_definition_is_examined_through_its_worker() {
     assert_eq!(vm_backup(&world.state, VM), Some(Backup::Partial));
 
     let token = world.state.runs.get(&VM).unwrap().sides[0].token;
-    let report = RunRequest::ReportDevices { token, foreign_devices: vec!["vdc".to_owned()] };
+    let report =
+        RunRequest::ReportDevices { token, foreign_devices: vec!["vdc".to_owned()], layout: Default::default() };
     world.apply(Command::Run { session: world.session_of("w1"), sequence: world.index, request: report });
     assert!(omissions(world).contains("--exclude vdc"));
     assert_eq!(vm_backup(&world.state, VM), Some(Backup::Partial));

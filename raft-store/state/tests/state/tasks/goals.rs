@@ -40,6 +40,11 @@ fn build(origin: Origin, vms: &[&str], xml: String, disks: Vec<NewDisk>) -> Goal
         origin,
         vms,
         xml: xml.into(),
+        kept_macs: Vec::new(),
+        seed: disks
+            .iter()
+            .any(|disk| disk.source == DiskSource::Seed)
+            .then(|| Box::new(Seed { user_data: b"secret".to_vec(), ..Seed::default() })),
         firmware: Firmware::default(),
         disks,
         notes: vec!["a note".into()],
@@ -78,16 +83,15 @@ pub fn clone(state: &State, n: u8, names: &[&str], to: DomainId) -> Goal {
         disks.push(NewDisk { reference: disk.to_string(), ..NewDisk::new(format!("-disk{number}"), domain, source) });
     }
     disks.push(NewDisk::new("-seed".to_owned(), to, DiskSource::Seed));
-    let seed = Seed { user_data: b"secret".to_vec(), ..Seed::default() };
-    let origin = Origin::Clone { source: format!("vm{n}"), stopped: Some(vm(n)), seed: Some(seed) };
+    let origin = Origin::Clone { source: format!("vm{n}"), stopped: Some(vm(n)) };
     build(origin, names, text(&format!("vm{n}"), sources), disks)
 }
 
 /// The first disk is uploaded and then grows, and the second one is empty.
 pub fn import(vm: &str, to: DomainId, file_size: u64) -> Goal {
-    let upload = DiskSource::Upload(Upload { file_size, size_min: 2 << 20, ..Upload::default() });
+    let upload = DiskSource::Upload(Upload { file_size, ..Upload::default() });
     let disks = vec![
-        NewDisk::new(format!("{vm}-disk1"), to, upload),
+        NewDisk { size_min: 2 << 20, ..NewDisk::new(format!("{vm}-disk1"), to, upload) },
         NewDisk::new(format!("{vm}-disk2"), to, DiskSource::Empty { size: 1 << 20 }),
     ];
     let xml = text(vm, disks.iter().map(|disk| &disk.name));

@@ -95,7 +95,8 @@ fn only_the_newest_report_of_the_guests_host_changes_the_firmware_state() {
     let mut fixture = Fixture::new();
     fixture.commit(define(1, &fixture.disks[..1], Firmware::default()));
     assert!(!format!("{:?}", Vec::from_iter(fixture.world.state.txns.values())).contains("secret"));
-    let report = |token, content| RunRequest::ReportFirmware { token, firmware: firmware(content) };
+    let report =
+        |token, content| RunRequest::ReportFirmware { token, firmware: firmware(content), fresh_parts: Vec::new() };
     let source = fixture.start("w1", 1, &[0], BeginKind::Start);
     let late = Command::Run {
         session: fixture.world.session_of("w1"),
@@ -154,7 +155,7 @@ fn a_rename_keeps_the_firmware_state_of_the_vm_and_its_snapshots() {
     fixture.commit(define(2, &fixture.disks[1..2], Firmware::default()));
     fixture.commit(snapshot(1, &disks));
     let token = fixture.start("w1", 1, &[0], BeginKind::Start);
-    fixture.request("w1", RunRequest::ReportFirmware { token, firmware: firmware("after") });
+    fixture.request("w1", RunRequest::ReportFirmware { token, firmware: firmware("after"), fresh_parts: Vec::new() });
     fixture.fails(rename("new"), "VM_RUNNING");
     fixture.end("w1", 1, false);
     fixture.fails(rename("vm2"), "VM_EXISTS");

@@ -5,4 +5,5 @@ pub mod fixture;
 pub mod foreign_chains;
 pub mod guests;
 pub mod histories;
+pub mod machines;
 pub mod runs;

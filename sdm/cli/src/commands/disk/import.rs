@@ -42,6 +42,8 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -85,6 +87,8 @@ pub struct ImportDisk {
     entry: Option<Entry>,
     #[arg(skip)]
     backing_files: BTreeMap<String, PathBuf>,
+    #[arg(skip)]
+    trusts_backing: bool,
     #[arg(skip)]
     step: Option<Box<UploadStep>>,
     /// Name of the new disk
@@ -159,6 +163,7 @@ impl ImportDisk {
             onto: None,
             entry: None,
             backing_files: BTreeMap::new(),
+            trusts_backing: false,
             step: None,
             domain,
             format: Some(ImageFormat::Raw),
@@ -183,6 +188,28 @@ impl ImportDisk {
     #[must_use]
     pub fn entry(entry: Entry, format: Option<ImageFormat>, decompress: bool, name: &str) -> Self {
         Self { entry: Some(entry), format, decompress, ..Self::raw(PathBuf::new(), name, "") }
+    }
+
+    /// An import of a file or a URL for a task. `format` is `None` if it is to be detected.
+    #[must_use]
+    pub fn file(file: PathBuf, format: Option<ImageFormat>, decompress: bool) -> Self {
+        Self { format, decompress, ..Self::raw(file, "", "") }
+    }
+
+    /// An import of a disk of this host's libvirt. Its backing files may be anywhere, because QEMU has opened them too.
+    #[must_use]
+    pub fn of_libvirt(file: PathBuf, format: ImageFormat) -> Self {
+        Self { with_backing: true, trusts_backing: true, ..Self::file(file, Some(format), false) }
+    }
+
+    /// Checks a local file, and returns its length and the bytes that it certainly needs. A pipe can be read only once.
+    pub async fn estimate(&self, context: &Context) -> Result<(u64, u64), Failure> {
+        let metadata = std::fs::metadata(&self.file).ok();
+        if metadata.as_ref().is_some_and(|found| found.file_type().is_fifo() || found.file_type().is_char_device()) {
+            return Ok((0, 0));
+        }
+        self.open_input(context).await?;
+        Ok(metadata.map_or((0, 0), |found| (found.len(), found.len().min(found.blocks() * 512))))
     }
 
     /// Runs the import as the step for which a task waits.
@@ -313,6 +340,7 @@ impl ImportDisk {
             checksum: self.checksum.as_deref().map(Checksum::parse).transpose()?,
             with_backing: self.with_backing,
             backing_files: self.backing_files.clone(),
+            trusts_backing: self.trusts_backing,
             force_share: self.force_share,
             max_size: self.max_size.as_deref().map(|text| parse_size("--max-size", text)).transpose()?,
             printer: context.printer,

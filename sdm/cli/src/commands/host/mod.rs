@@ -22,6 +22,8 @@ mod steps;
 mod system;
 mod vms;
 
+pub(super) use vms::HOOK;
+
 use crate::configuration::Section;
 use crate::configuration::places;
 use crate::options::GlobalOptions;

@@ -15,7 +15,7 @@ use std::path::Path;
 
 pub const QEMU_CONFIGURATION: &str = "/etc/libvirt/qemu.conf";
 
-const HOOK: &str = "/etc/libvirt/hooks/qemu.d/sdm";
+pub const HOOK: &str = "/etc/libvirt/hooks/qemu.d/sdm";
 const HOOK_SCRIPT: &str = include_str!("../../../../../packaging/libvirt/sdm");
 const DAEMONS: [&str; 2] = ["libvirtd.service", "virtqemud.service"];
 

@@ -160,6 +160,15 @@ fn revert_notes(vm: &v1::Vm, name: &str, feature_level: u32) -> Vec<String> {
     let stopped = v1::Vm { pending: Vec::new(), ..vm.clone() };
     let mut notes = notes::left_out(&stopped, "not reverted", |_| true);
     notes.extend(snapshot.notes(feature_level));
+    for disk in &snapshot.detached_disks {
+        notes.push(format!(
+            "not reverted: disk {disk}, which the VM had at the snapshot; to revert it too: sdm snapshot revert {disk} {name}"
+        ));
+    }
+    for part in &snapshot.unknown_firmware {
+        notes
+            .push(format!("not reverted: the firmware's {part} state, which the cluster did not have at the snapshot"));
+    }
     if !snapshot.differences.is_empty() {
         let vm = shell_word(&vm.name);
         notes.push(format!(

@@ -1,4 +1,4 @@
-//! `sdm vm stop`, `resume`, `attach`, `detach`, `insert`, `eject` and `snapshot`.
+//! `sdm vm reboot`, `resume`, `attach`, `detach`, `insert`, `eject` and `snapshot`.
 
 use super::notes;
 use crate::commands::common::feature_level::require_level;
@@ -20,6 +20,7 @@ use clap::Args;
 use sdm_client::MutationResponse;
 use sdm_client::services;
 use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -27,12 +28,9 @@ use sdm_proto::wire::v1;
 use serde::Serialize;
 
 #[derive(Args, Debug)]
-pub struct StopVm {
+pub struct RebootVm {
     /// VM name or UUID
     vm: String,
-    /// End QEMU at once, like a power cut, instead of asking the guest
-    #[arg(long)]
-    force: bool,
     #[command(flatten)]
     change: Change,
 }
@@ -153,12 +151,16 @@ impl Report for VmResult {
     }
 }
 
-impl StopVm {
+impl RebootVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
-        let request = v1::StopVmRequest { header: Some(header.clone()), vm: self.vm, force: self.force };
-        let ask = context.cluster.call(async |link| services::vms(link).stop_vm(request.clone()).await);
-        submit_call(context, &self.change, &header, &format!("stop {}", request.vm), ask).await
+        require_level(context, "reboots", LEVEL_11).await?;
+        let request = v1::RebootVmRequest { header: Some(header.clone()), vm: self.vm };
+        let ask = context.cluster.call(async |link| services::vms(link).reboot_vm(request.clone()).await);
+        let txn = self.change.submit_call(context, &header, &one_line(&format!("reboot {}", request.vm)), ask).await?;
+        let pending = super::vm_of(context, &request.vm).await.map(|vm| vm.pending).unwrap_or_default();
+        let notes = pending.iter().map(|change| format!("pending until the VM is stopped and started: {change}"));
+        notes::print(context, txn.map(VmResult::of), notes.collect())
     }
 }
 

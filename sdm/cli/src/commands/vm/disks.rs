@@ -102,7 +102,7 @@ fn target(device: Option<&str>, bus: Option<&str>) -> Result<(String, String), R
 
 /// Returns the disks in the order of their names or ids.
 pub(super) async fn lookup(context: &Context, disks: Vec<String>) -> Result<Vec<v1::VmDisk>, Failure> {
-    let request = v1::GetVmDisksRequest { disks };
+    let request = v1::GetVmDisksRequest { disks, ..Default::default() };
     Ok(context.cluster.call(async |link| services::vms(link).get_vm_disks(request.clone()).await).await?.disks)
 }
 

@@ -4,21 +4,27 @@ use super::changes::VmResult;
 use super::changes::submit_call;
 use super::definitions;
 use super::notes;
+use super::notes::Noted;
+use super::several;
+use super::several::Answer;
 use super::vm_of;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::feature_level::require_level;
 use crate::commands::common::list_all;
 use crate::commands::common::submit::Change;
+use crate::commands::common::submit::plan_of;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::plural;
 use crate::values::parse_reference;
 use crate::views::COLLECTION_PENDING;
 use crate::views::TransactionText;
 use clap::Args;
 use sdm_client::services;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::vm::UEFI_PART;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
@@ -34,8 +40,9 @@ pub struct RenameVm {
 
 #[derive(Args, Debug)]
 pub struct DeleteVm {
-    /// VM name or UUID
-    vm: String,
+    /// VM names or UUIDs
+    #[arg(required = true, value_name = "VM")]
+    vms: Vec<String>,
     /// Do not delete this disk; can be repeated
     #[arg(long, value_name = "DISK", value_delimiter = ',')]
     keep: Vec<String>,
@@ -86,26 +93,73 @@ impl RenameVm {
 impl DeleteVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
+        several::check_request_id(&self.vms, &self.change.mutation)?;
+        several::refuse_for_several(&self.vms, "--keep", !self.keep.is_empty())?;
         let keep: Vec<String> =
             self.keep.iter().map(|disk| parse_reference("--keep", disk)).collect::<Result<_, _>>()?;
         require_level(context, "deletions of VMs", LEVEL_10).await?;
-        let send = async |header| {
-            let request = v1::DeleteVmRequest { header: Some(header), vm: self.vm.clone(), keep: keep.clone() };
-            context.cluster.call(async |link| services::vms(link).delete_vm(request.clone()).await).await
-        };
-        self.confirmed.review(&header, &send).await?;
+        if let [vm] = &self.vms[..] {
+            self.confirmed.review(&header, async |header| send_deletion(context, vm, &keep, header).await).await?;
+        } else if self.confirmed.prompts() && !header.dry_run {
+            self.review_all(context).await?;
+        }
+        let delete = async |position: usize| self.delete(context, &self.vms[position], &keep).await;
+        several::for_each(context, &self.vms, delete).await
+    }
+
+    async fn review_all(&self, context: &Context) -> Result<(), Failure> {
+        let mut details = Vec::new();
+        for vm in &self.vms {
+            let header = v1::MutationHeader { dry_run: true, ..self.change.mutation.header()? };
+            let plan = plan_of(send_deletion(context, vm, &[], header).await?)?;
+            details.push(plan.summary);
+            details.extend(plan.warnings);
+        }
+        self.confirmed.ask(&format!("delete {}", plural(self.vms.len() as u64, "VM")), &details).await
+    }
+
+    async fn delete(
+        &self,
+        context: &Context,
+        vm: &str,
+        keep: &[String],
+    ) -> Result<Answer<Noted<DeletionResult>>, Failure> {
+        let header = self.change.mutation.header()?;
         // A repeated request no longer finds the VM.
-        let notes = match vm_of(context, &self.vm).await {
+        let notes = match vm_of(context, vm).await {
             Ok(vm) => remaining_parts(context, &vm).await?,
             Err(_) => Vec::new(),
         };
-        let txn = self.change.submit_call(context, &header, "delete the VM", send(header.clone())).await?;
-        notes::print(context, txn.map(VmResult::of).map(DeletionResult), notes)
+        let ask = send_deletion(context, vm, keep, header.clone());
+        if header.dry_run {
+            let plan = plan_of(ask.await?)?;
+            notes::warn(context, &notes);
+            return Ok(Answer::Planned(Box::new(plan.into())));
+        }
+        let txn = self.change.submit_call(context, &header, "delete the VM", ask).await?.unwrap_or_default();
+        Ok(Answer::Done(Noted { result: DeletionResult(VmResult::of(txn)), notes }))
     }
+}
+
+async fn send_deletion(
+    context: &Context,
+    vm: &str,
+    keep: &[String],
+    header: v1::MutationHeader,
+) -> Result<v1::DeleteVmResponse, sdm_client::Error> {
+    let request = v1::DeleteVmRequest { header: Some(header), vm: vm.to_owned(), keep: keep.to_vec() };
+    context.cluster.call(async |link| services::vms(link).delete_vm(request.clone()).await).await
 }
 
 async fn remaining_parts(context: &Context, vm: &v1::Vm) -> Result<Vec<String>, Failure> {
     let mut notes = notes::unmanaged(vm, "not deleted");
+    if vm.firmware.iter().any(|part| part != UEFI_PART) {
+        notes.push(format!(
+            "a host on which it ran keeps its TPM's keys in {}/{} until sdm next starts a VM there",
+            sdm_vm_xml::TPM_DIRECTORY,
+            vm.id
+        ));
+    }
     let replicas = list_all(context, async |link, page| {
         services::replicas(link).list_replicas(v1::ListReplicasRequest { page }).await
     });

@@ -1,6 +1,7 @@
 //! `sdm vm migrate`: runs libvirt's live migration for one VM, or for all VMs of a host.
 
 use super::start::refusal_by_hook;
+use super::virsh;
 use super::vm_of;
 use crate::commands::worker::admin::vms_of;
 use crate::commands::worker::admin::worker_of;
@@ -18,8 +19,6 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
-use sdm_storage_worker::hypervisor::Hypervisor;
-use sdm_storage_worker::hypervisor::Libvirt;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::process::Output;
@@ -47,7 +46,7 @@ pub struct MigrateVm {
     #[arg(long, value_name = "WORKER", value_delimiter = ',', required = true)]
     to: Vec<String>,
     /// How virsh reaches another host; %n stands for the name of its worker
-    #[arg(long, value_name = "URI", default_value = "qemu+ssh://%n/system")]
+    #[arg(long, value_name = "URI", default_value = virsh::REMOTE_URI)]
     uri: String,
     /// Further options for `virsh migrate`, such as --auto-converge
     #[arg(last = true, value_name = "VIRSH_OPTIONS")]
@@ -239,9 +238,8 @@ impl MigrateVm {
     }
 
     async fn run_virsh(&self, vm: &v1::Vm, target: &str) -> Result<(), Refusal> {
-        let uri = |host| self.uri.replace("%n", host);
-        let is_here = Libvirt::new(None).state(vm.id.parse().unwrap_or_default()).await.is_ok();
-        let source = if is_here { "qemu:///system".to_owned() } else { uri(&vm.worker) };
+        let uri = |host| virsh::uri_of_host(&self.uri, host);
+        let source = virsh::uri_of_vm(&self.uri, vm).await;
         let mut virsh = Command::new("virsh");
         virsh.args(["--connect", &source, "migrate", "--live", "--domain", &vm.id, "--desturi", &uri(target)]);
         let output = output_of(virsh.args(&self.options)).await?;
@@ -274,10 +272,6 @@ async fn await_handover(context: &Context, id: &str) -> Result<v1::Vm, Failure> 
     }
 }
 
-async fn output_of(virsh: &mut Command) -> Result<Output, Refusal> {
-    virsh.output().await.map_err(|error| {
-        let message = format!("a migration needs virsh on the machine that runs this command: {error}");
-        Refusal::new(Class::Precondition, Reason::LibvirtUnavailable, message)
-            .hint("run the command on the VM's host, or install virsh here (Debian's package libvirt-clients)")
-    })
+async fn output_of(command: &mut Command) -> Result<Output, Refusal> {
+    command.output().await.map_err(|error| virsh::missing("a migration", &error))
 }

@@ -1,20 +1,28 @@
 //! `sdm vm`: virtual machines.
 //!
+//! - `several`: runs a command for each of several VMs. `virsh` runs that program.
 //! - `start`: starts a VM through this host's libvirt.
 //! - `definitions`: stores, prints and removes definitions. `import` makes one from an OVA, with `ovf`,
 //!   and `export` writes an OVA.
-//! - `edit`: changes a definition in an editor. `schema` validates it.
-//! - `clone`: creates VMs from another one.
+//! - `edit`: changes a definition in an editor. `schema` validates it. `settings` changes one by options.
+//! - `create`, `clone`: create VMs from an image or from another VM. `build` runs their task, `seed` reads their options
+//!   for cloud-init, and `seed_warnings` finds mistakes in those.
+//! - `adopt`: copies a VM of this host's libvirt into the cluster.
 //! - `lifecycle`: renames, deletes and acknowledges a VM.
 //! - `notes`: what a command leaves out.
-//! - `changes`: stops and resumes a VM, and changes its set of disks.
+//! - `stop`: stops VMs.
+//! - `changes`: reboots and resumes a VM, and changes its set of disks.
 //! - `chains`: the commands that change the chains of all its disks.
-//! - `migration`: migrates it with virsh.
+//! - `migration`, `console`: migrate it and open its console, with virsh.
 //! - `disks`: looks up chains for libvirt's XML, and `sdm disk xml`.
 
+mod adopt;
+mod build;
 mod chains;
 mod changes;
 mod clone;
+mod console;
+mod create;
 pub(super) mod definitions;
 mod disks;
 mod edit;
@@ -25,7 +33,13 @@ mod migration;
 pub(super) mod notes;
 pub mod ovf;
 mod schema;
+mod seed;
+mod seed_warnings;
+mod settings;
+mod several;
 mod start;
+mod stop;
+mod virsh;
 
 pub use disks::DiskXml;
 
@@ -41,10 +55,18 @@ use clap::Subcommand;
 use sdm_client::services;
 use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::wire::v1;
+use std::time::Duration;
+
+/// With a shorter `--timeout`, a host that does not answer would look like a cluster without a quorum.
+const ADDRESSES_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 #[derive(Subcommand, Debug)]
 #[command(defer = true)]
 pub enum VmCommand {
+    /// Create a VM from a cloud image or for an installer's ISO image
+    Create(create::CreateVm),
+    /// Copy a stopped VM of this host's libvirt into the cluster
+    Adopt(adopt::AdoptVm),
     /// Store a libvirt definition in the cluster, or replace it
     Define(definitions::DefineVm),
     /// Remove the definition and the firmware state of a stopped VM; its disks stay
@@ -53,11 +75,13 @@ pub enum VmCommand {
     Xml(definitions::PrintDefinition),
     /// Change the stored definition of a VM in an editor
     Edit(edit::EditVm),
+    /// Change the memory, the CPUs or the networks of a VM
+    Set(settings::SetVm),
     /// Create new VMs from a stopped VM, a snapshot or templates
     Clone(clone::CloneVm),
     /// Rename a stopped VM
     Rename(lifecycle::RenameVm),
-    /// Delete a stopped VM together with the disks that it writes
+    /// Delete stopped VMs together with their own disks
     Delete(lifecycle::DeleteVm),
     /// End the warning about a VM that died with its host
     Acknowledge(lifecycle::AcknowledgeVm),
@@ -65,7 +89,7 @@ pub enum VmCommand {
     Import(import::ImportVm),
     /// Write a stopped VM, or a snapshot of a VM, to an OVA file
     Export(export::ExportVm),
-    /// Start a VM on this host, by its name or from a libvirt XML file, with its disks filled in from the catalog
+    /// Start VMs on this host, by their names or from libvirt XML files, with their disks filled in from the catalog
     Start(start::StartVm),
     /// List the VMs that run or are defined
     List {
@@ -79,13 +103,17 @@ pub enum VmCommand {
         #[arg(long)]
         no_backup: bool,
     },
-    /// Show a VM and its devices
+    /// Show a VM, its devices and its IP addresses
     Show {
         /// VM name or UUID
         vm: String,
     },
-    /// Shut a VM down and release its disks
-    Stop(changes::StopVm),
+    /// Open the serial console of a running VM; Ctrl-] closes it
+    Console(console::OpenConsole),
+    /// Shut VMs down and release their disks
+    Stop(stop::StopVm),
+    /// Ask a guest to reboot
+    Reboot(changes::RebootVm),
     /// Hot-plug a disk into a running VM, or add it to a stopped one
     Attach(changes::AttachVmDisk),
     /// Hot-unplug a disk from a running VM, or remove it from a stopped one
@@ -118,7 +146,12 @@ impl VmCommand {
         match self {
             Self::Start(start) => start.run(context).await,
             Self::List { host, running, no_backup } => list(context, host, running, no_backup).await,
-            Self::Show { vm } => context.printer.print(&Shown(vm_of(context, &vm).await?)),
+            Self::Show { vm } => show(context, &vm).await,
+            Self::Create(command) => command.run(context).await,
+            Self::Adopt(command) => command.run(context).await,
+            Self::Set(command) => command.run(context).await,
+            Self::Console(command) => command.run(context).await,
+            Self::Reboot(command) => command.run(context).await,
             Self::Xml(command) => command.run(context).await,
             Self::Edit(command) => command.run(context).await,
             Self::Clone(command) => command.run(context).await,
@@ -126,7 +159,7 @@ impl VmCommand {
             Self::Delete(command) => command.run(context).await,
             Self::Acknowledge(command) => command.run(context).await,
             Self::Snapshots { vm } => {
-                let v1::GetVmResponse { vm, revision } = get(context, &vm).await?;
+                let v1::GetVmResponse { vm, revision } = get(context, &vm, false).await?;
                 context.printer.print(&List { items: vm.unwrap_or_default().snapshots, revision })
             }
             Self::Define(command) => command.run(context).await,
@@ -163,11 +196,16 @@ async fn list(context: &Context, host: Option<String>, running: bool, no_backup:
     context.printer.print(&list)
 }
 
-async fn get(context: &Context, vm: &str) -> Result<v1::GetVmResponse, Failure> {
-    let request = v1::GetVmRequest { vm: vm.to_owned() };
+async fn show(context: &Context, vm: &str) -> Result<ExitCode, Failure> {
+    let has_time = context.timeout().is_none_or(|timeout| timeout >= ADDRESSES_TIMEOUT_MIN);
+    context.printer.print(&Shown(get(context, vm, has_time).await?.vm.unwrap_or_default()))
+}
+
+async fn get(context: &Context, vm: &str, with_addresses: bool) -> Result<v1::GetVmResponse, Failure> {
+    let request = v1::GetVmRequest { vm: vm.to_owned(), with_addresses };
     Ok(context.cluster.call(async |link| services::vms(link).get_vm(request.clone()).await).await?)
 }
 
 pub(super) async fn vm_of(context: &Context, vm: &str) -> Result<v1::Vm, Failure> {
-    Ok(get(context, vm).await?.vm.unwrap_or_default())
+    Ok(get(context, vm, false).await?.vm.unwrap_or_default())
 }

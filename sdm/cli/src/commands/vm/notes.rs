@@ -9,10 +9,10 @@ use sdm_proto::wire::v1;
 use serde::Serialize;
 
 #[derive(Serialize)]
-struct Noted<R> {
+pub(super) struct Noted<R> {
     #[serde(flatten)]
-    result: R,
-    notes: Vec<String>,
+    pub result: R,
+    pub notes: Vec<String>,
 }
 
 impl<R: Report> Report for Noted<R> {

@@ -4,6 +4,7 @@
 use super::definitions::stored_xml;
 use super::disks::chain_of;
 use super::disks::lookup;
+use super::several;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -11,11 +12,13 @@ use crate::output::Report;
 use crate::output::one_line;
 use crate::values::parse_duration;
 use clap::Args;
+use sdm_client::services;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 use sdm_proto::vm::default_ids;
+use sdm_proto::wire::v1;
 use sdm_storage_worker::hypervisor::Hypervisor;
 use sdm_storage_worker::hypervisor::HypervisorError;
 use sdm_storage_worker::hypervisor::Libvirt;
@@ -39,15 +42,15 @@ const STARTS_MAX: usize = 3;
 /// By this time, the cluster has noticed that a host is lost, even if that host had the leader.
 const LOSS_NOTICED_WITHIN: Duration = Duration::from_secs(90);
 
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 #[command(
     after_help = "In a file, name each disk of the catalog like this:\n  <disk><source sdm='web-01'/><target dev='vda' \
     bus='virtio'/></disk>\n\nThe VM is transient: libvirt forgets it when it stops.\n\nExample: sdm vm start web"
 )]
 pub struct StartVm {
-    /// The name or UUID of a defined VM; or a file with a libvirt domain definition, or - for standard input
-    #[arg(value_name = "VM_OR_FILE")]
-    file: PathBuf,
+    /// Names or UUIDs of defined VMs; or files with libvirt domain definitions, or - for standard input
+    #[arg(required = true, value_name = "VM_OR_FILE")]
+    files: Vec<PathBuf>,
     /// Retry this long while the cluster or another host is in the way, and succeed if the VM already runs here
     #[arg(long, value_name = "DURATION")]
     retry: Option<String>,
@@ -60,7 +63,7 @@ pub struct StartVm {
 }
 
 #[derive(Serialize)]
-struct StartResult {
+pub(super) struct StartResult {
     id: Uuid,
     name: String,
     /// The completed definition after `--dry-run`; otherwise null.
@@ -79,14 +82,20 @@ impl Report for StartResult {
 impl StartVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let limit = self.retry.as_deref().map(|text| parse_duration("--retry", text)).transpose()?.unwrap_or_default();
-        let name = vm_name(&self.file);
-        let text = if name.is_none() { Some(read_file(&self.file).await?) } else { None };
+        let names: Vec<String> = self.files.iter().map(|file| file.display().to_string()).collect();
+        let start = async |position: usize| self.start_within(context, &self.files[position], limit).await;
+        several::for_each(context, &names, start).await
+    }
+
+    async fn start_within(&self, context: &Context, file: &Path, limit: Duration) -> Result<StartResult, Failure> {
+        let name = vm_name(file);
+        let text = if name.is_none() { Some(read_file(file).await?) } else { None };
         let begun = Instant::now();
         let mut last_reason = String::new();
         let name = name.unwrap_or_default();
         loop {
             let failure = match self.start(context, name, text.clone()).await {
-                Ok(result) => return context.printer.print(&result),
+                Ok(result) => return Ok(result),
                 Err(failure) => failure,
             };
             let Refusal { class, reason, message, .. } = &*failure.refusal;
@@ -110,7 +119,12 @@ impl StartVm {
     }
 
     /// Starts the definition in `file_text`, or else the stored one.
-    async fn start(&self, context: &Context, name: &str, file_text: Option<String>) -> Result<StartResult, Failure> {
+    pub(super) async fn start(
+        &self,
+        context: &Context,
+        name: &str,
+        file_text: Option<String>,
+    ) -> Result<StartResult, Failure> {
         let is_stored = file_text.is_none();
         let text = match file_text {
             Some(text) => text,
@@ -119,7 +133,7 @@ impl StartVm {
                     return failure;
                 }
                 let cause = io::Error::other("there is no such file, and the cluster has no definition of that name");
-                unreadable(&self.file, &cause).hint(failure.refusal.hint).into()
+                unreadable(name.as_ref(), &cause).hint(failure.refusal.hint).into()
             })?,
         };
         let template = Template::parse(&text).map_err(Refusal::from)?;
@@ -183,9 +197,15 @@ pub(super) fn vm_name(argument: &Path) -> Option<&str> {
     (!looks_like_file && !is_file).then_some(name)
 }
 
-/// The UUID for a file that has none. With that of a renamed VM, the guest would get that VM's firmware state.
+/// The UUID for a file that has none.
 async fn id_for(context: &Context, name: &str) -> Result<Uuid, Failure> {
-    for id in default_ids(name) {
+    let request = v1::GetVmDisksRequest { disks: Vec::new(), vm_name: name.to_owned() };
+    let answer = context.cluster.call(async |link| services::vms(link).get_vm_disks(request.clone()).await).await?;
+    if let Ok(id) = answer.vm_id.parse() {
+        return Ok(id);
+    }
+    // A member of release 0.4 does not choose it.
+    for id in default_ids(None, name) {
         match super::vm_of(context, &id.to_string()).await {
             Ok(vm) if vm.name != name => {}
             Err(failure) if failure.refusal.class != Class::NotFound => return Err(failure),

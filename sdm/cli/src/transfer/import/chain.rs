@@ -1,5 +1,6 @@
 //! Opens the files that an image refers to: backing files, data files and VMDK extents. An image is untrusted and could
 //! name any file of this host, so each one needs `--with-backing` and must be in the image's own directory.
+//! Only the disks of a VM that libvirt has defined are trusted.
 
 use super::ImageFormat;
 use super::InputOptions;
@@ -192,6 +193,12 @@ impl Chain {
     /// Opens and locks the file that `image` calls `name`, if that is allowed.
     fn referenced(&mut self, image: &str, role: &str, name: &str) -> Result<LocalFile, Error> {
         let refuse = |why: &str, hint: &str| refused(image, role, name, why, hint);
+        if self.options.trusts_backing {
+            let path = Path::new(image).with_file_name("").join(name);
+            let file = LocalFile::open(&path, self.options.force_share, self.options.printer)?;
+            self.files.push(file.clone());
+            return Ok(file);
+        }
         let Some(directory) = &self.directory else {
             let hint = "save the image and its files in one directory, and import it with --with-backing";
             return Err(refuse("it has no directory in which to find it", hint));

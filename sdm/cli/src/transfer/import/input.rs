@@ -83,6 +83,8 @@ pub struct InputOptions {
     pub with_backing: bool,
     /// The backing files that have another name than in the header of their child. They are in the same directory.
     pub backing_files: BTreeMap<String, PathBuf>,
+    /// The image may name files in any directory.
+    pub trusts_backing: bool,
     pub force_share: bool,
     pub max_size: Option<u64>,
     pub printer: Printer,

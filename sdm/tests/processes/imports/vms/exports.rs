@@ -97,3 +97,33 @@ fn firmware_state_of_ovirt_survives_imports_and_exports() {
     fixture.shell("truncate -s 43 nvram.dat");
     fixture.import_vm("vm.ovf", "cut", &[]).refusal().says(2, "OVA_INVALID", &["uefi state is damaged"]);
 }
+
+#[test]
+fn other_programs_find_the_boot_disk_and_a_new_identity_has_a_new_seed() {
+    if !ready("the export of a VM", TOOLS) {
+        return;
+    }
+    let fixture = Fixture::new("order");
+    let (sdm, ova) = (&fixture.sdm, fixture.path("web.ova"));
+    let system = noise(fixture.files.path(), "system", 1);
+    fixture.import(text(&system), "system", &[]).result();
+    fixture.import(text(&noise(fixture.files.path(), "data", 2)), "data", &[]).result();
+    fixture.write(
+        "web.xml",
+        "<domain type='kvm'><name>order-web</name><memory unit='GiB'>1</memory><os><type>hvm</type></os><devices>
+         <disk><source sdm='order-data'/><target dev='vdb'/></disk><disk><source sdm='order-system'/><target dev='vda'/></disk>
+         </devices></domain>",
+    );
+    sdm.done(&["vm", "clone", &fixture.path("web.xml"), "order-web", "--hostname", "original"]);
+    sdm.done(&["vm", "export", "order-web", &ova, "--format", "qcow2"]);
+
+    assert_has(&fixture.import_vm("web.ova", "copy", &["--new-identity"]).result()["notes"].to_string(), &["seed"]);
+    sdm.done(&["disk", "export", "order-copy-seed", &fixture.path("seed"), "--format", "raw"]);
+    let seed = String::from_utf8_lossy(&read(fixture.path("seed"))).into_owned();
+    assert!(seed.contains("\"order-copy\"") && !seed.contains("original"));
+
+    fixture.shell("tar -xf web.ova; rm *.mf; sed -i '/<sdm:DefinitionSection/,/DefinitionSection>/d' order-web.ovf");
+    assert_eq!(fixture.shell("grep -c '<vmw:BootOrderSection' order-web.ovf").trim(), "1");
+    fixture.import_vm("order-web.ovf", "plain", &[]).result();
+    fixture.assert_holds("plain-disk1", &system);
+}

@@ -32,7 +32,7 @@ pub fn write(name: &str, definition: &Document<'_>, firmware: &BTreeMap<String, 
         );
     }
     let root = definition.root_element();
-    let mut hardware = Hardware::default();
+    let mut hardware = Hardware { boot_order: sdm_vm_xml::boot_order(root), ..Hardware::default() };
     hardware.add_cpus_and_memory(root);
     hardware.add_drives(root);
     hardware.add_interfaces(root);
@@ -112,8 +112,9 @@ fn settings(root: Node<'_, '_>) -> String {
 struct Hardware<'a> {
     items: Vec<String>,
     networks: BTreeSet<&'a str>,
+    boot_order: Vec<Node<'a, 'a>>,
     /// By their place in the boot order.
-    boot_sections: BTreeMap<u32, String>,
+    boot_sections: BTreeMap<usize, String>,
 }
 
 impl<'a> Hardware<'a> {
@@ -131,7 +132,7 @@ impl<'a> Hardware<'a> {
     }
 
     fn add_boot_section(&mut self, device: Node<'a, 'a>, id: &str, kind: &str) {
-        let Some(place) = attribute(device, "boot", "order").and_then(|order| order.parse().ok()) else { return };
+        let Some(place) = self.boot_order.iter().position(|booted| *booted == device) else { return };
         let attributes = format!("ovf:required=\"false\" vmw:instanceId=\"{id}\" vmw:type=\"{kind}\"");
         let section =
             format!("    <vmw:BootOrderSection {attributes}><Info>A boot device</Info></vmw:BootOrderSection>\n");
@@ -154,7 +155,9 @@ impl<'a> Hardware<'a> {
     }
 
     fn add_drives(&mut self, root: Node<'a, 'a>) {
-        let mut drives = select(root, "devices/disk");
+        let mut drives = sdm_vm_xml::sorted_drives(root);
+        // Many programs ignore the boot order, and boot from the first port.
+        drives.sort_by_key(|drive| drive.attribute("device") == Some("cdrom") || !self.boot_order.contains(drive));
         drives
             .retain(|drive| drive.attribute("device") == Some("cdrom") || attribute(*drive, "source", "sdm").is_some());
         let (ide, others): (Vec<_>, Vec<_>) =

@@ -16,6 +16,7 @@ use sdm_client::transfer::Hashing;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::OWNER_LABEL;
 use sdm_proto::wire::v1;
 use sdm_vm_xml::Template;
 use strum::Display;
@@ -75,7 +76,7 @@ pub async fn plan(
         if !disk.snapshots.is_empty() {
             notes.push(format!("left out: the snapshot history of disk {}", disk.name));
         }
-        if !disk.labels.is_empty() {
+        if disk.labels.keys().any(|key| key != OWNER_LABEL) {
             notes.push(format!("left out: the labels of disk {}", disk.name));
         }
         let snapshot = if reference.read_only { String::new() } else { snapshot.to_owned() };

@@ -24,12 +24,18 @@ const EMPTY_BYTES: u64 = 1 << 20;
 pub fn request_of(image: &Image) -> v1::ImportedDisk {
     let empty = matches!(image.content, Content::Empty);
     let size = image.capacity.unwrap_or(if empty { EMPTY_BYTES } else { 0 });
-    v1::ImportedDisk { name: image.name.clone(), size, empty, ..Default::default() }
+    v1::ImportedDisk {
+        name: image.name.clone(),
+        size,
+        empty,
+        seed: matches!(image.content, Content::Seed),
+        ..Default::default()
+    }
 }
 
 pub struct NewDisk {
     image: Image,
-    /// `None` for an empty disk.
+    /// `None` for a disk without data from the client.
     entry: Option<Entry>,
 }
 
@@ -37,7 +43,7 @@ impl NewDisk {
     /// Finds the disk's data. Blocks.
     pub fn open(image: &Image, package: &mut Package, notes: &mut Vec<String>) -> Result<Self, sdm_client::Error> {
         let entry = match &image.content {
-            Content::Empty => None,
+            Content::Empty | Content::Seed => None,
             Content::Environment(text) => {
                 let iso = std::io::Cursor::new(environment_image(text.as_bytes()));
                 Some(Entry::saved("ovf-env.iso", Box::new(iso))?)

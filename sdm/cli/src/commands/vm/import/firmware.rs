@@ -9,6 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use flate2::read::ZlibDecoder;
 use flate2::read::ZlibEncoder;
 use sdm_client::Error;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Firmware;
 use sdm_proto::vm::UEFI_PART;
 use std::collections::BTreeMap;
@@ -36,9 +37,7 @@ pub fn complete(vm: &mut Translation, package: &mut Package) -> Result<(), Error
         let damaged = |error| invalid_package(format!("its {} state is damaged: {error}", file.part));
         let mut content = content.transpose().map_err(damaged)?;
         if let Some(content) = &content {
-            let compressed =
-                read_all(ZlibEncoder::new(&content[..], flate2::Compression::default())).map_err(damaged)?;
-            state.insert(file.part.to_owned(), BASE64_STANDARD.encode(compressed));
+            state.insert(file.part.to_owned(), encode_part(content));
         }
         if let Err(refusal) = Firmware::new(state.clone()) {
             vm.notes.push(format!("the {} state is left out, because {}", file.part, refusal.message));
@@ -52,6 +51,20 @@ pub fn complete(vm: &mut Translation, package: &mut Package) -> Result<(), Error
     }
     vm.firmware = state;
     Ok(())
+}
+
+/// The state with these files, which resets every other part.
+pub fn encode(files: &BTreeMap<&'static str, Vec<u8>>) -> Result<Firmware, Refusal> {
+    let mut state: BTreeMap<String, String> = Firmware::reset().to_wire();
+    state.extend(files.iter().map(|(part, content)| ((*part).to_owned(), encode_part(content))));
+    Firmware::new(state)
+}
+
+fn encode_part(content: &[u8]) -> String {
+    let mut compressed = Vec::new();
+    let mut encoder = ZlibEncoder::new(content, flate2::Compression::default());
+    encoder.read_to_end(&mut compressed).expect("it reads from memory");
+    BASE64_STANDARD.encode(compressed)
 }
 
 fn note(is_uefi: bool, content: Option<&[u8]>) -> String {
@@ -70,7 +83,7 @@ fn note(is_uefi: bool, content: Option<&[u8]>) -> String {
     }
 }
 
-fn read_all(reader: impl Read) -> io::Result<Vec<u8>> {
+pub fn read_all(reader: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     match reader.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
         1..=FILE_BYTES_MAX => Ok(bytes),

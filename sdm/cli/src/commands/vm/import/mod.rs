@@ -4,7 +4,7 @@
 //! - `firmware` decodes the UEFI variables and the TPM's state.
 
 mod disks;
-mod firmware;
+pub(super) mod firmware;
 mod iso;
 
 use super::definitions;

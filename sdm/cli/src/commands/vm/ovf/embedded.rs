@@ -5,6 +5,7 @@ use super::Translation;
 use super::element::Element;
 use super::host_access::host_parts;
 use super::host_access::part_label;
+use super::images::Content;
 use super::images::Image;
 use super::images::find_resource;
 use super::options::Network;
@@ -20,6 +21,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
+use sdm_proto::vm::SEED_SUFFIX;
 use sdm_vm_xml::Template;
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -184,14 +186,22 @@ impl<'a> Editor<'a> {
 
     /// Each source has a reference such as `ovf:/disk/disk1`, whose last part also ends the new disk's name.
     fn name_disks<'d>(&mut self, system: &System<'d>, properties: &Properties<'d>) -> Result<(), Refusal> {
+        let seed = sdm_vm_xml::seed_disk(self.root.document().input_text()).filter(|_| self.options.new_identity);
         for source in self.remaining("devices/disk/source") {
             let Some(reference) = source.attribute("sdm") else { continue };
             let missing = || invalid_package(format!("it lacks the disk {}", quoted(reference)));
             let resource = find_resource(system.element.root(), reference).ok_or_else(missing)?;
             let name = format!("{}-{}", system.name, reference.rsplit('/').next().unwrap_or_default());
-            self.edits.push((source.range(), format!("<source sdm='{}'/>", escape(&name))));
             let is_cdrom = source.parent().and_then(|disk| disk.attribute("device")) == Some("cdrom");
-            self.result.images.push(Image::read(name, resource, is_cdrom, properties)?);
+            let mut image = Image::read(name, resource, is_cdrom, properties)?;
+            // With the original's instance id, the guest would keep its host name and its SSH host keys.
+            if seed.as_deref() == Some(reference) {
+                image = Image { name: format!("{}{SEED_SUFFIX}", system.name), content: Content::Seed, ..image };
+                let note = "left out: the cloud-init seed; the VM has a new one, without keys, user data and addresses";
+                self.result.notes.push(note.to_owned());
+            }
+            self.edits.push((source.range(), format!("<source sdm='{}'/>", escape(&image.name))));
+            self.result.images.push(image);
         }
         let labels: Vec<_> = self.result.images.iter().map(Image::label).collect();
         if !(1..=RUN_DISKS_MAX).contains(&labels.len()) {

@@ -27,6 +27,8 @@ pub enum Content {
     File(FileReference),
     /// A CD-ROM with this text as `ovf-env.xml`.
     Environment(String),
+    /// A new cloud-init seed, which a worker writes.
+    Seed,
 }
 
 #[derive(Clone)]
@@ -124,6 +126,7 @@ impl Image {
             Content::Empty => format!("{} (empty)", self.name),
             Content::File(file) => format!("{} (from {})", self.name, quoted(&file.href)),
             Content::Environment(_) => format!("{} (the properties)", self.name),
+            Content::Seed => format!("{} (a new seed)", self.name),
         }
     }
 }

@@ -1,11 +1,15 @@
 //! `sdm vm clone`: starts the task that clones the disks of a VM, and defines VMs with identities of their own on them.
-//!
-//! - `seed`: the options that configure cloud-init.
 
-mod seed;
-
-use super::definitions;
+use super::build;
+use super::build::BuildOutcome;
+use super::build::Built;
+use super::build::NewVm;
 use super::notes;
+use super::seed;
+use super::seed::SeedOptions;
+use super::seed_warnings;
+use super::settings::SettingOptions;
+use super::settings::parse_amount;
 use super::start;
 use crate::commands::common::JobMutation;
 use crate::commands::common::submit::Change;
@@ -14,7 +18,6 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
-use crate::output::bytes_text;
 use crate::values::parse_name;
 use crate::values::parse_optional_reference;
 use clap::Args;
@@ -22,7 +25,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Seed;
 use sdm_proto::wire::v1;
-use seed::SeedOptions;
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -59,18 +61,15 @@ pub struct CloneVm {
     /// Copy the TPM with its keys, instead of creating a new one
     #[arg(long)]
     keep_tpm: bool,
+    /// Grow the disk from which a clone boots to this size; a number without a unit means GiB
+    #[arg(long, alias = "size", value_name = "SIZE", help_heading = "Hardware")]
+    disk_size: Option<String>,
+    #[command(flatten)]
+    settings: SettingOptions,
     #[command(flatten)]
     seed: SeedOptions,
     #[command(flatten)]
     change: Change<JobMutation>,
-}
-
-#[derive(Serialize)]
-struct NewVm {
-    vm: String,
-    /// In the order of the source's disks.
-    disks: Vec<String>,
-    seed: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -85,60 +84,41 @@ struct Clones {
 
 impl Report for Clones {
     fn text(&self) -> String {
-        let verb = if self.dry_run { "would create" } else { "created" };
-        let mut text = String::new();
-        for clone in &self.clones {
-            let disks: Vec<&str> = clone.disks.iter().chain(&clone.seed).map(String::as_str).collect();
-            text += &format!("{verb} VM {} with {}\n", clone.vm, disks.join(", "));
-        }
+        let text = build::text_of(&self.clones, self.bytes);
         match self.clones.first() {
-            Some(first) if !self.dry_run => {
-                format!("{text}next, on the host that is to run it: sdm vm start {}\n", first.vm)
-            }
-            Some(_) | None => {
-                let bytes = bytes_text(self.bytes.unwrap_or(0));
-                format!("{text}the new disks would take {bytes}\ndry run: nothing was changed\n")
-            }
+            Some(first) if !self.dry_run => text + &build::start_hint(&first.vm),
+            Some(_) | None => text,
         }
     }
 }
 
-/// `task_id` is `None` after a dry run.
-fn print(context: &Context, task: v1::Task, task_id: Option<String>) -> Result<ExitCode, Failure> {
-    let new_vm = |v1::TaskVm { name, disks, seed }| NewVm { vm: name, disks, seed: (!seed.is_empty()).then_some(seed) };
-    let dry_run = task_id.is_none();
-    let clones = task.vms.into_iter().map(new_vm).collect();
-    let bytes = dry_run.then_some(task.total_bytes);
-    notes::print(context, Some(Clones { task_id, clones, dry_run, bytes }), task.notes)
-}
-
 impl CloneVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let header = self.change.mutation.header()?;
         let names = self.new_names()?;
         let seed = self.seed.read(names.len())?;
-        notes::warn(context, &seed::warnings(&seed, names.len()));
+        notes::warn(context, &seed_warnings::find(&seed, names.len()));
         let request = self.request(names, &seed).await?;
         task::require_tasks(context, "clones of VMs").await?;
         let send = async |header| {
             context.cluster.clone_vm(&v1::CloneVmRequest { header: Some(header), ..request.clone() }).await
         };
-        if header.dry_run {
-            let response = send(header).await.map_err(|error| with_name_hint(error.into()))?;
-            notes::warn(context, &response.plan.unwrap_or_default().warnings);
-            return print(context, response.preview.unwrap_or_default(), None);
-        }
-        notes::warn(context, &definitions::warnings(&header, &send).await);
-        let txn = task::start(context, &header, send(header.clone())).await.map_err(with_name_hint)?;
         let upload = async |step| seed::upload(context, &seed, step).await;
-        task::upload_disks(context, &self.change.mutation, &txn, upload).await?;
-        let label = txn.summary.clone();
-        let txn = self.change.outcome(context, txn, &label).await?;
-        if task::is_open(&txn) {
-            notes::warn(context, &txn.task.clone().unwrap_or_default().notes);
-            return task::print_started(context, &txn);
+        let outcome = build::run(context, &self.change, send, |response| response.preview, upload).await;
+        match outcome.map_err(|failure| self.with_series_hint(failure))? {
+            BuildOutcome::Open(txn) => task::print_started(context, &txn),
+            BuildOutcome::Ended(Built { task_id, vms, bytes, notes }) => {
+                let dry_run = task_id.is_none();
+                notes::print(context, Some(Clones { task_id, clones: vms, dry_run, bytes }), notes)
+            }
         }
-        print(context, txn.task.unwrap_or_default(), Some(txn.id))
+    }
+
+    fn with_series_hint(&self, mut failure: Failure) -> Failure {
+        if failure.refusal.reason == Reason::VmExists && self.count.is_some() {
+            failure.refusal.hint =
+                "choose another name; to add to a series, list the new names instead of --count".into();
+        }
+        failure
     }
 
     async fn request(&self, names: Vec<String>, seed: &Seed) -> Result<v1::CloneVmRequest, Refusal> {
@@ -157,6 +137,8 @@ impl CloneVm {
             to_domain: parse_optional_reference("--to", self.to.as_deref())?,
             keep_tpm: self.keep_tpm,
             seed: self.seed.is_requested().then(|| seed::request(seed)),
+            settings: self.settings.read()?,
+            disk_size: parse_amount("--disk-size", self.disk_size.as_deref(), "G")?,
         })
     }
 
@@ -181,13 +163,4 @@ impl CloneVm {
             v1::CloneKind::Unspecified
         }
     }
-}
-
-fn with_name_hint(mut failure: Failure) -> Failure {
-    if failure.refusal.reason == Reason::DiskExists {
-        failure.refusal.hint = "choose another name for the VM, or rename that disk: sdm disk rename DISK NAME".into();
-    } else if failure.refusal.reason == Reason::VmExists {
-        failure.refusal.hint = "choose another name; to add to a series, list the new names instead of --count".into();
-    }
-    failure
 }

@@ -1,4 +1,4 @@
-//! Reads and checks the options for the cloud-init seeds of clones.
+//! Reads and checks the options for the cloud-init seeds of new VMs.
 
 use crate::commands::ImportDisk;
 use crate::commands::common::task::UploadStep;
@@ -15,6 +15,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 use sdm_proto::vm::NAME_PLACEHOLDER;
+use sdm_proto::vm::SEED_SUFFIX;
 use sdm_proto::vm::Seed;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::volume::seed_image;
@@ -32,10 +33,10 @@ const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 
 #[derive(Args, Debug)]
 pub(super) struct SeedOptions {
-    /// Give each clone a seed for cloud-init; the next options imply this
+    /// Give each VM a seed for cloud-init; the next options imply this
     #[arg(long, help_heading = "cloud-init")]
     cloud_init: bool,
-    /// The guest's host name, in which {name} stands for the clone's name [default: {name}]
+    /// The guest's host name, in which {name} stands for the VM's name [default: {name}]
     #[arg(long, value_name = "NAME", help_heading = "cloud-init")]
     hostname: Option<String>,
     /// A file with public SSH keys for the image's default user; can be repeated
@@ -77,21 +78,6 @@ impl SeedOptions {
     }
 }
 
-/// What is probably a mistake. cloud-init's parser accepts more than YAML's standard, so this refuses nothing.
-pub(super) fn warnings(seed: &Seed, clones: usize) -> Vec<String> {
-    let mut warnings = Vec::new();
-    let user_data = str::from_utf8(&seed.user_data).ok().filter(|text| text.starts_with("#cloud-config"));
-    for (option, text) in [("--user-data", user_data.unwrap_or_default()), ("--network-config", &seed.network_config)] {
-        if let Some(error) = saphyr_parser::Parser::new_from_str(text).find_map(Result::err) {
-            warnings.push(format!("{option}: cloud-init may ignore the file, which is not valid YAML: {error}"));
-        }
-    }
-    if clones > 1 && seed.network_config.contains("address") {
-        warnings.push("--network-config: all clones get the same addresses".to_owned());
-    }
-    warnings
-}
-
 pub(super) fn request(seed: &Seed) -> v1::CloudInitSeed {
     let Seed { hostname, ssh_keys, user_data, network_config } = seed.clone();
     let key_bytes: usize = ssh_keys.iter().map(String::len).sum();
@@ -104,14 +90,15 @@ pub(super) fn request(seed: &Seed) -> v1::CloudInitSeed {
 /// Builds and sends a seed that was too large for the request.
 pub(super) async fn upload(context: &Context, seed: &Seed, step: UploadStep) -> Result<v1::Transaction, Failure> {
     let name = &step.upload.name;
-    let seed = seed.for_vm(name.strip_suffix("-seed").unwrap_or(name), step.header.request_id.clone())?;
+    let seed = seed.for_vm(name.strip_suffix(SEED_SUFFIX).unwrap_or(name), step.header.request_id.clone())?;
     let image = seed_image(&seed).map_err(|error| invalid(format!("cannot write the seed: {error}")))?;
     let entry = Entry::saved(name, Box::new(Cursor::new(image)))?;
     ImportDisk::entry(entry, Some(ImageFormat::Raw), false, name).upload(context, step).await
 }
 
 fn invalid(message: String) -> Refusal {
-    Refusal::new(Class::Invalid, Reason::BadSeed, message).hint("sdm vm clone --help")
+    Refusal::new(Class::Invalid, Reason::BadSeed, message)
+        .hint("`sdm vm create --help` describes the options for cloud-init")
 }
 
 fn read_file<T>(option: &str, path: &Path, parse: fn(Vec<u8>) -> Result<T, String>) -> Result<T, Refusal> {

@@ -1,0 +1,103 @@
+//! Starts the task that creates a VM from a cloud image or for an installer. It is a clone of a default definition.
+
+use super::cloning::cloned_disk;
+use super::cloning::given_macs;
+use super::new_disks;
+use crate::consensus::core::Core;
+use crate::request::mutation::Mutation;
+use crate::request::mutation::MutationResult;
+use crate::request::mutation::RequestHash;
+use crate::request::resolve;
+use crate::services::disk::rounded;
+use sdm_proto::ids::DomainId;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::Firmware;
+use sdm_proto::wire::v1;
+use sdm_state::State;
+use sdm_state::tables::tasks::Build;
+use sdm_state::tables::tasks::DiskSource;
+use sdm_state::tables::tasks::Goal;
+use sdm_state::tables::tasks::NewDisk;
+use sdm_state::tables::tasks::Origin;
+use sdm_state::tables::tasks::Upload;
+use sdm_state::tables::txn::Spec;
+use sdm_vm_xml as xml;
+
+/// As in virt-install.
+const INSTALLATION_BYTES: u64 = 20 << 30;
+
+// They follow the VM's name in the names of the new disks, and stand for those in the definition.
+const DISK_SUFFIX: &str = "-disk1";
+const ISO_SUFFIX: &str = "-iso";
+
+pub(crate) async fn create_vm(core: &Core, mut request: v1::CreateVmRequest) -> Result<MutationResult, Refusal> {
+    let header = request.header.take();
+    resolve::new_name(&request.name)?;
+    if request.image.is_some() == request.cdrom.is_some() {
+        return Err(Refusal::new(Class::Invalid, Reason::BadRequest, "a new VM needs either an image or an installer")
+            .hint("set one of the fields image and cdrom"));
+    }
+    let spec = |state: &State| Ok(Spec::Task(Box::new(Goal::Build(build(state, &request)?))));
+    Mutation::parse(header, RequestHash::of("vm-create").message(&request))?.begin(core, spec).await
+}
+
+fn build(state: &State, request: &v1::CreateVmRequest) -> Result<Build, Refusal> {
+    let system = system_disk(state, request)?;
+    let domain = system.domain;
+    let mut disks = vec![NewDisk { reference: DISK_SUFFIX.to_owned(), ..system }];
+    let mut cdrom = None;
+    if let Some(installer) = &request.cdrom {
+        cdrom = Some(if installer.disk.is_empty() {
+            disks.push(NewDisk { reference: ISO_SUFFIX.to_owned(), ..uploaded(ISO_SUFFIX, domain, installer) });
+            ISO_SUFFIX.to_owned()
+        } else {
+            resolve::disk(state, &installer.disk)?.id.to_string()
+        });
+    }
+    let model = xml::new_definition(&xml::NewVm {
+        name: &request.name,
+        disk: DISK_SUFFIX,
+        cdrom: cdrom.as_deref(),
+        is_uefi: request.uefi,
+        is_emulated: request.emulated,
+    });
+    new_disks::label_media(state, &model, &mut disks, |disk| &disk.reference)?;
+    let settings = request.settings.clone().unwrap_or_default();
+    // Without a seed, a cloud image configures no network and makes no SSH host keys.
+    let seed = request.seed.clone().or_else(|| request.image.as_ref().map(|_| Default::default()));
+    Ok(Build {
+        origin: Origin::Create,
+        vms: vec![request.name.clone()],
+        xml: xml::with_settings(&model, &settings)?.into(),
+        kept_macs: given_macs(&settings),
+        firmware: Firmware::reset(),
+        seed: seed.map(|seed| new_disks::add_seed(&mut disks, domain, seed)),
+        disks,
+        notes: Vec::new(),
+    })
+}
+
+fn system_disk(state: &State, request: &v1::CreateVmRequest) -> Result<NewDisk, Refusal> {
+    let domain = || resolve::domain(state, &request.domain).map(|domain| domain.id);
+    let Some(image) = &request.image else {
+        let size = if request.disk_size == 0 { INSTALLATION_BYTES } else { rounded(request.disk_size)? };
+        return Ok(NewDisk::new(DISK_SUFFIX.to_owned(), domain()?, DiskSource::Empty { size }));
+    };
+    let mut new = if image.disk.is_empty() {
+        uploaded(DISK_SUFFIX, domain()?, image)
+    } else {
+        let disk = resolve::disk(state, &image.disk)?;
+        let own = resolve::domain_of(state, disk)?.id;
+        let to = if request.domain.is_empty() { own } else { domain()? };
+        cloned_disk(state, (disk, ""), DISK_SUFFIX.to_owned(), (to != own).then_some(to), v1::CloneKind::Unspecified)?
+    };
+    new_disks::set_size(state, &mut new, request.disk_size)?;
+    Ok(new)
+}
+
+fn uploaded(suffix: &str, domain: DomainId, image: &v1::VmImage) -> NewDisk {
+    let upload = Upload { file_size: image.file_size, allocated_bytes: image.allocated_bytes, ..Upload::default() };
+    NewDisk::new(suffix.to_owned(), domain, DiskSource::Upload(upload))
+}

@@ -1,0 +1,247 @@
+//! `sdm vm create`: starts the task that creates a VM from a cloud image or for an installer, and sends it their data.
+
+use super::build;
+use super::build::BuildOutcome;
+use super::build::Built;
+use super::build::NewVm;
+use super::notes;
+use super::seed;
+use super::seed::SeedOptions;
+use super::seed_warnings;
+use super::settings::SettingOptions;
+use super::settings::parse_amount;
+use super::start::StartVm;
+use crate::commands::ImportDisk;
+use crate::commands::common::JobMutation;
+use crate::commands::common::submit::Change;
+use crate::commands::common::task;
+use crate::commands::common::task::UploadStep;
+use crate::commands::disk::disk_of;
+use crate::commands::disk::target_domain;
+use crate::context::Context;
+use crate::output::ExitCode;
+use crate::output::Failure;
+use crate::output::Report;
+use crate::transfer::import::ImageFormat;
+use crate::transfer::import::Location;
+use crate::values::parse_name;
+use crate::values::parse_optional_reference;
+use crate::values::parse_reference;
+use clap::ArgGroup;
+use clap::Args;
+use clap::ValueEnum;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Refusal;
+use sdm_proto::text::quoted;
+use sdm_proto::vm::SEED_SUFFIX;
+use sdm_proto::vm::Seed;
+use sdm_proto::wire::v1;
+use sdm_storage_worker::hypervisor::Libvirt;
+use serde::Serialize;
+use std::path::Path;
+use std::path::PathBuf;
+
+const KVM_DEVICE: &str = "/dev/kvm";
+
+#[derive(Args, Debug)]
+#[command(
+    group(ArgGroup::new("source").required(true).args(["image", "cdrom"])),
+    after_help = "By default, the VM has 2 GiB of memory, 2 CPUs and the libvirt network default.\n\nExample: sdm vm create \
+    web --image debian-13-generic-amd64.qcow2 --disk-size 20G --ssh-key id_ed25519.pub --start"
+)]
+pub struct CreateVm {
+    /// Name of the VM; its disks are named NAME-disk1, NAME-iso and NAME-seed
+    name: String,
+    /// A cloud image: a file, an http(s) URL, or the name of a disk or a template
+    #[arg(long, value_name = "SOURCE")]
+    image: Option<PathBuf>,
+    /// An installer's ISO image: a file, an http(s) URL, or the name of a disk
+    #[arg(long, value_name = "SOURCE")]
+    cdrom: Option<PathBuf>,
+    /// Name or id of the domain for the new disks [default: that of the image's disk, or the only domain]
+    #[arg(long, alias = "to")]
+    domain: Option<String>,
+    /// Start the VM on this host
+    #[arg(long, conflicts_with = "no_wait")]
+    start: bool,
+    /// The size of the disk; a number without a unit means GiB [default: that of the image, or 20G for an installer]
+    #[arg(long, alias = "size", value_name = "SIZE", help_heading = "Hardware")]
+    disk_size: Option<String>,
+    /// The firmware
+    #[arg(
+        long,
+        value_enum,
+        ignore_case = true,
+        value_name = "FIRMWARE",
+        default_value = "bios",
+        help_heading = "Hardware"
+    )]
+    boot: Firmware,
+    /// qemu selects slow software emulation [default: kvm, or qemu with --start on a host without KVM]
+    #[arg(long, value_enum, ignore_case = true, value_name = "TYPE", help_heading = "Hardware")]
+    virt_type: Option<VirtType>,
+    #[command(flatten)]
+    settings: SettingOptions,
+    #[command(flatten)]
+    seed: SeedOptions,
+    #[command(flatten)]
+    change: Change<JobMutation>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Firmware {
+    Bios,
+    #[value(alias = "efi")]
+    Uefi,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum VirtType {
+    Kvm,
+    Qemu,
+}
+
+#[derive(Serialize)]
+struct Created {
+    /// Null after a dry run.
+    task_id: Option<String>,
+    #[serde(flatten)]
+    new: NewVm,
+    started: bool,
+    dry_run: bool,
+    /// The space that the new disks would take; null unless this is a dry run.
+    bytes: Option<u64>,
+}
+
+impl Report for Created {
+    fn text(&self) -> String {
+        let text = build::text_of(std::slice::from_ref(&self.new), self.bytes);
+        let vm = &self.new.vm;
+        if self.started {
+            format!(
+                "{text}started VM {vm}\nnext, for its IP address: sdm vm show {vm}; for its console: sdm vm console {vm}\n"
+            )
+        } else if self.dry_run {
+            text
+        } else {
+            text + &build::start_hint(vm)
+        }
+    }
+}
+
+impl CreateVm {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let seed = self.seed.read(1)?;
+        let request = self.request(context, &seed).await?;
+        if self.start {
+            Libvirt::new(None).version().await.map_err(|error| {
+                let refusal = Refusal::from(error);
+                let hint = format!("{}; or leave out --start, and start the VM on its host", refusal.hint);
+                refusal.hint(hint)
+            })?;
+        }
+        self.warn_of_mistakes(context, &seed, &request);
+        let send = async |header| {
+            context.cluster.create_vm(&v1::CreateVmRequest { header: Some(header), ..request.clone() }).await
+        };
+        let upload = async |step: UploadStep| {
+            if step.upload.name.ends_with(SEED_SUFFIX) {
+                seed::upload(context, &seed, step).await
+            } else {
+                self.import().upload(context, step).await
+            }
+        };
+        let Built { task_id, vms, bytes, notes } =
+            match build::run(context, &self.change, send, |response| response.preview, upload).await? {
+                BuildOutcome::Open(txn) => return task::print_started(context, &txn),
+                BuildOutcome::Ended(built) => built,
+            };
+        let dry_run = task_id.is_none();
+        let started = self.start && !dry_run;
+        if started {
+            start(context, &request.name, &notes).await?;
+        }
+        let created = vms.into_iter().next().map(|new| Created { task_id, new, started, dry_run, bytes });
+        notes::print(context, created, notes)
+    }
+
+    async fn request(&self, context: &Context, seed: &Seed) -> Result<v1::CreateVmRequest, Failure> {
+        let name = parse_name("NAME", &self.name)?.into();
+        let settings = self.settings.read()?;
+        let disk_size = parse_amount("--disk-size", self.disk_size.as_deref(), "G")?;
+        task::require_tasks(context, "creations of VMs").await?;
+        let source = self.find_source(context).await?;
+        let domain = if self.image.is_some() && !source.disk.is_empty() {
+            parse_optional_reference("--domain", self.domain.as_deref())?
+        } else {
+            target_domain(context, self.domain.as_deref()).await?
+        };
+        let (image, cdrom) = if self.image.is_some() { (Some(source), None) } else { (None, Some(source)) };
+        let lacks_kvm = self.start && !Path::new(KVM_DEVICE).exists();
+        Ok(v1::CreateVmRequest {
+            header: None,
+            name,
+            domain,
+            image,
+            cdrom,
+            disk_size,
+            settings,
+            uefi: self.boot == Firmware::Uefi,
+            emulated: self.virt_type.map_or(lacks_kvm, |kind| kind == VirtType::Qemu),
+            seed: self.seed.is_requested().then(|| seed::request(seed)),
+        })
+    }
+
+    fn source(&self) -> &Path {
+        self.image.as_deref().or(self.cdrom.as_deref()).unwrap_or(Path::new(""))
+    }
+
+    fn import(&self) -> ImportDisk {
+        let format = self.cdrom.is_some().then_some(ImageFormat::Raw);
+        ImportDisk::file(self.source().to_owned(), format, true)
+    }
+
+    /// A file comes before a disk of the same name.
+    async fn find_source(&self, context: &Context) -> Result<v1::VmImage, Failure> {
+        let Location::Path(path) = Location::parse(self.source())? else { return Ok(v1::VmImage::default()) };
+        let text = path.to_string_lossy();
+        if !path.exists()
+            && let Ok(reference) = parse_reference("SOURCE", &text)
+        {
+            let disk = disk_of(context, &reference).await.map_err(|mut failure| {
+                if failure.refusal.reason == Reason::DiskNotFound {
+                    failure.refusal.message = format!("{} is neither a file nor a disk", quoted(&text)).into();
+                }
+                failure
+            })?;
+            return Ok(v1::VmImage { disk: disk.id, ..Default::default() });
+        }
+        let (file_size, allocated_bytes) = self.import().estimate(context).await?;
+        Ok(v1::VmImage { disk: String::new(), file_size, allocated_bytes })
+    }
+
+    fn warn_of_mistakes(&self, context: &Context, seed: &Seed, request: &v1::CreateVmRequest) {
+        notes::warn(context, &seed_warnings::find(seed, 1));
+        if request.emulated && self.virt_type.is_none() {
+            let hint = "enable KVM on this host, and change the domain's type to kvm with `sdm vm edit`";
+            context
+                .printer
+                .warn(&format!("this host has no {KVM_DEVICE}, so the VM uses slow software emulation"), hint);
+        }
+        let Some(image) = &self.image else { return };
+        if image.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("iso")) {
+            context.printer.warn("--image makes this ISO image the VM's disk", "for an installer, use --cdrom");
+        } else if seed.ssh_keys.is_empty() && seed.user_data.is_empty() {
+            context.printer.warn("nobody can log in to a cloud image without a key", "pass --ssh-key or --user-data");
+        }
+    }
+}
+
+async fn start(context: &Context, vm: &str, notes: &[String]) -> Result<(), Failure> {
+    let Err(mut failure) = StartVm::default().start(context, vm, None).await else { return Ok(()) };
+    notes::warn(context, notes);
+    let refusal = &mut failure.refusal;
+    refusal.message = format!("VM {vm} was created, but {}", refusal.message).into();
+    refusal.hint = format!("{}; then run: sdm vm start {vm}", refusal.hint).into();
+    Err(failure)
+}

@@ -1,0 +1,104 @@
+//! `sdm vm adopt`, with real libvirt, OVMF and swtpm.
+
+use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::Layout;
+use sdm_test_cluster::rig::Rig;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use serde_json::json;
+use std::os::unix::fs::FileExt;
+
+const UUID: &str = "42000000-1111-2222-3333-444444444444";
+
+/// A place in OVMF's variable store that the firmware reaches only when the store is nearly full.
+const MARK_OFFSET: u64 = 0x3_f000;
+
+#[test]
+fn an_adopted_vm_has_the_data_of_its_original_which_stays_unchanged_and_does_not_start() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let host = rig.host(HOST_1);
+    let [base, top, data, shared, definition] =
+        ["base.raw", "images/top.qcow2", "data.raw", "shared.raw", "old.xml"].map(|name| rig.cluster.path(name));
+    std::fs::create_dir(top.parent().unwrap()).unwrap();
+    std::fs::write(&base, "base".repeat(1 << 18)).unwrap();
+    std::fs::write(&shared, [0; 4096]).unwrap();
+    run("qemu-img", &["create", "-q", "-f", "qcow2", "-F", "raw", "-b", "../base.raw", text(&top)]);
+    run("qemu-io", &["-c", "write -P 7 64k 4k", text(&top)]);
+    // A guest may give its raw disk the header of another format.
+    run("qemu-img", &["create", "-q", "-f", "qcow2", "-F", "raw", "-b", text(&base), text(&data)]);
+    run("truncate", &["-s", "1M", text(&data)]);
+    let disk = |path, format: &str, device: &str, more: &str| {
+        format!(
+            "<disk type='file'><driver type='{format}'/><source file='{}'/><target dev='{device}'/>{more}</disk>",
+            text(path)
+        )
+    };
+    let disks =
+        [disk(&top, "qcow2", "vda", ""), disk(&data, "raw", "vdb", ""), disk(&shared, "raw", "vdc", "<shareable/>")];
+    let xml = format!(
+        "<domain type='qemu'><name>old vm</name><uuid>{UUID}</uuid><memory unit='MiB'>128</memory><features><acpi/></features>
+        <os><type machine='q35'>hvm</type><loader readonly='yes' type='pflash'>/usr/share/OVMF/OVMF_CODE_4M.fd</loader>
+        <nvram template='/usr/share/OVMF/OVMF_VARS_4M.fd'/></os><devices>{}<interface type='user'/>
+        <tpm><backend type='emulator' version='2.0'/></tpm></devices></domain>",
+        disks.concat()
+    );
+    std::fs::write(&definition, xml).unwrap();
+    host.virsh(&["define", text(&definition)]);
+    host.virsh(&["start", UUID]);
+    let adopt = ["vm", "adopt", "old vm", "--domain", DOMAIN_1];
+    host.sdm.refused(&adopt).says(5, "VM_RUNNING", &[]);
+    let layout = || sdm_vm_xml::parse_vm(&host.virsh(&["dumpxml", UUID])).unwrap().layout;
+    let mut machine = layout();
+    machine.devices.remove("disk vdc");
+    host.virsh(&["destroy", UUID]);
+    let variables = host.path("/var/lib/libvirt/qemu/nvram/old vm_VARS.fd");
+    std::fs::File::options().write(true).open(&variables).unwrap().write_all_at(&[1], MARK_OFFSET).unwrap();
+    let tpm = host.path(&format!("/var/lib/libvirt/swtpm/{UUID}/tpm2/tpm2-00.permall"));
+    let files = || [&base, &top, &data, &variables, &tpm].map(|path| std::fs::read(path).unwrap());
+    let (original, original_xml) = (files(), host.virsh(&["dumpxml", UUID]));
+    let guard = host.path(&format!("/var/lib/libvirt/sdm-adopted/{UUID}"));
+
+    // Neither a dry run nor a copy that fails keeps the original from starting.
+    host.sdm.done(&[&adopt[..], &["--dry-run"]].concat());
+    std::fs::rename(&base, base.with_extension("away")).unwrap();
+    assert!(host.sdm.run(&adopt).code != 0 && !guard.exists());
+    std::fs::rename(base.with_extension("away"), &base).unwrap();
+
+    let adopted = host.sdm.done(&adopt);
+    assert_eq!(
+        [&adopted["disks"], &adopted["firmware"]],
+        [&json!(["old-vm-disk1", "old-vm-disk2"]), &json!(["tpm2", "uefi"])]
+    );
+    assert!(adopted["notes"].to_string().contains("left out: disk vdc"), "{adopted}");
+    host.sdm.refused(&adopt).says(4, "VM_EXISTS", &[]);
+    assert!(host.try_virsh(&["start", UUID]).stderr.contains("VM_ADOPTED"));
+    for (disk, source, format) in [("old-vm-disk1", &top, "qcow2"), ("old-vm-disk2", &data, "raw")] {
+        let copy = rig.cluster.path(disk);
+        host.sdm.done(&["disk", "export", disk, text(&copy), "--format", "raw"]);
+        run("qemu-img", &["compare", "-f", format, "-F", "raw", text(source), text(&copy)]);
+    }
+
+    assert_eq!(text_of(&host.sdm.done(&["vm", "start", "old vm"]), "id"), UUID);
+    assert_eq!(layout(), machine);
+    let own_variables = std::fs::read(variables.with_file_name(format!("{UUID}_VARS.fd"))).unwrap();
+    assert_eq!(own_variables[MARK_OFFSET as usize], 1);
+    host.sdm.done(&["vm", "stop", UUID, "--force"]);
+    assert!(host.try_virsh(&["start", UUID]).stderr.contains("VM_ADOPTED"));
+    // A TPM's counters change, but its seeds do not.
+    let own_tpm = std::fs::read(&tpm).unwrap();
+    let seeds: Vec<_> =
+        original[4].chunks(32).filter(|chunk| std::collections::BTreeSet::from_iter(*chunk).len() >= 30).collect();
+    assert!(seeds.iter().filter(|seed| own_tpm.windows(32).any(|window| window == **seed)).count() * 2 > seeds.len());
+
+    // The way back. Another start must not remove the original's TPM as that of the deleted copy.
+    host.sdm.done(&["vm", "delete", UUID]);
+    std::fs::remove_file(guard).unwrap();
+    std::fs::rename(&shared, shared.with_extension("away")).unwrap();
+    assert!(host.try_virsh(&["start", UUID]).stderr.contains("shared.raw"));
+    host.start_vm(&rig.create_vm("other", &["other"]));
+    assert!(files() == original && host.virsh(&["dumpxml", UUID]) == original_xml);
+    std::fs::rename(shared.with_extension("away"), &shared).unwrap();
+    host.virsh(&["start", UUID]);
+}
