@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Clones a VM with Debian's cloud-init, boots the clone on a host of libvirt.sh, and logs in with the key from its seed.
-# Everything runs in a network namespace that has only a loopback device. Needs root and ssh.
+# Creates a VM with Debian's cloud-init in one command, on two hosts of libvirt.sh. It logs in at the address that sdm
+# prints, and checks that a hot-plugged disk keeps its name through a restart and a migration.
+# Everything runs in a network namespace that has no link to the outside. Needs root, ssh, jq, syslinux, mtools and fdisk.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
 [ $# = 2 ] || { echo "usage: cloud-guest.sh DIR SDM_BINARY, where DIR is from stock-host.sh build" >&2; exit 2; }
@@ -13,11 +14,23 @@ work=$image/cloud
 export SDM_CONFIG=none SDM_ENDPOINTS=127.0.0.1:7400
 
 fail() { echo "FAILED: $1; see $work" >&2; exit 1; }
-sdm() { "$LIBVIRT" run "$work/host" sdm "$@"; }
+on() { "$LIBVIRT" run "$work/hosts/$1" "${@:2}"; }
+sdm() { echo "[$SECONDS s] \$ sdm $*" >&2; on kvm1 sdm "$@"; }
+
+# Arguments: what is awaited, and the command that succeeds then.
+await() {
+  local deadline=$((SECONDS + 1200))
+  until "${@:2}" >/dev/null 2>&1; do
+    [ "$SECONDS" -lt "$deadline" ] || fail "timed out waiting until $1"
+    sleep 5
+  done
+}
 
 in_guest() {
-  ssh -F none -i "$work/key" -p 2222 -o IdentitiesOnly=yes -o BatchMode=yes -o LogLevel=error -o ConnectTimeout=60 \
-    -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null debian@127.0.0.1 "$@"
+  local address
+  address=$(on kvm1 sdm vm show web -o json | jq -er '.addresses[0]') || return
+  ssh -F none -i "$work/key" -o IdentitiesOnly=yes -o BatchMode=yes -o LogLevel=error -o ConnectTimeout=60 \
+    -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null "debian@$address" "$@"
 }
 
 expect() {
@@ -27,49 +40,50 @@ expect() {
   echo "[$SECONDS s] $1: ${BASH_REMATCH[0]}"
 }
 
+# Gives the stock host's file system a boot loader. Its services would only delay the boot.
+build_image() {
+  local masks kernel
+  masks=$(printf ' systemd.mask=%s' share.mount getty.target \
+    {array,pcsd-ruby,ldconfig,apparmor,libvirtd,libvirt-guests,sanlock,wdmd,multipathd,iscsid,open-iscsi}.service)
+  kernel=$(debugfs -R 'ls /boot' "$image/base.img" 2>/dev/null | grep -o 'vmlinuz-[^ ]*')
+  debugfs -R "dump /boot/$kernel vmlinuz" "$image/base.img" 2>/dev/null
+  printf '%s\n' 'DEFAULT linux' 'LABEL linux' 'LINUX vmlinuz' 'INITRD initrd' \
+    "APPEND root=/dev/vda2 rw console=ttyS0 quiet mitigations=off cryptomgr.notests no_timer_check$masks" >syslinux.cfg
+  truncate -s 63M boot.img
+  mformat -i boot.img -H 2048 ::
+  mcopy -i boot.img vmlinuz "$image/initrd" syslinux.cfg ::
+  syslinux --install boot.img
+  dd if=boot.img of=debian.img bs=1M seek=1 conv=sparse status=none
+  dd if="$image/base.img" of=debian.img bs=1M seek=64 conv=sparse status=none
+  printf '%s\n' 'start=1MiB, size=63MiB, type=6, bootable' 'start=64MiB, type=83' | sfdisk --quiet debian.img
+  dd if=/usr/lib/syslinux/mbr/mbr.bin of=debian.img conv=notrunc status=none
+}
+
+# Arguments: the host, its worker's port, and the content of its libvirt network `default`.
 start_host() {
+  "$LIBVIRT" host "$work/hosts/$1" --sdm "$binary" --networks &
+  "$LIBVIRT" wait "$work/hosts/$1"
+  echo "<network><name>default</name>$3</network>" >"$1.xml"
+  on "$1" virsh -q net-create "$1.xml"
+  on "$1" sdm worker --name "$1" --listen "127.0.0.1:$2" --data-dir "$1" --coordinators "$SDM_ENDPOINTS" --vms 2>"$1.log" &
+  ln -s "/proc/$(<"$work/hosts/$1/pid")/root/run/libvirt/libvirt-sock" "$1.sock"
+}
+
+# The hosts share one bridge, on which the first one serves DHCP.
+start_cluster() {
+  local dhcp="<dhcp><range start='10.79.0.2' end='10.79.0.99'/></dhcp>"
   ip link set lo up
-  "$LIBVIRT" host "$work/host" --sdm "$binary" &
-  trap '"$LIBVIRT" stop "$work/host"; rm -rf "$work/storage"' EXIT
-  "$LIBVIRT" wait "$work/host"
-  sdm coordinator --name member --listen "$SDM_ENDPOINTS" --data-dir member --bootstrap 2>member.log &
-  sdm worker --name host --listen 127.0.0.1:7500 --data-dir worker --coordinators "$SDM_ENDPOINTS" --vms 2>worker.log &
+  trap '"$LIBVIRT" stop "$work/hosts/kvm2"; "$LIBVIRT" stop "$work/hosts/kvm1"; rm -rf "$work"/{storage,debian.img}' EXIT
+  start_host kvm1 7501 "<forward mode='open'/><bridge name='virbr0' stp='off'/><dns enable='no'/><ip address='10.79.0.1' prefix='24'>$dhcp</ip>"
+  start_host kvm2 7502 "<forward mode='bridge'/><bridge name='virbr0'/>"
+  on kvm1 sdm coordinator --name member --listen "$SDM_ENDPOINTS" --data-dir member --bootstrap 2>member.log &
   disown -a
   sdm status --wait >/dev/null
-  sdm worker list --wait 1
+  sdm worker list --wait 2
   sdm domain create local --path "$work/storage" --local
 }
 
-# The image has no boot loader. The services of a stock host would only delay the boot.
-define_source() {
-  local masks
-  masks=$(printf ' systemd.mask=%s' share.mount getty.target \
-    {array,pcsd-ruby,ldconfig,apparmor,libvirtd,libvirt-guests,sanlock,wdmd,multipathd,iscsid,open-iscsi}.service)
-  sdm disk import "$image/base.img" --format raw --name debian --domain local
-  sdm vm define - <<END
-<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>
-  <name>debian</name>
-  <memory unit='MiB'>768</memory>
-  <os>
-    <type>hvm</type><kernel>$image/vmlinux</kernel><initrd>$image/initrd</initrd>
-    <cmdline>root=/dev/vda rw console=ttyS0 quiet mitigations=off cryptomgr.notests no_timer_check$masks</cmdline>
-  </os>
-  <features><acpi/></features>
-  <devices>
-    <disk><source sdm='debian'/><target dev='vda' bus='virtio'/></disk>
-    <serial type='pty'><log file='$work/console'/></serial>
-    <rng model='virtio'><backend model='builtin'/></rng>
-  </devices>
-  <qemu:commandline>
-    <qemu:arg value='-netdev'/><qemu:arg value='user,id=net,restrict=on,hostfwd=tcp:127.0.0.1:2222-:22'/>
-    <qemu:arg value='-device'/><qemu:arg value='virtio-net-pci,netdev=net,addr=0x10,romfile='/>
-  </qemu:commandline>
-</domain>
-END
-}
-
-start_clone() {
-  local deadline=$((SECONDS + 1200))
+create_vm() {
   ssh-keygen -q -t ed25519 -N '' -C 'test: "key" #1' -f key
   cat >user-data <<'END'
 #cloud-config
@@ -77,25 +91,47 @@ ssh_genkeytypes: [ed25519]
 write_files: [{path: /etc/greeting, content: "grüß dich"}]
 runcmd: [hostname >/etc/first-boot]
 END
-  sdm vm clone debian web --hostname shop-1 --ssh-key key.pub --user-data user-data
+  sdm vm create web --image debian.img --disk-size 8G --hostname shop-1 --ssh-key key.pub --user-data user-data --start
+  await "the guest accepts the key" in_guest true
+  sdm vm show web
+  expect "timeout 600 cloud-init status --wait --long" 'status: done.*DataSourceNoCloud .seed=/dev/vdb'
+  expect "cat /sys/block/vdb/serial" '^sdm-cloud-init$'
+  expect "cat /sys/block/vda/size" "^$((8 << 21))\$"
+  expect "/lib64/ld-linux-x86-64.so.2 --help" 'x86-64-v2 .supported'
+  expect "cat .ssh/authorized_keys" 'test: "key" #1$'
+  expect "cat /etc/greeting" '^grüß dich$'
+  expect "cat /etc/first-boot" '^shop-1$'
+}
+
+has_rebooted() {
+  local id
+  id=$(in_guest cat /proc/sys/kernel/random/boot_id) && [ "$id" != "$1" ]
+}
+
+keep_disk_name() {
+  local boot_id
+  sdm disk create data --size 16M
+  sdm vm attach web data --persistent
+  await "the guest has the disk" in_guest test -b /dev/vdc
+  in_guest 'echo mine | sudo dd of=/dev/vdc conv=fsync status=none'
+  sdm vm stop web
   sdm vm start web
-  until in_guest true 2>/dev/null; do
-    [ "$SECONDS" -lt "$deadline" ] || fail "the guest does not accept the key"
-    sleep 10
-  done
+  await "the guest has started again" in_guest true
+  expect "sudo head -c 4 /dev/vdc" '^mine$'
+  sdm vm migrate web --to kvm2 --uri "qemu+unix:///system?socket=$work/%n.sock" -- --migrateuri tcp://127.0.0.1
+  expect "sudo head -c 4 /dev/vdc" '^mine$'
+  boot_id=$(in_guest cat /proc/sys/kernel/random/boot_id)
+  sdm vm reboot web
+  await "the guest has rebooted on the second host" has_rebooted "$boot_id"
+  expect "sudo head -c 4 /dev/vdc" '^mine$'
 }
 
 rm -rf --one-file-system "$work"
 mkdir -p "$work/storage"
 cd "$work"
-start_host
-define_source
-start_clone
-expect "timeout 600 cloud-init status --wait --long" 'status: done.*DataSourceNoCloud .seed=/dev/vdb'
-expect "cat /sys/block/vdb/serial" '^sdm-cloud-init$'
-expect hostname '^shop-1$'
-expect "cat .ssh/authorized_keys" 'test: "key" #1$'
-expect "cat /etc/greeting" '^grüß dich$'
-expect "cat /etc/first-boot" '^shop-1$'
+build_image
+start_cluster
+create_vm
+keep_disk_name
 sdm vm stop web --force
 echo "-- passed after $SECONDS s"

@@ -10,6 +10,7 @@ usage: libvirt.sh prepare               download and unpack libvirt, QEMU, sanlo
        libvirt.sh host DIR [OPTION...]  run a host in the foreground; DIR's last component is its name
            --sdm FILE                   install FILE as /usr/bin/sdm, and the package's libvirt hook
            --fixed-qemu                 run Debian 13's QEMU instead of 10.0.2, whose mirror can miss writes
+           --networks                   let libvirt make bridges and tap devices; use it only in a network namespace
            --qemu-user USER             run QEMU as USER instead of root
            --sanlock-plugin             make sanlock libvirt's lock manager
            --sanlock                    the same, and run sanlock without a watchdog
@@ -29,7 +30,8 @@ SOURCES=$(dirname "$(realpath "$0")")
 source "$SOURCES/unpack.sh"
 export LIBVIRT_DIR=${LIBVIRT_DIR:-${CARGO_TARGET_DIR:-$SOURCES/../../target}/libvirt}
 PACKAGES=(libvirt-daemon libvirt-daemon-driver-qemu libvirt-daemon-plugin-sanlock libvirt-clients qemu-system-x86
-  qemu-utils sanlock swtpm swtpm-tools ovmf pacemaker pacemaker-cli-utils corosync resource-agents libxml2-utils)
+  qemu-utils sanlock swtpm swtpm-tools ovmf pacemaker pacemaker-cli-utils corosync resource-agents libxml2-utils
+  libvirt-daemon-driver-network dnsmasq-base)
 SOCKET=/run/libvirt/libvirt-sock
 # Where a host sees the files of Debian 13's QEMU.
 FIXED_QEMU_ROOT=/run/fixed-qemu
@@ -167,6 +169,11 @@ use_fixed_qemu() {
   mount --bind "$fixed/capabilities" /var/cache/libvirt/qemu/capabilities
 }
 
+enable_networks() {
+  ln -sf /usr/lib/x86_64-linux-gnu/libvirt/connection-driver/libvirt_driver_network.so /etc/libvirt/drivers/
+  mkdir /dev/net && mknod /dev/net/tun c 10 200
+}
+
 set_qemu_user() {
   sed -i -e "s/^user=.*/user=\"$1\"/" -e "s/^group=.*/group=\"$(id -gn "$1")\"/" /etc/libvirt/qemu.conf
 }
@@ -229,6 +236,7 @@ boot() {
       case $1 in
       --sdm) install_sdm "$(realpath "${2:?--sdm needs a file}")"; shift ;;
       --fixed-qemu) use_fixed_qemu ;;
+      --networks) enable_networks ;;
       --qemu-user) set_qemu_user "${2:?--qemu-user needs a user}"; shift ;;
       --sanlock-plugin) enable_sanlock_plugin ;;
       --sanlock) enable_sanlock_plugin; start_sanlock ;;
