@@ -56,7 +56,7 @@ build_image() {
   dd if=boot.img of=debian.img bs=1M seek=1 conv=sparse status=none
   dd if="$image/base.img" of=debian.img bs=1M seek=64 conv=sparse status=none
   printf '%s\n' 'start=1MiB, size=63MiB, type=6, bootable' 'start=64MiB, type=83' | sfdisk --quiet debian.img
-  dd if=/usr/lib/syslinux/mbr/mbr.bin of=debian.img conv=notrunc status=none
+  dd if=/usr/lib/SYSLINUX/mbr.bin of=debian.img conv=notrunc status=none
 }
 
 # Arguments: the host, its worker's port, and the content of its libvirt network `default`.
@@ -118,7 +118,8 @@ keep_disk_name() {
   sdm vm start web
   await "the guest has started again" in_guest true
   expect "sudo head -c 4 /dev/vdc" '^mine$'
-  sdm vm migrate web --to kvm2 --uri "qemu+unix:///system?socket=$work/%n.sock" -- --migrateuri tcp://127.0.0.1
+  sdm vm migrate web --to kvm2 --uri "qemu+unix:///system?socket=$work/%n.sock" -- \
+    --migrateuri tcp://127.0.0.1 --listen-address 127.0.0.1
   expect "sudo head -c 4 /dev/vdc" '^mine$'
   boot_id=$(in_guest cat /proc/sys/kernel/random/boot_id)
   sdm vm reboot web

@@ -88,6 +88,18 @@ fn source(drive: Node<'_, '_>) -> HostSource {
     }
 }
 
+/// The files and secrets of the host that the VM needs to start, beside its disks and devices.
+pub fn host_files(xml: &str) -> Vec<String> {
+    let Ok(document) = document::parse(xml) else { return Vec::new() };
+    let root = document.root_element();
+    let files = ["kernel", "initrd", "dtb"].into_iter().filter_map(|name| child(child(root, "os")?, name));
+    let mut found: Vec<String> = files.map(|file| format!("the file {}", definition::text(file))).collect();
+    if let Some(secret) = emulated_tpm(root).and_then(|backend| child_attribute(backend, "encryption", "secret")) {
+        found.push(format!("libvirt's secret {secret}, which encrypts the TPM's state"));
+    }
+    found
+}
+
 /// `disks` has the new disk of each device. Any other disk is left out, and any other CD-ROM drive is empty.
 pub fn adopted_definition(xml: &str, disks: &BTreeMap<String, String>) -> Result<String, XmlError> {
     let document = document::parse(xml)?;

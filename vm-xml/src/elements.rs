@@ -46,13 +46,17 @@ pub fn free_device(vm: &Vm, bus: &str) -> String {
 
 /// The first device name on this bus that is not in use.
 pub fn free_name(bus: &str, is_used: impl Fn(&str) -> bool) -> String {
+    (0..).map(|index| device_name(bus, index)).find(|name| !is_used(name)).unwrap_or_default()
+}
+
+pub(crate) fn device_name(bus: &str, index: usize) -> String {
     let prefix = match bus {
         "" | "virtio" => "vd",
         "ide" => "hd",
         "fdc" => "fd",
         _ => "sd",
     };
-    (0..).map(|index| format!("{prefix}{}", letters(index))).find(|name| !is_used(name)).unwrap_or_default()
+    format!("{prefix}{}", letters(index))
 }
 
 /// The bus of a hot-plugged disk. Either argument may be empty.

@@ -21,6 +21,7 @@ pub(crate) fn complete(root: Node<'_, '_>, id: Uuid) -> Vec<Edit> {
     add_uuid(&mut edits, root, id);
     add_mac_addresses(&mut edits, root, id);
     add_root_ports(&mut edits, root);
+    add_root_bus(&mut edits, root);
     edits
 }
 
@@ -59,6 +60,17 @@ fn add_root_ports(edits: &mut Vec<Edit>, root: Node<'_, '_>) {
     if needs_ports && let Some(list) = child(root, "devices") {
         let port = |index| format!("  <controller type='pci' index='{index}' model='pcie-root-port'/>\n  ");
         edits.push(append(list, &(1..=ROOT_PORTS).map(port).collect::<String>()));
+    }
+}
+
+/// libvirt would give a port without an index the number 0, which only the root bus can have.
+fn add_root_bus(edits: &mut Vec<Edit>, root: Node<'_, '_>) {
+    let has_model = |controller: &Node<'_, '_>, model| controller.attribute("model") == Some(model);
+    let has_root = devices(root, "controller").any(|controller| has_model(&controller, "pcie-root"));
+    let mut ports = devices(root, "controller").filter(|controller| has_model(controller, "pcie-root-port"));
+    if !has_root && ports.any(|port| !port.has_attribute("index")) {
+        let element = "  <controller type='pci' index='0' model='pcie-root'/>\n  ";
+        edits.extend(child(root, "devices").map(|list| append(list, element)));
     }
 }
 

@@ -5,7 +5,6 @@ use crate::document::child;
 use crate::document::child_attribute;
 use crate::document::devices;
 use crate::document::is;
-use crate::edits::Edit;
 use crate::edits::append;
 use crate::edits::apply;
 use crate::edits::set;
@@ -55,25 +54,40 @@ pub(crate) fn with_layout(xml: String, layout: &MachineLayout) -> String {
     }
     let named = named_devices(root);
     let mut taken: BTreeSet<PciAddress> = named.values().filter_map(|element| pci_address(*element)).collect();
+    // Another model may need another kind of bus, or have other slots.
+    let has_same_model = |name: &str| match (named.get(name), layout.devices.get(name)) {
+        (Some(element), Some(placed)) => ["", placed.model.as_str()].contains(&model(*element)),
+        (None, _) | (_, None) => true,
+    };
     for (name, element) in &named {
         let Some(placed) = layout.devices.get(name) else { continue };
-        // Another model may need another kind of bus.
-        let has_same_model = ["", placed.model.as_str()].contains(&model(*element));
-        if has_same_model && child(*element, "address").is_none() && taken.insert(placed.address) {
+        let is_on_pci = !is(*element, "disk") || disk_bus(*element) == "virtio";
+        let has_same_bus = has_same_model(&format!("controller pci {}", placed.address.bus));
+        let may_place = is_on_pci && has_same_model(name) && has_same_bus && child(*element, "address").is_none();
+        if may_place && taken.insert(placed.address) {
             edits.push(append(*element, &address_element(placed.address)));
         }
     }
-    edits.extend(add_controllers(root, layout, &named, &taken));
+    let balloon = balloon_element(root, layout, &mut taken).unwrap_or_default();
+    let controllers = controller_elements(root, layout, &named, &taken);
+    edits.extend(child(root, "devices").map(|list| append(list, &(controllers + &balloon))));
     with_disks_in_order(apply(document.input_text(), edits))
 }
 
-/// Adds the controllers that libvirt would add, but at the addresses that they had.
-fn add_controllers(
+/// The balloon that libvirt would add, at the address that it had.
+fn balloon_element(root: Node<'_, '_>, layout: &MachineLayout, taken: &mut BTreeSet<PciAddress>) -> Option<String> {
+    let placed = layout.devices.get("memballoon virtio")?;
+    let is_added = devices(root, "memballoon").next().is_none() && taken.insert(placed.address);
+    is_added.then(|| format!("  <memballoon model='virtio'>{}</memballoon>\n  ", address_element(placed.address)))
+}
+
+/// The controllers that libvirt would add, at the addresses that they had.
+fn controller_elements(
     root: Node<'_, '_>,
     layout: &MachineLayout,
     named: &BTreeMap<String, Node<'_, '_>>,
     taken: &BTreeSet<PciAddress>,
-) -> Option<Edit> {
+) -> String {
     // A definition that places its own ports gets only those that its devices are on.
     let places_ports = controllers(root, "pci").any(|controller| pci_address(controller).is_some());
     let last_bus = if places_ports { taken.last().map_or(0, |address| address.bus) } else { u8::MAX };
@@ -94,7 +108,7 @@ fn add_controllers(
             added += &format!("  <controller type='{kind}' index='{index}'{model}>{address}</controller>\n  ");
         }
     }
-    Some(append(child(root, "devices")?, &added))
+    added
 }
 
 /// Gives each virtio disk that has no address the one of [`next_disk_address`].
@@ -111,13 +125,29 @@ fn place_first_disk(xml: &str) -> Option<String> {
     let unplaced = virtio_disks(root).filter(|disk| child(*disk, "address").is_none());
     let disk = unplaced.min_by_key(|disk| name_order(device_name(*disk)))?;
     let address = next_address(root, device_name(disk))?;
-    Some(apply(document.input_text(), vec![append(disk, &address_element(address))]))
+    let mut edits = vec![append(disk, &address_element(address))];
+    if lacks_bus(root, address) {
+        let port = format!("  <controller type='pci' index='{}' model='{ROOT_PORT}'/>\n  ", address.bus);
+        edits.push(append(child(root, "devices")?, &port));
+    }
+    Some(apply(document.input_text(), edits))
 }
 
 /// The `<address>` for a new virtio disk: the first free one after the disks with earlier names. Linux names disks in the
 /// order of their addresses, and libvirt would fill any gap, which renames the guest's other disks at its next boot.
 pub fn next_disk_address(xml: &str, device: &str) -> Option<String> {
     next_address(document::parse(xml).ok()?.root_element(), device).map(address_element)
+}
+
+/// Whether that address needs a new port, which a running VM cannot get.
+pub fn needs_new_port(xml: &str, device: &str) -> bool {
+    let Ok(document) = document::parse(xml) else { return false };
+    let root = document.root_element();
+    next_address(root, device).is_some_and(|address| lacks_bus(root, address))
+}
+
+fn lacks_bus(root: Node<'_, '_>, address: PciAddress) -> bool {
+    address.bus != 0 && controllers(root, "pci").all(|controller| controller_index(root, controller) != address.bus)
 }
 
 fn next_address(root: Node<'_, '_>, device: &str) -> Option<PciAddress> {
@@ -127,11 +157,13 @@ fn next_address(root: Node<'_, '_>, device: &str) -> Option<PciAddress> {
     let mut ports = BTreeSet::new();
     for port in controllers(root, "pci").filter(|controller| model(*controller) == ROOT_PORT) {
         if child_attribute(port, "target", "hotplug") != Some("off") {
-            ports.extend(number(port, "index"));
+            ports.insert(controller_index(root, port));
         }
     }
     if ports.contains(&last.bus) {
-        let bus = ports.into_iter().find(|bus| *bus > last.bus && taken.iter().all(|other| other.bus != *bus))?;
+        let free = ports.into_iter().find(|bus| *bus > last.bus && taken.iter().all(|other| other.bus != *bus));
+        let last_bus = controllers(root, "pci").map(|controller| controller_index(root, controller)).max()?;
+        let bus = free.or(last_bus.checked_add(1))?;
         return Some(PciAddress { bus, slot: 0, function: 0 });
     }
     if last.bus != 0 || !machine(root).contains("i440fx") {
@@ -206,6 +238,7 @@ fn distinction(root: Node<'_, '_>, device: Node<'_, '_>) -> String {
         "interface" => child_attribute(device, "mac", "address").unwrap_or_default().to_lowercase(),
         "controller" => format!("{} {}", attribute("type"), controller_index(root, device)),
         "filesystem" => child_attribute(device, "target", "dir").unwrap_or_default().to_owned(),
+        "serial" => child_attribute(device, "target", "type").unwrap_or_default().to_owned(),
         "input" => format!("{} {}", attribute("type"), attribute("bus")),
         "hostdev" => {
             let source = child(device, "source").and_then(|source| child(source, "address"));

@@ -44,7 +44,7 @@ pub struct NewVm<'v> {
 }
 
 /// libvirt's default CPU lacks x86-64-v2. `host-model` has the features of the host that can migrate.
-/// Debian's cloud images do not boot without a video device.
+/// Debian's cloud images do not boot without a video device, and a running VM cannot get libvirt's default SCSI controller.
 pub fn new_definition(vm: &NewVm<'_>) -> String {
     let name = escape(vm.name);
     let kind = if vm.is_emulated { "qemu" } else { "kvm" };
@@ -69,6 +69,7 @@ pub fn new_definition(vm: &NewVm<'_>) -> String {
   <pm><suspend-to-mem enabled='no'/><suspend-to-disk enabled='no'/></pm>
   <devices>
     <disk>{disk}<target dev='vda' bus='virtio'/><boot order='1'/></disk>{cdrom}
+    <controller type='scsi' model='virtio-scsi'/>
     <interface type='network'><source network='default'/><model type='virtio'/></interface>
     <console type='pty'/>
     <channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>

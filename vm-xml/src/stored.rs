@@ -1,5 +1,6 @@
 //! Converts between a user's XML and the definition that the cluster stores.
 
+use crate::boot;
 use crate::definition;
 use crate::document;
 use crate::document::XmlError;
@@ -22,6 +23,7 @@ use crate::template::Template;
 use quick_xml::escape::escape;
 use roxmltree::Node;
 use sdm_proto::ids::DiskId;
+use sdm_proto::limits::RUN_DISKS_MAX;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Definition;
 use sdm_proto::vm::Drive;
@@ -29,6 +31,9 @@ use sdm_proto::vm::MachineLayout;
 use sdm_proto::vm::STORED_BYTES_MAX;
 use std::collections::BTreeSet;
 use uuid::Uuid;
+
+/// libvirt puts this many disks on each SCSI controller, in the order of their names.
+const SCSI_UNITS: usize = 7;
 
 /// Checks and completes a definition. `resolve` finds a disk by its name or id.
 pub fn parse_definition(
@@ -155,27 +160,64 @@ pub fn render(definition: &Definition, name_of: impl Fn(DiskId) -> String) -> St
         });
     }
     if let Some(list) = child(root, "devices") {
-        let added: String = definition.drives.iter().filter_map(|drive| added_element(drive, &name_of)).collect();
+        let added: String = definition.drives.iter().filter_map(|drive| added_element(root, drive, &name_of)).collect();
         edits.push(append(list, &added));
     }
     layout::with_layout(apply(document.input_text(), edits), &definition.layout)
 }
 
-/// The element of a drive that was added later and has a disk.
-fn added_element(drive: &Drive, name_of: impl Fn(DiskId) -> String) -> Option<String> {
+/// The element of a drive that was added later and has a disk. It has the boot order of the drive that it replaces.
+fn added_element(root: Node<'_, '_>, drive: &Drive, name_of: impl Fn(DiskId) -> String) -> Option<String> {
     let disk = drive.disk?;
     let bus = drive.added_on.as_ref()?;
     let target = elements::target(&drive.device, bus);
     let source = source_element(&name_of(disk));
     let serial = elements::serial_element(disk.uuid());
     let read_only = if drive.read_only { "<readonly/>" } else { "" };
-    Some(format!("  <disk>{source}{target}{serial}{read_only}</disk>\n  "))
+    let replaced =
+        sources(root).map(|(element, _)| element).find(|element| layout::device_name(*element) == drive.device);
+    let boot = replaced.and_then(|element| child(element, "boot"));
+    let boot = boot.map(|boot| &root.document().input_text()[boot.range()]).unwrap_or_default();
+    Some(format!("  <disk>{source}{target}{serial}{read_only}{boot}</disk>\n  "))
+}
+
+/// The disks in the CD-ROM drives, as the XML names them.
+pub fn cdrom_media(xml: &str) -> Vec<String> {
+    let Ok(document) = document::parse(xml) else { return Vec::new() };
+    let drives = devices(document.root_element(), "disk").filter(|drive| definition::is_cdrom(*drive));
+    drives.filter_map(|drive| template::named_disk(drive).ok()?).collect()
 }
 
 /// The device names of all disks, also of those that are not in the catalog.
 pub fn used_devices(definition: &Definition) -> BTreeSet<String> {
     let xml = render(definition, |disk| disk.to_string());
     document::parse(&xml).map(|document| template::device_names(document.root_element())).unwrap_or_default()
+}
+
+/// The free device names that a new disk on this bus gets only on request: those from which libvirt would boot instead of
+/// the present disk, and those whose SCSI address is taken. A detached disk's name is free for its replacement.
+pub fn reserved_devices(definition: &Definition, bus: &str) -> BTreeSet<String> {
+    let xml = render(definition, |disk| disk.to_string());
+    let (Ok(current), Ok(stored)) = (document::parse(&xml), document::parse(&definition.xml)) else {
+        return BTreeSet::new();
+    };
+    let root = current.root_element();
+    let is_on_bus = |disk: &Node<'_, '_>| is(*disk, "disk") && layout::disk_bus(*disk) == bus;
+    let mut reserved = BTreeSet::new();
+    for booted in boot::boot_order(root).into_iter().filter(is_on_bus).filter(|disk| child(*disk, "boot").is_none()) {
+        let booted = layout::name_order(layout::device_name(booted));
+        let names = (0..RUN_DISKS_MAX).map(|index| elements::device_name(bus, index));
+        reserved.extend(names.take_while(|name| layout::name_order(name) < booted));
+    }
+    let vacated = template::device_names(stored.root_element());
+    reserved.retain(|name| !vacated.contains(name));
+    for address in devices(root, "disk").filter(is_on_bus).filter_map(|disk| child(disk, "address")) {
+        let number = |name| address.attribute(name).and_then(|text| text.parse::<u8>().ok()).map_or(0, usize::from);
+        if bus == "scsi" && number("target") == 0 && number("unit") < SCSI_UNITS {
+            reserved.insert(elements::device_name(bus, number("controller") * SCSI_UNITS + number("unit")));
+        }
+    }
+    reserved
 }
 
 /// The disks that the guest writes and that are not in the catalog.

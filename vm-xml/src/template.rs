@@ -161,12 +161,17 @@ fn fill_disk(
     let mut added = elements::backing_store(below);
     added.retain(|line| relabels || line.trim() != elements::NO_RELABEL);
     let format = elements::format_name(leaf);
+    // QEMU's floppy drive has no error policy.
+    let is_floppy = element.attribute("device") == Some("floppy");
     if let Some(driver) = child(element, "driver") {
         edits.extend([set(driver, "name", "qemu"), set(driver, "type", format)]);
         // The other modes use the host's page cache, which another host does not see after a migration.
         edits.extend((driver.attribute("cache") != Some("directsync")).then(|| set(driver, "cache", "none")));
-        edits.extend((!driver.has_attribute("error_policy")).then(|| set(driver, "error_policy", "stop")));
+        edits
+            .extend((!is_floppy && !driver.has_attribute("error_policy")).then(|| set(driver, "error_policy", "stop")));
         edits.extend((disk.discards && !driver.has_attribute("discard")).then(|| set(driver, "discard", "unmap")));
+    } else if is_floppy {
+        added.push(format!("<driver name='qemu' type='{format}' cache='none'/>"));
     } else {
         added.push(format!("<driver name='qemu' type='{format}'{}/>", elements::driver_options(disk.discards)));
     }

@@ -40,7 +40,7 @@ pub fn run(input: &[u8]) -> bool {
     xml::fragments(text);
     if let Ok(template) = xml::Template::parse(text) {
         let disks = template.disks().into_iter().map(|used| (used.disk.clone(), used.disk + "-clone")).collect();
-        let clone = xml::clone_definition(text, "clone", &disks, Some("seed")).expect("a template can be cloned");
+        let clone = xml::clone_definition(text, "clone", &disks, Some("seed"), &[]).expect("a template can be cloned");
         xml::differences(text, &clone);
     }
     for path in xml::firmware_files(text).into_iter().filter_map(|file| file.path) {

@@ -178,9 +178,15 @@ impl HypervisorError {
                 "`virsh net-list --all` lists this host's networks; start one with `virsh net-start NAME` and `virsh \
                  net-autostart NAME`, or choose another: sdm vm set VM --network NAME"
             }
-            Self::Refused { message } if message.contains("machine type") => {
+            Self::Refused { message }
+                if message.contains("support machine type") || message.contains("supported machine type") =>
+            {
                 "the VM keeps the machine type with which it last ran; upgrade this host's QEMU, or name another \
                  version with `sdm vm edit VM`"
+            }
+            Self::Refused { message } if message.contains(" with uuid ") => {
+                "libvirt on this host has another VM with this name or UUID; `virsh list --all --uuid --name` lists its \
+                 VMs; rename or undefine that one, or start this VM on another host"
             }
             Self::NotRunning | Self::Refused { .. } => "",
         }

@@ -33,9 +33,15 @@ pub fn original_tpm(vm: Uuid) -> PathBuf {
     Path::new(TPM_DIRECTORY).join(format!("{vm}.original"))
 }
 
-/// libvirt names a TPM's directory after the UUID, so the copy would change the original's state.
-pub(super) fn set_original_tpm_aside(vm: Uuid) -> io::Result<()> {
-    if !guard_path(vm).try_exists()? || original_tpm(vm).try_exists()? {
+/// libvirt names a TPM's directory after the UUID, so the copy would change the original's state. `has_stored_tpm` tells
+/// the copy from an original that was defined in the cluster later.
+pub(super) fn set_original_tpm_aside(vm: Uuid, has_stored_tpm: bool) -> io::Result<()> {
+    let was_returned = Path::new(TPM_DIRECTORY).join(format!("{vm}.returned"));
+    if !has_stored_tpm {
+        if_present(fs::remove_file(&was_returned))?;
+    }
+    let has_original = guard_path(vm).try_exists()? || was_returned.try_exists()?;
+    if !has_original || original_tpm(vm).try_exists()? {
         return Ok(());
     }
     if if_present(fs::rename(Path::new(TPM_DIRECTORY).join(vm.to_string()), original_tpm(vm)))?.is_none() {

@@ -114,7 +114,9 @@ impl FirmwareFiles {
 
     /// Writes the stored state. Call it when the run has begun, and before QEMU starts.
     pub fn install(&self, stored: &StoredFirmware) -> io::Result<()> {
-        adoption::set_original_tpm_aside(self.vm)?;
+        if let Some((part, _)) = self.files.iter().find(|(part, _)| *part != UEFI_PART) {
+            adoption::set_original_tpm_aside(self.vm, stored.parts.contains_key(*part))?;
+        }
         let mut fresh_parts = Vec::new();
         for (part, path) in &self.files {
             // The path of a TPM has the VM's UUID, so it is neither shared nor changed.

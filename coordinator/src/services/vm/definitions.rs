@@ -130,10 +130,13 @@ pub(crate) async fn delete_vm(core: &Core, request: v1::DeleteVmRequest) -> Resu
 }
 
 /// Whether the disk was created as a medium of this VM, and nothing else uses it.
-fn is_own_medium(state: &State, disk: &Disk, vm: Uuid) -> bool {
-    let is_shared = runs::definitions_of(state, disk.id).any(|other| other.id != vm)
+fn is_own_medium(state: &State, disk: &Disk, vm: &Definition) -> bool {
+    let is_shared = runs::definitions_of(state, disk.id).any(|other| other.id != vm.id)
         || state.attachments_of(disk.id).next().is_some();
-    disk.labels.get(OWNER_LABEL) == Some(&vm.to_string()) && !disk.template && !is_shared
+    // An import of release 0.4 did not label the disk with an appliance's properties.
+    let is_own =
+        disk.labels.get(OWNER_LABEL) == Some(&vm.id.to_string()) || disk.name.as_str() == format!("{}-env", vm.name);
+    is_own && !disk.template && !is_shared
 }
 
 /// The writable disks and the VM's own media, without those in `keep`.
@@ -143,7 +146,7 @@ fn deleted_disks(state: &State, vm: &str, keep: &[String]) -> Result<Vec<DiskId>
     for (drive, medium) in runs::drives(state, definition) {
         match medium {
             Medium::Present(disk) if !drive.read_only && !disk.template => disks.push(disk.id),
-            Medium::Present(disk) if is_own_medium(state, disk, definition.id) => disks.push(disk.id),
+            Medium::Present(disk) if drive.is_cdrom && is_own_medium(state, disk, definition) => disks.push(disk.id),
             // The plan names the disks that stay.
             Medium::Present(_) | Medium::Absent(_) => {}
         }

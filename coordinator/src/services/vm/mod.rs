@@ -191,7 +191,10 @@ fn choose_device(
             .find(|drive| drive.disk.is_none() && !is_plugged(&drive.device))
             .map(|drive| drive.device.clone())
             .unwrap_or_default(),
-        None => xml::free_name(bus, |name| defined.contains(name) || is_plugged(name)),
+        None => {
+            let reserved = xml::reserved_devices(definition, bus);
+            xml::free_name(bus, |name| defined.contains(name) || reserved.contains(name) || is_plugged(name))
+        }
     };
     Ok((device, bus.to_owned()))
 }

@@ -44,7 +44,7 @@ pub(super) fn set_size(state: &State, new: &mut NewDisk, size: u64) -> Result<()
     Ok(())
 }
 
-/// Labels the new disks that the VM only reads, so that its deletion includes them. `reference` says how the definition
+/// Labels the new disks in the VM's CD-ROM drives, so that its deletion includes them. `reference` says how the definition
 /// names a disk.
 pub(super) fn label_media(
     state: &State,
@@ -54,8 +54,8 @@ pub(super) fn label_media(
 ) -> Result<(), Refusal> {
     let template = xml::Template::parse(text)?;
     let vm = parsing::choose_id(state, &template, true);
-    for used in template.disks().iter().filter(|used| used.read_only) {
-        if let Some(disk) = disks.iter_mut().find(|disk| reference(disk) == used.disk) {
+    for medium in xml::cdrom_media(text) {
+        if let Some(disk) = disks.iter_mut().find(|disk| reference(disk) == medium) {
             disk.labels.insert(OWNER_LABEL.to_owned(), vm.to_string());
         }
     }

@@ -98,9 +98,11 @@ pub(crate) async fn delete_vm_snapshot(
         let mut disks = runs::whole_disks(state, vm)?;
         let name =
             resolve::new_name(&present::whole_vm(state, vm).unwrap_or_default().snapshot_named(&snapshot)?.name)?;
-        // The snapshot is also on the disks that the VM had at that time.
+        // The snapshot is also on the disks that the VM had at that time. Another VM may rely on it by now.
         for (disk, found) in runs::snapshots_of_vm(state, vm) {
-            if found.name == name && disks.iter().all(|own| own.id != disk.id) {
+            let has_other_vm = runs::definitions_of(state, disk.id).any(|other| other.id != vm)
+                || state.attachments_of(disk.id).next().is_some();
+            if found.name == name && !has_other_vm && disks.iter().all(|own| own.id != disk.id) {
                 disks.push(disk);
             }
         }

@@ -17,6 +17,7 @@ pub(crate) fn of_change(state: &State, vm: Uuid, change: &DefinitionChange) -> V
         DefinitionChange::Define { definition, firmware, .. } => {
             if firmware.0.is_empty() {
                 warnings.extend(unknown_tpm(state, definition));
+                warnings.extend(state_of_deleted_vm(state, vm));
             } else {
                 warnings.extend(lost_firmware(state, vm, "the VM loses its"));
             }
@@ -54,6 +55,13 @@ fn unknown_tpm(state: &State, definition: &Definition) -> Option<String> {
     let warning = "the cluster has no state of this VM's TPM; if the VM has run before, start it on that host first, \
                    because a start elsewhere replaces the TPM; define a new VM with --reset-firmware";
     (has_tpm && !is_known).then(|| warning.to_owned())
+}
+
+/// A reset is no default, because the files may belong to the original of an adopted VM.
+fn state_of_deleted_vm(state: &State, vm: Uuid) -> Option<String> {
+    let warning = "a deleted VM had this UUID, and hosts may still have its firmware state; if this is another VM, \
+                   define it with --reset-firmware";
+    state.meta.deleted_vms.contains(&vm).then(|| warning.to_owned())
 }
 
 fn unknown_variables(state: &State, vm: Uuid, name: &str) -> Option<String> {

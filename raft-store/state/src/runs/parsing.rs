@@ -34,6 +34,11 @@ pub(crate) fn default_id_of(state: &State, name: &str, only_new: bool) -> Uuid {
 /// The UUID for a start from a file that has none. With that of a renamed VM, the guest would get its firmware state.
 #[must_use]
 pub fn id_for_file(state: &State, name: &str) -> Uuid {
+    // A file of a created or cloned VM's name means that VM, as it did when both had the UUID of the name.
+    let created = default_ids(Some(state.meta.pool_id), name).next();
+    if let Some(definition) = super::definition_named(state, name).filter(|definition| Some(definition.id) == created) {
+        return definition.id;
+    }
     let belongs_to_other = |id: &Uuid| match state.runs.get(id) {
         Some(run) => run.name != name,
         None => state.definitions.get(id).is_some_and(|row| row.definition.name != name),

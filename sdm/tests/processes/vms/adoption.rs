@@ -37,10 +37,13 @@ fn an_adopted_vm_has_the_data_of_its_original_which_stays_unchanged_and_does_not
     };
     let disks =
         [disk(&top, "qcow2", "vda", ""), disk(&data, "raw", "vdb", ""), disk(&shared, "raw", "vdc", "<shareable/>")];
+    let image = rig.cluster.path("floppy.img");
+    std::fs::write(&image, vec![0; 1440 << 10]).unwrap();
+    let floppy = disk(&image, "raw", "fda", "").replace("<disk ", "<disk device='floppy' ");
     let xml = format!(
         "<domain type='qemu'><name>old vm</name><uuid>{UUID}</uuid><memory unit='MiB'>128</memory><features><acpi/></features>
         <os><type machine='q35'>hvm</type><loader readonly='yes' type='pflash'>/usr/share/OVMF/OVMF_CODE_4M.fd</loader>
-        <nvram template='/usr/share/OVMF/OVMF_VARS_4M.fd'/></os><devices>{}<interface type='user'/>
+        <nvram template='/usr/share/OVMF/OVMF_VARS_4M.fd'/></os><devices>{}{floppy}<interface type='user'/>
         <tpm><backend type='emulator' version='2.0'/></tpm></devices></domain>",
         disks.concat()
     );
@@ -60,6 +63,11 @@ fn an_adopted_vm_has_the_data_of_its_original_which_stays_unchanged_and_does_not
     let (original, original_xml) = (files(), host.virsh(&["dumpxml", UUID]));
     let guard = host.path(&format!("/var/lib/libvirt/sdm-adopted/{UUID}"));
 
+    let hook = host.path("/etc/libvirt/hooks/qemu.d/sdm");
+    std::fs::write(&hook, std::fs::read(&hook).unwrap()).unwrap();
+    host.sdm.refused(&adopt).says(5, "HOOK_MISSING", &["not loaded"]);
+    host.restart_libvirtd();
+
     // Neither a dry run nor a copy that fails keeps the original from starting.
     host.sdm.done(&[&adopt[..], &["--dry-run"]].concat());
     std::fs::rename(&base, base.with_extension("away")).unwrap();
@@ -69,7 +77,7 @@ fn an_adopted_vm_has_the_data_of_its_original_which_stays_unchanged_and_does_not
     let adopted = host.sdm.done(&adopt);
     assert_eq!(
         [&adopted["disks"], &adopted["firmware"]],
-        [&json!(["old-vm-disk1", "old-vm-disk2"]), &json!(["tpm2", "uefi"])]
+        [&json!(["old-vm-disk1", "old-vm-disk2", "old-vm-disk3"]), &json!(["tpm2", "uefi"])]
     );
     assert!(adopted["notes"].to_string().contains("left out: disk vdc"), "{adopted}");
     host.sdm.refused(&adopt).says(4, "VM_EXISTS", &[]);
@@ -92,11 +100,15 @@ fn an_adopted_vm_has_the_data_of_its_original_which_stays_unchanged_and_does_not
         original[4].chunks(32).filter(|chunk| std::collections::BTreeSet::from_iter(*chunk).len() >= 30).collect();
     assert!(seeds.iter().filter(|seed| own_tpm.windows(32).any(|window| window == **seed)).count() * 2 > seeds.len());
 
-    // The way back. Another start must not remove the original's TPM as that of the deleted copy.
-    host.sdm.done(&["vm", "delete", UUID]);
+    // The way back. Neither the copy's start nor its deletion may touch the original's TPM afterwards.
     std::fs::remove_file(guard).unwrap();
     std::fs::rename(&shared, shared.with_extension("away")).unwrap();
-    assert!(host.try_virsh(&["start", UUID]).stderr.contains("shared.raw"));
+    let return_to_original = || assert!(host.try_virsh(&["start", UUID]).stderr.contains("shared.raw"));
+    return_to_original();
+    host.sdm.done(&["vm", "start", UUID]);
+    host.sdm.done(&["vm", "stop", UUID, "--force"]);
+    host.sdm.done(&["vm", "delete", UUID]);
+    return_to_original();
     host.start_vm(&rig.create_vm("other", &["other"]));
     assert!(files() == original && host.virsh(&["dumpxml", UUID]) == original_xml);
     std::fs::rename(shared.with_extension("away"), &shared).unwrap();

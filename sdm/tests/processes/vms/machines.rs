@@ -36,7 +36,7 @@ fn disks(host: &LibvirtHost, vm: &str) -> Vec<String> {
 fn a_created_vm_keeps_its_machine_through_plugs_edits_and_hosts() {
     let Some(rig) = Rig::start(Layout::two_hosts()) else { return };
     let (first, second) = (rig.host(HOST_1), rig.host(HOST_2));
-    for disk in ["image", "data", "scratch"] {
+    for disk in ["image", "data", "scratch", "scsi"] {
         done(first, &format!("disk create {disk} --domain {DOMAIN_1} --size 1MiB --format qcow2"));
     }
     let networks = "--network user --network user,model=e1000 --network user";
@@ -64,6 +64,7 @@ fn a_created_vm_keeps_its_machine_through_plugs_edits_and_hosts() {
     done(first, "vm attach web scratch");
     assert_eq!(disks(first, "web"), ["vda", "vdb", "vdc", "vdd"]);
     done(first, "vm snapshot web nightly");
+    done(first, "vm attach copy scsi --bus scsi");
     done(first, "vm stop web copy --force");
     let ova = rig.cluster.path("web.ova");
     let exported = done(first, &format!("vm export web {} --snapshot nightly --format qcow2", text(&ova)));
@@ -73,6 +74,9 @@ fn a_created_vm_keeps_its_machine_through_plugs_edits_and_hosts() {
         3
     );
     assert!(done(first, "vm revert web nightly")["notes"].to_string().contains("not reverted: disk scratch"));
+    done(first, "vm attach copy scratch");
+    assert!(first.sdm.run(&["vm", "delete-snapshot", "web", "nightly"]).stderr.contains("stays on disk scratch"));
+    done(first, "vm detach copy scratch");
     done(first, "vm delete-snapshot web nightly");
     assert_eq!(done(first, "snapshot list scratch")["items"], json!([]));
 }

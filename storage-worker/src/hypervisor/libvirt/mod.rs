@@ -382,6 +382,13 @@ impl Hypervisor for Libvirt {
                 let Vm { disks, other_devices, .. } = active_vm(&text)?;
                 devices.extend(disks.into_iter().map(|disk| disk.device).chain(other_devices));
             }
+            if let Call::AttachDisk(disk) = &call
+                && disk.bus == "virtio"
+                && xml::needs_new_port(&text, &disk.device)
+            {
+                let message = "the VM has no free PCI slots after those of its other disks".to_owned();
+                return Err(HypervisorError::Refused { message });
+            }
             self.ask_running(vm, requests::encode(vm, &call, &devices, &text), |_| Ok(())).await
         })
     }

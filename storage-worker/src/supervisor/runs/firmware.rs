@@ -55,6 +55,8 @@ impl VmHost {
         }
         self.ask(Request::Firmware(wire::FirmwareReport { token: run.token.clone(), parts, fresh_parts })).await?;
         reported.insert(run.token.clone(), hash);
+        // The guest has state from now on, even if the cluster could not store it.
+        self.run_dir.remove_note(NoteKind::FreshFirmware, vm).map_err(note_failed)?;
         Ok(())
     }
 }

@@ -150,7 +150,7 @@ pub(in crate::apply) fn txn_ended(state: &State, txn: &mut Txn) {
         build.xml = Default::default();
         build.firmware = Firmware::default();
         if let Some(seed) = &mut build.seed {
-            *seed = Default::default();
+            **seed = Default::default();
         }
     }
 }

@@ -57,11 +57,7 @@ pub(in crate::apply) fn commit(
 
 pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionChange) {
     let Some(mut row) = state.definitions.get(&vm).cloned() else {
-        if let DefinitionChange::Define { definition, mut firmware, .. } = change {
-            // Hosts may still have the files of a deleted VM with this UUID.
-            if firmware.0.is_empty() && state.meta.deleted_vms.contains(&vm) {
-                firmware = Firmware::reset();
-            }
+        if let DefinitionChange::Define { definition, firmware, .. } = change {
             state.meta.deleted_vms.retain(|deleted| *deleted != vm);
             put_definition(state, DefinedVm::new(*definition, firmware));
         }

@@ -129,6 +129,55 @@ fn the_layout_outlives_a_new_definition_and_yields_to_its_own_values() {
     }
 }
 
+#[test]
+fn a_device_gets_no_address_that_its_bus_cannot_have() {
+    let root = DiskId::derive("disk", &[]);
+    let running = [
+        placed_disk("vda", 5),
+        format!("<serial><target type='pci-serial'/>{}</serial>", address(6)),
+        format!("<memballoon model='virtio'>{}</memballoon>", address(7)),
+        format!("<controller type='pci' index='1' model='pcie-to-pci-bridge'>{}</controller>", address(8)),
+        "<watchdog model='i6300esb'><address type='pci' bus='1' slot='1'/></watchdog>".to_owned(),
+    ];
+    let changed = disk(root, "vda").replace("dev=", "bus='sata' dev=")
+        + "<serial><target type='isa-serial'/></serial><watchdog model='i6300esb'/>"
+        + "<controller type='pci' index='1' model='pcie-root-port'/>";
+    let layout = layout_of(&text("pc-q35-7.2", &running.concat()));
+    assert_eq!(slots(&Definition { layout, ..definition("q35", &changed) }), "pc-q35-7.2, memballoon virtio: 7");
+}
+
+#[test]
+fn a_q35_machine_gets_the_ports_that_it_needs() {
+    let [root, added] = [0, 1].map(|n| DiskId::derive("disk", &[&[n]]));
+    let layout = layout_of(&text("pc-q35-7.2", "<disk><target dev='vda'/><address type='pci' bus='14'/></disk>"));
+    let full = Definition { layout, ..definition("q35", &(disk(root, "vda") + &disk(added, "vdb"))) };
+    let rendered = xml::render(&full, |disk| disk.to_string());
+    assert!(rendered.contains("index='15' model='pcie-root-port'"), "{rendered}");
+    assert_eq!(layout_of(&rendered).devices["disk vdb"].address.bus, 15);
+    assert!(xml::needs_new_port(&rendered, "vdc"));
+
+    // The hint of that refusal.
+    let extended = rendered.replace("</devices>", "<controller type='pci' model='pcie-root-port'/></devices>");
+    let extended = xml::parse_definition(&extended, vm(1), |id| Ok(id.parse().unwrap())).unwrap().xml;
+    assert!(extended.contains("index='0' model='pcie-root'") && !xml::needs_new_port(&extended, "vdc"));
+}
+
+#[test]
+fn a_new_disk_takes_the_boot_order_only_from_the_disk_that_it_replaces() {
+    let [old, other, new] = [0, 1, 2].map(|n| DiskId::derive("disk", &[&[n]]));
+    let reserved = |definition: &Definition, bus| Vec::from_iter(xml::reserved_devices(definition, bus));
+    assert_eq!(reserved(&definition("pc", &disk(old, "vdc")), "virtio"), ["vda", "vdb"]);
+    let on_second_unit = disk(old, "sda").replace("</disk>", "<address type='drive' unit='1'/></disk>");
+    assert_eq!(reserved(&definition("pc", &on_second_unit), "scsi"), ["sdb"]);
+    let mut without_system = definition("pc", &(disk(old, "vda") + &disk(other, "vdb")));
+    without_system.drives.remove(0);
+    assert!(reserved(&without_system, "virtio").is_empty());
+
+    let mut replaced = definition("pc", &disk(old, "vda").replace("</disk>", "<boot order='1'/></disk>"));
+    replaced.drives[0] = Drive { disk: Some(new), added_on: Some("virtio".to_owned()), ..replaced.drives[0].clone() };
+    assert!(xml::render(&replaced, |disk| disk.to_string()).contains("<boot order='1'/>"));
+}
+
 proptest! {
     #[test]
     fn no_two_devices_get_one_address(runs in prop::collection::vec(prop::collection::btree_map(3..9_u8, 0..5_u8, 0..5), 1..5)) {
@@ -187,7 +236,7 @@ fn a_revert_resets_only_firmware_state_that_is_known_to_be_newer() {
 }
 
 #[test]
-fn a_new_vm_never_gets_the_firmware_state_of_a_deleted_one() {
+fn hosts_remove_the_keys_of_a_deleted_vm_until_its_uuid_is_used_again() {
     let mut fixture = Fixture::new();
     let stored = definition("pc", &disk(fixture.disks[0], "vda"));
     fixture.define_machine(stored.clone());
@@ -199,7 +248,9 @@ fn a_new_vm_never_gets_the_firmware_state_of_a_deleted_one() {
     fixture.commit(Spec::Definition { vm: vm(1), change: DefinitionChange::Delete(Vec::new()) });
     assert_eq!(fixture.world.state.meta.deleted_vms, [vm(1)]);
     fixture.define_machine(stored);
-    assert_eq!((fixture.variables().as_str(), fixture.world.state.meta.deleted_vms.len()), ("", 0));
+    assert!(fixture.world.state.meta.deleted_vms.is_empty());
+    // The files may be those of the original of an adopted VM, so nothing resets them.
+    assert!(fixture.world.state.definitions.get(&vm(1)).unwrap().firmware.0.is_empty());
 }
 
 #[test]

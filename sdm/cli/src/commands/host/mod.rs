@@ -23,6 +23,7 @@ mod system;
 mod vms;
 
 pub(super) use vms::HOOK;
+pub(super) use vms::is_hook_loaded;
 
 use crate::configuration::Section;
 use crate::configuration::places;

@@ -98,11 +98,20 @@ fn runs_with_settings(worker: &Service, runs_vms: bool, uses_sanlock: bool, has_
 /// libvirt reads its configuration and looks for hooks only when it starts.
 pub fn reload_libvirt(steps: &mut Steps) {
     let Some(daemon) = Service::find(&DAEMONS) else { return };
-    let pid_file = format!("/run/{}", daemon.unit.replace(".service", ".pid"));
     let files = [HOOK, QEMU_CONFIGURATION, PLUGIN_CONFIGURATION];
-    let is_current = daemon.is_active() && !system::has_changed_since(&pid_file, &files);
+    let is_current = daemon.is_active() && !system::has_changed_since(&pid_file(daemon.unit), &files);
     let requirement = format!("{} runs with the hook and its configuration", daemon.unit);
     steps.ensure("libvirt_service", &requirement, is_current, || daemon.control("restart"));
+}
+
+/// Whether libvirt has started since it has the hook.
+pub fn is_hook_loaded() -> bool {
+    let is_outdated = |unit: &&str| system::has_changed_since(&pid_file(unit), &[HOOK]);
+    system::is_executable(HOOK.as_ref()) && !DAEMONS.iter().any(is_outdated)
+}
+
+fn pid_file(unit: &str) -> String {
+    format!("/run/{}", unit.replace(".service", ".pid"))
 }
 
 pub fn check_apparmor(steps: &mut Steps) {

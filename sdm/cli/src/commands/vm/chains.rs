@@ -127,7 +127,21 @@ impl DeleteVmSnapshot {
                 self.confirmed.ask(&plan.summary, &plan.steps).await?;
             }
         }
-        change_disks(context, (&self.change, &header), "snapshot-delete", Vec::new(), send(header.clone())).await
+        let code =
+            change_disks(context, (&self.change, &header), "snapshot-delete", Vec::new(), send(header.clone())).await?;
+        if !header.dry_run && self.change.waits() {
+            self.warn_of_remains(context).await;
+        }
+        Ok(code)
+    }
+
+    async fn warn_of_remains(&self, context: &Context) {
+        let Ok(vm) = vm_of(context, &self.vm).await else { return };
+        let Ok(v1::VmSnapshot { name, detached_disks, .. }) = vm.snapshot_named(&self.snapshot) else { return };
+        for disk in detached_disks {
+            let message = format!("snapshot {name} stays on disk {disk}, which is in use elsewhere");
+            context.printer.warn(&message, &format!("sdm snapshot delete {disk} {name}"));
+        }
     }
 }
 

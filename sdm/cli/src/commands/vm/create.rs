@@ -58,7 +58,7 @@ pub struct CreateVm {
     /// An installer's ISO image: a file, an http(s) URL, or the name of a disk
     #[arg(long, value_name = "SOURCE")]
     cdrom: Option<PathBuf>,
-    /// Name or id of the domain for the new disks [default: that of the image's disk, or the only domain]
+    /// Name or id of the domain for the new disks [default: that of the disk in --image, or the only domain]
     #[arg(long, alias = "to")]
     domain: Option<String>,
     /// Start the VM on this host
@@ -148,7 +148,7 @@ impl CreateVm {
             if step.upload.name.ends_with(SEED_SUFFIX) {
                 seed::upload(context, &seed, step).await
             } else {
-                self.import().upload(context, step).await
+                self.import().upload(context, step).await.map_err(with_import_hint)
             }
         };
         let Built { task_id, vms, bytes, notes } =
@@ -216,7 +216,7 @@ impl CreateVm {
             })?;
             return Ok(v1::VmImage { disk: disk.id, ..Default::default() });
         }
-        let (file_size, allocated_bytes) = self.import().estimate(context).await?;
+        let (file_size, allocated_bytes) = self.import().estimate(context).await.map_err(with_import_hint)?;
         Ok(v1::VmImage { disk: String::new(), file_size, allocated_bytes })
     }
 
@@ -235,6 +235,16 @@ impl CreateVm {
             context.printer.warn("nobody can log in to a cloud image without a key", "pass --ssh-key or --user-data");
         }
     }
+}
+
+/// The hints of an import name options that only `sdm disk import` has.
+fn with_import_hint(mut failure: Failure) -> Failure {
+    let hint = &mut failure.refusal.hint;
+    if ["--with-backing", "--force-share", "--format", "--max-size"].iter().any(|option| hint.as_str().contains(option))
+    {
+        *hint = format!("import it with `sdm disk import`, and pass that disk; for that command: {hint}").into();
+    }
+    failure
 }
 
 async fn start(context: &Context, vm: &str, notes: &[String]) -> Result<(), Failure> {

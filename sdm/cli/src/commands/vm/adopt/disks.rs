@@ -53,7 +53,8 @@ pub async fn find(
         let count = &mut counts[usize::from(disk.is_cdrom)];
         *count += 1;
         let name = format!("{stem}-{}{count}", if disk.is_cdrom { "cd" } else { "disk" });
-        let (file_size, allocated_bytes) = ImportDisk::of_libvirt(path.clone(), format).estimate(context).await?;
+        let (file_size, allocated_bytes) =
+            ImportDisk::of_libvirt(path.clone(), format).estimate(context).await.map_err(with_writer_hint)?;
         let request = v1::ImportedDisk { name, file_size, allocated_bytes, ..Default::default() };
         disks.push(AdoptedDisk { device: disk.device, request, path, format });
     }
@@ -65,6 +66,14 @@ pub async fn find(
             .into());
     }
     Ok(disks)
+}
+
+/// An adoption never copies a disk that is in use.
+fn with_writer_hint(mut failure: Failure) -> Failure {
+    if failure.refusal.hint.as_str().contains("--force-share") {
+        failure.refusal.hint = "stop the VM or the program that uses the file; `lslocks` names it".into();
+    }
+    failure
 }
 
 /// The inner error says why the disk is left out.

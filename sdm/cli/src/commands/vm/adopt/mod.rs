@@ -24,6 +24,7 @@ use crate::output::Report;
 use crate::output::one_line;
 use clap::Args;
 use disks::AdoptedDisk;
+use original::NEEDED_BY_HOSTS;
 use original::Original;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -34,6 +35,9 @@ use sdm_storage_worker::runs::adoption::guard_path;
 use sdm_vm_xml as xml;
 use sdm_vm_xml::Omission;
 use serde::Serialize;
+
+const OVERSIZED_HINT: &str =
+    "copy the disks with `sdm disk import`, and define the VM with an <nvram> on shared storage: sdm vm define FILE";
 
 #[derive(Args, Debug)]
 #[command(
@@ -89,7 +93,7 @@ impl AdoptVm {
         let request = v1::ImportVmRequest {
             header: None,
             xml: text,
-            firmware: firmware::encode(&files)?.to_wire(),
+            firmware: firmware::encode(&files).map_err(|refusal| refusal.hint(OVERSIZED_HINT))?.to_wire(),
             domain,
             disks: disks.iter().map(|disk| disk.request.clone()).collect(),
         };
@@ -136,7 +140,7 @@ impl AdoptVm {
 }
 
 fn host_note(omission: &Omission) -> String {
-    format!("not copied, so each host that runs the VM needs it: {omission}")
+    format!("{NEEDED_BY_HOSTS}: {omission}")
 }
 
 fn with_name_hint(mut failure: Failure) -> Failure {

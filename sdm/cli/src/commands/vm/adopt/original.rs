@@ -1,6 +1,7 @@
 //! Reads and checks a VM of this host's libvirt, and guards it against a start.
 
 use crate::commands::host::HOOK;
+use crate::commands::host::is_hook_loaded;
 use crate::commands::vm::import::firmware::read_all;
 use crate::commands::vm::virsh;
 use rustix::fs::Mode;
@@ -17,6 +18,8 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use uuid::Uuid;
+
+pub const NEEDED_BY_HOSTS: &str = "not copied, so each host that runs the VM needs it";
 
 pub struct Original {
     pub id: Uuid,
@@ -72,6 +75,14 @@ impl Original {
             let names = virsh::query(&[&format!("{kind}-list"), "--name", "--domain", &self.id.to_string()]).await?;
             notes.extend(names.lines().map(|name| format!("left out: libvirt's {kind} {}", shell_word(name))));
         }
+        if !notes.is_empty() {
+            notes.push(format!(
+                "libvirt may refuse to migrate the copy from this host until you undefine the original: virsh undefine {} \
+                 --keep-nvram --snapshots-metadata --checkpoints-metadata",
+                self.id
+            ));
+        }
+        notes.extend(xml::host_files(&self.xml).iter().map(|part| format!("{NEEDED_BY_HOSTS}: {part}")));
         if self.is_listed("--autostart").await? {
             notes.push(format!(
                 "left out: its start at boot; for the copy: systemctl enable {}",
@@ -140,8 +151,11 @@ fn needs_root(message: String) -> Refusal {
 /// Only the hook keeps the original from starting.
 fn require_hook() -> Result<(), Refusal> {
     let (cause, hint) = match std::fs::read_to_string(HOOK) {
-        Ok(script) if script.contains(adoption::GUARD_DIRECTORY) => return Ok(()),
-        Ok(_) => ("is of an earlier release".to_owned(), format!("rm {HOOK} && sdm host prepare")),
+        Ok(script) if !script.contains(adoption::GUARD_DIRECTORY) => {
+            ("is of an earlier release".to_owned(), format!("rm {HOOK} && sdm host prepare"))
+        }
+        Ok(_) if !is_hook_loaded() => ("is not loaded by libvirt".to_owned(), "sdm host prepare".to_owned()),
+        Ok(_) => return Ok(()),
         Err(error) => (format!("cannot be read: {error}"), "run `sdm host prepare` as root".to_owned()),
     };
     let message = format!("nothing would keep the original from starting, because {HOOK} {cause}");
