@@ -87,6 +87,8 @@ const EXAMPLES: &[&str] = &[
     "vm move|web --to nfs2",
     "vm migrate|web --to kvm2",
     "vm resume|web",
+    "vm reboot|web",
+    "vm console|web",
     "vm insert|web debian-iso",
     "vm eject|web --persistent",
     "vm stop|web",

@@ -45,7 +45,7 @@ fn a_vm_is_created_from_a_file_a_disk_a_template_or_an_installer() {
     assert_eq!(deleted.code, 3, "{deleted:?}");
     let items: serde_json::Value = serde_json::from_str(&deleted.stdout).unwrap();
     assert_eq!((&items["items"][4]["error"], &items["items"][5]["error"]), (&json!("VM_NOT_DEFINED"), &json!(null)));
-    assert_eq!([fixture.names("vm"), fixture.names("disk")], ["web", "data f-iso golden iso root"]);
+    assert_eq!([fixture.names("vm"), fixture.names("disk")], ["web", "data extra f-iso golden iso root"]);
 }
 
 #[test]

@@ -87,6 +87,13 @@ pub fn clone(state: &State, n: u8, names: &[&str], to: DomainId) -> Goal {
     build(origin, names, text(&format!("vm{n}"), sources), disks)
 }
 
+/// The disk is a copy of `image`, and then grows.
+fn creation(vm: &str, image: DiskId, to: DomainId) -> Goal {
+    let disk = NewDisk::new("-disk1".to_owned(), to, copy(image));
+    let disks = vec![NewDisk { reference: "image".to_owned(), size_min: 4 << 30, ..disk }];
+    build(Origin::Create, &[vm], text(vm, ["image"]), disks)
+}
+
 /// The first disk is uploaded and then grows, and the second one is empty.
 pub fn import(vm: &str, to: DomainId, file_size: u64) -> Goal {
     let upload = DiskSource::Upload(Upload { file_size, ..Upload::default() });
@@ -145,6 +152,7 @@ pub fn golden_scenario(world: &mut World, session: SessionRef) {
     commit(world, &|state| replacement(state, 7, source, from));
     commit(world, &|state| clone(state, 7, &["copy"], to));
     commit(world, &|_| import("imported", from, 0));
+    commit(world, &|_| creation("created", source, to));
     commit(world, &|state| tasks::drain_goal(state, from, to, None, false));
     commit(world, &|_| Goal::Repair(Repair::Disk(source)));
     let task = world.begin(spec(import("waiting", to, 0)));

@@ -115,7 +115,7 @@ fn other_programs_find_the_boot_disk_and_a_new_identity_has_a_new_seed() {
          </devices></domain>",
     );
     sdm.done(&["vm", "clone", &fixture.path("web.xml"), "order-web", "--hostname", "original"]);
-    sdm.done(&["vm", "export", "order-web", &ova, "--format", "qcow2"]);
+    sdm.done(&["vm", "export", "order-web", &ova]);
 
     assert_has(&fixture.import_vm("web.ova", "copy", &["--new-identity"]).result()["notes"].to_string(), &["seed"]);
     sdm.done(&["disk", "export", "order-copy-seed", &fixture.path("seed"), "--format", "raw"]);

@@ -70,6 +70,7 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
         persistent: false,
     };
     operate(world, Spec::Vm(plug), &[Applied], "committed");
+    operate(world, Spec::Vm(VmChange::Reboot { vm: VM }), &[Applied], "committed");
     operate(world, snapshot_vm("live"), &[LiveOutcome::Unchanged(refusal(Reason::LibvirtRefused)), Applied], "aborted");
     let options = FreezeOptions { required: true, timeout_ms: 5_000 };
     operate(world, snapshot_vm_with("live", options), &[Applied], "committed");
