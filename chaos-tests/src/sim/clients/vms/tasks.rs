@@ -97,8 +97,10 @@ async fn create(operations: &mut Operations) {
     let id = operations.client.submit("vm-create", CREATED, create).await;
     let has_committed = operations.finish("vm-create", id).await;
     let client = &mut operations.client;
-    let created = client.disk(&disks_of(CREATED)[0]).await;
-    if has_committed && created.is_some_and(|disk| disk.virtual_size < request.disk_size) {
+    if has_committed
+        && let Some(disk) = client.disk(&disks_of(CREATED)[0]).await
+        && disk.virtual_size < request.disk_size
+    {
         client.shared.violated(Guarantee::Kept, "a creation has committed, but its disk has not grown".to_owned());
     }
     check_and_delete(client, &[CREATED], has_committed).await;
