@@ -104,6 +104,8 @@ fn a_lun_gets_a_path_in_another_directory() {
 #[test]
 fn restored_lun_is_noticed_and_its_older_disks_come_back() {
     let fixture = Fixture::start(24);
+    // An array restores a LUN at once, but `restore` does not, so no check may run during it.
+    fixture.done("settings set lun_check_interval 0s");
     fixture.cluster.make_domain("other");
     for disk in ["deleted", "grown", "merged", "moved", "snapshotted"] {
         fixture.import(disk, 1);
@@ -149,6 +151,7 @@ fn restored_lun_is_noticed_and_its_older_disks_come_back() {
 #[test]
 fn luns_from_different_instants_make_the_disks_on_both_illegal() {
     let fixture = Fixture::start(4);
+    fixture.done("settings set lun_check_interval 0s");
     fixture.import("whole", 2);
     let second = fixture.add_lun(8);
     copy_of(&second);
