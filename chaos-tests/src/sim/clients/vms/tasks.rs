@@ -86,7 +86,9 @@ async fn clone(operations: &mut Operations) {
 
 /// The new disk grows after its copy, in a step of its own.
 async fn create(operations: &mut Operations) {
-    let Some(source) = operations.client.disk(DISKS[0]).await else { return };
+    // The source does not exist if its domain was full.
+    let get = async |link| disks(link).get_disk(v1::GetDiskRequest { disk: DISKS[0].to_owned() }).await;
+    let Ok(v1::GetDiskResponse { disk: Some(source), .. }) = operations.client.ask(get).await else { return };
     let request = v1::CreateVmRequest {
         name: CREATED.to_owned(),
         disk_size: source.virtual_size + GROWTH_BYTES,
