@@ -112,13 +112,6 @@ async fn finish(key: Key, work: Work) -> Key {
     key
 }
 
-/// Whether the task's next step has become impossible for now. A worker that restarts during the inspection of a step
-/// reaches no domain yet, so that step would be refused and would fail the task.
-fn must_wait(state: &State, id: TxnId) -> bool {
-    let next = state.txns.get(&id).and_then(|txn| tasks::next(state, txn));
-    matches!(next, Some(Next::Propose(Action::Wait { .. })))
-}
-
 fn awaits_upkeep(txn: &Txn) -> bool {
     let wait = txn.task().and_then(|task| task.wait.as_ref());
     wait.is_some_and(|wait| matches!(wait.awaited, Awaited::Garbage(_) | Awaited::Metadata))
@@ -185,9 +178,6 @@ async fn advance(
     };
     if let Action::Begin(step) = &mut action {
         step.refusal = inspect_step(&core, &view.state, &step.spec, task.under).await;
-        if must_wait(&core.view().state, id) {
-            return Ok(());
-        }
         if let Spec::Domain(DomainChange::Accept(accept)) = &mut step.spec {
             match (readers.with_renaming)(core.clone(), AcceptDomain::clone(accept)).await {
                 Ok(completed) => **accept = completed,

@@ -125,6 +125,12 @@ fn obstacle(state: &State, goal: &Goal, task: &Task, step: &NextStep) -> Option<
     (may_wait && may_return(state)).then_some(Awaited::Worker)
 }
 
+/// Whether the step should wait for a worker. A worker can restart after the leader has derived the step.
+pub(crate) fn lacks_worker(state: &State, txn: &Txn, step: &NextStep) -> bool {
+    let Some((goal, task)) = txn.spec.goal().zip(txn.task()) else { return false };
+    may_return(state) && obstacle(state, goal, task, step) == Some(Awaited::Worker)
+}
+
 /// Whether a worker was lost recently, or has started and not probed all its domains yet.
 fn may_return(state: &State) -> bool {
     state.workers.values().any(|worker| {

@@ -19,6 +19,7 @@ use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
+use crate::tasks::lacks_worker;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -64,6 +65,7 @@ pub(in crate::apply) fn advance(
     let is_current = |txn: &&Txn| txn.task().is_some_and(|task| task.sequence == sequence);
     let Some(txn) = idle_task(state, id).filter(is_current).cloned() else { return Ok(Reply::Done) };
     match action {
+        Action::Begin(next) if lacks_worker(state, &txn, next) => wait(state, txn, Awaited::Worker),
         Action::Begin(next) => return begin_next(state, context, txn, unix_ms, next),
         Action::Wait { awaited, remaining } => {
             let mut txn = txn;

@@ -6,6 +6,7 @@ use super::leader;
 use super::leader::task;
 use crate::block::fixture::BlockFixture;
 use crate::vm::fixture::Fixture;
+use crate::vm::fixture::HOSTS;
 use crate::vm::fixture::vm;
 use crate::world::World;
 use crate::world::name;
@@ -15,6 +16,7 @@ use sdm_state::Reply;
 use sdm_state::measurement::leaves_to_measure;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::runs::BeginKind;
+use sdm_state::tables::tasks::Awaited;
 use sdm_state::tables::tasks::Goal;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
@@ -52,6 +54,24 @@ fn an_action_that_two_leaders_propose_begins_one_step() {
     leader::run_steps(&mut world, id, u64::MAX);
     assert_eq!(disk_names(&world), "a-disk1 a-disk2 a-seed disk0 disk1 disk2");
     assert!(!format!("{:?}", world.state.txns.get(&id)).contains("secret"));
+}
+
+#[test]
+fn a_step_waits_for_workers_that_restart_after_the_leader_has_derived_it() {
+    let Fixture { mut world, domains, .. } = with_vm();
+    let id = world.begin(spec(goals::clone(&world.state, 1, &["a"], domains[1])));
+    leader::run_steps(&mut world, id, 1);
+    let derived = leader::proposal(&world, id).unwrap();
+    let sessions = HOSTS.map(|host| world.open_worker(host, "restarted"));
+    world.apply(derived);
+    assert_eq!(task(&world, id).wait.as_ref().map(|wait| wait.awaited), Some(Awaited::Worker));
+    for session in sessions {
+        for domain in &domains {
+            world.reach(session, *domain, 1 << 39);
+        }
+    }
+    leader::run_steps(&mut world, id, u64::MAX);
+    assert_eq!(world.phase(id).as_str(), "committed");
 }
 
 #[test]
