@@ -1152,6 +1152,8 @@ pub enum Reason {
     WorkerNameInUse,
     /// The worker does not exist.
     WorkerNotFound,
+    /// A task's import lacks a worker that may be restarting. Nothing has changed, and the request can be repeated.
+    WorkerRestarting,
     /// The worker runs a release that does not support the operation.
     WorkerTooOld,
     /// A member cannot connect to the worker.

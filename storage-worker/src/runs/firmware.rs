@@ -47,7 +47,7 @@ pub struct StoredFirmware {
     pub parts: BTreeMap<String, String>,
     /// This host reported the parts, so its own files are at least as new.
     pub is_own: bool,
-    /// The guest migrates here or resumes from saved memory, so it has state even if nobody has reported any.
+    /// The guest migrates here or resumes from saved memory, so it has state even if no host has reported any.
     pub has_run: bool,
     pub deleted_vms: Vec<Uuid>,
 }

@@ -23,7 +23,7 @@ pub(crate) mod live;
 pub(crate) mod locks;
 mod removals;
 mod replicas;
-mod tasks;
+pub(crate) mod tasks;
 mod timers;
 pub(crate) mod txn;
 pub(crate) mod vm;

@@ -13,7 +13,6 @@ pub use merge_failures::merge_failure;
 
 use crate::apply::commit_stages;
 use crate::chain_plan_operations;
-use crate::command::Begin;
 use crate::command::Under;
 use crate::immediate_operations;
 use crate::plan::chain_plan::ChainPlan;
@@ -28,7 +27,6 @@ use crate::plan::domain::handback::ovirt_warnings;
 use crate::plan::job_slots::may_wait;
 use crate::plan::replicas;
 use crate::plan::vm::definitions;
-use crate::plan::vm::live::live_of;
 use crate::plan::vm::live_merge::Merge;
 use crate::plan::work_kind::WorkKind;
 use crate::remedies::set_legal_warning;
@@ -40,7 +38,6 @@ use crate::tables::locks::LockSet;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Owner;
 use crate::tables::locks::Resource;
-use crate::tables::txn::Progress;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
@@ -259,13 +256,6 @@ impl State {
                 (built.iter().map(build_words).collect(), built.iter().map(placement_shown).collect(), entries)
             }
         }
-    }
-
-    /// A draft transaction for one stage. Its new ids differ from those of a real run.
-    fn draft(&self, spec: &Spec, stage: u32) -> Txn {
-        let begin = Begin::internal(TxnId::default(), spec.clone(), 0);
-        let progress = live_of(self, spec).map_or(Progress::Stage(stage), |live| Progress::Live(Box::new(live)));
-        Txn { progress, marker: self.marker(begin.id, spec, stage), ..self.new_txn(&begin) }
     }
 
     fn shown_warnings(&self, spec: &Spec, placements: &[PlacementShown]) -> Vec<String> {

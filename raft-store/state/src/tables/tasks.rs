@@ -317,6 +317,13 @@ pub struct Task {
     pub report: Vec<u8>,
 }
 
+impl Task {
+    /// Whether the task has waited for this until its deadline.
+    pub(crate) fn has_waited(&self, awaited: Awaited) -> bool {
+        self.wait.as_ref().is_some_and(|wait| wait.awaited == awaited && wait.until_ms.is_none())
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Amount {
     pub steps: u64,

@@ -21,7 +21,6 @@ pub use drains::drain_goal;
 pub use next::Next;
 pub use next::after_failure;
 pub use next::collectable;
-pub(crate) use next::lacks_worker;
 pub use next::next;
 pub use preview::Preview;
 pub use preview::preview;

@@ -5,12 +5,14 @@ use super::builds;
 use super::demand::Demand;
 use super::drains;
 use super::repairs;
+use crate::apply::tasks::restarts::LACKS_WORKER;
+use crate::apply::tasks::restarts::may_return;
+use crate::apply::tasks::restarts::may_wait;
 use crate::plan::tasks::filled_domain;
 use crate::plan::tasks::space::amount_of;
 use crate::plan::tasks::vms::remaining_steps;
 use crate::shared_storage::block;
 use crate::state::State;
-use crate::tables::catalog::Domain;
 use crate::tables::tasks::Action;
 use crate::tables::tasks::Amount;
 use crate::tables::tasks::Awaited;
@@ -26,12 +28,6 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
-
-/// How long a worker that has just started may take to probe its domains.
-const PROBE_WAIT_MS: u64 = 30_000;
-/// The refusals that the restart of a worker causes.
-const LACKS_WORKER: [Reason; 4] =
-    [Reason::DomainUnreachable, Reason::NoCommonWorker, Reason::NoWorkerForPath, Reason::WorkerLost];
 
 /// What the leader does for a task.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,7 +50,7 @@ pub fn next(state: &State, txn: &Txn) -> Option<Next> {
         Ok(Need::Upload(remaining)) => start_wait(task, Awaited::Client, Some(remaining))?,
         Ok(Need::Collection(domain)) => start_wait(task, Awaited::Garbage(domain), None)?,
         Ok(Need::Metadata) => start_wait(task, Awaited::Metadata, None)?,
-        Ok(Need::Release { domain, otherwise }) if has_waited(task, Awaited::Garbage(domain)) => {
+        Ok(Need::Release { domain, otherwise }) if task.has_waited(Awaited::Garbage(domain)) => {
             Action::End { left: otherwise, report: Vec::new() }
         }
         Ok(Need::Release { domain, .. }) => start_wait(task, Awaited::Garbage(domain), None)?,
@@ -72,7 +68,7 @@ fn need(state: &State, goal: &Goal, task: &Task) -> Result<Need, Refusal> {
     match goal {
         Goal::Build(build) => builds::need(state, build, task),
         Goal::Drain(drain) => drains::need(state, drain, task),
-        Goal::Repair(repair) => repairs::need(state, *repair, task, has_waited(task, Awaited::Metadata)),
+        Goal::Repair(repair) => repairs::need(state, *repair, task, task.has_waited(Awaited::Metadata)),
         Goal::Accept(accept) if task.done.steps > 0 => Ok(Need::Reading(accept.domain)),
         Goal::Accept(accept) => {
             let spec = Spec::Domain(DomainChange::Accept(accept.clone()));
@@ -99,10 +95,6 @@ fn start_wait(task: &Task, awaited: Awaited, remaining: Option<Amount>) -> Optio
     (!is_waiting).then_some(Action::Wait { awaited, remaining })
 }
 
-fn has_waited(task: &Task, awaited: Awaited) -> bool {
-    task.wait.as_ref().is_some_and(|wait| wait.awaited == awaited && wait.until_ms.is_none())
-}
-
 /// What the step should wait for, because it would be refused now and may be possible soon.
 fn obstacle(state: &State, goal: &Goal, task: &Task, step: &NextStep) -> Option<Awaited> {
     let check_space = |plan| {
@@ -114,40 +106,17 @@ fn obstacle(state: &State, goal: &Goal, task: &Task, step: &NextStep) -> Option<
     if refusal.reason == Reason::NoSpace {
         let domain = filled_domain(state, &step.spec).or_else(|| state.domain_of_disk(step.spec.describe().disk?))?;
         let awaited = Awaited::Garbage(domain);
-        let is_releasing = drains::is_releasing(state, domain) && !has_waited(task, awaited);
+        let is_releasing = drains::is_releasing(state, domain) && !task.has_waited(awaited);
         return (drains::is_collecting(state, domain) || is_releasing).then_some(awaited);
     }
-    // The lost host of one VM must not hold up the other disks of a drain.
-    if refusal.reason == Reason::WorkerLost && matches!(goal, Goal::Drain(_)) {
-        return None;
-    }
-    let may_wait = refusal.is_any(&LACKS_WORKER) && !has_waited(task, Awaited::Worker);
-    (may_wait && may_return(state)).then_some(Awaited::Worker)
-}
-
-/// Whether the step should wait for a worker. A worker can restart after the leader has derived the step.
-pub(crate) fn lacks_worker(state: &State, txn: &Txn, step: &NextStep) -> bool {
-    let Some((goal, task)) = txn.spec.goal().zip(txn.task()) else { return false };
-    may_return(state) && obstacle(state, goal, task, step) == Some(Awaited::Worker)
-}
-
-/// Whether a worker was lost recently, or has started and not probed all its domains yet.
-fn may_return(state: &State) -> bool {
-    state.workers.values().any(|worker| {
-        let age_ms = state.meta.clock_ms.saturating_sub(worker.since_ms);
-        if !worker.is_live() {
-            return age_ms < state.meta.settings.unassigned_max_ms;
-        }
-        let is_unprobed = |domain: &Domain| worker.owns(&domain.location) && !worker.domains.contains_key(&domain.id);
-        age_ms < PROBE_WAIT_MS && state.domains.values().any(is_unprobed)
-    })
+    (may_wait(goal, task, &refusal) && may_return(state)).then_some(Awaited::Worker)
 }
 
 /// The action after the leader has failed to read accepted LUNs. `None` if it should only try again.
 #[must_use]
 pub fn after_failure(task: &Task, refusal: Refusal) -> Option<Action> {
     let is_temporary = matches!(refusal.class, Class::Unavailable | Class::Timeout) || refusal.is_any(&LACKS_WORKER);
-    if is_temporary && !has_waited(task, Awaited::Worker) {
+    if is_temporary && !task.has_waited(Awaited::Worker) {
         return start_wait(task, Awaited::Worker, None);
     }
     Some(Action::Fail(refusal))

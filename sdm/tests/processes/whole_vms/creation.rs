@@ -15,7 +15,7 @@ fn a_vm_is_created_from_a_file_a_disk_a_template_or_an_installer() {
     fixture.write("cloud.img", "system".repeat(4096));
     fixture.done("template make extra golden");
     let planned = fixture.run("vm create a --image cloud.img --domain slow --dry-run");
-    assert_has(&planned.stderr, &["nobody can log in"]);
+    assert_has(&planned.stderr, &["allows no login"]);
     assert_eq!((&planned.result()["dry_run"], fixture.names("vm").as_str()), (&json!(true), "web"));
 
     let options = "--disk-size 64M --memory 512 --vcpus 3 --boot uefi --network bridge=br0,mac=52:54:00:00:00:01";

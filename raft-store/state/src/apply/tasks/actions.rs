@@ -2,6 +2,7 @@
 
 use super::ending;
 use super::put_task;
+use super::restarts::passing_refusal;
 use crate::apply::ApplyContext;
 use crate::command::Begin;
 use crate::plan::tasks::builds;
@@ -19,7 +20,6 @@ use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
-use crate::tasks::lacks_worker;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -65,7 +65,8 @@ pub(in crate::apply) fn advance(
     let is_current = |txn: &&Txn| txn.task().is_some_and(|task| task.sequence == sequence);
     let Some(txn) = idle_task(state, id).filter(is_current).cloned() else { return Ok(Reply::Done) };
     match action {
-        Action::Begin(next) if lacks_worker(state, &txn, next) => wait(state, txn, Awaited::Worker),
+        // A worker can restart after the leader has derived the step.
+        Action::Begin(next) if passing_refusal(state, &txn, &next.spec).is_some() => wait(state, txn, Awaited::Worker),
         Action::Begin(next) => return begin_next(state, context, txn, unix_ms, next),
         Action::Wait { awaited, remaining } => {
             let mut txn = txn;
@@ -165,6 +166,10 @@ pub(in crate::apply) fn begin_upload(
             Refusal::new(Class::Precondition, Reason::TaskExpectsNoData, message).hint(format!("sdm txn show {id}"))
         );
     };
+    if let Some(refusal) = passing_refusal(state, &txn, &begin.spec) {
+        let message = format!("{}; a worker may be restarting", refusal.message);
+        return Err(Refusal::new(Class::Precondition, Reason::WorkerRestarting, message).hint("repeat the request"));
+    }
     let mut txn = txn;
     let bytes = step_bytes(state, &begin.spec);
     if let Some(task) = txn.progress.task_mut() {

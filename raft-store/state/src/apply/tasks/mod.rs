@@ -1,5 +1,6 @@
 //! Changes tasks (docs/adr/0044).
 //!
+//! - `restarts`: the steps that lack only a restarting worker.
 //! - `actions`: begins steps and waits.
 //! - `outcomes`: records how a step has ended, and passes disks to and from the task's lock set.
 //! - `ending`: commits a task, or takes it back.
@@ -7,6 +8,7 @@
 mod actions;
 mod ending;
 mod outcomes;
+pub(crate) mod restarts;
 
 use crate::state::State;
 use crate::tables::txn::Txn;

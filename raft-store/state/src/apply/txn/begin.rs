@@ -49,6 +49,7 @@ use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::ids::TxnId;
 use sdm_proto::location::Location;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -134,6 +135,13 @@ impl State {
             return Err(Refusal::new(Class::Invalid, Reason::RequestIdForeign, message).hint(NEW_ID));
         }
         Ok(())
+    }
+
+    /// A draft transaction for one stage. Its new ids differ from those of a real run.
+    pub(crate) fn draft(&self, spec: &Spec, stage: u32) -> Txn {
+        let begin = Begin::internal(TxnId::default(), spec.clone(), 0);
+        let progress = live::live_of(self, spec).map_or(Progress::Stage(stage), |live| Progress::Live(Box::new(live)));
+        Txn { progress, marker: self.marker(begin.id, spec, stage), ..self.new_txn(&begin) }
     }
 
     /// A new transaction, without locks or work.

@@ -75,6 +75,24 @@ fn a_step_waits_for_workers_that_restart_after_the_leader_has_derived_it() {
 }
 
 #[test]
+fn an_upload_during_a_restart_of_the_workers_can_be_repeated() {
+    let Fixture { mut world, domains, .. } = with_vm();
+    let id = world.begin(spec(goals::import("new", domains[0], 0)));
+    leader::advance(&mut world, id);
+    let upload = leader::upload(&mut world, id).unwrap();
+    let sessions = HOSTS.map(|host| world.open_worker(host, "restarted"));
+    assert_eq!(world.refused(upload.clone()).reason, "WORKER_RESTARTING");
+    assert_eq!(world.phase(id).as_str(), "running");
+    for session in sessions {
+        for domain in &domains {
+            world.reach(session, *domain, 1 << 39);
+        }
+    }
+    world.apply(upload);
+    assert!(task(&world, id).step.is_some());
+}
+
+#[test]
 fn an_aborted_clone_keeps_only_complete_vms() {
     for (steps, has_open_step) in (0..7).flat_map(|steps| [(steps, false), (steps, true)]) {
         let Fixture { mut world, domains, .. } = with_vm();

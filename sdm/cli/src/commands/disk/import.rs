@@ -46,6 +46,9 @@ use std::os::unix::fs::FileTypeExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
+use std::time::Duration;
+
+const RESTART_POLL: Duration = Duration::from_secs(1);
 
 /// A committed import.
 #[derive(Debug, Default)]
@@ -321,8 +324,7 @@ impl ImportDisk {
         if request.size_unknown {
             require_level(context, "imports of unknown length", LEVEL_8).await?;
         }
-        let import = async |link| DiskServiceClient::new(link).import_disk(request.clone()).await;
-        let ask = context.cluster.call(import);
+        let ask = request_import(context, &request);
         let txn = if self.step.is_some() {
             // An interruption concerns the whole task, which stays in flight.
             Some(sdm_client::transaction_in(ask.await?)?)
@@ -439,6 +441,20 @@ impl ImportDisk {
         let same =
             txn.kind == "disk-import" && txn.objects.iter().any(|object| *object == format!("disk/{}", self.disk()));
         same.then_some(txn)
+    }
+}
+
+/// The cluster stops answering `WORKER_RESTARTING` when the worker is back, or has been absent for too long.
+async fn request_import(
+    context: &Context,
+    request: &v1::ImportDiskRequest,
+) -> Result<v1::ImportDiskResponse, sdm_client::Error> {
+    loop {
+        let import = async |link| DiskServiceClient::new(link).import_disk(request.clone()).await;
+        match context.cluster.call(import).await {
+            Err(error) if error.refusal.reason == Reason::WorkerRestarting => tokio::time::sleep(RESTART_POLL).await,
+            result => return result,
+        }
     }
 }
 

@@ -232,7 +232,7 @@ impl CreateVm {
         if image.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("iso")) {
             context.printer.warn("--image makes this ISO image the VM's disk", "for an installer, use --cdrom");
         } else if seed.ssh_keys.is_empty() && seed.user_data.is_empty() {
-            context.printer.warn("nobody can log in to a cloud image without a key", "pass --ssh-key or --user-data");
+            context.printer.warn("a cloud image allows no login without an SSH key", "pass --ssh-key or --user-data");
         }
     }
 }

@@ -186,7 +186,8 @@ impl<'a> Editor<'a> {
 
     /// Each source has a reference such as `ovf:/disk/disk1`, whose last part also ends the new disk's name.
     fn name_disks<'d>(&mut self, system: &System<'d>, properties: &Properties<'d>) -> Result<(), Refusal> {
-        let seed = sdm_vm_xml::seed_disk(self.root.document().input_text()).filter(|_| self.options.new_identity);
+        let xml = self.root.document().input_text();
+        let seed = if self.options.new_identity { sdm_vm_xml::seed_disk(xml) } else { None };
         for source in self.remaining("devices/disk/source") {
             let Some(reference) = source.attribute("sdm") else { continue };
             let missing = || invalid_package(format!("it lacks the disk {}", quoted(reference)));
