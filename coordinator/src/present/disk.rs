@@ -13,6 +13,11 @@ use sdm_state::tables::catalog::Volume;
 
 /// The volumes are listed base first.
 pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
+    disk_with(state, disk, USERS_SHOWN)
+}
+
+/// Each list of the disks that share a volume has at most `users_shown` entries.
+pub(crate) fn disk_with(state: &State, disk: &Disk, users_shown: usize) -> v1::Disk {
     let domain = state.domain_of(disk).map(|domain| domain.id);
     let path = directory(state, disk);
     let chain: Vec<&Volume> = disk.volumes.iter().filter_map(|id| state.volumes.get(id)).collect();
@@ -28,7 +33,7 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
         placement_id: disk.placement.to_string(),
         format: leaf.map(|leaf| leaf.format.as_str().to_owned()).unwrap_or_default(),
         virtual_size: leaf.map_or(0, |leaf| leaf.virtual_size),
-        volumes: chain.iter().map(|row| volume_at(state, row, &path)).collect(),
+        volumes: chain.iter().map(|row| volume_at(state, row, &path, users_shown)).collect(),
         created_by: disk.created_by.to_string(),
         path,
         description: disk.description.clone(),
@@ -45,8 +50,8 @@ pub(crate) fn disk(state: &State, disk: &Disk) -> v1::Disk {
         }),
         created_ms: disk.created_ms,
         created_unix_ms: super::created_unix_ms(state, disk.created_unix_ms, disk.created_by),
-        snapshots: snapshots(state, disk),
-        shares_with: sharers.take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
+        snapshots: snapshots(state, disk, users_shown),
+        shares_with: sharers.take(users_shown).map(|id| reference(state, id)).collect(),
         shares_with_count: base.map_or(0, |base| other_users_count(state, *base, disk.id)),
         projection_pending: state.projections.get(&disk.placement).is_some(),
         attachments: state.attachments_of(disk.id).map(|row| super::attachment(state, row)).collect(),

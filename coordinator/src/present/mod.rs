@@ -30,6 +30,7 @@ mod worker;
 
 pub(crate) use attachment::attachment;
 pub(crate) use disk::disk;
+pub(crate) use disk::disk_with;
 pub(crate) use domain::domain;
 pub(crate) use domain::state_name as domain_state;
 pub(crate) use domain::why_unreachable as domain_unreachable_reason;
@@ -55,6 +56,7 @@ pub(crate) use storage::unsafe_mounts;
 pub(crate) use vm::any_vm;
 pub(crate) use vm::vm_disk;
 pub(crate) use vm::whole_vm;
+pub(crate) use volume::USERS_SHOWN;
 pub(crate) use volume::places;
 pub(crate) use volume::snapshot;
 pub(crate) use volume::snapshots;

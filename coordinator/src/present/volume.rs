@@ -12,17 +12,17 @@ use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
 
 /// The most users that are listed for a volume. A template may have thousands, and a response has a size limit.
-pub(super) const USERS_SHOWN: usize = 100;
+pub(crate) const USERS_SHOWN: usize = 100;
 
 /// The path is in the directory of the disk that created the volume or, if that disk is gone, of its first user.
 pub(crate) fn volume(state: &State, volume: &Volume) -> v1::Volume {
     let creator = state.disks.get(&volume.disk).filter(|disk| disk.volumes.contains(&volume.id));
     let user = creator.or_else(|| state.users_of(volume.id).find_map(|id| state.disks.get(&id)));
-    volume_at(state, volume, &user.map(|disk| directory(state, disk)).unwrap_or_default())
+    volume_at(state, volume, &user.map(|disk| directory(state, disk)).unwrap_or_default(), USERS_SHOWN)
 }
 
 /// The volume, with its path in the given directory.
-pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str) -> v1::Volume {
+pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str, users_shown: usize) -> v1::Volume {
     let users = state.users_of(volume.id);
     v1::Volume {
         id: volume.id.to_string(),
@@ -39,7 +39,7 @@ pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str) -> v1::
         role: role(state, volume).to_owned(),
         snapshot: volume.snapshot.as_ref().map(|snapshot| snapshot.name.to_string()).unwrap_or_default(),
         made_by: Some(reference(state, volume.disk)),
-        users: users.take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
+        users: users.take(users_shown).map(|id| reference(state, id)).collect(),
         users_count: state.users_count(volume.id),
         pending_merge: pending_merges::status_text(state, volume).unwrap_or_default(),
         illegal_because: state.why_illegal(volume).unwrap_or_default(),
@@ -69,13 +69,20 @@ pub(crate) fn places(state: &State, volume: &Volume) -> Vec<v1::VolumePlace> {
 }
 
 /// A disk's own snapshots, oldest first.
-pub(crate) fn snapshots(state: &State, disk: &Disk) -> Vec<v1::Snapshot> {
+pub(crate) fn snapshots(state: &State, disk: &Disk, users_shown: usize) -> Vec<v1::Snapshot> {
     let chain = disk.volumes.iter().filter_map(|id| state.volumes.get(id));
-    chain.filter(|volume| volume.disk == disk.id).filter_map(|volume| snapshot(state, disk, volume)).collect()
+    chain
+        .filter(|volume| volume.disk == disk.id)
+        .filter_map(|volume| snapshot_with(state, disk, volume, users_shown))
+        .collect()
 }
 
 /// Returns `None` if the volume is not a snapshot in this disk's chain.
 pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1::Snapshot> {
+    snapshot_with(state, disk, volume, USERS_SHOWN)
+}
+
+fn snapshot_with(state: &State, disk: &Disk, volume: &Volume, users_shown: usize) -> Option<v1::Snapshot> {
     let snapshot = volume.snapshot.as_ref()?;
     let place = disk.volumes.iter().position(|id| *id == volume.id)?;
     let sharers = state.users_of(volume.id).filter(|id| *id != disk.id);
@@ -95,7 +102,7 @@ pub(crate) fn snapshot(state: &State, disk: &Disk, volume: &Volume) -> Option<v1
         allocated_bytes: volume.allocated_bytes,
         legal: volume.legal,
         layers: u32::try_from(place + 1).unwrap_or(u32::MAX),
-        shared_by: sharers.take(USERS_SHOWN).map(|id| reference(state, id)).collect(),
+        shared_by: sharers.take(users_shown).map(|id| reference(state, id)).collect(),
         shared_by_count: other_users_count(state, volume.id, disk.id),
         path: path_in(&directory(state, disk), volume),
     })

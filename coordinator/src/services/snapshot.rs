@@ -83,7 +83,7 @@ pub(crate) async fn list_snapshots(
     let view = Call::begin(core).read().await?;
     let disk = resolve::disk(&view.state, &request.disk)?;
     // The page key is the position in the chain, from 1. If the chain changes between pages, the revision shows it.
-    let rows = (1_u64..).zip(present::snapshots(&view.state, disk));
+    let rows = (1_u64..).zip(present::snapshots(&view.state, disk, present::USERS_SHOWN));
     let (items, next) = page.take(rows, view.state.applied_index(), |snapshot| snapshot);
     Ok(v1::ListSnapshotsResponse { items, page: Some(next) })
 }

@@ -61,7 +61,7 @@ pub(crate) async fn list_templates(
 ) -> Result<v1::ListTemplatesResponse, Refusal> {
     let filter = LabelFilter::parse(&request.label_filter)?;
     let wanted = |disk: &Disk| disk.template && filter.matches(&disk.labels);
-    let (items, page) = disk_page(core, request.page.as_ref(), &request.domain, wanted).await?;
+    let (items, page) = disk_page(core, request.page.as_ref(), &request.domain, present::USERS_SHOWN, wanted).await?;
     Ok(v1::ListTemplatesResponse { items, page: Some(page) })
 }
 

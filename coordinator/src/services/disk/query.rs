@@ -26,14 +26,15 @@ pub(crate) async fn get_disk(core: &Core, request: v1::GetDiskRequest) -> Result
 pub(crate) async fn list_disks(core: &Core, request: v1::ListDisksRequest) -> Result<v1::ListDisksResponse, Refusal> {
     let filter = LabelFilter::parse(&request.label_filter)?;
     let wanted = |disk: &Disk| (disk.template || !request.templates_only) && filter.matches(&disk.labels);
+    let users_shown = if request.omit_sharers { 0 } else { present::USERS_SHOWN };
     let (items, page) = if request.device.is_empty() {
-        disk_page(core, request.page.as_ref(), &request.domain, wanted).await?
+        disk_page(core, request.page.as_ref(), &request.domain, users_shown, wanted).await?
     } else {
         let page = Page::<DiskId>::parse("disks", request.page.as_ref())?;
         let (_, lun) = find_lun(core, &request.domain, &request.device, true).await?;
         let view = Call::begin(core).read().await?;
         let is_on_lun = |disk: &Disk| luns::uses(&view.state, disk.placement, &lun.extents);
-        page_in(&view.state, &page, &request.domain, |disk| wanted(disk) && is_on_lun(disk))?
+        page_in(&view.state, &page, &request.domain, users_shown, |disk| wanted(disk) && is_on_lun(disk))?
     };
     Ok(v1::ListDisksResponse { items, page: Some(page) })
 }
@@ -47,17 +48,19 @@ pub(in crate::services) async fn disk_page(
     core: &Core,
     page: Option<&v1::PageRequest>,
     domain: &str,
+    users_shown: usize,
     wanted: impl Fn(&Disk) -> bool,
 ) -> Result<(Vec<v1::Disk>, v1::PageResponse), Refusal> {
     let page = Page::<DiskId>::parse("disks", page)?;
     let view = Call::begin(core).read().await?;
-    page_in(&view.state, &page, domain, wanted)
+    page_in(&view.state, &page, domain, users_shown, wanted)
 }
 
 fn page_in(
     state: &State,
     page: &Page<DiskId>,
     domain: &str,
+    users_shown: usize,
     wanted: impl Fn(&Disk) -> bool,
 ) -> Result<(Vec<v1::Disk>, v1::PageResponse), Refusal> {
     let first = page.first_key();
@@ -66,7 +69,7 @@ fn page_in(
         text => Box::new(state.disks_in_from(resolve::domain(state, text)?.id, first)),
     };
     let rows = disks.filter(|disk| wanted(disk) && !state.is_hidden(disk)).map(|disk| (disk.id, disk));
-    Ok(page.take(rows, state.applied_index(), |disk| present::disk(state, disk)))
+    Ok(page.take(rows, state.applied_index(), |disk| present::disk_with(state, disk, users_shown)))
 }
 
 #[cfg(test)]

@@ -41,13 +41,13 @@ fn parse_since(text: &str) -> Result<Since, String> {
 }
 
 impl EventsCommand {
-    fn request(&self) -> Result<WatchEventsRequest, Refusal> {
+    fn request(&self, format: Format) -> Result<WatchEventsRequest, Refusal> {
         let (since_index, since_unix_ms) = match self.since {
             Some(Since::Index(index)) => (Some(index), 0),
             Some(Since::UnixMs(unix_ms)) => (None, unix_ms),
             None => (None, 0),
         };
-        let limit = self.filter.limit(self.since.is_some() || self.follow);
+        let limit = self.filter.limit(self.since.is_some() || self.follow, format);
         Ok(WatchEventsRequest {
             since_index,
             kind: self.filter.kind(),
@@ -63,7 +63,7 @@ impl EventsCommand {
     }
 
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let request = self.request()?;
+        let request = self.request(context.printer.format)?;
         let filter = &self.filter;
         let printer = context.printer;
         let has_new_filters = request.since_unix_ms > 0

@@ -32,7 +32,7 @@ pub struct TxnFilter {
 }
 
 impl TxnFilter {
-    fn request(&self) -> Result<ListTransactionsRequest, Refusal> {
+    fn request(&self, open_only: bool, format: Format) -> Result<ListTransactionsRequest, Refusal> {
         let since = self.since.as_deref().map(|text| (parse_duration("--since", text), parse_time("--since", text)));
         // A plain duration counts on the cluster clock, as in the first release.
         let (within_ms, since_unix_ms, start_ms) = match since {
@@ -47,7 +47,9 @@ impl TxnFilter {
             within_ms,
             since_unix_ms,
             until_unix_ms: self.history.until_unix_ms(start_ms)?,
-            limit: self.history.limit(self.since.is_some()),
+            // The oldest open transactions matter most, and their number is limited.
+            limit: self.history.limit(self.since.is_some() || open_only, format),
+            open_only,
             ..Default::default()
         })
     }
@@ -71,7 +73,7 @@ pub(super) async fn list(
     open_only: bool,
     with_history: bool,
 ) -> Result<ExitCode, Failure> {
-    let mut request = ListTransactionsRequest { open_only, with_history, ..filter.request()? };
+    let mut request = ListTransactionsRequest { with_history, ..filter.request(open_only, context.printer.format)? };
     let has_new_filters = request.since_unix_ms > 0 || request.until_unix_ms > 0;
     let printer = context.printer;
     let limit = request.limit as usize;

@@ -1,6 +1,7 @@
 //! What `sdm txn` and `sdm events` share: the filters for the history, and the report of how complete a result is.
 
 use crate::output::Failure;
+use crate::output::Format;
 use crate::output::Printer;
 use crate::output::Report;
 use crate::output::utc_text;
@@ -17,6 +18,12 @@ use serde::Serialize;
 /// The limit without `--limit` and `--since`, so that a year of history is not printed by accident. It is more than the
 /// first release retained.
 const LIMIT_DEFAULT: u32 = 25_000;
+/// The same for a table, which a person reads.
+const TABLE_LIMIT_DEFAULT: u32 = 100;
+
+fn default_limit(format: Format) -> u32 {
+    if format == Format::Table { TABLE_LIMIT_DEFAULT } else { LIMIT_DEFAULT }
+}
 
 #[derive(clap::Args, Debug, Default)]
 pub struct HistoryFilter {
@@ -32,7 +39,7 @@ pub struct HistoryFilter {
     /// Show nothing after this date or time, or newer than this duration; a date includes its whole day
     #[arg(long, value_name = "TIME")]
     pub until: Option<String>,
-    /// Show only the newest N matches; 0 shows all [default: 25000, or all with --since]
+    /// Show only the newest N matches; 0 shows all [default: 100 in a table, 25000 in JSON, or all with --since]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(..=i64::from(HISTORY_LIMIT_MAX)))]
     pub limit: Option<u32>,
 }
@@ -44,8 +51,8 @@ impl HistoryFilter {
     }
 
     /// 0 means all.
-    pub fn limit(&self, has_start: bool) -> u32 {
-        self.limit.unwrap_or(if has_start { 0 } else { LIMIT_DEFAULT })
+    pub fn limit(&self, has_start: bool, format: Format) -> u32 {
+        self.limit.unwrap_or(if has_start { 0 } else { default_limit(format) })
     }
 
     /// The exclusive end of the period that starts at `since_unix_ms`, or 0.
@@ -132,7 +139,7 @@ impl Coverage {
 
     pub fn warn_of_default_limit(&self, printer: Printer, filter: &HistoryFilter) {
         if self.truncated && filter.limit.is_none() {
-            let message = format!("only the newest {LIMIT_DEFAULT} matches are shown");
+            let message = format!("only the newest {} matches are shown", default_limit(printer.format));
             printer.warn(&message, "add a filter or --since, or show all with --limit 0");
         }
     }

@@ -4,6 +4,7 @@
 use super::format::DiskFormat;
 use super::format::format_on_the_wire;
 use super::hashing::HashingArgs;
+use super::show::disk_of;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::feature_level::require_level;
@@ -23,6 +24,7 @@ use crate::transfer::is_stdout;
 use crate::transfer::show_transfer;
 use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
+use crate::views::allocated_bytes;
 use clap::Args;
 use clap::ValueEnum;
 use sdm_client::transfer::Checksums;
@@ -165,6 +167,7 @@ impl ExportDisk {
     }
 
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        self.warn_of_holes(context).await;
         let exported =
             self.export(context).await.map_err(|failure| self.suggest_format(self.suggest_snapshot(failure)))?;
         let Some(exported) = exported else { return Ok(ExitCode::Done) };
@@ -184,6 +187,21 @@ impl ExportDisk {
             compression: self.compress,
             compressed_bytes: exported.compressed_bytes,
         })
+    }
+
+    /// The export itself reports a disk that cannot be found.
+    async fn warn_of_holes(&self, context: &Context) {
+        let is_qcow2 = self.format == Some(DiskFormat::Qcow2) || self.since.is_some();
+        if is_qcow2 || self.hashing.hashing(context) == Hashing::DigestOnly {
+            return;
+        }
+        let Ok(reference) = parse_reference("DISK", &self.disk) else { return };
+        let Ok(disk) = disk_of(context, &reference).await else { return };
+        let file_bytes = match &disk.volumes[..] {
+            [volume] if self.format.is_none() && !self.collapse => volume.file_size,
+            _ => disk.virtual_size,
+        };
+        self.hashing.warn_of_holes(context, file_bytes, allocated_bytes(&disk));
     }
 
     /// The format that FILE suggests.

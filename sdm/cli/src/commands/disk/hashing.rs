@@ -2,8 +2,12 @@
 
 use crate::context::Context;
 use crate::output::Format;
+use crate::output::bytes_text;
 use clap::Args;
 use sdm_client::transfer::Hashing;
+
+/// Hashing this many zeros takes a few seconds.
+const SLOW_HOLE_BYTES: u64 = 16 << 30;
 
 #[derive(Args, Debug, Default)]
 pub struct HashingArgs {
@@ -19,6 +23,15 @@ impl HashingArgs {
             Hashing::DigestOnly
         } else {
             Hashing::WithBlake3
+        }
+    }
+
+    /// Warns if the plain BLAKE3 makes the transfer of a file with these sizes slow.
+    pub fn warn_of_holes(&self, context: &Context, file_bytes: u64, allocated_bytes: u64) {
+        let hole_bytes = file_bytes.saturating_sub(allocated_bytes);
+        if self.hashing(context) == Hashing::WithBlake3 && hole_bytes >= SLOW_HOLE_BYTES {
+            let message = format!("the BLAKE3 for JSON output also hashes {} of holes", bytes_text(hole_bytes));
+            context.printer.warn(&message, "to save that time, pass --no-blake3; the digest still verifies the data");
         }
     }
 }

@@ -321,6 +321,9 @@ impl ImportDisk {
             request.allocated_bytes = source.allocated_bytes();
             request.size_unknown = request.file_size == 0;
         }
+        if self.step.is_none() && matches!(source, Some(Source::File(_))) {
+            self.hashing.warn_of_holes(context, request.file_size, request.allocated_bytes);
+        }
         if request.size_unknown {
             require_level(context, "imports of unknown length", LEVEL_8).await?;
         }

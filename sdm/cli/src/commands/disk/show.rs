@@ -5,6 +5,7 @@ use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::output::Format;
 use crate::values::parse_optional_reference;
 use crate::values::parse_reference;
 use crate::views::DiskTree;
@@ -40,6 +41,7 @@ pub async fn disks_in(context: &Context, domain: &str, label_filter: &[String]) 
             page,
             domain: domain.to_owned(),
             templates_only: false,
+            omit_sharers: context.printer.format == Format::Table,
             label_filter: label_filter.to_vec(),
         };
         services::disks(link).list_disks(request).await
