@@ -133,6 +133,12 @@ async fn each_list_of_the_catalog_is_complete_and_its_pages_end_by_bytes() {
     let (disks, pages) = list!(fixture.disks(), list_disks, ListDisksRequest);
     assert_eq!(disks.len(), CLONES + 1);
     assert!(pages > 1 && disks.iter().all(|disk| disk.volumes.len() == CHAIN_MAX && disk.shares_with.len() == 100));
+    let (brief, _) = list!(fixture.disks(), list_disks, ListDisksRequest, omit_sharers: true);
+    assert_eq!(brief.len(), disks.len());
+    for disk in brief {
+        assert_eq!((disk.shares_with.len(), disk.shares_with_count), (0, CLONES as u64));
+        assert!(disk.volumes.iter().all(|volume| volume.users.is_empty()));
+    }
     assert_eq!(fixture.disk(&clones[0]).await.unwrap().shares_with_count, CLONES as u64);
     let (snapshots, _) =
         list!(SnapshotServiceClient::new(link()), list_snapshots, ListSnapshotsRequest, disk: "base".into());

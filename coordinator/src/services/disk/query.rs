@@ -93,7 +93,7 @@ mod tests {
             let mut request = v1::PageRequest { page_size: 1000, page_token: String::new() };
             loop {
                 let page = Page::parse("disks", Some(&request)).unwrap();
-                let (items, next) = page_in(&sample.state, &page, domain, |_| true).unwrap();
+                let (items, next) = page_in(&sample.state, &page, domain, present::USERS_SHOWN, |_| true).unwrap();
                 let bytes_before_last: usize = items.iter().rev().skip(1).map(Message::encoded_len).sum();
                 assert!(bytes_before_last < limits::PAGE_BYTES, "{bytes_before_last}");
                 listed.extend(items);

@@ -42,6 +42,13 @@ fn no_operation_reads_or_hashes_holes() {
         fixture.done(line);
     }
     let exported = fixture.cluster.path("exported");
+    let import = format!("disk import {} --name other --domain fast --format raw", text(&image));
+    for line in [import, format!("disk export raw {}", text(&exported))] {
+        let warnings =
+            |options: &str| fixture.sdm.run(&format!("{line} {options}").split(' ').collect::<Vec<_>>()).stderr;
+        assert!(warnings("--dry-run").contains("also hashes 8"), "{line}");
+        assert_eq!(warnings("--dry-run --no-blake3"), "");
+    }
     for disk in ["copy", "raw", "vm --collapse"] {
         let export = fixture.done(&format!("disk export {disk} {} --overwrite --no-blake3", text(&exported)));
         assert_eq!(text_of(&export, "digest"), expected, "{disk}");

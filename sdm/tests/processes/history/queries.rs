@@ -110,6 +110,9 @@ fn filters_limits_and_pages_select_the_right_records() {
         assert_eq!(log["truncated"], first > 0, "{limit}");
     }
     assert_eq!([1_199, 1_200].map(|n| ask(&sdm, &format!("txn list --limit {n}"))["truncated"] == true), [true, false]);
+    let table = sdm.run_for_people(&["txn", "list"]);
+    assert_eq!(table.stdout.lines().count(), 1 + 100);
+    assert!(table.stderr.contains("only the newest 100 matches"), "{}", table.stderr);
 
     assert_eq!(column(&sdm, "events --since 0 --kind txn-finished", "transaction_id"), ids(0..1_200));
     assert_eq!(column(&sdm, "events --kind DISK --limit 700", "transaction_id"), ids(500..1_200));

@@ -79,7 +79,7 @@ fn an_upload_during_a_restart_of_the_workers_can_be_repeated() {
     let Fixture { mut world, domains, .. } = with_vm();
     let id = world.begin(spec(goals::import("new", domains[0], 0)));
     leader::advance(&mut world, id);
-    let upload = leader::upload(&mut world, id).unwrap();
+    let upload = leader::upload(&world, id).unwrap();
     let sessions = HOSTS.map(|host| world.open_worker(host, "restarted"));
     assert_eq!(world.refused(upload.clone()).reason, "WORKER_RESTARTING");
     assert_eq!(world.phase(id).as_str(), "running");
