@@ -1,5 +1,5 @@
 //! Compares the data operations with `qemu-img convert` and `nbdcopy`, and prints one table. The two sides alternate,
-//! because disk speed drifts within minutes. As root, the benchmark drops the caches before each run.
+//! because disk speed drifts within minutes. The cluster uses TLS, as by default. As root, the benchmark drops the caches before each run.
 //!
 //! ```sh
 //! cargo bench -p sdm -- data    # SDM_BENCH_BYTES, SDM_BENCH_ROUNDS; SDM_BENCH_SHAPES=import,move selects rows
@@ -22,9 +22,9 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 use std::time::Instant;
 
-const MIB: u64 = 1 << 20;
+pub const MIB: u64 = 1 << 20;
 
-fn is_selected(row: &str) -> bool {
+pub fn is_selected(row: &str) -> bool {
     std::env::var("SDM_BENCH_SHAPES").map_or(true, |rows| rows.split(',').any(|part| row.contains(part)))
 }
 
@@ -48,7 +48,7 @@ pub struct Image {
 }
 
 impl Image {
-    fn write(self, path: &Path) {
+    pub fn write(self, path: &Path) {
         let file = File::create(path).expect("an image");
         file.set_len(self.bytes).expect("its size");
         let mut data = vec![0; self.run as usize];
@@ -90,7 +90,7 @@ impl Bench {
         let (running, ended) = std::sync::mpsc::channel::<()>();
         let poller = std::thread::spawn(move || {
             let mut peak = 0.0;
-            while ended.recv_timeout(Duration::from_millis(200)) == Err(RecvTimeoutError::Timeout) {
+            while ended.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout) {
                 let processes = workers.iter().copied().flat_map(children_of);
                 peak = processes.map(|pid| memory_mib(pid, "VmHWM")).fold(peak, f64::max);
             }
@@ -119,26 +119,36 @@ impl Bench {
     /// Prints the row of `line`, which runs on the disk `d`. `undo` runs after each round, and `peer` gets the volume's
     /// format and path, and a file that it may write.
     pub fn compare(&self, row: &str, target: f64, line: &str, undo: impl Fn(), peer: impl Fn(&str, &str, &str)) {
-        let (mut ours, mut theirs, output) = (Vec::new(), Vec::new(), self.path("peer"));
-        let mut memory = 0.0_f64;
-        for _ in 0..setting("SDM_BENCH_ROUNDS", 7) {
+        let output = self.path("peer");
+        let theirs = || {
             let volume = self.sdm("disk show d")["volumes"][0].clone();
             File::create(&output).expect("the peer's file");
-            theirs.push(time(|| {
+            let seconds = time(|| {
                 peer(text_of(&volume, "format"), text_of(&volume, "path"), &output);
                 File::open(&output).and_then(|file| file.sync_all()).expect("a durable copy");
-            }));
+            });
             std::fs::remove_file(&output).expect("the copy");
-            memory = memory.max(self.peak_memory(|| ours.push(time(|| drop(self.sdm(line))))));
+            seconds
+        };
+        let ours = || {
+            let seconds = time(|| drop(self.sdm(line)));
             undo();
-        }
-        let ratio = median(ours.iter().zip(&theirs).map(|(own, peer)| own / peer).collect());
-        println!(
-            "| {row} | {:.2} s | {:.2} s | {ratio:.2} | {target} | {memory:.0} MiB |",
-            median(ours),
-            median(theirs)
-        );
+            seconds
+        };
+        self.alternate(row, target, ours, theirs);
         self.delete("d");
+    }
+
+    /// Prints the row of two operations, each of which returns its seconds.
+    pub fn alternate(&self, row: &str, target: f64, ours: impl Fn() -> f64, theirs: impl Fn() -> f64) {
+        let (mut own, mut peer) = (Vec::new(), Vec::new());
+        let mut memory = 0.0_f64;
+        for _ in 0..setting("SDM_BENCH_ROUNDS", 7) {
+            peer.push(theirs());
+            memory = memory.max(self.peak_memory(|| own.push(ours())));
+        }
+        let ratio = median(own.iter().zip(&peer).map(|(own, peer)| own / peer).collect());
+        println!("| {row} | {:.2} s | {:.2} s | {ratio:.2} | {target} | {memory:.0} MiB |", median(own), median(peer));
     }
 
     /// A row for `disk copy` to the format `to`.
@@ -205,7 +215,8 @@ pub fn run() {
     if !is_installed("qemu-img") {
         return println!("SKIPPED: this benchmark compares with qemu-img (Debian package qemu-utils)");
     }
-    let topology = Topology::three_members().hosts(&[("host-1", &["left", "right", "xfs"]), ("host-2", &["far"])]);
+    let topology =
+        Topology::three_members().tls().hosts(&[("host-1", &["left", "right", "xfs"]), ("host-2", &["far"])]);
     let bench = Bench { cluster: Cluster::start(&topology) };
     for domain in ["left", "right", "far"] {
         bench.cluster.make_domain(domain);
@@ -224,13 +235,13 @@ pub fn run() {
     if is_selected("import") {
         bench.make_disk(half, "left", None);
         let line = format!("disk import {} --name new --domain left --format raw --no-blake3", bench.path("image"));
-        bench.compare("import", 0.8, &line, || bench.delete("new"), qemu_img("raw"));
+        bench.compare("import", 0.6, &line, || bench.delete("new"), qemu_img("raw"));
     }
     if is_selected("export") {
         bench.make_disk(half, "left", None);
         let file = bench.path("exported");
         let undo = || std::fs::remove_file(&file).expect("the export");
-        bench.compare("export", 0.8, &format!("disk export d {file} --no-blake3"), undo, qemu_img("raw"));
+        bench.compare("export", 0.6, &format!("disk export d {file} --no-blake3"), undo, qemu_img("raw"));
     }
     bench.move_to("move of twice the size", 0.9, Image { bytes: 2 * half.bytes, ..half }, "right", qemu_img("raw"));
     if is_installed("nbdcopy") {

@@ -12,9 +12,11 @@ mod etcd;
 mod failover;
 mod history;
 mod idle;
+mod latency;
 mod leases;
 mod lists;
 mod live;
+mod long_link;
 mod merge;
 mod metadata;
 mod scale;
@@ -37,6 +39,7 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "failover", about: "recovery from the leader's failure, against etcd", run: failover::run },
     Benchmark { name: "history", about: "queries of a large archive", run: history::run },
     Benchmark { name: "idle", about: "CPU and memory of idle members", run: idle::run },
+    Benchmark { name: "latency", about: "data operations on slow storage and on a long link", run: latency::run },
     Benchmark { name: "leases", about: "disk creation with and without SANLock", run: leases::run },
     Benchmark { name: "lists", about: "lists of a catalog with the longest names and chains", run: lists::run },
     Benchmark { name: "live", about: "operations on a running VM, against virsh", run: live::run },

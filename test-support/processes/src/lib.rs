@@ -6,6 +6,7 @@
 //! - `network`: a loopback subnet for each cluster.
 //! - `process`, `qemu`, `sanlock`: child processes.
 //! - `scratch`, `mount`: temporary directories, their janitor, and mounts.
+//! - `slow_store`: a directory with the latency of network storage.
 
 #![deny(unused_must_use)]
 
@@ -16,6 +17,7 @@ mod process;
 mod qemu;
 mod sanlock;
 mod scratch;
+mod slow_store;
 mod target;
 mod tools;
 mod wait;
@@ -39,6 +41,8 @@ pub use qemu::qemu_name;
 pub use sanlock::NEEDS_SANLOCK;
 pub use sanlock::Sanlock;
 pub use scratch::Scratch;
+pub use slow_store::SlowStore;
+pub use slow_store::StoreCounts;
 pub use target::built_program;
 pub use target::libvirt_dir;
 pub use target::linux_guest_dir;
