@@ -16,9 +16,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering;
 
-/// A few more than the chunks that an order can hold: its window, its channels and its pipeline. A slot takes memory only
+/// A few more than the chunks that an order can hold: its window, its channels, its pipeline and its lanes. A slot takes memory only
 /// from its first use on.
-pub(crate) const SLOTS: u8 = 32;
+pub(crate) const SLOTS: u8 = 64;
 const SLOT_BYTES: usize = super::CHUNK_BYTES_MAX;
 
 /// One state for each slot follows the slots.

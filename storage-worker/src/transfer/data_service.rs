@@ -3,6 +3,9 @@
 use super::chunks;
 use super::chunks::OnWire;
 use super::inspection::Inspector;
+use super::lanes;
+use super::lanes::LANES;
+use super::lanes::LANES_HEADER;
 use super::progress::ProgressBoard;
 use super::pull::RESUMES_HEADER;
 use super::pull_codec;
@@ -57,7 +60,14 @@ impl WorkerDataService for WorkerData {
 
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<Self::PullStream>, Status> {
         // Both workers have their assignments from one attempt, so they know the same token and ticket.
-        let PullRequest { token, ticket, digest_only, resume_point } = request.into_inner();
+        let PullRequest { token, ticket, digest_only, resume_point, lanes, lane } = request.into_inner();
+        let mut response = Response::new(tokio_stream::empty());
+        let (own_lane, lane_messages) = lanes::lane(lane);
+        if lane > 0 {
+            self.tickets.join_lane(&ticket, &token, own_lane).map_err(|refusal| to_status(&refusal))?;
+            pull_codec::respond_with(response.extensions_mut(), lane_messages);
+            return Ok(response);
+        }
         let resume = ResumePoint::decode(&resume_point).map(Box::new);
         let resumes = resume.is_some();
         let (to, chunks) = mpsc::channel(CHUNKS_IN_FLIGHT);
@@ -71,9 +81,18 @@ impl WorkerDataService for WorkerData {
                 Peer::Reader(Reader { chunks: to, finished, digest_only, resume, requests: None, offer: None }),
             )
             .map_err(|refusal| to_status(&refusal))?;
-        let mut response = Response::new(tokio_stream::empty());
         let messages = ReaderStream::new(chunks, finish, move |chunk| message(chunk, &volumes));
-        pull_codec::respond_with(response.extensions_mut(), messages);
+        if (2..=LANES).contains(&lanes) {
+            let (join, joining) = mpsc::channel(lanes as usize);
+            // An empty channel has room for one.
+            let _ = join.try_send(own_lane);
+            self.tickets.accept_lanes(&token, join);
+            tokio::spawn(lanes::deal(messages, lanes, joining));
+            response.metadata_mut().insert(LANES_HEADER, 1.into());
+            pull_codec::respond_with(response.extensions_mut(), lane_messages);
+        } else {
+            pull_codec::respond_with(response.extensions_mut(), messages);
+        }
         if resumes {
             response.metadata_mut().insert(RESUMES_HEADER, 1.into());
         }

@@ -2,7 +2,8 @@
 //!
 //! - `server`: the port, with `transfer_service` for clients and `data_service` for workers and members.
 //! - `tickets`: matches a stream to its attempt.
-//! - `pull`: the client side of a copy between workers. `pull_codec` frames its messages on both sides.
+//! - `pull`: the client side of a copy between workers. `pull_codec` frames its messages on both sides, and
+//!   `lanes` spreads them over several connections.
 //! - `chunks`, `reader_stream`: stream messages.
 //! - `progress`: live progress of attempts.
 //! - `inspection`: reads, checks and adopts domains, and finds a guest's addresses, on a member's request.
@@ -10,6 +11,7 @@
 mod chunks;
 mod data_service;
 mod inspection;
+mod lanes;
 mod progress;
 mod pull;
 mod pull_codec;

@@ -2,6 +2,9 @@
 //! the cluster decides whether to retry.
 
 use super::chunks;
+use super::lanes::LANES;
+use super::lanes::LANES_HEADER;
+use super::lanes::PullLanes;
 use super::pull_codec;
 use super::pull_codec::PullStream;
 use crate::order::Chunk;
@@ -9,6 +12,7 @@ use crate::order::ResumePoint;
 use crate::order::SpeedLimit;
 use crate::order::silence;
 use crate::process::ChunkSender;
+use futures_util::future::try_join_all;
 use sdm_proto::auth::CallCredentials;
 use sdm_proto::auth::ClusterSecret;
 use sdm_proto::auth::OwnIdentity;
@@ -28,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
+use tonic::metadata::MetadataMap;
 use tower::util::MapResponse;
 
 /// How long the source may be unreachable or not know the ticket. The two workers receive their assignments at
@@ -70,39 +75,53 @@ impl PullClient {
         token: &str,
         ticket: &[u8],
         resume: Option<ResumePoint>,
-    ) -> Result<(PullStream, Option<ResumePoint>), Refusal> {
-        let channel = net::worker_channel(&self.transport, address)
-            .map_err(|error| Refusal::new(Class::Unavailable, Reason::SourceUnreachable, error.to_string()))?;
-        let credentials = CallCredentials::internal(self.secret.clone(), self.identity.clone(), String::new());
-        let channel = MapResponse::new(channel, pull_codec::detach_body);
-        let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials);
+    ) -> Result<(PullLanes, Option<ResumePoint>), Refusal> {
         let give_up_ms = self.clock.now_ms() + OPEN_TIMEOUT_MS;
         let request = PullRequest {
             token: token.to_owned(),
             ticket: ticket.to_vec().into(),
             digest_only: true,
             resume_point: resume.clone().unwrap_or_default().encode().unwrap_or_default().into(),
+            lanes: LANES,
+            lane: 0,
         };
-        loop {
-            let opened = tokio::time::timeout(limits::CALL_TIMEOUT, client.pull(request.clone()))
-                .await
-                .unwrap_or_else(|_| Err(Status::unavailable("the request timed out")));
-            let refusal = match opened {
-                Ok(mut response) => {
-                    let source_resumes = response.metadata().contains_key(RESUMES_HEADER);
-                    let resume = if source_resumes { resume } else { None };
-                    return Ok((PullStream::new(response.extensions_mut()), resume));
-                }
-                Err(status) if net::is_connect_failure(&status) => {
-                    lost(address, from_status(&status).hint(WORKER_PORT_HINT))
-                }
-                Err(status) => lost(address, from_status(&status)),
+        let (first, headers) = loop {
+            let refusal = match self.open_lane(address, request.clone()).await {
+                Ok(opened) => break opened,
+                Err(refusal) => refusal,
             };
             let now_ms = self.clock.now_ms();
             if refusal.class != Class::Unavailable || now_ms >= give_up_ms {
                 return Err(refusal);
             }
             self.clock.sleep_until(now_ms + OPEN_RETRY_MS).await;
+        };
+        let lanes = if headers.contains_key(LANES_HEADER) { LANES } else { 1 };
+        let others = (1..lanes).map(|lane| self.open_lane(address, PullRequest { lane, ..request.clone() }));
+        let others = try_join_all(others).await?.into_iter().map(|(stream, _)| stream).collect();
+        let resume = if headers.contains_key(RESUMES_HEADER) { resume } else { None };
+        Ok((PullLanes::new(first, others), resume))
+    }
+
+    /// Sends a request on a new connection, and returns the messages and the headers of its response.
+    async fn open_lane(&self, address: &str, request: PullRequest) -> Result<(PullStream, MetadataMap), Refusal> {
+        let channel = net::worker_channel(&self.transport, address)
+            .map_err(|error| Refusal::new(Class::Unavailable, Reason::SourceUnreachable, error.to_string()))?;
+        let credentials = CallCredentials::internal(self.secret.clone(), self.identity.clone(), String::new());
+        let channel = MapResponse::new(channel, pull_codec::detach_body);
+        let mut client = WorkerDataServiceClient::with_interceptor(channel, credentials);
+        let opened = tokio::time::timeout(limits::CALL_TIMEOUT, client.pull(request))
+            .await
+            .unwrap_or_else(|_| Err(Status::unavailable("the request timed out")));
+        match opened {
+            Ok(response) => {
+                let (headers, _, mut extensions) = response.into_parts();
+                Ok((PullStream::new(&mut extensions), headers))
+            }
+            Err(status) if net::is_connect_failure(&status) => {
+                Err(lost(address, from_status(&status).hint(WORKER_PORT_HINT)))
+            }
+            Err(status) => Err(lost(address, from_status(&status))),
         }
     }
 
@@ -115,7 +134,7 @@ impl PullClient {
     pub(crate) async fn carry(
         &self,
         address: &str,
-        mut stream: PullStream,
+        mut stream: PullLanes,
         volumes: &[String],
         mut complete: usize,
         to: &ChunkSender,

@@ -1,6 +1,7 @@
 //! Matches incoming streams to attempts by ticket. Tickets are secrets: they are compared in constant time and never
 //! logged.
 
+use super::lanes::Lane;
 use crate::order::Checksums;
 use crate::order::Chunk;
 use crate::order::ResumePoint;
@@ -79,6 +80,8 @@ struct TicketEntry {
     /// The stamp of an upload that may be resumed, and the offset at which it continues.
     resumable: (u64, u64),
     peers: mpsc::Sender<Peer>,
+    /// Takes the further lanes of the pull that connected last.
+    lanes: Option<mpsc::Sender<Lane>>,
 }
 
 /// An attempt's entry in the table, removed when dropped.
@@ -176,6 +179,7 @@ impl Tickets {
             volumes: volumes.into(),
             resumable,
             peers,
+            lanes: None,
         };
         self.entries().insert(token.to_owned(), entry);
         Registration { tickets: self.clone(), token: token.to_owned(), peers: waiting }
@@ -208,6 +212,19 @@ impl Tickets {
             mpsc::error::TrySendError::Closed(_) => unknown(),
         })?;
         Ok(Arc::clone(&entry.volumes))
+    }
+
+    /// Lets further lanes join the pull that has just connected with this token.
+    pub(super) fn accept_lanes(&self, token: &str, lanes: mpsc::Sender<Lane>) {
+        if let Some(entry) = self.entries().get_mut(token) {
+            entry.lanes = Some(lanes);
+        }
+    }
+
+    pub(super) fn join_lane(&self, ticket: &[u8], token: &str, lane: Lane) -> Result<(), Refusal> {
+        let entries = self.entries();
+        let lanes = find(&entries, Purpose::Pull, ticket, token)?.lanes.as_ref().ok_or_else(unknown)?;
+        lanes.try_send(lane).map_err(|_| unknown())
     }
 }
 
