@@ -131,7 +131,7 @@ pub async fn run(input: &[u8]) -> bool {
         stamp: &Default::default(),
         head: Some(HeadGate { bytes: HEAD_BYTES, is_wanted: &is_wanted }),
         verification: Verification { digest_only: true, ..Default::default() },
-        threads: 1,
+        hashed: &|_| {},
     };
     let progress = |done, total| assert!(done <= total);
     let cancel = CancelFlag::new();

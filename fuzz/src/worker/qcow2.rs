@@ -145,6 +145,6 @@ fn converted(file: &Arc<SimulatedFile>, backing: Option<&str>, raw: &Arc<Simulat
     builder.read_only_layer(file.clone(), LayerFormat::Qcow2 { backing }, &cancel).expect("a checked image opens");
     let chain = builder.finish(0);
     let (bytes, context) = (chain.virtual_bytes(), CopyContext::plain(&|_, _| {}, &cancel));
-    block_on(flatten_to_raw(chain, raw.clone(), bytes.next_multiple_of(4096), 1, context)).ok()?;
+    block_on(flatten_to_raw(chain, raw.clone(), bytes.next_multiple_of(4096), context)).ok()?;
     Some(content(raw)[..bytes as usize].to_vec())
 }

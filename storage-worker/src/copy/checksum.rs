@@ -74,7 +74,7 @@ impl Hashing {
 }
 
 /// Combines the hashes of units, in ascending order.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct FileHasher {
     hashing: Hashing,
     digest: DigestTree,

@@ -25,7 +25,6 @@ use crate::order::Verification;
 pub async fn verify_file(
     file: &Arc<dyn DomainFile>,
     verification: Verification,
-    threads: usize,
     cancel: &CancelFlag,
     progress: impl Fn(u64, u64),
 ) -> Result<Checksums, CopyError> {
@@ -38,7 +37,7 @@ pub async fn verify_file(
         hasher.add(unit);
         progress(((unit.index + 1) * UNIT_BYTES as u64).min(bytes), bytes);
     };
-    hash_range(file, hashing, 0..bytes, threads, cancel, take).await?;
+    hash_range(file, hashing, 0..bytes, cancel, take).await?;
     Ok(hasher.finish()?.1.verify(verification.recorded)?)
 }
 
@@ -47,10 +46,10 @@ pub(crate) async fn hash_range(
     file: &Arc<dyn DomainFile>,
     hashing: Hashing,
     range: Range<u64>,
-    threads: usize,
     cancel: &CancelFlag,
     mut take: impl FnMut(UnitHashes),
 ) -> Result<(), CopyError> {
+    let threads = if range.end - range.start <= UNIT_BYTES as u64 { 1 } else { file.io_threads() };
     let mut units = Units::new(file.clone(), hashing.file_bytes, range, hashing.blake3)?;
     let mut pipeline = Pipeline::new(threads);
     loop {

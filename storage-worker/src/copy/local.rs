@@ -1,5 +1,6 @@
 //! Copies a file with both ends on this host.
 
+use crate::driver::StorageError;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -36,8 +37,6 @@ pub struct CopyOptions {
     pub verification: Verification,
     /// A preallocated target must not share blocks, because a write to a shared block needs new space.
     pub may_share_blocks: bool,
-    /// Threads that read, hash and write.
-    pub threads: usize,
 }
 
 /// A finished copy. Its data is durable, and the caller syncs the target's directory.
@@ -59,23 +58,23 @@ pub async fn copy_file(
     options: CopyOptions,
     context: CopyContext<'_>,
 ) -> Result<Copied, CopyError> {
-    let CopyOptions { verification, may_share_blocks, threads } = options;
+    let CopyOptions { verification, may_share_blocks } = options;
     // The hole map is only accurate for synced data.
     source.sync().map_err(CopyError::Source)?;
     let stat = source.stat().map_err(CopyError::Source)?;
     let bytes = stat.bytes;
-    // A report of no progress shows that the attempt is alive.
-    let data_total = data_bytes(source.as_ref(), || (context.progress)(0, bytes)).map_err(CopyError::Source)?;
-    // Without a hole map the whole file counts as data, and reserving that would fill the target's holes. More
-    // data than allocated bytes reveals that case.
-    let reserves_runs = source.has_holes() && data_total <= stat.allocated_bytes.saturating_add(UNIT_BYTES as u64);
+    // Each run of the hole map is a wait for the storage, so the missing bytes are counted only if space runs out.
+    let write_failed = |error, at| match CopyError::target(error, 0) {
+        CopyError::NoSpace { source: error, .. } => CopyError::target(error, data_bytes(source.as_ref(), at)),
+        error => error,
+    };
     // Writes that extend a file are serialized, so set the size first.
-    target.extend_to(bytes).map_err(|error| CopyError::target(error, data_total))?;
+    target.extend_to(bytes).map_err(|error| write_failed(error, 0))?;
     if may_share_blocks && context.done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, context)? {
         target.sync().map_err(|error| CopyError::target(error, 0))?;
         // No byte was moved, so reading the file serves only to verify a recorded checksum.
         let checksums = if verification.recorded.is_known() || verification.needs_blake3() {
-            verify_file(&target, verification, threads, context.cancel, context.progress).await?
+            verify_file(&target, verification, context.cancel, context.progress).await?
         } else {
             Checksums::default()
         };
@@ -85,10 +84,11 @@ pub async fn copy_file(
     let hashing = Hashing::of_file(bytes, verification.needs_blake3());
     let mut hasher = FileHasher::resume(hashing, &done)?;
     let mut units = Units::new(source.clone(), bytes, done.offset..bytes, hashing.blake3)?;
-    let mut checkpoints = Checkpoints::new(context, done.data_bytes);
+    let mut checkpoints = Checkpoints::new(&target, context, done.data_bytes);
     let mut data_done = done.data_bytes;
     let mut allocated_bytes = done.data_bytes;
-    let mut pipeline = Pipeline::new(threads);
+    let mut copied_until = done.offset;
+    let mut pipeline = Pipeline::new(source.io_threads().min(target.io_threads()));
     // A server that copies halves the traffic: the data is still read for its hash, but not sent back.
     let on_server = may_share_blocks && server_copies(source.as_ref(), target.as_ref())?;
     let mut uncopied = 0..0;
@@ -100,15 +100,17 @@ pub async fn copy_file(
         if is_copied { Ok(()) } else { Err(CopyError::ServerRefused) }
     };
     loop {
-        let missing = data_total.saturating_sub(data_done);
         while !pipeline.is_full() {
             if context.cancel.is_set() {
                 return Err(CopyError::Cancelled);
             }
             let unit = units.next(|run| {
-                if reserves_runs {
-                    target.allocate(run.clone()).map_err(|error| CopyError::target(error, missing))?;
-                    allocated_bytes = allocated_bytes.saturating_add(run.end - run.start).min(data_total);
+                // Without a hole map the whole file counts as data, and reserving that would fill the target's holes.
+                // More data than allocated bytes reveals that case.
+                let with_run = allocated_bytes.saturating_add(run.end - run.start);
+                if source.has_holes() && with_run <= stat.allocated_bytes.saturating_add(UNIT_BYTES as u64) {
+                    target.allocate(run.clone()).map_err(|error| write_failed(error, copied_until))?;
+                    allocated_bytes = with_run;
                     (context.allocated)(context.volume, allocated_bytes);
                 }
                 Ok(())
@@ -118,8 +120,12 @@ pub async fn copy_file(
             let target = (!on_server).then(|| target.clone());
             pipeline.push(move || copy_unit(source.as_ref(), target.as_deref(), unit, hashing));
         }
-        let Some(result) = pipeline.next().await? else { break };
-        let (unit, hashes) = result.map_err(|failed| failed.into_error(missing))?;
+        let Some(result) = checkpoints.next_of(&mut pipeline).await? else { break };
+        let (unit, hashes) = match result {
+            Ok(copied) => copied,
+            Err(UnitFailed::Read(error)) => return Err(error),
+            Err(UnitFailed::Write(error)) => return Err(write_failed(error, copied_until)),
+        };
         hasher.add(hashes);
         if on_server {
             for run in &unit.data {
@@ -132,13 +138,15 @@ pub async fn copy_file(
         }
         data_done = data_done.saturating_add(unit.data.iter().map(|run| run.len() as u64).sum());
         let end = unit.start + unit.length as u64;
+        copied_until = end;
         (context.progress)(end, bytes);
         if end < bytes && checkpoints.is_due(data_done) {
             copy_range(std::mem::replace(&mut uncopied, end..end))?;
-            checkpoints.take(target.as_ref(), hasher.prefix(end, data_done))?;
+            checkpoints.begin(hasher.prefix(end, data_done));
         }
     }
     drop(pipeline);
+    checkpoints.finish().await?;
     copy_range(uncopied)?;
     (context.progress)(bytes, bytes);
     target.sync().map_err(|error| CopyError::target(error, 0))?;
@@ -185,18 +193,9 @@ fn share_blocks(
 
 /// Why a unit failed. The caller, which collects the results, adds the number of missing bytes.
 #[derive(Debug)]
-pub(super) enum UnitFailed {
+enum UnitFailed {
     Read(CopyError),
-    Write(crate::driver::StorageError),
-}
-
-impl UnitFailed {
-    pub fn into_error(self, missing_bytes: u64) -> CopyError {
-        match self {
-            Self::Read(error) => error,
-            Self::Write(error) => CopyError::target(error, missing_bytes),
-        }
-    }
+    Write(StorageError),
 }
 
 /// Without a target, the unit is only hashed.

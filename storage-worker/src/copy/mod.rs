@@ -11,16 +11,20 @@
 //! - `send`, `receive`: the two halves of a copy, with a bounded stream of chunks between them.
 //! - `hash`: verifies a file without copying it.
 //! - `checksum`, `tree_hash`: the block digest and BLAKE3, computed in parallel.
-//! - `units`, `pipeline`, `checkpoint`, `error`: the parts that these share.
+//! - `pipeline`, `thread_pool`, `queue_depth`: overlap the waits for the storage, here and in every other loop over data.
+//! - `units`, `buffers`, `checkpoint`, `error`: the other parts that these share.
 
+mod buffers;
 mod checkpoint;
 mod checksum;
 mod error;
 mod hash;
 mod local;
 mod pipeline;
+mod queue_depth;
 mod receive;
 mod send;
+mod thread_pool;
 mod tree_hash;
 mod units;
 
@@ -38,6 +42,8 @@ pub use send::Sent;
 pub use send::send_file;
 pub use tree_hash::TreeHash;
 
+pub(crate) use buffers::filled_buffer;
+pub(crate) use buffers::filled_chunk;
 pub(crate) use checkpoint::Checkpoints;
 pub(crate) use checksum::BlockHashes;
 pub(crate) use checksum::FileHasher;
@@ -46,8 +52,11 @@ pub(crate) use checksum::UnitHashes;
 pub(crate) use checksum::hash_blocks;
 pub(crate) use hash::hash_range;
 pub(crate) use pipeline::Pipeline;
+pub(crate) use pipeline::run_together;
+pub(crate) use queue_depth::QueueDepth;
 pub(crate) use send::ChunkStream;
 pub(crate) use send::ReadUnit;
+pub(crate) use send::send_unhashed;
 pub(crate) use tree_hash::UnitHash;
 pub(crate) use tree_hash::hash_unit;
 

@@ -1,5 +1,6 @@
 //! Writes a stream of chunks to a file, and accepts it only if its size and hash match at the end.
 
+use crate::driver::StorageError;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -24,7 +25,6 @@ use super::Hashing;
 use super::UNIT_BYTES;
 use super::UnitHashes;
 use super::checkpoint::Checkpoints;
-use super::local::UnitFailed;
 use super::nonzero_runs;
 use super::pipeline::Pipeline;
 
@@ -35,12 +35,6 @@ pub struct HeadGate<'g> {
     pub bytes: usize,
     /// Receives those bytes and the volume's size, and returns whether to continue.
     pub is_wanted: &'g (dyn Fn(&[u8], u64) -> bool + Send + Sync),
-}
-
-impl std::fmt::Debug for HeadGate<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("HeadGate").field("bytes", &self.bytes).finish_non_exhaustive()
-    }
 }
 
 /// Buffers the first bytes of a stream for the gate.
@@ -74,7 +68,7 @@ impl<'g> Head<'g> {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub struct ReceiveOptions<'g> {
     /// Index of the volume in the order's list.
     pub ordinal: u32,
@@ -91,8 +85,8 @@ pub struct ReceiveOptions<'g> {
     pub verification: Verification,
     /// Gets the stamp of the sender's marks.
     pub stamp: &'g OnceLock<u64>,
-    /// Threads that hash and write.
-    pub threads: usize,
+    /// Gets the checksums of a stream of known size once all its bytes have arrived, and so before its end.
+    pub hashed: &'g (dyn Fn(Checksums) + Send + Sync),
 }
 
 /// A volume that was received; durable, except for its name.
@@ -125,6 +119,8 @@ pub async fn receive_file(
     let done = context.done.cloned().unwrap_or_default();
     let is_resumed = context.done.is_some();
     let mut writing = UnitWriter {
+        pipeline: Pipeline::new(target.io_threads()),
+        checkpoints: Checkpoints::new(&target, context, done.data_bytes),
         target,
         context,
         bytes,
@@ -134,9 +130,7 @@ pub async fn receive_file(
         data_bytes: done.data_bytes,
         unit: done.offset / UNIT_BYTES as u64,
         filling: None,
-        pipeline: Pipeline::new(receiving.threads),
         hasher: FileHasher::resume(hashing, &done)?,
-        checkpoints: Checkpoints::new(context, done.data_bytes),
         has_marks: false,
         head: if is_resumed { None } else { receiving.head.map(|gate| Head::new(gate, bytes)) },
     };
@@ -144,7 +138,7 @@ pub async fn receive_file(
         if context.cancel.is_set() {
             return Err(CopyError::Cancelled);
         }
-        let chunk = incoming.recv().await.ok_or_else(|| gone(context, writing.received, announced))?;
+        let chunk = writing.next_chunk(incoming).await?.ok_or_else(|| gone(context, writing.received, announced))?;
         match chunk {
             Chunk::Data { offset, bytes } => {
                 writing.data(offset, &bytes).await?;
@@ -171,6 +165,10 @@ pub async fn receive_file(
             Chunk::Open { .. } => {
                 return Err(CopyError::Stream("a volume began before the previous one ended".to_owned()));
             }
+        }
+        if writing.received == announced && announced > 0 {
+            let (stream, _) = writing.write_rest().await?;
+            (receiving.hashed)(if digest_only { Checksums { blake3: None, ..stream } } else { stream });
         }
     };
     if (if digest_only { stated.digest } else { stated.blake3 }).is_none() {
@@ -214,6 +212,13 @@ enum UnitBuffer {
     Parts { buffer: Buffer, data: Vec<Range<usize>> },
 }
 
+/// What the pipeline returns, in the order of the stream.
+enum Written {
+    Unit(Box<UnitHashes>),
+    /// A mark, and the bytes of data before it.
+    Mark(Mark, u64),
+}
+
 struct UnitWriter<'p> {
     target: Arc<dyn DomainFile>,
     context: CopyContext<'p>,
@@ -228,7 +233,7 @@ struct UnitWriter<'p> {
     /// The unit being filled. All earlier units have been submitted.
     unit: u64,
     filling: Option<UnitBuffer>,
-    pipeline: Pipeline<Result<UnitHashes, UnitFailed>>,
+    pipeline: Pipeline<'static, Result<Written, StorageError>>,
     hasher: FileHasher,
     checkpoints: Checkpoints<'p>,
     /// A stream with marks has its checkpoints only at marks.
@@ -238,6 +243,18 @@ struct UnitWriter<'p> {
 }
 
 impl UnitWriter<'_> {
+    /// Waits for a chunk, and meanwhile takes the writes and the sync that end, because a slow stream needs checkpoints too.
+    async fn next_chunk(&mut self, incoming: &mut mpsc::Receiver<Chunk>) -> Result<Option<Chunk>, CopyError> {
+        loop {
+            tokio::select! {
+                biased;
+                synced = self.checkpoints.finish(), if self.checkpoints.is_syncing() => synced?,
+                result = self.pipeline.next(), if !self.pipeline.is_empty() => self.accept(result?)?,
+                chunk = incoming.recv() => return Ok(chunk),
+            }
+        }
+    }
+
     /// Passes the stream's first bytes to the gate, if there is one.
     fn look_at_head(&mut self, offset: u64, part: &[u8]) -> Result<(), CopyError> {
         let Some(head) = &mut self.head else { return Ok(()) };
@@ -292,21 +309,19 @@ impl UnitWriter<'_> {
         Ok(())
     }
 
-    async fn mark(&mut self, Mark { offset, digest, .. }: Mark) -> Result<(), CopyError> {
+    async fn mark(&mut self, mark: Mark) -> Result<(), CopyError> {
+        let offset = mark.offset;
         if offset != self.received || offset >= self.bytes || !offset.is_multiple_of(UNIT_BYTES as u64) {
             return Err(CopyError::Stream(format!("a mark at offset {offset} is out of place")));
         }
         // The first mark precedes all data.
-        if !std::mem::replace(&mut self.has_marks, true) || !self.checkpoints.is_due(self.data_bytes) {
+        if !std::mem::replace(&mut self.has_marks, true) {
             return Ok(());
         }
         self.advance_to(offset / UNIT_BYTES as u64).await?;
-        while self.take_result().await? {}
-        let found = self.hasher.digest_until(offset);
-        if found != digest {
-            return Err(CopyError::HashMismatch { expected: digest, found });
-        }
-        self.checkpoints.take(self.target.as_ref(), self.hasher.prefix(offset, self.data_bytes))
+        self.make_room().await?;
+        self.pipeline.push_result(Ok(Written::Mark(mark, self.data_bytes)));
+        Ok(())
     }
 
     async fn data(&mut self, offset: u64, chunk: &Bytes) -> Result<(), CopyError> {
@@ -358,41 +373,66 @@ impl UnitWriter<'_> {
         if self.context.cancel.is_set() {
             return Err(CopyError::Cancelled);
         }
-        while self.pipeline.is_full() {
-            self.take_result().await?;
-        }
+        self.make_room().await?;
         let target = self.target.clone();
         let filling = self.filling.take();
         let index = self.unit;
         let hashing = self.hashing;
-        self.pipeline.push(move || hash_and_write(target.as_ref(), filling, index, hashing));
+        self.pipeline
+            .push(move || hash_and_write(target.as_ref(), filling, index, hashing).map(Box::new).map(Written::Unit));
         self.unit += 1;
         Ok(())
     }
 
-    /// Returns `false` if no result is pending.
-    async fn take_result(&mut self) -> Result<bool, CopyError> {
-        let Some(result) = self.pipeline.next().await? else { return Ok(false) };
-        let missing = self.announced.saturating_sub(self.received);
-        let written = result.map_err(|failed| failed.into_error(missing))?;
-        self.hasher.add(written);
-        let done = ((written.index + 1) * UNIT_BYTES as u64).min(self.bytes);
-        (self.context.progress)(done, self.announced);
-        if !self.has_marks && done < self.bytes && self.checkpoints.is_due(self.data_bytes) {
-            self.checkpoints.take(self.target.as_ref(), self.hasher.prefix(done, self.data_bytes))?;
+    async fn make_room(&mut self) -> Result<(), CopyError> {
+        while self.pipeline.is_full() {
+            self.take_result().await?;
         }
-        Ok(true)
+        Ok(())
+    }
+
+    async fn take_result(&mut self) -> Result<(), CopyError> {
+        let result = self.checkpoints.next_of(&mut self.pipeline).await?;
+        self.accept(result)
+    }
+
+    fn accept(&mut self, result: Option<Result<Written, StorageError>>) -> Result<(), CopyError> {
+        let missing = self.announced.saturating_sub(self.received);
+        match result.transpose().map_err(|error| CopyError::target(error, missing))? {
+            Some(Written::Unit(hashes)) => {
+                let done = ((hashes.index + 1) * UNIT_BYTES as u64).min(self.bytes);
+                self.hasher.add(*hashes);
+                (self.context.progress)(done, self.announced);
+                if !self.has_marks && done < self.bytes && self.checkpoints.is_due(self.data_bytes) {
+                    self.checkpoints.begin(self.hasher.prefix(done, self.data_bytes));
+                }
+            }
+            Some(Written::Mark(Mark { offset, digest, .. }, data_bytes)) if self.checkpoints.is_due(data_bytes) => {
+                let found = self.hasher.digest_until(offset);
+                if found != digest {
+                    return Err(CopyError::HashMismatch { expected: digest, found });
+                }
+                self.checkpoints.begin(self.hasher.prefix(offset, data_bytes));
+            }
+            Some(Written::Mark(..)) | None => {}
+        }
+        Ok(())
+    }
+
+    /// Writes all units that are left, and returns the checksums of the stream and of the file. It can be repeated.
+    async fn write_rest(&mut self) -> Result<(Checksums, Checksums), CopyError> {
+        self.advance_to(super::tree_hash::unit_count(self.hashing.file_bytes)).await?;
+        while !self.pipeline.is_empty() {
+            self.take_result().await?;
+        }
+        self.checkpoints.finish().await?;
+        self.hasher.clone().finish()
     }
 
     async fn finish(mut self, stated: Checksums, recorded: Checksums) -> Result<Received, CopyError> {
-        let bytes = self.bytes;
-        let file_bytes = self.hashing.file_bytes;
-        self.advance_to(super::tree_hash::unit_count(file_bytes)).await?;
-        while self.take_result().await? {}
-        (self.context.progress)(bytes, bytes);
-        let Self { target, pipeline, hasher, .. } = self;
-        drop(pipeline);
-        let (stream, file) = hasher.finish()?;
+        let (stream, file) = self.write_rest().await?;
+        let Self { target, bytes, hashing: Hashing { file_bytes, .. }, context, .. } = self;
+        (context.progress)(bytes, bytes);
         stream.verify(stated)?;
         let checksums = file.verify(recorded)?;
         target.sync().map_err(|error| CopyError::target(error, 0))?;
@@ -405,7 +445,7 @@ fn hash_and_write(
     filling: Option<UnitBuffer>,
     index: u64,
     hashing: Hashing,
-) -> Result<UnitHashes, UnitFailed> {
+) -> Result<UnitHashes, StorageError> {
     let start = index * UNIT_BYTES as u64;
     let length = usize::try_from(hashing.file_bytes.saturating_sub(start)).unwrap_or(UNIT_BYTES).min(UNIT_BYTES);
     let (bytes, data) = match filling {
@@ -424,7 +464,7 @@ fn hash_and_write(
     let unit = bytes.get(..length).unwrap_or_default();
     for run in aligned(&data, length).into_iter().flat_map(|run| nonzero_runs(unit, run)) {
         let offset = start + run.start as u64;
-        target.write_at(unit.get(run).unwrap_or_default(), offset).map_err(UnitFailed::Write)?;
+        target.write_at(unit.get(run).unwrap_or_default(), offset)?;
     }
     Ok(hashing.unit(index, unit))
 }

@@ -1,19 +1,18 @@
 //! Sends a file as a stream of chunks.
 
+use super::filled_buffer;
+use super::filled_chunk;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use sdm_proto::runtime::Buffer;
-
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 use crate::order::Checksums;
 use crate::order::Chunk;
 use crate::order::Mark;
-use crate::order::SharedBuffers;
 use crate::order::Verification;
 
 use super::CopyContext;
@@ -47,8 +46,6 @@ pub struct SendOptions {
     pub verification: Verification,
     /// Set if the receiver accepts marks. They carry this stamp.
     pub stamp: Option<u64>,
-    /// Threads that read.
-    pub threads: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +76,7 @@ pub async fn send_file(
     let done = context.done.cloned().unwrap_or_default();
     let hasher = FileHasher::resume(hashing, &done)?;
     let mut units = Units::new(source.clone(), file_bytes, done.offset..file_bytes, hashing.blake3)?;
-    let mut pipeline = Pipeline::new(sending.threads);
+    let mut pipeline = Pipeline::new(source.io_threads());
     let digest_only = sending.verification.digest_only;
     let mut stream = ChunkStream::open(outgoing, context.cancel, sending.ordinal, hashing, digest_only).await?;
     stream.hasher = hasher;
@@ -132,21 +129,44 @@ fn read_chunk(source: &dyn DomainFile, unit: Unit, hashing: Hashing) -> Result<R
     if unit.data.is_empty() {
         return Ok(ReadUnit::hole(unit.index, hashing));
     }
-    let bytes = match SharedBuffers::with_supervisor().and_then(|buffers| buffers.claim(unit.length)) {
-        Some(mut slot) => {
-            read_unit(source, slot.bytes_mut(), &unit)?;
-            slot.freeze()
+    let bytes = filled_chunk(unit.length, |buffer| read_unit(source, buffer, &unit))?;
+    Ok(ReadUnit { hashes: hashing.unit(unit.index, &bytes), data: nonzero_data(unit, &bytes), bytes })
+}
+
+fn nonzero_data(unit: Unit, bytes: &[u8]) -> Vec<Range<usize>> {
+    unit.data.into_iter().filter(|run| !is_zero(&bytes[run.clone()])).collect()
+}
+
+/// Sends the data and the last hole of a file of `bytes` bytes to a receiver in this process, which hashes them.
+pub(crate) async fn send_unhashed(
+    source: Arc<dyn DomainFile>,
+    bytes: u64,
+    outgoing: &mpsc::Sender<Chunk>,
+) -> Result<(), CopyError> {
+    let send = async |chunk| outgoing.send(chunk).await.map_err(|_| CopyError::ReceiverGone);
+    let mut units = Units::new(source.clone(), bytes, 0..bytes, false)?;
+    let mut pipeline = Pipeline::new(source.io_threads());
+    let mut position = 0;
+    loop {
+        while !pipeline.is_full() {
+            let Some(unit) = units.next(|_| Ok(()))? else { break };
+            let source = source.clone();
+            pipeline.push(move || {
+                let bytes = filled_buffer(unit.length, |buffer| read_unit(source.as_ref(), buffer, &unit))?;
+                Ok::<_, CopyError>((unit.start, nonzero_data(unit, &bytes), bytes))
+            });
         }
-        None => {
-            let mut buffer = Buffer::take();
-            read_unit(source, buffer.bytes_mut(), &unit)?;
-            Bytes::from_owner(buffer)
+        let Some(read) = pipeline.next().await? else { break };
+        let (start, data, unit_bytes) = read?;
+        for run in data {
+            position = start + run.end as u64;
+            send(Chunk::Data { offset: start + run.start as u64, bytes: unit_bytes.slice(run) }).await?;
         }
-    };
-    let all = bytes.get(..unit.length).unwrap_or_default();
-    let hashes = hashing.unit(unit.index, all);
-    let data = unit.data.into_iter().filter(|run| !is_zero(all.get(run.clone()).unwrap_or_default())).collect();
-    Ok(ReadUnit { bytes, data, hashes })
+    }
+    if position < bytes {
+        send(Chunk::Hole { offset: position, length: bytes - position }).await?;
+    }
+    Ok(())
 }
 
 /// Sends a file's chunks in order.

@@ -24,7 +24,7 @@ static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 pub struct UnitHash(ChainingValue);
 
 /// Collects the hashes of a file's units. Memory stays small while units come roughly in order.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct TreeHash {
     units: u64,
     /// Complete subtrees by (level, index within the level), merged as soon as both halves are there.

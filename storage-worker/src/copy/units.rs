@@ -34,16 +34,14 @@ pub(super) struct Units {
     run: Option<Range<u64>>,
 }
 
-/// Counts the data bytes in a file's hole map. Calls `at_each` for every run, because there may be millions.
-pub(super) fn data_bytes(file: &dyn DomainFile, at_each: impl Fn()) -> Result<u64, StorageError> {
-    let mut at = 0;
+/// The bytes of data from `at` on, by the file's hole map. It explains a lack of space, so an error only ends the count.
+pub(super) fn data_bytes(file: &dyn DomainFile, mut at: u64) -> u64 {
     let mut total = 0_u64;
-    while let Some(run) = file.next_data(at)? {
+    while let Ok(Some(run)) = file.next_data(at) {
         total = total.saturating_add(run.end - run.start);
         at = run.end;
-        at_each();
     }
-    Ok(total)
+    total
 }
 
 impl Units {

@@ -125,9 +125,8 @@ impl Check<'_> {
         let progress =
             |done: u64, _| (context.progress)(Progress { done_bytes: before.saturating_add(done), total_bytes: 0 });
         let verification = Verification { recorded, digest_only: true };
-        let threads = self.domain.io_threads();
         *self.hashed = before.saturating_add(bytes);
-        match verify_file(&file, verification, threads, &context.cancel, progress).await {
+        match verify_file(&file, verification, &context.cancel, progress).await {
             Ok(found) => self.report.digests.extend(found.digest.map(|digest| (spec.volume, digest))),
             Err(CopyError::Cancelled) => {}
             Err(CopyError::HashMismatch { expected, found }) => {

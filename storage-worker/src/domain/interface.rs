@@ -45,9 +45,6 @@ pub trait DomainKind: Sync {
 /// An open domain that belongs to this cluster.
 #[async_trait]
 pub trait Domain: Send + Sync {
-    /// How many threads the copy engine may use on its volumes.
-    fn io_threads(&self) -> usize;
-
     async fn space(&self) -> Result<Space, StorageError>;
 
     async fn report(&self) -> Result<DomainReport, DomainError>;

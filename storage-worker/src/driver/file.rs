@@ -58,8 +58,8 @@ const OPEN_TRIES: usize = 16;
 /// Bounds the memory of a listing. It is far above the number of placements in a domain.
 const ENTRIES_MAX: usize = 1_000_000;
 
-/// Threads for the copies of one order: with two the disk is already busy, four hide the hashing.
-pub(super) const IO_THREADS: usize = 4;
+/// The deepest queue of a copy. It carries 3 GiB/s at 5 ms.
+pub(super) const IO_THREADS: usize = 16;
 
 /// The host's mounted file systems.
 #[derive(Debug, Clone, Copy, Default)]
@@ -474,9 +474,5 @@ impl DomainDriver for FileDriver {
         self.ownership = Some(DomainOwnership { files, directory_mode: 0o700 | root.mode });
         self.is_in_domain = true;
         Ok(())
-    }
-
-    fn io_threads(&self) -> usize {
-        IO_THREADS
     }
 }

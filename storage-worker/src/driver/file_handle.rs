@@ -3,6 +3,7 @@
 //! A handle has two descriptors. Aligned parts use the O_DIRECT one, and the unaligned tail uses the other. `sync`
 //! syncs both, because only the descriptor that wrote learns of a failed writeback.
 
+use super::file::IO_THREADS;
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsFd;
@@ -96,6 +97,10 @@ impl FileHandle {
 
     /// Reads from the storage at any alignment, bypassing the page cache. The kernel writes dirty pages out first.
     fn read_past_cache(&self, direct: &OwnedFd, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+        let is_aligned = [buffer.as_ptr().addr(), buffer.len()].iter().all(|n| n.is_multiple_of(DIRECT_ALIGNMENT));
+        if is_aligned && offset.is_multiple_of(DIRECT_ALIGNMENT as u64) {
+            return self.read_through(direct, buffer, offset);
+        }
         let bytes = buffer.len().saturating_add(2 * DIRECT_ALIGNMENT).min(PAST_CACHE_BYTES);
         let bytes = bytes.next_multiple_of(DIRECT_ALIGNMENT);
         let mut memory = vec![0; bytes + DIRECT_ALIGNMENT];
@@ -109,9 +114,7 @@ impl FileHandle {
             let read = self.read_through(direct, block, at - lead as u64)?;
             let found = block.get(lead..read).unwrap_or_default();
             let length = found.len().min(rest.len());
-            for (to, from) in rest.iter_mut().zip(found) {
-                *to = *from;
-            }
+            rest[..length].copy_from_slice(&found[..length]);
             done += length;
             if read < wanted {
                 break;
@@ -142,6 +145,10 @@ fn wants_page_cache(error: &StorageError) -> bool {
 impl DomainFile for FileHandle {
     fn entry(&self) -> &str {
         &self.name
+    }
+
+    fn io_threads(&self) -> usize {
+        IO_THREADS
     }
 
     fn stat(&self) -> Result<EntryStat, StorageError> {
@@ -304,8 +311,7 @@ impl DomainFile for FileHandle {
     }
 
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
-        let bytes = self.stat()?.bytes;
-        if offset >= bytes || self.is_empty.load(Ordering::Relaxed) {
+        if self.is_empty.load(Ordering::Relaxed) {
             return Ok(None);
         }
         let seek = |to| self.call("storage.seek", || rustix::fs::seek(&self.buffered, to));
@@ -314,12 +320,11 @@ impl DomainFile for FileHandle {
             Err(error) => match error.source.raw_os_error().map(Errno::from_raw_os_error) {
                 Some(Errno::NXIO) => return Ok(None),
                 // Without a hole map everything is data.
-                Some(Errno::INVAL | Errno::OPNOTSUPP) => return Ok(Some(offset..bytes)),
+                Some(Errno::INVAL | Errno::OPNOTSUPP) => return Ok(nonempty(offset..self.stat()?.bytes)),
                 _ => return Err(error),
             },
         };
-        let end = seek(SeekFrom::Hole(start))?;
-        Ok(Some(start..end.min(bytes).max(start)).filter(|range| !range.is_empty()))
+        Ok(nonempty(start..seek(SeekFrom::Hole(start))?))
     }
 
     fn trust_block_count(&self) -> Result<(), StorageError> {
@@ -401,6 +406,10 @@ impl FileHandle {
         }
         Ok(done)
     }
+}
+
+fn nonempty(range: Range<u64>) -> Option<Range<u64>> {
+    (!range.is_empty()).then_some(range)
 }
 
 /// Another file system, one without shared blocks, or a range that does not begin and end at a block.

@@ -171,14 +171,16 @@ pub trait DomainDriver: Send + Sync + 'static {
     fn read_ownership(&mut self, _model: &EntryPath, _mode: u32) -> Result<(), StorageError> {
         Ok(())
     }
-
-    /// How many threads the copy engine may use on its files: 1 keeps everything on the calling thread.
-    fn io_threads(&self) -> usize;
 }
 
 /// An open regular file, used by several threads at once, by position.
 pub trait DomainFile: Any + Send + Sync {
     fn entry(&self) -> &str;
+
+    /// The most reads and writes of 1 MiB that may be in flight: 1 keeps everything on the calling thread.
+    fn io_threads(&self) -> usize {
+        1
+    }
 
     fn stat(&self) -> Result<EntryStat, StorageError>;
 

@@ -259,10 +259,6 @@ impl<D: DomainDriver> DomainDriver for Throttled<D> {
     fn read_ownership(&mut self, model: &EntryPath, mode: u32) -> Result<(), StorageError> {
         self.inner.read_ownership(model, mode)
     }
-
-    fn io_threads(&self) -> usize {
-        self.inner.io_threads()
-    }
 }
 
 impl<F: DomainFile> DomainFile for Throttled<F> {
@@ -331,6 +327,10 @@ impl<F: DomainFile> DomainFile for Throttled<F> {
 
     fn next_data(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
         self.inner.next_data(offset)
+    }
+
+    fn io_threads(&self) -> usize {
+        self.inner.io_threads()
     }
 
     fn has_holes(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Builds the layer that a sync or an imported increment appends to a disk.
 
+use super::volumes::add_layer;
 use std::sync::Arc;
 use std::sync::OnceLock;
 
@@ -74,8 +75,7 @@ fn read_changed(
     let mut builder = ChainBuilder::default();
     let mut below = None::<String>;
     for (position, (known, file)) in volumes.iter().zip(files).enumerate() {
-        builder.read_only_layer(file.clone(), layer_format(known.format, below.as_deref()), cancel)?;
-        builder.expect_digest(if position >= lower_layers { known.recorded.digest } else { None });
+        add_layer(&mut builder, known, file.clone(), below.as_deref(), position < lower_layers, cancel)?;
         below = Some(known.volume.to_string());
         let Some(earlier) = changes.earlier.as_ref().filter(|earlier| earlier.base_layers == position + 1) else {
             continue;
@@ -103,7 +103,6 @@ impl ChainBuild<'_> {
         tracker: &mut ProgressTracker,
     ) -> Result<VolumeReport, OrderError> {
         let cancel = &self.context.cancel;
-        let threads = self.domain.io_threads();
         let progress = tracker.progress();
         if let Some(base) = self.order.placement.volumes.iter().take(index).next_back() {
             // A cluster that was restored from a backup may not know that the replica was promoted and written.
@@ -133,7 +132,7 @@ impl ChainBuild<'_> {
         for (known, file) in volumes.skip(lower_layers) {
             // The flatten verifies digests while it reads, but BLAKE3 needs a pass of its own.
             if known.recorded.digest.is_none() && journal.done(spec).is_none() {
-                verify_source(&file, known, threads, self.context, || progress(0, virtual_bytes)).await?;
+                verify_source(&file, known, self.context, || progress(0, virtual_bytes)).await?;
             }
         }
         let target = journal.open(spec, &progress).await?;
@@ -148,7 +147,7 @@ impl ChainBuild<'_> {
         let written = tokio::select! {
             biased;
             error = keep_free(self.domain, watched) => return Err(error),
-            written = flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), threads, context) => written?,
+            written = flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), context) => written?,
         };
         tracker.add(virtual_bytes);
         let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };
@@ -173,7 +172,7 @@ impl ChainBuild<'_> {
         let last = sources.chain.volumes.last().ok_or_else(|| invalid("the disk has no volume"))?;
         let (leaf, open) = sources.get(last.volume)?;
         if base == Some(leaf.volume) {
-            return verify_source(&open.file, leaf, self.domain.io_threads(), self.context, heartbeat).await;
+            return verify_source(&open.file, leaf, self.context, heartbeat).await;
         }
         let base = base.ok_or_else(|| invalid("an increment needs a base"))?;
         let image = FileImage::new(open.file.as_ref())?;
@@ -211,7 +210,6 @@ impl ChainBuild<'_> {
             return Err(invalid("an increment needs a stream and a base"));
         };
         let cancel = &self.context.cancel;
-        let threads = self.domain.io_threads();
         let progress = tracker.progress();
         self.require_unwritten(spec.parent, || progress(0, 0)).await?;
         let bytes = Some(spec.file_bytes).filter(|bytes| *bytes > 0);
@@ -224,7 +222,7 @@ impl ChainBuild<'_> {
             head: None,
             verification: spec.verification,
             stamp: &OnceLock::new(),
-            threads,
+            hashed: &*self.context.hashed,
         };
         let (done, watched) = watch::channel(0);
         let watched_progress = |bytes, total| {
@@ -255,8 +253,7 @@ impl ChainBuild<'_> {
         let (_, facts) = qcow2::check_layer(&FileImage::new(&*file)?, named, cancel)?;
         qcow2::rebase(&*file, named, Some(&backing))?;
         let checksums =
-            verify_file(&file, spec.verification, threads, cancel, |_, _| progress(received.bytes, received.bytes))
-                .await?;
+            verify_file(&file, spec.verification, cancel, |_, _| progress(received.bytes, received.bytes)).await?;
         report(spec, target.as_ref(), None, checksums, Some(facts))
     }
 }

@@ -125,7 +125,7 @@ async fn receive_volumes(
             head: is_checked.then_some(HeadGate { bytes: qcow2::HEAD_BYTES, is_wanted: &is_wanted }),
             verification: spec.verification,
             stamp: &journal.stamp,
-            threads: domain.io_threads(),
+            hashed: &*context.hashed,
         };
         let (written, watched) = watch::channel(0);
         let watched_progress = |done, bytes| {

@@ -383,10 +383,8 @@ impl ChainBuild<'_> {
             match listed.find(|listed| listed.file == spec.volume).and_then(|listed| listed.digest) {
                 Some(digest) => Checksums { digest: Some(digest), ..known.recorded },
                 None => {
-                    let threads = self.domain.io_threads();
                     let progress = tracker.progress();
-                    verify_file(&open.file, spec.verification, threads, &self.context.cancel, |_, _| progress(0, 0))
-                        .await?
+                    verify_file(&open.file, spec.verification, &self.context.cancel, |_, _| progress(0, 0)).await?
                 }
             }
         } else {
@@ -422,7 +420,6 @@ impl ChainBuild<'_> {
         let options = CopyOptions {
             verification: Verification { recorded: known.recorded, ..spec.verification },
             may_share_blocks: !spec.preallocated,
-            threads: self.domain.io_threads(),
         };
         let copied =
             copy_file(open.file.clone(), target.clone(), options, journal.context(spec, &progress, &checkpoint))
@@ -456,7 +453,9 @@ impl ChainBuild<'_> {
             let format = layer_format(known.format, below.as_deref());
             let file = open.file.clone();
             let cancel = &self.context.cancel;
-            if position < lower_layers || !sources.is_superseded || sources.chain.foreign.contains(&known.volume) {
+            if position < lower_layers {
+                builder.lower_layer(file, format, cancel)?;
+            } else if !sources.is_superseded || sources.chain.foreign.contains(&known.volume) {
                 builder.read_only_layer(file, format, cancel)?;
             } else {
                 builder.flattened(file, format, cancel)?;
@@ -488,22 +487,21 @@ impl ChainBuild<'_> {
         let is_reserved_qcow2 = spec.preallocated && spec.format == VolumeFormat::Qcow2;
         let reserved = if is_reserved_qcow2 { reserved_file_bytes(virtual_bytes)? } else { 0 };
         let progress = tracker.progress();
-        let threads = self.domain.io_threads();
         for volume in volumes {
             let (known, open) = sources.get(*volume)?;
             // The flatten verifies digests while it reads, but BLAKE3 needs a pass of its own.
             if known.recorded.digest.is_none() && journal.done(spec).is_none() {
-                verify_source(&open.file, known, threads, self.context, || progress(0, virtual_bytes)).await?;
+                verify_source(&open.file, known, self.context, || progress(0, virtual_bytes)).await?;
             }
         }
         let target = journal.open(spec, &progress).await?;
         let checkpoint = journal.checkpoints(spec, None);
         let context = journal.context(spec, &progress, &checkpoint);
         let written = match spec.format {
-            VolumeFormat::Raw => flatten_to_raw(chain, target.clone(), virtual_bytes, threads, context).await?,
+            VolumeFormat::Raw => flatten_to_raw(chain, target.clone(), virtual_bytes, context).await?,
             VolumeFormat::Qcow2 => {
                 let backing = self.backing(index);
-                flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), threads, context).await?
+                flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), context).await?
             }
         };
         tracker.add(virtual_bytes);
@@ -515,7 +513,7 @@ impl ChainBuild<'_> {
             bitmaps.store(&*file, Backing::of(parent.as_deref()), &self.context.cancel)?;
             reserve_qcow2(&*file, spec, reserved, self.context, |_| heartbeat())?;
             let verification = Verification { recorded: Default::default(), ..spec.verification };
-            checksums = verify_file(&file, verification, threads, &self.context.cancel, |_, _| heartbeat()).await?;
+            checksums = verify_file(&file, verification, &self.context.cancel, |_, _| heartbeat()).await?;
         }
         let actual_bytes = spec.unrounded_bytes.or(Some(requested).filter(|requested| *requested != virtual_bytes));
         let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };

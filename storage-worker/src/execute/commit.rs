@@ -138,7 +138,7 @@ async fn check_or_write(
         // The upper layer leaves the chain, and the next one gets a new header.
         let written = if is_empty { None } else { Some(lower) };
         for layer in layers.iter().take(2).chain(written) {
-            verify_source(&layer.file, layer.known, domain.io_threads(), context, || progress(0, 0)).await?;
+            verify_source(&layer.file, layer.known, context, || progress(0, 0)).await?;
         }
     } else if !is_empty {
         if recorded.is_known() {

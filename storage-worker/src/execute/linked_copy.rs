@@ -33,11 +33,10 @@ impl ChainBuild<'_> {
         // The order has a checksum only if it holds for all copies.
         if !checksums.is_known() {
             let verification = Verification { recorded: checksums, ..spec.verification };
-            let threads = self.domain.io_threads();
             let progress = tracker.progress();
             let heartbeat = |_, _| progress(0, 0);
-            checksums = verify_file(&own.file, verification, threads, &self.context.cancel, heartbeat).await?;
-            if verify_file(&copy, verification, threads, &self.context.cancel, heartbeat).await? != checksums {
+            checksums = verify_file(&own.file, verification, &self.context.cancel, heartbeat).await?;
+            if verify_file(&copy, verification, &self.context.cancel, heartbeat).await? != checksums {
                 return Err(self.copies_differ(spec, at));
             }
         }

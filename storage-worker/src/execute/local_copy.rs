@@ -50,10 +50,8 @@ pub(crate) async fn copy_placement(
                 Some(made) => made,
                 None => {
                     let progress = tracker.progress();
-                    let threads = domain.io_threads();
                     let target = journal.open(spec, &progress).await?;
-                    let options =
-                        CopyOptions { verification: spec.verification, may_share_blocks: !spec.preallocated, threads };
+                    let options = CopyOptions { verification: spec.verification, may_share_blocks: !spec.preallocated };
                     let copied = {
                         let checkpoint = journal.checkpoints(spec, None);
                         let copy_context = journal.context(spec, &progress, &checkpoint);

@@ -100,7 +100,7 @@ pub(crate) async fn merge_in_place(
     let above = mark.volumes.iter().map(|report| report.volume).skip_while(|id| *id != child.volume).skip(1);
     let above: Vec<_> =
         above.map(|volume| CatalogVolume { volume, format: VolumeFormat::Qcow2, ..Default::default() }).collect();
-    let merged = merge_into(&*domain, order, (lower, gone), (child, &*file), &above, context).await;
+    let merged = merge_into(&*domain, order, (lower, gone), (child, &file), &above, context).await;
     if merged.is_err() {
         // No write may reach the storage after the error has been reported.
         settle(&*file)?;
@@ -148,7 +148,7 @@ async fn merge_into(
     domain: &dyn Domain,
     order: &MergeInPlace,
     (lower, gone): (&[CatalogVolume], &CatalogVolume),
-    (known_child, child): (&CatalogVolume, &dyn DomainFile),
+    (known_child, child): (&CatalogVolume, &Arc<dyn DomainFile>),
     above: &[CatalogVolume],
     context: &OrderContext,
 ) -> Result<(), OrderError> {
@@ -161,11 +161,11 @@ async fn merge_into(
         files.push((known, file.clone()));
         let format = layer_format(known.format, below.as_deref());
         if builder.len() < lower.len() {
-            builder.read_only_layer(file, format, &context.cancel)?;
+            builder.lower_layer(file, format, &context.cancel)?;
         } else {
             builder.flattened(file.clone(), format, &context.cancel)?;
             let progress = ProgressTracker::new(context, 0).progress();
-            verify_source(&file, known, domain.io_threads(), context, || progress(0, 0)).await?;
+            verify_source(&file, known, context, || progress(0, 0)).await?;
         }
         below = Some(known.volume.to_string());
     }
@@ -173,7 +173,7 @@ async fn merge_into(
         files.push((known, open_volume(domain, placement, known.volume).await?));
     }
     let mut layers: Vec<_> = files.iter().map(|(known, file)| (*known, file.as_ref())).collect();
-    layers.insert(lower.len() + 1, (known_child, child));
+    layers.insert(lower.len() + 1, (known_child, child.as_ref()));
     let bitmaps = merged_bitmaps(&layers, lower.len()..lower.len() + 2)?;
     let reader = domain.open_volume(placement, known_child.volume).await?;
     let mut chain = builder.finish(lower.len());
@@ -195,18 +195,18 @@ async fn merge_into(
             };
         }
         domain.withdraw_file(placement, known_child.volume).await?;
-        require_single_user(domain, child, known_child.volume, INSTEAD)?;
+        require_single_user(domain, child.as_ref(), known_child.volume, INSTEAD)?;
     }
     match freed {
         Some(freed) => {
             domain.withdraw_point(placement, gone.volume).await?;
             require_single_user(domain, &*freed, gone.volume, INSTEAD)?;
-            pull_and_free(chain, (&*freed, child), &*reader, &backing, context)?;
+            pull_and_free(chain, (&*freed, child), &reader, &backing, context)?;
         }
-        None => pull(chain, child, &*reader, &backing, context)?,
+        None => pull(chain, child, &reader, &backing, context)?,
     }
     // The united bitmaps are also right while the parent is still there, so the merge can be aborted or repeated.
-    bitmaps.store(child, Backing::Named(&backing), context.cancel).map_err(in_place_error)
+    bitmaps.store(child.as_ref(), Backing::Named(&backing), context.cancel).map_err(in_place_error)
 }
 
 /// Opens the merged volume for freeing its clusters. `None` if the storage cannot do that, or another file name needs them.

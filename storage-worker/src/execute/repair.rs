@@ -77,7 +77,7 @@ pub(crate) async fn prepare_template(
     let Checksums { blake3: hash, digest } = if source_has_hash {
         Checksums::default()
     } else {
-        verify_file(&file, spec.verification, 1, &context.cancel, |_, _| heartbeat()).await?
+        verify_file(&file, spec.verification, &context.cancel, |_, _| heartbeat()).await?
     };
     let stat = file.stat()?;
     Ok(VolumeReport { file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes, hash, digest, ..report })

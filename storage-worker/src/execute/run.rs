@@ -309,7 +309,6 @@ async fn send_placement(
             unrounded_bytes: actual_bytes,
             verification: Verification { recorded: sent.recorded, digest_only: order.digest_only },
             stamp: resumed.map(|_| stamp),
-            threads: domain.io_threads(),
         };
         let progress = tracker.progress();
         let copy_context = CopyContext { done: done.take(), ..CopyContext::plain(&progress, &context.cancel) };
@@ -363,7 +362,7 @@ async fn send_chain(
             && files.len() >= lower_layers
             && !matches!(form, Some(ExportForm::Ranges { .. }))
         {
-            verify_source(&file, known, domain.io_threads(), context, || {}).await?;
+            verify_source(&file, known, context, || {}).await?;
         }
         files.push((known, file));
     }
@@ -381,14 +380,13 @@ async fn send_chain(
     }
     chain.blake3 = !order.digest_only;
     let virtual_bytes = chain.virtual_bytes();
-    let threads = domain.io_threads();
     let tracker = ProgressTracker::new(context, virtual_bytes);
     let progress = tracker.progress();
     let flatten_context = FlattenContext { progress: &progress, cancel: &context.cancel };
     let answer = if order.qcow2 {
-        send_as_qcow2(chain, overlay, outgoing, threads, flatten_context).await?
+        send_as_qcow2(chain, overlay, outgoing, flatten_context).await?
     } else {
-        send_flattened(chain, 0, outgoing, threads, flatten_context).await?
+        send_flattened(chain, 0, outgoing, flatten_context).await?
     };
     let hash = answer.checksums.blake3;
     let digest = answer.checksums.digest;

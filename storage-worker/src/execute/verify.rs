@@ -31,13 +31,10 @@ async fn verify_volume(
     file: &Arc<dyn DomainFile>,
     known: &CatalogVolume,
     digest_only: bool,
-    threads: usize,
     context: &OrderContext,
     progress: impl Fn(u64, u64),
 ) -> Result<Checksums, OrderError> {
-    match verify_file(file, Verification { recorded: known.recorded, digest_only }, threads, &context.cancel, progress)
-        .await
-    {
+    match verify_file(file, Verification { recorded: known.recorded, digest_only }, &context.cancel, progress).await {
         Err(CopyError::HashMismatch { expected, found }) => {
             let message = format!("volume {} has the hash {found}, but {expected} was recorded", known.volume);
             Err(refused(Reason::HashMismatch, message, VOLUME_CHANGED))
@@ -51,12 +48,11 @@ async fn verify_volume(
 pub(crate) async fn verify_source(
     file: &Arc<dyn DomainFile>,
     known: &CatalogVolume,
-    threads: usize,
     context: &OrderContext,
     heartbeat: impl Fn(),
 ) -> Result<(), OrderError> {
     if known.recorded.is_known() {
-        verify_volume(file, known, true, threads, context, |_, _| heartbeat()).await?;
+        verify_volume(file, known, true, context, |_, _| heartbeat()).await?;
     }
     Ok(())
 }
@@ -80,7 +76,7 @@ pub(crate) async fn hash_volume(
         }
     };
     let progress = ProgressTracker::new(context, stat.bytes).progress();
-    let checksums = verify_volume(&file, known, *digest_only, domain.io_threads(), context, progress).await?;
+    let checksums = verify_volume(&file, known, *digest_only, context, progress).await?;
     if let Some(vms) = restored_names {
         // The file is sound also if another one is missing. The next check reports the names again.
         if let Err(error) = domain.restore_stable_names(at.placement, vms).await {

@@ -111,9 +111,26 @@ pub(super) fn read_chain<'v>(
     let mut builder = ChainBuilder::default();
     let mut below = None::<String>;
     for (position, (known, file)) in volumes.into_iter().enumerate() {
-        builder.read_only_layer(file, layer_format(known.format, below.as_deref()), cancel)?;
-        builder.expect_digest(if position >= lower_layers { known.recorded.digest } else { None });
+        add_layer(&mut builder, known, file, below.as_deref(), position < lower_layers, cancel)?;
         below = Some(known.volume.to_string());
     }
     Ok(builder.finish(lower_layers))
+}
+
+/// Adds a volume that is only read. Unless it stays below the result, it is verified meanwhile.
+pub(super) fn add_layer(
+    builder: &mut ChainBuilder,
+    known: &CatalogVolume,
+    file: Arc<dyn DomainFile>,
+    backing: Option<&str>,
+    is_lower: bool,
+    cancel: &CancelFlag,
+) -> Result<(), OrderError> {
+    let format = layer_format(known.format, backing);
+    if is_lower {
+        return Ok(builder.lower_layer(file, format, cancel)?);
+    }
+    builder.read_only_layer(file, format, cancel)?;
+    builder.expect_digest(known.recorded.digest);
+    Ok(())
 }

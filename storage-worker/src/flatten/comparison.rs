@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::FlattenContext;
 use super::FlattenError;
 use super::chain::Chain;
-use super::chain::Content;
-use super::chain::LayerBytes;
+use super::layer::Content;
+use super::layer_bytes::LayerBytes;
 use super::plan::ClusterKind;
 use super::plan::Planner;
 use super::plan::TARGET_CLUSTER_BYTES;
@@ -35,9 +35,9 @@ pub(super) struct Comparison<'p> {
 }
 
 impl<'p> Comparison<'p> {
-    pub fn new(baseline: Baseline, range: Range<u64>, threads: usize, context: FlattenContext<'p>) -> Self {
+    pub fn new(baseline: Baseline, range: Range<u64>, context: FlattenContext<'p>) -> Self {
         let layers = baseline.chain.bytes();
-        let check = SourceCheck::new(layers.clone(), range.end, threads, context);
+        let check = SourceCheck::new(layers.clone(), range.end, context);
         let planner = Planner::new(baseline.chain, range.end).starting_at(range.start);
         Self { planner, layers, check, anchor_layers: baseline.anchor_layers, ahead: [None, None] }
     }

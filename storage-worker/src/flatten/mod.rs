@@ -8,7 +8,9 @@
 //! and explicit zeros over a backing file stay explicit. Memory use is bounded by the units in flight, whatever the
 //! image claims. Backing file names are never followed: the caller opens every layer.
 //!
-//! - `chain`, `view`: open and check the layers, and look up guest addresses.
+//! - `layer`, `layer_bytes`, `hole_map`: check, map and read one layer.
+//! - `chain`, `view`: open the layers, and look up guest addresses.
+//! - `range_read`: plans and does the reads of any range.
 //! - `plan`, `units`: plan and read one unit.
 //! - `raw_target`, `qcow2_target`, `stream`, `sender`, `qcow2_sender`: write or send the result.
 //! - `comparison`: keeps only what differs from another chain.
@@ -19,9 +21,13 @@
 mod chain;
 mod comparison;
 mod error;
+mod hole_map;
+mod layer;
+mod layer_bytes;
 mod plan;
 mod qcow2_sender;
 mod qcow2_target;
+mod range_read;
 mod range_sender;
 mod raw_target;
 mod sender;
@@ -39,6 +45,7 @@ pub(crate) use plan::ClusterKind;
 pub use qcow2_sender::Overlay;
 pub use qcow2_sender::send_as_qcow2;
 pub use qcow2_target::flatten_to_qcow2;
+pub(crate) use range_read::RangeRead;
 pub use range_sender::send_ranges;
 pub use raw_target::flatten_to_raw;
 pub use sender::send_flattened;

@@ -6,7 +6,8 @@ use crate::copy::UNIT_BYTES;
 
 use super::Chain;
 use super::FlattenError;
-use super::chain::Content;
+use super::layer::Content;
+use super::range_read::Reads;
 
 /// The cluster size of a qcow2 target, and the least that becomes a hole in a raw one. It equals the block of the
 /// digest, so a cluster has one hash in the source and in the target.
@@ -34,8 +35,8 @@ pub(super) struct UnitPlan {
     /// Its length; shorter only at the end.
     pub length: usize,
     pub clusters: [ClusterKind; UNIT_CLUSTERS],
-    /// The ranges to read, relative to `start`, ascending and disjoint. The rest of the data clusters is zeros.
-    pub reads: Vec<(Range<usize>, Content)>,
+    /// The reads of the data clusters, relative to `start`.
+    pub reads: Reads,
 }
 
 impl UnitPlan {
@@ -70,14 +71,14 @@ impl Planner {
         self.next.min(self.virtual_bytes)
     }
 
-    /// Returns the next unit that holds anything. Unallocated ranges are skipped cheaply.
+    /// Returns the next unit that holds anything. Empty ranges are skipped cheaply.
     pub fn next(&mut self) -> Result<Option<UnitPlan>, FlattenError> {
         while self.next < self.virtual_bytes {
             let start = self.next;
             let left = self.virtual_bytes - start;
             let unit = left.min(UNIT_BYTES as u64);
-            if self.chain.content_at(start, unit)? == (Content::Unallocated, unit) {
-                let (_, length) = self.chain.content_at(start, left)?;
+            if self.empty_bytes(start, unit)? == unit {
+                let length = self.empty_bytes(start, left)?;
                 self.next = start + (length - length % UNIT_BYTES as u64).max(unit);
                 continue;
             }
@@ -88,6 +89,13 @@ impl Planner {
             }
         }
         Ok(None)
+    }
+
+    /// The length of the run from `start`, up to `limit`, if the target gets nothing for it. Otherwise 0.
+    fn empty_bytes(&mut self, start: u64, limit: u64) -> Result<u64, FlattenError> {
+        let (content, length) = self.chain.content_at(start, limit)?;
+        let is_empty = content == Content::Unallocated || (content == Content::Zero && !self.chain.has_backing());
+        Ok(if is_empty { length } else { 0 })
     }
 
     /// Like `next`, but if the result needs BLAKE3, also returns the units that hold nothing.
@@ -109,7 +117,7 @@ impl Planner {
             let end = (at - at % TARGET_CLUSTER_BYTES + TARGET_CLUSTER_BYTES).min(length);
             let cluster = self.cluster(start, at..end)?;
             if cluster == ClusterKind::Data {
-                self.read(&mut plan, at..end)?;
+                self.chain.add_reads(start, at..end, &mut plan.reads)?;
             }
             if let Some(place) = plan.clusters.get_mut(at / TARGET_CLUSTER_BYTES) {
                 *place = cluster;
@@ -121,32 +129,5 @@ impl Planner {
 
     fn cluster(&mut self, start: u64, cluster: Range<usize>) -> Result<ClusterKind, FlattenError> {
         self.chain.cluster(start + cluster.start as u64..start + cluster.end as u64)
-    }
-
-    fn read(&mut self, plan: &mut UnitPlan, cluster: Range<usize>) -> Result<(), FlattenError> {
-        let mut at = cluster.start;
-        while at < cluster.end {
-            let (content, length) = self.chain.view_at(plan.start + at as u64, (cluster.end - at) as u64)?;
-            let length = usize::try_from(length).unwrap_or(UNIT_BYTES).clamp(1, cluster.end - at);
-            match (content, plan.reads.last_mut()) {
-                (Content::Unallocated | Content::Zero, _) => {}
-                (content, Some((range, last))) if range.end == at && is_contiguous(*last, content, range.len()) => {
-                    range.end += length;
-                }
-                (content, _) => plan.reads.push((at..at + length, content)),
-            }
-            at += length;
-        }
-        Ok(())
-    }
-}
-
-/// Whether a range begins in the same file where the one before ends.
-fn is_contiguous(last: Content, content: Content, length: usize) -> bool {
-    match (last, content) {
-        (Content::Data { layer, offset }, Content::Data { layer: same, offset: next }) => {
-            layer == same && offset + length as u64 == next
-        }
-        _ => false,
     }
 }

@@ -6,6 +6,7 @@
 //! The layers' allocation maps fix this layout before any data is read. An allocated cluster that turns out to hold
 //! only zeros therefore keeps its place, and is sent as a hole.
 
+use crate::copy::Pipeline;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -35,7 +36,6 @@ use super::plan::UNIT_CLUSTERS;
 use super::sender::runs_of;
 use super::source_check::SourceCheck;
 use super::units::Zeros;
-use super::units::read_pipeline;
 use super::units::read_unit;
 use crate::volume::qcow2::BackingFile;
 
@@ -69,7 +69,6 @@ pub async fn send_as_qcow2(
     chain: Chain,
     overlay: Option<Overlay>,
     outgoing: &mpsc::Sender<Chunk>,
-    threads: usize,
     context: FlattenContext<'_>,
 ) -> Result<Sent, FlattenError> {
     if chain.has_backing() != overlay.is_some() {
@@ -77,6 +76,7 @@ pub async fn send_as_qcow2(
     }
     let virtual_bytes = chain.virtual_bytes();
     let layers = chain.bytes();
+    let threads = chain.read_threads(UNIT_BYTES);
     let blake3 = chain.blake3;
     let mut planner = Planner::new(chain, virtual_bytes);
     let allocation = allocation_of(&mut planner, virtual_bytes, context)?;
@@ -96,8 +96,8 @@ pub async fn send_as_qcow2(
     let mut file = Clusters::new(ChunkStream::open(outgoing, context.cancel, 0, hashing, !blake3).await?, hashing);
     file.append(&layout.header(CLUSTER_BYTES, table_offset, refcounts.table_clusters(), backing.as_ref())).await?;
     file.append_table(&layout.l1()).await?;
-    let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, threads, context);
-    let mut reading = read_pipeline(&layers, threads);
+    let mut sources = SourceCheck::new(layers.clone(), virtual_bytes, context);
+    let mut reading = Pipeline::new(threads);
     for (index, [maps, zeros]) in &allocation {
         file.append_table(&l2_table(&mut layout, *index, maps, zeros, file.position + CLUSTER_BYTES)).await?;
         let mut units = units_of(*index, maps);

@@ -4,6 +4,7 @@
 //! Every cluster of the file is used exactly once, so the refcounts follow from the number of clusters. Checkpoints
 //! are taken between L2 tables, which cover 512 MiB each.
 
+use crate::copy::UNIT_BYTES;
 use std::sync::Arc;
 
 use sdm_proto::failpoint;
@@ -29,7 +30,6 @@ use super::source_check::SourceCheck;
 use super::stream::Stream;
 use super::units::UnitRead;
 use super::units::Zeros;
-use super::units::read_pipeline;
 use super::units::read_unit;
 
 /// Writes what the flattened layers hold to `target` as an image over `backing`. The file is new and empty, or holds
@@ -42,7 +42,6 @@ pub async fn flatten_to_qcow2(
     target: Arc<dyn DomainFile>,
     virtual_bytes: u64,
     backing: Option<&BackingFile>,
-    threads: usize,
     context: CopyContext<'_>,
 ) -> Result<Flattened, FlattenError> {
     if (chain.has_backing() || chain.baseline.is_some()) != backing.is_some() {
@@ -51,17 +50,22 @@ pub async fn flatten_to_qcow2(
         ));
     }
     let layers = chain.bytes();
+    let threads = match &chain.baseline {
+        // A job then holds two units.
+        Some(baseline) => chain.read_threads(UNIT_BYTES).min(baseline.chain.read_threads(UNIT_BYTES)).div_ceil(2),
+        None => chain.read_threads(UNIT_BYTES),
+    };
     let zeros = if backing.is_some() { Zeros::Zero } else { Zeros::Unallocated };
-    let mut sources = SourceCheck::resume(layers.clone(), virtual_bytes, threads, context)?;
-    let stream = Stream::new(target.clone(), &chain, threads);
+    let mut sources = SourceCheck::resume(layers.clone(), virtual_bytes, context)?;
+    let stream = Stream::new(target.clone(), &chain);
     let start = context.done.map_or(0, |done| done.offset);
     let checking = FlattenContext { progress: context.progress, cancel: context.cancel };
     let mut comparison =
-        chain.baseline.take().map(|baseline| Comparison::new(*baseline, start..virtual_bytes, threads, checking));
+        chain.baseline.take().map(|baseline| Comparison::new(*baseline, start..virtual_bytes, checking));
     let mut planner = Planner::new(chain, virtual_bytes).starting_at(start);
-    let mut reading: Pipeline<Result<(UnitRead, Option<UnitRead>), FlattenError>> = read_pipeline(&layers, threads);
+    let mut reading: Pipeline<'_, Result<(UnitRead, Option<UnitRead>), FlattenError>> = Pipeline::new(threads);
     let mut image = Image::new(stream, virtual_bytes, context.done).await?;
-    let mut checkpoints = Checkpoints::new(context, image.stream.position());
+    let mut checkpoints = Checkpoints::new(&target, context, image.stream.position());
     let mut is_planned = false;
     loop {
         while !is_planned && !reading.is_full() {
@@ -85,20 +89,21 @@ pub async fn flatten_to_qcow2(
                 ))
             });
         }
-        let Some(read) = reading.next().await? else { break };
+        let Some(read) = checkpoints.next_of(&mut reading).await? else { break };
         let (mut read, old) = read?;
         if let Some((comparison, old)) = comparison.as_mut().zip(old) {
             comparison.subtract(planner.chain(), &mut read, &old).await?;
         }
         if image.layout.is_past_table(read.plan.start) && checkpoints.is_due(image.stream.position()) {
             let prefix = image.flush(read.plan.start).await?;
-            checkpoints.take(target.as_ref(), sources.saved_in(prefix))?;
+            checkpoints.begin(sources.saved_in(prefix));
         }
         image.take(&read).await?;
         sources.add(&read).await?;
         (context.progress)(read.plan.start + read.plan.length as u64, virtual_bytes);
     }
     drop(reading);
+    checkpoints.finish().await?;
     sources.finish().await?;
     if let Some(comparison) = comparison {
         comparison.check.finish().await?;

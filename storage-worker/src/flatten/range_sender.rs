@@ -1,19 +1,19 @@
 //! Serves a chain for random reads: two maps, and then the data of each range that the reader requests.
 
-use bytes::Bytes;
-use sdm_proto::runtime::Buffer;
+use crate::copy::Pipeline;
+use crate::copy::filled_chunk;
 use tokio::sync::mpsc;
 
 use super::FlattenError;
 use super::chain::Chain;
-use super::chain::Content;
+use super::layer::Content;
 use crate::copy::CopyError;
 use crate::order::CHUNK_BYTES_MAX;
 use crate::order::Checksums;
 use crate::order::Chunk;
 
 /// Sends the ranges that read as zeros, and those that no layer above the first `lower_layers` holds, each as a
-/// volume of holes. Then it answers each hole from `requests` with its data, until they end.
+/// volume of holes. Then it answers each hole from `requests` with its data, in order, until they end.
 ///
 /// # Errors
 /// See [`FlattenError`].
@@ -46,18 +46,38 @@ pub async fn send_ranges(
         }
         send(Chunk::End { bytes, hash: Checksums::default() }).await?;
     }
-    while let Some(Chunk::Hole { offset, length }) = requests.recv().await {
-        let has_valid_length = (1..=CHUNK_BYTES_MAX as u64).contains(&length);
-        let is_within_disk = offset.saturating_add(length) <= bytes;
-        if !has_valid_length || !is_within_disk {
-            return Err(FlattenError::Order(format!(
-                "{length} bytes at offset {offset} cannot be read from {bytes} bytes"
-            )));
+    let mut reads = Pipeline::new(chain.read_threads(CHUNK_BYTES_MAX));
+    let mut has_reader = true;
+    while has_reader || !reads.is_empty() {
+        tokio::select! {
+            biased;
+            request = requests.recv(), if has_reader && !reads.is_full() => match request {
+                Some(Chunk::Hole { offset, length }) => reads.push(planned(&mut chain, offset, length)?),
+                Some(Chunk::Open { .. } | Chunk::Data { .. } | Chunk::Mark(_) | Chunk::End { .. }) | None => has_reader = false,
+            },
+            read = reads.next(), if !reads.is_empty() => {
+                if let Some(chunk) = read? {
+                    send(chunk?).await?;
+                }
+            }
         }
-        let mut buffer = Buffer::take();
-        let length = length as usize;
-        chain.read(buffer.bytes_mut().get_mut(..length).unwrap_or_default(), offset)?;
-        send(Chunk::Data { offset, bytes: Bytes::from_owner(buffer).slice(..length) }).await?;
     }
     Ok(())
+}
+
+/// Returns the job that reads a requested range.
+fn planned(
+    chain: &mut Chain,
+    offset: u64,
+    length: u64,
+) -> Result<impl FnOnce() -> Result<Chunk, FlattenError> + use<>, FlattenError> {
+    let bytes = chain.virtual_bytes();
+    let has_valid_length = (1..=CHUNK_BYTES_MAX as u64).contains(&length);
+    let is_within_disk = offset.saturating_add(length) <= bytes;
+    if !has_valid_length || !is_within_disk {
+        let message = format!("{length} bytes at offset {offset} cannot be read from {bytes} bytes");
+        return Err(FlattenError::Order(message));
+    }
+    let read = chain.plan_read(offset..offset + length)?;
+    Ok(move || Ok(Chunk::Data { offset, bytes: filled_chunk(length as usize, |buffer| read.read_into(buffer))? }))
 }

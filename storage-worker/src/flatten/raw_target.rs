@@ -1,6 +1,8 @@
 //! Writes flattened layers as a sparse raw volume. The work is divided into units of `UNIT_BYTES`, which threads read
 //! and write. A cluster of a unit that holds no data stays a hole.
 
+use crate::copy::Pipeline;
+use crate::copy::UNIT_BYTES;
 use std::sync::Arc;
 
 use crate::copy::Checkpoints;
@@ -13,7 +15,7 @@ use crate::driver::DomainFile;
 use super::Chain;
 use super::FlattenError;
 use super::Flattened;
-use super::chain::LayerBytes;
+use super::layer_bytes::LayerBytes;
 use super::plan::ClusterKind;
 use super::plan::Planner;
 use super::plan::TARGET_CLUSTER_BYTES;
@@ -23,7 +25,6 @@ use super::stream::write_run;
 use super::units::Origin;
 use super::units::UnitRead;
 use super::units::Zeros;
-use super::units::read_pipeline;
 use super::units::read_unit;
 
 /// Writes the guest data of all layers to `target`, which is new and empty or holds the prefix `context.done`.
@@ -34,7 +35,6 @@ pub async fn flatten_to_raw(
     chain: Chain,
     target: Arc<dyn DomainFile>,
     bytes: u64,
-    threads: usize,
     context: CopyContext<'_>,
 ) -> Result<Flattened, FlattenError> {
     if chain.has_backing() {
@@ -42,15 +42,16 @@ pub async fn flatten_to_raw(
     }
     target.extend_to(bytes).map_err(|error| FlattenError::target(error, bytes))?;
     let layers = chain.bytes();
+    let threads = if target.io_threads() > 1 { chain.read_threads(UNIT_BYTES) } else { 1 };
     let sharing = Sharing::new(chain.may_share_blocks);
     let hashing = Hashing::of_file(bytes, chain.blake3);
     let done = context.done.cloned().unwrap_or_default();
-    let mut sources = SourceCheck::resume(layers.clone(), bytes, threads, context)?;
+    let mut sources = SourceCheck::resume(layers.clone(), bytes, context)?;
     let mut hasher = FileHasher::resume(hashing, &done)?;
     let mut planner = Planner::new(chain, bytes).starting_at(done.offset);
-    let mut checkpoints = Checkpoints::new(context, done.data_bytes);
+    let mut checkpoints = Checkpoints::new(&target, context, done.data_bytes);
     let mut data_bytes = done.data_bytes;
-    let mut pipeline = read_pipeline(&layers, threads);
+    let mut pipeline = Pipeline::new(threads);
     loop {
         while !pipeline.is_full() {
             if context.cancel.is_set() {
@@ -67,7 +68,7 @@ pub async fn flatten_to_raw(
                 Ok::<_, FlattenError>((read.hashes(hashing), read))
             });
         }
-        let Some(written) = pipeline.next().await? else { break };
+        let Some(written) = checkpoints.next_of(&mut pipeline).await? else { break };
         let (hashes, read) = written?;
         hasher.add(hashes);
         sources.add(&read).await?;
@@ -75,10 +76,11 @@ pub async fn flatten_to_raw(
         (context.progress)(end, bytes);
         data_bytes += (read.blocks.iter().flatten().count() * TARGET_CLUSTER_BYTES) as u64;
         if end < bytes && checkpoints.is_due(data_bytes) {
-            checkpoints.take(target.as_ref(), sources.saved_in(hasher.prefix(end, data_bytes)))?;
+            checkpoints.begin(sources.saved_in(hasher.prefix(end, data_bytes)));
         }
     }
     drop(pipeline);
+    checkpoints.finish().await?;
     sources.finish().await?;
     (context.progress)(bytes, bytes);
     target.sync().map_err(|error| FlattenError::target(error, 0))?;

@@ -1,5 +1,7 @@
 //! Sends flattened layers as a raw image, in a stream of chunks that omits zeros.
 
+use crate::copy::Pipeline;
+use crate::copy::UNIT_BYTES;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -21,7 +23,6 @@ use super::plan::Planner;
 use super::plan::TARGET_CLUSTER_BYTES;
 use super::source_check::SourceCheck;
 use super::units::Zeros;
-use super::units::read_pipeline;
 use super::units::read_unit;
 
 /// Sends what a guest sees through all layers, as the file of this ordinal, through a bounded channel.
@@ -32,7 +33,6 @@ pub async fn send_flattened(
     chain: Chain,
     ordinal: u32,
     outgoing: &mpsc::Sender<Chunk>,
-    threads: usize,
     context: FlattenContext<'_>,
 ) -> Result<Sent, FlattenError> {
     if chain.has_backing() {
@@ -40,10 +40,11 @@ pub async fn send_flattened(
     }
     let bytes = chain.virtual_bytes();
     let layers = chain.bytes();
+    let threads = chain.read_threads(UNIT_BYTES);
     let hashing = Hashing::of_file(bytes, chain.blake3);
-    let mut sources = SourceCheck::new(layers.clone(), bytes, threads, context);
+    let mut sources = SourceCheck::new(layers.clone(), bytes, context);
     let mut planner = Planner::new(chain, bytes);
-    let mut pipeline = read_pipeline(&layers, threads);
+    let mut pipeline = Pipeline::new(threads);
     let mut stream = ChunkStream::open(outgoing, context.cancel, ordinal, hashing, !hashing.blake3).await?;
     loop {
         while !pipeline.is_full() {

@@ -11,44 +11,38 @@ use sdm_proto::digest::DigestTree;
 
 use super::FlattenContext;
 use super::FlattenError;
-use super::chain::LayerBytes;
+use super::layer_bytes::LayerBytes;
 use super::units::UnitRead;
 use crate::copy::CopyContext;
 use crate::copy::CopyError;
 use crate::copy::Hashing;
-use crate::copy::UNIT_BYTES;
 use crate::copy::UnitHashes;
 use crate::copy::hash_range;
 use crate::order::Prefix;
-
-/// Shorter ranges are read without starting threads.
-const THREADED_BYTES_MIN: u64 = 4 * UNIT_BYTES as u64;
 
 pub(super) struct SourceCheck<'p> {
     layers: Arc<Vec<LayerBytes>>,
     /// For each layer: the offset below which its file is hashed, and the hashes.
     hashed: Vec<(u64, DigestTree)>,
-    threads: usize,
     context: FlattenContext<'p>,
     /// The flatten's progress, which is repeated as a heartbeat.
     progress: (u64, u64),
 }
 
 impl<'p> SourceCheck<'p> {
-    pub fn new(layers: Arc<Vec<LayerBytes>>, virtual_bytes: u64, threads: usize, context: FlattenContext<'p>) -> Self {
+    pub fn new(layers: Arc<Vec<LayerBytes>>, virtual_bytes: u64, context: FlattenContext<'p>) -> Self {
         let hashed = vec![Default::default(); layers.len()];
-        Self { layers, hashed, threads, context, progress: (0, virtual_bytes) }
+        Self { layers, hashed, context, progress: (0, virtual_bytes) }
     }
 
     /// Like `new`, for a flatten that continues at `context.done`.
     pub fn resume(
         layers: Arc<Vec<LayerBytes>>,
         virtual_bytes: u64,
-        threads: usize,
         context: CopyContext<'p>,
     ) -> Result<Self, CopyError> {
         let CopyContext { progress, cancel, done, .. } = context;
-        let check = Self::new(layers, virtual_bytes, threads, FlattenContext { progress, cancel });
+        let check = Self::new(layers, virtual_bytes, FlattenContext { progress, cancel });
         match done {
             None => Ok(check),
             Some(done) if done.sources.len() == check.hashed.len() => {
@@ -88,15 +82,17 @@ impl<'p> SourceCheck<'p> {
             return Ok(None);
         };
         let range = std::mem::replace(&mut hashed.0, end)..end;
-        if !range.is_empty() {
-            let threads = if range.end - range.start < THREADED_BYTES_MIN { 1 } else { self.threads };
+        let length = range.end - range.start;
+        let is_hole =
+            length == 0 || layer.holes.get().is_some_and(|holes| holes.run_at(range.start, length) == (true, length));
+        if !is_hole {
             let (context, (done, total)) = (self.context, self.progress);
             let take = |unit: UnitHashes| {
                 unit.add_blocks_to(&mut hashed.1);
                 (context.progress)(done, total);
             };
             let hashing = Hashing::of_file(layer.file_bytes, false);
-            hash_range(&layer.file, hashing, range, threads, context.cancel, take).await?;
+            hash_range(&layer.file, hashing, range, context.cancel, take).await?;
         }
         Ok(Some(hashed))
     }

@@ -26,7 +26,7 @@ use crate::order::Prefix;
 use super::Chain;
 use super::FlattenError;
 use super::Flattened;
-use super::chain::LayerBytes;
+use super::layer_bytes::LayerBytes;
 use super::plan::TARGET_CLUSTER_BYTES;
 use super::units::Origin;
 
@@ -110,7 +110,7 @@ pub(super) struct Stream {
     target: Arc<dyn DomainFile>,
     layers: Arc<Vec<LayerBytes>>,
     sharing: Sharing,
-    pipeline: Pipeline<Result<(u64, Option<UnitHash>), StorageError>>,
+    pipeline: Pipeline<'static, Result<(u64, Option<UnitHash>), StorageError>>,
     digest: DigestTree,
     /// Set if BLAKE3 is computed.
     tree: Option<TreeHash>,
@@ -121,13 +121,13 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub fn new(target: Arc<dyn DomainFile>, chain: &Chain, threads: usize) -> Self {
+    pub fn new(target: Arc<dyn DomainFile>, chain: &Chain) -> Self {
         let filling = UnitBuffer { buffer: Buffer::take(), filled: 0, origins: Vec::new() };
         Self {
+            pipeline: Pipeline::new(target.io_threads()),
             target,
             layers: chain.bytes(),
             sharing: Sharing::new(chain.may_share_blocks),
-            pipeline: Pipeline::new(threads),
             digest: DigestTree::default(),
             tree: chain.blake3.then(|| TreeHash::new(ENDLESS)),
             index: 0,

@@ -1,12 +1,11 @@
-//! Classifies and reads arbitrary ranges of a chain's guest addresses.
+//! Classifies arbitrary ranges of a chain's guest addresses.
 
 use std::ops::Range;
 
 use super::Chain;
 use super::ClusterKind;
 use super::FlattenError;
-use super::chain::Content;
-use super::units::read_layer;
+use super::layer::Content;
 
 impl Chain {
     /// The length of the range from `offset` that no flattened layer holds, up to `limit`.
@@ -64,31 +63,5 @@ impl Chain {
             (true, false) => ClusterKind::Zero,
             (false, _) => ClusterKind::Unallocated,
         })
-    }
-
-    /// Fills `buffer` with what a guest reads through all layers from `offset` on.
-    pub(crate) fn read(&mut self, buffer: &mut [u8], offset: u64) -> Result<(), FlattenError> {
-        let layers = self.bytes();
-        let layer_of = |number: usize| {
-            layers.get(number).ok_or_else(|| FlattenError::Order(format!("there is no layer {number}")))
-        };
-        let mut done = 0;
-        while done < buffer.len() {
-            let left = buffer.len() - done;
-            let (content, length) = self.view_at(offset + done as u64, left as u64)?;
-            let length = usize::try_from(length).unwrap_or(left).clamp(1, left);
-            let part = buffer.get_mut(done..done + length).unwrap_or_default();
-            match content {
-                Content::Unallocated | Content::Zero => part.fill(0),
-                Content::Data { layer, offset } => read_layer(layer_of(layer)?, part, offset)?,
-                Content::Compressed { layer, host, stored, within } => {
-                    let layer = layer_of(layer)?;
-                    let host = host..host + stored;
-                    layer.decompress(part, &layer.read_compressed(host.clone())?, host, within)?;
-                }
-            }
-            done += length;
-        }
-        Ok(())
     }
 }

@@ -4,12 +4,20 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use sdm_proto::runtime::Buffer;
+
+use super::cluster_writer::ClusterWriter;
+use super::cluster_writer::write_failed;
 use super::pull::BATCH_BYTES;
 use super::pull::BATCH_ENTRIES;
 use super::pull::MergeContext;
+use super::run_reader::PlannedRun;
+use super::run_reader::Run;
+use super::run_reader::RunReader;
+use super::run_reader::run_bytes_max;
 use crate::copy::CopyError;
+use crate::copy::UNIT_BYTES;
 use crate::copy::is_zero;
-use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
 use crate::flatten::Chain;
@@ -20,9 +28,6 @@ use crate::flatten::LayerFormat;
 use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::ClusterAllocator;
 use crate::volume::qcow2::Qcow2Error;
-
-/// The most that one call reads or writes. It is the size of the largest cluster.
-const CHUNK_BYTES: u64 = 2 << 20;
 
 /// A commit between two volumes of the same virtual size.
 pub(crate) struct Commit<'c> {
@@ -41,13 +46,23 @@ struct HeldRange {
     is_data: bool,
 }
 
+/// The size of the lower volume's clusters, and of the pieces that are hashed. A raw volume takes any range.
+#[derive(Clone, Copy)]
+struct Granularity {
+    cluster_bytes: u64,
+    piece_bytes: u64,
+}
+
+const RAW: Granularity = Granularity { cluster_bytes: 1, piece_bytes: UNIT_BYTES as u64 };
+
 impl<'c> Commit<'c> {
     pub fn is_empty(&mut self) -> Result<bool, FlattenError> {
-        Ok(self.next_held(0)?.is_none())
+        Ok(self.next_held(0, RAW.cluster_bytes)?.is_none())
     }
 
     /// Refuses a commit that the lower volume cannot take, or that does not fit. Writes nothing.
     pub fn check(&mut self) -> Result<(), FlattenError> {
+        let free = self.context.free_bytes;
         let needed = match self.allocator()? {
             Some(mut allocator) => {
                 let clusters = self.count_new_clusters(&mut allocator)?;
@@ -55,21 +70,31 @@ impl<'c> Commit<'c> {
                 let spare = allocated.saturating_sub(allocator.bytes_in_use());
                 allocator.bytes_for(clusters).saturating_sub(spare)
             }
-            None if self.preallocated => 0,
-            None => self.count_filled_holes()?,
+            // Each hole is a wait for the storage, so they are looked up only if not all data fits.
+            None if self.preallocated || self.count_data(|range| Ok(length(&range)))? <= free => 0,
+            None => {
+                let mut lower = self.lower_chain()?;
+                self.count_data(|range| hole_bytes(&mut lower, range))?
+            }
         };
-        let free = self.context.free_bytes;
         if needed > free { Err(FlattenError::NoRoom { needed, free }) } else { Ok(()) }
     }
 
     /// Writes, syncs and verifies. The caller must hold the lower volume's write lock, and its reads must bypass the page
     /// cache.
     pub fn write(&mut self) -> Result<(), FlattenError> {
-        match self.allocator()? {
-            Some(allocator) => self.write_qcow2(allocator)?,
-            None => self.write_raw()?,
+        let (granularity, expected) = match self.allocator()? {
+            Some(allocator) => {
+                let cluster_bytes = allocator.cluster_bytes();
+                (Granularity { cluster_bytes, piece_bytes: cluster_bytes }, self.write_qcow2(allocator)?)
+            }
+            None => (RAW, self.write_raw()?),
+        };
+        let found = self.hash_lower(granularity)?;
+        if found != expected {
+            return Err(CopyError::HashMismatch { expected: expected.into(), found: found.into() }.into());
         }
-        self.verify()
+        Ok(())
     }
 
     /// `None` if the lower volume is raw.
@@ -77,6 +102,13 @@ impl<'c> Commit<'c> {
         let LayerFormat::Qcow2 { backing } = self.lower_format else { return Ok(None) };
         let allocator = ClusterAllocator::new(self.lower.as_ref(), Backing::of(backing), self.context.cancel);
         allocator.map(Some).map_err(|error| self.failed(error))
+    }
+
+    /// The lower volume without its backing chain. Opening it checks its tables.
+    fn lower_chain(&self) -> Result<Chain, FlattenError> {
+        let mut builder = ChainBuilder::default();
+        builder.read_only_layer(self.lower.clone(), self.lower_format, self.context.cancel)?;
+        Ok(builder.finish(0))
     }
 
     fn failed(&self, error: Qcow2Error) -> FlattenError {
@@ -92,116 +124,118 @@ impl<'c> Commit<'c> {
         if self.context.cancel.is_set() { Err(CopyError::Cancelled.into()) } else { Ok(()) }
     }
 
-    fn next_held(&mut self, mut at: u64) -> Result<Option<HeldRange>, FlattenError> {
-        let end = self.upper.virtual_bytes();
-        while at < end {
+    /// The next held range, in whole clusters of the lower volume. One with data is short enough for one read.
+    fn next_held(&mut self, mut at: u64, cluster_bytes: u64) -> Result<Option<HeldRange>, FlattenError> {
+        let disk_end = self.upper.virtual_bytes();
+        while at < disk_end {
             if self.context.cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
             }
-            let (kind, range) = self.upper.first_run(at..end)?;
-            if kind != ClusterKind::Unallocated {
-                return Ok(Some(HeldRange { range, is_data: kind == ClusterKind::Data }));
+            let (kind, run) = self.upper.first_run(at..disk_end)?;
+            if kind == ClusterKind::Unallocated {
+                at = run.end;
+                continue;
             }
-            at = range.end;
+            let start = at - at % cluster_bytes;
+            let end = if run.end == disk_end { disk_end } else { run.end - run.end % cluster_bytes };
+            if start < at || end == start {
+                let range = start..disk_end.min(start + cluster_bytes);
+                return self.mixed_cluster(range).map(Some);
+            }
+            let is_data = kind == ClusterKind::Data;
+            let end = if is_data { end.min(start + run_bytes_max(cluster_bytes)) } else { end };
+            return Ok(Some(HeldRange { range: start..end, is_data }));
         }
         Ok(None)
     }
 
-    /// The parts of a range in which a raw lower volume has no holes.
-    fn lower_data(&self, mut range: Range<u64>) -> Result<Vec<Range<u64>>, FlattenError> {
-        let mut parts = Vec::new();
-        while !range.is_empty() {
-            let Some(data) = self.lower.next_data(range.start).map_err(CopyError::Target)? else { break };
-            let part = data.start.max(range.start)..data.end.min(range.end);
-            if part.is_empty() {
-                break;
-            }
-            range.start = part.end;
-            parts.push(part);
+    /// A cluster of the lower volume in which the upper layer has several runs.
+    fn mixed_cluster(&mut self, range: Range<u64>) -> Result<HeldRange, FlattenError> {
+        // The guest would read the rest of the cluster from the lower volume.
+        if !holds_all(&mut self.upper, range.clone())? {
+            return Err(self.failed(Qcow2Error::Unsupported("overwriting a part of a cluster".to_owned())));
         }
-        Ok(parts)
+        Ok(HeldRange { range, is_data: true })
     }
 
-    /// The bytes of data that go into holes of a raw volume.
-    fn count_filled_holes(&mut self) -> Result<u64, FlattenError> {
+    /// The sum of `count` over the ranges of the upper layer's data.
+    fn count_data(
+        &mut self,
+        mut count: impl FnMut(Range<u64>) -> Result<u64, FlattenError>,
+    ) -> Result<u64, FlattenError> {
         let mut bytes = 0;
         let mut at = 0;
-        while let Some(HeldRange { range, is_data }) = self.next_held(at)? {
+        while let Some(HeldRange { range, is_data }) = self.next_held(at, RAW.cluster_bytes)? {
             at = range.end;
             self.check_in(0)?;
             if is_data {
-                let present: u64 = self.lower_data(range.clone())?.iter().map(length).sum();
-                bytes += length(&range) - present;
+                bytes += count(range)?;
             }
         }
         Ok(bytes)
     }
 
-    fn write_raw(&mut self) -> Result<(), FlattenError> {
-        let mut buffer = AlignedBuffer::new();
+    /// The next run of data, or the next part of the upper layer's zeros in which the raw volume has no hole.
+    fn plan_raw(&mut self, lower: &mut Chain, mut at: u64) -> Result<Option<PlannedRun>, FlattenError> {
+        while let Some(HeldRange { range, is_data }) = self.next_held(at, RAW.cluster_bytes)? {
+            if is_data {
+                return Ok(Some(PlannedRun { read: Some(self.upper.plan_read(range.clone())?), range }));
+            }
+            let (kind, run) = lower.first_run(range)?;
+            if kind == ClusterKind::Data {
+                return Ok(Some(PlannedRun { range: run.start..run.end.min(run.start + RAW.piece_bytes), read: None }));
+            }
+            at = run.end;
+        }
+        Ok(None)
+    }
+
+    /// Returns the hash of what it has written.
+    fn write_raw(&mut self) -> Result<blake3::Hash, FlattenError> {
+        let mut lower = self.lower_chain()?;
+        let mut runs = RunReader::new(&self.upper, RAW.piece_bytes);
+        let mut writer = ClusterWriter::new(self.lower);
+        let mut hasher = blake3::Hasher::new();
         let mut batch_bytes = 0;
-        let mut at = 0;
-        while let Some(HeldRange { range, is_data }) = self.next_held(at)? {
-            at = range.end;
-            let parts = if is_data { vec![range] } else { self.lower_data(range)? };
-            for chunk in parts.into_iter().flat_map(|part| chunks(part, CHUNK_BYTES)) {
-                self.check_in(chunk.start)?;
-                let bytes = buffer.first(length(&chunk));
-                self.upper.read(bytes, chunk.start)?;
-                if is_zero(bytes) {
-                    self.zero_raw(chunk.clone(), bytes).map_err(write_failed)?;
-                } else {
-                    self.lower.write_at(bytes, chunk.start).map_err(write_failed)?;
-                }
-                batch_bytes += length(&chunk);
-                if batch_bytes >= BATCH_BYTES {
-                    self.lower.sync().map_err(write_failed)?;
-                    batch_bytes = 0;
-                }
+        while let Some(run) = runs.next(|at| self.plan_raw(&mut lower, at))? {
+            self.check_in(run.range.start)?;
+            add_hashes(&mut hasher, &run);
+            let range = run.range.clone();
+            let preallocated = self.preallocated;
+            match run.clusters().find_map(|(_, data)| data) {
+                Some(data) => writer.write(range.start, &run.bytes, data.part)?,
+                None => writer.submit(move |file| zero_raw(file, range, preallocated))?,
+            }
+            batch_bytes += length(&run.range);
+            if batch_bytes >= BATCH_BYTES {
+                writer.drain()?;
+                self.lower.sync().map_err(write_failed)?;
+                batch_bytes = 0;
             }
         }
-        self.lower.sync().map_err(write_failed)
-    }
-
-    /// Not all storage can punch holes, and writing zeros over zeros would fill a thin array.
-    fn zero_raw(&self, range: Range<u64>, buffer: &mut [u8]) -> Result<(), StorageError> {
-        self.free_blocks(range.clone())?;
-        self.lower.read_at(buffer, range.start)?;
-        if is_zero(buffer) {
-            return Ok(());
-        }
-        buffer.fill(0);
-        self.lower.write_at(buffer, range.start)
-    }
-
-    fn free_blocks(&self, range: Range<u64>) -> Result<(), StorageError> {
-        if self.preallocated { Ok(()) } else { self.lower.punch_hole(range).map(drop) }
+        writer.drain()?;
+        self.lower.sync().map_err(write_failed)?;
+        Ok(hasher.finalize())
     }
 
     /// An upper bound for the new clusters: data and missing L2 tables. Refuses clusters that cannot be replaced.
     fn count_new_clusters(&mut self, allocator: &mut ClusterAllocator<'_>) -> Result<u64, FlattenError> {
         let cluster_bytes = allocator.cluster_bytes();
-        let end = self.upper.virtual_bytes();
-        let is_boundary = |offset: u64| offset.is_multiple_of(cluster_bytes) || offset == end;
         let mut clusters = 0;
         let mut counted_table = None;
         let mut at = 0;
-        while let Some(HeldRange { range, is_data }) = self.next_held(at)? {
+        while let Some(HeldRange { range, is_data }) = self.next_held(at, cluster_bytes)? {
             at = range.end;
             self.check_in(0)?;
-            // The guest reads the rest of such a cluster from the lower volume.
-            if !is_boundary(range.start) || !is_boundary(range.end) {
-                return Err(self.failed(Qcow2Error::Unsupported("overwriting a part of a cluster".to_owned())));
-            }
-            for cluster in chunks(range, cluster_bytes) {
-                let stored = allocator.stored(cluster.start).map_err(|error| self.failed(error))?;
+            for guest in range.step_by(cluster_bytes as usize) {
+                let stored = allocator.stored(guest).map_err(|error| self.failed(error))?;
                 if !is_data && allocator.reads_zeros(stored) {
                     continue;
                 }
                 if is_data && stored.offset.is_none() {
                     clusters += 1;
                 }
-                let table = allocator.table_of(cluster.start);
+                let table = allocator.table_of(guest);
                 if counted_table != Some(table) && !allocator.has_table(table) {
                     clusters += 1;
                     counted_table = Some(table);
@@ -211,106 +245,154 @@ impl<'c> Commit<'c> {
         Ok(clusters)
     }
 
-    fn write_qcow2(&mut self, mut allocator: ClusterAllocator<'_>) -> Result<(), FlattenError> {
+    fn plan_qcow2(&mut self, at: u64, cluster_bytes: u64) -> Result<Option<PlannedRun>, FlattenError> {
+        let Some(HeldRange { range, is_data }) = self.next_held(at, cluster_bytes)? else { return Ok(None) };
+        let read = if is_data { Some(self.upper.plan_read(whole_clusters(&range, cluster_bytes))?) } else { None };
+        Ok(Some(PlannedRun { range, read }))
+    }
+
+    /// Returns the hash of what it has written.
+    fn write_qcow2(&mut self, mut allocator: ClusterAllocator<'_>) -> Result<blake3::Hash, FlattenError> {
         let clusters = self.count_new_clusters(&mut allocator)?;
         if clusters > 0 {
             allocator.make_room(clusters).map_err(|error| self.failed(error))?;
         }
         let cluster_bytes = allocator.cluster_bytes();
-        let mut buffer = AlignedBuffer::new();
+        let mut runs = RunReader::new(&self.upper, cluster_bytes);
+        let mut writer = ClusterWriter::new(self.lower);
+        let mut hasher = blake3::Hasher::new();
         let mut batch_bytes = 0;
         let mut batch_entries = 0;
-        let mut at = 0;
-        while let Some(HeldRange { range, is_data }) = self.next_held(at)? {
-            at = range.end;
-            for cluster in chunks(range, cluster_bytes) {
-                self.check_in(cluster.start)?;
-                let bytes = buffer.first(cluster_bytes);
-                if is_data {
-                    // This reads zeros past the end of the disk.
-                    self.upper.read(bytes, cluster.start)?;
-                }
-                if is_data && !is_zero(bytes) {
-                    allocator.replace(cluster.start, bytes).map_err(|error| self.failed(error))?;
+        while let Some(run) = runs.next(|at| self.plan_qcow2(at, cluster_bytes))? {
+            self.check_in(run.range.start)?;
+            add_hashes(&mut hasher, &run);
+            for (guest, data) in run.clusters() {
+                if let Some(data) = data {
+                    let offset = allocator.replace(guest).map_err(|error| self.failed(error))?;
+                    writer.write(offset, &run.bytes, data.part)?;
                     batch_bytes += cluster_bytes;
-                } else if let Some(offset) = allocator.discard(cluster.start).map_err(|error| self.failed(error))? {
-                    self.free_blocks(offset..offset + cluster_bytes).map_err(write_failed)?;
+                } else if let Some(offset) = allocator.discard(guest).map_err(|error| self.failed(error))?
+                    && !self.preallocated
+                {
+                    writer.free(offset..offset + cluster_bytes)?;
                 }
                 batch_entries += 1;
                 if batch_bytes >= BATCH_BYTES || batch_entries >= BATCH_ENTRIES {
-                    self.enter_batch(&mut allocator)?;
+                    self.enter_batch(&mut writer, &mut allocator)?;
+                    self.check_in(guest)?;
                     batch_bytes = 0;
                     batch_entries = 0;
                 }
             }
         }
-        self.enter_batch(&mut allocator)?;
-        allocator.finish().map_err(|error| self.failed(error))
+        self.enter_batch(&mut writer, &mut allocator)?;
+        allocator.finish().map_err(|error| self.failed(error))?;
+        Ok(hasher.finalize())
     }
 
-    fn enter_batch(&self, allocator: &mut ClusterAllocator<'_>) -> Result<(), FlattenError> {
+    fn enter_batch(
+        &self,
+        writer: &mut ClusterWriter,
+        allocator: &mut ClusterAllocator<'_>,
+    ) -> Result<(), FlattenError> {
+        writer.drain()?;
         allocator.settle().map_err(|error| self.failed(error))?;
         allocator.enter().map_err(|error| self.failed(error))
     }
 
-    /// Opens the lower volume again, which checks its tables, and compares it with all that the upper layer holds.
-    fn verify(&mut self) -> Result<(), FlattenError> {
-        let mut builder = ChainBuilder::default();
-        builder.read_only_layer(self.lower.clone(), self.lower_format, self.context.cancel)?;
-        let mut lower = builder.finish(0);
-        let has_backing = matches!(self.lower_format, LayerFormat::Qcow2 { backing: Some(_) });
-        let mut upper_buffer = AlignedBuffer::new();
-        let mut lower_buffer = AlignedBuffer::new();
-        let mut at = 0;
-        while let Some(held) = self.next_held(at)? {
-            let (kind, range) = lower.first_run(held.range)?;
-            at = range.end;
-            if kind == ClusterKind::Unallocated && has_backing {
-                return Err(FlattenError::Order(format!("byte {} is still missing after the commit", range.start)));
-            }
-            if kind != ClusterKind::Data && !held.is_data {
-                continue;
-            }
-            for chunk in chunks(range, CHUNK_BYTES) {
-                self.check_in(self.upper.virtual_bytes())?;
-                let expected = upper_buffer.first(length(&chunk));
-                let found = lower_buffer.first(length(&chunk));
-                self.upper.read(expected, chunk.start)?;
-                lower.read(found, chunk.start)?;
-                if found != expected {
-                    let expected = blake3::hash(expected).into();
-                    let found = blake3::hash(found).into();
-                    return Err(CopyError::HashMismatch { expected, found }.into());
-                }
-            }
+    /// Opens the lower volume again, and hashes what it now has in all ranges that the upper layer holds.
+    fn hash_lower(&mut self, granularity: Granularity) -> Result<blake3::Hash, FlattenError> {
+        let mut lower = self.lower_chain()?;
+        let mut runs = RunReader::new(&lower, granularity.piece_bytes);
+        let mut hasher = blake3::Hasher::new();
+        while let Some(run) = runs.next(|at| self.plan_read_back(&mut lower, at, granularity.cluster_bytes))? {
+            self.check_in(self.upper.virtual_bytes())?;
+            add_hashes(&mut hasher, &run);
         }
-        Ok(())
+        Ok(hasher.finalize())
+    }
+
+    /// The next range of the lower volume to verify. Zeros that its tables or holes show are not read.
+    fn plan_read_back(
+        &mut self,
+        lower: &mut Chain,
+        mut at: u64,
+        cluster_bytes: u64,
+    ) -> Result<Option<PlannedRun>, FlattenError> {
+        let has_backing = matches!(self.lower_format, LayerFormat::Qcow2 { backing: Some(_) });
+        while let Some(HeldRange { mut range, is_data }) = self.next_held(at, cluster_bytes)? {
+            let mut needs_read = is_data;
+            if !is_data {
+                let (kind, run) = lower.first_run(range)?;
+                needs_read = kind == ClusterKind::Data;
+                range = if needs_read { run.start..run.end.min(run.start + run_bytes_max(cluster_bytes)) } else { run };
+            }
+            if has_backing && !holds_all(lower, range.clone())? {
+                let message = format!("a cluster from byte {} on is still missing after the commit", range.start);
+                return Err(FlattenError::Order(message));
+            }
+            if needs_read {
+                let read = match self.lower_format {
+                    LayerFormat::Raw => lower.plan_raw_read(range.clone()),
+                    LayerFormat::Qcow2 { .. } => lower.plan_read(whole_clusters(&range, cluster_bytes))?,
+                };
+                return Ok(Some(PlannedRun { range, read: Some(read) }));
+            }
+            at = range.end;
+        }
+        Ok(None)
     }
 }
 
-/// Memory for direct I/O of one chunk.
-struct AlignedBuffer(Vec<u8>);
-
-impl AlignedBuffer {
-    fn new() -> Self {
-        Self(vec![0; CHUNK_BYTES as usize + DIRECT_ALIGNMENT])
+/// Adds the pieces that are not zeros, each with its guest address.
+fn add_hashes(hasher: &mut blake3::Hasher, run: &Run) {
+    if run.bytes.is_empty() {
+        return;
     }
-
-    fn first(&mut self, bytes: u64) -> &mut [u8] {
-        let skew = self.0.as_ptr().align_offset(DIRECT_ALIGNMENT).min(DIRECT_ALIGNMENT);
-        &mut self.0[skew..skew + bytes as usize]
+    for (guest, data) in run.clusters() {
+        if let Some(data) = data {
+            hasher.update(&guest.to_le_bytes()).update(data.hash.as_bytes());
+        }
     }
 }
 
-fn write_failed(error: StorageError) -> FlattenError {
-    CopyError::target(error, CHUNK_BYTES).into()
+/// Not all storage can punch holes, and writing zeros over zeros would fill a thin array.
+fn zero_raw(file: &dyn DomainFile, range: Range<u64>, preallocated: bool) -> Result<(), StorageError> {
+    if !preallocated {
+        file.punch_hole(range.clone())?;
+    }
+    let mut buffer = Buffer::take();
+    let bytes = &mut buffer.bytes_mut()[..length(&range) as usize];
+    file.read_at(bytes, range.start)?;
+    if is_zero(bytes) {
+        return Ok(());
+    }
+    bytes.fill(0);
+    file.write_at(bytes, range.start)
+}
+
+/// The bytes of a range that the chain does not hold.
+fn hole_bytes(chain: &mut Chain, mut range: Range<u64>) -> Result<u64, FlattenError> {
+    let mut bytes = 0;
+    while !range.is_empty() {
+        let (kind, run) = chain.first_run(range.clone())?;
+        if kind == ClusterKind::Unallocated {
+            bytes += length(&run);
+        }
+        range.start = run.end;
+    }
+    Ok(bytes)
+}
+
+fn holds_all(chain: &mut Chain, range: Range<u64>) -> Result<bool, FlattenError> {
+    Ok(hole_bytes(chain, range)? == 0)
+}
+
+/// The last cluster of a disk may reach beyond its end, where a chain reads zeros.
+fn whole_clusters(range: &Range<u64>, cluster_bytes: u64) -> Range<u64> {
+    range.start..range.end.next_multiple_of(cluster_bytes)
 }
 
 fn length(range: &Range<u64>) -> u64 {
     range.end - range.start
-}
-
-fn chunks(range: Range<u64>, bytes: u64) -> impl Iterator<Item = Range<u64>> {
-    let end = range.end;
-    range.step_by(bytes as usize).map(move |start| start..end.min(start + bytes))
 }

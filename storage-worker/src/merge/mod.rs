@@ -8,10 +8,13 @@
 //! The first step (`pull`) never changes the guest data, however often it is interrupted and restarted. When it is
 //! complete, `child` reads the same over `parent` as over `gone`.
 //!
-//! `commit` copies in the other direction, from a layer into its parent.
+//! `commit` copies in the other direction, from a layer into its parent. Both directions read through `run_reader`, and
+//! write through `cluster_writer`.
 
+mod cluster_writer;
 mod commit;
 mod pull;
+mod run_reader;
 
 pub(crate) use commit::Commit;
 pub use pull::MergeContext;

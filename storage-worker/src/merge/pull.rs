@@ -1,9 +1,13 @@
 //! Copies a layer's clusters into its child in batches. Each batch is synced and read back before any table refers to
 //! it.
 
+use super::cluster_writer::ClusterWriter;
+use super::run_reader::PlannedRun;
+use super::run_reader::RunReader;
+use super::run_reader::run_bytes_max;
 use crate::copy::CopyError;
-use crate::copy::is_zero;
-use crate::driver::DIRECT_ALIGNMENT;
+use crate::copy::Pipeline;
+use crate::copy::filled_buffer;
 use crate::driver::DomainFile;
 use crate::flatten::Chain;
 use crate::flatten::ClusterKind;
@@ -13,6 +17,7 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::ClusterAllocator;
 use crate::volume::qcow2::Qcow2Error;
 use std::ops::Range;
+use std::sync::Arc;
 
 /// The data limit for a batch. A power failure leaks at most this much.
 pub(super) const BATCH_BYTES: u64 = 32 << 20;
@@ -27,13 +32,14 @@ pub(super) const BATCH_ENTRIES: u64 = 1 << 15;
 pub struct MergeContext<'p> {
     /// Bytes of the guest's address space that are done, and all of them.
     pub progress: &'p (dyn Fn(u64, u64) + Send + Sync),
-    /// Checked before each cluster.
+    /// Checked before each run of clusters.
     pub cancel: &'p CancelFlag,
     /// Free space on the child's file system. The merge starts only if everything fits.
     pub free_bytes: u64,
 }
 
 /// A cluster that was written and is to be read back.
+#[derive(Clone, Copy)]
 struct Written {
     offset: u64,
     hash: blake3::Hash,
@@ -43,8 +49,10 @@ struct Pull<'m, 'f> {
     chain: Chain,
     allocator: ClusterAllocator<'f>,
     /// The same file, read past the page cache where that is possible.
-    reader: &'m dyn DomainFile,
+    reader: &'m Arc<dyn DomainFile>,
     context: MergeContext<'m>,
+    writer: ClusterWriter,
+    read_backs: Pipeline<'static, Result<(), CopyError>>,
     written: Vec<Written>,
     /// Data bytes in the current batch.
     batch_bytes: u64,
@@ -70,8 +78,8 @@ struct Freeing<'f> {
 /// The guest data is unchanged in every case.
 pub fn pull(
     chain: Chain,
-    child: &dyn DomainFile,
-    reader: &dyn DomainFile,
+    child: &Arc<dyn DomainFile>,
+    reader: &Arc<dyn DomainFile>,
     backing: &str,
     context: MergeContext<'_>,
 ) -> Result<(), FlattenError> {
@@ -90,17 +98,17 @@ pub fn pull(
 /// Those of `pull`. The child's guest data is unchanged in every case.
 pub fn pull_and_free(
     chain: Chain,
-    (merged, child): (&dyn DomainFile, &dyn DomainFile),
-    reader: &dyn DomainFile,
+    (merged, child): (&dyn DomainFile, &Arc<dyn DomainFile>),
+    reader: &Arc<dyn DomainFile>,
     backing: &str,
     context: MergeContext<'_>,
 ) -> Result<(), FlattenError> {
     let mut pull = Pull::open(chain, child, reader, backing, context)?;
-    pull.freeing = Some(Freeing { merged, child, done: 0 });
+    pull.freeing = Some(Freeing { merged, child: child.as_ref(), done: 0 });
     let freed_bytes = pull.free_hidden(0..pull.allocator.virtual_bytes())?;
     // A batch is freed only when its copy is durable. The other half is for the child's tables.
     pull.batch_bytes_max = pull.batch_bytes_max.min(context.free_bytes.saturating_add(freed_bytes) / 2).max(1);
-    let clusters = pull.count_missing(Zeros::Taken)?;
+    let clusters = pull.count_missing()?;
     if clusters > 0 {
         pull.allocator.make_room(clusters).map_err(|error| pull.failed(error))?;
     }
@@ -108,7 +116,7 @@ pub fn pull_and_free(
 }
 
 /// Copies the clusters, and verifies that none is left.
-fn finish(mut pull: Pull<'_, '_>, child: &dyn DomainFile, backing: &str) -> Result<(), FlattenError> {
+fn finish(mut pull: Pull<'_, '_>, child: &Arc<dyn DomainFile>, backing: &str) -> Result<(), FlattenError> {
     pull.all()?;
     let Pull { chain, allocator, reader, context, .. } = pull;
     allocator.finish().map_err(|error| FlattenError::of_layer(child.entry(), error))?;
@@ -126,7 +134,7 @@ fn finish(mut pull: Pull<'_, '_>, child: &dyn DomainFile, backing: &str) -> Resu
 /// Those for which `pull` would not start.
 pub fn check_pull(
     chain: Chain,
-    child: &dyn DomainFile,
+    child: &Arc<dyn DomainFile>,
     backing: &str,
     context: MergeContext<'_>,
 ) -> Result<Chain, FlattenError> {
@@ -135,24 +143,15 @@ pub fn check_pull(
     Ok(pull.chain)
 }
 
-/// How all-zero data clusters are counted.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Zeros {
-    /// As data, without reading them.
-    Taken,
-    /// Not at all, because they become zero entries.
-    LeftOut,
-}
-
 impl<'m, 'f> Pull<'m, 'f> {
     fn open(
         chain: Chain,
-        child: &'f dyn DomainFile,
-        reader: &'m dyn DomainFile,
+        child: &'f Arc<dyn DomainFile>,
+        reader: &'m Arc<dyn DomainFile>,
         backing: &str,
         context: MergeContext<'m>,
     ) -> Result<Self, FlattenError> {
-        let allocator = ClusterAllocator::new(child, Backing::Named(backing), context.cancel)
+        let allocator = ClusterAllocator::new(child.as_ref(), Backing::Named(backing), context.cancel)
             .map_err(|error| FlattenError::of_layer(child.entry(), error))?;
         if allocator.virtual_bytes() < chain.virtual_bytes() {
             let text = format!("the layer `{}` is smaller than its backing file", child.entry());
@@ -164,6 +163,8 @@ impl<'m, 'f> Pull<'m, 'f> {
             allocator,
             reader,
             context,
+            writer: ClusterWriter::new(child),
+            read_backs: Pipeline::new(reader.io_threads()),
             written: Vec::new(),
             batch_bytes: 0,
             batch_entries: 0,
@@ -174,10 +175,10 @@ impl<'m, 'f> Pull<'m, 'f> {
 
     /// Returns how many new clusters the merge needs at most, if they fit.
     fn require_room(&mut self) -> Result<u64, FlattenError> {
-        let mut clusters = self.count_missing(Zeros::Taken)?;
+        let mut clusters = self.count_missing()?;
         if clusters > 0 && self.require_free(clusters).is_err() {
             // If the file system reports no holes, zeros count as data until they are read.
-            clusters = self.count_missing(Zeros::LeftOut)?;
+            clusters -= self.count_zero_data()?;
             self.require_free(clusters)?;
         }
         Ok(clusters)
@@ -204,46 +205,71 @@ impl<'m, 'f> Pull<'m, 'f> {
                 at = next;
                 continue;
             }
-            let end = (at + cluster).min(bytes);
-            if !self.holds(at)? {
-                let kind = self.chain.cluster(at..end)?;
-                if kind != ClusterKind::Unallocated {
-                    return Ok(Some((at, kind)));
-                }
+            let kind = self.missing_kind(at)?;
+            if kind != ClusterKind::Unallocated {
+                return Ok(Some((at, kind)));
             }
-            at = end;
+            at += cluster;
         }
         Ok(None)
     }
 
-    /// An upper bound for the new clusters: data and missing L2 tables.
-    fn count_missing(&mut self, zeros: Zeros) -> Result<u64, FlattenError> {
-        let mut clusters = 0_u64;
+    /// What the child must get for the cluster at `at`.
+    fn missing_kind(&mut self, at: u64) -> Result<ClusterKind, FlattenError> {
+        if self.holds(at)? {
+            return Ok(ClusterKind::Unallocated);
+        }
+        let end = (at + self.allocator.cluster_bytes()).min(self.allocator.virtual_bytes());
+        self.chain.cluster(at..end)
+    }
+
+    /// The next run of missing clusters of one kind. It ends with a whole cluster, also at the end of the disk.
+    fn next_run(&mut self, at: u64) -> Result<Option<(Range<u64>, ClusterKind)>, FlattenError> {
+        let Some((start, kind)) = self.next_missing(at)? else { return Ok(None) };
+        let cluster = self.allocator.cluster_bytes();
+        let limit = (start + run_bytes_max(cluster)).min(self.allocator.virtual_bytes());
+        let mut end = start + cluster;
+        while end < limit && self.missing_kind(end)? == kind {
+            end += cluster;
+        }
+        Ok(Some((start..end, kind)))
+    }
+
+    fn plan_run(&mut self, at: u64) -> Result<Option<PlannedRun>, FlattenError> {
+        let Some((range, kind)) = self.next_run(at)? else { return Ok(None) };
+        let read = if kind == ClusterKind::Data { Some(self.chain.plan_read(range.clone())?) } else { None };
+        Ok(Some(PlannedRun { range, read }))
+    }
+
+    /// An upper bound for the new clusters: data and missing L2 tables. Reads no data.
+    fn count_missing(&mut self) -> Result<u64, FlattenError> {
+        let cluster = self.allocator.cluster_bytes();
+        let mut clusters = 0;
         let mut counted = None;
         let mut at = 0;
-        let mut buffer = vec![0; usize::try_from(self.allocator.cluster_bytes()).unwrap_or(0)];
         while let Some((guest, kind)) = self.next_missing(at)? {
             let table = self.allocator.table_of(guest);
             if counted != Some(table) && !self.allocator.has_table(table) {
                 clusters += 1;
                 counted = Some(table);
             }
-            clusters += u64::from(
-                kind == ClusterKind::Data
-                    && (zeros == Zeros::Taken || !is_zero(self.read_cluster(guest, &mut buffer)?)),
-            );
-            at = guest + self.allocator.cluster_bytes();
+            clusters += u64::from(kind == ClusterKind::Data);
+            at = guest + cluster;
         }
         Ok(clusters)
     }
 
-    /// Reads a cluster from the lower layers, with zeros past their end.
-    fn read_cluster<'b>(&mut self, guest: u64, buffer: &'b mut [u8]) -> Result<&'b [u8], FlattenError> {
-        let left = self.allocator.virtual_bytes().saturating_sub(guest);
-        let seen = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
-        buffer.fill(0);
-        self.chain.read(buffer.get_mut(..seen).unwrap_or_default(), guest)?;
-        Ok(buffer)
+    /// Reads the missing data clusters, and counts those that are all zeros, because they become zero entries.
+    fn count_zero_data(&mut self) -> Result<u64, FlattenError> {
+        let mut runs = RunReader::new(&self.chain, self.allocator.cluster_bytes());
+        let mut clusters = 0;
+        while let Some(run) = runs.next(|at| self.plan_run(at))? {
+            if !run.bytes.is_empty() {
+                clusters += run.clusters().filter(|(_, data)| data.is_none()).count() as u64;
+                (self.context.progress)(0, self.allocator.virtual_bytes());
+            }
+        }
+        Ok(clusters)
     }
 
     /// Refuses up front a merge that would run out of space. Space that an earlier run left after the last used cluster
@@ -259,26 +285,25 @@ impl<'m, 'f> Pull<'m, 'f> {
     fn all(&mut self) -> Result<(), FlattenError> {
         let bytes = self.allocator.virtual_bytes();
         let cluster = self.allocator.cluster_bytes();
-        let mut buffer = vec![0; usize::try_from(cluster).unwrap_or(0)];
-        let mut at = 0;
-        while let Some((guest, kind)) = self.next_missing(at)? {
-            at = guest + cluster;
-            buffer.fill(0);
-            if kind == ClusterKind::Data {
-                self.read_cluster(guest, &mut buffer)?;
-            }
-            self.batch_entries += 1;
-            if is_zero(&buffer) {
-                self.allocator.zero(guest).map_err(|error| self.failed(error))?;
-            } else {
-                let offset = self.allocator.put(guest, &buffer).map_err(|error| self.failed(error))?;
-                self.written.push(Written { offset, hash: blake3::hash(&buffer) });
-                self.batch_bytes += cluster;
-            }
-            if self.batch_bytes >= self.batch_bytes_max || self.batch_entries >= BATCH_ENTRIES {
-                self.enter_batch()?;
-                self.free_copied(at.min(bytes))?;
-                (self.context.progress)(at.min(bytes), bytes);
+        let mut runs = RunReader::new(&self.chain, cluster);
+        while let Some(run) = runs.next(|at| self.plan_run(at))? {
+            for (guest, data) in run.clusters() {
+                self.batch_entries += 1;
+                match data {
+                    None => self.allocator.zero(guest).map_err(|error| self.failed(error))?,
+                    Some(data) => {
+                        let offset = self.allocator.put(guest).map_err(|error| self.failed(error))?;
+                        self.writer.write(offset, &run.bytes, data.part)?;
+                        self.written.push(Written { offset, hash: data.hash });
+                        self.batch_bytes += cluster;
+                    }
+                }
+                if self.batch_bytes >= self.batch_bytes_max || self.batch_entries >= BATCH_ENTRIES {
+                    let done = bytes.min(guest + cluster);
+                    self.enter_batch()?;
+                    self.free_copied(done)?;
+                    (self.context.progress)(done, bytes);
+                }
             }
         }
         self.enter_batch()?;
@@ -333,20 +358,39 @@ impl<'m, 'f> Pull<'m, 'f> {
 
     /// Syncs the batch, verifies it by reading it back, and then links it into the tables.
     fn enter_batch(&mut self) -> Result<(), FlattenError> {
+        self.writer.drain()?;
         self.allocator.settle().map_err(|error| self.failed(error))?;
-        let cluster = usize::try_from(self.allocator.cluster_bytes()).unwrap_or(0);
-        let mut memory = vec![0; cluster + DIRECT_ALIGNMENT];
-        let skew = memory.as_ptr().align_offset(DIRECT_ALIGNMENT).min(DIRECT_ALIGNMENT);
-        let buffer = memory.get_mut(skew..skew + cluster).unwrap_or_default();
-        for Written { offset, hash } in self.written.drain(..) {
-            let read = self.reader.read_at(buffer, offset).map_err(CopyError::Target)?;
-            let found = blake3::hash(buffer.get(..read).unwrap_or_default());
-            if found != hash {
-                return Err(CopyError::HashMismatch { expected: hash.into(), found: found.into() }.into());
+        let cluster = self.allocator.cluster_bytes();
+        let written = std::mem::take(&mut self.written);
+        let adjacent = written.chunk_by(|one, next| one.offset + cluster == next.offset);
+        for clusters in adjacent.flat_map(|clusters| clusters.chunks((run_bytes_max(cluster) / cluster) as usize)) {
+            if self.read_backs.is_full() {
+                self.read_backs.wait()?.transpose()?;
             }
+            let reader = Arc::clone(self.reader);
+            let clusters = clusters.to_vec();
+            self.read_backs.push(move || read_back(reader.as_ref(), &clusters, cluster as usize));
         }
+        while self.read_backs.wait()?.transpose()?.is_some() {}
         self.batch_bytes = 0;
         self.batch_entries = 0;
         self.allocator.enter().map_err(|error| self.failed(error))
     }
+}
+
+/// Verifies clusters that follow each other in the file.
+fn read_back(file: &dyn DomainFile, clusters: &[Written], cluster_bytes: usize) -> Result<(), CopyError> {
+    let bytes = filled_buffer(clusters.len() * cluster_bytes, |buffer| {
+        let read = file.read_at(buffer, clusters[0].offset).map_err(CopyError::Target)?;
+        // No written cluster is all zeros.
+        buffer[read..].fill(0);
+        Ok::<_, CopyError>(())
+    })?;
+    for (written, cluster) in clusters.iter().zip(bytes.chunks(cluster_bytes)) {
+        let found = blake3::hash(cluster);
+        if found != written.hash {
+            return Err(CopyError::HashMismatch { expected: written.hash.into(), found: found.into() });
+        }
+    }
+    Ok(())
 }

@@ -1,5 +1,6 @@
 //! The channels between a running order and its caller: progress, checkpoints, cancellation and streams.
 
+use super::Checksums;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::Shortage;
 use sdm_proto::block::WantedExtents;
@@ -71,6 +72,8 @@ pub struct OrderContext {
     pub checkpoint: Arc<dyn Fn(Checkpoint) + Send + Sync>,
     /// Called with the space that the order has taken for a volume so far, which then no longer counts as reserved.
     pub allocated: Arc<dyn Fn(Uuid, u64) + Send + Sync>,
+    /// Called with the checksums of an incoming volume once all its bytes have arrived.
+    pub hashed: Arc<dyn Fn(Checksums) + Send + Sync>,
     /// Called when a volume of a block domain outgrows its extents, from any thread.
     pub extents: ExtentSupply,
     /// Monotonic time in milliseconds, used to schedule checkpoints.
@@ -95,6 +98,7 @@ impl OrderContext {
             progress: Arc::new(|_| {}),
             checkpoint: Arc::new(|_| {}),
             allocated: Arc::new(|_, _| {}),
+            hashed: Arc::new(|_| {}),
             extents: Arc::new(|_| Err(None)),
             now_ms: Arc::new(|| 0),
             cancel: CancelFlag::new(),

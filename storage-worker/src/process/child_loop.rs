@@ -15,6 +15,7 @@ use crate::hypervisor::Hypervisor;
 use crate::lease::LeaseDaemon;
 use crate::order::CHUNKS_IN_FLIGHT;
 use crate::order::CancelFlag;
+use crate::order::Checksums;
 use crate::order::Chunk;
 use crate::order::Done;
 use crate::order::Failure;
@@ -206,11 +207,12 @@ where
                 }
                 let (chunks, arrived) = mpsc::unbounded_channel();
                 let (to_order, incoming) = mpsc::channel(CHUNKS_IN_FLIGHT);
-                let (context, requests) = prepare(incoming, vms.clone(), holder.runner.may_block());
+                let (hashed, checksums) = watch::channel(Checksums::default());
+                let (context, requests) = prepare(incoming, hashed, vms.clone(), holder.runner.may_block());
                 let cancel = context.context.cancel.clone();
                 let throttle = context.context.throttle.clone();
                 throttle.set(speed_limit);
-                tokio::spawn(deliver(id, arrived, to_order, offer, frames.clone()));
+                tokio::spawn(deliver(id, arrived, to_order, offer, checksums, frames.clone()));
                 let task = tasks.spawn(run(id, *order, claim, context, offer, holder.clone(), frames.clone()));
                 orders.insert(id, Running { cancel, throttle, requests, chunks: Some(chunks), task });
             }
@@ -260,6 +262,7 @@ struct OrderChannels {
 
 fn prepare(
     incoming: mpsc::Receiver<Chunk>,
+    hashed: watch::Sender<Checksums>,
     vms: Option<VmAccess>,
     may_block: bool,
 ) -> (OrderChannels, Arc<ExtentRequests>) {
@@ -285,6 +288,7 @@ fn prepare(
             let state = state.clone();
             Arc::new(move |volume, bytes| state.send_modify(|state| state.allocate(volume, bytes)))
         },
+        hashed: Arc::new(move |checksums| _ = hashed.send(checksums)),
         now_ms: Arc::new(|| BootClock.now_ms()),
         cancel,
         throttle: Throttle::default(),
@@ -302,16 +306,18 @@ async fn deliver(
     mut arrived: mpsc::UnboundedReceiver<Chunk>,
     order: mpsc::Sender<Chunk>,
     mut offer: Option<FileOffer>,
+    checksums: watch::Receiver<Checksums>,
     frames: Frames,
 ) {
     while let Some(chunk) = arrived.recv().await {
-        let opened = if let Chunk::Open { bytes, digest_only, .. } = chunk { Some((bytes, digest_only)) } else { None };
+        let opened = if let Chunk::Open { bytes, .. } = chunk { Some(bytes) } else { None };
         if order.send(chunk).await.is_err() || frames.send((FromChild::Taken { id }, Bytes::new())).await.is_err() {
             return;
         }
-        if let Some((offer, (bytes, digest_only))) = offer.take().zip(opened) {
+        if let Some((offer, bytes)) = offer.take().zip(opened) {
             let order = order.clone();
-            let _ = tokio::task::spawn_blocking(move || client_file::read(offer, bytes, digest_only, &order)).await;
+            let checksums = checksums.clone();
+            let _ = tokio::task::spawn_blocking(move || client_file::read(offer, bytes, &order, checksums)).await;
         }
     }
 }

@@ -3,17 +3,14 @@
 //! Whatever cannot be read or written here goes through the stream. The client then meets the same error, and reports it
 //! with the file's name.
 
-use crate::copy::CopyContext;
 use crate::copy::Pipeline;
-use crate::copy::SendOptions;
-use crate::copy::send_file;
+use crate::copy::send_unhashed;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::driver::FileHandle;
 use crate::order::CHUNKS_IN_FLIGHT;
-use crate::order::CancelFlag;
+use crate::order::Checksums;
 use crate::order::Chunk;
-use crate::order::Verification;
 use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::net::file_offer::FileReport;
 use sdm_proto::net::file_offer::OFFER_TIMEOUT;
@@ -27,9 +24,7 @@ use std::time::Duration;
 use std::time::Instant;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-
-/// Threads that read or write, as many as for a volume.
-const THREADS: usize = 4;
+use tokio::sync::watch;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -76,31 +71,35 @@ impl Client {
 }
 
 /// Gives an import the data and holes of the offered file, which must have `bytes` bytes. The client continues its stream
-/// at the last reported position. Blocks.
-pub(super) fn read(offer: FileOffer, bytes: u64, digest_only: bool, order: &mpsc::Sender<Chunk>) {
+/// at the last reported position. After the whole file it gets the `checksums` that the import has computed. Blocks.
+pub(super) fn read(
+    offer: FileOffer,
+    bytes: u64,
+    order: &mpsc::Sender<Chunk>,
+    mut checksums: watch::Receiver<Checksums>,
+) {
     let Some((mut client, file)) = Client::connect(offer) else { return };
+    // The hole map is only accurate for synced data.
+    if file.sync().and_then(|()| file.stat()).map(|stat| stat.bytes).ok() != Some(bytes) {
+        return;
+    }
     let (outgoing, chunks) = mpsc::channel(CHUNKS_IN_FLIGHT);
-    let reading = async move {
-        let verification = Verification { digest_only, ..Verification::default() };
-        let options = SendOptions { ordinal: 0, unrounded_bytes: None, verification, stamp: None, threads: THREADS };
-        send_file(file, options, &outgoing, CopyContext::plain(&|_, _| {}, &CancelFlag::new())).await
-    };
+    let reading = async move { send_unhashed(file, bytes, &outgoing).await };
     let forwarding = async {
         // Dropping the receiver ends the reading.
         let mut chunks: mpsc::Receiver<Chunk> = chunks;
         while let Some(chunk) = chunks.recv().await {
             let end = match &chunk {
-                Chunk::Open { bytes: found, .. } if *found == bytes => continue,
-                Chunk::Open { .. } | Chunk::Mark(_) => break,
                 Chunk::Data { offset, bytes } => offset + bytes.len() as u64,
                 Chunk::Hole { offset, length } => offset + length,
-                Chunk::End { hash, .. } => {
-                    client.report.checksums = *hash;
-                    break;
-                }
+                Chunk::Open { .. } | Chunk::Mark(_) | Chunk::End { .. } => return,
             };
             if order.send(chunk).await.is_err() || client.advance(end).is_err() {
-                break;
+                return;
+            }
+            // This fails if the order has ended.
+            if end == bytes && checksums.changed().await.is_ok() {
+                client.report.checksums = *checksums.borrow();
             }
         }
     };
@@ -114,8 +113,7 @@ pub(super) fn read(offer: FileOffer, bytes: u64, digest_only: bool, order: &mpsc
 /// write to `forward`. Without a file, it leaves all chunks in the channel. Blocks.
 pub(super) fn write(offer: FileOffer, chunks: &mut mpsc::Receiver<Chunk>, forward: impl Fn(Chunk)) {
     let Some((mut client, file)) = Client::connect(offer) else { return };
-    let runtime = Handle::current();
-    let mut writes = Pipeline::new(THREADS);
+    let mut writes = Pipeline::new(file.io_threads());
     loop {
         let chunk = chunks.blocking_recv();
         let is_last = chunk.is_none();
@@ -125,7 +123,7 @@ pub(super) fn write(offer: FileOffer, chunks: &mut mpsc::Receiver<Chunk>, forwar
         }
         while is_last || writes.is_full() {
             // The supervisor ends this process when the client has left, so a failed report is ignored.
-            match runtime.block_on(writes.next()) {
+            match writes.wait() {
                 Ok(Some(Ok(position))) => drop(client.advance(position)),
                 Ok(Some(Err(chunk))) => {
                     if matches!(chunk, Chunk::End { .. }) {

@@ -3,7 +3,9 @@
 //! A preallocated qcow2 volume is, as in oVirt, an ordinary image in a file that is long enough for all of its clusters.
 //! QEMU always takes the first free cluster, so it fills the reserved blocks before it extends the file.
 
+use crate::copy::QueueDepth;
 use crate::copy::is_zero;
+use crate::copy::run_together;
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
@@ -70,18 +72,18 @@ pub fn reserve_all(
         return Ok(true);
     }
     // Such storage has no hole map either, so whatever could be a hole is written again.
-    let mut at = 0;
-    while at < present {
-        if cancel.is_set() {
-            return Ok(false);
-        }
+    let rewrite = |at: u64| {
         let mut content = chunk(at, present);
         let read = file.read_at(&mut content, at)?;
         if content.chunks(DIRECT_ALIGNMENT).any(is_zero) {
-            file.write_at(content.get(..read).unwrap_or_default(), at)?;
+            file.write_at(&content[..read], at)?;
         }
-        at += content.len() as u64;
-        progress(at);
+        Ok::<_, StorageError>(at + content.len() as u64)
+    };
+    let chunks = (0..present).step_by(CHUNK_BYTES as usize).take_while(|_| !cancel.is_set());
+    run_together(QueueDepth::growing(file.io_threads()), chunks, rewrite, |end| end.map(&progress))?;
+    if cancel.is_set() {
+        return Ok(false);
     }
     extend_reserved(file, bytes, cancel, progress)
 }

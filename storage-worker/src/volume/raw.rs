@@ -1,5 +1,7 @@
 //! Creates raw volumes, sparse or preallocated.
 
+use crate::copy::QueueDepth;
+use crate::copy::run_together;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
 use crate::order::CancelFlag;
@@ -30,15 +32,16 @@ pub fn create_raw_preallocated(
         return Ok(Some(bytes));
     }
     let zeros = vec![0; CHUNK_BYTES];
-    let mut at = 0;
-    while at < bytes {
-        if cancel.is_set() {
-            return Ok(None);
-        }
-        let length = usize::try_from(bytes - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
-        file.write_at(zeros.get(..length).unwrap_or_default(), at)?;
-        at += length as u64;
-        progress(at);
-    }
-    Ok(Some(bytes))
+    let write = |at: u64| {
+        let length = (bytes - at).min(CHUNK_BYTES as u64);
+        file.write_at(&zeros[..length as usize], at).map(|()| at + length)
+    };
+    let chunks = (0..bytes).step_by(CHUNK_BYTES).take_while(|_| !cancel.is_set());
+    let mut written = 0;
+    run_together(QueueDepth::growing(file.io_threads()), chunks, write, |end| {
+        written = end?;
+        progress(written);
+        Ok::<_, StorageError>(())
+    })?;
+    Ok((written == bytes).then_some(bytes))
 }

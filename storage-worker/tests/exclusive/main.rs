@@ -1,10 +1,11 @@
 //! The worker's tests that must run one at a time: see [`ALONE`].
 //!
 //! - `commit`, `merge`, `merge_faults`, `properties`, `repair`, `resize`: changes in place, verified with QEMU's tools.
-//! - `crashes`, `failpoints`: crashes and storage errors at chosen calls.
+//! - `crashes`, `failpoints`, `checkpoints`: crashes, storage errors and pauses at chosen calls.
 //! - `chains`: the chains that the tests of merges and properties share.
 
 mod chains;
+mod checkpoints;
 mod commit;
 mod crashes;
 mod failpoints;

@@ -103,13 +103,12 @@ async fn cut_power_while_copying_up(frees_merged: bool) {
     let before = storage.calls();
     done(run_on(&storage, order(), OrderContext::silent()).await);
     let calls = storage.calls() - before;
-    assert!(calls > 600, "{calls}");
+    assert!(calls > 60, "{calls}");
     assert_eq!(file_of(&storage, &domain, 1, 2).await != files[1].1, frees_merged);
     let table_moved = file_of(&storage, &domain, 1, 3).await[48..56] != files[2].1[48..56];
     assert!(table_moved, "the refcount table had to grow");
     let mut gone_on = 0;
-    // Testing every call would take minutes. A prime step hits every kind of call.
-    for call in (1..=calls).step_by(13).chain(calls.saturating_sub(40)..=calls) {
+    for call in 1..=calls {
         let torn = [None, Some(call * 7919)][usize::try_from(call % 2).expect("a bit")];
         let (storage, domain) = stage(&files, layers).await;
         storage.cut_power_at(call, torn);
@@ -124,6 +123,36 @@ async fn cut_power_while_copying_up(frees_merged: bool) {
         assert!(sound_over(&image, 2) && flattened(&storage, &domain, 1, layers, 9).await == whole, "call {call}");
     }
     assert!(gone_on > 40, "{gone_on}");
+}
+
+/// Power cuts must find a merge that links its clusters before they are durable.
+#[cfg(debug_assertions)]
+#[tokio::test]
+async fn power_cuts_find_entries_that_are_written_before_their_data() {
+    let _alone = ALONE.lock().await;
+    if !has_qemu_img("power_cuts_find_entries_that_are_written_before_their_data") {
+        return;
+    }
+    let (files, layers) = (small_clusters(), CHAINS[0]);
+    assert!(sdm_proto::failpoint::arm("plant.entries-before-data=skip"));
+    let mut is_found = false;
+    for call in 1.. {
+        let (storage, domain) = stage(&files, layers).await;
+        let whole = flattened(&storage, &domain, 1, layers, 8).await;
+        storage.cut_power_at(call, Some(call * 7919));
+        let outcome = run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), OrderContext::silent()).await;
+        if matches!(outcome, Outcome::Done(_)) {
+            break;
+        }
+        storage.crash();
+        is_found = !sound_over(&file_of(&storage, &domain, 1, 3).await, 2)
+            || flattened(&storage, &domain, 1, layers, 9).await != whole;
+        if is_found {
+            break;
+        }
+    }
+    sdm_proto::failpoint::disarm("plant.entries-before-data");
+    assert!(is_found);
 }
 
 #[tokio::test]
@@ -187,7 +216,7 @@ async fn full_storage_aborts_merge_and_preserves_content() {
     let files: Vec<_> = [2, 3].map(|number| (number, std::fs::read(image(&first, number)).expect("read"))).into();
     let (storage, domain) = stage(&files, layers).await;
     let whole = flattened(&storage, &domain, 1, layers, 8).await;
-    storage.fail("write", 6, 28);
+    storage.fail("write", 2, 28);
     let refused = refusal(run_on(&storage, Order::MergeInPlace(merge(&domain, layers)), OrderContext::silent()).await);
     assert_eq!(refused.code, Reason::NoSpace, "{refused}");
     storage.heal();

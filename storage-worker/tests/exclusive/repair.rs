@@ -350,7 +350,7 @@ async fn a_dirty_image_is_read_but_not_imported_or_changed() {
     }
     let target = Arc::new(open(&FileStorage, root, "raw", OpenHow::create_volume(0o660)).await);
     let context = CopyContext::plain(&|_, _| {}, &cancel);
-    flatten_to_raw(builder.finish(0), target, VIRTUAL_BYTES, 1, context).await.expect("the chain is read");
+    flatten_to_raw(builder.finish(0), target, VIRTUAL_BYTES, context).await.expect("the chain is read");
     qemu_img(&["compare", "-q", "-f", "qcow2", "-F", "raw", text(&image.path("dirty")), text(&image.path("raw"))]);
     assert!(std::fs::read(image.path("dirty")).expect("the image") == image.bytes, "reading changed the image");
 

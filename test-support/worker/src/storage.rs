@@ -487,10 +487,6 @@ impl DomainDriver for SimulatedDriver {
     async fn mount(&self) -> Result<Mount, StorageError> {
         Ok(Mount { file_system: "simulated".to_owned(), ..Mount::default() })
     }
-
-    fn io_threads(&self) -> usize {
-        1
-    }
 }
 
 #[derive(Debug, Clone)]

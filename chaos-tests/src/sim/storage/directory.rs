@@ -319,8 +319,4 @@ impl DomainDriver for WatchedDriver {
             remote_path: Some(format!("server:{}", self.root)),
         })
     }
-
-    fn io_threads(&self) -> usize {
-        1
-    }
 }

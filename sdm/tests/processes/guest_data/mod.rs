@@ -10,6 +10,7 @@
 //! - `golden_images`: a disk has many clones, and snapshots are deleted beneath them.
 //! - `increments`, `nbd`, `replicas`: backups of disks. `replica_repairs` has damage, a full domain and changing disks, and
 //!   `replica_mirrors` copies of a replica's directory. `replica_model` has two replicas of a VM that changes.
+//! - `latency`: the bytes and the waits of operations on slow storage.
 //! - `ovirt_return`: a detached domain has the form that oVirt expects.
 //! - `properties`: bitmaps, preallocation, format and size across changes of a chain.
 //! - `guest_sizes`: a guest changes a leaf's allocation, and QEMU grows it.
@@ -27,6 +28,7 @@ mod exports;
 mod golden_images;
 mod guest_sizes;
 mod increments;
+mod latency;
 mod nbd;
 mod ovirt_return;
 mod properties;

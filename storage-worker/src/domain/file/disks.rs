@@ -68,10 +68,6 @@ impl<S: Storage> DomainKind for S {
 
 #[async_trait]
 impl<D: DomainDriver> Domain for FileDomain<D> {
-    fn io_threads(&self) -> usize {
-        self.driver().io_threads()
-    }
-
     async fn space(&self) -> Result<Space, StorageError> {
         self.driver().space().await
     }

@@ -4,6 +4,7 @@
 //! does not depend on the table of QEMU's faults, so it also finds an unknown fault and a wrongly declared backport.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use sdm_proto::human::bytes_text;
@@ -20,6 +21,8 @@ use super::cause;
 use super::guest::note_failed;
 use super::new_chain;
 use super::step;
+use crate::copy::Pipeline;
+use crate::copy::UNIT_BYTES;
 use crate::driver::DomainFile;
 use crate::execute::classify_error::OrderError;
 use crate::execute::classify_error::failed;
@@ -27,6 +30,7 @@ use crate::execute::classify_error::invalid;
 use crate::execute::volumes::open_unlocked;
 use crate::flatten::Chain;
 use crate::flatten::ChainBuilder;
+use crate::flatten::FlattenError;
 use crate::flatten::LayerFormat;
 use crate::hypervisor::StableVolume;
 use crate::order::Failure;
@@ -40,7 +44,6 @@ use crate::runs::NoteKind;
 /// storage can fail for a while, and an order can lack the newest extents of a thin volume.
 const READ_ATTEMPTS: u32 = 10;
 
-const CHUNK_BYTES: u64 = 1 << 20;
 const SECTOR_BYTES: usize = 512;
 
 /// The content of a [`NoteKind::Switched`].
@@ -155,37 +158,51 @@ impl Live<'_> {
         let [lower @ .., anchor, _] = &disk.old.layers[..] else { return Err(invalid("the old leaf has no parent")) };
         let mut leaf = self.open_chain(disk, Some(*anchor), &[disk.old.leaf()]).await?;
         let mut anchor = self.open_chain(disk, None, &[lower, &[*anchor]].concat()).await?;
-        let mut expected = vec![0; CHUNK_BYTES as usize];
-        let mut found = vec![0; CHUNK_BYTES as usize];
-        let size = leaf.virtual_bytes();
+        let mut pipeline = Pipeline::new(leaf.read_threads(UNIT_BYTES).min(anchor.read_threads(UNIT_BYTES)));
         let mut differing = 0;
         let mut offset = 0;
-        while offset < size {
+        loop {
+            while !pipeline.is_full() {
+                let Some(range) = self.next_to_compare(&mut leaf, &mut anchor, &mut offset)? else { break };
+                let expected = leaf.plan_read(range.clone())?;
+                let found = anchor.plan_read(range)?;
+                pipeline.push(move || Ok::<_, FlattenError>(count_differing(&expected.read()?, &found.read()?)));
+            }
+            let Some(bytes) = pipeline.next().await? else { return Ok(differing) };
+            differing += bytes?;
+            self.heartbeat();
+        }
+    }
+
+    /// The next range from `offset` on that the leaf holds. Moves `offset` to its end.
+    fn next_to_compare(
+        &self,
+        leaf: &mut Chain,
+        anchor: &mut Chain,
+        offset: &mut u64,
+    ) -> Result<Option<Range<u64>>, OrderError> {
+        let size = leaf.virtual_bytes();
+        while *offset < size {
             if self.context.cancel.is_set() {
                 return Err(OrderError::Stopped);
             }
-            let unheld = leaf.unheld(offset, size - offset)?;
+            let unheld = leaf.unheld(*offset, size - *offset)?;
             if unheld > 0 {
-                offset += unheld;
+                *offset += unheld;
                 continue;
             }
             // A guest can trim terabytes, so ranges that are zeros on both sides are not read.
-            let zeros = leaf.zeros_at(offset, size - offset)?;
-            let common_zeros = if zeros > 0 { anchor.zeros_at(offset, zeros)? } else { 0 };
+            let zeros = leaf.zeros_at(*offset, size - *offset)?;
+            let common_zeros = if zeros > 0 { anchor.zeros_at(*offset, zeros)? } else { 0 };
             if common_zeros > 0 {
-                offset += common_zeros;
+                *offset += common_zeros;
                 continue;
             }
-            let (_, run) = leaf.first_run(offset..size.min(offset + CHUNK_BYTES))?;
-            let length = (run.end - run.start) as usize;
-            leaf.read(&mut expected[..length], offset)?;
-            anchor.read(&mut found[..length], offset)?;
-            let sectors = expected[..length].chunks(SECTOR_BYTES).zip(found[..length].chunks(SECTOR_BYTES));
-            differing += sectors.filter(|(expected, found)| expected != found).count() * SECTOR_BYTES;
-            offset = run.end;
-            self.heartbeat();
+            let (_, run) = leaf.first_run(*offset..size.min(*offset + UNIT_BYTES as u64))?;
+            *offset = run.end;
+            return Ok(Some(run));
         }
-        Ok(differing as u64)
+        Ok(None)
     }
 
     /// Opens these layers of the old chain. The first one's header names `backing`, which is not opened.
@@ -202,7 +219,8 @@ impl Live<'_> {
             let file: Arc<dyn DomainFile> = open_unlocked(&*domain, disk.old.placement, layer.volume).await?;
             let format =
                 if layer.qcow2 { LayerFormat::Qcow2 { backing: backing.as_deref() } } else { LayerFormat::Raw };
-            builder.read_only_layer(file, format, &self.context.cancel)?;
+            // An idle guest's leaf is empty, and the anchor's tables are then never needed.
+            builder.lower_layer(file, format, &self.context.cancel)?;
             backing = Some(layer.volume.to_string());
             self.heartbeat();
         }
@@ -222,4 +240,10 @@ impl Live<'_> {
         );
         cause(Reason::WritesLost, message, hint)
     }
+}
+
+/// The bytes of the sectors that differ.
+fn count_differing(expected: &[u8], found: &[u8]) -> u64 {
+    let sectors = expected.chunks(SECTOR_BYTES).zip(found.chunks(SECTOR_BYTES));
+    (sectors.filter(|(expected, found)| expected != found).count() * SECTOR_BYTES) as u64
 }

@@ -44,7 +44,7 @@ impl Live<'_> {
                 Some(file) => file,
                 None => open_volume(&*domain, placement, volume).await?,
             };
-            verify_source(&file, &known, domain.io_threads(), self.context, || self.heartbeat()).await?;
+            verify_source(&file, &known, self.context, || self.heartbeat()).await?;
         }
         Ok(())
     }

@@ -4,11 +4,17 @@
 //! space while the job runs, and become holes after it. A pull and an active commit keep them sparse.
 
 use std::ops::Range;
+use std::sync::Arc;
+
+use sdm_proto::runtime::Buffer;
 
 use super::Live;
 use super::merge::Merge;
+use crate::copy::Pipeline;
+use crate::copy::UNIT_BYTES;
 use crate::copy::is_zero;
 use crate::driver::DomainFile;
+use crate::driver::StorageError;
 use crate::execute::classify_error::OrderError;
 use crate::execute::volumes::open_volume;
 use crate::hypervisor::JobKind;
@@ -19,9 +25,6 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Map;
 use crate::volume::qcow2::Mapped;
-
-/// How much is read at once.
-const CHUNK_BYTES: usize = 1 << 20;
 
 /// Looks up guest addresses in a frozen qcow2 layer.
 struct Layer<'f> {
@@ -107,18 +110,18 @@ impl Live<'_> {
         } else {
             None
         };
-        let mut buffer = vec![0; CHUNK_BYTES];
-        // Only what reads as zeros becomes a hole, so this is also right after a job that did not finish.
+        let mut pipeline = Pipeline::new(reader.io_threads());
         let mut punch = |range: Range<u64>| -> Result<(), OrderError> {
-            for at in range.clone().step_by(CHUNK_BYTES) {
+            for at in range.clone().step_by(UNIT_BYTES) {
                 if cancel.is_set() {
                     return Err(OrderError::Stopped);
                 }
-                let chunk = &mut buffer[..(range.end - at).min(CHUNK_BYTES as u64) as usize];
-                let read = reader.read_at(chunk, at)?;
-                if read > 0 && is_zero(&chunk[..read]) {
-                    writer.punch_hole(at..at + read as u64)?;
+                if pipeline.is_full() {
+                    pipeline.wait()?.transpose()?;
                 }
+                let files = (Arc::clone(&reader), Arc::clone(&writer));
+                let end = range.end.min(at + UNIT_BYTES as u64);
+                pipeline.push(move || punch_if_zero(files.0.as_ref(), files.1.as_ref(), at..end));
                 self.heartbeat();
             }
             Ok(())
@@ -134,6 +137,17 @@ impl Live<'_> {
                 }),
             },
         )?;
+        while pipeline.wait()?.transpose()?.is_some() {}
         Ok(writer.sync()?)
     }
+}
+
+/// Only what reads as zeros becomes a hole, so this is also right after a job that did not finish.
+fn punch_if_zero(reader: &dyn DomainFile, writer: &dyn DomainFile, range: Range<u64>) -> Result<(), StorageError> {
+    let mut buffer = Buffer::take();
+    let read = reader.read_at(&mut buffer.bytes_mut()[..(range.end - range.start) as usize], range.start)?;
+    if read > 0 && is_zero(&buffer.bytes()[..read]) {
+        writer.punch_hole(range.start..range.start + read as u64)?;
+    }
+    Ok(())
 }

@@ -107,14 +107,16 @@ pub(super) fn count_into<I: Image + ?Sized>(
         usage.claim("an L2 table", *offset, header.cluster_bytes(), *times)?;
     }
     let mut data_clusters = 0_u64;
-    for (offset, times) in &l2_tables {
+    let (offsets, times): (Vec<u64>, Vec<u16>) = l2_tables.into_iter().unzip();
+    image.read_tables(&offsets, header.cluster_bytes() as usize, &mut |index, table| {
         if cancel.is_set() {
             return Err(Qcow2Error::Cancelled);
         }
-        let clusters = refer_l2_table(image, header, *offset, *times, &mut usage)?;
+        let clusters = refer_l2_table(&table, header, times[index], &mut usage)?;
         data_clusters = data_clusters.saturating_add(clusters);
-    }
-    let has_shared = usage.has_shared() || l2_tables.values().any(|times| *times > 1);
+        Ok(())
+    })?;
+    let has_shared = usage.has_shared() || times.iter().any(|times| *times > 1);
     Ok(References { usage, blocks, data_clusters, has_shared })
 }
 

@@ -1,5 +1,7 @@
 //! The sources that an image is read from: a file, the head of a stream, or a slice.
 
+use crate::copy::QueueDepth;
+use crate::copy::run_together;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
 
@@ -9,12 +11,32 @@ use super::be::u64_at;
 /// Entries of a table are read in blocks of this many bytes.
 const BLOCK_BYTES: usize = 64 * 1024;
 
+/// The tables that are read or written at once. With the usual clusters they are half the bytes of a copy's least depth.
+pub(super) const TABLE_READS_MAX: usize = 32;
+
+/// Gets the position of a table in its list, and its bytes.
+pub type TakeTable<'t> = dyn FnMut(usize, Vec<u8>) -> Result<(), Qcow2Error> + 't;
+
+/// How many tables of this size a file gets at once.
+pub(super) fn table_depth(file: &dyn DomainFile, table_bytes: usize) -> QueueDepth {
+    let depth = (TABLE_READS_MAX * BLOCK_BYTES / table_bytes).clamp(2, TABLE_READS_MAX);
+    QueueDepth::fixed(if file.io_threads() > 1 { depth } else { 1 })
+}
+
 /// A file's bytes, by position.
 pub trait Image {
     fn bytes(&self) -> u64;
 
     /// Fills the buffer; what is past the file's end reads as zeros (callers check ranges first).
     fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError>;
+
+    /// Reads tables of `length` bytes, and passes them to `take` in order.
+    fn read_tables(&self, offsets: &[u64], length: usize, take: &mut TakeTable<'_>) -> Result<(), Qcow2Error> {
+        for (index, offset) in offsets.iter().enumerate() {
+            take(index, read_bytes(self, *offset, length)?)?;
+        }
+        Ok(())
+    }
 }
 
 /// A domain's file as an image.
@@ -44,6 +66,12 @@ impl Image for FileImage<'_> {
         let read = self.file.read_at(buffer, offset)?;
         buffer.get_mut(read..).unwrap_or_default().fill(0);
         Ok(())
+    }
+
+    fn read_tables(&self, offsets: &[u64], length: usize, take: &mut TakeTable<'_>) -> Result<(), Qcow2Error> {
+        let read = |(index, offset): (usize, &u64)| (index, read_bytes(self, *offset, length));
+        let tables = offsets.iter().enumerate();
+        run_together(table_depth(self.file, length), tables, read, |(index, bytes)| take(index, bytes?))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Maps an image's guest addresses to file offsets, holding one window of each table level in memory.
+//! Maps an image's guest addresses to file offsets, holding a bounded part of its tables in memory.
 //!
 //! The image must have passed the full check and must not change meanwhile; only then is every offset valid.
 
@@ -7,6 +7,7 @@ use super::Qcow2Error;
 use super::be::u64_at;
 use super::image::Image;
 use super::image::read_bytes;
+use super::table_cache::TableCache;
 use super::tables::ALL_ZERO;
 use super::tables::COMPRESSED;
 use super::tables::OFFSET_MASK;
@@ -42,6 +43,16 @@ pub enum Mapped {
 }
 
 impl Mapped {
+    /// The mapping `bytes` further into the same run.
+    #[must_use]
+    pub fn advanced(self, bytes: u64) -> Self {
+        match self {
+            Self::Unallocated | Self::Zero => self,
+            Self::Data { offset } => Self::Data { offset: offset + bytes },
+            Self::Compressed { host, stored, within } => Self::Compressed { host, stored, within: within + bytes },
+        }
+    }
+
     /// Does `next`, `length` bytes later, continue where this one ends?
     fn is_continued_by(self, next: Self, length: u64) -> bool {
         match (self, next) {
@@ -52,40 +63,49 @@ impl Mapped {
     }
 }
 
-/// A part of a table, held in memory.
+/// A part of the L1 table, held in memory.
 #[derive(Debug, Default)]
-struct Window {
+struct L1Window {
     start: Option<u64>,
     bytes: Vec<u8>,
 }
 
-impl Window {
-    /// The 64-bit number at `at` in the table of `length` bytes at `base`.
-    fn number<I: Image + ?Sized>(&mut self, image: &I, base: u64, length: u64, at: u64) -> Result<u64, Qcow2Error> {
-        let skip = at - at % WINDOW_BYTES;
-        let start = base.saturating_add(skip);
+impl L1Window {
+    /// Where the L2 table of an L1 entry is; 0: there is none.
+    fn l2_table<I: Image + ?Sized>(&mut self, image: &I, header: &Header, index: u64) -> Result<u64, Qcow2Error> {
+        let start = index * 8 - index * 8 % WINDOW_BYTES;
         if self.start != Some(start) {
-            let bytes = WINDOW_BYTES.min(length.saturating_sub(skip));
-            self.bytes = read_bytes(image, start, usize::try_from(bytes).unwrap_or(0))?;
+            let bytes = WINDOW_BYTES.min((u64::from(header.l1_entries) * 8).saturating_sub(start));
+            self.bytes = read_bytes(image, header.l1_offset.saturating_add(start), bytes as usize)?;
             self.start = Some(start);
         }
-        let within = usize::try_from(at - skip).unwrap_or(usize::MAX);
-        u64_at(&self.bytes, within).ok_or_else(|| Qcow2Error::Invalid("a table is shorter than its entries".to_owned()))
+        Ok(number_at(&self.bytes, index * 8 - start)? & OFFSET_MASK)
     }
+}
+
+fn number_at(window: &[u8], at: u64) -> Result<u64, Qcow2Error> {
+    u64_at(window, at as usize).ok_or_else(|| Qcow2Error::Invalid("a table is shorter than its entries".to_owned()))
 }
 
 /// Walks an image's tables.
 #[derive(Debug)]
 pub struct Map {
     header: Header,
-    l1: Window,
-    l2: Window,
+    l1: L1Window,
+    l2: TableCache,
 }
 
 impl Map {
     #[must_use]
     pub fn new(header: Header) -> Self {
-        Self { header, l1: Window::default(), l2: Window::default() }
+        let window_bytes = header.cluster_bytes().min(WINDOW_BYTES);
+        let windows = u64::from(header.l1_entries) * (header.cluster_bytes() / window_bytes);
+        Self { header, l1: L1Window::default(), l2: TableCache::new(window_bytes as usize, windows) }
+    }
+
+    /// Sets the memory for L2 tables.
+    pub fn limit_cache(&mut self, bytes: usize) {
+        self.l2.limit_to(bytes);
     }
 
     #[must_use]
@@ -105,18 +125,18 @@ impl Map {
     ) -> Result<(Mapped, u64), Qcow2Error> {
         let covers = self.header.l2_covers();
         let mut index = offset / covers;
-        let table = self.l2_table(image, index)?;
+        let table = self.l1.l2_table(image, &self.header, index)?;
         if table == 0 {
             let end = offset.saturating_add(limit);
-            while (index + 1).saturating_mul(covers) < end && self.l2_table(image, index + 1)? == 0 {
+            while (index + 1).saturating_mul(covers) < end && self.l1.l2_table(image, &self.header, index + 1)? == 0 {
                 index += 1;
             }
             return Ok((Mapped::Unallocated, ((index + 1).saturating_mul(covers) - offset).min(limit)));
         }
         let limit = limit.min(covers - offset % covers);
-        let (first, mut length) = self.chunk_at(image, table, offset % covers)?;
+        let (first, mut length) = self.chunk_at(image, table, offset)?;
         while length < limit {
-            let (next, more) = self.chunk_at(image, table, offset % covers + length)?;
+            let (next, more) = self.chunk_at(image, table, offset + length)?;
             if !first.is_continued_by(next, length) {
                 break;
             }
@@ -125,19 +145,29 @@ impl Map {
         Ok((first, length.min(limit)))
     }
 
-    /// Where the L2 table of an L1 entry is; 0: there is none.
-    fn l2_table<I: Image + ?Sized>(&mut self, image: &I, index: u64) -> Result<u64, Qcow2Error> {
-        let length = u64::from(self.header.l1_entries) * 8;
-        Ok(self.l1.number(image, self.header.l1_offset, length, index * 8)? & OFFSET_MASK)
+    /// The L2 entry of a guest address, whose table is at `table`. The second half is 0 without subclusters.
+    fn entry<I: Image + ?Sized>(&mut self, image: &I, table: u64, guest: u64) -> Result<(u64, u64), Qcow2Error> {
+        let Self { header, l1, l2 } = self;
+        // The position of the entry, if all L2 tables followed each other.
+        let position = (guest >> header.cluster_bits) * header.l2_entry_bytes();
+        let window_bits = header.cluster_bits.min(WINDOW_BYTES.ilog2());
+        let number = position >> window_bits;
+        let within_table = |number: u64| (number << window_bits) & (header.cluster_bytes() - 1);
+        let locate = |number: u64| {
+            let table = l1.l2_table(image, header, (number << window_bits) >> header.cluster_bits)?;
+            Ok((table != 0).then(|| table + within_table(number)))
+        };
+        let window = l2.window(image, number, table + within_table(number), locate)?;
+        let at = position - (number << window_bits);
+        let subclusters = if header.extended_l2 { number_at(window, at + 8)? } else { 0 };
+        Ok((number_at(window, at)?, subclusters))
     }
 
-    /// The mapping at an offset within one L2 table's range, up to the end of its cluster or subcluster.
-    fn chunk_at<I: Image + ?Sized>(&mut self, image: &I, table: u64, offset: u64) -> Result<(Mapped, u64), Qcow2Error> {
+    /// The mapping at a guest address, up to the end of its cluster or subcluster.
+    fn chunk_at<I: Image + ?Sized>(&mut self, image: &I, table: u64, guest: u64) -> Result<(Mapped, u64), Qcow2Error> {
         let cluster_bytes = self.header.cluster_bytes();
-        let entry_bytes = self.header.l2_entry_bytes();
-        let index = offset / cluster_bytes;
-        let within = offset % cluster_bytes;
-        let entry = self.l2.number(image, table, cluster_bytes, index * entry_bytes)?;
+        let within = guest % cluster_bytes;
+        let (entry, bits) = self.entry(image, table, guest)?;
         let left = cluster_bytes - within;
         if entry & COMPRESSED != 0 {
             let (host, stored) = compressed_place(entry, self.header.cluster_bits);
@@ -154,7 +184,6 @@ impl Map {
             };
             return Ok((mapped, left));
         }
-        let bits = self.l2.number(image, table, cluster_bytes, index * entry_bytes + 8)?;
         let subcluster_bytes = cluster_bytes / SUBCLUSTERS;
         let number = within / subcluster_bytes;
         let mapped = match (bits >> number & 1, bits >> (number + SUBCLUSTERS) & 1) {

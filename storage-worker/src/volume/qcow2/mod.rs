@@ -3,7 +3,7 @@
 //! - `header`, `extensions`: the header checks.
 //! - `check`: the full check, with `tables`, `refcounts`, `snapshots` and `cluster_usage`.
 //! - `used_bytes`: which bytes of a file belong to its image.
-//! - `map`, `decompress`: locate and decode guest data.
+//! - `map`, `table_cache`, `decompress`: locate and decode guest data.
 //! - `create`, `new_image`, `encode`: write new images.
 //! - `in_place`: changes an existing image.
 //! - `bitmaps`: checks, chooses and writes dirty bitmaps.
@@ -34,6 +34,7 @@ mod map;
 mod new_image;
 mod refcounts;
 mod snapshots;
+mod table_cache;
 mod tables;
 mod used_bytes;
 

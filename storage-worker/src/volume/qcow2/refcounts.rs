@@ -69,12 +69,13 @@ pub(super) fn compare<I: Image + ?Sized>(
     let per_block = refcounts_per_block(header);
     let mut leaked = 0;
     let mut checked = 0;
-    for block in blocks {
+    let offsets: Vec<u64> = blocks.iter().map(|block| block.offset).collect();
+    image.read_tables(&offsets, block_bytes, &mut |index, counts| {
+        let block = blocks[index];
         let first = usize::try_from(block.index).ok().and_then(|index| index.checked_mul(per_block));
         let first = first.unwrap_or(usize::MAX).min(usage.references().len());
         // What no block covers has a refcount of 0. Blocks come in rising order.
         require_unused(header, usage, checked..first)?;
-        let counts = read_bytes(image, block.offset, block_bytes)?;
         let references = usage.references().get(first..).unwrap_or_default();
         for within in 0..per_block {
             if within % CANCEL_EVERY == 0 && cancel.is_set() {
@@ -91,7 +92,8 @@ pub(super) fn compare<I: Image + ?Sized>(
             }
         }
         checked = first.saturating_add(per_block).min(usage.references().len());
-    }
+        Ok(())
+    })?;
     require_unused(header, usage, checked..usage.references().len())?;
     Ok(leaked)
 }

@@ -1,5 +1,6 @@
 //! Checks the L1 and L2 tables, which locate the guest data.
 
+use crate::copy::is_zero;
 use std::collections::BTreeMap;
 
 use super::Header;
@@ -55,15 +56,14 @@ pub(super) fn collect_l2_tables<I: Image + ?Sized>(
 }
 
 /// Counts what one L2 table refers to. Returns how many clusters of data it maps.
-pub(super) fn refer_l2_table<I: Image + ?Sized>(
-    image: &I,
+pub(super) fn refer_l2_table(
+    table: &[u8],
     header: &Header,
-    offset: u64,
     times: u16,
     usage: &mut ClusterUsage,
 ) -> Result<u64, Qcow2Error> {
     let mut clusters = 0;
-    each_l2_entry(image, header, offset, |entry, subclusters| {
+    each_l2_entry(table, header, |entry, subclusters| {
         if entry & COMPRESSED != 0 {
             if entry & COPIED != 0 || subclusters.unwrap_or(0) != 0 {
                 return Err(Qcow2Error::Invalid(format!("the compressed L2 entry {entry:#x} has wrong bits set")));
@@ -109,36 +109,35 @@ pub(super) fn check_copied<I: Image + ?Sized>(
         }
         Ok(())
     };
+    let mut offsets = Vec::new();
     each_entry(image, l1.offset, u64::from(l1.entries), |_, l1_entry| {
-        check(l1_entry)?;
+        if l1_entry & OFFSET_MASK != 0 {
+            offsets.push(l1_entry & OFFSET_MASK);
+        }
+        check(l1_entry)
+    })?;
+    image.read_tables(&offsets, header.cluster_bytes() as usize, &mut |_, table| {
         if cancel.is_set() {
             return Err(Qcow2Error::Cancelled);
         }
-        if l1_entry & OFFSET_MASK == 0 {
-            return Ok(());
-        }
-        each_l2_entry(image, header, l1_entry & OFFSET_MASK, |entry, _| {
-            if entry & COMPRESSED == 0 { check(entry) } else { Ok(()) }
-        })
+        each_l2_entry(&table, header, |entry, _| if entry & COMPRESSED == 0 { check(entry) } else { Ok(()) })
     })
 }
 
-/// Walks the entries of an L2 table; with subclusters, `each` gets an entry's second half too.
-fn each_l2_entry<I: Image + ?Sized>(
-    image: &I,
+/// Walks the entries of an L2 table that are not zero; with subclusters, `each` gets an entry's second half too.
+fn each_l2_entry(
+    table: &[u8],
     header: &Header,
-    offset: u64,
     mut each: impl FnMut(u64, Option<u64>) -> Result<(), Qcow2Error>,
 ) -> Result<(), Qcow2Error> {
-    if !header.extended_l2 {
-        return each_entry(image, offset, header.cluster_bytes() / 8, |_, entry| each(entry, None));
-    }
-    let table = super::image::read_bytes(image, offset, usize::try_from(header.cluster_bytes()).unwrap_or(0))?;
-    for entry in table.chunks_exact(16) {
-        let first = u64_at(entry, 0).unwrap_or(0);
-        let second = u64_at(entry, 8).unwrap_or(0);
-        if first != 0 || second != 0 {
-            each(first, Some(second))?;
+    // Comparing whole sectors first is much faster for a sparse table.
+    for sector in table.chunks(SECTOR_BYTES as usize).filter(|sector| !is_zero(sector)) {
+        for entry in sector.chunks_exact(header.l2_entry_bytes() as usize) {
+            let first = u64_at(entry, 0).unwrap_or(0);
+            let second = u64_at(entry, 8);
+            if first != 0 || second.unwrap_or(0) != 0 {
+                each(first, second)?;
+            }
         }
     }
     Ok(())

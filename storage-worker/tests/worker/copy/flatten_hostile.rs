@@ -82,9 +82,9 @@ async fn flatten_file<S: Storage>(
     let bytes = chain.virtual_bytes().next_multiple_of(4096);
     let context = CopyContext::plain(&|_, _| {}, &cancel);
     if to_raw {
-        flatten_to_raw(chain, target, bytes, driver.io_threads(), context).await
+        flatten_to_raw(chain, target, bytes, context).await
     } else {
-        flatten_to_qcow2(chain, target, bytes, None, driver.io_threads(), context).await
+        flatten_to_qcow2(chain, target, bytes, None, context).await
     }
 }
 
@@ -236,8 +236,7 @@ async fn copy_shares_blocks_unless_preallocated_and_still_verifies() {
         };
         let (source, target) =
             (open("source", OpenHow::READ_VOLUME).await, open(name, OpenHow::create_volume(0o600)).await);
-        let options =
-            CopyOptions { verification: Verification { recorded, digest_only: true }, may_share_blocks, threads: 2 };
+        let options = CopyOptions { verification: Verification { recorded, digest_only: true }, may_share_blocks };
         let (before, cancel) = (free(), CancelFlag::new());
         let context = CopyContext::plain(&|_, _| {}, &cancel);
         let copied = copy_file(source, target, options, context).await?;

@@ -183,10 +183,6 @@ pub(super) fn require_token(mark: &PlacementMark, token: &str) -> Result<(), Dom
 
 #[async_trait]
 impl Domain for BlockDomain {
-    fn io_threads(&self) -> usize {
-        self.luns.io_threads()
-    }
-
     /// Unlimited, because the cluster counts the extents and refuses a request for more.
     async fn space(&self) -> Result<Space, StorageError> {
         let file_system = self.root.domain.to_string();

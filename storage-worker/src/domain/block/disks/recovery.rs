@@ -167,7 +167,7 @@ impl OfflineDomain {
             let file = target.open(&path, OpenHow::create_volume(FILE_MODE)).await?;
             // The checksums in the mark are outdated by every change in place.
             let verification = Verification { digest_only: true, ..Verification::default() };
-            let options = CopyOptions { verification, may_share_blocks: false, threads: target.io_threads() };
+            let options = CopyOptions { verification, may_share_blocks: false };
             let cancel = CancelFlag::new();
             copy_file(Arc::new(source), Arc::new(file), options, CopyContext::plain(&|_, _| {}, &cancel)).await?;
         }

@@ -1,4 +1,5 @@
-//! Adds clusters to an image in place, in batches. Only `replace` and `discard` change existing guest data.
+//! Adds clusters to an image in place, in batches. The caller writes their data. Only `replace` and `discard` change
+//! existing guest data.
 //!
 //! ```text
 //!  data after the last cluster in use, new L2 tables, refcounts of both ──► sync
@@ -6,7 +7,13 @@
 //! ```
 //! A power failure in between leaks clusters after the last one in use, and the next run reuses them first.
 
+use crate::copy::run_together;
+use crate::driver::DIRECT_ALIGNMENT;
+use crate::volume::qcow2::image::table_depth;
+use crate::volume::qcow2::table_cache::TableCache;
+use sdm_proto::failpoint;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
@@ -37,6 +44,22 @@ struct TableChange {
     entries: Vec<(usize, u64)>,
 }
 
+impl TableChange {
+    /// The bytes of the table that hold the changed entries, in whole blocks, which a LUN writes without reading them.
+    fn span(&self, table_bytes: usize) -> Range<usize> {
+        let start = self.entries.first().map_or(0, |(index, _)| index * 8);
+        let end = self.entries.last().map_or(0, |(index, _)| index * 8 + 8);
+        start - start % DIRECT_ALIGNMENT..end.next_multiple_of(DIRECT_ALIGNMENT).min(table_bytes)
+    }
+
+    /// Changes a part of the table that begins at the byte `start`.
+    fn apply_to(&self, part: &mut [u8], start: usize) {
+        for (index, entry) in &self.entries {
+            part[index * 8 - start..][..8].copy_from_slice(&entry.to_be_bytes());
+        }
+    }
+}
+
 /// What an image stores for one cluster of the guest.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredCluster {
@@ -53,8 +76,8 @@ pub struct ClusterAllocator<'f> {
     /// The references before any change.
     usage: ClusterUsage,
     l1: Vec<u64>,
-    /// The index and contents of the L2 table that was read last.
-    cached_table: Option<(u64, Vec<u8>)>,
+    /// Whole L2 tables, as they were before this batch.
+    tables: TableCache,
     /// The next cluster to allocate.
     next: u64,
     /// Clusters from here on are allocated but have no refcount yet.
@@ -73,8 +96,9 @@ impl<'f> ClusterAllocator<'f> {
         let l1: Vec<u64> = l1.chunks_exact(8).filter_map(|entry| u64_at(entry, 0)).collect();
         require_own_tables(&l1, &usage)?;
         let next = usage.end_of_used();
+        let tables = TableCache::new(header.cluster_bytes() as usize, l1.len() as u64);
         let refcounts = RefcountGrowth::of(file, header)?;
-        Ok(Self { file, refcounts, usage, l1, cached_table: None, next, uncounted: next, changes: BTreeMap::new() })
+        Ok(Self { file, refcounts, usage, l1, tables, next, uncounted: next, changes: BTreeMap::new() })
     }
 
     pub fn virtual_bytes(&self) -> u64 {
@@ -124,18 +148,14 @@ impl<'f> ClusterAllocator<'f> {
 
     fn entry(&mut self, guest: u64) -> Result<u64, Qcow2Error> {
         let table = self.table_of(guest);
-        if self.cached_table.as_ref().is_none_or(|(cached, _)| *cached != table) {
-            let bytes = match self.table_at(table) {
-                0 => Vec::new(),
-                offset => {
-                    let length = usize::try_from(self.cluster_bytes()).unwrap_or(0);
-                    read_bytes(&FileImage::new(self.file)?, offset, length)?
-                }
-            };
-            self.cached_table = Some((table, bytes));
+        let offset = self.table_at(table);
+        if offset == 0 {
+            return Ok(0);
         }
-        let at = self.entry_index(guest).saturating_mul(8);
-        Ok(self.cached_table.as_ref().and_then(|(_, bytes)| u64_at(bytes, at)).unwrap_or(0))
+        let at = self.entry_index(guest) * 8;
+        let image = FileImage::of_size(self.file, self.bytes_in_use());
+        let locate = |table: u64| Ok(Some(self.l1[table as usize] & OFFSET_MASK).filter(|offset| *offset != 0));
+        Ok(u64_at(self.tables.window(&image, table, offset, locate)?, at).unwrap_or(0))
     }
 
     /// An upper bound for the size of `clusters` clusters and their refcounts.
@@ -164,10 +184,9 @@ impl<'f> ClusterAllocator<'f> {
         Ok(offset)
     }
 
-    /// Writes a data cluster and returns its offset.
-    pub fn put(&mut self, guest: u64, bytes: &[u8]) -> Result<u64, Qcow2Error> {
+    /// Adds a data cluster, and returns the offset at which to write it.
+    pub fn put(&mut self, guest: u64) -> Result<u64, Qcow2Error> {
         let offset = self.take()?;
-        self.file.write_at(bytes, offset)?;
         self.change(guest, offset | COPIED)?;
         Ok(offset)
     }
@@ -177,15 +196,14 @@ impl<'f> ClusterAllocator<'f> {
         self.change(guest, ALL_ZERO)
     }
 
-    /// Writes a data cluster over the stored one, or adds it. A power failure can leave a mix of old and new data.
-    pub fn replace(&mut self, guest: u64, bytes: &[u8]) -> Result<(), Qcow2Error> {
+    /// Returns the offset of the stored cluster, or adds one. A power failure can leave a mix of old and new data there.
+    pub fn replace(&mut self, guest: u64) -> Result<u64, Qcow2Error> {
         let stored = self.stored(guest)?;
-        let Some(offset) = stored.offset else { return self.put(guest, bytes).map(drop) };
-        self.file.write_at(bytes, offset)?;
+        let Some(offset) = stored.offset else { return self.put(guest) };
         if stored.is_zero {
             self.change(guest, offset | COPIED)?;
         }
-        Ok(())
+        Ok(offset)
     }
 
     /// Makes any cluster read as zeros. It keeps its place in the file, which is returned, so no refcount changes.
@@ -217,43 +235,55 @@ impl<'f> ClusterAllocator<'f> {
         Ok(())
     }
 
-    /// Makes this batch's clusters and refcounts durable. No table refers to them yet.
+    /// Makes this batch's clusters and refcounts durable. No table refers to them yet. All writes of data must have ended.
     pub fn settle(&mut self) -> Result<(), Qcow2Error> {
-        let length = usize::try_from(self.cluster_bytes()).unwrap_or(0);
-        for change in self.changes.values() {
-            let Some(offset) = change.new else { continue };
+        let file = self.file;
+        let length = self.cluster_bytes() as usize;
+        let new_tables = self.changes.values().filter_map(|change| Some((change.new?, change)));
+        let write = |(offset, change): (u64, &TableChange)| {
             let mut table = vec![0; length];
-            for (index, entry) in &change.entries {
-                if let Some(place) = table.get_mut(index * 8..index * 8 + 8) {
-                    place.copy_from_slice(&entry.to_be_bytes());
-                }
-            }
-            self.file.write_at(&table, offset)?;
-        }
-        self.refcounts.set(self.file, self.uncounted..self.next, 1)?;
+            change.apply_to(&mut table, 0);
+            file.write_at(&table, offset)
+        };
+        run_together(table_depth(file, length), new_tables, write, |written| written)?;
+        self.refcounts.set(file, self.uncounted..self.next, 1)?;
         self.uncounted = self.next;
-        Ok(self.file.sync()?)
+        if failpoint::skips("plant.entries-before-data") {
+            return Ok(());
+        }
+        Ok(file.sync()?)
     }
 
     /// Links the synced batch into the tables. The change is durable with the next sync.
+    ///
+    /// One write covers all changed entries of a table. Those between them keep their bytes, so it may be torn anywhere.
     pub fn enter(&mut self) -> Result<(), Qcow2Error> {
-        let l1_offset = self.refcounts.header().l1_offset;
-        self.cached_table = None;
-        for (table, change) in std::mem::take(&mut self.changes) {
-            if let Some(offset) = change.new {
-                let entry = offset | COPIED;
-                self.file.write_at(&entry.to_be_bytes(), l1_offset + table * 8)?;
-                if let Some(place) = usize::try_from(table).ok().and_then(|index| self.l1.get_mut(index)) {
-                    *place = entry;
+        let file = self.file;
+        let length = self.cluster_bytes() as usize;
+        let image = FileImage::of_size(file, self.bytes_in_use());
+        let changes = std::mem::take(&mut self.changes);
+        let mut old_tables = Vec::new();
+        let mut linked = Vec::new();
+        for (table, change) in &changes {
+            self.tables.forget(*table);
+            match change.new {
+                Some(offset) => {
+                    self.l1[*table as usize] = offset | COPIED;
+                    linked.push(*table as usize);
                 }
-                continue;
+                None => old_tables.push((self.table_at(*table), change)),
             }
-            let offset = self.table_at(table);
-            for run in change.entries.chunk_by(|(index, _), (next, _)| index + 1 == *next) {
-                let Some((first, _)) = run.first() else { continue };
-                let bytes: Vec<u8> = run.iter().flat_map(|(_, entry)| entry.to_be_bytes()).collect();
-                self.file.write_at(&bytes, offset + *first as u64 * 8)?;
-            }
+        }
+        let update = |(offset, change): (u64, &TableChange)| {
+            let span = change.span(length);
+            let mut bytes = read_bytes(&image, offset + span.start as u64, span.len())?;
+            change.apply_to(&mut bytes, span.start);
+            Ok::<_, Qcow2Error>(file.write_at(&bytes, offset + span.start as u64)?)
+        };
+        run_together(table_depth(file, length), old_tables.into_iter(), update, |updated| updated)?;
+        if let Some((first, last)) = linked.first().zip(linked.last()) {
+            let bytes: Vec<u8> = self.l1[*first..=*last].iter().flat_map(|entry| entry.to_be_bytes()).collect();
+            file.write_at(&bytes, self.refcounts.header().l1_offset + *first as u64 * 8)?;
         }
         Ok(())
     }

@@ -15,6 +15,10 @@ impl DomainFile for ExtentFile {
         &self.entry
     }
 
+    fn io_threads(&self) -> usize {
+        self.luns.io_threads()
+    }
+
     fn stat(&self) -> Result<EntryStat, StorageError> {
         let state = self.state()?;
         Ok(EntryStat {
