@@ -251,7 +251,7 @@ impl Site {
             seconds
         };
         let snapshot = median((0..rounds).map(snapshot).collect());
-        let resize = |round| timed(&format!("disk resize d --size {}GiB", 1001 + round));
+        let resize = |round| timed(&format!("disk resize d {}GiB", 1001 + round));
         let resize = median((0..rounds).map(resize).collect());
         self.sdm("replica create r --disks d --to right");
         self.sdm("replica sync r");

@@ -44,22 +44,25 @@ impl<'p> Checkpoints<'p> {
 
     /// `data_bytes` counts what is written and not a hole.
     pub fn is_due(&self, data_bytes: u64) -> bool {
-        if self.is_syncing() {
-            return false;
-        }
-        let interval_ms = ((self.last_ms - self.start_ms) / INTERVAL_DIVISOR).clamp(INTERVAL_MIN_MS, INTERVAL_MAX_MS);
+        // During a sync only the limits count, because the next checkpoint must wait for that sync.
+        let least_ms = if self.is_syncing() { INTERVAL_MAX_MS } else { INTERVAL_MIN_MS };
+        let interval_ms = ((self.last_ms - self.start_ms) / INTERVAL_DIVISOR).clamp(least_ms, INTERVAL_MAX_MS);
         data_bytes.saturating_sub(self.last_bytes) >= CHECKPOINT_BYTES
             || (self.context.now_ms)().saturating_sub(self.last_ms) >= interval_ms
     }
 
     /// Begins to sync a prefix whose writes have all ended.
-    pub fn begin(&mut self, prefix: Prefix) {
+    pub async fn begin(&mut self, prefix: Prefix) -> Result<(), CopyError> {
+        self.finish().await?;
         self.last_bytes = prefix.data_bytes;
+        self.last_ms = (self.context.now_ms)().max(self.last_ms);
         if failpoint::skips("plant.checkpoint-sync") {
-            return self.syncing.push_result(Ok(prefix));
+            self.syncing.push_result(Ok(prefix));
+        } else {
+            let target = Arc::clone(&self.target);
+            self.syncing.push(move || target.sync().map(|()| prefix));
         }
-        let target = Arc::clone(&self.target);
-        self.syncing.push(move || target.sync().map(|()| prefix));
+        Ok(())
     }
 
     /// Waits for the running sync, if any, and reports its prefix. The future may be dropped and the call repeated.

@@ -142,7 +142,7 @@ pub async fn copy_file(
         (context.progress)(end, bytes);
         if end < bytes && checkpoints.is_due(data_done) {
             copy_range(std::mem::replace(&mut uncopied, end..end))?;
-            checkpoints.begin(hasher.prefix(end, data_done));
+            checkpoints.begin(hasher.prefix(end, data_done)).await?;
         }
     }
     drop(pipeline);

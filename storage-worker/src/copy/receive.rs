@@ -249,7 +249,7 @@ impl UnitWriter<'_> {
             tokio::select! {
                 biased;
                 synced = self.checkpoints.finish(), if self.checkpoints.is_syncing() => synced?,
-                result = self.pipeline.next(), if !self.pipeline.is_empty() => self.accept(result?)?,
+                result = self.pipeline.next(), if !self.pipeline.is_empty() => self.accept(result?).await?,
                 chunk = incoming.recv() => return Ok(chunk),
             }
         }
@@ -393,10 +393,10 @@ impl UnitWriter<'_> {
 
     async fn take_result(&mut self) -> Result<(), CopyError> {
         let result = self.checkpoints.next_of(&mut self.pipeline).await?;
-        self.accept(result)
+        self.accept(result).await
     }
 
-    fn accept(&mut self, result: Option<Result<Written, StorageError>>) -> Result<(), CopyError> {
+    async fn accept(&mut self, result: Option<Result<Written, StorageError>>) -> Result<(), CopyError> {
         let missing = self.announced.saturating_sub(self.received);
         match result.transpose().map_err(|error| CopyError::target(error, missing))? {
             Some(Written::Unit(hashes)) => {
@@ -404,7 +404,7 @@ impl UnitWriter<'_> {
                 self.hasher.add(*hashes);
                 (self.context.progress)(done, self.announced);
                 if !self.has_marks && done < self.bytes && self.checkpoints.is_due(self.data_bytes) {
-                    self.checkpoints.begin(self.hasher.prefix(done, self.data_bytes));
+                    self.checkpoints.begin(self.hasher.prefix(done, self.data_bytes)).await?;
                 }
             }
             Some(Written::Mark(Mark { offset, digest, .. }, data_bytes)) if self.checkpoints.is_due(data_bytes) => {
@@ -412,7 +412,7 @@ impl UnitWriter<'_> {
                 if found != digest {
                     return Err(CopyError::HashMismatch { expected: digest, found });
                 }
-                self.checkpoints.begin(self.hasher.prefix(offset, data_bytes));
+                self.checkpoints.begin(self.hasher.prefix(offset, data_bytes)).await?;
             }
             Some(Written::Mark(..)) | None => {}
         }

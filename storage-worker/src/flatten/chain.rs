@@ -1,7 +1,7 @@
 //! Opens the layers of a chain, and maps guest addresses through them.
 
 use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::Mutex;
 
 use crate::copy::CopyError;
 use crate::copy::UNIT_BYTES;
@@ -101,7 +101,7 @@ impl ChainBuilder {
             digest: None,
             compression,
             cluster_bytes,
-            holes: OnceLock::new(),
+            holes: Mutex::new(None),
         });
         self.layers.push(Layer { virtual_bytes, mapped_bytes: virtual_bytes, mapping });
         Ok(())

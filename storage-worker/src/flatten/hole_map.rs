@@ -1,77 +1,103 @@
-//! Knows which blocks of a sparse qcow2 file are holes. An image with preallocated metadata maps all of them as data.
+//! Knows which blocks of a qcow2 file are holes. An image with preallocated metadata maps all of them as data.
+//!
+//! Each run of data costs two calls, which cannot overlap, because they share the file's position. So the holes of a
+//! segment are read only when it is first needed.
 
 use std::ops::Range;
 
 use crate::copy::CopyError;
-use crate::copy::QueueDepth;
-use crate::copy::run_together;
 use crate::driver::DomainFile;
-use crate::driver::EntryStat;
-use crate::order::CancelFlag;
 
-/// A smaller part of a file is not worth a thread of its own.
-const SEGMENT_BYTES_MIN: u64 = 1 << 30;
+const SEGMENT_BLOCKS: u64 = 1024;
 
 /// One bit for each block, which takes 2 MiB per TiB with blocks of 64 KiB.
 #[derive(Debug)]
 pub(super) struct HoleMap {
+    file_bytes: u64,
     block_bytes: u64,
-    data: Vec<u64>,
+    has_data: Vec<u64>,
+    is_segment_read: Vec<bool>,
+    /// The offset of the last question to the storage, and the next run of data from there. The run is empty at the
+    /// file's end if there is none.
+    last_answer: (u64, Range<u64>),
 }
 
 impl HoleMap {
-    /// Asking for the holes takes two calls per run of data, which pays only if they are at least an eighth of the file.
-    pub fn is_worthwhile(file: &dyn DomainFile, stat: &EntryStat) -> bool {
-        file.has_holes() && stat.allocated_bytes < stat.bytes - stat.bytes / 8
+    /// A block with any data is no hole.
+    pub fn new(file_bytes: u64, block_bytes: u64) -> Self {
+        let blocks = file_bytes.div_ceil(block_bytes);
+        let has_data = vec![0; blocks.div_ceil(64) as usize];
+        let is_segment_read = vec![false; blocks.div_ceil(SEGMENT_BLOCKS) as usize];
+        Self { file_bytes, block_bytes, has_data, is_segment_read, last_answer: (0, 0..0) }
     }
 
-    /// Reads the holes of a synced file. A block with any data is no hole.
-    pub fn read(
-        file: &dyn DomainFile,
-        file_bytes: u64,
-        block_bytes: u64,
-        cancel: &CancelFlag,
-    ) -> Result<Self, CopyError> {
-        let threads = file.io_threads();
-        let segment_bytes = (file_bytes / threads as u64).max(SEGMENT_BYTES_MIN).next_multiple_of(block_bytes);
-        let blocks_with_data = |start: u64| {
-            let end = file_bytes.min(start + segment_bytes);
-            let mut blocks: Vec<Range<u64>> = Vec::new();
-            let mut at = start;
-            while at < end {
-                if cancel.is_set() {
-                    return Err(CopyError::Cancelled);
-                }
-                let Some(run) = file.next_data(at).map_err(CopyError::Source)? else { break };
-                at = run.end.min(end).next_multiple_of(block_bytes);
-                blocks.push(run.start / block_bytes..at / block_bytes);
+    /// Whether the synced file has a hole at `offset`, and for how many bytes that stays so, up to `limit`.
+    pub fn run_at(&mut self, file: &dyn DomainFile, offset: u64, limit: u64) -> Result<(bool, u64), CopyError> {
+        let mut block = offset / self.block_bytes;
+        self.read_segment_of(file, block)?;
+        let is_hole = self.is_known_hole(block);
+        block += 1;
+        while block * self.block_bytes - offset < limit {
+            self.read_segment_of(file, block)?;
+            if self.is_known_hole(block) != is_hole {
+                break;
             }
-            Ok(blocks)
-        };
-        let mut data = vec![0_u64; file_bytes.div_ceil(block_bytes).div_ceil(64) as usize];
-        let segments = (0..file_bytes).step_by(segment_bytes as usize);
-        run_together(QueueDepth::fixed(threads), segments, blocks_with_data, |blocks| {
-            for block in blocks?.into_iter().flatten() {
-                data[(block / 64) as usize] |= 1 << (block % 64);
-            }
-            Ok::<_, CopyError>(())
-        })?;
-        Ok(Self { block_bytes, data })
+            block += 1;
+        }
+        Ok((is_hole, limit.min(block * self.block_bytes - offset)))
+    }
+
+    /// Whether the range is a hole, as far as the segments that were read show it.
+    pub fn covers(&self, range: &Range<u64>) -> bool {
+        (range.start / self.block_bytes..range.end.div_ceil(self.block_bytes)).all(|block| self.is_known_hole(block))
     }
 
     /// Beyond the file's end nothing is a hole, so that a read reports it.
-    fn is_hole(&self, offset: u64) -> bool {
-        let block = offset / self.block_bytes;
-        self.data.get((block / 64) as usize).is_some_and(|word| word >> (block % 64) & 1 == 0)
+    fn is_known_hole(&self, block: u64) -> bool {
+        block * self.block_bytes < self.file_bytes
+            && self.is_segment_read[(block / SEGMENT_BLOCKS) as usize]
+            && self.has_data[(block / 64) as usize] >> (block % 64) & 1 == 0
     }
 
-    /// Whether the file has a hole at `offset`, and for how many bytes that stays so, up to `limit`.
-    pub fn run_at(&self, offset: u64, limit: u64) -> (bool, u64) {
-        let is_hole = self.is_hole(offset);
-        let mut end = (offset + 1).next_multiple_of(self.block_bytes);
-        while end - offset < limit && self.is_hole(end) == is_hole {
-            end += self.block_bytes;
+    fn read_segment_of(&mut self, file: &dyn DomainFile, block: u64) -> Result<(), CopyError> {
+        let segment = block / SEGMENT_BLOCKS;
+        if self.is_segment_read.get(segment as usize) != Some(&false) {
+            return Ok(());
         }
-        (is_hole, limit.min(end - offset))
+        let mut at = segment * SEGMENT_BLOCKS * self.block_bytes;
+        let end = self.file_bytes.min(at + SEGMENT_BLOCKS * self.block_bytes);
+        while at < end {
+            let run = self.next_data(file, at)?;
+            if run.start >= end {
+                break;
+            }
+            let blocks = run.start.max(at) / self.block_bytes..run.end.min(end).div_ceil(self.block_bytes);
+            at = blocks.end * self.block_bytes;
+            for block in blocks {
+                self.has_data[(block / 64) as usize] |= 1 << (block % 64);
+            }
+        }
+        self.is_segment_read[segment as usize] = true;
+        Ok(())
+    }
+
+    fn next_data(&mut self, file: &dyn DomainFile, offset: u64) -> Result<Range<u64>, CopyError> {
+        let (asked, run) = &self.last_answer;
+        if (*asked..run.end).contains(&offset) {
+            return Ok(run.clone());
+        }
+        let run = match file.next_data(offset).map_err(CopyError::Source)? {
+            Some(run) => run,
+            None => {
+                // The lost end of a file that another program has truncated is no hole.
+                let at = file.stat().map_err(CopyError::Source)?.bytes;
+                if at < self.file_bytes {
+                    return Err(CopyError::SourceCut { entry: file.entry().to_owned(), at });
+                }
+                self.file_bytes..self.file_bytes
+            }
+        };
+        self.last_answer = (offset, run.clone());
+        Ok(run)
     }
 }

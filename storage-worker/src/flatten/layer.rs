@@ -1,6 +1,7 @@
 //! Checks one layer of a chain, and maps guest addresses to its file.
 
 use std::ops::Range;
+use std::sync::PoisonError;
 
 use sdm_proto::digest::BLOCK_BYTES;
 
@@ -56,9 +57,8 @@ pub(super) enum Mapping {
 #[derive(Debug)]
 pub(super) struct Qcow2Mapping {
     pub map: Map,
-    is_checked: bool,
-    /// Whether data clusters may be holes of the file.
-    is_sparse: bool,
+    /// Whether many data clusters are holes of the file. `None` until the tables are checked.
+    maps_holes: Option<bool>,
     /// The guest addresses of the last run in the tables, and the mapping of its start.
     last_run: (Range<u64>, Mapped),
     cancel: CancelFlag,
@@ -126,11 +126,15 @@ impl Qcow2Mapping {
     ) -> Result<Self, FlattenError> {
         let backing = Backing::of(backing);
         let failed = |error| FlattenError::of_layer(file.entry(), error);
-        let stat = file.stat().map_err(CopyError::Source)?;
-        let image = FileImage::of_size(file, stat.bytes);
-        let header = match part {
-            Part::Lower => qcow2::Header::read_layer(&image, backing).map_err(failed)?,
-            Part::Read | Part::Flattened => qcow2::check_layer_for_reading(&image, backing, cancel).map_err(failed)?.0,
+        let (header, maps_holes) = match part {
+            Part::Lower => {
+                let image = FileImage::new(file).map_err(CopyError::Source)?;
+                (qcow2::Header::read_layer(&image, backing).map_err(failed)?, None)
+            }
+            Part::Read | Part::Flattened => {
+                let (header, maps_holes) = check(file, backing, cancel)?;
+                (header, Some(maps_holes))
+            }
         };
         if part == Part::Flattened && header.snapshots > 0 {
             return Err(failed(qcow2::Qcow2Error::WouldBeLost {
@@ -138,20 +142,20 @@ impl Qcow2Mapping {
                 hint: "remove them with `qemu-img snapshot -d NAME FILE`, or copy the image without changing its format",
             }));
         }
-        Ok(Self {
-            map: Map::new(header),
-            is_checked: part != Part::Lower,
-            is_sparse: HoleMap::is_worthwhile(file, &stat),
-            last_run: (0..0, Mapped::Unallocated),
-            cancel: cancel.clone(),
-        })
+        Ok(Self { map: Map::new(header), maps_holes, last_run: (0..0, Mapped::Unallocated), cancel: cancel.clone() })
     }
 
     /// Data that is a hole of the file counts as zeros.
     fn run_at(&mut self, bytes: &LayerBytes, offset: u64, limit: u64) -> Result<(Mapped, u64), FlattenError> {
         let (mapped, length) = self.table_run_at(bytes, offset, limit)?;
-        let (Mapped::Data { offset: stored }, true) = (mapped, self.is_sparse) else { return Ok((mapped, length)) };
-        let (is_hole, length) = self.holes(bytes)?.run_at(stored, length);
+        let (Mapped::Data { offset: stored }, Some(true)) = (mapped, self.maps_holes) else {
+            return Ok((mapped, length));
+        };
+        let mut holes = bytes.holes.lock().unwrap_or_else(PoisonError::into_inner);
+        // A cluster is a hole only as a whole.
+        let block_bytes = self.map.header().cluster_bytes().max(BLOCK_BYTES as u64);
+        let holes = holes.get_or_insert_with(|| HoleMap::new(bytes.file_bytes, block_bytes));
+        let (is_hole, length) = holes.run_at(bytes.file.as_ref(), stored, length)?;
         Ok((if is_hole { Mapped::Zero } else { mapped }, length))
     }
 
@@ -162,23 +166,25 @@ impl Qcow2Mapping {
         }
         let image = FileImage::of_size(bytes.file.as_ref(), bytes.file_bytes);
         let failed = |error| FlattenError::of_layer(bytes.file.entry(), error);
-        if !self.is_checked {
+        if self.maps_holes.is_none() {
             let backing = Backing::of(self.map.header().backing.as_deref());
-            qcow2::check_layer_for_reading(&image, backing, &self.cancel).map_err(failed)?;
-            self.is_checked = true;
+            self.maps_holes = Some(check(bytes.file.as_ref(), backing, &self.cancel)?.1);
         }
         let (mapped, length) = self.map.run_at(&image, offset, limit).map_err(failed)?;
         self.last_run = (offset..offset + length, mapped);
         Ok((mapped, length))
     }
+}
 
-    fn holes<'b>(&self, bytes: &'b LayerBytes) -> Result<&'b HoleMap, FlattenError> {
-        if let Some(holes) = bytes.holes.get() {
-            return Ok(holes);
-        }
-        // A cluster is a hole only as a whole.
-        let block_bytes = self.map.header().cluster_bytes().max(BLOCK_BYTES as u64);
-        let holes = HoleMap::read(bytes.file.as_ref(), bytes.file_bytes, block_bytes, &self.cancel)?;
-        Ok(bytes.holes.get_or_init(|| holes))
-    }
+/// Checks all tables. Returns the header, and whether at least an eighth of the mapped data has no blocks in the file.
+fn check(
+    file: &dyn DomainFile,
+    backing: Backing<'_>,
+    cancel: &CancelFlag,
+) -> Result<(qcow2::Header, bool), FlattenError> {
+    let stat = file.stat().map_err(CopyError::Source)?;
+    let checked = qcow2::check_layer_for_reading(&FileImage::of_size(file, stat.bytes), backing, cancel);
+    let (header, facts) = checked.map_err(|error| FlattenError::of_layer(file.entry(), error))?;
+    let mapped_bytes = facts.data_clusters.saturating_mul(header.cluster_bytes()).min(stat.bytes);
+    Ok((header, file.has_holes() && stat.allocated_bytes < mapped_bytes - mapped_bytes / 8))
 }

@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 use bytes::Bytes;
 use sdm_proto::digest::BLOCK_BYTES;
@@ -27,11 +28,16 @@ pub(super) struct LayerBytes {
     pub digest: Option<FileHash>,
     pub compression: Compression,
     pub cluster_bytes: usize,
-    /// Set at the first lookup of data in a sparse qcow2 file.
-    pub holes: OnceLock<HoleMap>,
+    /// Set at the first lookup of data in a qcow2 file that maps many holes.
+    pub holes: Mutex<Option<HoleMap>>,
 }
 
 impl LayerBytes {
+    /// Whether earlier lookups have shown that a range of the file is a hole.
+    pub fn is_known_hole(&self, range: &Range<u64>) -> bool {
+        self.holes.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|holes| holes.covers(range))
+    }
+
     /// Fills `buffer` from an offset of the file.
     pub fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), FlattenError> {
         let wanted = buffer.len();

@@ -96,7 +96,7 @@ pub async fn flatten_to_qcow2(
         }
         if image.layout.is_past_table(read.plan.start) && checkpoints.is_due(image.stream.position()) {
             let prefix = image.flush(read.plan.start).await?;
-            checkpoints.begin(sources.saved_in(prefix));
+            checkpoints.begin(sources.saved_in(prefix)).await?;
         }
         image.take(&read).await?;
         sources.add(&read).await?;

@@ -76,7 +76,7 @@ pub async fn flatten_to_raw(
         (context.progress)(end, bytes);
         data_bytes += (read.blocks.iter().flatten().count() * TARGET_CLUSTER_BYTES) as u64;
         if end < bytes && checkpoints.is_due(data_bytes) {
-            checkpoints.begin(sources.saved_in(hasher.prefix(end, data_bytes)));
+            checkpoints.begin(sources.saved_in(hasher.prefix(end, data_bytes))).await?;
         }
     }
     drop(pipeline);

@@ -82,10 +82,7 @@ impl<'p> SourceCheck<'p> {
             return Ok(None);
         };
         let range = std::mem::replace(&mut hashed.0, end)..end;
-        let length = range.end - range.start;
-        let is_hole =
-            length == 0 || layer.holes.get().is_some_and(|holes| holes.run_at(range.start, length) == (true, length));
-        if !is_hole {
+        if !range.is_empty() && !layer.is_known_hole(&range) {
             let (context, (done, total)) = (self.context, self.progress);
             let take = |unit: UnitHashes| {
                 unit.add_blocks_to(&mut hashed.1);

@@ -254,6 +254,10 @@ impl<'m, 'f> Pull<'m, 'f> {
                 counted = Some(table);
             }
             clusters += u64::from(kind == ClusterKind::Data);
+            // Looking up the holes can take long, so this shows that the attempt is alive.
+            if clusters % BATCH_CLUSTERS == 0 {
+                (self.context.progress)(0, self.allocator.virtual_bytes());
+            }
             at = guest + cluster;
         }
         Ok(clusters)

@@ -84,10 +84,8 @@ impl WorkerDataService for WorkerData {
         let messages = ReaderStream::new(chunks, finish, move |chunk| message(chunk, &volumes));
         if (2..=LANES).contains(&lanes) {
             let (join, joining) = mpsc::channel(lanes as usize);
-            // An empty channel has room for one.
-            let _ = join.try_send(own_lane);
             self.tickets.accept_lanes(&token, join);
-            tokio::spawn(lanes::deal(messages, lanes, joining));
+            tokio::spawn(lanes::deal(messages, own_lane, lanes, joining));
             response.metadata_mut().insert(LANES_HEADER, 1.into());
             pull_codec::respond_with(response.extensions_mut(), lane_messages);
         } else {

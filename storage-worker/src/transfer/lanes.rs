@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sdm_proto::limits;
 use sdm_proto::wire::internal::v1::PullResponse;
 use sdm_proto::wire::internal::v1::pull_response::Message;
 use tokio::sync::mpsc;
@@ -39,14 +38,22 @@ fn has_data(response: &PullResponse) -> bool {
     matches!(&response.message, Some(Message::Piece(piece)) if !piece.data.is_empty())
 }
 
-/// Waits for `count` lanes, and deals the messages to them until either side ends.
-pub(super) async fn deal(mut messages: ReaderStream<PullResponse>, count: u32, mut joining: mpsc::Receiver<Lane>) {
-    let mut lanes = BTreeMap::new();
+/// Waits until there are `count` lanes, and deals the messages to them until either side ends.
+pub(super) async fn deal(
+    mut messages: ReaderStream<PullResponse>,
+    first: Lane,
+    count: u32,
+    mut joining: mpsc::Receiver<Lane>,
+) {
+    let mut lanes = BTreeMap::from([first]);
     while lanes.len() < count as usize {
-        let Ok(Some((number, sender))) = tokio::time::timeout(limits::CALL_TIMEOUT, joining.recv()).await else {
-            return;
+        let joined = tokio::select! {
+            biased;
+            joined = joining.recv() => joined,
+            () = lanes[&0].closed() => None,
         };
-        lanes.insert(number % count, sender);
+        let Some((number, sender)) = joined.filter(|(number, _)| *number < count) else { return };
+        lanes.insert(number, sender);
     }
     drop(joining);
     let mut current = 0;

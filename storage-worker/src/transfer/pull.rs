@@ -77,7 +77,7 @@ impl PullClient {
         resume: Option<ResumePoint>,
     ) -> Result<(PullLanes, Option<ResumePoint>), Refusal> {
         let give_up_ms = self.clock.now_ms() + OPEN_TIMEOUT_MS;
-        let request = PullRequest {
+        let mut request = PullRequest {
             token: token.to_owned(),
             ticket: ticket.to_vec().into(),
             digest_only: true,
@@ -85,9 +85,20 @@ impl PullClient {
             lanes: LANES,
             lane: 0,
         };
-        let (first, headers) = loop {
+        loop {
             let refusal = match self.open_lane(address, request.clone()).await {
-                Ok(opened) => break opened,
+                Ok((first, headers)) => match self.open_other_lanes(address, &request, &headers).await {
+                    Ok(others) => {
+                        let resume = if headers.contains_key(RESUMES_HEADER) { resume } else { None };
+                        return Ok((PullLanes::new(first, others), resume));
+                    }
+                    // A firewall may limit the connections of a host.
+                    Err(refusal) => {
+                        tracing::warn!(address, %refusal, "cannot open all connections of a transfer; using only one");
+                        request.lanes = 1;
+                        continue;
+                    }
+                },
                 Err(refusal) => refusal,
             };
             let now_ms = self.clock.now_ms();
@@ -95,12 +106,19 @@ impl PullClient {
                 return Err(refusal);
             }
             self.clock.sleep_until(now_ms + OPEN_RETRY_MS).await;
-        };
-        let lanes = if headers.contains_key(LANES_HEADER) { LANES } else { 1 };
-        let others = (1..lanes).map(|lane| self.open_lane(address, PullRequest { lane, ..request.clone() }));
-        let others = try_join_all(others).await?.into_iter().map(|(stream, _)| stream).collect();
-        let resume = if headers.contains_key(RESUMES_HEADER) { resume } else { None };
-        Ok((PullLanes::new(first, others), resume))
+        }
+    }
+
+    /// `headers` are those of the first lane's response. An older source has no other lanes.
+    async fn open_other_lanes(
+        &self,
+        address: &str,
+        request: &PullRequest,
+        headers: &MetadataMap,
+    ) -> Result<Vec<PullStream>, Refusal> {
+        let lanes = if headers.contains_key(LANES_HEADER) { request.lanes } else { 1 };
+        let opening = (1..lanes).map(|lane| self.open_lane(address, PullRequest { lane, ..request.clone() }));
+        Ok(try_join_all(opening).await?.into_iter().map(|(stream, _)| stream).collect())
     }
 
     /// Sends a request on a new connection, and returns the messages and the headers of its response.

@@ -72,8 +72,9 @@ const EINVAL: u32 = 22;
 const READ_BYTES_MAX: u32 = 32 << 20;
 /// Far more than the options of any client.
 const OPTION_BYTES_MAX: u32 = 64 << 10;
-/// The requests of a connection that are served at once. With `CONNECTIONS_MAX`, it bounds the memory.
-const REQUESTS_MAX: usize = 8;
+/// The requests of a connection that are served at once, and their bytes. With `CONNECTIONS_MAX`, they bound the memory.
+const REQUESTS_MAX: usize = 64;
+const REQUESTED_BYTES_MAX: usize = 2 * READ_BYTES_MAX as usize;
 const CONNECTIONS_MAX: usize = 16;
 /// A client asks again for the rest of a longer map.
 const EXTENTS_MAX: usize = 1 << 16;
@@ -161,11 +162,15 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
             Ok::<_, io::Error>(read_request(&mut input).await?.map(|request| (request, input)))
         });
         let session = &session;
-        let replies = requests
-            .map_ok(|request| async move { Ok(self.reply(session, &request).await) })
-            .try_buffered(REQUESTS_MAX);
+        // The requests get their memory in order, so the oldest one never waits for a later one.
+        let memory = &Semaphore::new(REQUESTED_BYTES_MAX);
+        let reply = |request: Request| async move {
+            let reserved = memory.acquire_many(request.length.min(READ_BYTES_MAX)).await;
+            Ok((self.reply(session, &request).await, reserved))
+        };
+        let replies = requests.map_ok(reply).try_buffered(REQUESTS_MAX);
         let mut replies = std::pin::pin!(replies);
-        while let Some(reply) = replies.try_next().await? {
+        while let Some((reply, _reserved)) = replies.try_next().await? {
             output.write_all(&reply).await?;
         }
         Ok(())

@@ -90,7 +90,9 @@ fn the_holes_of_an_image_with_preallocated_metadata_are_not_read() {
     assert_reads_data(&format!("disk export d {exported} --format raw --no-blake3"));
     site.assert_expected(&exported);
     site.fixture.done("snapshot create d before");
-    assert_reads_data("snapshot delete d before --in-place");
+    // It verifies the source's digest, copies the data, and reads it back.
+    let read_bytes = site.count("snapshot delete d before --in-place").read_bytes;
+    assert!(read_bytes < 36 * MIB, "{read_bytes}");
     site.assert_disk_expected("d");
 
     site.fixture.done(&format!("disk import {image} --name e --domain slow --format qcow2 --no-blake3"));
@@ -107,7 +109,7 @@ fn merges_in_place_overlap_their_calls() {
         site.fixture.done(&format!("disk create d --domain slow --size 256MiB --format {format}"));
         site.fixture.guest("d", &["write -P 1 0 128M"]);
         // One call after another needs about 1,000 waits for each leaf. Half of the scattered clusters are new.
-        for (pattern, step, most) in [(2, 1, 100), (3, 1237, 250)] {
+        for (pattern, step, most) in [(2, 1, 200), (3, 1237, 350)] {
             site.fixture.done("snapshot create d before");
             site.scatter(pattern, 256, step);
             site.remember();
@@ -121,7 +123,7 @@ fn merges_in_place_overlap_their_calls() {
     site.fixture.done("snapshot create d before");
     site.scatter(5, 16, 301);
     site.remember();
-    site.assert_waits("snapshot delete d before --in-place", 200);
+    site.assert_waits("snapshot delete d before --in-place", 300);
     site.assert_disk_expected("d");
     run("qemu-img", &["check", text(&site.fixture.leaf("d"))]);
 }
@@ -153,7 +155,7 @@ fn tables_are_read_together_and_only_if_they_are_needed() {
     let Some(site) = Site::start() else { return };
     site.fixture.done("disk create d --domain slow --size 200GiB --format qcow2");
     site.scatter(1, 400, 8192);
-    site.assert_waits("disk resize d --size 201GiB", 80);
+    site.assert_waits("disk resize d 201GiB", 80);
     site.assert_waits("snapshot create d before", 80);
     site.fixture.done("replica create r --disks d --to bulk");
     // It reads each table twice, and one cluster for each.

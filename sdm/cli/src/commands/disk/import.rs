@@ -48,7 +48,9 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// How often, and how many times, a task's import is requested while a worker restarts.
 const RESTART_POLL: Duration = Duration::from_secs(1);
+const RESTART_POLLS_MAX: u32 = 600;
 
 /// A committed import.
 #[derive(Debug, Default)]
@@ -452,10 +454,17 @@ async fn request_import(
     context: &Context,
     request: &v1::ImportDiskRequest,
 ) -> Result<v1::ImportDiskResponse, sdm_client::Error> {
+    let mut polls = 0;
     loop {
         let import = async |link| DiskServiceClient::new(link).import_disk(request.clone()).await;
         match context.cluster.call(import).await {
-            Err(error) if error.refusal.reason == Reason::WorkerRestarting => tokio::time::sleep(RESTART_POLL).await,
+            Err(error) if error.refusal.reason == Reason::WorkerRestarting && polls < RESTART_POLLS_MAX => {
+                if polls == 0 {
+                    context.printer.warn(&format!("waiting, because {}", error.refusal.message), "sdm worker list");
+                }
+                polls += 1;
+                tokio::time::sleep(RESTART_POLL).await;
+            }
             result => return result,
         }
     }
