@@ -45,6 +45,8 @@ pub struct FileHandle {
     user: User,
     /// The file is known to hold no data.
     is_empty: AtomicBool,
+    /// The file system cannot reserve blocks. Asking again could make it wait for the writes in flight.
+    cannot_allocate: AtomicBool,
 }
 
 /// The size limit for one direct read into a temporary buffer.
@@ -52,7 +54,15 @@ const PAST_CACHE_BYTES: usize = 256 << 10;
 
 impl FileHandle {
     pub(super) fn new(name: String, buffered: OwnedFd, direct: Option<OwnedFd>, caching: Caching, user: User) -> Self {
-        Self { name, buffered, direct, caching, user, is_empty: AtomicBool::new(false) }
+        Self {
+            name,
+            buffered,
+            direct,
+            caching,
+            user,
+            is_empty: AtomicBool::new(false),
+            cannot_allocate: AtomicBool::new(false),
+        }
     }
 
     /// A file that a client has opened with O_DIRECT, so it serves only aligned requests.
@@ -201,7 +211,7 @@ impl DomainFile for FileHandle {
     }
 
     fn allocate(&self, range: Range<u64>) -> Result<(), StorageError> {
-        if range.is_empty() {
+        if range.is_empty() || self.cannot_allocate.load(Ordering::Relaxed) {
             return Ok(());
         }
         let length = range.end - range.start;
@@ -209,7 +219,10 @@ impl DomainFile for FileHandle {
             rustix::fs::fallocate(&self.buffered, FallocateFlags::KEEP_SIZE, range.start, length)
         });
         match allocated {
-            Err(error) if cannot_allocate(&error) => Ok(()),
+            Err(error) if cannot_allocate(&error) => {
+                self.cannot_allocate.store(true, Ordering::Relaxed);
+                Ok(())
+            }
             answer => answer,
         }
     }

@@ -331,8 +331,12 @@ impl fuser::Filesystem for Passthrough {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        self.meter.delay_metadata();
         let mode = rustix::fs::FallocateFlags::from_bits_retain(mode as u32);
+        // NFS 4.2 cannot do this either.
+        if mode == rustix::fs::FallocateFlags::KEEP_SIZE {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
+        self.meter.delay_metadata();
         answer(reply, rustix::fs::fallocate(self.file(ino), mode, offset, length).map_err(Into::into));
     }
 
