@@ -148,7 +148,9 @@ fn range_that_no_member_has_is_reported() {
     let (from, until) = ("2020-01-05T22:48:00Z", "2020-02-25T00:00:00Z");
     let gaps = json!([{"first_index": 202, "last_index": 2201, "from": from, "until": until, "cause": "missing"}]);
     assert_eq!(column(&sdm, "txn list", "id"), ids((0..100).chain(1_100..1_200)));
-    for line in ["txn list --object vm-300", "txn log --limit 101", "events --kind disk", "events --since 2020-02"] {
+    for line in
+        ["txn list --object vm-300", "txn log --limit 101", "events --kind disk --limit 0", "events --since 2020-02"]
+    {
         assert_eq!(ask(&sdm, line)["gaps"], gaps, "{line}");
         let warning = sdm.run_for_people(&line.split(' ').collect::<Vec<_>>()).stderr;
         assert!(warning.contains(&format!("between {from} and {until} is missing")), "{line}: {warning}");
@@ -200,7 +202,7 @@ fn retention_deletes_old_history_and_a_new_member_does_not_miss_it() {
     assert!((1..=800).contains(&oldest), "the last 20 days start at transaction 800, but {oldest} is the oldest");
     assert!(!archive_dir(&cluster, "node-a").join("transactions-000001").exists());
     sdm.refused(&["events", "--since", "0"]).says(5, "COMPACTED", &[]);
-    assert_eq!(sdm.run_for_people(&["txn", "list"]).stderr, "");
+    assert_eq!(sdm.run_for_people(&["txn", "list", "--limit", "0"]).stderr, "");
     assert!(sdm.run_for_people(&["txn", "list", "--since", "2020-01"]).stderr.contains("has expired"));
     cluster.start_node("node-b");
     cluster.await_members(2);
