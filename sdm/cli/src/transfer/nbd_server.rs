@@ -171,7 +171,9 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
         let replies = requests.map_ok(reply).try_buffered(REQUESTS_MAX);
         let mut replies = std::pin::pin!(replies);
         while let Some((reply, _reserved)) = replies.try_next().await? {
-            output.write_all(&reply).await?;
+            for part in reply {
+                output.write_all(&part).await?;
+            }
         }
         Ok(())
     }
@@ -276,36 +278,39 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
         }
     }
 
-    async fn reply(&self, session: &Session, request: &Request) -> Vec<u8> {
+    /// Returns the reply in parts, so that the data is not copied.
+    async fn reply(&self, session: &Session, request: &Request) -> Vec<Bytes> {
         let range = request.offset..request.offset.saturating_add(request.length.into());
         let is_inside = !range.is_empty() && range.end <= self.maps.size;
         let known_flags = if request.command == CMD_BLOCK_STATUS { CMD_FLAG_REQ_ONE } else { 0 };
         let error = match request.command {
             CMD_READ | CMD_BLOCK_STATUS if request.flags & !known_flags != 0 => EINVAL,
             CMD_READ if is_inside && request.length <= READ_BYTES_MAX => {
-                let mut reply = if session.is_structured {
+                let header = if session.is_structured {
                     let header = request.chunk_header(true, REPLY_OFFSET_DATA, 8 + request.length as usize);
                     [&header[..], &range.start.to_be_bytes()].concat()
                 } else {
                     request.simple_reply(0)
                 };
+                let mut reply = vec![header.into()];
                 match self.read(range, &mut reply).await {
                     Some(()) => return reply,
                     None => EIO,
                 }
             }
             CMD_BLOCK_STATUS if is_inside && !session.contexts.is_empty() => {
-                return self.block_status(session, request, range);
+                return vec![self.block_status(session, request, range).into()];
             }
             CMD_WRITE | CMD_TRIM | CMD_WRITE_ZEROES => EPERM,
             _ => EINVAL,
         };
         // The error has a message of length 0.
-        if session.is_structured {
+        let reply = if session.is_structured {
             [&request.chunk_header(true, REPLY_ERROR, 6)[..], &error.to_be_bytes(), &[0, 0]].concat()
         } else {
             request.simple_reply(error)
-        }
+        };
+        vec![reply.into()]
     }
 
     /// The reply to a block status request: one chunk for each context that the client has selected.
@@ -335,7 +340,7 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
     }
 
     /// Appends the data of a range. `None` if the export has ended.
-    async fn read(&self, range: Range<u64>, to: &mut Vec<u8>) -> Option<()> {
+    async fn read(&self, range: Range<u64>, to: &mut Vec<Bytes>) -> Option<()> {
         let start = range.start - range.start % BLOCK_BYTES;
         let end = range.end.next_multiple_of(BLOCK_BYTES).min(self.maps.size);
         let chunk = async |offset: u64| {
@@ -353,7 +358,7 @@ impl<R: AsyncFn(u64, u32) -> Option<Bytes>> NbdDisk<R> {
             // Whole blocks were read, so the first and the last one may have bytes outside the range.
             let wanted_start = range.start.saturating_sub(offset) as usize;
             let wanted_end = bytes.len().min((range.end - offset) as usize);
-            to.extend_from_slice(bytes.get(wanted_start..wanted_end)?);
+            to.push(bytes.slice_ref(bytes.get(wanted_start..wanted_end)?));
         }
         Some(())
     }
