@@ -5,6 +5,7 @@ use super::be::u32_at;
 use super::be::u64_at;
 use super::extensions::BitmapsExtension;
 use super::extensions::read_extensions;
+use super::image::CachedHead;
 use super::image::Image;
 use super::image::read_bytes;
 use crate::driver::DomainFile;
@@ -150,6 +151,7 @@ impl Header {
         if file_bytes == 0 {
             return Err(Qcow2Error::Empty);
         }
+        let image = &CachedHead::new(image)?;
         let raw = read_bytes(image, 0, 512)?;
         if u32_at(&raw, 0) != Some(MAGIC) {
             return Err(Qcow2Error::NotQcow2);

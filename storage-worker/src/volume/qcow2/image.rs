@@ -100,6 +100,32 @@ impl Image for HeadImage<'_> {
     }
 }
 
+/// An image whose first bytes were read in one call. The parts of a header then need no further waits.
+pub(super) struct CachedHead<'i, I: ?Sized> {
+    image: &'i I,
+    head: Vec<u8>,
+}
+
+impl<'i, I: Image + ?Sized> CachedHead<'i, I> {
+    /// The default size of a cluster. A header is within the first cluster.
+    const BYTES: usize = 64 << 10;
+
+    pub fn new(image: &'i I) -> Result<Self, Qcow2Error> {
+        Ok(Self { image, head: read_bytes(image, 0, Self::BYTES)? })
+    }
+}
+
+impl<I: Image + ?Sized> Image for CachedHead<'_, I> {
+    fn bytes(&self) -> u64 {
+        self.image.bytes()
+    }
+
+    fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
+        let is_cached = offset.saturating_add(buffer.len() as u64) <= self.head.bytes();
+        if is_cached { self.head.read(buffer, offset) } else { self.image.read(buffer, offset) }
+    }
+}
+
 impl Image for [u8] {
     fn bytes(&self) -> u64 {
         self.len() as u64
