@@ -101,3 +101,36 @@ impl HoleMap {
         Ok(run)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::DomainDriver;
+    use crate::driver::EntryPath;
+    use crate::driver::FileStorage;
+    use crate::driver::OpenHow;
+    use crate::driver::Storage;
+    use std::os::unix::fs::FileExt;
+
+    const BLOCK: u64 = 64 << 10;
+    const SEGMENT: u64 = SEGMENT_BLOCKS * BLOCK;
+
+    #[tokio::test]
+    async fn segments_are_read_when_they_are_needed_and_a_lost_end_is_no_hole() {
+        let directory = tempfile::tempdir().unwrap();
+        let image = std::fs::File::create(directory.path().join("image")).unwrap();
+        for segment in 0..3 {
+            image.write_all_at(&[1; BLOCK as usize], segment * SEGMENT + BLOCK).unwrap();
+        }
+        image.set_len(3 * SEGMENT).unwrap();
+        let driver = FileStorage.open_root(directory.path()).await.unwrap();
+        let file = driver.open(&EntryPath::parse("image").unwrap(), OpenHow::READ_VOLUME).await.unwrap();
+        let mut map = HoleMap::new(3 * SEGMENT, BLOCK);
+        assert_eq!(map.run_at(&file, BLOCK, SEGMENT).unwrap(), (false, BLOCK));
+        assert_eq!(map.is_segment_read, [true, false, false]);
+
+        image.set_len(2 * SEGMENT).unwrap();
+        let found = map.run_at(&file, 2 * SEGMENT + BLOCK, BLOCK);
+        assert!(matches!(found, Err(CopyError::SourceCut { at, .. }) if at == 2 * SEGMENT), "{found:?}");
+    }
+}

@@ -13,6 +13,7 @@
 //! - `latency`: the bytes and the waits of operations on slow storage.
 //! - `ovirt_return`: a detached domain has the form that oVirt expects.
 //! - `properties`: bitmaps, preallocation, format and size across changes of a chain.
+//! - `pulls`: the connections and the memory of a copy between workers.
 //! - `guest_sizes`: a guest changes a leaf's allocation, and QEMU grows it.
 //! - `restored_clusters`: disks change after the backup from which the cluster is restored.
 //! - `running_guests`: QEMU has a volume open.
@@ -32,6 +33,7 @@ mod latency;
 mod nbd;
 mod ovirt_return;
 mod properties;
+mod pulls;
 mod replica_mirrors;
 mod replica_model;
 mod replica_repairs;
