@@ -285,12 +285,15 @@ impl Site {
         };
         row("copy to raw", "disk copy d new --format raw");
         row("export as raw", &format!("disk export d {output} --format raw --overwrite --yes --no-blake3"));
+        // A sync leaves a snapshot, so it gets a disk of its own.
+        self.sdm(&format!("disk import {image} --name e --domain left --format qcow2 --no-blake3"));
+        self.sdm("replica create r --disks e --to near");
+        row("first backup", "replica sync r");
+        self.sdm("replica delete r --yes");
+        self.bench.delete("e");
         self.sdm("snapshot create d before");
         self.as_guest(|path| tool(&format!("qemu-img bench -q -w -c 1 -s 64k --pattern 7 {path}")));
         row("snapshot deletion", "snapshot delete d before");
-        self.sdm("replica create r --disks d --to right");
-        row("first backup", "replica sync r");
-        self.sdm("replica delete r --yes");
         self.bench.delete("new");
         self.bench.delete("d");
     }
