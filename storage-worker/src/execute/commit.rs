@@ -130,9 +130,7 @@ async fn check_or_write(
         context: MergeContext { progress: &progress, cancel: &context.cancel, free_bytes },
     };
     let is_empty = commit.is_empty()?;
-    if !is_empty {
-        commit.check()?;
-    }
+    let checked = if is_empty { None } else { Some(commit.check()?) };
     let recorded = lower.known.recorded;
     if !order.is_in_place() {
         // The upper layer leaves the chain, and the next one gets a new header.
@@ -140,7 +138,7 @@ async fn check_or_write(
         for layer in layers.iter().take(2).chain(written) {
             verify_source(&layer.file, layer.known, context, || progress(0, 0)).await?;
         }
-    } else if !is_empty {
+    } else if let Some(checked) = checked {
         if recorded.is_known() {
             let message = format!("another program has written the layer above volume {}", lower.known.volume);
             return Err(refused(Reason::VolumeInUse, message, AGAIN));
@@ -150,7 +148,7 @@ async fn check_or_write(
                 MetaTarget { placement: order.at.placement, creator: &order.at.token, attempt: &order.attempt };
             domain.record_change(target, lower.known.volume, VolumeChange::CommitOf(upper.known.volume)).await?;
         }
-        commit.write()?;
+        commit.write(checked)?;
     }
     let kept = if is_empty { recorded } else { Default::default() };
     Ok(VolumeReport { hash: kept.blake3, digest: kept.digest, ..lower.sizes()? })

@@ -53,6 +53,12 @@ struct Granularity {
     piece_bytes: u64,
 }
 
+/// The result of a check, with which the write need not read the lower volume's tables again.
+pub(crate) enum CheckedLower<'c> {
+    Raw,
+    Qcow2 { allocator: Box<ClusterAllocator<'c>>, new_clusters: u64 },
+}
+
 const RAW: Granularity = Granularity { cluster_bytes: 1, piece_bytes: UNIT_BYTES as u64 };
 
 impl<'c> Commit<'c> {
@@ -61,35 +67,43 @@ impl<'c> Commit<'c> {
     }
 
     /// Refuses a commit that the lower volume cannot take, or that does not fit. Writes nothing.
-    pub fn check(&mut self) -> Result<(), FlattenError> {
+    pub fn check(&mut self) -> Result<CheckedLower<'c>, FlattenError> {
         let free = self.context.free_bytes;
-        let needed = match self.allocator()? {
+        let (checked, needed) = match self.allocator()? {
             Some(mut allocator) => {
-                let clusters = self.count_new_clusters(&mut allocator)?;
+                let new_clusters = self.count_new_clusters(&mut allocator)?;
                 let allocated = self.lower.stat().map_err(CopyError::Target)?.allocated_bytes;
                 let spare = allocated.saturating_sub(allocator.bytes_in_use());
-                allocator.bytes_for(clusters).saturating_sub(spare)
+                let needed = allocator.bytes_for(new_clusters).saturating_sub(spare);
+                (CheckedLower::Qcow2 { allocator: Box::new(allocator), new_clusters }, needed)
             }
-            // Each hole is a wait for the storage, so they are looked up only if not all data fits.
-            None if self.preallocated || self.count_data(|range| Ok(length(&range)))? <= free => 0,
-            None => {
-                let mut lower = self.lower_chain()?;
-                self.count_data(|range| hole_bytes(&mut lower, range))?
-            }
+            None => (CheckedLower::Raw, self.raw_bytes_needed()?),
         };
-        if needed > free { Err(FlattenError::NoRoom { needed, free }) } else { Ok(()) }
+        if needed > free { Err(FlattenError::NoRoom { needed, free }) } else { Ok(checked) }
     }
 
-    /// Writes, syncs and verifies. The caller must hold the lower volume's write lock, and its reads must bypass the page
-    /// cache.
-    pub fn write(&mut self) -> Result<(), FlattenError> {
-        let (granularity, expected) = match self.allocator()? {
-            Some(allocator) => {
+    /// The bytes that a raw volume gains, or 0 if the commit fits anyway.
+    fn raw_bytes_needed(&mut self) -> Result<u64, FlattenError> {
+        // Each hole is a wait for the storage, so they are looked up only if not all data fits.
+        if self.preallocated || self.count_data(|range| Ok(length(&range)))? <= self.context.free_bytes {
+            return Ok(0);
+        }
+        let mut lower = self.lower_chain()?;
+        self.count_data(|range| hole_bytes(&mut lower, range))
+    }
+
+    /// Writes, syncs and verifies. The caller must have held the lower volume's write lock since the check, and its reads
+    /// must bypass the page cache.
+    pub fn write(&mut self, checked: CheckedLower<'_>) -> Result<(), FlattenError> {
+        let (granularity, expected) = match checked {
+            CheckedLower::Qcow2 { allocator, new_clusters } => {
                 let cluster_bytes = allocator.cluster_bytes();
-                (Granularity { cluster_bytes, piece_bytes: cluster_bytes }, self.write_qcow2(allocator)?)
+                let granularity = Granularity { cluster_bytes, piece_bytes: cluster_bytes };
+                (granularity, self.write_qcow2(*allocator, new_clusters)?)
             }
-            None => (RAW, self.write_raw()?),
+            CheckedLower::Raw => (RAW, self.write_raw()?),
         };
+        self.check_in(self.upper.virtual_bytes())?;
         let found = self.hash_lower(granularity)?;
         if found != expected {
             return Err(CopyError::HashMismatch { expected: expected.into(), found: found.into() }.into());
@@ -252,10 +266,13 @@ impl<'c> Commit<'c> {
     }
 
     /// Returns the hash of what it has written.
-    fn write_qcow2(&mut self, mut allocator: ClusterAllocator<'_>) -> Result<blake3::Hash, FlattenError> {
-        let clusters = self.count_new_clusters(&mut allocator)?;
-        if clusters > 0 {
-            allocator.make_room(clusters).map_err(|error| self.failed(error))?;
+    fn write_qcow2(
+        &mut self,
+        mut allocator: ClusterAllocator<'_>,
+        new_clusters: u64,
+    ) -> Result<blake3::Hash, FlattenError> {
+        if new_clusters > 0 {
+            allocator.make_room(new_clusters).map_err(|error| self.failed(error))?;
         }
         let cluster_bytes = allocator.cluster_bytes();
         let mut runs = RunReader::new(&self.upper, cluster_bytes);

@@ -40,6 +40,7 @@ use sdm_storage_worker::order::VolumeFormat;
 use sdm_storage_worker::volume::qcow2::Backing;
 use sdm_storage_worker::volume::qcow2::check_layer;
 use sdm_test_worker::SimulatedStorage;
+use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use uuid::Uuid;
@@ -222,7 +223,10 @@ async fn a_write_that_the_storage_drops_fails_the_commit() {
     let files = Files::mixed(RAW_BASE).await;
     let path = files.path(2);
     let old = std::fs::read(&path).expect("the base");
-    let progress = std::sync::Arc::new(move |_| std::fs::write(&path, &old).expect("the old base"));
+    // The commit reports progress between its last write and its first read. Reads overlap the later reports, so the
+    // file is not truncated.
+    let base = std::fs::File::options().write(true).open(&path).expect("the base");
+    let progress = std::sync::Arc::new(move |_| base.write_all_at(&old, 0).expect("the old base"));
     let context = OrderContext { progress, ..OrderContext::silent() };
     let outcome = run_on(&FileStorage, Order::CommitLayer(files.order(CommitAction::Write)), context).await;
     assert_eq!(refusal(outcome).code, Reason::HashMismatch);
