@@ -486,6 +486,12 @@ impl ChainBuild<'_> {
         }
         let is_reserved_qcow2 = spec.preallocated && spec.format == VolumeFormat::Qcow2;
         let reserved = if is_reserved_qcow2 { reserved_file_bytes(virtual_bytes)? } else { 0 };
+        // The cluster has reserved only the size of the files.
+        if journal.done(spec).is_none()
+            && let Some(bytes) = chain.decompressed_bytes(&self.context.cancel)?
+        {
+            require_room(self.domain, bytes).await?;
+        }
         let progress = tracker.progress();
         for volume in volumes {
             let (known, open) = sources.get(*volume)?;

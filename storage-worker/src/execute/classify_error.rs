@@ -234,9 +234,7 @@ impl From<CopyError> for OrderError {
             {
                 source.into()
             }
-            CopyError::NoSpace { missing_bytes, .. } => {
-                no_space(message, "free some space on the target, or choose another domain", missing_bytes)
-            }
+            CopyError::NoSpace { missing_bytes, .. } => no_space(message, super::free_space::HINT, missing_bytes),
             CopyError::Source(ref source) | CopyError::Target(ref source) => match storage_refusal(source) {
                 Some((code, hint)) => refused(code, message, hint),
                 None => failed(&error, storage_hint(source.kind)),

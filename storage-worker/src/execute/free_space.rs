@@ -14,7 +14,8 @@ const FLOOR_PERCENT: u64 = 1;
 /// Progress between two checks. On NFS, each check is a round trip.
 const CHECK_BYTES: u64 = 8 << 20;
 
-const HINT: &str = "free some space on the target, or choose another domain";
+pub(super) const HINT: &str =
+    "free some space on the target (`sdm gc run`); for a copy, you can also choose another domain";
 
 /// The space that must stay free.
 pub(crate) fn floor_bytes(total_bytes: u64) -> u64 {

@@ -1,5 +1,6 @@
 //! Opens the layers of a chain, and maps guest addresses through them.
 
+use super::ClusterKind;
 use std::sync::Arc;
 use std::sync::Mutex;
 
@@ -193,6 +194,31 @@ impl Chain {
     /// The contents of the flattened layers at `offset`, and the length of that run.
     pub(super) fn content_at(&mut self, offset: u64, limit: u64) -> Result<(Content, u64), FlattenError> {
         self.look(self.backing_layers, offset, limit)
+    }
+
+    /// The data in the flattened layers if some of it is compressed, so that the files' sizes say little about it.
+    pub fn decompressed_bytes(&mut self, cancel: &CancelFlag) -> Result<Option<u64>, FlattenError> {
+        let has_compressed = |layer: &Layer| match &layer.mapping {
+            Mapping::Qcow2(mapping) => mapping.tables.is_some_and(|tables| tables.has_compressed),
+            Mapping::Raw { .. } => false,
+        };
+        if !self.layers[self.backing_layers..].iter().any(has_compressed) {
+            return Ok(None);
+        }
+        let end = self.virtual_bytes();
+        let mut bytes = 0;
+        let mut at = 0;
+        while at < end {
+            if cancel.is_set() {
+                return Err(CopyError::Cancelled.into());
+            }
+            let (kind, run) = self.first_run(at..end)?;
+            if kind == ClusterKind::Data {
+                bytes += run.end - run.start;
+            }
+            at = run.end;
+        }
+        Ok(Some(bytes))
     }
 
     /// The contents of the entire chain at `offset`, and the length of that run.

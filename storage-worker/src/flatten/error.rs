@@ -39,7 +39,8 @@ impl FlattenError {
         }
     }
 
-    pub(super) fn target(source: StorageError, missing_bytes: u64) -> Self {
-        Self::Copy(CopyError::target(source, missing_bytes))
+    /// A failed write. If the storage is full, the error has no amount, because the rest of the tables is unread.
+    pub(crate) fn target(source: StorageError) -> Self {
+        Self::Copy(CopyError::target(source, 0))
     }
 }

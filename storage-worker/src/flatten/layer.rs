@@ -57,8 +57,8 @@ pub(super) enum Mapping {
 #[derive(Debug)]
 pub(super) struct Qcow2Mapping {
     pub map: Map,
-    /// Whether many data clusters are holes of the file. `None` until the tables are checked.
-    maps_holes: Option<bool>,
+    /// `None` until the tables are checked.
+    pub tables: Option<TableFacts>,
     /// The guest addresses of the last run in the tables, and the mapping of its start.
     last_run: (Range<u64>, Mapped),
     cancel: CancelFlag,
@@ -126,14 +126,14 @@ impl Qcow2Mapping {
     ) -> Result<Self, FlattenError> {
         let backing = Backing::of(backing);
         let failed = |error| FlattenError::of_layer(file.entry(), error);
-        let (header, maps_holes) = match part {
+        let (header, tables) = match part {
             Part::Lower => {
                 let image = FileImage::new(file).map_err(CopyError::Source)?;
                 (qcow2::Header::read_layer(&image, backing).map_err(failed)?, None)
             }
             Part::Read | Part::Flattened => {
-                let (header, maps_holes) = check(file, backing, cancel)?;
-                (header, Some(maps_holes))
+                let (header, tables) = check(file, backing, cancel)?;
+                (header, Some(tables))
             }
         };
         if part == Part::Flattened && header.snapshots > 0 {
@@ -142,13 +142,14 @@ impl Qcow2Mapping {
                 hint: "remove them with `qemu-img snapshot -d NAME FILE`, or copy the image without changing its format",
             }));
         }
-        Ok(Self { map: Map::new(header), maps_holes, last_run: (0..0, Mapped::Unallocated), cancel: cancel.clone() })
+        Ok(Self { map: Map::new(header), tables, last_run: (0..0, Mapped::Unallocated), cancel: cancel.clone() })
     }
 
     /// Data that is a hole of the file counts as zeros.
     fn run_at(&mut self, bytes: &LayerBytes, offset: u64, limit: u64) -> Result<(Mapped, u64), FlattenError> {
         let (mapped, length) = self.table_run_at(bytes, offset, limit)?;
-        let (Mapped::Data { offset: stored }, Some(true)) = (mapped, self.maps_holes) else {
+        let (Mapped::Data { offset: stored }, Some(true)) = (mapped, self.tables.map(|tables| tables.maps_holes))
+        else {
             return Ok((mapped, length));
         };
         let mut holes = bytes.holes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -166,9 +167,9 @@ impl Qcow2Mapping {
         }
         let image = FileImage::of_size(bytes.file.as_ref(), bytes.file_bytes);
         let failed = |error| FlattenError::of_layer(bytes.file.entry(), error);
-        if self.maps_holes.is_none() {
+        if self.tables.is_none() {
             let backing = Backing::of(self.map.header().backing.as_deref());
-            self.maps_holes = Some(check(bytes.file.as_ref(), backing, &self.cancel)?.1);
+            self.tables = Some(check(bytes.file.as_ref(), backing, &self.cancel)?.1);
         }
         let (mapped, length) = self.map.run_at(&image, offset, limit).map_err(failed)?;
         self.last_run = (offset..offset + length, mapped);
@@ -176,15 +177,25 @@ impl Qcow2Mapping {
     }
 }
 
-/// Checks all tables. Returns the header, and whether at least an eighth of the mapped data has no blocks in the file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TableFacts {
+    /// Whether at least an eighth of the mapped data has no blocks in the file.
+    maps_holes: bool,
+    /// Whether the layer maps more data than its file has bytes.
+    pub has_compressed: bool,
+}
+
+/// Checks all tables.
 fn check(
     file: &dyn DomainFile,
     backing: Backing<'_>,
     cancel: &CancelFlag,
-) -> Result<(qcow2::Header, bool), FlattenError> {
+) -> Result<(qcow2::Header, TableFacts), FlattenError> {
     let stat = file.stat().map_err(CopyError::Source)?;
     let checked = qcow2::check_layer_for_reading(&FileImage::of_size(file, stat.bytes), backing, cancel);
     let (header, facts) = checked.map_err(|error| FlattenError::of_layer(file.entry(), error))?;
-    let mapped_bytes = facts.data_clusters.saturating_mul(header.cluster_bytes()).min(stat.bytes);
-    Ok((header, file.has_holes() && stat.allocated_bytes < mapped_bytes - mapped_bytes / 8))
+    let data_bytes = facts.data_clusters.saturating_mul(header.cluster_bytes());
+    let mapped_bytes = data_bytes.min(stat.bytes);
+    let maps_holes = file.has_holes() && stat.allocated_bytes < mapped_bytes - mapped_bytes / 8;
+    Ok((header, TableFacts { maps_holes, has_compressed: data_bytes > stat.bytes }))
 }

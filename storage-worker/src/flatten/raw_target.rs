@@ -40,7 +40,7 @@ pub async fn flatten_to_raw(
     if chain.has_backing() {
         return Err(FlattenError::Order("a raw volume cannot have a backing file".to_owned()));
     }
-    target.extend_to(bytes).map_err(|error| FlattenError::target(error, bytes))?;
+    target.extend_to(bytes).map_err(FlattenError::target)?;
     let layers = chain.bytes();
     let threads = if target.io_threads() > 1 { chain.read_threads(UNIT_BYTES) } else { 1 };
     let sharing = Sharing::new(chain.may_share_blocks);
@@ -63,8 +63,7 @@ pub async fn flatten_to_raw(
             let sharing = sharing.clone();
             pipeline.push(move || {
                 let read = read_unit(&layers, plan, Zeros::Unallocated)?;
-                write_unit(target.as_ref(), &layers, &read, &sharing)
-                    .map_err(|error| FlattenError::target(error, bytes.saturating_sub(read.plan.start)))?;
+                write_unit(target.as_ref(), &layers, &read, &sharing).map_err(FlattenError::target)?;
                 Ok::<_, FlattenError>((read.hashes(hashing), read))
             });
         }
@@ -83,7 +82,7 @@ pub async fn flatten_to_raw(
     checkpoints.finish().await?;
     sources.finish().await?;
     (context.progress)(bytes, bytes);
-    target.sync().map_err(|error| FlattenError::target(error, 0))?;
+    target.sync().map_err(FlattenError::target)?;
     Ok(Flattened { file_bytes: bytes, checksums: hasher.finish()?.1 })
 }
 

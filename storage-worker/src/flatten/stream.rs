@@ -173,7 +173,7 @@ impl Stream {
         for (index, unit) in self.first.iter().map(|first| (0, first)).chain([(self.index, &self.filling)]) {
             let run = if index == 0 { TARGET_CLUSTER_BYTES } else { 0 }..unit.filled;
             write_plain(self.target.as_ref(), unit.buffer.bytes(), run, index * UNIT_BYTES as u64)
-                .map_err(|error| FlattenError::target(error, UNIT_BYTES as u64))?;
+                .map_err(FlattenError::target)?;
         }
         let subtrees = self.tree.as_ref().map(TreeHash::subtrees).unwrap_or_default();
         Ok(Prefix { data_bytes: self.position(), digest: self.digest.clone(), subtrees, ..Prefix::default() })
@@ -268,7 +268,7 @@ impl Stream {
     /// Returns `false` if no result is pending.
     async fn take_result(&mut self) -> Result<bool, FlattenError> {
         let Some(result) = self.pipeline.next().await? else { return Ok(false) };
-        let (index, hash) = result.map_err(|error| FlattenError::target(error, UNIT_BYTES as u64))?;
+        let (index, hash) = result.map_err(FlattenError::target)?;
         if let Some((tree, hash)) = self.tree.as_mut().zip(hash) {
             tree.add(index, hash);
         }
@@ -293,7 +293,7 @@ impl Stream {
         head.copy_from_slice(header.get(..head.len()).unwrap_or_default());
         let Self { target, mut digest, tree, layers, sharing, pipeline, .. } = self;
         drop(pipeline);
-        let failed = |error| FlattenError::target(error, 0);
+        let failed = FlattenError::target;
         let unit = first.buffer.bytes().get(..first.filled).unwrap_or_default();
         write_run(target.as_ref(), &layers, unit, TARGET_CLUSTER_BYTES..first.filled, 0, &first.origins, &sharing)
             .map_err(failed)?;

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::copy::CopyError;
 use crate::copy::Pipeline;
-use crate::copy::UNIT_BYTES;
 use crate::driver::DomainFile;
 use crate::driver::StorageError;
 use crate::flatten::FlattenError;
@@ -91,10 +89,6 @@ impl ClusterWriter {
     }
 
     fn take_result(&mut self) -> Result<(), FlattenError> {
-        self.pipeline.wait()?.transpose().map(drop).map_err(write_failed)
+        self.pipeline.wait()?.transpose().map(drop).map_err(FlattenError::target)
     }
-}
-
-pub(super) fn write_failed(error: StorageError) -> FlattenError {
-    CopyError::target(error, UNIT_BYTES as u64).into()
 }

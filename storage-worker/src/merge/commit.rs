@@ -7,7 +7,6 @@ use std::sync::Arc;
 use sdm_proto::runtime::Buffer;
 
 use super::cluster_writer::ClusterWriter;
-use super::cluster_writer::write_failed;
 use super::pull::BATCH_BYTES;
 use super::pull::BATCH_ENTRIES;
 use super::pull::MergeContext;
@@ -127,7 +126,7 @@ impl<'c> Commit<'c> {
 
     fn failed(&self, error: Qcow2Error) -> FlattenError {
         if let Qcow2Error::Storage(error) = error {
-            return write_failed(error);
+            return FlattenError::target(error);
         }
         FlattenError::of_layer(self.lower.entry(), error)
     }
@@ -167,7 +166,7 @@ impl<'c> Commit<'c> {
     fn mixed_cluster(&mut self, range: Range<u64>) -> Result<HeldRange, FlattenError> {
         // The guest would read the rest of the cluster from the lower volume.
         if !holds_all(&mut self.upper, range.clone())? {
-            return Err(self.failed(Qcow2Error::Unsupported("overwriting a part of a cluster".to_owned())));
+            return Err(self.failed(Qcow2Error::NotInPlace("overwriting a part of a cluster".to_owned())));
         }
         Ok(HeldRange { range, is_data: true })
     }
@@ -223,12 +222,12 @@ impl<'c> Commit<'c> {
             batch_bytes += length(&run.range);
             if batch_bytes >= BATCH_BYTES {
                 writer.drain()?;
-                self.lower.sync().map_err(write_failed)?;
+                self.lower.sync().map_err(FlattenError::target)?;
                 batch_bytes = 0;
             }
         }
         writer.drain()?;
-        self.lower.sync().map_err(write_failed)?;
+        self.lower.sync().map_err(FlattenError::target)?;
         Ok(hasher.finalize())
     }
 

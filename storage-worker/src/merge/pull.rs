@@ -186,7 +186,7 @@ impl<'m, 'f> Pull<'m, 'f> {
 
     fn failed(&self, error: Qcow2Error) -> FlattenError {
         match error {
-            Qcow2Error::Storage(error) => FlattenError::Copy(CopyError::target(error, self.allocator.cluster_bytes())),
+            Qcow2Error::Storage(error) => FlattenError::target(error),
             error => FlattenError::of_layer(self.reader.entry(), error),
         }
     }

@@ -143,6 +143,42 @@ fn a_copy_that_cannot_fit_writes_nothing() {
 }
 
 #[test]
+fn compressed_data_that_cannot_fit_is_refused_with_the_missing_amount() {
+    let Some(fixture) = fixture(&Topology::standard(), LOOP) else { return };
+    let path = fixture.cluster.path("small");
+    let _mount = Mount::small_ext4(&path, 24 * MIB);
+    fixture.cluster.make_domain_at("small", &path);
+    let image = fixture.cluster.path("image");
+    run("qemu-img", &["create", "-q", "-f", "qcow2", text(&image), "1G"]);
+    run("qemu-io", &["-c", "write -c -P 1 0 64M", text(&image)]);
+    fixture.done(&format!("disk import {} --name d --domain small --format qcow2", text(&image)));
+    let assert_refused = |line| {
+        fixture.refused(line).says(7, "NO_SPACE", &["lacks", "67108864 bytes are needed"]);
+    };
+    assert_refused("disk copy d new --format raw");
+    assert_refused("disk convert d --format raw");
+    fixture.done("snapshot create d before");
+    assert_refused("snapshot delete d before");
+    fixture.assert_holds("d", "1 0 64M");
+}
+
+#[test]
+fn the_hint_for_a_layer_that_cannot_be_merged_in_place_works() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.import("d", "compat=1.1");
+    fixture.done("snapshot create d before");
+    fixture.done("disk attach d --host host-1");
+    let parent = text_of(&fixture.volumes("d")[0], "id").to_owned();
+    let options = format!("extended_l2=on,backing_file={parent},backing_fmt=qcow2");
+    run("qemu-img", &["create", "-q", "-f", "qcow2", "-o", &options, text(&fixture.leaf("d"))]);
+    fixture.done("disk detach d");
+    let refused = fixture.refused("snapshot delete d before --in-place");
+    assert!(refused.hint().contains("without --in-place"), "{refused:?}");
+    fixture.done("snapshot delete d before");
+    fixture.assert_holds("d", "1 0 1M");
+}
+
+#[test]
 fn without_a_hole_map_an_empty_disk_is_not_read_and_a_copy_stays_sparse() {
     let Some(fixture) = fixture(&Topology::standard().http(), FUSE) else { return };
     let path = fixture.cluster.path("plain");

@@ -26,6 +26,9 @@ pub enum Qcow2Error {
     /// A feature that cannot be verified.
     #[error("{0} is not supported")]
     Unsupported(String),
+    /// A layout that can be read, but not changed by a merge in place.
+    #[error("{0} is not supported")]
+    NotInPlace(String),
     #[error("the image is encrypted ({0})")]
     Encrypted(&'static str),
     #[error("the image keeps its data in another file{0}")]
@@ -99,7 +102,9 @@ impl Qcow2Error {
             Self::Empty => Reason::ImageEmpty,
             Self::NotQcow2 | Self::Invalid(_) | Self::Misaligned { .. } => Reason::Qcow2Invalid,
             Self::TooLarge { .. } => Reason::SizeInvalid,
-            Self::Version(_) | Self::Unsupported(_) | Self::WouldBeLost { .. } => Reason::Qcow2Unsupported,
+            Self::Version(_) | Self::Unsupported(_) | Self::NotInPlace(_) | Self::WouldBeLost { .. } => {
+                Reason::Qcow2Unsupported
+            }
             Self::Encrypted(_) => Reason::Qcow2Encrypted,
             Self::DataFile(_) => Reason::Qcow2DataFile,
             Self::BackingFile(_) => Reason::Qcow2BackingFile,
@@ -121,7 +126,10 @@ impl Qcow2Error {
             Self::Empty => "specify a file that contains an image",
             Self::NotQcow2 => "import it without --format, so that sdm detects its format and converts it if needed",
             Self::TooLarge { .. } => "shrink a copy of it first: `qemu-img resize --shrink`",
-            Self::Version(_) | Self::Unsupported(_) => "convert it first: `qemu-img convert -O qcow2 OLD NEW`",
+            Self::Version(_) | Self::Unsupported(_) => {
+                "convert it first: `qemu-img convert -O qcow2 OLD NEW`, with `-B PARENT -F FORMAT` if it has a backing file"
+            }
+            Self::NotInPlace(_) => "delete the snapshot without --in-place",
             Self::Encrypted(_) => "decrypt it first: `qemu-img convert` with the secret writes a plain copy",
             Self::DataFile(_) => {
                 "import it with --with-backing, or make it one file first: `qemu-img convert -O qcow2 OLD NEW`"

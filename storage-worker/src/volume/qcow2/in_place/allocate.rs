@@ -137,11 +137,11 @@ impl<'f> ClusterAllocator<'f> {
     pub fn stored(&mut self, guest: u64) -> Result<StoredCluster, Qcow2Error> {
         let entry = self.entry(guest)?;
         if entry & COMPRESSED != 0 {
-            return Err(Qcow2Error::Unsupported("overwriting a compressed cluster".to_owned()));
+            return Err(Qcow2Error::NotInPlace("overwriting a compressed cluster".to_owned()));
         }
         let offset = Some(entry & OFFSET_MASK).filter(|offset| *offset != 0);
         if offset.is_some_and(|offset| self.usage.references_at(offset) != 1) {
-            return Err(Qcow2Error::Unsupported("overwriting a cluster that is used twice".to_owned()));
+            return Err(Qcow2Error::NotInPlace("overwriting a cluster that is used twice".to_owned()));
         }
         Ok(StoredCluster { offset, is_zero: entry & ALL_ZERO != 0 })
     }
@@ -310,7 +310,7 @@ fn refuse(header: &Header) -> Result<(), Qcow2Error> {
     } else {
         return Ok(());
     };
-    Err(Qcow2Error::Unsupported(format!("writing in place into an image with {what}")))
+    Err(Qcow2Error::NotInPlace(format!("writing in place into an image with {what}")))
 }
 
 /// A table that two entries lead to would change in two places.
@@ -320,7 +320,7 @@ fn require_own_tables(l1: &[u64], usage: &ClusterUsage) -> Result<(), Qcow2Error
         None => Ok(()),
         Some(offset) => {
             let text = format!("writing in place into an image whose L2 table at byte {offset} is used twice");
-            Err(Qcow2Error::Unsupported(text))
+            Err(Qcow2Error::NotInPlace(text))
         }
     }
 }
