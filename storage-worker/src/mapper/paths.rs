@@ -8,8 +8,9 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// The states of a SCSI device in which a command would fail, or wait for the transport.
-const DOWN: [&str; 5] = ["blocked", "transport-offline", "offline", "cancel", "deleted"];
+/// The states of a SCSI device or an NVMe controller in which a command would fail, or wait for the transport.
+const DOWN: [&str; 9] =
+    ["blocked", "transport-offline", "offline", "cancel", "deleted", "connecting", "resetting", "deleting", "dead"];
 
 /// Opens the paths of a multipath device that are not known to be down. Any other device is its own only path.
 pub(super) fn open_paths(lun: &str) -> io::Result<Vec<File>> {

@@ -1,7 +1,8 @@
-//! Changes and checks SCSI reservations of the type "write exclusive, all registrants" with the ioctls of <linux/pr.h>.
+//! Changes and checks SCSI or NVMe reservations of the type "write exclusive, all registrants" with the ioctls of <linux/pr.h>.
 //! They are sent to single paths of a LUN.
 
 use super::KeyAction;
+use super::nvme;
 use super::paths::open_paths;
 use super::scsi;
 use super::scsi::TRIES;
@@ -17,13 +18,17 @@ const PREEMPT_ABORT: u32 = 204;
 const CLEAR: u32 = 205;
 
 const WRITE_EXCLUSIVE_ALL_REGISTRANTS: u32 = 5;
-/// SCSI has another number for that type than Linux.
+/// The protocols have numbers of their own for that type.
 const SCSI_WRITE_EXCLUSIVE_ALL_REGISTRANTS: u8 = 7;
+const NVME_WRITE_EXCLUSIVE_ALL_REGISTRANTS: u8 = 5;
 const IGNORE_OLD_KEY: u32 = 1;
 
-// The low byte of a result is SCSI's status.
+// The low byte of a result is SCSI's status. Since Linux 6.2, NVMe's status is translated to it.
 const CHECK_CONDITION: i32 = 0x02;
 const CONFLICT: i32 = 0x18;
+
+/// What older kernels return for a conflict on NVMe, in the low 11 bits.
+const NVME_CONFLICT: i32 = 0x83;
 
 /// The text of the error that says that this host is not registered.
 pub const KEY_LOST: &str = "the storage does not know this host's key, or another program has reserved the LUN";
@@ -49,7 +54,7 @@ fn send(lun: &File, command: u32, keys: &[u64], numbers: [u32; 2]) -> io::Result
         match result {
             0 => return Ok(true),
             ..0 => return Err(io::Error::last_os_error()),
-            _ if result & 0xFF == CONFLICT => return Ok(false),
+            _ if result & 0xFF == CONFLICT || result & 0x7FF == NVME_CONFLICT => return Ok(false),
             _ if result & 0xFF == CHECK_CONDITION => {}
             _ => break,
         }
@@ -57,9 +62,58 @@ fn send(lun: &File, command: u32, keys: &[u64], numbers: [u32; 2]) -> io::Result
     Err(io::Error::other(format!("the storage answered with the status {result:#x}")))
 }
 
+/// The reservation and the keys of a LUN.
+struct Reading {
+    /// Whether the reservation has sdm's type. `None` if there is none.
+    has_own_type: Option<bool>,
+    keys: Vec<u64>,
+}
+
+impl Reading {
+    fn of(path: &File) -> io::Result<Self> {
+        if let Some(namespace) = nvme::namespace_of(path) {
+            let nvme::Report { reservation, keys } = nvme::read_report(path, namespace)?;
+            return Ok(Self {
+                has_own_type: reservation.map(|kind| kind == NVME_WRITE_EXCLUSIVE_ALL_REGISTRANTS),
+                keys,
+            });
+        }
+        let has_own_type = scsi::read_reservation(path)?.map(|kind| kind == SCSI_WRITE_EXCLUSIVE_ALL_REGISTRANTS);
+        Ok(Self { has_own_type, keys: scsi::read_keys(path)? })
+    }
+
+    fn fault(&self, own: u64) -> Option<LunFaultKind> {
+        match self.has_own_type {
+            None => Some(LunFaultKind::NotReserved),
+            Some(true) if self.keys.contains(&own) => None,
+            Some(true) => Some(LunFaultKind::KeyRemoved),
+            Some(false) => Some(LunFaultKind::ForeignReservation),
+        }
+    }
+}
+
+fn is_nvme(path: &File) -> bool {
+    nvme::namespace_of(path).is_some()
+}
+
+/// Gives the path this key, whichever one it had.
+fn register(path: &File, key: u64) -> io::Result<bool> {
+    let is_registered = send(path, REGISTER, &[0, key], [IGNORE_OLD_KEY, 0])?;
+    // NVMe has a command of its own to replace a key, which Linux sends if any old key is given.
+    if !is_registered && is_nvme(path) {
+        return send(path, REGISTER, &[key, key], [IGNORE_OLD_KEY, 0]);
+    }
+    Ok(is_registered)
+}
+
 /// Returns whether the path is registered with the key. It then also reserves the LUN, unless that is done.
 fn reserve(path: &File, key: u64) -> io::Result<bool> {
-    send(path, RESERVE, &[key], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0])
+    let is_reserved = send(path, RESERVE, &[key], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0])?;
+    // Linux's NVMe target answers all holders but the first with a conflict. On NVMe, all paths of a host have its key.
+    if !is_reserved && is_nvme(path) {
+        return Ok(Reading::of(path)?.fault(key).is_none());
+    }
+    Ok(is_reserved)
 }
 
 pub(super) fn change_keys(lun: &str, key: u64, action: &KeyAction) -> io::Result<()> {
@@ -69,7 +123,7 @@ pub(super) fn change_keys(lun: &str, key: u64, action: &KeyAction) -> io::Result
             // Every path is tried, but one is enough to work. A later check finds the others when they are back.
             let mut results = Vec::new();
             for path in &paths {
-                results.push(send(path, REGISTER, &[0, key], [IGNORE_OLD_KEY, 0]));
+                results.push(register(path, key));
             }
             first_success(results)
         }
@@ -89,6 +143,10 @@ fn revoke(path: &File, key: u64, revoked: &[u64]) -> io::Result<bool> {
         // A conflict means that the key is gone already, provided that this path is still registered.
         if !is_removed && !reserve(path, key)? {
             return Ok(false);
+        }
+        // On NVMe, `reserve` does not prove that this path may preempt.
+        if is_nvme(path) && Reading::of(path)?.keys.contains(other) {
+            return Err(io::Error::other("the storage has kept the key that was to be revoked"));
         }
     }
     Ok(true)
@@ -110,16 +168,15 @@ fn first_success(results: impl IntoIterator<Item = io::Result<bool>>) -> io::Res
 /// Compares a LUN's reservation and keys with what the cluster expects. It changes nothing.
 pub(super) fn check_keys(lun: &str, expected: &ExpectedKeys) -> io::Result<Option<LunFaultKind>> {
     let paths = open_paths(lun)?;
-    let mut readings = paths.iter().map(|path| Ok((scsi::read_reservation(path)?, scsi::read_keys(path)?)));
-    let reading = readings.find_map(io::Result::ok);
-    let (reservation, keys) = reading.ok_or_else(|| io::Error::other("no path lets the reservation be read"))?;
-    if let Some(fault) = fault_of(reservation, &keys, expected.own) {
+    let reading = paths.iter().find_map(|path| Reading::of(path).ok());
+    let reading = reading.ok_or_else(|| io::Error::other("no path lets the reservation be read"))?;
+    if let Some(fault) = reading.fault(expected.own) {
         return Ok(Some(fault));
     }
     if paths.iter().any(|path| lacks_key(path, expected.own)) {
         return Ok(Some(LunFaultKind::PathNotRegistered));
     }
-    Ok(keys.iter().any(|key| !expected.all.contains(key)).then_some(LunFaultKind::UnknownKey))
+    Ok(reading.keys.iter().any(|key| !expected.all.contains(key)).then_some(LunFaultKind::UnknownKey))
 }
 
 /// The list of keys does not say which paths have one, so this tries to reserve. False for a path that fails.
@@ -127,16 +184,7 @@ fn lacks_key(path: &File, key: u64) -> bool {
     match reserve(path, key) {
         Ok(is_registered) => !is_registered,
         // Linux's target answers an unregistered path with an error instead of a conflict.
-        Err(_) => scsi::read_keys(path).is_ok() && !matches!(reserve(path, key), Ok(true)),
-    }
-}
-
-fn fault_of(reservation: Option<u8>, keys: &[u64], own: u64) -> Option<LunFaultKind> {
-    match reservation {
-        None => Some(LunFaultKind::NotReserved),
-        Some(SCSI_WRITE_EXCLUSIVE_ALL_REGISTRANTS) if keys.contains(&own) => None,
-        Some(SCSI_WRITE_EXCLUSIVE_ALL_REGISTRANTS) => Some(LunFaultKind::KeyRemoved),
-        Some(_) => Some(LunFaultKind::ForeignReservation),
+        Err(_) => Reading::of(path).is_ok() && !matches!(reserve(path, key), Ok(true)),
     }
 }
 
