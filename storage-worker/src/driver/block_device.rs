@@ -3,6 +3,9 @@
 use std::fs;
 use std::os::fd::AsRawFd;
 use std::os::fd::BorrowedFd;
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::path::PathBuf;
 
 use sdm_proto::human::hex;
@@ -22,6 +25,16 @@ pub(super) fn file_wwid(inode: u64, offset: u64) -> String {
     if offset == 0 { format!("file-{inode}") } else { format!("file-{inode}+{offset}") }
 }
 
+/// The WWID with which a domain records the block device at this path. It opens nothing, so a loop device has none.
+pub fn device_wwid(path: &Path) -> Option<String> {
+    let device = fs::metadata(path).ok().filter(|found| found.file_type().is_block_device())?;
+    BlockDevice::new(device.rdev()).identifier().map(shortened)
+}
+
+fn shortened(wwid: String) -> String {
+    if wwid.len() > WWID_BYTES_MAX { hex(blake3::hash(wwid.as_bytes()).as_bytes()) } else { wwid }
+}
+
 impl BlockDevice {
     pub fn new(number: u64) -> Self {
         Self(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)).into())
@@ -31,7 +44,7 @@ impl BlockDevice {
     pub fn wwid(&self, file: BorrowedFd<'_>) -> String {
         let whole = if self.is_loop() { loop_wwid(file) } else { None };
         let wwid = whole.map(|whole| self.with_partition(whole)).or_else(|| self.identifier()).unwrap_or_default();
-        if wwid.len() > WWID_BYTES_MAX { hex(blake3::hash(wwid.as_bytes()).as_bytes()) } else { wwid }
+        shortened(wwid)
     }
 
     pub fn is_loop(&self) -> bool {

@@ -55,6 +55,7 @@ use std::sync::Arc;
 
 use sdm_proto::ownership::Ownership;
 
+pub use block_device::device_wwid;
 pub use entry_path::EntryPath;
 pub use entry_path::InvalidEntryPath;
 pub use error::StorageError;

@@ -9,10 +9,12 @@ mount -t tmpfs -o mode=755 none /run
 mkdir -p /run/{bin,units,dev} && cp -a "$3"/dev/* /run/dev && install "$1" /run/bin/sdm
 mount --bind "$3/srv" /srv && mount --bind "$3/etc" /etc && mount --bind /run/dev /dev
 mount -t tmpfs -o mode=755 none /var/lib
-# This machine's own watchdog and NFS client must not be detected.
-for path in /sys/class/watchdog /sys/module; do [ ! -d $path ] || mount -t tmpfs none $path; done
+# This machine's own watchdog, NFS client, SELinux and QEMU must not be detected.
+for path in /sys/class/watchdog /sys/module /sys/fs; do [ ! -d $path ] || mount -t tmpfs none $path; done
 printf '%s:x:%s::/:/bin/false\n' root 0:0 sdm 736:736 libvirt-qemu 737:737 sanlock 738:738 >/etc/passwd
 printf '%s:x:%s:\n' root 0 sdm 736 libvirt-qemu 737 sanlock 738 libvirt 739 >/etc/group
+mount -t tmpfs none /usr/libexec
+if [ -e "/usr/bin/qemu-system-$(uname -m)" ]; then mount --bind /dev/null "/usr/bin/qemu-system-$(uname -m)"; fi
 export PATH=/run/bin:$PATH
 
 # A unit is a file of properties, in which the first line of each name counts.
@@ -22,12 +24,16 @@ unit=/run/units/${*: -1}
 put() { sed -i "1i $1" "$unit"; }
 case $1 in
 show) cat "$unit" 2>/dev/null || echo LoadState=not-found ;;
-enable) put UnitFileState=enabled ;;
+cat) cat "$unit" ;;
+enable)
+  put UnitFileState=enabled
+  if [ "$2" = --now ] && [[ $3 != multipathd.service || -e /etc/multipath.conf ]]; then put ActiveState=active; fi
+  ;;
 restart)
   echo "$2" >>/run/restarts
   put ActiveState=active && put MainPID=1
   case $2 in
-  libvirtd.service) touch /run/libvirtd.pid ;;
+  libvirtd.service | virtqemud.service) touch "/run/${2%.service}.pid" ;;
   sanlock.service) mkdir -p /run/sanlock && touch /run/sanlock/sanlock.pid ;;
   sdm.service)
     if pid=$(cat /run/sdm.pid 2>/dev/null); then kill "$pid"; while [ -e "/proc/$pid/exe" ]; do sleep 0.05; done; fi
@@ -40,8 +46,13 @@ restart)
   ;;
 esac
 END
-printf '#!/bin/sh\ncat /run/lockspaces\n' | install /dev/fd/0 /run/bin/sanlock
-printf '#!/bin/sh\ntouch /dev/watchdog\n' | install /dev/fd/0 /run/bin/modprobe
+stub() { printf '#!/bin/bash\n%s\n' "$2" | install /dev/fd/0 "/run/bin/$1"; }
+# shellcheck disable=SC2016 # The stubs expand them.
+{
+  stub sanlock 'if [ "$2" = gets ]; then cat /run/lockspaces; else cat /run/sanlock-status; fi'
+  stub modprobe 'if [ "$1" = --showconfig ]; then cat /run/module-options; else touch /dev/watchdog; fi'
+}
+echo use_watchdog=1 >/run/sanlock-status
 add_unit() { printf '%s\n' LoadState=loaded "${@:2}" >"/run/units/$1.service"; }
 
 # Arguments: the exit code, the arguments of `sdm host`, and the texts that it must print.
@@ -61,6 +72,8 @@ expect 5 prepare "no unit sdm.service"
 add_unit sdm User=sdm Group=sdm
 expect 5 check "MISSING  libvirt is installed" "apt install"
 add_unit libvirtd
+expect 5 check "MISSING  /usr/bin/qemu-system-" "tells its version"
+printf '#!/bin/sh\necho QEMU emulator version 10.0.13\n' | install /dev/fd/0 /usr/libexec/qemu-kvm
 mkdir -p /etc/libvirt && echo '#lock_manager = "lockd"' | install -m 600 /dev/fd/0 /etc/libvirt/qemu.conf
 
 before=$(find /etc -type f -exec cksum {} +)
@@ -79,6 +92,9 @@ expect 0 "prepare --local-domain /srv/new/fast" "this host is prepared"
 
 # The NFS client is checked once its module is loaded, and only the operator changes its parameter.
 [[ $output != *NFS* ]]
+echo "options nfs recover_lost_locks=1" >/run/module-options
+expect 5 check "MISSING  the NFS client stops a QEMU"
+rm /run/module-options
 parameter=/sys/module/nfs/parameters/recover_lost_locks
 mkdir -p ${parameter%/*} && echo Y >$parameter
 expect 5 "check --no-vms" "MISSING  the NFS client stops a QEMU"
@@ -115,6 +131,32 @@ grep -qx 'sanlock_opts="-w 1 -t 9"' /etc/default/sanlock
 [ "$(cat /etc/libvirt/qemu.conf)" = $'#lock_manager = "lockd"\nlock_manager = "sanlock"' ]
 [ "$(stat -c %a /etc/libvirt/qemu.conf)" = 600 ]
 expect 0 "check -o json" '"lock_manager"'
+echo use_watchdog=0 >/run/sanlock-status
+expect 5 check "MISSING  the running sanlock uses the watchdog"
+echo use_watchdog=1 >/run/sanlock-status
+
+# The defaults of Enterprise Linux: modular daemons that have not started yet, and enforced SELinux.
+printf 'ID="rocky"\nID_LIKE="rhel centos fedora"\n' >/etc/os-release
+add_unit libvirtd && add_unit virtqemud && rm /run/restarts
+for socket in virtqemud virtnetworkd; do printf '%s\n' LoadState=loaded UnitFileState=enabled >/run/units/$socket.socket; done
+expect 0 prepare "changed  virtnetworkd.socket runs" "changed  virtqemud.service runs"
+[ "$(cat /run/restarts)" = virtqemud.service ]
+selinux=/sys/fs/selinux
+mkdir -p $selinux/{booleans,class/process/perms}
+echo 1 >$selinux/enforce && echo 2 >$selinux/class/process/index
+for permission in sigkill:4 signull:6 signal:7; do echo ${permission#*:} >$selinux/class/process/perms/${permission%:*}; done
+# A plain file stands in for the kernel. The question overwrites the spaces before the answer.
+stub allow "printf '%300s%s ffffffff 0 ffffffff 1 0' '' \$1 >$selinux/access"
+allow 60
+stub setsebool "echo 1 1 >$selinux/booleans/\$2"
+expect 5 check "MISSING  SELinux lets sanlock end the worker" "MISSING  the SELinux boolean virt_use_nfs"
+mount -t tmpfs none /usr/share
+expect 5 prepare "install sdm's RPM" "changed  the SELinux boolean sanlock_use_nfs" "changed  the SELinux boolean virt_use_sanlock"
+install -D /dev/null /usr/share/selinux/packages/sdm.pp
+stub semodule true
+expect 5 prepare "MISSING  SELinux lets sanlock end the worker" "has no effect"
+stub semodule "allow 68"
+expect 0 prepare "changed  SELinux lets sanlock end the worker"
 
 # The host boots from a LUN, and on another host a domain's LUN has the same path. .ci/long prepares real LUNs.
 install -d -o sdm /srv/san && truncate -s 200M /srv/san/lun && chown sdm /srv/san/lun
@@ -137,3 +179,28 @@ expect 5 prepare "changed  udev activates no volume group"
 expect 5 check "ok       udev activates no volume group"
 : >/run/udev-database
 expect 5 check "99-sdm.rules and /etc/udev/rules.d/68-sdm-lvm.rules"
+
+# A SCSI LUN gets a multipath device. The daemon needs a file, and the array's vendor prescribes a longer interval.
+printf 'E: %s\n' SUBSYSTEM=block DEVTYPE=disk DEVNAME=/dev/dm-99 DM_UUID=mpath-3600b007 >/run/udev-database
+expect 5 check "hint: dnf install device-mapper-multipath"
+add_unit multipathd ConditionPathExists=/etc/multipath.conf
+stub multipath true
+# shellcheck disable=SC2016 # The stub expands them.
+stub multipathd 'case $2 in
+  config) printf "defaults {\n\tpolling_interval %s\n\tmax_polling_interval 1\n}\n" "$(cat /run/interval)" ;;
+  maps) echo "3600b007|3600b007|$(grep -ohsP "no_path_retry \K.*" /etc/multipath/conf.d/* || echo 30) chk" ;;
+  esac'
+echo 5 >/run/interval
+expect 5 prepare "changed  /etc/multipath.conf exists" "changed  multipathd.service runs" "changed  multipath has the LUN"
+echo 10 >/run/interval
+expect 5 check "MISSING  multipath has the LUN"
+expect 5 prepare "changed  multipath has the LUN"
+grep -q 'no_path_retry 8$' /etc/multipath/conf.d/sdm-3600b007.conf
+
+# Without the cluster, a LUN with a label of LVM may belong to a domain.
+rm /etc/udev/rules.d/99-sdm.rules
+echo 'E: ID_FS_TYPE=LVM2_member' >>/run/udev-database
+expect 0 check "this host is prepared"
+kill "$(cat /run/sdm.pid)"
+while [ -e "/proc/$(cat /run/sdm.pid)/exe" ]; do sleep 0.05; done
+expect 5 check "MISSING  all LUNs of the cluster's domains" "the cluster did not answer"

@@ -46,8 +46,8 @@ const ERRORS_DENIED: [u32; 5] = [29, 45, 79, 88, 94];
 /// The module of errors on a link between two daemons, such as virtproxyd and virtqemud.
 const MODULE_RPC: u32 = 7;
 
-const INSTALL_HINT: &str = "install libvirt (on Debian: `apt install libvirt-daemon-system qemu-system-x86`) and start \
-                            it with `systemctl start libvirtd`";
+const INSTALL_HINT: &str = "install libvirt (`apt install libvirt-daemon-system qemu-system-x86`, or `dnf install libvirt \
+                            qemu-kvm`) and start it with `sdm host prepare`, or with `systemctl start libvirtd`";
 pub(super) const ACCESS_HINT: &str = "add this process's user to the group libvirt (`usermod -aG libvirt USER`), then restart the \
                            service or log in again";
 pub(super) const STATUS_HINT: &str = "check libvirt with `virsh -c qemu:///system list`";

@@ -1,6 +1,7 @@
 //! Finds a LUN among the host's block devices, in udev's database.
 
 use super::system;
+use sdm_storage_worker::driver::device_wwid;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -30,9 +31,29 @@ impl Device {
         self.node().starts_with("/dev/sd")
     }
 
+    /// A namespace of NVMe, which is that protocol's word for a LUN.
+    pub fn is_nvme(&self) -> bool {
+        self.node().starts_with("/dev/nvme") || !self.property("ID_NSID").is_empty()
+    }
+
+    /// The property by which a rule of udev finds the paths of this LUN. On NVMe, `ID_SERIAL` names the controller.
+    fn path_property(&self) -> &'static str {
+        if self.is_nvme() { "ID_WWN" } else { "ID_SERIAL" }
+    }
+
     /// The name that multipath and udev have for its LUN. Empty if there is none.
     pub fn wwid(&self) -> &str {
-        self.property("DM_UUID").strip_prefix("mpath-").unwrap_or(self.property("ID_SERIAL"))
+        self.property("DM_UUID").strip_prefix("mpath-").unwrap_or(self.property(self.path_property()))
+    }
+
+    /// Whether it is the LUN that a domain records with this WWID. The worker's definition decides that.
+    fn is_recorded_as(&self, wwid: &str) -> bool {
+        device_wwid(self.node().as_ref()).as_deref().unwrap_or(self.wwid()) == wwid
+    }
+
+    /// Whether it may be the LUN of a block domain, all of which have a label of LVM.
+    pub fn may_hold_domain(&self) -> bool {
+        is_usable_wwid(self.wwid()) && ["LVM2_member", "mpath_member"].contains(&self.property("ID_FS_TYPE"))
     }
 
     /// The iSCSI target of a path.
@@ -41,6 +62,7 @@ impl Device {
     }
 }
 
+#[derive(Default)]
 pub struct Devices(Vec<Device>);
 
 impl Devices {
@@ -53,7 +75,11 @@ impl Devices {
         for record in text.split("\n\n") {
             let properties = record.lines().filter_map(|line| line.strip_prefix("E: ")?.split_once('='));
             let device = Device(properties.map(|(name, value)| (name.to_owned(), value.to_owned())).collect());
-            if device.property("SUBSYSTEM") == "block" && device.property("DEVTYPE") == "disk" {
+            // The paths of an NVMe namespace have no nodes.
+            if device.property("SUBSYSTEM") == "block"
+                && device.property("DEVTYPE") == "disk"
+                && !device.node().is_empty()
+            {
                 devices.push(device);
             }
         }
@@ -65,14 +91,31 @@ impl Devices {
         let node = if text.starts_with('/') { fs::canonicalize(text).ok() } else { None };
         // A multipath device may not exist yet, so the last part of its path counts too.
         let name = text.trim().rsplit('/').next().unwrap_or_default().to_lowercase();
-        let name = name.strip_prefix("dm-uuid-mpath-").unwrap_or(&name);
+        let name = ["dm-uuid-mpath-", "nvme-"].iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(&name);
         // Arrays and lsblk show a WWN without the digit that multipath puts before it.
         let wwn = ["0x", "naa.", "wwn-0x"].iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(name);
+        // Arrays show an NVMe namespace by its NGUID or its UUID.
+        let forms = [name.to_owned(), format!("3{wwn}"), format!("eui.{name}"), format!("uuid.{name}")];
         let is_named = |device: &&Device| match &node {
             Some(node) => Path::new(device.node()) == node,
-            None => [name.to_owned(), format!("3{wwn}")].contains(&device.wwid().to_lowercase()),
+            None => forms.contains(&device.wwid().to_lowercase()) || device.is_recorded_as(text.trim()),
         };
-        self.0.iter().filter(|device| is_usable_wwid(device.wwid())).find(is_named).map(Device::wwid)
+        self.usable().find(is_named).map(Device::wwid)
+    }
+
+    /// udev's name for the LUN that a domain records with this WWID.
+    pub fn recorded(&self, wwid: &str) -> Option<&str> {
+        self.usable().find(|device| device.is_recorded_as(wwid)).map(Device::wwid)
+    }
+
+    pub fn usable(&self) -> impl Iterator<Item = &Device> {
+        self.0.iter().filter(|device| is_usable_wwid(device.wwid()))
+    }
+
+    /// The condition of a udev rule for the paths of a LUN.
+    pub fn path_condition(&self, wwid: &str) -> String {
+        let path = self.of_lun(wwid).find(|device| !device.is_multipath());
+        format!("ENV{{{}}}==\"{wwid}\"", path.map_or("ID_SERIAL", Device::path_property))
     }
 
     /// The multipath device and the paths of a LUN.
@@ -87,7 +130,7 @@ impl Devices {
 
     /// Lists the WWIDs, for a hint.
     pub fn summary(&self) -> String {
-        let mut wwids: Vec<_> = self.0.iter().map(Device::wwid).filter(|wwid| is_usable_wwid(wwid)).collect();
+        let mut wwids: Vec<_> = self.usable().map(Device::wwid).collect();
         wwids.sort_unstable();
         wwids.dedup();
         wwids.truncate(LISTED_MAX);
@@ -100,7 +143,7 @@ impl Devices {
 }
 
 /// Whether it can be written into file names, rules and patterns as it is.
-fn is_usable_wwid(wwid: &str) -> bool {
+pub fn is_usable_wwid(wwid: &str) -> bool {
     wwid.starts_with(|first: char| first.is_ascii_alphanumeric())
         && wwid.chars().all(|character| character.is_ascii_alphanumeric() || "_-.:".contains(character))
 }
@@ -116,6 +159,9 @@ E: ID_PATH=ip-192.0.2.10:3260-iscsi-iqn.2026-01.example:a-lun-1-lun-0
 P: /devices/virtual/block/dm-3\nE: SUBSYSTEM=block\nE: DEVTYPE=disk\nE: DEVNAME=/dev/dm-3\nE: DM_UUID=mpath-36001405abc
 
 P: /devices/pci/block/sdc\nE: SUBSYSTEM=block\nE: DEVTYPE=disk\nE: DEVNAME=/dev/sdc\nE: ID_SERIAL=a\"b
+
+P: /devices/virtual/nvme-subsystem/nvme-subsys9/nvme9n1\nE: SUBSYSTEM=block\nE: DEVTYPE=disk\nE: DEVNAME=/dev/nvme9n1
+E: ID_SERIAL=Array_1A2B_1\nE: ID_WWN=eui.00a1b2
 ";
 
     #[test]
@@ -128,5 +174,17 @@ P: /devices/pci/block/sdc\nE: SUBSYSTEM=block\nE: DEVTYPE=disk\nE: DEVNAME=/dev/
         assert_eq!(devices.main_device("36001405abc").unwrap().node(), "/dev/dm-3");
         let targets: Vec<_> = devices.of_lun("36001405abc").filter_map(Device::iscsi_target).collect();
         assert_eq!(targets, ["iqn.2026-01.example:a-lun-1"]);
+    }
+
+    #[test]
+    fn a_namespace_is_found_by_its_own_identifier() {
+        let devices = Devices::parse(DATABASE);
+        for text in ["eui.00a1b2", "00A1B2", "/dev/disk/by-id/nvme-eui.00a1b2"] {
+            assert_eq!(devices.resolve(text), Some("eui.00a1b2"), "{text}");
+        }
+        assert_eq!(devices.recorded("eui.00a1b2"), Some("eui.00a1b2"));
+        assert_eq!(devices.resolve("Array_1A2B_1"), None);
+        assert_eq!(devices.path_condition("eui.00a1b2"), r#"ENV{ID_WWN}=="eui.00a1b2""#);
+        assert_eq!(devices.path_condition("36001405abc"), r#"ENV{ID_SERIAL}=="36001405abc""#);
     }
 }

@@ -2,9 +2,11 @@
 
 use super::devices::Device;
 use super::devices::Devices;
+use super::host_use::host_use;
 use super::lvm_filter;
 use super::lvm_scan;
 use super::multipath;
+use super::nvme;
 use super::steps::Steps;
 use super::system;
 use super::system::Service;
@@ -27,11 +29,9 @@ use std::time::Duration;
 const RULES: &str = "/etc/udev/rules.d/99-sdm.rules";
 const DEVICE_ACCESS: &str = include_str!("../../../../../packaging/systemd/luns.conf");
 
-/// The host is checked without the cluster if that does not answer.
+/// The steps begin without the cluster if that does not answer.
 const CLUSTER_WAIT: Duration = Duration::from_secs(3);
-
-/// The tag of a volume group that is a storage domain, of sdm or of oVirt.
-const DOMAIN_TAG: &str = "RHAT_storage_domain";
+const RESTARTED_CLUSTER_WAIT: Duration = Duration::from_secs(15);
 
 /// The LUNs that the operator has named, that this host was prepared for, or that it sees of the cluster's domains.
 pub struct Luns {
@@ -39,28 +39,34 @@ pub struct Luns {
     wwids: BTreeSet<String>,
     /// The names of those domains that use SANLock.
     pub leased_domains: Vec<String>,
+    /// The cluster did not answer, and the host sees further LUNs that could belong to it.
+    is_incomplete: bool,
 }
 
 impl Luns {
-    /// `None` if the host has no LUN. Changes nothing.
-    pub async fn find(global: &GlobalOptions, named: &[String]) -> Result<Option<Self>, Refusal> {
+    /// Changes nothing.
+    pub async fn find(global: &GlobalOptions, named: &[String]) -> Result<Self, Refusal> {
         let refused = |class, message: String| Refusal::new(class, Reason::HostNotPrepared, message);
         let rules = fs::read_to_string(RULES).unwrap_or_default();
         if !named.is_empty() {
             // After a login, udev needs a moment to name the new disks.
             _ = system::run("udevadm", &["settle", "--timeout", "30"]);
         }
+        let domains = block_domains(global, CLUSTER_WAIT).await;
+        let has_answered = domains.is_some();
+        let domains = domains.unwrap_or_default();
+        let needs_devices = recorded_wwids(&domains).any(|wwid| !wwid.starts_with("file-"));
         let devices = match Devices::read() {
             Ok(devices) => devices,
-            Err(_) if named.is_empty() && rules.is_empty() => return Ok(None),
+            Err(_) if named.is_empty() && rules.is_empty() && !needs_devices => Devices::default(),
             Err(error) => return Err(refused(Class::Precondition, error.to_string()).hint("install udev")),
         };
         let mut wwids = wwids_in(&rules);
         let mut leased_domains = Vec::new();
-        for domain in block_domains(global).await {
+        for domain in domains {
             // On this host, the path of a domain's LUN may lead to another device.
-            let known = domain.block.iter().flat_map(|block| &block.luns).map(|lun| &lun.wwid);
-            let seen: Vec<_> = known.filter_map(|wwid| devices.resolve(wwid)).map(str::to_owned).collect();
+            let known = recorded_wwids(std::slice::from_ref(&domain));
+            let seen: Vec<_> = known.filter_map(|wwid| devices.recorded(wwid)).map(str::to_owned).collect();
             if !seen.is_empty() && domain.sanlock.is_some() {
                 leased_domains.push(domain.name);
             }
@@ -77,7 +83,32 @@ impl Luns {
             }
             wwids.insert(wwid.to_owned());
         }
-        Ok((!wwids.is_empty()).then_some(Self { devices, wwids, leased_domains }))
+        let has_others = devices.usable().any(|device| device.may_hold_domain() && !wwids.contains(device.wwid()));
+        Ok(Self { devices, wwids, leased_domains, is_incomplete: has_others && !has_answered })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.wwids.is_empty()
+    }
+
+    /// Asks the cluster again if it did not answer before, because this host's member may have started meanwhile.
+    pub async fn require_complete(&self, steps: &mut Steps, global: &GlobalOptions) {
+        if !self.is_incomplete {
+            return;
+        }
+        let (is_met, hint) = match block_domains(global, RESTARTED_CLUSTER_WAIT).await {
+            Some(domains) => {
+                let mut seen = recorded_wwids(&domains).filter_map(|wwid| self.devices.recorded(wwid));
+                (seen.all(|wwid| self.wwids.contains(wwid)), steps.prepare_command())
+            }
+            None => (false, "the cluster did not answer; repeat this command when `sdm status` works".to_owned()),
+        };
+        steps.require(
+            "domain_luns",
+            "all LUNs of the cluster's domains that this host sees were examined",
+            is_met,
+            &hint,
+        );
     }
 
     pub fn prepare(&self, steps: &mut Steps, worker: &Service, configuration: &Configuration) {
@@ -95,7 +126,7 @@ impl Luns {
         steps.ensure(
             "device_access",
             &format!("{} may use block devices ({file})", worker.unit),
-            !worker.has_private_devices(),
+            || worker.current().may_use_devices(),
             || {
                 system::write_file(file.as_ref(), DEVICE_ACCESS, None)?;
                 system::run("systemctl", &["daemon-reload"]).map(drop)
@@ -113,38 +144,53 @@ impl Luns {
         let needs_multipath = device.is_multipath() || (device.is_scsi() && !is_used_directly(&device, worker));
         let path = if needs_multipath {
             multipath::prepare(steps, wwid, &self.devices)
+        } else if device.is_nvme() {
+            Some(nvme::prepare(steps, &device, &self.devices))
         } else {
             Some(device.node().to_owned())
         };
         let Some(path) = path else { return };
-        let rules = fs::read_to_string(RULES).unwrap_or_default();
-        let has_rule = wwids_in(&rules).contains(wwid);
+        let rules = || fs::read_to_string(RULES).unwrap_or_default();
+        let has_rule = || wwids_in(&rules()).contains(wwid);
+        let condition = self.devices.path_condition(wwid);
         let requirement = format!("{path} belongs to the user {} ({RULES})", worker.user());
-        steps.ensure("lun_access", &requirement, has_rule && belongs_to(&path, worker), || {
-            if !has_rule {
-                let kept: String = rules.lines().map(|line| format!("{line}\n")).collect();
-                system::write_file(RULES.as_ref(), &(kept + &rules_for(wwid, worker.user())), None)?;
-            }
-            system::run("udevadm", &["control", "--reload"])?;
-            system::run("udevadm", &["trigger", "--settle", &path])?;
-            if belongs_to(&path, worker) { Ok(()) } else { Err(io::Error::other("another udev rule sets its owner")) }
-        });
+        steps.ensure(
+            "lun_access",
+            &requirement,
+            || has_rule() && belongs_to(&path, worker),
+            || {
+                if !has_rule() {
+                    let kept: String = rules().lines().map(|line| format!("{line}\n")).collect();
+                    system::write_file(RULES.as_ref(), &(kept + &rules_for(wwid, &condition, worker.user())), None)?;
+                }
+                system::run("udevadm", &["control", "--reload"])?;
+                system::run("udevadm", &["trigger", "--settle", &path])?;
+                if belongs_to(&path, worker) {
+                    Ok(())
+                } else {
+                    Err(io::Error::other("another udev rule sets its owner"))
+                }
+            },
+        );
         if let Some(reach) = configuration.get("worker.reach") {
             let is_covered = reach.texts.iter().any(|prefix| Path::new(&path).starts_with(prefix));
             let hint = format!("add {path} to worker.reach, and restart {}", worker.unit);
             steps.require("reach", &format!("worker.reach covers {path}"), is_covered || reach.texts.is_empty(), &hint);
         }
         lvm_filter::prepare(steps, wwid, &path);
-        lvm_scan::prepare(steps, wwid);
+        lvm_scan::prepare(steps, wwid, &condition);
     }
 }
 
-async fn block_domains(global: &GlobalOptions) -> Vec<v1::Domain> {
-    let Ok(context) = global.context(Shutdown::never()) else { return Vec::new() };
-    match tokio::time::timeout(CLUSTER_WAIT, all_domains(&context)).await {
-        Ok(Ok(domains)) => domains.items.into_iter().filter(|domain| domain.block.is_some()).collect(),
-        Ok(Err(_)) | Err(_) => Vec::new(),
-    }
+/// `None` if the cluster does not answer.
+async fn block_domains(global: &GlobalOptions, limit: Duration) -> Option<Vec<v1::Domain>> {
+    let context = global.context(Shutdown::never()).ok()?;
+    let domains = tokio::time::timeout(limit, all_domains(&context)).await.ok()?.ok()?;
+    Some(domains.items.into_iter().filter(|domain| domain.block.is_some()).collect())
+}
+
+fn recorded_wwids(domains: &[v1::Domain]) -> impl Iterator<Item = &str> {
+    domains.iter().flat_map(|domain| &domain.block).flat_map(|block| &block.luns).map(|lun| lun.wwid.as_str())
 }
 
 fn belongs_to(path: &str, worker: &Service) -> bool {
@@ -157,17 +203,17 @@ fn is_used_directly(device: &Device, worker: &Service) -> bool {
 }
 
 /// `nowatch` keeps udev from reading the LUN after each operation.
-fn rules_for(wwid: &str, user: &str) -> String {
+fn rules_for(wwid: &str, path_condition: &str, user: &str) -> String {
     let rule = |device: String| format!("SUBSYSTEM==\"block\", {device}, OWNER=\"{user}\", OPTIONS:=\"nowatch\"\n");
-    rule(format!("ENV{{DM_UUID}}==\"mpath-{wwid}\""))
-        + &rule(format!("ENV{{DEVTYPE}}==\"disk\", ENV{{ID_SERIAL}}==\"{wwid}\""))
+    rule(format!("ENV{{DM_UUID}}==\"mpath-{wwid}\"")) + &rule(format!("ENV{{DEVTYPE}}==\"disk\", {path_condition}"))
 }
 
 fn wwids_in(rules: &str) -> BTreeSet<String> {
     let mut wwids = BTreeSet::new();
     for line in rules.lines().filter(|line| !line.trim_start().starts_with('#')) {
-        let after =
-            ["ENV{DM_UUID}==\"mpath-", "ENV{ID_SERIAL}==\""].iter().find_map(|key| Some(line.split_once(key)?.1));
+        let after = ["ENV{DM_UUID}==\"mpath-", "ENV{ID_SERIAL}==\"", "ENV{ID_WWN}==\""]
+            .iter()
+            .find_map(|key| Some(line.split_once(key)?.1));
         if let Some(wwid) = after.and_then(|rest| rest.split('"').next()) {
             wwids.insert(wwid.to_owned());
         }
@@ -188,39 +234,14 @@ fn require_unused(devices: &Devices, wwid: &str) -> Result<(), Refusal> {
     ))
 }
 
-/// Describes what the host itself has on the device. `None` if it has nothing there.
-fn host_use(node: &str) -> io::Result<Option<String>> {
-    let tree = system::run("lsblk", &["--noheadings", "--raw", "--paths", "--output", "NAME,TYPE,FSTYPE", node])?;
-    for line in tree.lines() {
-        let fields: Vec<&str> = line.split(' ').collect();
-        let [name, kind, content] = [0, 1, 2].map(|index| fields.get(index).copied().unwrap_or_default());
-        match (kind, content) {
-            ("sdm", _) | ("disk" | "mpath", "" | "mpath_member") => {}
-            ("disk" | "mpath", "LVM2_member") if is_in_host_group(node) => {
-                return Ok(Some("a volume group of this host".to_owned()));
-            }
-            ("disk" | "mpath", "LVM2_member") => {}
-            ("disk" | "mpath", _) => return Ok(Some(format!("a signature of the type {content}"))),
-            _ => return Ok(Some(format!("the device {name}"))),
-        }
-    }
-    Ok(None)
-}
-
-/// Whether the host's LVM sees the device in a volume group that is no storage domain.
-fn is_in_host_group(node: &str) -> bool {
-    let group = system::run("lvm", &["pvs", "--noheadings", "--options", "vg_name,vg_tags", node]);
-    group.is_ok_and(|group| !group.is_empty() && !group.contains(DOMAIN_TAG))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_rules_name_their_luns() {
-        let rules =
-            rules_for("3a", "sdm") + "# " + &rules_for("3b", "sdm").replace('\n', " ") + "\n" + &rules_for("3c", "sdm");
+        let of = |wwid: &str| rules_for(wwid, &format!("ENV{{ID_SERIAL}}==\"{wwid}\""), "sdm");
+        let rules = of("3a") + "# " + &of("3b").replace('\n', " ") + "\n" + &of("3c");
         assert_eq!(wwids_in(&rules), ["3a", "3c"].map(str::to_owned).into());
     }
 }

@@ -1,5 +1,6 @@
 //! The step that keeps the host's own LVM away from a LUN and from the guests' disks.
 //!
+//! With a devices file, LVM uses only the listed devices, so the LUN must not be in it. Otherwise a filter is needed.
 //! The filter only rejects these devices by name. A list of accepted devices could leave out one that the host boots from.
 
 use super::steps::Steps;
@@ -8,6 +9,7 @@ use sdm_storage_worker::mapper::NODES;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::path::Path;
 use std::path::PathBuf;
 
 const FILE: &str = "/etc/lvm/lvmlocal.conf";
@@ -17,11 +19,29 @@ const MARK: &str = "# Written by `sdm host prepare`.";
 
 pub fn prepare(steps: &mut Steps, wwid: &str, device: &str) {
     let is_installed = system::find_program("lvm").is_some();
-    if !steps.require("lvm", "LVM is installed", is_installed, "on Debian: apt install lvm2") {
+    if !steps.require("lvm", "LVM is installed", is_installed, &system::install_hint("lvm2", "lvm2")) {
         return;
     }
-    let requirement = format!("the host's LVM ignores {device} and the guests' disks ({FILE})");
-    steps.ensure("lvm_filter", &requirement, is_hidden(device) && hides_guests(), || add_to_filter(wwid, device));
+    let requirement = |file: &str| format!("the host's LVM ignores {device} and the guests' disks ({file})");
+    if let Some(file) = devices_file() {
+        let remove = || system::run("lvm", &["lvmdevices", "--yes", "--deldev", device]).map(drop);
+        steps.ensure("lvm_filter", &requirement(&file), || is_hidden(device), remove);
+    } else {
+        let is_met = || is_hidden(device) && hides_guests();
+        steps.ensure("lvm_filter", &requirement(FILE), is_met, || add_to_filter(wwid, device));
+    }
+}
+
+/// The list of devices that LVM uses instead of its filters. Enterprise Linux has one by default.
+fn devices_file() -> Option<String> {
+    let setting = |key: &str| {
+        let line = system::run("lvm", &["lvmconfig", "--typeconfig", "full", &format!("devices/{key}")]).ok()?;
+        system::value_in(&line, key).map(str::to_owned)
+    };
+    if setting("use_devicesfile")? != "1" {
+        return None;
+    }
+    Some(format!("/etc/lvm/devices/{}", setting("devicesfile")?)).filter(|file| Path::new(file).is_file())
 }
 
 fn hides_guests() -> bool {

@@ -20,23 +20,28 @@ ENV{.SDM_HIDDEN}=="1", ENV{ID_FS_TYPE}="LVM2_member"
 ENV{.SDM_HIDDEN}=="1", ENV{DM_MULTIPATH_DEVICE_PATH}!="1", ENV{ID_FS_UUID_ENC}=="?*", SYMLINK+="disk/by-id/lvm-pv-uuid-$env{ID_FS_UUID_ENC}"
 "#;
 
-pub fn prepare(steps: &mut Steps, wwid: &str) {
-    let current = fs::read_to_string(HIDING_FILE).unwrap_or_default();
-    let wanted = with_lun(&current, wwid);
-    let restores = fs::read_to_string(RESTORING_FILE).is_ok_and(|rules| rules == RESTORING_RULES);
+pub fn prepare(steps: &mut Steps, wwid: &str, path_condition: &str) {
+    let current = || fs::read_to_string(HIDING_FILE).unwrap_or_default();
+    let wanted = with_lun(&current(), wwid, path_condition);
+    let restores = || fs::read_to_string(RESTORING_FILE).is_ok_and(|rules| rules == RESTORING_RULES);
     let requirement = format!("udev activates no volume group on the LUN {wwid} ({HIDING_FILE})");
-    steps.ensure("lvm_scan", &requirement, restores && current == wanted, || {
-        system::write_file(RESTORING_FILE.as_ref(), RESTORING_RULES, None)?;
-        system::write_file(HIDING_FILE.as_ref(), &wanted, None)?;
-        system::run("udevadm", &["control", "--reload"]).map(drop)
-    });
+    steps.ensure(
+        "lvm_scan",
+        &requirement,
+        || restores() && current() == wanted,
+        || {
+            system::write_file(RESTORING_FILE.as_ref(), RESTORING_RULES, None)?;
+            system::write_file(HIDING_FILE.as_ref(), &wanted, None)?;
+            system::run("udevadm", &["control", "--reload"]).map(drop)
+        },
+    );
 }
 
 /// Adds the missing rules for the LUN's multipath device and for its paths, which multipath may not have claimed yet.
-fn with_lun(rules: &str, wwid: &str) -> String {
+fn with_lun(rules: &str, wwid: &str, path_condition: &str) -> String {
     const HIDE: &str = r#"ENV{ID_FS_TYPE}=="LVM2_member", ENV{.SDM_HIDDEN}="1", ENV{ID_FS_TYPE}="""#;
     let mut lines: Vec<_> = rules.lines().map(str::to_owned).collect();
-    for device in [format!(r#"ENV{{DM_UUID}}=="mpath-{wwid}""#), format!(r#"ENV{{ID_SERIAL}}=="{wwid}""#)] {
+    for device in [format!(r#"ENV{{DM_UUID}}=="mpath-{wwid}""#), path_condition.to_owned()] {
         let rule = format!(r#"SUBSYSTEM=="block", ENV{{DEVTYPE}}=="disk", {device}, {HIDE}"#);
         if !lines.contains(&rule) {
             lines.push(rule);
@@ -51,6 +56,7 @@ mod tests {
 
     #[test]
     fn each_lun_gets_its_rules_once() {
+        let with_lun = |rules: &str, wwid: &str| with_lun(rules, wwid, &format!(r#"ENV{{ID_SERIAL}}=="{wwid}""#));
         let first = with_lun("# local", "3ab");
         let both = with_lun(&first, "3a");
         assert!(both.starts_with(&first) && both.contains("==\"mpath-3a\"") && both.contains("==\"3a\""), "{both}");

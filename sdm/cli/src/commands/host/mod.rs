@@ -3,25 +3,31 @@
 //! - `steps`: runs a step, and reports the results.
 //! - `system`: services, groups and configuration files.
 //! - `vms`: the steps for libvirt, AppArmor and the worker.
-//! - `qemu`: warns of the known faults of the installed QEMU.
+//! - `qemu`: the known faults and the devices of the installed QEMU.
 //! - `sanlock`: the steps for sanlock and the watchdog.
-//! - `luns`, `multipath`, `lvm_filter`, `lvm_scan`: the steps for block domains. `devices` finds their LUNs.
-//! - `nfs`: the step for the NFS client.
+//! - `luns`, `multipath`, `nvme`, `lvm_filter`, `lvm_scan`: the steps for block domains. `devices` finds their LUNs, and
+//!   `host_use` those of the host itself.
+//! - `nfs`, `selinux`, `firewall`: the steps for the NFS client, SELinux and firewalld.
 //! - `domains`: creates local domains.
 
 mod devices;
 mod domains;
+mod firewall;
+mod host_use;
 mod luns;
 mod lvm_filter;
 mod lvm_scan;
 mod multipath;
 mod nfs;
+mod nvme;
 mod qemu;
 mod sanlock;
+mod selinux;
 mod steps;
 mod system;
 mod vms;
 
+pub(super) use qemu::installed_devices;
 pub(super) use vms::HOOK;
 pub(super) use vms::is_hook_loaded;
 
@@ -53,8 +59,10 @@ pub enum HostCommand {
     /// user to the group libvirt and QEMU's user to the worker's group, and restarts the services that need it. Guests
     /// keep running. It installs no package, and can be repeated. It exits with 5 if something is still missing.
     ///
-    /// For each LUN it sets up a multipath device with a time limit, the iSCSI login at boot, the worker's access and
+    /// For each LUN it sets up its paths with a time limit, the iSCSI or NVMe connection at boot, the worker's access and
     /// an LVM filter that rejects only that LUN and the guests' disks. It starts sdm-mapper.
+    ///
+    /// If firewalld runs, it opens sdm's ports. If SELinux is enforced, it loads sdm's module and sets booleans.
     Prepare(PrepareHost),
     /// List what this host lacks to run VMs, and change nothing
     ///
@@ -116,14 +124,17 @@ impl HostCommand {
         let luns = Luns::find(global, &scope.lun).await?;
         let mut steps = Steps::new(may_change, scope.prepare_command(uses_sanlock));
         let runs_vms = !scope.no_vms && vms::prepare(&mut steps, &worker, &file, &global.configuration);
-        if let Some(luns) = &luns {
+        selinux::prepare(&mut steps, &worker, runs_vms, uses_sanlock);
+        firewall::prepare(&mut steps, &global.configuration);
+        if !luns.is_empty() {
             luns.prepare(&mut steps, &worker, &global.configuration);
             sanlock::prepare_for_luns(&mut steps, uses_sanlock, &luns.leased_domains);
         }
         if uses_sanlock {
             sanlock::prepare(&mut steps, &worker, watchdog.as_deref(), runs_vms);
         }
-        vms::start_worker(&mut steps, &worker, runs_vms, uses_sanlock, luns.is_some());
+        vms::start_worker(&mut steps, &worker, runs_vms, uses_sanlock, !luns.is_empty());
+        luns.require_complete(&mut steps, global).await;
         if runs_vms {
             vms::reload_libvirt(&mut steps);
             vms::check_apparmor(&mut steps);

@@ -12,6 +12,8 @@ pub const PLUGIN_CONFIGURATION: &str = "/etc/libvirt/qemu-sanlock.conf";
 
 /// Debian's options for the daemon, which turn the watchdog off.
 const DAEMON_OPTIONS: &str = "/etc/default/sanlock";
+const DAEMON_CONFIGURATION: &str = "/etc/sanlock/sanlock.conf";
+const PID_FILE: &str = "/run/sanlock/sanlock.pid";
 const MODULES: &str = "/etc/modules-load.d/sdm-watchdog.conf";
 
 pub fn parse_module(text: &str) -> Result<String, &'static str> {
@@ -26,13 +28,13 @@ pub fn is_lock_manager() -> bool {
 
 pub fn prepare(steps: &mut Steps, worker: &Service, module: Option<&str>, runs_vms: bool) {
     let services = Service::find(&["wdmd.service"]).zip(Service::find(&["sanlock.service"]));
-    steps.require("sanlock", "sanlock is installed", services.is_some(), "on Debian: apt install sanlock");
+    steps.require("sanlock", "sanlock is installed", services.is_some(), &system::install_hint("sanlock", "sanlock"));
     let Some((wdmd, daemon)) = services else { return };
     system::ensure_group(steps, "worker_sanlock_group", worker.user(), "sanlock");
     system::ensure_group(steps, "sanlock_group", "sanlock", worker.group());
     // Without wdmd, a daemon that uses the watchdog joins no lockspace.
     let has_watchdog = prepare_watchdog(steps, module);
-    let has_wdmd = has_watchdog && start(steps, "wdmd", &wdmd, true, || wdmd.control("restart"));
+    let has_wdmd = has_watchdog && start(steps, "wdmd", &wdmd, |_| true, || wdmd.control("restart"));
     if has_wdmd {
         prepare_daemon(steps, &daemon, worker.group());
     }
@@ -62,14 +64,18 @@ fn start(
     steps: &mut Steps,
     name: &'static str,
     service: &Service,
-    is_current: bool,
+    is_current: impl Fn(&Service) -> bool,
     restart: impl FnOnce() -> io::Result<()>,
 ) -> bool {
     let requirement = format!("{} runs with these settings, and starts at boot", service.unit);
-    let is_running = service.is_active() && is_current;
-    steps.ensure(name, &requirement, is_running && service.is_enabled(), || {
+    let is_running = |service: &Service| service.is_active() && is_current(service);
+    let is_met = || {
+        let service = service.current();
+        is_running(&service) && service.is_enabled()
+    };
+    steps.ensure(name, &requirement, is_met, || {
         service.control("enable")?;
-        if is_running { Ok(()) } else { restart() }
+        if is_running(&service.current()) { Ok(()) } else { restart() }
     })
 }
 
@@ -86,16 +92,21 @@ fn loaded_module() -> Option<String> {
 }
 
 fn prepare_watchdog(steps: &mut Steps, module: Option<&str>) -> bool {
-    let listed = fs::read_to_string(MODULES).ok().map(|text| text.trim().to_owned());
+    let listed = || fs::read_to_string(MODULES).ok().map(|text| text.trim().to_owned());
     let has_device = || Path::new("/dev/watchdog").exists();
     // udev loads a driver too, but wdmd may start before that, and then stays failed.
-    if let Some(module) = module.map(str::to_owned).or(listed.clone()).or_else(loaded_module) {
+    if let Some(module) = module.map(str::to_owned).or_else(listed).or_else(loaded_module) {
         let requirement =
             format!("the watchdog's driver {module} is loaded, and {MODULES} loads it before wdmd starts");
-        steps.ensure("watchdog_driver", &requirement, listed.as_ref() == Some(&module) && has_device(), || {
-            system::run("modprobe", &[&module])?;
-            system::write_file(MODULES.as_ref(), &format!("{module}\n"), None)
-        });
+        steps.ensure(
+            "watchdog_driver",
+            &requirement,
+            || listed().as_ref() == Some(&module) && has_device(),
+            || {
+                system::run("modprobe", &[&module])?;
+                system::write_file(MODULES.as_ref(), &format!("{module}\n"), None)
+            },
+        );
     } else if has_device() {
         let hint = "find it with lsmod, and run `sdm host prepare --sanlock --watchdog MODULE`";
         steps.require("watchdog_driver", "the watchdog's driver is loaded before wdmd starts", false, hint);
@@ -105,14 +116,25 @@ fn prepare_watchdog(steps: &mut Steps, module: Option<&str>) -> bool {
 }
 
 fn prepare_daemon(steps: &mut Steps, daemon: &Service, group: &str) {
-    let options = system::setting(DAEMON_OPTIONS, "sanlock_opts").unwrap_or_default();
-    let with_watchdog = options.replace("-w 0", "-w 1");
-    steps.ensure("sanlock_watchdog", "sanlock is set to use the watchdog", with_watchdog == options, || {
-        system::set(DAEMON_OPTIONS, "sanlock_opts", &format!("sanlock_opts=\"{with_watchdog}\""))
-    });
-    let is_current =
-        daemon.runs_with_group(group) && !system::has_changed_since("/run/sanlock/sanlock.pid", &[DAEMON_OPTIONS]);
-    start(steps, "sanlock_service", daemon, is_current, || {
+    let options = || system::setting(DAEMON_OPTIONS, "sanlock_opts").unwrap_or_default();
+    if Path::new(DAEMON_OPTIONS).exists() {
+        steps.ensure(
+            "sanlock_watchdog",
+            "sanlock is set to use the watchdog",
+            || !options().contains("-w 0"),
+            || {
+                system::set(
+                    DAEMON_OPTIONS,
+                    "sanlock_opts",
+                    &format!("sanlock_opts=\"{}\"", options().replace("-w 0", "-w 1")),
+                )
+            },
+        );
+    }
+    let is_current = |daemon: &Service| {
+        daemon.runs_with_group(group) && system::has_started_after(PID_FILE, &[DAEMON_OPTIONS, DAEMON_CONFIGURATION])
+    };
+    let is_running = start(steps, "sanlock_service", daemon, is_current, || {
         // The watchdog resets a host whose daemon ends while it is in a lockspace.
         if daemon.is_active() && !system::run("sanlock", &["client", "gets"])?.is_empty() {
             return Err(io::Error::other(
@@ -122,25 +144,38 @@ fn prepare_daemon(steps: &mut Steps, daemon: &Service, group: &str) {
         }
         daemon.control("restart")
     });
+    if is_running {
+        let hint = format!(
+            "remove `use_watchdog = 0` from {DAEMON_CONFIGURATION}, and the option `-w 0` from sanlock.service and its \
+             files; then run `{}`",
+            steps.prepare_command()
+        );
+        steps.require("sanlock_watchdog_used", "the running sanlock uses the watchdog", uses_watchdog(), &hint);
+    }
+}
+
+fn uses_watchdog() -> bool {
+    let status = system::run("sanlock", &["client", "status", "-D"]).unwrap_or_default();
+    status.split_whitespace().any(|setting| setting == "use_watchdog=1")
 }
 
 fn prepare_lock_manager(steps: &mut Steps, has_daemon: bool) {
     let is_installed = Path::new(PLUGIN_CONFIGURATION).exists();
-    let hint = "on Debian 12: apt install libvirt-sanlock";
+    let hint = &system::install_hint("libvirt-sanlock", "libvirt-lock-sanlock");
     let has_plugin = steps.require("sanlock_plugin", "libvirt's plugin for sanlock is installed", is_installed, hint);
     // With this lock manager and no daemon, libvirt would start no VM at all.
     if !has_plugin || !has_daemon {
         return;
     }
     let key = "require_lease_for_disks";
-    let is_optional = system::setting(PLUGIN_CONFIGURATION, key).is_some_and(|value| value == "0");
+    let is_optional = || system::setting(PLUGIN_CONFIGURATION, key).is_some_and(|value| value == "0");
     let requirement = format!("{PLUGIN_CONFIGURATION} lets VMs without leases start");
     let allow = || system::set(PLUGIN_CONFIGURATION, key, &format!("{key} = 0"));
     if !steps.ensure("optional_leases", &requirement, is_optional, allow) {
         return;
     }
     let requirement = format!("{QEMU_CONFIGURATION} makes sanlock the lock manager");
-    steps.ensure("lock_manager", &requirement, is_lock_manager(), || {
+    steps.ensure("lock_manager", &requirement, is_lock_manager, || {
         if let Some(other) = system::setting(QEMU_CONFIGURATION, "lock_manager").filter(|other| other != "nop") {
             return Err(io::Error::other(format!("libvirt uses {other}; if no VM needs that, remove its line")));
         }

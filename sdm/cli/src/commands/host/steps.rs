@@ -4,6 +4,12 @@ use crate::output::Report;
 use crate::output::one_line;
 use serde::Serialize;
 use std::io;
+use std::time::Duration;
+use std::time::Instant;
+
+/// A daemon may apply a change shortly after its command has ended.
+const EFFECT_WAIT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Serialize)]
 pub struct Steps {
@@ -69,23 +75,46 @@ impl Steps {
         self.items.push(Step { name, state: State::Warning, requirement: risk, hint: Some(hint) });
     }
 
-    /// A requirement that `change` meets.
+    /// A requirement that `change` meets. `is_met` examines the host, before the change and after it.
     pub fn ensure(
         &mut self,
         name: &'static str,
         requirement: &str,
-        is_met: bool,
+        is_met: impl Fn() -> bool,
         change: impl FnOnce() -> io::Result<()>,
     ) -> bool {
-        let result = if is_met {
+        let result = if is_met() {
             Ok(State::Ok)
-        } else if self.may_change {
-            change().map(|()| State::Changed).map_err(|error| error.to_string())
-        } else {
+        } else if !self.may_change {
             Err(self.prepare.clone())
+        } else if let Err(error) = change() {
+            Err(error.to_string())
+        } else if becomes_true(EFFECT_WAIT, is_met) {
+            Ok(State::Changed)
+        } else {
+            Err("the change was made, but has no effect; another setting may override it, or `journalctl -e` shows a \
+                 service that failed"
+                .to_owned())
         };
         self.record(name, requirement, result)
     }
+
+    /// The command that makes the changes.
+    pub fn prepare_command(&self) -> String {
+        self.prepare.clone()
+    }
+}
+
+/// Polls a condition until it holds, or the time is over.
+pub fn becomes_true(limit: Duration, condition: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + limit;
+    while !condition() {
+        if Instant::now() > deadline {
+            return false;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    true
 }
 
 impl Report for Steps {

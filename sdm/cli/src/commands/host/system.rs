@@ -36,6 +36,22 @@ pub fn run(program: &str, arguments: &[&str]) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
+/// The command that installs packages, with their names in Debian and in Enterprise Linux.
+pub fn install_hint(debian: &str, enterprise_linux: &str) -> String {
+    let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
+    let family = release.lines().filter_map(|line| value_in(line, "ID").or(value_in(line, "ID_LIKE")));
+    if family.flat_map(str::split_whitespace).any(|name| name == "rhel" || name == "fedora") {
+        format!("dnf install {enterprise_linux}")
+    } else {
+        format!("on Debian: apt install {debian}")
+    }
+}
+
+/// The text of a file in /sys or /proc, without its line end.
+pub fn attribute(file: impl AsRef<Path>) -> Option<String> {
+    fs::read_to_string(file).ok().map(|text| text.trim_end_matches(['\n', '\0', ' ']).to_owned())
+}
+
 /// A unit of systemd, as it was when it was found.
 pub struct Service {
     pub unit: &'static str,
@@ -45,11 +61,20 @@ pub struct Service {
 impl Service {
     /// Of the installed units, the first that runs, or else the first that is enabled, or else the first.
     pub fn find(units: &[&'static str]) -> Option<Self> {
-        let properties = "--property=LoadState,ActiveState,UnitFileState,MainPID,User,Group,PrivateDevices";
-        let show =
-            |&unit: &&'static str| Some(Self { unit, properties: run("systemctl", &["show", properties, unit]).ok()? });
-        let installed = units.iter().filter_map(show).filter(|service| service.property("LoadState") == "loaded");
+        let installed =
+            units.iter().map(|unit| Self::read(unit)).filter(|service| service.property("LoadState") == "loaded");
         installed.min_by_key(|service| (!service.is_active(), !service.is_enabled()))
+    }
+
+    /// If systemd does not answer, the unit counts as stopped and disabled.
+    fn read(unit: &'static str) -> Self {
+        let properties = "--property=LoadState,ActiveState,UnitFileState,MainPID,User,Group,PrivateDevices";
+        Self { unit, properties: run("systemctl", &["show", properties, unit]).unwrap_or_default() }
+    }
+
+    /// The same unit, as it is now.
+    pub fn current(&self) -> Self {
+        Self::read(self.unit)
     }
 
     fn property(&self, name: &str) -> &str {
@@ -84,8 +109,13 @@ impl Service {
         has("Uid:", 0) || group_id(group).is_some_and(|id| has("Gid:", id) || has("Groups:", id))
     }
 
-    pub fn has_private_devices(&self) -> bool {
-        self.property("PrivateDevices") == "yes"
+    pub fn may_use_devices(&self) -> bool {
+        self.property("PrivateDevices") == "no"
+    }
+
+    /// The SELinux context of the running process.
+    pub fn context(&self) -> Option<String> {
+        attribute(format!("/proc/{}/attr/current", self.property("MainPID")))
     }
 
     /// Whether the running process sees the host's devices. It keeps the /dev with which it started.
@@ -105,15 +135,24 @@ pub fn has_changed_since(pid_file: &str, files: &[&str]) -> bool {
     changed_at(pid_file).is_some_and(|started_at| files.iter().any(|file| changed_at(file) > Some(started_at)))
 }
 
+/// Whether a daemon has written its pid file after the last change of the files.
+pub fn has_started_after(pid_file: &str, files: &[&str]) -> bool {
+    Path::new(pid_file).exists() && !has_changed_since(pid_file, files)
+}
+
 /// Returns whether the service runs.
 pub fn ensure_running(steps: &mut Steps, name: &'static str, service: &Service) -> bool {
     let requirement = format!("{} runs, and starts at boot", service.unit);
     let start = || run("systemctl", &["enable", "--now", service.unit]).map(drop);
-    steps.ensure(name, &requirement, service.is_active() && service.is_enabled(), start)
+    let is_met = || {
+        let service = service.current();
+        service.is_active() && service.is_enabled()
+    };
+    steps.ensure(name, &requirement, is_met, start)
 }
 
 pub fn ensure_group(steps: &mut Steps, name: &'static str, user: &str, group: &str) {
-    let is_member = run("id", &["-nG", user]).is_ok_and(|groups| groups.split(' ').any(|one| one == group));
+    let is_member = || run("id", &["-nG", user]).is_ok_and(|groups| groups.split(' ').any(|one| one == group));
     let add = || run("usermod", &["-aG", group, user]).map(drop);
     if user != "root" {
         steps.ensure(name, &format!("the user {user} is in the group {group}"), is_member, add);

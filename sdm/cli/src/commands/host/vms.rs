@@ -17,23 +17,40 @@ pub const QEMU_CONFIGURATION: &str = "/etc/libvirt/qemu.conf";
 
 pub const HOOK: &str = "/etc/libvirt/hooks/qemu.d/sdm";
 const HOOK_SCRIPT: &str = include_str!("../../../../../packaging/libvirt/sdm");
-const DAEMONS: [&str; 2] = ["libvirtd.service", "virtqemud.service"];
+const DAEMONS: [&str; 2] = ["libvirtd.service", MODULAR_DAEMON];
+const MODULAR_DAEMON: &str = "virtqemud.service";
+
+/// That daemon, and those that it calls for the devices of a VM.
+const MODULAR_SOCKETS: [&str; 7] = [
+    "virtqemud.socket",
+    "virtnetworkd.socket",
+    "virtnodedevd.socket",
+    "virtnwfilterd.socket",
+    "virtsecretd.socket",
+    "virtstoraged.socket",
+    "virtinterfaced.socket",
+];
 
 /// The administrator's AppArmor rules for all VMs.
 const SHARED_RULES: &str = "/etc/apparmor.d/local/abstractions/libvirt-qemu";
 
 /// Returns whether libvirt is installed.
 pub fn prepare(steps: &mut Steps, worker: &Service, file: &Path, configuration: &Configuration) -> bool {
-    let is_installed = Service::find(&DAEMONS).is_some();
-    let hint = "on Debian: apt install libvirt-daemon-system qemu-system-x86";
-    if !steps.require("libvirt", "libvirt is installed", is_installed, hint) {
+    let hint = system::install_hint("libvirt-daemon-system qemu-system-x86", "libvirt qemu-kvm");
+    if !steps.require("libvirt", "libvirt is installed", daemon().is_some(), &hint) {
         return false;
     }
-    steps.ensure("hook", &format!("libvirt has the hook {HOOK}"), system::is_executable(HOOK.as_ref()), || {
-        // An existing hook may name another program.
-        let script = fs::read_to_string(HOOK).unwrap_or_else(|_| HOOK_SCRIPT.to_owned());
-        system::write_file(HOOK.as_ref(), &script, Some(0o755))
-    });
+    start_modular_daemons(steps);
+    steps.ensure(
+        "hook",
+        &format!("libvirt has the hook {HOOK}"),
+        || system::is_executable(HOOK.as_ref()),
+        || {
+            // An existing hook may name another program.
+            let script = fs::read_to_string(HOOK).unwrap_or_else(|_| HOOK_SCRIPT.to_owned());
+            system::write_file(HOOK.as_ref(), &script, Some(0o755))
+        },
+    );
     let program = system::setting(HOOK, "sdm").unwrap_or_else(|| "/usr/bin/sdm".to_owned());
     let is_installed = system::is_executable(program.as_ref());
     let hint = "copy this program there";
@@ -42,13 +59,37 @@ pub fn prepare(steps: &mut Steps, worker: &Service, file: &Path, configuration: 
     if let Some(user) = qemu_user() {
         system::ensure_group(steps, "qemu_group", &user, worker.group());
     }
-    let has_vms = configuration.get("worker.vms").is_some_and(|value| value.text() == "true");
+    let is_set = configuration.get("worker.vms").is_some_and(|value| value.text() == "true");
+    let has_vms = || is_set || file_sets_vms(file);
     steps.ensure("worker_vms", &format!("{} sets worker.vms", file.display()), has_vms, || {
         let text = fs::read_to_string(file).ok().and_then(|text| with_vms(&text));
         let text = text.ok_or_else(|| io::Error::other("add `vms = true` to its [worker] section by hand"))?;
         system::write_file(file, &text, None)
     });
     true
+}
+
+fn file_sets_vms(file: &Path) -> bool {
+    let table = fs::read_to_string(file).ok().and_then(|text| text.parse::<toml::Table>().ok());
+    table.and_then(|table| table.get("worker")?.get("vms")?.as_bool()) == Some(true)
+}
+
+/// The daemon that runs QEMU. Both can be installed, and starting the unused one would stop the other.
+fn daemon() -> Option<Service> {
+    let installed = Service::find(&DAEMONS)?;
+    let sockets = Service::find(&["libvirtd.socket", "virtqemud.socket"]);
+    let uses_modular_socket = sockets.is_some_and(|socket| socket.unit == "virtqemud.socket");
+    if uses_modular_socket && !installed.is_active() { Service::find(&[MODULAR_DAEMON]) } else { Some(installed) }
+}
+
+/// Installing the modular daemons enables their sockets, but starts them only at the next boot.
+fn start_modular_daemons(steps: &mut Steps) {
+    if daemon().is_none_or(|daemon| daemon.unit != MODULAR_DAEMON) {
+        return;
+    }
+    for socket in MODULAR_SOCKETS.iter().filter_map(|unit| Service::find(&[unit])) {
+        system::ensure_running(steps, "libvirt_socket", &socket);
+    }
 }
 
 fn qemu_user() -> Option<String> {
@@ -75,9 +116,9 @@ fn with_vms(text: &str) -> Option<String> {
 
 pub fn start_worker(steps: &mut Steps, worker: &Service, runs_vms: bool, uses_sanlock: bool, has_luns: bool) {
     let unit = worker.unit;
-    steps
-        .ensure("service_enabled", &format!("{unit} starts at boot"), worker.is_enabled(), || worker.control("enable"));
-    let is_current = runs_with_settings(worker, runs_vms, uses_sanlock, has_luns);
+    let is_enabled = || worker.current().is_enabled();
+    steps.ensure("service_enabled", &format!("{unit} starts at boot"), is_enabled, || worker.control("enable"));
+    let is_current = || runs_with_settings(&worker.current(), runs_vms, uses_sanlock, has_luns);
     steps.ensure("service", &format!("{unit} runs with these settings"), is_current, || worker.control("restart"));
 }
 
@@ -97,9 +138,9 @@ fn runs_with_settings(worker: &Service, runs_vms: bool, uses_sanlock: bool, has_
 
 /// libvirt reads its configuration and looks for hooks only when it starts.
 pub fn reload_libvirt(steps: &mut Steps) {
-    let Some(daemon) = Service::find(&DAEMONS) else { return };
+    let Some(daemon) = daemon() else { return };
     let files = [HOOK, QEMU_CONFIGURATION, PLUGIN_CONFIGURATION];
-    let is_current = daemon.is_active() && !system::has_changed_since(&pid_file(daemon.unit), &files);
+    let is_current = || daemon.current().is_active() && system::has_started_after(&pid_file(daemon.unit), &files);
     let requirement = format!("{} runs with the hook and its configuration", daemon.unit);
     steps.ensure("libvirt_service", &requirement, is_current, || daemon.control("restart"));
 }
@@ -118,10 +159,15 @@ pub fn check_apparmor(steps: &mut Steps) {
     // A VM that an earlier release started lacks the include.
     let profiles = profiles_of_running_vms();
     let requirement = "each VM that AppArmor confines has rules for its own volumes";
-    steps.ensure("apparmor", requirement, profiles.iter().all(Profile::includes_rules), || {
-        let included = profiles.iter().try_for_each(Profile::include_rules);
-        included.map_err(|refusal| io::Error::other(refusal.to_string()))
-    });
+    steps.ensure(
+        "apparmor",
+        requirement,
+        || profiles.iter().all(Profile::includes_rules),
+        || {
+            let included = profiles.iter().try_for_each(Profile::include_rules);
+            included.map_err(|refusal| io::Error::other(refusal.to_string()))
+        },
+    );
     let rules = fs::read_to_string(SHARED_RULES).unwrap_or_default();
     let shared = rules.lines().map(str::trim).filter(|rule| opens_a_domain(rule));
     let hints: Vec<_> = shared.map(|rule| format!("remove the line `{rule}` from {SHARED_RULES}")).collect();

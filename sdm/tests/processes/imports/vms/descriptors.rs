@@ -84,6 +84,23 @@ fn disks_keep_their_positions_controllers_and_boot_order() {
 }
 
 #[test]
+fn devices_that_the_qemu_of_the_host_lacks_are_replaced() {
+    let hardware = [
+        item(6, "InstanceID=3 ResourceSubType=VirtualSCSI"),
+        item(6, "InstanceID=4 Address=1 ResourceSubType=lsilogicsas"),
+        item(17, "HostResource=e Parent=4 AddressOnParent=0"),
+        item(10, "Connection=a ResourceSubType=VmxNet3"),
+        item(10, "Connection=b ResourceSubType=PCNet32,E1000"),
+    ];
+    let mut options = Line::try_parse_from(["import"]).unwrap().options;
+    options.qemu_devices = Some(["e1000", "e1000e", "ich9-ahci"].map(str::to_owned).into());
+    let vm = ovf::translate(&descriptor(EMPTY_DISKS, &hardware.concat(), ""), &options).unwrap();
+    assert!(["vmxnet3", "pcnet", "scsi"].iter().all(|model| !vm.xml.contains(model)), "{}", vm.xml);
+    let notes = vm.notes.join("\n");
+    assert_has(&notes, &["on sata; it was on \"VirtualSCSI\"", "e1000e instead of \"VmxNet3\"", "the model e1000 and"]);
+}
+
+#[test]
 fn ovirt_keeps_its_topology_id_and_disk_states() {
     let hardware = [
         item(3, "num_of_sockets=2 cpu_per_socket=3 threads_per_cpu=2"),

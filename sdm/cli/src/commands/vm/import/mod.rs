@@ -20,6 +20,7 @@ use crate::commands::common::submit::plan_of;
 use crate::commands::common::task;
 use crate::commands::common::task::UploadStep;
 use crate::commands::disk::target_domain;
+use crate::commands::host::installed_devices;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -146,6 +147,7 @@ impl ImportVm {
     async fn translate(&self, context: &Context, package: &Package) -> Result<Translation, Failure> {
         let descriptor = &package.descriptor;
         let mut options = self.options.clone();
+        options.qemu_devices = installed_devices();
         for image in ovf::translate(descriptor, &options)?.images {
             if let Content::File(file) = image.content
                 && package.is_archive_without(&file.href)

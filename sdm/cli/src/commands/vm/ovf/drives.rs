@@ -179,13 +179,13 @@ impl<'a> Drives<'a> {
             return chosen;
         }
         // Builds of OVMF often lack the drivers for VMware's controllers.
-        let is_bios = !self.platform.is_uefi;
+        let can_boot_from = |device| !self.platform.is_uefi && self.system.options.can_emulate(device);
         match model.to_ascii_lowercase().replace(['-', '_'], "").as_str() {
             "virtio" => Controller::Virtio,
             "virtioscsi" => Controller::VirtioScsi,
             "sata" | "ahci" | "vmware.sata.ahci" => Controller::Sata,
-            "virtualscsi" if is_bios => Controller::Vmpvscsi,
-            "lsilogicsas" if is_bios => Controller::Lsisas1068,
+            "virtualscsi" if can_boot_from("pvscsi") => Controller::Vmpvscsi,
+            "lsilogicsas" if can_boot_from("mptsas1068") => Controller::Lsisas1068,
             // QEMU's lsilogic is another chip than VMware's, and few guests have its driver.
             _ => self.platform.built_in_controller(),
         }

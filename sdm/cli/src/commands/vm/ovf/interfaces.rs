@@ -64,7 +64,8 @@ fn translate<'a>(
     }
     let network = system.options.network_for(source).unwrap_or_else(|| Network::new("network", "default"));
     // A subtype can list alternatives.
-    let same_model = subtype.unwrap_or_default().split([' ', ',']).find_map(model_of);
+    let mut models = subtype.unwrap_or_default().split([' ', ',']).filter_map(model_of);
+    let same_model = models.find(|model| *model == "virtio" || system.options.can_emulate(model));
     let model = same_model.unwrap_or("e1000e");
     let mut xml = format!("<interface type='{}'>{}<model type='{model}'/>", network.kind, network.source_element());
     let mut description = format!("{network}, with the model {model}");

@@ -50,6 +50,9 @@ pub struct Options {
     /// The references to files that the archive lacks. A VM can do without a medium.
     #[arg(skip)]
     pub absent_files: Vec<String>,
+    /// The devices of this host's QEMU, if it has one. That of Enterprise Linux lacks VMware's.
+    #[arg(skip)]
+    pub qemu_devices: Option<BTreeSet<String>>,
 }
 
 /// The names are libvirt's, of a bus or of a SCSI controller's model.
@@ -124,6 +127,11 @@ pub fn check_choice(option: &str, what: &str, value: &str, choices: &[&str]) -> 
 }
 
 impl Options {
+    /// `device` is QEMU's name.
+    pub(super) fn can_emulate(&self, device: &str) -> bool {
+        self.qemu_devices.as_ref().is_none_or(|devices| devices.contains(device))
+    }
+
     pub(super) fn keeps_uuid(&self) -> bool {
         !self.new_identity && !self.is_uuid_taken
     }
