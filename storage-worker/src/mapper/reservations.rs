@@ -8,6 +8,7 @@ use super::scsi;
 use super::scsi::TRIES;
 use sdm_proto::block::LunFaultKind;
 use sdm_proto::order::ExpectedKeys;
+use sdm_proto::text::shell_word;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -96,24 +97,34 @@ fn is_nvme(path: &File) -> bool {
     nvme::namespace_of(path).is_some()
 }
 
-/// Gives the path this key, whichever one it had.
-fn register(path: &File, key: u64) -> io::Result<bool> {
-    let is_registered = send(path, REGISTER, &[0, key], [IGNORE_OLD_KEY, 0])?;
-    // NVMe has a command of its own to replace a key, which Linux sends if any old key is given.
+/// On SCSI it replaces the path's key. On NVMe, another key may be that of a clone of this host, whose revocation would
+/// then seem to succeed although the clone can write. So only an operator replaces it.
+fn register(path: &File, lun: &str, key: u64) -> io::Result<bool> {
+    let is_registered = match send(path, REGISTER, &[0, key], [IGNORE_OLD_KEY, 0]) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP)) => {
+            return Err(io::Error::other(format!("{lun} does not support reservations: {error}")));
+        }
+        sent => sent?,
+    };
     if !is_registered && is_nvme(path) {
-        return send(path, REGISTER, &[key, key], [IGNORE_OLD_KEY, 0]);
+        return Err(io::Error::other(format!(
+            "the namespace has another key for this host's identifier; make sure that no other host has the same \
+             /etc/nvme/hostid, and then run on this host: nvme resv-register {} --rrega 2 --iekey --nrkey {key:#x}",
+            shell_word(lun)
+        )));
     }
     Ok(is_registered)
 }
 
 /// Returns whether the path is registered with the key. It then also reserves the LUN, unless that is done.
 fn reserve(path: &File, key: u64) -> io::Result<bool> {
-    let is_reserved = send(path, RESERVE, &[key], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0])?;
+    let reserved = send(path, RESERVE, &[key], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0]);
     // Linux's NVMe target answers all holders but the first with a conflict. On NVMe, all paths of a host have its key.
-    if !is_reserved && is_nvme(path) {
-        return Ok(Reading::of(path)?.fault(key).is_none());
+    let needs_report = !matches!(reserved, Ok(true)) && is_nvme(path);
+    if needs_report && Reading::of(path).is_ok_and(|reading| reading.fault(key).is_none()) {
+        return Ok(true);
     }
-    Ok(is_reserved)
+    reserved
 }
 
 pub(super) fn change_keys(lun: &str, key: u64, action: &KeyAction) -> io::Result<()> {
@@ -123,7 +134,7 @@ pub(super) fn change_keys(lun: &str, key: u64, action: &KeyAction) -> io::Result
             // Every path is tried, but one is enough to work. A later check finds the others when they are back.
             let mut results = Vec::new();
             for path in &paths {
-                results.push(register(path, key));
+                results.push(register(path, lun, key));
             }
             first_success(results)
         }
@@ -139,13 +150,16 @@ fn revoke(path: &File, key: u64, revoked: &[u64]) -> io::Result<bool> {
     }
     // The key 0 would remove all other hosts.
     for other in revoked.iter().filter(|other| **other != 0) {
-        let is_removed = send(path, PREEMPT_ABORT, &[key, *other], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0])?;
+        let preempted = send(path, PREEMPT_ABORT, &[key, *other], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0]);
+        // Some kernels report a conflict on NVMe as an error, so the report decides.
+        if is_nvme(path) && !Reading::of(path)?.keys.contains(other) {
+            continue;
+        }
         // A conflict means that the key is gone already, provided that this path is still registered.
-        if !is_removed && !reserve(path, key)? {
+        if !preempted? && !reserve(path, key)? {
             return Ok(false);
         }
-        // On NVMe, `reserve` does not prove that this path may preempt.
-        if is_nvme(path) && Reading::of(path)?.keys.contains(other) {
+        if is_nvme(path) {
             return Err(io::Error::other("the storage has kept the key that was to be revoked"));
         }
     }

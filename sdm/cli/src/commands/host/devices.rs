@@ -108,6 +108,11 @@ impl Devices {
         self.usable().find(|device| device.is_recorded_as(wwid)).map(Device::wwid)
     }
 
+    /// The rules of release 0.4 name an NVMe namespace by its `ID_SERIAL`.
+    pub fn current_name<'n>(&'n self, name: &'n str) -> &'n str {
+        self.usable().find(|device| device.is_nvme() && device.property("ID_SERIAL") == name).map_or(name, Device::wwid)
+    }
+
     pub fn usable(&self) -> impl Iterator<Item = &Device> {
         self.0.iter().filter(|device| is_usable_wwid(device.wwid()))
     }
@@ -183,7 +188,7 @@ E: ID_SERIAL=Array_1A2B_1\nE: ID_WWN=eui.00a1b2
             assert_eq!(devices.resolve(text), Some("eui.00a1b2"), "{text}");
         }
         assert_eq!(devices.recorded("eui.00a1b2"), Some("eui.00a1b2"));
-        assert_eq!(devices.resolve("Array_1A2B_1"), None);
+        assert_eq!(["Array_1A2B_1", "3abc"].map(|name| devices.current_name(name)), ["eui.00a1b2", "3abc"]);
         assert_eq!(devices.path_condition("eui.00a1b2"), r#"ENV{ID_WWN}=="eui.00a1b2""#);
         assert_eq!(devices.path_condition("36001405abc"), r#"ENV{ID_SERIAL}=="36001405abc""#);
     }

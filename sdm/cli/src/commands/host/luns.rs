@@ -8,6 +8,7 @@ use super::lvm_scan;
 use super::multipath;
 use super::nvme;
 use super::steps::Steps;
+use super::steps::becomes_true;
 use super::system;
 use super::system::Service;
 use crate::commands::domain::all_domains;
@@ -32,6 +33,8 @@ const DEVICE_ACCESS: &str = include_str!("../../../../../packaging/systemd/luns.
 /// The steps begin without the cluster if that does not answer.
 const CLUSTER_WAIT: Duration = Duration::from_secs(3);
 const RESTARTED_CLUSTER_WAIT: Duration = Duration::from_secs(15);
+/// `udevadm trigger --settle` can return before udev has applied a new rule.
+const OWNER_WAIT: Duration = Duration::from_secs(30);
 
 /// The LUNs that the operator has named, that this host was prepared for, or that it sees of the cluster's domains.
 pub struct Luns {
@@ -61,7 +64,8 @@ impl Luns {
             Err(_) if named.is_empty() && rules.is_empty() && !needs_devices => Devices::default(),
             Err(error) => return Err(refused(Class::Precondition, error.to_string()).hint("install udev")),
         };
-        let mut wwids = wwids_in(&rules);
+        let mut wwids: BTreeSet<_> =
+            wwids_in(&rules).iter().map(|name| devices.current_name(name).to_owned()).collect();
         let mut leased_domains = Vec::new();
         for domain in domains {
             // On this host, the path of a domain's LUN may lead to another device.
@@ -141,11 +145,17 @@ impl Luns {
     fn prepare_lun(&self, steps: &mut Steps, worker: &Service, configuration: &Configuration, wwid: &str) {
         let Some(device) = self.devices.main_device(wwid) else { return };
         // A SCSI LUN gets a multipath device also for one path, so that a second one can be added under running VMs.
-        let needs_multipath = device.is_multipath() || (device.is_scsi() && !is_used_directly(&device, worker));
+        let is_new_scsi = device.is_scsi() && !is_used_directly(&device, worker);
+        // There are several if the kernel's own multipath is off.
+        let namespaces: Vec<_> = self.devices.of_lun(wwid).filter(|device| device.is_nvme()).collect();
+        if let Some(namespace) = namespaces.first() {
+            nvme::prepare(steps, namespace, &self.devices);
+        }
+        let needs_multipath = device.is_multipath() || is_new_scsi || namespaces.len() > 1;
         let path = if needs_multipath {
             multipath::prepare(steps, wwid, &self.devices)
         } else if device.is_nvme() {
-            Some(nvme::prepare(steps, &device, &self.devices))
+            Some(nvme::check_paths(steps, &device))
         } else {
             Some(device.node().to_owned())
         };
@@ -165,7 +175,7 @@ impl Luns {
                 }
                 system::run("udevadm", &["control", "--reload"])?;
                 system::run("udevadm", &["trigger", "--settle", &path])?;
-                if belongs_to(&path, worker) {
+                if becomes_true(OWNER_WAIT, || belongs_to(&path, worker)) {
                     Ok(())
                 } else {
                     Err(io::Error::other("another udev rule sets its owner"))

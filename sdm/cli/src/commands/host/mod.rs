@@ -125,7 +125,7 @@ impl HostCommand {
         let mut steps = Steps::new(may_change, scope.prepare_command(uses_sanlock));
         let runs_vms = !scope.no_vms && vms::prepare(&mut steps, &worker, &file, &global.configuration);
         selinux::prepare(&mut steps, &worker, runs_vms, uses_sanlock);
-        firewall::prepare(&mut steps, &global.configuration);
+        firewall::prepare(&mut steps, &global.configuration, runs_vms);
         if !luns.is_empty() {
             luns.prepare(&mut steps, &worker, &global.configuration);
             sanlock::prepare_for_luns(&mut steps, uses_sanlock, &luns.leased_domains);

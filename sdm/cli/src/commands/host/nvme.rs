@@ -1,4 +1,4 @@
-//! The steps for an NVMe namespace that the kernel's own multipath serves: the time limit, the paths, the host's identifier
+//! The steps for an NVMe namespace: the time limit, the paths, the host's identifier
 //! and the connections at boot.
 //!
 //! Each path is a controller, and all namespaces of a subsystem share the controllers and their settings.
@@ -27,6 +27,16 @@ impl Controller {
     /// Empty if it cannot be read.
     fn attribute(&self, name: &str) -> String {
         system::attribute(self.0.join(name)).unwrap_or_default()
+    }
+
+    /// A connected controller can lack the namespace, or the array can have declared it inaccessible there (ANA).
+    fn serves(&self, wwid: &str) -> bool {
+        let is_usable = |entry: fs::DirEntry| {
+            let state = system::attribute(entry.path().join("ana_state"));
+            let is_accessible = state.is_none_or(|state| state == "optimized" || state == "non-optimized");
+            is_accessible && system::attribute(entry.path().join("wwid")).as_deref() == Some(wwid)
+        };
+        self.attribute("state") == "live" && fs::read_dir(&self.0).into_iter().flatten().flatten().any(is_usable)
     }
 
     /// By default, I/O waits for ten minutes, and then the device disappears under its guests.
@@ -63,18 +73,24 @@ fn controllers_of(subsystem: &str) -> Vec<Controller> {
         .collect()
 }
 
-/// Returns the path that the namespace has on every host.
-pub fn prepare(steps: &mut Steps, device: &Device, devices: &Devices) -> String {
+/// Checks the paths that the kernel joins. Returns the name that the namespace has on every host.
+pub fn check_paths(steps: &mut Steps, device: &Device) -> String {
     let path = format!("/dev/disk/by-id/nvme-{}", device.wwid());
+    let controllers = controllers_of(&subsystem_of(device).unwrap_or_default());
+    let working = controllers.iter().filter(|controller| controller.serves(device.wwid())).count();
+    let requirement = format!("{path} has {}, and {working} of them work", plural(controllers.len() as u64, "path"));
+    let hint = format!("`nvme list-subsys {}` shows the others, and `nvme connect-all` connects them", device.node());
+    steps.require("paths", &requirement, working > 0 && working == controllers.len(), &hint);
+    path
+}
+
+/// `device` is the namespace, or one of its paths if a multipath device joins them.
+pub fn prepare(steps: &mut Steps, device: &Device, devices: &Devices) {
     let subsystem = subsystem_of(device).unwrap_or_default();
     let controllers = controllers_of(&subsystem);
-    let working = controllers.iter().filter(|controller| controller.attribute("state") == "live").count();
-    let requirement = format!("{path} has {}, and {working} of them work", plural(controllers.len() as u64, "path"));
-    let hint = "`nvme list-subsys` shows the others, and `nvme connect-all` connects them";
-    steps.require("paths", &requirement, working > 0 && working == controllers.len(), hint);
     // A drive in the host queues nothing, and needs no connection.
     let Some(remote) = controllers.iter().find(|controller| controller.attribute("transport") != "pcie") else {
-        return path;
+        return;
     };
     prepare_limit(steps, &subsystem, devices);
     check_host_id(steps, &subsystem, &controllers);
@@ -82,7 +98,6 @@ pub fn prepare(steps: &mut Steps, device: &Device, devices: &Devices) -> String 
     if remote.attribute("transport") != "fc" {
         prepare_connections(steps, &subsystem, remote);
     }
-    path
 }
 
 fn prepare_limit(steps: &mut Steps, subsystem: &str, devices: &Devices) {
@@ -92,7 +107,7 @@ fn prepare_limit(steps: &mut Steps, subsystem: &str, devices: &Devices) {
     let has_rule = || rules().lines().any(|line| line == rule);
     let is_met = || has_rule() && controllers_of(subsystem).iter().all(Controller::has_time_limit);
     let requirement = format!(
-        "{subsystem} fails its I/O within {QUEUE_SECONDS_MAX} s without a path, and keeps reconnecting ({RULES})"
+        "{subsystem} fails its I/O within {QUEUE_SECONDS_MAX} s without a connection, and keeps reconnecting ({RULES})"
     );
     steps.ensure("nvme_limit", &requirement, is_met, || {
         if !is_usable_wwid(subsystem) {
