@@ -45,7 +45,7 @@ build_image() {
   local masks kernel
   masks=$(printf ' systemd.mask=%s' share.mount getty.target \
     {array,pcsd-ruby,ldconfig,apparmor,libvirtd,libvirt-guests,sanlock,wdmd,multipathd,iscsid,open-iscsi}.service)
-  kernel=$(debugfs -R 'ls /boot' "$image/base.img" 2>/dev/null | grep -o 'vmlinuz-[^ ]*')
+  kernel=$(debugfs -R 'ls /boot' "$image/base.img" 2>/dev/null | grep -o 'vmlinuz-[^ ]*' | sort --version-sort | sed -n 1p)
   debugfs -R "dump /boot/$kernel vmlinuz" "$image/base.img" 2>/dev/null
   printf '%s\n' 'DEFAULT linux' 'LABEL linux' 'LINUX vmlinuz' 'INITRD initrd' \
     "APPEND root=/dev/vda2 rw console=ttyS0 quiet mitigations=off cryptomgr.notests no_timer_check$masks" >syslinux.cfg
