@@ -131,10 +131,12 @@ pub(super) fn change_keys(lun: &str, key: u64, action: &KeyAction) -> io::Result
     let paths = open_paths(lun)?;
     match action {
         KeyAction::Register => {
+            // The operator needs the device's name, and `lun` names a descriptor of this process.
+            let device = std::fs::canonicalize(lun).unwrap_or_else(|_| lun.into());
             // Every path is tried, but one is enough to work. A later check finds the others when they are back.
             let mut results = Vec::new();
             for path in &paths {
-                results.push(register(path, lun, key));
+                results.push(register(path, &device.to_string_lossy(), key));
             }
             first_success(results)
         }

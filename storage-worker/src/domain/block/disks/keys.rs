@@ -25,7 +25,7 @@ use sdm_proto::guests::device_prefix;
 use sdm_proto::reason::Reason;
 
 impl<S: Storage> BlockDomains<'_, S> {
-    /// `None` if the mapper cannot read the reservations, as on storage that is not SCSI.
+    /// `None` if the mapper cannot read the reservations, as on storage that is neither SCSI nor NVMe.
     pub async fn check_keys(&self, order: &CheckKeys) -> Result<Option<Vec<LunFault>>, DomainError> {
         let luns = Luns::open(self.storage, &order.domain).await?;
         if !luns.all[0].properties()?.is_device || !luns.missing.is_empty() {
@@ -33,7 +33,7 @@ impl<S: Storage> BlockDomains<'_, S> {
         }
         let paths = luns.all.iter().map(|lun| lun.path().to_owned()).collect();
         let faults = mapper::check_keys(paths, order.expected.clone());
-        Ok(faults.inspect_err(|error| tracing::debug!(%error, "cannot read the SCSI reservations")).ok())
+        Ok(faults.inspect_err(|error| tracing::debug!(%error, "cannot read the reservations")).ok())
     }
 
     pub async fn change_keys(&self, order: &ChangeKeys) -> Result<(), DomainError> {
@@ -54,7 +54,7 @@ impl<S: Storage> BlockDomains<'_, S> {
             }
             let request = Request::ChangeKeys { prefix: prefix.clone(), luns: paths, key: order.key, action };
             let Err(error) = ask(run_dir, &request) else { return Ok(()) };
-            let message = format!("cannot change the SCSI reservations: {error}");
+            let message = format!("cannot change the reservations: {error}");
             let reason =
                 if message.contains(KEY_LOST) { Reason::ReservationKeyLost } else { Reason::ReservationFailed };
             Err(failure(reason, message))
