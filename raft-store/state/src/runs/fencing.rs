@@ -11,7 +11,10 @@ use crate::tables::locks::Resource;
 use crate::tables::runs::Run;
 use crate::tables::runs::RunSide;
 use crate::tables::shared_storage::leases::Lease;
+use crate::tables::txn::Txn;
 use crate::tables::txn::description::LiveForm;
+use crate::tables::txn::live::Stage;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use std::collections::BTreeSet;
@@ -46,6 +49,16 @@ pub(crate) fn covering_leases(state: &State, run: &Run, side: &RunSide) -> Optio
     leased_domains(state, side).into_iter().map(lease).collect()
 }
 
+/// Whether QEMU may be merging volumes of the VM. A paused guest holds no lease, so sanlock does not kill it, and its job
+/// would go on writing the chain under the next QEMU.
+pub(crate) fn merges_without_lease(state: &State, run: &Run) -> bool {
+    let is_merging = |txn: &Txn| {
+        let is_of_run = txn.live().is_some_and(|live| live.vm == run.id && live.run_ended.is_none());
+        is_of_run && matches!(txn.live_stage(), Some(Stage::Pull | Stage::Commit))
+    };
+    state.meta.feature_level >= LEVEL_11 && state.open_txns_from(0).any(is_merging)
+}
+
 /// The sides whose worker is lost.
 pub fn lost_sides(state: &State) -> impl Iterator<Item = (&Run, &RunSide)> {
     // Most clusters have no lost worker or no VM, and this runs after every entry.
@@ -69,10 +82,13 @@ pub fn lost_hint(state: &State, run: &Run) -> Option<String> {
         Forecast::NoObserver => (3, 0),
         Forecast::NoWatchdog => (4, 0),
     });
-    let forecast = slowest.map_or_else(
-        || "no automatic fencing, because sanlock leases do not cover the VM's disks".to_owned(),
-        |forecast| forecast.describe(state.meta.clock_ms),
-    );
+    let forecast = match slowest {
+        None => "no automatic fencing, because sanlock leases do not cover the VM's disks".to_owned(),
+        Some(_) if merges_without_lease(state, run) => {
+            "sanlock cannot fence the VM, because its QEMU can continue a merge without a lease".to_owned()
+        }
+        Some(forecast) => forecast.describe(state.meta.clock_ms),
+    };
     let host = state.host_to_name(side.worker);
     let session = worker.last_session().unwrap_or_default();
     Some(format!(

@@ -9,6 +9,7 @@ use crate::apply::work::lease_fencing;
 use crate::runs;
 use crate::runs::fencing::covering_leases;
 use crate::runs::fencing::leased_domains;
+use crate::runs::fencing::merges_without_lease;
 use crate::runs::fencing::written_domains;
 use crate::shared_storage::reservations;
 use crate::state::State;
@@ -77,6 +78,9 @@ pub(in crate::apply) fn fence_gone_sides(state: &mut State, context: &mut ApplyC
             domains.map(|domain| reservations::evidence(state, side.worker, domain)).collect();
         if let Some(evidence) = revoked.and_then(|mut all| all.pop()) {
             return Some((run.id, side.worker, evidence));
+        }
+        if merges_without_lease(state, run) {
+            return None;
         }
         let leases = covering_leases(state, run, side)?;
         let evidence = leases.into_iter().map(|lease| lease_fencing::evidence(state, side.worker, lease));

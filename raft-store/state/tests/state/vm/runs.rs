@@ -336,6 +336,29 @@ fn sanlock_also_fences_the_attempt_of_a_live_move() {
 }
 
 #[test]
+fn sanlock_does_not_fence_a_vm_whose_paused_qemu_could_continue_a_merge() {
+    let mut fixture = Fixture::with_sanlock(1);
+    let disk = fixture.disks[0];
+    fixture.commit(snapshot(&fixture, 0, "old"));
+    let token = fixture.start("w1", 1, &[0], Start);
+    fixture.request("w1", RunRequest::ConfirmLeases(token));
+    let volume = fixture.world.state.disks.get(&disk).unwrap().volumes[0];
+    let txn = fixture.world.begin(Spec::DeleteSnapshot { disk, volume, in_place: true });
+    build(&mut fixture.world, txn);
+    assert!(fixture.world.state.txns.get(&txn).unwrap().live_stage().unwrap().is_block_job());
+
+    fixture.world.lose("w1");
+    fixture.see("w2", 0, "w1", HostState::Dead);
+    assert_eq!(fixture.hosts(1), ["w1"]);
+    let state = &fixture.world.state;
+    let hint = runs::lost_hint(state, state.runs.get(&vm(1)).unwrap()).unwrap();
+    assert!(hint.contains("continue a merge") && hint.contains("confirm-down"), "{hint}");
+
+    fixture.confirm_down("w1");
+    assert!(fixture.hosts(1).is_empty());
+}
+
+#[test]
 fn a_disk_that_several_vms_read_does_not_select_the_stopped_one() {
     let mut fixture = Fixture::new();
     for (n, disk) in [(1, 0), (2, 1)] {
