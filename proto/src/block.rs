@@ -367,6 +367,8 @@ pub enum LunFaultKind {
     UnknownKey,
     /// The host has found the LUN at another path than the recorded one. Stored from level 11 on.
     PathChanged,
+    /// No path lets the host read the LUN's reservation. Stored from level 11 on.
+    KeysUnreadable,
     /// Also stands for the faults of later releases.
     #[serde(other)]
     Unknown,

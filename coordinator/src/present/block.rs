@@ -98,7 +98,7 @@ fn fencing(state: &State, domain: DomainId, reservation: &Reservation) -> v1::Sc
     }
 }
 
-/// What prevents SCSI fencing in the domain. It is empty if no problem is known.
+/// What prevents fencing by the storage in the domain. It is empty if no problem is known.
 fn fencing_problem(state: &State, domain: DomainId, reservation: &Reservation, keys: &[(&Worker, &HostKey)]) -> String {
     let is_pending = !reservation.is_reserved && !reservation.is_closing;
     let delays = |worker: &&Worker| reservations::delays_reservation(state, worker, domain);

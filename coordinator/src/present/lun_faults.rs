@@ -77,6 +77,8 @@ fn warning(state: &State, domain: &Domain, worker: &Worker, fault: LunFault) -> 
     let again = format!(
         "sdm repairs that by itself; if the warning stays, check the log of sdm-mapper on {host}, and run: {enable}"
     );
+    let show_reservation =
+        format!("`sg_persist --read-reservation {0}`, or on NVMe `nvme resv-report --eds {0}`", shell_word(path));
     let wrong = |message, hint| (Reason::ReservationWrong, message, hint);
     let (code, message, hint) = match fault.kind {
         LunFaultKind::LabelLost => (
@@ -113,7 +115,11 @@ fn warning(state: &State, domain: &Domain, worker: &Worker, fault: LunFault) -> 
         ),
         LunFaultKind::ForeignReservation => wrong(
             format!("another program has reserved {lun}"),
-            format!("see `sg_persist --read-reservation {}`; release it on the host that holds it", shell_word(path)),
+            format!("release it on the host that holds it; see {show_reservation}"),
+        ),
+        LunFaultKind::KeysUnreadable => wrong(
+            format!("host {host} cannot read the reservation of {lun}, so it is unknown whether a host can be fenced"),
+            format!("to see the storage's answer on that host, run {show_reservation}"),
         ),
         LunFaultKind::UnknownKey => wrong(
             format!("{lun} has a key that no worker has, and its host cannot be fenced"),

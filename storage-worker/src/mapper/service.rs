@@ -13,6 +13,7 @@ use rustix::net::RecvAncillaryBuffer;
 use rustix::net::RecvAncillaryMessage;
 use rustix::net::RecvFlags;
 use sdm_proto::block::LunFault;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::order::ExpectedKeys;
 use serde::Deserialize;
 use serde_json::Value;
@@ -140,7 +141,7 @@ impl Service {
             running.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
             _ = sender.send(faults);
         });
-        result.recv_timeout(CHECK_WAIT).map_err(|_| hung())?
+        result.recv_timeout(CHECK_WAIT).map_err(|_| hung())
     }
 
     pub fn answer(&self, request: &Request) -> io::Result<Vec<Device>> {
@@ -198,16 +199,17 @@ fn require_own_name(name: &str) -> io::Result<()> {
     Ok(())
 }
 
-fn find_key_faults(luns: &[String], expected: &ExpectedKeys) -> io::Result<Vec<LunFault>> {
+fn find_key_faults(luns: &[String], expected: &ExpectedKeys) -> Vec<LunFault> {
     let mut faults = Vec::<LunFault>::new();
     for (lun, path) in (0..=u8::MAX).zip(luns) {
-        if let Some(kind) = super::reservations::check_keys(path, expected)?
+        let fault = super::reservations::check_keys(path, expected).unwrap_or(Some(LunFaultKind::KeysUnreadable));
+        if let Some(kind) = fault
             && faults.iter().all(|known| known.kind != kind)
         {
             faults.push(LunFault { kind, lun });
         }
     }
-    Ok(faults)
+    faults
 }
 
 /// Reads a request, and the descriptor that came with its first byte.
@@ -269,4 +271,16 @@ fn pin_luns(luns: Vec<&mut String>, user: u32) -> io::Result<Vec<File>> {
         *lun = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&files[lun]));
     }
     Ok(files.into_values().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reservation_that_cannot_be_read_is_a_fault() {
+        let expected = ExpectedKeys { own: 1, all: [1].into() };
+        let faults = find_key_faults(&["/dev/null".to_owned()], &expected);
+        assert_eq!(faults, [LunFault { kind: LunFaultKind::KeysUnreadable, lun: 0 }]);
+    }
 }

@@ -318,7 +318,11 @@ impl WatchedDomain {
 
     /// Faults stay reported while the reservations cannot be read.
     fn on_keys(&mut self, faults: Option<Vec<LunFault>>) {
-        if let Some(faults) = faults {
+        if let Some(mut faults) = faults {
+            if faults.iter().any(|fault| fault.kind == LunFaultKind::KeysUnreadable) {
+                self.key_faults.retain(|known| faults.iter().all(|fault| fault.kind != known.kind));
+                faults.append(&mut self.key_faults);
+            }
             self.key_faults = faults;
         }
         self.next_keys_ms = self.next_keys_ms.max(self.from.clock.now_ms() + PROBE_INTERVAL_MS);

@@ -19,6 +19,7 @@ const DESTRUCTIVE: &[&str] = &[
     "rsync",
     "truncate",
     "iscsiadm --logout",
+    "nvme resv-release",
     "pcs maintenance-mode=false",
     "qemu-img commit",
     "qemu-img convert",

@@ -129,8 +129,9 @@ impl State {
                     probe.missing_luns.clear();
                 }
                 for fault in &mut probe.lun_faults {
-                    // That is how a member of release 0.4 reads it.
-                    if fault.kind == LunFaultKind::PathChanged && self.meta.feature_level < LEVEL_11 {
+                    // That is how a member of release 0.4 reads them.
+                    let is_new = matches!(fault.kind, LunFaultKind::PathChanged | LunFaultKind::KeysUnreadable);
+                    if is_new && self.meta.feature_level < LEVEL_11 {
                         fault.kind = LunFaultKind::Unknown;
                     }
                 }

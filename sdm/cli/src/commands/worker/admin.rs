@@ -147,7 +147,7 @@ impl WorkerResult {
     }
 }
 
-/// With SCSI fencing, space stays blocked until another host has revoked the worker's key.
+/// With fencing by the storage, space stays blocked until another host has revoked the worker's key.
 fn blocked_space_text(before: &v1::BlockedSpace, now: &[v1::BlockedSpace]) -> String {
     let domain = &before.domain;
     match now.iter().find(|space| space.domain == *domain) {

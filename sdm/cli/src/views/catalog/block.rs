@@ -38,7 +38,7 @@ pub(in crate::views) fn layout_fields(block: &v1::BlockStorage) -> Vec<Field> {
         let with_problem = |text: String, problem: &str| {
             if problem.is_empty() { text } else { format!("{text}: {}", one_line(problem)) }
         };
-        fields.push(("SCSI fencing", with_problem(state.clone(), problem)));
+        fields.push(("storage fencing", with_problem(state.clone(), problem)));
         for key in keys {
             let text = format!("{} of host {}, {}", key.key, key.worker, key.state);
             fields.push(("key", with_problem(text, &key.error)));

@@ -117,9 +117,10 @@ fn explain_conflict(error: DomainError) -> DomainError {
     if !matches!(&error, DomainError::Storage(error) if error.source.raw_os_error() == Some(libc::EBADE)) {
         return error;
     }
-    let message = format!("a SCSI reservation excludes this host: {error}");
+    let message = format!("a reservation excludes this host: {error}");
     let hint = "if its holders are stopped, clear each LUN and repeat the command: sg_persist --out --register-ignore \
-                --param-sark=1 LUN && sg_persist --out --clear --param-rk=1 LUN";
+                --param-sark=1 LUN && sg_persist --out --clear --param-rk=1 LUN; on NVMe: nvme resv-register \
+                LUN --rrega 0 --nrkey 1 && nvme resv-release LUN --rrela 1 --crkey 1";
     LunError::refused(Reason::ReservationWrong, message, hint).into()
 }
 

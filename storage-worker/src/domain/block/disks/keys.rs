@@ -25,7 +25,7 @@ use sdm_proto::guests::device_prefix;
 use sdm_proto::reason::Reason;
 
 impl<S: Storage> BlockDomains<'_, S> {
-    /// `None` if the mapper cannot read the reservations, as on storage that is neither SCSI nor NVMe.
+    /// `None` if the LUNs are files, or the mapper gives no answer. The probe reports a mapper that does not run.
     pub async fn check_keys(&self, order: &CheckKeys) -> Result<Option<Vec<LunFault>>, DomainError> {
         let luns = Luns::open(self.storage, &order.domain).await?;
         if !luns.all[0].properties()?.is_device || !luns.missing.is_empty() {
