@@ -137,6 +137,7 @@ fn the_agents_return_the_codes_of_their_specifications() {
     }
     assert_exit(&agent(&rig, "OCF_CHECK_LEVEL=0 OCF_RESKEY_config=/missing.xml", "validate-all"), 0, "");
     assert_exit(&agent(&rig, "OCF_CHECK_LEVEL=0 OCF_RESKEY_name=a/b", "validate-all"), 6, "name");
+    assert_exit(&agent(&rig, "OCF_RESKEY_name= OCF_RESOURCE_INSTANCE=test", "validate-all"), 0, "");
 
     let fence = |rig: &Rig, options: &str| shell(rig, &format!("{AGENTS}/fence_sdm {options}")).finish();
     assert_eq!(fence(&rig, "-o list").stdout, format!("{HOST_1},\n{HOST_2},\n"));
