@@ -605,6 +605,8 @@ pub enum Reason {
     ReservationFailed,
     /// The storage has lost a host's SCSI reservation key.
     ReservationKeyLost,
+    /// An NVMe namespace has another key for the host's identifier, perhaps that of a clone of the host.
+    ReservationKeyTaken,
     /// The status check found that the SCSI reservation or the keys on a LUN differ from what the cluster expects.
     ReservationWrong,
     /// LVM does not accept the metadata of a block domain's volume group, for example because it is too large.

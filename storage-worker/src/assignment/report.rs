@@ -251,6 +251,7 @@ fn class(code: Reason) -> Class {
         | Reason::MapperUnavailable
         | Reason::ReservationFailed
         | Reason::ReservationKeyLost
+        | Reason::ReservationKeyTaken
         | Reason::VmsDisabled
         | Reason::DomainNotSupported
         | Reason::DomainHasLiveHosts

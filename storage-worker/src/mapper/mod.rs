@@ -16,5 +16,6 @@ mod service;
 pub use device_mapper::DeviceMapper;
 pub use protocol::*;
 pub use reservations::KEY_LOST;
+pub use reservations::KEY_TAKEN;
 pub use service::Backend;
 pub use service::Service;

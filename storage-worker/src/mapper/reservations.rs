@@ -33,6 +33,7 @@ const NVME_CONFLICT: i32 = 0x83;
 
 /// The text of the error that says that this host is not registered.
 pub const KEY_LOST: &str = "the storage does not know this host's key, or another program has reserved the LUN";
+pub const KEY_TAKEN: &str = "the namespace has another key for this host's identifier";
 
 /// Each structure has one or two keys and two numbers. Returns false for a reservation conflict.
 fn send(lun: &File, command: u32, keys: &[u64], numbers: [u32; 2]) -> io::Result<bool> {
@@ -108,8 +109,8 @@ fn register(path: &File, lun: &str, key: u64) -> io::Result<bool> {
     };
     if !is_registered && is_nvme(path) {
         return Err(io::Error::other(format!(
-            "the namespace has another key for this host's identifier; make sure that no other host has the same \
-             /etc/nvme/hostid, and then run on this host: nvme resv-register {} --rrega 2 --iekey --nrkey {key:#x}",
+            "{KEY_TAKEN}; make sure that no other host has the same /etc/nvme/hostid, and then run on this host, before \
+             `sdm domain fencing enable`: nvme resv-register {} --rrega 2 --iekey --nrkey {key:#x}",
             shell_word(lun)
         )));
     }

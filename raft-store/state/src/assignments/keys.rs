@@ -36,7 +36,7 @@ pub(super) fn orders(state: &State, worker: WorkerId) -> Vec<Assignment> {
                 None,
             )
         };
-        if key.state.is_to_register() && !reservation.is_closing {
+        if key.state.is_to_register() && !reservation.is_closing && !key.failures.needs_operator {
             orders.push(order(
                 key.token,
                 KeyChange::Register { fenced_attempts: key.fenced_attempts.clone() },

@@ -25,6 +25,7 @@ use crate::tables::shared_storage::reservations::Reservation;
 use crate::tables::shared_storage::reservations::ReservationTask;
 use crate::tables::work::Report;
 use sdm_proto::block::LunFaultKind;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -92,6 +93,10 @@ pub(in crate::apply) fn set_fencing(state: &mut State, context: &mut ApplyContex
         reservation.map(|row| Reservation { is_closing: !is_on, task: None, failures, ..row }),
     );
     if is_on {
+        change_keys(state, None, |_, own, mut key| {
+            key.failures.needs_operator &= own != domain;
+            Some(key)
+        });
         renew_all(state, context, domain, 0);
     }
     context.workers_changed = true;
@@ -104,7 +109,7 @@ pub(super) fn renew_all(state: &mut State, context: &mut ApplyContext, domain: D
     let keys = state.workers.values().filter_map(|row| Some((row.identity.id, row.keys.get(&domain)?.clone())));
     for (worker, mut key) in keys.collect::<Vec<_>>() {
         key.registered_luns = key.registered_luns.min(kept);
-        if key.state.is_to_register() {
+        if key.state.is_to_register() && !key.failures.needs_operator {
             key.token = context.next_token(state);
             key.failures = Failures::default();
         }
@@ -136,7 +141,8 @@ pub(in crate::apply) fn host_restarted(state: &mut State, context: &mut ApplyCon
         Some(match key.state {
             KeyState::Revoking | KeyState::Revoked => key,
             KeyState::Offered | KeyState::Renewing | KeyState::Registered => {
-                HostKey { value: key.value, ..new_key(state, context, KeyState::Offered) }
+                let failures = if key.failures.needs_operator { key.failures } else { Failures::default() };
+                HostKey { value: key.value, failures, ..new_key(state, context, KeyState::Offered) }
             }
         })
     });
@@ -363,6 +369,8 @@ pub(in crate::apply) fn reported(
         } else {
             key.token = context.next_token(state);
             key.failures = failed(&key.failures, report);
+            key.failures.needs_operator = state.meta.feature_level >= LEVEL_11
+                && matches!(report, Report::Refused(refusal) if refusal.reason == Reason::ReservationKeyTaken);
         }
         put_key(state, worker, domain, key);
     } else if let Some(domain) = row.keys.keys().copied().find(is_task) {
@@ -382,7 +390,7 @@ fn failed(failures: &Failures, report: &Report) -> Failures {
     } else {
         "the order was stopped".to_owned()
     };
-    Failures { count: failures.count.saturating_add(1), error }
+    Failures { count: failures.count.saturating_add(1), error, needs_operator: false }
 }
 
 fn task_ended(state: &mut State, context: &mut ApplyContext, domain: DomainId, report: &Report) {

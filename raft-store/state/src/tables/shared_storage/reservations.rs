@@ -32,6 +32,10 @@ pub struct Failures {
     pub count: u32,
     /// The message of the last one.
     pub error: String,
+    /// Only an operator repeats the registration. The host may share its NVMe identifier with another one, which would
+    /// get its access back if this host registered after that one's revocation. Set from level 11 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_operator: bool,
 }
 
 /// One host's key for one domain.

@@ -3,6 +3,7 @@
 use crate::block::fixture::BlockFixture;
 use crate::live::fixture::assignment_of;
 use crate::live::fixture::failure;
+use crate::live::fixture::refusal;
 use crate::vm::fixture::HOSTS;
 use crate::world::World;
 use crate::world::block::EXTENT;
@@ -35,6 +36,7 @@ use sdm_state::tables::shared_storage::reservations::KeyState::Revoked;
 use sdm_state::tables::shared_storage::reservations::KeyState::Revoking;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::work::Report;
 use std::collections::BTreeSet;
 
 impl BlockFixture {
@@ -218,6 +220,28 @@ fn lost_writer_without_guests_is_revoked_and_its_space_is_free_only_then() {
             .events_after(0)
             .any(|event| event.text.as_str().contains("storage fenced worker w1"))
     );
+}
+
+#[test]
+fn host_that_may_share_its_nvme_identifier_registers_only_at_an_operators_request() {
+    let mut fixture = BlockFixture::fenced(false);
+    let is_ordered = |fixture: &BlockFixture| {
+        fixture
+            .key_orders()
+            .iter()
+            .any(|(host, _, change)| *host == "w2" && matches!(change, KeyChange::Register { .. }))
+    };
+    fixture.commit(fixture.fencing(true));
+    let (_, order, _) = fixture.key_orders().into_iter().find(|(host, ..)| *host == "w2").unwrap();
+    let taken = Report::Refused(refusal(Reason::ReservationKeyTaken));
+    fixture.fixture.world.report(fixture.fixture.world.session_of("w2"), order.token, taken);
+    assert!(!is_ordered(&fixture));
+
+    fixture.fixture.world.lose("w2");
+    fixture.fixture.connect("w2", "another boot");
+    assert!(!is_ordered(&fixture), "a reboot does not show that the identifier has changed");
+    fixture.commit(fixture.fencing(true));
+    assert!(is_ordered(&fixture));
 }
 
 #[test]

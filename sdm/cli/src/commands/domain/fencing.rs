@@ -79,5 +79,5 @@ async fn await_hosts(context: &Context, domain: &str, enabled: bool) -> Result<(
         Reason::ReservationFailed,
         format!("the fencing of {domain} is still {pending_state}: {problem}"),
     );
-    Err(refusal.hint(format!("the hosts keep trying, and `sdm domain show {domain}` shows their keys{undo}")).into())
+    Err(refusal.hint(format!("`sdm domain show {domain}` shows whether the hosts succeed later{undo}")).into())
 }

@@ -14,6 +14,7 @@ use crate::driver::Storage;
 use crate::lease::format;
 use crate::mapper;
 use crate::mapper::KEY_LOST;
+use crate::mapper::KEY_TAKEN;
 use crate::mapper::KeyAction;
 use crate::mapper::Request;
 use crate::order::ChangeKeys;
@@ -55,8 +56,13 @@ impl<S: Storage> BlockDomains<'_, S> {
             let request = Request::ChangeKeys { prefix: prefix.clone(), luns: paths, key: order.key, action };
             let Err(error) = ask(run_dir, &request) else { return Ok(()) };
             let message = format!("cannot change the reservations: {error}");
-            let reason =
-                if message.contains(KEY_LOST) { Reason::ReservationKeyLost } else { Reason::ReservationFailed };
+            let reason = if message.contains(KEY_LOST) {
+                Reason::ReservationKeyLost
+            } else if message.contains(KEY_TAKEN) {
+                Reason::ReservationKeyTaken
+            } else {
+                Reason::ReservationFailed
+            };
             Err(failure(reason, message))
         };
         match &order.change {
