@@ -58,6 +58,8 @@ fn mirror_nights(tool: &'static str, options: &[&str]) {
     };
     std::fs::write(copy.join("unrelated"), "text").unwrap();
     assert!(update() > 16 << 20);
+    let public = run("find", &[text(&copy), "-mindepth", "2", "-type", "f", "-perm", "/o+rwx"]);
+    assert_eq!(public.trim(), "", "other users can read these files");
     fixture.night(2);
     assert!((2 << 20..3 << 20).contains(&update()), "a change of 2 MiB adds one small file");
 
@@ -245,9 +247,32 @@ fn the_mirror_keeps_the_files_that_the_replica_lacks_and_names_its_own_damage() 
     flip_byte(&rotten);
     let verify = ["replica", "verify", "r", "--dir", text(&copy)];
     let said = fixture.sdm.run_for_people(&verify).stdout;
-    assert!(said.contains(" damaged ") && said.contains(&format!("rm {}", text(&rotten))), "{said}");
+    assert!(said.contains(" damaged ") && said.contains(&format!("mv {0} {0}.damaged", text(&rotten))), "{said}");
+    std::fs::rename(&rotten, rotten.with_added_extension("damaged")).unwrap();
+    fixture.sdm.done(&[&mirror[..], &["--no-delete"]].concat());
+    fixture.sdm.done(&verify);
     // An interrupted transfer leaves such a file too.
     std::fs::write(&rotten, "").unwrap();
     fixture.sdm.done(&mirror);
     fixture.sdm.done(&verify);
+}
+
+#[test]
+fn a_remote_rsync_syncs_the_files_unless_it_is_too_old() {
+    if !ready("rsync", &[Need::Tool("rsync")]) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.with_mirrored_replica();
+    let copy = fixture.cluster.scratch().dir("mirror");
+    // This remote shell stays on the machine, and refuses the option as an old rsync does.
+    let shell = copy.with_file_name("shell");
+    std::fs::write(&shell, r#"shift; case "$*" in *--fsync*) exit 1 ;; esac; exec "$@""#).unwrap();
+    let (place, shell) = (format!("site2:{}", text(&copy)), format!("--rsh=sh {}", text(&shell)));
+    let mirror = |options: &[&str]| {
+        fixture.sdm.run(&[&["replica", "mirror", "r", "--to", &place], options, &["--", &shell]].concat())
+    };
+    assert!(mirror(&[]).stderr.contains("add --no-fsync"));
+    mirror(&["--no-fsync"]).result();
+    fixture.sdm.done(&["replica", "verify", "r", "--dir", text(&copy)]);
 }

@@ -125,10 +125,11 @@ impl Report for DirectoryView {
             notes += &format!("{} has no digest in its manifest\n", one_line(&file.to_string_lossy()));
         }
         for file in &self.damaged_files {
-            let file = one_line(&shell_word(&file.to_string_lossy())).to_string();
+            let [file, aside] = [file.clone(), file.with_added_extension("damaged")]
+                .map(|path| one_line(&shell_word(&path.to_string_lossy())).to_string());
             notes += &format!(
-                "no transfer replaces a damaged file; if this is a mirror and `sdm replica verify {}` passes, delete the \
-                 file, and mirror again: rm {file}\n",
+                "no transfer replaces a damaged file; if this is a mirror and `sdm replica verify {}` passes, rename the \
+                 file, mirror again with --no-delete, and undo the renaming if that brings no new file: mv {file} {aside}\n",
                 self.replica
             );
         }

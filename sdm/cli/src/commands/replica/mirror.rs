@@ -1,7 +1,7 @@
 //! `sdm replica mirror`: copies the points of a replica to another site.
 //!
 //! ```text
-//!  find each point's files ─▶ verify the new ones ─▶ copy them ─▶ list the mirror ─▶ delete its other files
+//!  find each point's files ─▶ verify the new ones ─▶ copy them ─▶ list and sync the mirror ─▶ delete its other files
 //! ```
 //! The deletion spares the copied files whatever happens to the source meanwhile, so the mirror always has whole points.
 
@@ -23,6 +23,8 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
 use clap::Args;
+use rustix::fs::Mode;
+use rustix::process::umask;
 use sdm_proto::human::plural;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -32,6 +34,7 @@ use sdm_proto::wire::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -51,6 +54,9 @@ pub struct MirrorReplica {
     /// Keep the files that the replica no longer has, as a bucket with object lock requires
     #[arg(long)]
     no_delete: bool,
+    /// Do not make a remote rsync sync the files, which needs version 3.2.4; a power cut there can then damage the mirror
+    #[arg(long)]
+    no_fsync: bool,
     #[command(flatten)]
     tool: Tool,
 }
@@ -196,7 +202,8 @@ impl MirrorReplica {
                 .hint(remedy(replica))
                 .into());
         }
-        let copied = self.tool.copy(directory, mirror, &relative(directory, &transfer.files)).await;
+        let fsync = is_remote(mirror) && !self.no_fsync;
+        let copied = self.tool.copy(directory, mirror, &relative(directory, &transfer.files), fsync).await;
         // A tool can succeed without a file: if that has vanished, or because of the operator's options.
         let listing = Listing { directory, lengths: self.tool.list(mirror).await };
         let lacking: Vec<&PathBuf> = transfer.files.iter().filter(|path| !listing.has(path)).collect();
@@ -210,11 +217,16 @@ impl MirrorReplica {
                 .hint("nothing was deleted; check the tool's options, and that it can list the mirror")
                 .into());
         }
+        if !is_remote(mirror) {
+            sync_file_system(mirror).await?;
+        }
         Ok(Some(transfer))
     }
 
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         self.tool.check_options()?;
+        // rclone does not copy a file's mode, and other users must not read a guest's data.
+        umask(umask(Mode::RWXO) | Mode::RWXO);
         for _ in 0..ROUNDS_MAX {
             let replica = replica_of(context, &self.replica).await?;
             let directory = directory_of(&replica)?.to_owned();
@@ -259,6 +271,16 @@ impl MirrorReplica {
         .hint("the mirror has lost nothing; repeat the command, or raise the replica's --keep-replaced")
         .into())
     }
+}
+
+/// The new files must survive a power cut before the old ones are deleted.
+async fn sync_file_system(mirror: &str) -> Result<(), Failure> {
+    let path = PathBuf::from(mirror);
+    let synced = blocking(move || File::open(path).and_then(|directory| Ok(rustix::fs::syncfs(directory)?))).await?;
+    synced.map_err(|error| {
+        let refusal = Refusal::new(Class::Aborted, Reason::MirrorFailed, format!("cannot sync {mirror}: {error}"));
+        refusal.hint("nothing was deleted; check the storage, and verify the mirror").into()
+    })
 }
 
 fn remedy(replica: &v1::Replica) -> String {

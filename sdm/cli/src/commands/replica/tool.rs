@@ -90,10 +90,13 @@ impl Tool {
     }
 
     /// Copies those of the files that the target lacks, or has only in part after an interruption.
-    pub async fn copy(&self, from: &Path, to: &str, paths: &[String]) -> Result<(), Refusal> {
+    /// With `fsync`, rsync syncs each file.
+    pub async fn copy(&self, from: &Path, to: &str, paths: &[String], fsync: bool) -> Result<(), Refusal> {
         let list = list_file(paths)?;
         let options: &[&str] = if self.rclone {
             &["copy", "--size-only", "--files-from"]
+        } else if fsync {
+            &["-a", "--sparse", "--size-only", "--fsync", "--files-from"]
         } else {
             &["-a", "--sparse", "--size-only", "--files-from"]
         };
@@ -129,11 +132,15 @@ impl Tool {
         command.args(options).arg(value).args(&self.options).arg("--").args([join(from, ""), join(to, "")]);
         // The standard output is for the command's own result.
         let status = command.stdout(Stdio::from(std::io::stderr())).kill_on_drop(true).status().await;
+        let for_old_rsync =
+            if options.contains(&"--fsync") { "; if an rsync is older than 3.2.4, add --no-fsync" } else { "" };
         match status {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(failed(
                 format!("{name} has failed ({status})"),
-                "see its messages above, check that the mirror's directory exists, and repeat the command",
+                &format!(
+                    "see its messages above, check that the mirror's directory exists, and repeat the command{for_old_rsync}"
+                ),
             )),
             Err(error) => Err(failed(format!("{name} cannot be run: {error}"), &format!("install the package {name}"))),
         }
