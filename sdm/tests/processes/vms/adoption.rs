@@ -114,3 +114,28 @@ fn an_adopted_vm_has_the_data_of_its_original_which_stays_unchanged_and_does_not
     std::fs::rename(shared.with_extension("away"), &shared).unwrap();
     host.virsh(&["start", UUID]);
 }
+
+#[test]
+fn an_adopted_disk_lacks_the_internal_snapshots_of_its_original() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let host = rig.host(HOST_1);
+    let [image, definition, copy] = ["old.qcow2", "old.xml", "copy.raw"].map(|name| rig.cluster.path(name));
+    run("qemu-img", &["create", "-q", "-f", "qcow2", text(&image), "4M"]);
+    let xml = format!(
+        "<domain type='qemu'><name>old</name><memory unit='MiB'>32</memory><os><type>hvm</type></os><devices>
+        <disk type='file'><driver type='qcow2'/><source file='{}'/><target dev='vda'/></disk></devices></domain>",
+        text(&image)
+    );
+    std::fs::write(&definition, xml).unwrap();
+    host.virsh(&["define", text(&definition)]);
+    host.virsh(&["snapshot-create-as", "old", "earlier"]);
+    run("qemu-io", &["-c", "write -P 7 64k 4k", text(&image)]);
+
+    let notes = host.sdm.done(&["vm", "adopt", "old", "--domain", DOMAIN_1])["notes"].to_string();
+    assert!(notes.contains("snapshot earlier") && notes.contains("--keep-nvram --keep-tpm"), "{notes}");
+    // A merge refuses a volume with internal snapshots.
+    host.sdm.done(&["snapshot", "create", "old-disk1", "s"]);
+    host.sdm.done(&["snapshot", "delete", "old-disk1", "s", "--yes"]);
+    host.sdm.done(&["disk", "export", "old-disk1", text(&copy), "--format", "raw"]);
+    run("qemu-img", &["compare", "-f", "qcow2", "-F", "raw", text(&image), text(&copy)]);
+}

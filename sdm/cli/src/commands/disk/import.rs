@@ -95,6 +95,8 @@ pub struct ImportDisk {
     #[arg(skip)]
     trusts_backing: bool,
     #[arg(skip)]
+    drops_history: bool,
+    #[arg(skip)]
     step: Option<Box<UploadStep>>,
     /// Name of the new disk
     #[arg(long, value_name = "NAME", required_unless_present = "onto")]
@@ -169,6 +171,7 @@ impl ImportDisk {
             entry: None,
             backing_files: BTreeMap::new(),
             trusts_backing: false,
+            drops_history: false,
             step: None,
             domain,
             format: Some(ImageFormat::Raw),
@@ -204,7 +207,7 @@ impl ImportDisk {
     /// An import of a disk of this host's libvirt. Its backing files may be anywhere, because QEMU has opened them too.
     #[must_use]
     pub fn of_libvirt(file: PathBuf, format: ImageFormat) -> Self {
-        Self { with_backing: true, trusts_backing: true, ..Self::file(file, Some(format), false) }
+        Self { with_backing: true, trusts_backing: true, drops_history: true, ..Self::file(file, Some(format), false) }
     }
 
     /// Checks a local file, and returns its length and the bytes that it certainly needs. A pipe can be read only once.
@@ -348,6 +351,7 @@ impl ImportDisk {
             with_backing: self.with_backing,
             backing_files: self.backing_files.clone(),
             trusts_backing: self.trusts_backing,
+            drops_history: self.drops_history,
             force_share: self.force_share,
             max_size: self.max_size.as_deref().map(|text| parse_size("--max-size", text)).transpose()?,
             printer: context.printer,

@@ -45,6 +45,11 @@ pub fn qcow2_names_files(head: &[u8]) -> bool {
     big_endian(head, 8, 8) != 0 || qcow2_has_data_file(head)
 }
 
+/// Whether a qcow2 header has internal snapshots or bitmaps.
+pub fn qcow2_has_history(head: &[u8]) -> bool {
+    big_endian(head, 60, 4) != 0 || (big_endian(head, 4, 4) >= 3 && big_endian(head, 88, 8) & 1 != 0)
+}
+
 /// The length that the blocks of a VDI need.
 fn vdi_bytes(head: &[u8]) -> u64 {
     let [data_offset, block_bytes, blocks] = [0x158, 0x178, 0x184].map(|at| big_endian(head, at, 4).swap_bytes() >> 32);

@@ -85,6 +85,8 @@ pub struct InputOptions {
     pub backing_files: BTreeMap<String, PathBuf>,
     /// The image may name files in any directory.
     pub trusts_backing: bool,
+    /// Internal snapshots and bitmaps are left out.
+    pub drops_history: bool,
     pub force_share: bool,
     pub max_size: Option<u64>,
     pub printer: Printer,
@@ -374,7 +376,11 @@ impl Input {
     pub fn needs_conversion(&self) -> bool {
         match self.format {
             ImageFormat::Raw => false,
-            ImageFormat::Qcow2 => self.origin.options.with_backing && super::chain::qcow2_names_files(&self.head),
+            ImageFormat::Qcow2 => {
+                let options = &self.origin.options;
+                (options.with_backing && super::chain::qcow2_names_files(&self.head))
+                    || (options.drops_history && super::chain::qcow2_has_history(&self.head))
+            }
             _ => true,
         }
     }

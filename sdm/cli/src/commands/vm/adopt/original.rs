@@ -78,7 +78,7 @@ impl Original {
         if !notes.is_empty() {
             notes.push(format!(
                 "libvirt may refuse to migrate the copy from this host until you undefine the original: virsh undefine {} \
-                 --keep-nvram --snapshots-metadata --checkpoints-metadata",
+                 --keep-nvram --keep-tpm --snapshots-metadata --checkpoints-metadata",
                 self.id
             ));
         }
