@@ -234,9 +234,14 @@ fn is_unicast_mac(text: &str) -> bool {
 fn interface_element(network: &VmNetwork, old: Option<Node<'_, '_>>) -> String {
     let VmNetwork { kind, source, model, mac } = network;
     let mut content = String::new();
-    let mut replaced = vec!["source"];
-    if !source.is_empty() {
-        content += &format!("<source {kind}='{}'/>", escape(source));
+    let mut replaced = Vec::new();
+    let old_of_kind = old.filter(|old| old.attribute("type") == Some(kind));
+    // An unchanged source keeps its port group.
+    if old_of_kind.and_then(|old| child_attribute(old, "source", kind)) != Some(source) {
+        replaced.push("source");
+        if !source.is_empty() {
+            content += &format!("<source {kind}='{}'/>", escape(source));
+        }
     }
     if !mac.is_empty() {
         content += &format!("<mac address='{}'/>", mac.to_lowercase());
@@ -250,11 +255,15 @@ fn interface_element(network: &VmNetwork, old: Option<Node<'_, '_>>) -> String {
         content += &format!("<model type='{model}'/>");
         replaced.extend(["model", "driver", "address"]);
     }
-    if old.attribute("type") != Some(kind) {
+    if old_of_kind.is_none() {
         replaced.extend(["target", "script", "backend", "portForward", "ip", "route"]);
     }
     for kept in old.children().filter(|node| node.is_element() && !replaced.contains(&node.tag_name().name())) {
         content += &old.document().input_text()[kept.range()];
     }
-    format!("<interface type='{kind}'>{content}</interface>")
+    let mut attributes = format!("type='{kind}'");
+    for kept in old_of_kind.iter().flat_map(Node::attributes).filter(|attribute| attribute.name() != "type") {
+        attributes += &format!(" {}", &old.document().input_text()[kept.range()]);
+    }
+    format!("<interface {attributes}>{content}</interface>")
 }

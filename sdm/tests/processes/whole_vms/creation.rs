@@ -96,3 +96,13 @@ fn settings_change_a_vm_or_its_clones_and_keep_the_rest() {
     fixture.define(&WEB.replace("<genid>", "<cpu><numa><cell/></numa></cpu><genid>")).result();
     fixture.run("vm set web --memory 1G").refusal().says(2, "BAD_VM_DEFINITION", &["<numa>"]);
 }
+
+#[test]
+fn an_added_network_leaves_the_port_group_of_another() {
+    let fixture = Fixture::start();
+    let (start, end) = (WEB.find("<interface").unwrap(), WEB.find("</interface>").unwrap());
+    let interface = "<interface type='network' trustGuestRxFilters='yes'><source network='ovs' portgroup='vlan20'/>";
+    fixture.define(&[&WEB[..start], interface, &WEB[end..]].concat()).result();
+    fixture.done("vm set web --network ovs --network default");
+    assert_has(&fixture.xml("web"), &["portgroup='vlan20'", "trustGuestRxFilters='yes'", "network='default'"]);
+}
