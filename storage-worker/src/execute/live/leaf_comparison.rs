@@ -11,7 +11,6 @@ use sdm_proto::human::bytes_text;
 use sdm_proto::ids::DiskId;
 use sdm_proto::reason::Reason;
 use sdm_proto::report::LeafDifference;
-use sdm_proto::text::shell_word;
 use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
@@ -79,10 +78,11 @@ impl Live<'_> {
         };
         step("live.leaves.comparing")?;
         let differences = self.differences(&mut note).await?;
-        if let Some(difference) = differences.first() {
+        // A proven loss is reported at once, because the note does not outlive the run.
+        let loss = differences.iter().find(|difference| difference.bytes.is_some());
+        if let Some(difference) = loss.or(differences.first()) {
             let finding = self.writes_lost(difference);
-            let is_incomplete = note.compared.len() < self.order.disks.len();
-            if is_incomplete && note.failed_reads < READ_ATTEMPTS && !self.order.run_ended {
+            if loss.is_none() && note.failed_reads < READ_ATTEMPTS && !self.order.run_ended {
                 return Err(OrderError::Failed(Failure { message: finding.message, hint: String::new() }));
             }
             tracing::error!(vm = self.order.vm_name, "{}", finding.message);
@@ -234,11 +234,9 @@ impl Live<'_> {
             Some(bytes) => format!("disk {disk} of VM {name} lacks {} that its old leaf has", bytes_text(*bytes)),
             None => format!("disk {disk} of VM {name} cannot be compared with its old leaf; the worker's log says why"),
         };
-        let hint = format!(
-            "stop the VM: `sdm vm stop {}`; the sync then makes a point that has all writes up to its start; hold and restore that point",
-            shell_word(name)
-        );
-        cause(Reason::WritesLost, message, hint)
+        let hint = "do not stop the VM yet; upgrade all members, and retry the transaction; the sync then makes a point that \
+                    has all writes up to its start";
+        cause(Reason::WritesLost, message, hint.to_owned())
     }
 }
 

@@ -15,5 +15,6 @@ pub async fn require_level(context: &Context, what: &str, needed: u32) -> Result
     }
     let message = format!("{what} need feature level {needed}, but the cluster is at level {level}");
     let refusal = Refusal::new(Class::Unsupported, Reason::FeatureLevel, message);
-    Err(refusal.hint("upgrade all members (sdm status)").into())
+    let hint = "upgrade all members (sdm status), or remove a dead one; until then, use the program of their release";
+    Err(refusal.hint(hint).into())
 }
