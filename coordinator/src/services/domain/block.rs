@@ -24,6 +24,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::shared_storage::block;
+use sdm_state::shared_storage::luns;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::shared_storage::extents::Suspicion;
 use sdm_state::tables::tasks::Goal;
@@ -89,8 +90,10 @@ pub(crate) async fn repair_domain(core: &Core, request: v1::RepairDomainRequest)
     }
     let resolve = |state: &State| {
         let domain = resolve::domain(state, &request.domain)?.id;
-        let is_overwritten = block::row(state, domain).is_some_and(|row| row.suspicion == Suspicion::Overwritten);
-        Ok(if request.trust_catalog || is_overwritten {
+        // A second such task would find the suspicion cleared, and take itself for the operator's verdict.
+        let is_implied = block::current_suspicion(state, domain) == Suspicion::Overwritten
+            && !luns::is_catalog_trusted(state, domain);
+        Ok(if request.trust_catalog || is_implied {
             Spec::Task(Box::new(Goal::Repair(Repair::Domain(domain))))
         } else {
             Spec::Domain(DomainChange::Repair { domain, trusts_catalog: false })

@@ -17,6 +17,7 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::Disposal;
 use sdm_proto::block::ExtentSet;
+use sdm_proto::block::LunFaultKind;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::block::RANGES_MAX;
@@ -90,7 +91,7 @@ pub fn refuse_outdated(state: &State, domain: DomainId) -> Result<(), Refusal> {
     let Some(evidence) = &block.outdated else { return Ok(()) };
     let accept = format!("stop the domain's VMs, and see what the LUNs hold: sdm domain accept {name} --dry-run");
     let repair = format!("rewrite the records from the catalog: sdm domain repair {name}");
-    let (finding, hint) = match block.suspicion {
+    let (finding, hint) = match current_suspicion(state, domain) {
         Suspicion::Restored => ("are older than the catalog", accept),
         Suspicion::RestoredOrOverwritten => (
             "were restored or overwritten, and sdm cannot tell which",
@@ -105,6 +106,16 @@ pub fn refuse_outdated(state: &State, domain: DomainId) -> Result<(), Refusal> {
     let message =
         format!("the LUNs of domain {name} {finding}, so nothing is allocated or collected there: {evidence}");
     Err(Refusal::new(Class::Precondition, Reason::LunRestored, message).hint(hint))
+}
+
+/// A lost label shows only while it is lost that the LUNs were overwritten, because the array may have restored them since.
+#[must_use]
+pub fn current_suspicion(state: &State, domain: DomainId) -> Suspicion {
+    let stored = row(state, domain).map(|block| block.suspicion).unwrap_or_default();
+    let probes =
+        state.workers.values().filter(|worker| worker.is_live()).filter_map(|worker| worker.domains.get(&domain));
+    let lacks_label = probes.flat_map(|probe| &probe.lun_faults).any(|fault| fault.kind == LunFaultKind::LabelLost);
+    if stored == Suspicion::Overwritten && !lacks_label { Suspicion::RestoredOrOverwritten } else { stored }
 }
 
 /// Nothing is discarded below level 10, because an operator could not turn that off.

@@ -7,6 +7,7 @@ use crate::commands::hints::follow;
 use crate::luns::FoundDomain;
 use sdm_test_cluster::split_arguments;
 use sdm_test_cluster::text_of;
+use sdm_test_processes::until;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
@@ -33,6 +34,13 @@ fn without_records() -> Fixture {
     erase(&fixture, &["SDM_VOLM", "SDM_EXTN", "SDM_MARK"]);
     assert!(FoundDomain::read(&fixture.lun).volumes.is_empty());
     fixture
+}
+
+fn await_suspicion(fixture: &Fixture, words: &str) {
+    until(&format!("the warning says {words:?}"), || {
+        let warning = await_warning(fixture, "LUN_RESTORED");
+        if text_of(&warning, "message").contains(words) { Ok(()) } else { Err(warning.to_string()) }
+    });
 }
 
 #[track_caller]
@@ -63,9 +71,23 @@ fn lost_label_shows_that_the_records_were_overwritten() {
     let fixture = without_records();
     erase(&fixture, &["SDM_LUN"]);
     fixture.done("settings set lun_check_interval 1s");
-    await_warning(&fixture, "LUN_RESTORED");
+    await_suspicion(&fixture, "have lost a label");
     fixture.done("domain repair san");
     assert_repaired(&fixture);
+}
+
+#[test]
+fn label_that_has_returned_no_longer_shows_that_the_catalog_is_right() {
+    let fixture = without_records();
+    let earlier = std::fs::read(&fixture.lun).unwrap();
+    erase(&fixture, &["SDM_LUN"]);
+    fixture.done("settings set lun_check_interval 1s");
+    await_suspicion(&fixture, "have lost a label");
+
+    // The array restores the LUN.
+    File::options().write(true).open(&fixture.lun).unwrap().write_all_at(&earlier, 0).unwrap();
+    await_suspicion(&fixture, "cannot tell");
+    assert_eq!(fixture.refused("domain repair san").reason(), "LUN_RESTORED");
 }
 
 #[test]
