@@ -100,6 +100,9 @@ fn damaged_copy_of_a_template_does_not_bar_the_clones_of_the_other_copy() {
     fixture.accept();
     fixture.assert_holds("away", "source");
 
+    let detach = fixture.sdm.run(&["domain", "detach", "san", "--yes"]);
+    assert!(detach.code == 5 && detach.stderr.contains("whose copy is damaged"), "{detach:?}");
+
     let refused = fixture.refused("disk clone gold near");
     record.write(&intact);
     follow(&fixture.sdm, refused.says(5, "DISK_ILLEGAL", &["gold"]).hint(), "sdm volume set-legal");

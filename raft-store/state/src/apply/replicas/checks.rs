@@ -2,6 +2,7 @@
 
 use crate::apply::block::acceptance::confirm;
 use crate::plan::increments::current_copy;
+use crate::shared_storage::copies::Barred;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::tables::catalog::Volume;
@@ -103,10 +104,18 @@ pub(super) fn suspect(state: &mut State, txn: &Txn, disk: DiskId, refusal: &Refu
     files
 }
 
-/// Removes the checks of files that become those of ordinary disks.
+/// Removes the checks of files that become those of ordinary disks. A damaged file of a retired chain becomes illegal.
 pub(super) fn forget(state: &mut State, replica: &Replica) {
     let files = replica.targets().flat_map(|disk| state.chain(disk));
     for row in files.filter(|row| row.check.is_some()).cloned().collect::<Vec<_>>() {
+        let (id, is_damaged) = (row.id, row.check.as_ref().is_some_and(|check| check.result.is_damage()));
         state.put_volume(Volume { check: None, ..row });
+        if is_damaged && state.meta.feature_level >= LEVEL_11 {
+            state.bar(Barred::Volume(id), "it was damaged or absent when its replica was promoted");
+            let placements = state.users_of(id).filter_map(|disk| Some(state.disks.get(&disk)?.placement));
+            for placement in placements.collect::<Vec<_>>() {
+                state.want_projection(placement);
+            }
+        }
     }
 }

@@ -386,6 +386,12 @@ impl State {
             }));
         }
         if !deleting {
+            // A cluster below level 11 would attach such a template as a legal one.
+            let lost = self.disks_in_from(id, DiskId::default()).filter(|disk| disk.has_lost_copy);
+            found.extend(lost.take(BLOCKERS_SHOWN).map(|disk| {
+                let words = format!("is a template whose copy is damaged; sdm template delete {}", disk.name);
+                blocker("disk", disk.name.as_str(), &words)
+            }));
             found.extend(self.sharers_elsewhere(id).into_iter().take(BLOCKERS_SHOWN));
             if found.is_empty() {
                 found.extend(relocation::detach_blockers(self, id));

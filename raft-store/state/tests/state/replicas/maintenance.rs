@@ -163,6 +163,17 @@ fn a_sync_starts_a_new_chain_and_keeps_the_damaged_points_until_they_are_dropped
     assert_eq!((fixture.points(), replica(&fixture.world).disks.len()), (vec![5], 2));
 }
 
+#[test]
+fn a_promotion_makes_a_damaged_retired_chain_illegal() {
+    let mut fixture = Fixture::with_points(3);
+    let (old, file) = (fixture.target(0), fixture.record_damage(0, 1));
+    fixture.sync_with(with_damage(file));
+    let new = fixture.target(0);
+    commit(&mut fixture.world, request(ReplicaChange::Promote));
+    let state = &fixture.world.state;
+    assert_eq!([old, new].map(|disk| state.is_legal(state.disks.get(&disk).unwrap())), [false, true]);
+}
+
 /// Answers as a worker that does not find the disk's directory.
 fn without_directory(absent: DiskId) -> impl FnMut(&Spec, u32) -> Option<Report> {
     move |spec, stage| match spec {
