@@ -100,8 +100,10 @@ fn damaged_copy_of_a_template_does_not_bar_the_clones_of_the_other_copy() {
     fixture.accept();
     fixture.assert_holds("away", "source");
 
+    fixture.done("domain maintenance san");
     let detach = fixture.sdm.run(&["domain", "detach", "san", "--yes"]);
     assert!(detach.code == 5 && detach.stderr.contains("whose copy is damaged"), "{detach:?}");
+    fixture.done("domain activate san");
 
     let refused = fixture.refused("disk clone gold near");
     record.write(&intact);
