@@ -150,7 +150,8 @@ async fn reservation_of_the_former_cluster_is_named() {
     let fixture = Fixture::new().await;
     let order = Order::AcceptLuns(cloning(&fixture, 70).await);
     fixture.storage.fail("write", 0, libc::EBADE);
-    assert_refused(&fixture.storage, order, Reason::ReservationWrong, &["SCSI reservation"]).await;
+    let hint = assert_refused(&fixture.storage, order, Reason::ReservationWrong, &["a reservation excludes"]).await;
+    assert!(hint.contains("sg_persist") && hint.contains("nvme resv-release"), "{hint}");
 }
 
 /// The simulated LUN tears no block by itself.
