@@ -18,6 +18,8 @@ use crate::fixture::refusal;
 use crate::fixture::root;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::location::DomainRoot;
+use sdm_proto::order::MANIFEST_FILE;
+use sdm_proto::order::STABLE_DIRECTORY;
 use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_storage_worker::domain::file::VolumeMetadata;
@@ -323,4 +325,34 @@ async fn reader_without_token_accepts_a_self_consistent_placement() {
     placed(copy(derived, 2).await);
     let other = Uuid::from_u128(0xF000_0001);
     assert_eq!(refusal(copy(other, 3).await).code, Reason::EvidenceMismatch);
+}
+
+#[tokio::test]
+async fn concurrent_deletions_remove_the_stable_names_that_they_share() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = new_domain(directory.path(), 1).await;
+    let (replica, all) = (Uuid::from_u128(7), images(&domain).with_file_name(STABLE_DIRECTORY));
+    let stable = all.join(format!("web-{replica}/root"));
+    let manifest = serde_json::json!({
+        "version": 1, "replica": "web", "replica_id": replica, "disks": ["root"], "disk": "root", "format": "raw",
+        "points": [{"name": "point", "created_unix_ms": 1, "file": fixture::VOLUME, "vm_file": "shared.vm.json"}],
+        "files": [],
+    });
+    for numbers in (1..=10).map(|round| [2 * round, 2 * round + 1]) {
+        std::fs::create_dir_all(&stable).expect("it is created");
+        std::fs::write(stable.join("shared.vm.json"), "{}").expect("it is written");
+        for number in numbers {
+            placed(execute(create_disk(&domain, number, VolumeFormat::Raw, SIZE)).await);
+            let own = placement_path(&domain, number);
+            let name = format!("point.{}.{MANIFEST_FILE}", own.file_name().expect("a name").display());
+            for path in [own.join(MANIFEST_FILE), stable.join(name)] {
+                std::fs::write(path, manifest.to_string()).expect("it is written");
+            }
+        }
+        let [first, second] = numbers.map(|number| delete_order(&domain, number));
+        let (first, second) = tokio::join!(delete(&first), delete(&second));
+        done(first);
+        done(second);
+        assert!(names(&all).is_empty(), "{:?}", names(&stable));
+    }
 }

@@ -272,9 +272,18 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
     /// That includes the names of the earlier placements which a worker of release 0.3 has collected. Any other placement
     /// that is absent may return, and its names may be the last links of its files.
     pub async fn remove(&self) -> Result<(), DomainError> {
+        let kept = self.remove_unused(self.names()).await?;
+        // Two concurrent deletions each keep the names in the other's manifest. The later one finds both manifests gone.
+        if !kept.is_empty() {
+            self.remove_unused(kept).await?;
+        }
+        self.remove_empty_directories().await
+    }
+
+    /// Removes these names and then the placement's manifest. Returns the names that another manifest keeps.
+    async fn remove_unused(&self, mut unused: BTreeSet<String>) -> Result<BTreeSet<String>, DomainError> {
         let driver = self.domain.driver();
         let entries = driver.list(self.directory()).await.optional()?.unwrap_or_default();
-        let mut unused = self.names();
         let mut used = BTreeSet::new();
         let mut stale_manifests = Vec::new();
         for entry in &entries {
@@ -304,7 +313,7 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
             remove(driver, path).await?;
         }
         driver.sync_directory(self.directory()).await.optional()?;
-        self.remove_empty_directories().await
+        Ok(&unused & &used)
     }
 
     /// Whether the other manifest is an earlier one of this chain. A sync adds a point, and a merge removes a file.
