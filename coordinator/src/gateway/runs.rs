@@ -5,6 +5,7 @@ use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
 use crate::request::call::Call;
 use futures_util::future::BoxFuture;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::guests::REPORT_ITEMS_MAX;
 use sdm_proto::guests::ReserveReport;
 use sdm_proto::ids::VolumeId;
@@ -84,7 +85,10 @@ impl RunQueue {
         Some(Box::pin(async move {
             let begun = if let Ok(RunRequest::Begin(begin)) = &request { Some(begin.vm) } else { None };
             let answer = match request {
-                Ok(request) => deliver(core.clone(), Command::Run { session, sequence, request }).await,
+                Ok(request) => {
+                    let request = at_level(request, core.view().state.meta.feature_level);
+                    deliver(core.clone(), Command::Run { session, sequence, request }).await
+                }
                 Err(refusal) => Err(refusal),
             };
             let mut message = reply(sequence, answer);
@@ -101,6 +105,17 @@ impl RunQueue {
     pub(super) fn finished(&mut self) {
         self.proposing = None;
     }
+}
+
+/// Earlier levels have only one kind of restore.
+fn at_level(mut request: RunRequest, level: u32) -> RunRequest {
+    if let RunRequest::Begin(begin) = &mut request
+        && begin.kind == BeginKind::ManagedRestore
+        && level < LEVEL_11
+    {
+        begin.kind = BeginKind::Restore;
+    }
+    request
 }
 
 fn reply(sequence: u64, answer: Result<Proposed, Refusal>) -> v1::RunReply {
@@ -175,6 +190,7 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
     let kind = match Kind::try_from(begin.kind).map_err(|_| unknown())? {
         Kind::Start => BeginKind::Start,
         Kind::Incoming => BeginKind::Incoming,
+        Kind::Restore if begin.is_managed_save => BeginKind::ManagedRestore,
         Kind::Restore => BeginKind::Restore,
         Kind::Found => BeginKind::Found,
     };

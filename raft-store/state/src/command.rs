@@ -15,6 +15,8 @@ use crate::tables::gc::audits::AuditOutcome;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use crate::tables::replicas::CheckResult;
+use crate::tables::runs::BeginKind;
+use crate::tables::runs::BeginRun;
 use crate::tables::runs::Halt;
 use crate::tables::runs::RunRequest;
 use crate::tables::shared_storage::extents::Suspicion;
@@ -338,6 +340,7 @@ impl Command {
                 LEVEL_11
             }
             Self::AdvanceTask { .. } | Self::BeginUpload { .. } | Self::RenewTask { .. } => LEVEL_11,
+            Self::Run { request: RunRequest::Begin(BeginRun { kind: BeginKind::ManagedRestore, .. }), .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportQemu { .. } | RunRequest::ReportDevices { .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { halt: Some(Halt::NeedsRestart), .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportFirmware { fresh_parts, .. }, .. } if !fresh_parts.is_empty() => {

@@ -19,6 +19,8 @@ pub enum HookOperation {
     Migrate,
     /// The next `Prepare` resumes saved memory.
     Restore,
+    /// The same, if this host has a managed save of the VM.
+    ManagedRestore,
     Prepare,
     /// QEMU is about to start. The VM has the chains that libvirt found.
     Start,
@@ -37,7 +39,7 @@ pub enum HookOperation {
 impl HookOperation {
     /// A failure of the other operations would make libvirt kill a running guest, or would change nothing.
     pub fn may_refuse(self) -> bool {
-        matches!(self, Self::Migrate | Self::Restore | Self::Prepare | Self::Start)
+        matches!(self, Self::Migrate | Self::Restore | Self::ManagedRestore | Self::Prepare | Self::Start)
     }
 }
 

@@ -144,6 +144,9 @@ pub struct SavedDisk {
     pub placement: PlacementId,
     /// The entry in which the run ended.
     pub index: u64,
+    /// Where the VM was saved. Set from level 11 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<WorkerId>,
 }
 
 /// What a worker asks for.
@@ -225,6 +228,8 @@ pub enum BeginKind {
     Restore,
     /// The VM already runs on this host.
     Found,
+    /// A restore from the file that libvirt keeps on this host after a managed save. From level 11 on.
+    ManagedRestore,
 }
 
 /// A disk as a VM's definition names it.

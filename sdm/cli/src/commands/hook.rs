@@ -19,11 +19,13 @@ use sdm_storage_worker::runs::firmware::FirmwareFiles;
 use sdm_storage_worker::runs::firmware::StoredFirmware;
 use sdm_storage_worker::runs::holding::holds_disks;
 use sdm_storage_worker::runs::is_worker_listening;
+use std::ffi::OsStr;
 use std::ffi::OsString;
 use std::io;
 use std::io::Read;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 use std::process::Stdio;
 
@@ -32,6 +34,8 @@ const WATCH: &str = "watch-firmware";
 
 /// The operation with which the agent `ocf:sdm:vm` asks whether this host has released a VM's disks.
 const CHECK_RELEASE: &str = "check-release";
+
+const MANAGED_SAVES: &str = "/var/lib/libvirt/qemu/save";
 
 #[derive(Args, Debug)]
 pub struct HookCommand {
@@ -55,6 +59,7 @@ impl HookCommand {
     pub fn run(&self) -> ExitCode {
         let operation = match self.operation.to_str() {
             Some("migrate") => HookOperation::Migrate,
+            Some("restore") if has_managed_save(&self.vm) => HookOperation::ManagedRestore,
             Some("restore") => HookOperation::Restore,
             Some("prepare") => HookOperation::Prepare,
             Some("start") => HookOperation::Start,
@@ -74,6 +79,11 @@ impl HookCommand {
         _ = writeln!(std::io::stderr(), "sdm: {reason}: {message}; hint: {hint}");
         if operation.may_refuse() { class.into() } else { ExitCode::Done }
     }
+}
+
+/// libvirt does not tell the hook which file it restores.
+fn has_managed_save(vm: &OsStr) -> bool {
+    Path::new(MANAGED_SAVES).join(vm).with_added_extension("save").exists()
 }
 
 /// The agent tells the cases apart by the exit code.
@@ -144,7 +154,7 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
             let reported = ask();
             ended.and(reported)
         }
-        HookOperation::Migrate | HookOperation::Restore => ask(),
+        HookOperation::Migrate | HookOperation::Restore | HookOperation::ManagedRestore => ask(),
     }
 }
 
@@ -182,6 +192,6 @@ fn confine(operation: HookOperation, vm: uuid::Uuid, xml: &str) -> Result<(), Re
                     .hint(format!("remove /run/sdm/apparmor/{vm} as root"))
             })
         }
-        HookOperation::Migrate | HookOperation::Restore => Ok(()),
+        HookOperation::Migrate | HookOperation::Restore | HookOperation::ManagedRestore => Ok(()),
     }
 }

@@ -264,6 +264,20 @@ fn a_restore_works_after_a_failed_one_but_not_after_a_revert_or_another_boot() {
 }
 
 #[test]
+fn a_host_does_not_restore_its_managed_save_after_another_host_has_saved_the_vm() {
+    let Some(rig) = Rig::start(Layout::two_hosts()) else { return };
+    let vm = rig.create_vm("web", &["root"]);
+    for host in [HOST_1, HOST_2].map(|name| rig.host(name)) {
+        host.virsh(&["define", &vm.virsh_xml_file(&rig.sdm)]);
+        host.virsh(&["start", "web"]);
+        host.virsh(&["managedsave", "web"]);
+        rig.await_run_ended(&vm);
+    }
+    assert_refused(&rig.host(HOST_1).try_virsh(&["start", "web"]), "SAVED_STATE_STALE", &["web", "root"]);
+    rig.host(HOST_2).virsh(&["start", "web"]);
+}
+
+#[test]
 fn a_fenced_host_returns_and_only_one_guest_writes() {
     let Some(mut rig) = Rig::start(Layout::two_hosts()) else { return };
     let (vm, kept) = (rig.create_vm("web", &["root"]), rig.create_vm("kept", &["data"]));

@@ -170,7 +170,7 @@ impl VmHost {
             self.displace(&vm, "its run has ended while it was paused and held no lease").await?;
             return Ok((0, None));
         }
-        match self.begin(&vm, Kind::Found).await {
+        match self.begin(&vm, Kind::Found, false).await {
             Ok(_) => Ok((0, None)),
             Err(refusal) if refusal.is_any(&CONFLICTS) && vm.disks.iter().any(|disk| !disk.read_only) => {
                 self.displace(&vm, &refusal.message.to_string()).await?;

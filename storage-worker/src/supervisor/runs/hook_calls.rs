@@ -63,6 +63,7 @@ impl VmHost {
         match operation {
             HookOperation::Migrate => self.announce(vm, Arrival::Migration),
             HookOperation::Restore => self.announce(vm, Arrival::Restore),
+            HookOperation::ManagedRestore => self.announce(vm, Arrival::ManagedRestore),
             HookOperation::Prepare => {
                 starting().insert(vm.id);
                 self.prepare(vm).await
@@ -98,15 +99,16 @@ impl VmHost {
         let note = self.change_note_of(vm, |note| *note = Note { saved: note.saved, ..Note::default() })?;
         let kind = match note.announced {
             Some((Arrival::Migration, at_ms)) if now_ms < at_ms + MIGRATION_ANNOUNCED_MS => Kind::Incoming,
-            Some((Arrival::Restore, _)) => Kind::Restore,
+            Some((Arrival::Restore | Arrival::ManagedRestore, _)) => Kind::Restore,
             Some((Arrival::Migration, _)) | None => Kind::Start,
         };
+        let is_managed_save = matches!(note.announced, Some((Arrival::ManagedRestore, _)));
         let deadline_ms = now_ms + PREPARE_WAIT_MS;
         let mut delay_ms = *RETRY_MS.start();
         let mut obstacle =
             Refusal::new(Class::Timeout, Reason::TimedOut, "the cluster did not register the VM in time")
                 .hint("check `sdm status`, and start the VM again");
-        while let Some(result) = self.until(deadline_ms, self.try_start(vm, kind, deadline_ms)).await {
+        while let Some(result) = self.until(deadline_ms, self.try_start(vm, kind, is_managed_save, deadline_ms)).await {
             match result {
                 Err(refusal) if refusal.is_any(&[Reason::Locked, Reason::SessionExpired]) => {
                     if obstacle.reason != refusal.reason {
@@ -125,7 +127,7 @@ impl VmHost {
         Err(obstacle)
     }
 
-    async fn try_start(&self, vm: &Vm, kind: Kind, deadline_ms: u64) -> Result<(), Refusal> {
+    async fn try_start(&self, vm: &Vm, kind: Kind, is_managed_save: bool, deadline_ms: u64) -> Result<(), Refusal> {
         // libvirt starts a VM only if it does not run, so a run that this host still has is over.
         self.end(&self.current_view().await?, vm.id).await?;
         self.change_note_of(vm, |note| note.saved = false)?;
@@ -133,7 +135,7 @@ impl VmHost {
         for note in [NoteKind::CurrentFirmware, NoteKind::StoredFirmware, NoteKind::FreshFirmware] {
             self.run_dir.remove_note(note, vm.id).map_err(note_failed)?;
         }
-        let view = self.begin(vm, kind).await?;
+        let view = self.begin(vm, kind, is_managed_save).await?;
         self.change_note_of(vm, |note| note.restored = kind == Kind::Restore)?;
         let Some(run) = view.run_of(vm.id) else { return Ok(()) };
         if let Some(failure) = run.disks.iter().find_map(|disk| view.link_failures.get(&disk.disk_id)) {

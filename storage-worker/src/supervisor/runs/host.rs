@@ -62,6 +62,7 @@ pub(super) struct Note {
 pub(super) enum Arrival {
     Migration,
     Restore,
+    ManagedRestore,
 }
 
 impl VmHost {

@@ -32,6 +32,7 @@ use crate::tables::runs::SavedDisk;
 use crate::tables::runs::Uuid;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -184,7 +185,7 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
     let host = state.worker_label(worker);
     let (kind, text) = match begin.kind {
         BeginKind::Start => (Kind::VmStarted, format!("starts on host {host}")),
-        BeginKind::Restore => (Kind::VmStarted, format!("resumes from saved memory on host {host}")),
+        BeginKind::Restore | BeginKind::ManagedRestore => (Kind::VmStarted, format!("resumes from saved memory on host {host}")),
         BeginKind::Found => (Kind::VmStarted, format!("was found running on host {host}")),
         BeginKind::Incoming => {
             (Kind::VmChanged, format!("migrates from host {} to host {host}", state.worker_label(run.worker())))
@@ -246,9 +247,10 @@ fn end(state: &mut State, context: &mut ApplyContext, worker: WorkerId, end: &En
 }
 
 fn record_save(state: &mut State, run: &Run) {
+    let (index, host) = (state.meta.applied_index, (state.meta.feature_level >= LEVEL_11).then(|| run.worker()));
     for id in run.disks.keys() {
         let Some(disk) = state.disks.get(id).filter(|disk| !disk.template) else { continue };
-        let saved = SavedDisk { disk: *id, vm: run.id, placement: disk.placement, index: state.meta.applied_index };
+        let saved = SavedDisk { disk: *id, vm: run.id, placement: disk.placement, index, host };
         // A VM that is never restored leaves its rows behind, so the oldest one makes room.
         if state.saved_disks.len() as u64 >= state.meta.settings.attachments_max
             && let Some(oldest) = state.saved_disks.values().min_by_key(|row| row.index).copied()

@@ -32,6 +32,7 @@ use crate::tables::runs::Run;
 use crate::tables::runs::RunDisk;
 use crate::tables::runs::Uuid;
 use crate::tables::runs::VM_NAME_BYTES_MAX;
+use crate::tables::runs::SavedDisk;
 use crate::tables::tasks::Goal;
 use crate::tables::txn::Spec;
 use crate::tables::txn::description::LeafUse;
@@ -56,7 +57,7 @@ pub(crate) fn check_begin(state: &State, worker: WorkerId, begin: &BeginRun) -> 
     check_definition(begin)?;
     check_disks(state, worker, begin).map_err(|refusal| match begin.kind {
         BeginKind::Found => qualify_after_restore(state, begin, refusal),
-        BeginKind::Start | BeginKind::Incoming | BeginKind::Restore => refusal,
+        BeginKind::Start | BeginKind::Incoming | BeginKind::Restore | BeginKind::ManagedRestore => refusal,
     })
 }
 
@@ -105,8 +106,8 @@ fn check_disks(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
         if begin.kind != BeginKind::Found {
             check_usable(state, host, disk, domain, used.access)?;
         }
-        if begin.kind == BeginKind::Restore {
-            check_saved(state, begin, disk)?;
+        if matches!(begin.kind, BeginKind::Restore | BeginKind::ManagedRestore) {
+            check_saved(state, worker, begin, disk)?;
         }
     }
     let replaced = state.runs.get(&begin.vm).filter(|run| run.side_at(worker).is_some());
@@ -296,8 +297,10 @@ fn check_usable(state: &State, host: &Worker, disk: &Disk, domain: &Domain, acce
 }
 
 /// Saved memory contains the guest's caches, which are valid only for the disk as it was.
-fn check_saved(state: &State, begin: &BeginRun, disk: &Disk) -> Result<(), Refusal> {
-    let saved = state.saved_disks.get(&(disk.id, begin.vm));
+fn check_saved(state: &State, worker: WorkerId, begin: &BeginRun, disk: &Disk) -> Result<(), Refusal> {
+    // A managed save never leaves its host, so it is older than a save on another host.
+    let is_newest = |saved: &&SavedDisk| begin.kind != BeginKind::ManagedRestore || saved.host.is_none_or(|host| host == worker);
+    let saved = state.saved_disks.get(&(disk.id, begin.vm)).filter(is_newest);
     if disk.template || saved.is_some_and(|saved| saved.placement == disk.placement) {
         return Ok(());
     }

@@ -28,6 +28,7 @@ use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::runs::BeginKind::Found;
 use sdm_state::tables::runs::BeginKind::Incoming;
+use sdm_state::tables::runs::BeginKind::ManagedRestore;
 use sdm_state::tables::runs::BeginKind::Restore;
 use sdm_state::tables::runs::BeginKind::Start;
 use sdm_state::tables::runs::BeginRun;
@@ -233,6 +234,17 @@ fn saved_memory_is_restored_only_onto_unchanged_disks() {
         fixture.refused("w1", fixture.definition(1, &[0, 1], Restore), "SAVED_STATE_STALE");
         fixture.start("w1", 1, &[0, 1], Start);
     }
+}
+
+#[test]
+fn a_managed_save_is_stale_after_a_save_on_another_host() {
+    let mut fixture = Fixture::new();
+    for host in ["w1", "w2"] {
+        fixture.start(host, 1, &[0], Start);
+        fixture.end(host, 1, true);
+    }
+    fixture.refused("w1", fixture.definition(1, &[0], ManagedRestore), "SAVED_STATE_STALE");
+    fixture.start("w2", 1, &[0], ManagedRestore);
 }
 
 #[test]
