@@ -11,6 +11,7 @@ use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::rig::Vm;
 use sdm_test_cluster::rig::pauses_ms;
 use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
 use sdm_test_processes::send;
 use sdm_test_processes::until;
 use serde_json::Value;
@@ -99,6 +100,32 @@ fn a_job_is_not_pivoted_if_the_guest_was_resumed_and_paused_by_hand_during_its_s
     second_start.open();
     moving.finish().result();
     vm.await_writes(3);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_commit_that_the_guard_cancels_leaves_no_lock_on_its_qcow2_base() {
+    let Some(rig) = Rig::start(Layout { qemu: Qemu::Faulty, ..Layout::default() }) else { return };
+    // A thin volume would be pulled.
+    rig.sdm.done(&["disk", "create", "root", "--domain", "d1", "--size", "64M", "--format", "qcow2", "--preallocate"]);
+    rig.sdm.done(&["snapshot", "create", "root", "top"]);
+    let (host, vm) = (rig.host(HOST_1), rig.vm("web", &["root"]));
+    host.start_vm(&vm);
+    let mut gate = host.gate("live.scan.started");
+    let deleting = rig.sdm.start(&["snapshot", "delete", "root", "top", "--yes"]);
+    for _ in 0..2 {
+        gate.await_reached();
+        host.virsh(&["resume", "web"]);
+        vm.await_writes(10);
+        let resumed = host.gate("live.scan.resumed");
+        gate.open();
+        resumed.await_reached();
+        gate = host.gate("live.scan.started");
+        resumed.open();
+    }
+    assert_eq!(deleting.finish().refusal().reason(), "QEMU_FAULT");
+    let disk = rig.sdm.done(&["disk", "show", "root"]);
+    run("qemu-img", &["info", text_of(&disk["volumes"][0], "path")]);
     rig.verify(&[&vm]);
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sdm_proto::reason::Reason;
 use sdm_proto::vm::QemuFault;
+use sdm_proto::vm::QemuRelease;
 
 use super::Live;
 use super::cause;
@@ -21,6 +22,9 @@ use crate::order::Refusal;
 
 /// A job is cancelled when the guest has added this much to its work, beyond as much as the job began with.
 const ADDED_BYTES_MAX: u64 = 256 << 20;
+
+/// The first release that makes the base of a cancelled active commit read-only again (commit 7d99ae59a2).
+const UNLOCKS_CANCELLED_BASE: QemuRelease = QemuRelease(9, 1, 0);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -46,11 +50,10 @@ impl Live<'_> {
             return Ok(LiveOutcome::Unchanged(self.vm_ended()));
         }
         let disks = self.order.disks.iter().map(committed).collect::<Result<Vec<_>, _>>()?;
-        // An ordinary snapshot needs no pause for a scan, and the sync continues with one.
-        if let Some(qemu) = self.faulty_qemu().await? {
+        // The sync then continues with an ordinary snapshot, which needs no block job.
+        if let Some(message) = self.qemu_obstacle().await? {
             let started = if self.order.repeated { &disks[..] } else { &[] };
-            let refusal = cause(Reason::QemuFault, qemu.warning(QemuFault::MirrorMissesWrites), "");
-            return self.cancel_commits(started, refusal).await;
+            return self.cancel_commits(started, cause(Reason::QemuFault, message, "")).await;
         }
         // Once a job has started, an unknown chain would keep the transaction open until an operator repairs it.
         for disk in disks.iter().skip(1) {
@@ -76,6 +79,16 @@ impl Live<'_> {
             }
         }
         Ok(LiveOutcome::Ready)
+    }
+
+    /// Why a sync must not use this QEMU's active commit.
+    async fn qemu_obstacle(&self) -> Result<Option<String>, OrderError> {
+        if let Some(qemu) = self.faulty_qemu().await? {
+            return Ok(Some(qemu.warning(QemuFault::MirrorMissesWrites)));
+        }
+        let qemu = self.hypervisor()?.qemu(self.order.vm).await?;
+        let keeps_lock = qemu.release.is_some_and(|release| release < UNLOCKS_CANCELLED_BASE);
+        Ok(keeps_lock.then(|| format!("{qemu} would keep the anchor locked after a cancelled commit")))
     }
 
     /// Runs the order that would delete the snapshot below the disk's leaf.

@@ -220,7 +220,7 @@ impl Live<'_> {
             let zeros = self.zero_bytes(disk, merge).await?;
             return match require_room(&*domain, source.allocated_bytes.saturating_add(zeros).min(limit)).await {
                 Err(OrderError::Refused(refusal)) if zeros > 0 => {
-                    let message = format!("{}, because QEMU writes {zeros} trimmed bytes as data", refusal.message);
+                    let message = format!("{}, because QEMU may write {zeros} trimmed bytes as data", refusal.message);
                     let hint = "free some space for the time of the merge, or stop the VM first".to_owned();
                     Err(OrderError::Refused(Refusal { message, hint, ..refusal }))
                 }

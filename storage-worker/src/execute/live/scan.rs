@@ -75,9 +75,15 @@ impl Live<'_> {
         &self,
         disk: &LiveDisk,
         device: &str,
-        call: Call,
+        mut call: Call,
     ) -> Result<Option<Refusal>, OrderError> {
         let Some(qemu) = self.faulty_qemu().await? else { return self.try_call(call).await };
+        // A commit that may be cancelled must not become ready; see `View::must_pivot`. `follow_job` sets its real speed.
+        if let Call::Commit { base, bytes_per_second, .. } = &mut call
+            && base.qcow2
+        {
+            *bytes_per_second = PAUSED_BYTES_PER_SECOND;
+        }
         let mut is_first = true;
         loop {
             let scan = self.scan(disk, device, call.clone()).await?;
