@@ -31,6 +31,9 @@ const CONFLICT: i32 = 0x18;
 /// What older kernels return for a conflict on NVMe, in the low 11 bits.
 const NVME_CONFLICT: i32 = 0x83;
 
+/// The storage has answered with an error that the kernel does not tell apart. Some kernels return it for a conflict on NVMe.
+const OTHER_ANSWER: i32 = 0x2;
+
 /// The text of the error that says that this host is not registered.
 pub const KEY_LOST: &str = "the storage does not know this host's key, or another program has reserved the LUN";
 pub const KEY_TAKEN: &str = "the namespace has another key for this host's identifier";
@@ -61,7 +64,17 @@ fn send(lun: &File, command: u32, keys: &[u64], numbers: [u32; 2]) -> io::Result
             _ => break,
         }
     }
-    Err(io::Error::other(format!("the storage answered with the status {result:#x}")))
+    Err(status_error(result))
+}
+
+fn status_error(status: i32) -> io::Error {
+    let kind = if status == OTHER_ANSWER { io::ErrorKind::InvalidInput } else { io::ErrorKind::Other };
+    io::Error::new(kind, format!("the storage answered with the status {status:#x}"))
+}
+
+/// Whether the storage has ended the command. After a timeout or the failure of a path, it may still be running.
+fn has_ended(result: &io::Result<bool>) -> bool {
+    result.as_ref().err().is_none_or(|error| error.kind() == io::ErrorKind::InvalidInput)
 }
 
 /// The reservation and the keys of a LUN.
@@ -154,8 +167,9 @@ fn revoke(path: &File, key: u64, revoked: &[u64]) -> io::Result<bool> {
     // The key 0 would remove all other hosts.
     for other in revoked.iter().filter(|other| **other != 0) {
         let preempted = send(path, PREEMPT_ABORT, &[key, *other], [WRITE_EXCLUSIVE_ALL_REGISTRANTS, 0]);
-        // Some kernels report a conflict on NVMe as an error, so the report decides.
-        if is_nvme(path) && !Reading::of(path)?.keys.contains(other) {
+        // Some kernels report a conflict on NVMe as an error, so the report decides. But a target removes the key first,
+        // and ends the command only after that host's writes.
+        if is_nvme(path) && has_ended(&preempted) && !Reading::of(path)?.keys.contains(other) {
             continue;
         }
         // A conflict means that the key is gone already, provided that this path is still registered.
@@ -208,6 +222,17 @@ fn lacks_key(path: &File, key: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_preemption_has_not_ended_after_a_timeout_or_the_failure_of_its_path() {
+        let errno = |code| Err(io::Error::from_raw_os_error(code));
+        for ended in [Ok(true), Ok(false), Err(status_error(OTHER_ANSWER)), errno(libc::EINVAL)] {
+            assert!(has_ended(&ended), "{ended:?}");
+        }
+        for open in [Err(status_error(0x1_0000)), Err(status_error(0x371)), errno(libc::EINTR), errno(libc::EAGAIN)] {
+            assert!(!has_ended(&open), "{open:?}");
+        }
+    }
 
     #[test]
     fn a_dead_path_neither_fails_a_command_nor_proves_a_lost_key() {
