@@ -54,7 +54,7 @@ pub struct MirrorReplica {
     /// Keep the files that the replica no longer has, as a bucket with object lock requires
     #[arg(long)]
     no_delete: bool,
-    /// Do not make a remote rsync sync the files, which needs version 3.2.4; a power cut there can then damage the mirror
+    /// Omit rsync's --fsync, for a server older than 3.2.4; a power cut there can then damage the mirror
     #[arg(long)]
     no_fsync: bool,
     #[command(flatten)]
@@ -219,6 +219,9 @@ impl MirrorReplica {
         }
         if !is_remote(mirror) {
             sync_file_system(mirror).await?;
+        } else if self.tool.rclone {
+            // rclone syncs nothing, and a crypt remote may be on any disk of this host.
+            blocking(rustix::fs::sync).await?;
         }
         Ok(Some(transfer))
     }
