@@ -35,4 +35,5 @@ pub(in crate::apply) use sources::disks_replaced;
 pub(in crate::apply) use sources::require_comparison;
 pub(in crate::apply) use sources::require_comparison_of_users;
 pub(in crate::apply) use tasks::advance;
+pub(in crate::apply) use tasks::end_syncs_of_replaced_disks;
 pub(in crate::apply) use tasks::step_ended;

@@ -224,6 +224,19 @@ fn fail_sync(task: &mut ReplicaTask, refusal: &Refusal) {
     task.error = had_point.then(|| refusal.clone());
 }
 
+/// Call after a restore has replaced disks. A running sync would back up the old ones as the newest point.
+pub(in crate::apply) fn end_syncs_of_replaced_disks(state: &mut State, refusal: &Refusal) {
+    let is_outdated = |replica: &&Replica| {
+        replica.pending_point().is_some() && replica.current_disks().any(|disk| disk.successor.is_some())
+    };
+    for mut replica in state.replicas.values().filter(is_outdated).cloned().collect::<Vec<_>>() {
+        if let Some(task) = &mut replica.task {
+            fail_sync(task, &refusal.clone().hint(format!("sdm replica sync {}", replica.name)));
+        }
+        put_replica(state, replica);
+    }
+}
+
 /// The sync continues with ordinary snapshots, unless an operator has aborted it or its wait for the locks is over.
 fn renewal_failed(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
     renewals::aborted(state, replica, txn);

@@ -7,6 +7,8 @@ use crate::apply::disk::pending_merges;
 use crate::apply::live::stages;
 use crate::apply::replicas;
 use crate::apply::tasks;
+use crate::apply::txn::outdated_waiters::changed_while_waiting;
+use crate::apply::txn::outdated_waiters::deleted_disks;
 use crate::apply::vm::definitions;
 use crate::apply::work::preparation::first_preparation;
 use crate::chain_plan_operations;
@@ -37,7 +39,9 @@ use crate::tables::jobs::Job;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Granted;
 use crate::tables::locks::LockSet;
+use crate::tables::locks::Mode;
 use crate::tables::locks::Owner as LockOwner;
+use crate::tables::locks::Resource;
 use crate::tables::reply::Reply;
 use crate::tables::tasks::Task;
 use crate::tables::txn::Phase;
@@ -49,6 +53,7 @@ use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::TxnId;
 use sdm_proto::location::Location;
 use sdm_proto::reason::Reason;
@@ -56,6 +61,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::request_id::issued_at_ms;
 use sdm_proto::values::labels::check_labels;
+use std::collections::BTreeMap;
 
 const NEW_ID: &str = "repeat it under a new request id (sdm request-id)";
 
@@ -462,20 +468,12 @@ impl State {
         let owner = requested.owner;
         let lock = requested.id;
         let locks = requested.resources.clone();
-        self.put_lock(LockSet { granted, ..requested });
+        self.put_lock(LockSet { granted, ..requested.clone() });
         let id = match owner {
             LockOwner::Txn(id) => id,
             LockOwner::Session(session) => return self.granted_to_session(context, lock, session),
         };
         let Some(txn) = self.txns.get(&id).cloned() else { return };
-        let changed = |cause: String| {
-            Refusal::new(
-                Class::Precondition,
-                Reason::ChangedWhileWaiting,
-                format!("the state changed during the wait for locks: {cause}"),
-            )
-            .hint(format!("check the current state, then {NEW_ID}"))
-        };
         if let Err(refusal) = self.check_token_valid(&txn) {
             return self.refuse(context, txn, refusal);
         }
@@ -490,6 +488,15 @@ impl State {
                 }
                 self.start(context, txn);
             }
+            Ok(plan) if follows_move(self, &txn, &locks, &plan.locks) => {
+                // The set keeps its id, and so its place in the queues.
+                let again = LockSet { resources: plan.locks, ..requested };
+                self.release(context, lock);
+                self.put_lock(again.clone());
+                if !self.is_blocked(&again) {
+                    self.grant_waiting(context, again);
+                }
+            }
             // Keep the reason code of a name conflict or a missing object, so that the loser of a race gets the same
             // code whether or not it waited.
             Err(mut refusal) if refusal.class != Class::Precondition => {
@@ -502,7 +509,7 @@ impl State {
                     || "the transaction now needs different locks".to_owned(),
                     |cause| cause.message.to_string(),
                 );
-                let mut refusal = changed(detail);
+                let mut refusal = changed_while_waiting(&detail);
                 if let Some(cause) = cause.filter(|cause| !cause.hint.is_empty()) {
                     #[expect(clippy::disallowed_methods, reason = "the search only shortens a hint")]
                     let again =
@@ -514,4 +521,14 @@ impl State {
             }
         }
     }
+}
+
+/// Whether a transaction continues with other locks, because only the domains of its disks have changed. A deletion does
+/// not, because that domain may have no trash. A task derives its step again.
+fn follows_move(state: &State, txn: &Txn, old: &BTreeMap<Resource, Mode>, new: &BTreeMap<Resource, Mode>) -> bool {
+    let is_no_domain = |(resource, _): &(&Resource, &Mode)| !matches!(resource, Resource::Domain(_));
+    state.meta.feature_level >= LEVEL_11
+        && txn.task_id.is_none()
+        && deleted_disks(&txn.spec).is_empty()
+        && old.iter().filter(is_no_domain).eq(new.iter().filter(is_no_domain))
 }

@@ -16,6 +16,7 @@ use crate::apply::live::merge::with_remnant_hint;
 use crate::apply::live::stages;
 use crate::apply::replicas;
 use crate::apply::tasks;
+use crate::apply::txn::outdated_waiters::OutdatedWaiters;
 use crate::apply::vm::definitions;
 use crate::chain_plan_operations;
 use crate::command::VerifiedVolume;
@@ -93,11 +94,15 @@ impl State {
         if let Some(job) = txn.job {
             self.remove_job(job);
         }
+        let outdated = matches!(phase, Phase::Committed(_)).then(|| OutdatedWaiters::of(self, &txn));
         if let Some(lock) = txn.lock {
             self.give_back(context, lock);
         }
         let step = txn.task_id.map(|_| txn.id);
         self.finish(txn, phase);
+        if let Some(outdated) = outdated {
+            outdated.refuse(self, context);
+        }
         if let Some(step) = step {
             tasks::step_ended(self, context, step);
         }

@@ -1,6 +1,7 @@
 //! Tests for the lock table as transactions and sessions use it.
 
 use crate::world;
+use crate::world::name;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -13,7 +14,6 @@ use sdm_state::tables::locks::Resource;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use world::World;
-use world::name;
 use world::request;
 
 fn client(world: &mut World, label: &str) -> SessionRef {
@@ -41,6 +41,48 @@ fn acquired(world: &mut World, command: Command) -> (u64, Option<Token>) {
 }
 
 #[test]
+fn a_command_that_waits_for_a_move_runs_in_the_new_domain() {
+    let mut world = World::founded();
+    let (session, from) = world.with_domain("w1", "d1");
+    let to = world.add_domain("w1", session, "d2");
+    let disk = world.add_disk("w1", session, "a", from);
+    world.begin(Spec::MoveDisk { disk, to });
+    let snapshot = world.begin(Spec::CreateSnapshot { disk, name: name("s"), description: String::new() });
+    world.work("w1", session);
+    world.work("w1", session);
+    assert!(matches!(world.phase(snapshot), Phase::Committed(_)), "{:?}", world.phase(snapshot));
+    assert_eq!(world.state.domain_of_disk(disk), Some(to));
+}
+
+#[test]
+fn a_waiting_revert_does_not_discard_a_snapshot_that_was_made_meanwhile() {
+    let mut world = World::founded();
+    let (session, domain) = world.with_domain("w1", "d1");
+    let disk = world.add_disk("w1", session, "a", domain);
+    let snapshot = |text| Spec::CreateSnapshot { disk, name: name(text), description: String::new() };
+    world.begin(snapshot("first"));
+    world.work("w1", session);
+    let volume = world.state.chain(disk).next().unwrap().id;
+    world.begin(snapshot("precious"));
+    let revert = world.begin(Spec::RevertSnapshot { disk, volume, discard_newer: true });
+    world.work("w1", session);
+    assert_eq!(world.refusal_of(revert).reason, "CHANGED_WHILE_WAITING");
+}
+
+#[test]
+fn a_waiting_deletion_does_not_become_permanent() {
+    let mut world = World::founded();
+    let (session, domain) = world.with_domain("w1", "d1");
+    let disk = world.add_disk("w1", session, "a", domain);
+    let retention = |value| Spec::ChangeSetting { key: "retention".into(), value };
+    world.begin(retention(60_000));
+    world.begin(Spec::CreateSnapshot { disk, name: name("s"), description: String::new() });
+    let deletion = world.begin(Spec::DeleteDisk { disk });
+    world.begin(retention(0));
+    assert_eq!(world.refusal_of(deletion).reason, "CHANGED_WHILE_WAITING");
+}
+
+#[test]
 fn the_second_of_two_commands_on_one_disk_waits_and_then_runs() {
     let mut world = World::founded();
     let (session, from) = world.with_domain("w1", "d1");
@@ -50,7 +92,7 @@ fn the_second_of_two_commands_on_one_disk_waits_and_then_runs() {
     let second = world.begin(Spec::DeleteDisk { disk });
     assert!(matches!(world.phase(second), Phase::Waiting { .. }));
     world.work("w1", session);
-    // The disk has moved, so the planned locks no longer match.
+    // The new domain may have no trash.
     assert_eq!(world.refusal_of(second).reason, "CHANGED_WHILE_WAITING");
     let third = world.begin(Spec::DeleteDisk { disk });
     assert!(matches!(world.phase(third), Phase::Committed(_)));

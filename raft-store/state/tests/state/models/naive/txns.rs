@@ -184,6 +184,14 @@ impl Naive {
         let spec = self.txn_mut(txn).spec.clone();
         match self.plan(&spec) {
             Ok(now) if same_set(&now, &wants) => self.start(txn),
+            Ok(now)
+                if !matches!(spec, Spec::DeleteDisk { .. })
+                    && same_set(&without_domains(&now), &without_domains(&wants)) =>
+            {
+                self.locks[at].held = false;
+                self.locks[at].wants = now;
+                self.lock_freed = true;
+            }
             // Name conflicts and missing objects keep their reason after a wait.
             Err(reason) if reason.ends_with("_EXISTS") || reason.ends_with("_NOT_FOUND") => {
                 self.end(txn, Phase::Refused(reason));
@@ -434,4 +442,8 @@ impl Work {
 
 fn same_set(a: &[(Resource, Mode)], b: &[(Resource, Mode)]) -> bool {
     a.len() == b.len() && a.iter().all(|one| b.contains(one))
+}
+
+fn without_domains(locks: &[(Resource, Mode)]) -> Vec<(Resource, Mode)> {
+    locks.iter().filter(|(resource, _)| !matches!(resource, Resource::Domain(_))).cloned().collect()
 }
