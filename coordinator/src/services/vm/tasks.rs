@@ -28,7 +28,7 @@ use sdm_state::tables::txn::Spec;
 use sdm_vm_xml as xml;
 
 pub(crate) async fn import_vm(core: &Core, request: v1::ImportVmRequest) -> Result<MutationResult, Refusal> {
-    let v1::ImportVmRequest { header, xml: text, firmware, domain, disks } = request;
+    let v1::ImportVmRequest { header, xml: text, firmware, domain, disks, source_fingerprint } = request;
     let name = xml::Template::parse(&text)?.name().to_owned();
     if !(1..=RUN_DISKS_MAX).contains(&disks.len()) {
         let message = format!("an imported VM has 1 to {RUN_DISKS_MAX} disks");
@@ -36,6 +36,7 @@ pub(crate) async fn import_vm(core: &Core, request: v1::ImportVmRequest) -> Resu
     }
     // The estimates are not hashed, because a dry run has better ones than the request that follows it.
     let mut hash = RequestHash::of("vm-import").text("xml", &text).map("firmware", &firmware).text("domain", &domain);
+    hash = hash.text("source", &source_fingerprint);
     for disk in &disks {
         hash =
             hash.text("disk", &disk.name).number("size", disk.size).flag("empty", disk.empty).flag("seed", disk.seed);

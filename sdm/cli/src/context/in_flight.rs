@@ -115,7 +115,11 @@ impl InFlight {
                 let hint = format!(
                     "abort it now: sdm txn abort {id}; or resume it by repeating the command with --request-id {id}"
                 );
-                (format!("; transaction {id} aborts in a minute unless it is resumed or queued"), hint, Some(id))
+                (
+                    format!("; transaction {id} aborts in a minute, unless it has all data, is resumed or is queued"),
+                    hint,
+                    Some(id),
+                )
             }
         };
         let mut failure = Failure::from(Refusal::new(class, reason, format!("{what}{status}")).hint(hint));

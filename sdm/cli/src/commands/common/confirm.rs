@@ -102,15 +102,21 @@ impl Confirmation {
         header: &MutationHeader,
         send: impl AsyncFn(MutationHeader) -> Result<A, sdm_client::Error>,
     ) -> Result<(), Failure> {
-        let retention_ms = async {
-            let domain = disk_of(context, disk).await?.domain_id;
-            domain_of(context, &domain).await.map(|domain| domain.retention_ms)
-        };
-        // If a lookup fails, the dry run reports the cause.
-        if self.prompts() && retention_ms.await.is_ok_and(|ms| ms > 0) {
+        if !self.prompts() {
             return Ok(());
         }
-        self.review(header, send).await
+        // If a lookup fails, the dry run reports the cause.
+        let Ok(asked) = disk_of(context, disk).await else { return self.review(header, send).await };
+        if domain_of(context, &asked.domain_id).await.is_ok_and(|domain| domain.retention_ms > 0) {
+            return Ok(());
+        }
+        self.review(header, send).await?;
+        // The plan has only the name.
+        if disk_of(context, disk).await?.id != asked.id {
+            let message = format!("another disk was named {} while you were asked; nothing was changed", asked.name);
+            return Err(Refusal::new(Class::Invalid, Reason::NotConfirmed, message).hint("sdm disk list").into());
+        }
+        Ok(())
     }
 
     /// At a terminal, shows why a text was refused, and asks whether to edit it again.

@@ -78,7 +78,9 @@ pub async fn upload_disks(
     };
     if let Err(failure) = result {
         if !sdm_client::try_abort(&context.cluster, id, &failure.refusal.reason).await {
-            let message = format!("task {id} is still open; the cluster aborts it soon, and deletes its new disks");
+            let message = format!(
+                "task {id} is still open; unless it has all data, the cluster aborts it soon, and deletes its new disks"
+            );
             context.printer.warn(&message, &format!("sdm txn show {id}"));
         }
         // The task's own refusal already says what stays.

@@ -36,6 +36,8 @@ use crate::views::DryRunView;
 use clap::Args;
 use sdm_proto::order::DiskProperties;
 use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::refusal::means_damage;
 use sdm_proto::values::points::find_point;
 use sdm_proto::wire::v1;
@@ -197,8 +199,8 @@ impl RestoreReplica {
         header: &v1::MutationHeader,
     ) -> Result<v1::DryRun, Failure> {
         let dry_run = Some(v1::MutationHeader { dry_run: true, ..header.clone() });
-        let response =
-            context.cluster.restore_replica(&v1::RestoreReplicaRequest { header: dry_run, ..request.clone() }).await;
+        let dry_run = v1::RestoreReplicaRequest { header: dry_run, ..request.clone() };
+        let response = context.cluster.restore_replica(&dry_run).await;
         let response = response.map_err(|error| self.with_name_hint(error.into()))?;
         let preview = response.preview.clone().unwrap_or_default();
         let plan = plan_of(response)?;
@@ -214,6 +216,12 @@ impl RestoreReplica {
             let action =
                 format!("replace the disks and the definition of VM {name} by those of point {}", preview.point);
             self.confirmed.require(&action, name).await?;
+            let now = context.cluster.restore_replica(&dry_run).await?.preview.unwrap_or_default().point;
+            if now != preview.point {
+                let message = format!("a sync added point {now} while you were asked; nothing was changed");
+                let hint = format!("repeat the command with --point {}", preview.point);
+                return Err(Refusal::new(Class::Invalid, Reason::NotConfirmed, message).hint(hint).into());
+            }
         }
         Ok(plan)
     }

@@ -91,6 +91,7 @@ impl AdoptVm {
         notes.extend(xml::omissions(&text).iter().map(host_note));
         let files = original.firmware(&mut notes)?;
         let request = v1::ImportVmRequest {
+            source_fingerprint: String::new(),
             header: None,
             xml: text,
             firmware: firmware::encode(&files).map_err(|refusal| refusal.hint(OVERSIZED_HINT))?.to_wire(),

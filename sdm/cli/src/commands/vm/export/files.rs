@@ -11,6 +11,7 @@ use crate::transfer::StagedFile;
 use crate::transfer::show_transfer;
 use clap::ValueEnum;
 use roxmltree::Document;
+use sdm_client::EventWatch;
 use sdm_client::services;
 use sdm_client::transfer::Hashing;
 use sdm_proto::reason::Reason;
@@ -43,6 +44,7 @@ pub struct DiskFile {
     pub size: u64,
     /// Empty for the current content.
     snapshot: String,
+    read_only: bool,
 }
 
 /// The files for a definition that names its disks by their ids.
@@ -82,10 +84,13 @@ pub async fn plan(
         let snapshot = if reference.read_only { String::new() } else { snapshot.to_owned() };
         let taken = disk.snapshots.iter().find(|taken| !snapshot.is_empty() && taken.name == snapshot);
         let capacity = taken.map_or(disk.virtual_size, |taken| taken.virtual_size);
+        // The name may come to mean another snapshot during the export.
+        let snapshot = taken.map_or(snapshot, |taken| taken.id.clone());
         let is_medium = media.contains(&reference.disk.as_str());
         let (kind, format) = if is_medium { ("cd", FileFormat::Iso) } else { ("disk", disk_format) };
         let id = format!("{kind}{}", files.iter().filter(|file| file.format == format).count() + 1);
-        files.push(DiskFile { name: format!("{stem}-{id}.{format}"), disk, id, format, capacity, size: 0, snapshot });
+        let (name, read_only) = (format!("{stem}-{id}.{format}"), reference.read_only);
+        files.push(DiskFile { name, disk, id, format, capacity, size: 0, snapshot, read_only });
     }
     Ok(files)
 }
@@ -136,10 +141,18 @@ impl DiskFile {
         Ok(received.sink)
     }
 
-    /// Whether the current content is exported, and a revert or the like has replaced it since the plan.
-    pub async fn has_other_volumes(&self, context: &Context) -> Result<bool, Failure> {
+    /// Whether the current content is exported, and may have changed after this revision of the catalog. An export locks
+    /// only the disk that it reads.
+    pub async fn may_have_changed(&self, context: &Context, revision: u64) -> Result<bool, Failure> {
+        if !self.snapshot.is_empty() {
+            return Ok(false);
+        }
+        let now = disk_of(context, &self.disk.id).await?;
         let leaf = |disk: &v1::Disk| disk.volumes.last().map(|volume| volume.id.clone());
-        Ok(self.snapshot.is_empty() && leaf(&disk_of(context, &self.disk.id).await?) != leaf(&self.disk))
+        if leaf(&now) != leaf(&self.disk) || now.name != self.disk.name {
+            return Ok(true);
+        }
+        Ok(!self.read_only && was_attached(context, &now.name, revision).await?)
     }
 
     /// Gives the received data its format.
@@ -156,4 +169,23 @@ impl DiskFile {
     fn label(&self) -> String {
         format!("export {}", self.disk.name)
     }
+}
+
+async fn was_attached(context: &Context, disk: &str, revision: u64) -> Result<bool, Failure> {
+    let object = format!("disk/{disk}");
+    let request = v1::WatchEventsRequest {
+        since_index: Some(revision),
+        kind: "attachment-made".to_owned(),
+        object: object.clone(),
+        once: true,
+        allow_gaps: true,
+        ..Default::default()
+    };
+    let mut watch = EventWatch::new(&context.cluster, request);
+    while let Some(response) = watch.next().await? {
+        if response.events.iter().any(|event| event.object == object) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

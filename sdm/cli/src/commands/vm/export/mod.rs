@@ -10,6 +10,7 @@ use super::vm_of;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::feature_level::require_level;
+use crate::commands::status_of;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -177,6 +178,7 @@ impl ExportVm {
         snapshot: &str,
         stored: &v1::GetVmDefinitionResponse,
     ) -> Result<Vec<StagedFile>, Failure> {
+        let revision = status_of(context).await?.revision;
         let mut received = Vec::new();
         for file in files.iter() {
             let header = v1::MutationHeader { request_id: sdm_client::new_request_id(), ..self.mutation.header()? };
@@ -185,11 +187,12 @@ impl ExportVm {
         let (_, current) = self.read_definition(context, snapshot).await?;
         let mut has_changed = current.xml != stored.xml || current.firmware != stored.firmware;
         for file in files.iter() {
-            has_changed |= file.has_other_volumes(context).await?;
+            has_changed |= file.may_have_changed(context, revision).await?;
         }
         if has_changed {
-            let message = "the VM or one of its disks has changed during the export";
-            return Err(Refusal::new(Class::Aborted, Reason::ExportFailed, message).hint("export it again").into());
+            let message = "the VM or one of its disks has changed or was attached during the export";
+            let hint = "export it again, or export a snapshot with --snapshot";
+            return Err(Refusal::new(Class::Aborted, Reason::ExportFailed, message).hint(hint).into());
         }
         let mut converted = Vec::new();
         for (file, staged) in files.iter_mut().zip(received) {

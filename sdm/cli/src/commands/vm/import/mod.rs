@@ -114,8 +114,8 @@ impl ImportVm {
             let plan = check(context, request_of(&vm, &domain), &header).await?;
             notes::warn(context, &plan.warnings);
         }
-        let (mut vm, disks) = blocking(move || read_files(vm, package)).await?;
-        let mut request = request_of(&vm, &domain);
+        let (mut vm, disks, source_fingerprint) = blocking(move || read_files(vm, package)).await?;
+        let mut request = v1::ImportVmRequest { source_fingerprint, ..request_of(&vm, &domain) };
         if header.dry_run {
             for (disk, requested) in disks.iter().zip(&mut request.disks) {
                 disk.measure(context, requested, &mut vm.notes).await?;
@@ -188,6 +188,7 @@ fn request_of(vm: &Translation, domain: &str) -> v1::ImportVmRequest {
         firmware: vm.firmware.clone().into_iter().collect(),
         domain: domain.to_owned(),
         disks: vm.images.iter().map(disks::request_of).collect(),
+        source_fingerprint: String::new(),
     }
 }
 
@@ -210,13 +211,17 @@ fn suggest_other_name(mut failure: Failure) -> Failure {
     failure
 }
 
-/// Finds and verifies all files of the VM. Blocks.
-fn read_files(mut vm: Translation, mut package: Package) -> Result<(Translation, Vec<NewDisk>), sdm_client::Error> {
+/// Finds and verifies all files of the VM. Also returns their fingerprint. Blocks.
+fn read_files(
+    mut vm: Translation,
+    mut package: Package,
+) -> Result<(Translation, Vec<NewDisk>, String), sdm_client::Error> {
     let mut disks = Vec::new();
     for image in &vm.images {
         disks.push(NewDisk::open(image, &mut package, &mut vm.notes)?);
     }
     firmware::complete(&mut vm, &mut package)?;
-    vm.notes.extend(package.verify()?);
-    Ok((vm, disks))
+    let (fingerprint, notes) = package.verify()?;
+    vm.notes.extend(notes);
+    Ok((vm, disks, fingerprint))
 }

@@ -88,7 +88,7 @@ impl Entry {
         })
     }
 
-    fn read_at(&self, buffer: &mut [u8], mut position: u64) -> io::Result<usize> {
+    pub(super) fn read_at(&self, buffer: &mut [u8], mut position: u64) -> io::Result<usize> {
         for extent in &self.extents {
             if position < extent.size {
                 let length = (extent.size - position).min(buffer.len() as u64) as usize;

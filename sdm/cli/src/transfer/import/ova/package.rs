@@ -35,6 +35,10 @@ use std::path::PathBuf;
 /// oVirt aligns its disks with members of this name.
 const PADDING: &str = "pad";
 
+/// A fingerprint has all of a file of up to 4 MiB, and so of each descriptor and manifest.
+const SAMPLES: u64 = 64;
+const SAMPLE_BYTES: u64 = 64 << 10;
+
 const SOURCE_HINT: &str = "specify an .ova file, or an .ovf file beside its disks; `sdm disk import` takes one disk";
 
 /// The refusal of a package. The cause refers to the package as "it".
@@ -221,11 +225,29 @@ impl Package {
         }
     }
 
-    /// Verifies every sum of the manifest. Returns notes on the files that are not verified or not used.
-    pub fn verify(mut self) -> Result<Vec<String>, Error> {
+    /// Tells this package from another export of the same VM. It hashes samples of the disks, whose sums a manifest has.
+    fn fingerprint(&self) -> Result<String, Error> {
+        let mut hash = blake3::Hasher::new();
+        for entry in &self.entries {
+            let size = entry.size();
+            hash.update(&size.to_be_bytes());
+            let step = (size / SAMPLES).max(SAMPLE_BYTES);
+            for offset in (0..size).step_by(step as usize) {
+                let mut sample = vec![0; SAMPLE_BYTES.min(size - offset) as usize];
+                entry.read_at(&mut sample, offset).map_err(|error| read_error(&entry.name, error))?;
+                hash.update(&sample);
+            }
+        }
+        Ok(hash.finalize().to_string())
+    }
+
+    /// Verifies every sum of the manifest. Returns the package's fingerprint, and notes on the files that are not verified
+    /// or not used.
+    pub fn verify(mut self) -> Result<(String, Vec<String>), Error> {
         for extension in ["mf", "cert"] {
             self.find(&Path::new(&self.descriptor_name).with_extension(extension).to_string_lossy())?;
         }
+        let fingerprint = self.fingerprint()?;
         let mut notes = Vec::new();
         let mut manifests = Vec::new();
         for entry in &self.entries {
@@ -242,7 +264,7 @@ impl Package {
         }
         if manifests.is_empty() {
             notes.push("the files are not verified, because there is no manifest".to_owned());
-            return Ok(notes);
+            return Ok((fingerprint, notes));
         }
         let mut manifest = Manifest::parse(&manifests.join("\n"));
         notes.extend(self.used.iter().filter(|name| !manifest.has_sum_of(name)).map(|name| lacks_sum(name)));
@@ -259,7 +281,7 @@ impl Package {
             manifest.verify(&entry.name, hashes)?;
         }
         notes.extend(manifest.notes());
-        Ok(notes)
+        Ok((fingerprint, notes))
     }
 }
 
