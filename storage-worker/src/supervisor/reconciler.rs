@@ -446,6 +446,8 @@ impl Supervisor {
                         self.checkpointed.truncate(CHECKPOINTED_MAX - 1);
                         self.checkpointed.push_front(token.clone());
                     }
+                    // A client that has transferred everything connects again only for another token.
+                    entry.may_restart &= !matches!(answer, Report::Peer { connected: true });
                     self.outbox.report(&token, answer);
                 }
             }

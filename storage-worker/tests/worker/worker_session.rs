@@ -378,6 +378,29 @@ async fn lease_expiry_stops_all_attempts_and_is_reported() {
 }
 
 #[tokio::test]
+async fn an_attempt_that_has_had_its_client_does_not_restart_after_the_lease_has_expired() {
+    let bench = bench(&["m1"]).await;
+    let worker = bench.setup.worker("w1", &[]);
+    let (token, ticket) = (bench.cluster().token(), Bytes::from_static(b"a ticket of the test"));
+    let target = Some(bench.domain().placement(token));
+    let order = wire::ReceiveOrder { target, volume: Some(raw(1, 0)), ticket: ticket.clone() };
+    bench.cluster().assign("w1", vec![assignment(token, Order::Receive(order))], vec![]);
+    let open = v1::TransferOpen { ticket, token: token.to_string(), file_size: 1 << 40, ..Default::default() };
+    let mut client = bench.cluster().transfers(&worker.address);
+    let upload = tokio::spawn(async move {
+        while let Err(answer) = client.upload(endless(open.clone())).await
+            && sdm_proto::status::from_status(&answer).reason == "TICKET_UNKNOWN"
+        {}
+    });
+    bench.cluster().reported("w1", token, "its client", |outcome| matches!(outcome, Outcome::Sender(_))).await;
+    bench.cluster().answering.send_replace(false);
+    bench.passing_time(upload).await.unwrap();
+    bench.cluster().answering.send_replace(true);
+    let stopped = |outcome: &Outcome| matches!(outcome, Outcome::Stopped(_));
+    bench.passing_time(bench.cluster().reported("w1", token, "that it was stopped", stopped)).await;
+}
+
+#[tokio::test]
 async fn nothing_runs_without_a_valid_lease() {
     let bench = bench(&["m1"]).await;
     let _worker = bench.setup.worker("w1", &[]);

@@ -2,6 +2,7 @@
 
 mod changes;
 mod clones;
+mod concurrency;
 mod creation;
 
 use sdm_test_cluster::Cluster;

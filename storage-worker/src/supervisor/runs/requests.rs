@@ -61,7 +61,13 @@ impl VmHost {
     /// Returns when the assignments have the run, and their links are applied.
     pub(super) async fn begin(&self, vm: &Vm, kind: Kind, is_managed_save: bool) -> Result<View, Refusal> {
         let disks = vm.disks.iter().filter_map(|disk| run_disk(vm, disk)).collect();
-        let begin = wire::BeginRun { vm_id: vm.id.to_string(), vm_name: vm.name.clone(), kind: kind.into(), disks, is_managed_save };
+        let begin = wire::BeginRun {
+            vm_id: vm.id.to_string(),
+            vm_name: vm.name.clone(),
+            kind: kind.into(),
+            disks,
+            is_managed_save,
+        };
         let wire::RunReply { token, firmware, is_own_firmware, deleted_vms, .. } =
             self.ask(Request::Begin(begin)).await.map_err(|refusal| self.blame_version(vm, refusal))?;
         let stored = StoredFirmware {

@@ -175,6 +175,17 @@ impl<'d, D: DomainDriver> FileAttempt<'d, D> {
         }
     }
 
+    /// Writes to an open file succeed after somebody has removed it, as a cleaner of temporary files may during a pause.
+    async fn require_volumes(&self, reports: &[VolumeReport]) -> Result<(), DomainError> {
+        let entries = self.domain.driver().list(&self.directory).await?;
+        for name in reports.iter().map(|report| report.volume.to_string()) {
+            if entries.iter().all(|entry| entry.name != name) {
+                return Err(DomainError::PlacementMissing(self.directory.join(&name)?.to_string()));
+            }
+        }
+        Ok(())
+    }
+
     async fn write_metadata(
         &self,
         reports: &[VolumeReport],
@@ -291,6 +302,7 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
         mut unsynced: Vec<Arc<dyn DomainFile>>,
     ) -> Result<(), DomainError> {
         let driver = self.domain.driver();
+        self.require_volumes(volumes).await?;
         self.write_metadata(volumes, &mut unsynced).await?;
         if self.domain.has_leases().await? {
             for spec in &self.order.volumes {
