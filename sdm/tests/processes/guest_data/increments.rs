@@ -73,3 +73,20 @@ fn increments_are_plain_overlays_that_apply_only_to_their_unchanged_base() {
     }
     other.done("domain check fast --hash");
 }
+
+#[test]
+fn an_import_with_backing_files_refuses_a_base_that_has_only_the_right_name() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.with_week();
+    let file = |name: &str| text(&fixture.cluster.path(&format!("{name}.qcow2"))).to_owned();
+    let export = |to: &str, options: &str| fixture.done(&format!("disk export web {} --overwrite {options}", file(to)));
+    let import = format!("disk import {} --with-backing --domain fast --name", file("wed"));
+    export("mon", "--snapshot mon --format qcow2");
+    export("tue", "--snapshot tue --since mon");
+    export("wed", "--snapshot wed --since tue");
+    fixture.done(&format!("{import} right"));
+    export("mon", "--snapshot wed --format qcow2");
+    fixture.refused(&format!("{import} wrong")).says(5, "WRONG_BASE", &["mon.qcow2"]);
+    export("tue", "--snapshot wed --since mon");
+    fixture.refused(&format!("{import} wrong")).says(5, "WRONG_BASE", &["tue.qcow2"]);
+}

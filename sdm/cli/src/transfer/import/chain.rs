@@ -4,6 +4,8 @@
 
 use super::ImageFormat;
 use super::InputOptions;
+use super::increment_base::check_base;
+use super::increment_base::increment_of;
 use super::known_image::HEAD_BYTES;
 use super::known_image::SESPARSE_MAGIC;
 use super::known_image::VHD_MAGIC;
@@ -92,6 +94,7 @@ impl Chain {
         let Rlimit { maximum, .. } = rustix::process::getrlimit(Resource::Nofile);
         _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
         let mut paths = vec![file.path.canonicalize().unwrap_or_default()];
+        let mut increment = if format == ImageFormat::Qcow2 { increment_of(&file)? } else { None };
         let (mut top, mut parent) = self.layer(name, file, format).await?;
         let mut child = name.to_owned();
         let mut backing = &mut top.options;
@@ -105,6 +108,12 @@ impl Chain {
                 return Err(refused(&child, "backing file", &name, &why, "collapse it with qemu-img first"));
             }
             paths.push(file.path.clone());
+            let below = if format == ImageFormat::Qcow2 { increment_of(&file)? } else { None };
+            // A guest may have written to the files of a VM.
+            if let Some(increment) = increment.filter(|_| !self.options.trusts_backing) {
+                check_base(&increment, &file, below.as_ref(), self.options.printer).await?;
+            }
+            increment = below;
             child = file.path.display().to_string();
             let (node, next) = self.layer(&child, file, format).await?;
             backing = &mut backing["backing"];

@@ -12,6 +12,7 @@ mod checksum;
 mod compression;
 mod conversion;
 mod download;
+mod increment_base;
 mod input;
 mod inspection;
 mod known_image;
