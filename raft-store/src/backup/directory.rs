@@ -9,9 +9,12 @@ use crate::StateView;
 use crate::disk::FileWriter;
 use jiff::Timestamp;
 use sdm_proto::ids::ClusterId;
+use std::ffi::OsString;
 use std::fs::DirBuilder;
 use std::fs::File;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
@@ -20,6 +23,9 @@ use std::path::PathBuf;
 
 /// The default location within the data directory. The first release ignores it.
 pub const DEFAULT_DIRECTORY: &str = "backups";
+
+/// The file in the data directory that has the mount point of another backup directory.
+const MOUNT_RECORD: &str = "backup-mount";
 
 /// Space that a backup leaves free on the file system of the Raft log, in addition to `STATE_COPIES_RESERVED`.
 const LOG_RESERVE_BYTES: u64 = 256 << 20;
@@ -90,6 +96,7 @@ impl BackupDirectory {
     pub fn add(&self, view: &StateView, facts: BackupFacts, keep: usize) -> io::Result<PathBuf> {
         let name = self.name_of(facts.created_unix_ms, view.applied_index().unwrap_or_default());
         let name = name.ok_or_else(|| io::Error::other("the system time is out of range"))?;
+        self.require_mount()?;
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
         // The name is fixed, so a crash leaves at most one such file, and the next backup replaces it.
         let part = self.path.join(format!(".{}part", self.prefix));
@@ -105,6 +112,26 @@ impl BackupDirectory {
             remove_if_present(&self.path.join(backup.name))?;
         }
         Ok(path)
+    }
+
+    /// Fails if the file system that had the directory is not mounted. The backups would otherwise go to the one beneath.
+    fn require_mount(&self) -> io::Result<()> {
+        if self.path.starts_with(&self.data_dir) {
+            return Ok(());
+        }
+        let record = self.data_dir.join(MOUNT_RECORD);
+        let now = mount_point(&self.path)?;
+        let before = PathBuf::from(OsString::from_vec(std::fs::read(&record).unwrap_or_default()));
+        if before == now {
+            return Ok(());
+        }
+        if self.path.starts_with(&before) && before.starts_with(now) {
+            let (before, record) = (before.display(), record.display());
+            return Err(io::Error::other(format!(
+                "{before} is no longer mounted; if that is intended, remove {record}"
+            )));
+        }
+        std::fs::write(record, now.as_os_str().as_bytes())
     }
 
     fn write(&self, part: &Path, view: &StateView, facts: BackupFacts) -> io::Result<()> {
@@ -128,6 +155,23 @@ impl BackupDirectory {
         let free = log.f_bavail.saturating_mul(log.f_frsize);
         Ok(if is_shared { free.saturating_sub(LOG_RESERVE_BYTES) / (STATE_COPIES_RESERVED + 1) } else { u64::MAX })
     }
+}
+
+/// The highest directory of the path that is on the same file system as its lowest existing one.
+fn mount_point(path: &Path) -> io::Result<&Path> {
+    let mut lowest = None;
+    let mut highest = path;
+    for directory in path.ancestors() {
+        let device = match directory.metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            found => found?.dev(),
+        };
+        if *lowest.get_or_insert(device) != device {
+            break;
+        }
+        highest = directory;
+    }
+    Ok(highest)
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {

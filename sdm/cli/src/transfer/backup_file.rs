@@ -11,7 +11,9 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use std::fs::File;
+use std::fs::Permissions;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -50,6 +52,8 @@ impl BackupFile {
         let path = path.to_owned();
         let directory = directory.to_owned();
         let parts = Arc::clone(parts);
+        // It has the passwords and the TPM state of VMs. Some file systems have no modes.
+        _ = file.set_permissions(Permissions::from_mode(0o600));
         Ok(Self { file, part, path, directory, force, parts, named: false })
     }
 

@@ -147,6 +147,27 @@ fn backups_leave_space_for_the_log() {
 }
 
 #[test]
+fn backups_do_not_go_beneath_a_mount_that_is_gone() {
+    let needs = [Need::Root, Need::Tool("mkfs.ext4"), Need::Device("/dev/loop-control")];
+    if !ready("backups_do_not_go_beneath_a_mount_that_is_gone", &needs) {
+        return;
+    }
+    let mut cluster = Cluster::prepare(&Topology::standard());
+    let mount = Mount::small_ext4(&cluster.path("nas"), 16 << 20);
+    let directory = cluster.path("nas").join("cluster");
+    let sdm = start_member(&mut cluster, &["--backup-interval", "1s", "--backup-dir", text(&directory)]);
+    await_files(&sdm, |files| !files.is_empty());
+    cluster.kill("node-a");
+    drop(mount);
+    cluster.start_node("node-a");
+    cluster.await_members(1);
+    let failed = await_check(&sdm, "BACKUP_FAILED", true);
+    assert!(!directory.exists());
+    std::fs::remove_file(text_of(&failed, "message").split("remove ").last().expect("a file")).expect("removed");
+    await_check(&sdm, "BACKUP_FAILED", false);
+}
+
+#[test]
 fn hung_backup_directory_does_not_stall_the_member() {
     let needs = [Need::Root, Need::Tool("bindfs"), Need::Device("/dev/fuse")];
     if !ready("hung_backup_directory_does_not_stall_the_member", &needs) {
