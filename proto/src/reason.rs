@@ -78,6 +78,8 @@ pub enum Reason {
     AttemptsUsedUp,
     /// A worker reported on an attempt that has already been closed.
     AttemptClosed,
+    /// The status check found that a domain's last scheduled audit could not read the storage.
+    AuditFailed,
     /// The backup file is corrupt.
     BackupDamaged,
     /// The status check found that a member's last scheduled backup failed or does not finish.
@@ -359,7 +361,7 @@ pub enum Reason {
     DomainNotSupported,
     /// The domain has too many disks to be detached.
     DomainTooLarge,
-    /// The extent maps of a block domain have not been read since a restore from a backup.
+    /// The extent maps of a block domain have not been read since a restore from a backup, or since it accepted LUNs.
     DomainUnmapped,
     /// No live worker can access the domain.
     DomainUnreachable,

@@ -147,8 +147,13 @@ fn fencing(state: &State, checks: &mut Vec<v1::HealthCheck>) {
 fn audits(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let mut orphans = Vec::new();
     let mut lost = Vec::new();
+    let mut failed = Vec::new();
     for domain in state.domains.values().filter(|domain| !domain.state.is_hidden()) {
         let (name, Some(last)) = (&domain.name, &domain.last_audit) else { continue };
+        if let Some(error) = &last.error {
+            let message = format!("the last audit of domain {name} failed, so its disks may be missing: {error}");
+            failed.push((message, format!("fix the cause, and repeat it: sdm gc audit {name}")));
+        }
         if last.counts.orphans > 0 {
             let message = format!("the last audit of domain {name} found {}", plural(last.counts.orphans, "orphan"));
             orphans.push((message, format!("sdm gc audit {name} --apply")));
@@ -162,6 +167,7 @@ fn audits(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     }
     push_warnings(checks, Reason::OrphansFound, orphans);
     push_warnings(checks, Reason::VolumeMissing, lost);
+    push_warnings(checks, Reason::AuditFailed, failed);
 }
 
 #[cfg(test)]

@@ -174,9 +174,10 @@ impl Scan {
             // Each orphan is garbage now, or has turned out not to be one.
             counts = AuditCounts { revision: self.core.view().state.applied_index(), orphans: 0, ..counts };
         }
-        // Replace the result of a scheduled audit, so that its warning clears when the operator has acted.
+        // Replace the result of a scheduled audit, so that its warning clears when the operator has acted. A loss is
+        // always recorded, so that the status shows it.
         let has_result = view.state.domains.get(&self.domain.id).is_some_and(|domain| domain.last_audit.is_some());
-        if has_result && !self.header.dry_run {
+        if (has_result || counts.lost > 0) && !self.header.dry_run {
             record(&self.core, self.domain.id, AuditOutcome::Completed(counts)).await;
         }
         Ok(summary)

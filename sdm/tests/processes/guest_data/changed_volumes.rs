@@ -1,6 +1,7 @@
 //! A volume that was changed outside sdm no longer matches its hash until an operator accepts it.
 
 use super::Fixture;
+use crate::membership::scheduled_backups::await_check;
 use sdm_test_cluster::text_of;
 use sdm_test_cluster::txn_history;
 use sdm_test_processes::run;
@@ -102,4 +103,17 @@ fn an_accepted_leaf_may_have_grown_but_not_shrunk_or_broken() {
     assert_eq!(fixture.done(&line)["disk"]["virtual_size"], 128 << 20);
     run("qemu-img", &["rebase", "-u", "-b", "elsewhere", "-F", "raw", path]);
     fixture.refused(&line).says(2, "QCOW2_BACKING_FILE", &["elsewhere"]);
+}
+
+#[test]
+fn the_status_shows_a_loss_that_an_audit_has_found_and_an_audit_that_has_failed() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.import("web", "compat=1.1");
+    let directory = fixture.leaf("web").parent().expect("a directory").to_owned();
+    std::fs::rename(&directory, fixture.cluster.path("web.away")).expect("it is moved");
+    fixture.done("gc audit fast --grace 1s");
+    await_check(&fixture.sdm, "VOLUME_MISSING", true);
+    std::fs::remove_dir(directory.parent().expect("the images")).expect("it is empty");
+    fixture.done("settings set audit_interval 5s");
+    await_check(&fixture.sdm, "AUDIT_FAILED", true);
 }
