@@ -83,12 +83,19 @@ expect 2 "prepare --local-domain /"
 [ ! -e /run/restarts ]
 
 mkdir -p /etc/libvirt/hooks/qemu.d && echo sdm=/run/bin/sdm >/etc/libvirt/hooks/qemu.d/sdm
-expect 0 "prepare --local-domain /srv/new/fast/" "changed  the user libvirt-qemu is in the group sdm" \
+expect 5 check "MISSING  the hook passes libvirt's calls" "hint: remove /etc/libvirt/hooks/qemu.d/sdm"
+# shellcheck disable=SC2016 # The hook expands them.
+echo '"$sdm" hook "$@"' >>/etc/libvirt/hooks/qemu.d/sdm
+expect 0 "prepare --local-domain /srv/new/fast/" "changed  libvirtd.service starts at boot" "changed  the user libvirt-qemu is in the group sdm" \
   "changed  /etc/sdm/sdm.toml sets worker.vms" "changed  the domain fast is in /srv/new/fast"
 [[ $(sdm disk create web --size 1M) == *"<source sdm='web'/>, then: sdm vm start"* ]]
 rm /run/restarts
 expect 0 "prepare --local-domain /srv/new/fast" "this host is prepared"
 [[ $output != *changed* && ! -e /run/restarts ]]
+
+echo LoadState=masked >/run/units/sdm-renew.timer
+expect 5 check "systemctl unmask sdm-renew.timer"
+rm /run/units/sdm-renew.timer
 
 # The NFS client is checked once its module is loaded, and only the operator changes its parameter.
 [[ $output != *NFS* ]]
@@ -133,7 +140,13 @@ grep -qx 'sanlock_opts="-w 1 -t 9"' /etc/default/sanlock
 expect 0 "check -o json" '"lock_manager"'
 echo use_watchdog=0 >/run/sanlock-status
 expect 5 check "MISSING  the running sanlock uses the watchdog"
+echo use_watchdog=1 watchdog_fire_timeout=120 >/run/sanlock-status
+expect 5 check "MISSING  the running sanlock has a watchdog_fire_timeout"
 echo use_watchdog=1 >/run/sanlock-status
+echo 'auto_disk_leases = 1' >>/etc/libvirt/qemu-sanlock.conf && : >/run/restarts
+expect 5 prepare "set auto_disk_leases = 0"
+[ ! -s /run/restarts ]
+sed -i /auto_disk_leases/d /etc/libvirt/qemu-sanlock.conf
 
 # The defaults of Enterprise Linux: modular daemons that have not started yet, and enforced SELinux.
 printf 'ID="rocky"\nID_LIKE="rhel centos fedora"\n' >/etc/os-release
@@ -188,6 +201,7 @@ stub multipath true
 # shellcheck disable=SC2016 # The stub expands them.
 stub multipathd 'case $2 in
   config) printf "defaults {\n\tpolling_interval %s\n\tmax_polling_interval 1\n}\n" "$(cat /run/interval)" ;;
+  paths) echo "3600b007|active" ;;
   maps) echo "3600b007|3600b007|$(grep -ohsP "no_path_retry \K.*" /etc/multipath/conf.d/* || echo 30) chk" ;;
   esac'
 echo 5 >/run/interval
@@ -196,6 +210,17 @@ echo 10 >/run/interval
 expect 5 check "MISSING  multipath has the LUN"
 expect 5 prepare "changed  multipath has the LUN"
 grep -q 'no_path_retry 8$' /etc/multipath/conf.d/sdm-3600b007.conf
+
+# The site adds settings later, which override sdm's or are hidden by them.
+printf 'multipaths { multipath {\nwwid 3600b007\nno_path_retry queue\n} }\n' >/etc/multipath/conf.d/zz.conf
+expect 5 check "MISSING  /etc/multipath/conf.d/zz.conf does not override" "WARNING  /dev/mapper/3600b007 has only one path"
+rm /etc/multipath/conf.d/zz.conf
+# shellcheck disable=SC2016 # These are not commands.
+install -D /dev/fd/0 /etc/lvm/lvmlocal.conf <<<'devices/global_filter = [ "r|sdm|" ] # Written by `sdm host prepare`.
+devices { global_filter = [ "r|^/dev/vdc|" ] }'
+before=$(cksum /etc/lvm/lvmlocal.conf)
+expect 5 prepare "MISSING  LVM has one global_filter"
+[ "$(cksum /etc/lvm/lvmlocal.conf)" = "$before" ]
 
 # Without the cluster, a LUN with a label of LVM may belong to a domain.
 rm /etc/udev/rules.d/99-sdm.rules

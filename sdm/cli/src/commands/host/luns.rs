@@ -136,6 +136,9 @@ impl Luns {
                 system::run("systemctl", &["daemon-reload"]).map(drop)
             },
         );
+        if !system::require_unmasked(steps, "mapper", "sdm-mapper.service") {
+            return;
+        }
         match Service::find(&["sdm-mapper.service"]) {
             Some(mapper) => system::ensure_running(steps, "mapper", &mapper),
             None => steps.require("mapper", "sdm-mapper.service is installed", false, "install the package sdm"),

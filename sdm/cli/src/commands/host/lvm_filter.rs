@@ -26,10 +26,30 @@ pub fn prepare(steps: &mut Steps, wwid: &str, device: &str) {
     if let Some(file) = devices_file() {
         let remove = || system::run("lvm", &["lvmdevices", "--yes", "--deldev", device]).map(drop);
         steps.ensure("lvm_filter", &requirement(&file), || is_hidden(device), remove);
+    } else if let Some(other) = second_filter() {
+        let hint = format!(
+            "only one of them has an effect; move the entries of sdm's line in {FILE} to the start of the filter in {other}, \
+             and remove that line"
+        );
+        steps.require(
+            "lvm_filter",
+            &format!("LVM has one global_filter, and not sdm's beside one in {other}"),
+            false,
+            &hint,
+        );
     } else {
         let is_met = || is_hidden(device) && hides_guests();
         steps.ensure("lvm_filter", &requirement(FILE), is_met, || add_to_filter(wwid, device));
     }
+}
+
+/// The file in which the site has set a filter after sdm has written its own.
+fn second_filter() -> Option<&'static str> {
+    let text = |file: &str| fs::read_to_string(file).unwrap_or_default();
+    let sets_filter =
+        |line: &str| !line.ends_with(MARK) && line.split('#').next().is_some_and(|code| code.contains("global_filter"));
+    let other = [FILE, "/etc/lvm/lvm.conf"].into_iter().find(|file| text(file).lines().any(sets_filter));
+    other.filter(|_| text(FILE).contains(MARK))
 }
 
 /// The list of devices that LVM uses instead of its filters. Enterprise Linux has one by default.

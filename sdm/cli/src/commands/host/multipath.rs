@@ -108,6 +108,8 @@ pub fn prepare(steps: &mut Steps, wwid: &str, devices: &Devices) -> Option<Strin
         }
         system::run("udevadm", &["settle"]).map(drop)
     });
+    let sets_limit = |text: &str| text.contains(wwid) && text.contains("no_path_retry");
+    system::require_no_override(steps, "multipath_override", &file, &["/etc/multipath/conf.d"], sets_limit);
     let path = format!("/dev/mapper/{}", Map::read(wwid)?.name);
     check_paths(steps, wwid, &path);
     let targets: BTreeSet<&str> = devices.of_lun(wwid).filter_map(|device| device.iscsi_target()).collect();
@@ -123,6 +125,7 @@ fn check_paths(steps: &mut Steps, wwid: &str, device: &str) {
     let working = states.iter().filter(|state| state.trim() == "active").count();
     let requirement = format!("{device} has {}, and {working} of them work", plural(states.len() as u64, "path"));
     steps.require("paths", &requirement, working > 0 && working == states.len(), "`multipath -ll` shows the others");
+    steps.warn_of_single_path(device, states.len(), "log in to the other portals, or check the cables and the zoning");
 }
 
 fn prepare_logins(steps: &mut Steps, target: &str) {

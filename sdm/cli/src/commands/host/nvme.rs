@@ -81,6 +81,8 @@ pub fn check_paths(steps: &mut Steps, device: &Device) -> String {
     let requirement = format!("{path} has {}, and {working} of them work", plural(controllers.len() as u64, "path"));
     let hint = format!("`nvme list-subsys {}` shows the others, and `nvme connect-all` connects them", device.node());
     steps.require("paths", &requirement, working > 0 && working == controllers.len(), &hint);
+    let remote = controllers.iter().filter(|controller| controller.attribute("transport") != "pcie");
+    steps.warn_of_single_path(&path, remote.count(), &format!("check {DISCOVERY}, and run `nvme connect-all`"));
     path
 }
 
@@ -93,6 +95,9 @@ pub fn prepare(steps: &mut Steps, device: &Device, devices: &Devices) {
         return;
     };
     prepare_limit(steps, &subsystem, devices);
+    let directories = ["/etc/udev/rules.d", "/run/udev/rules.d", "/usr/lib/udev/rules.d"];
+    let sets_limit = |rules: &str| limit_settings().iter().any(|(name, _)| rules.contains(name));
+    system::require_no_override(steps, "nvme_override", RULES, &directories, sets_limit);
     check_host_id(steps, &subsystem, &controllers);
     // udev connects to Fibre Channel by itself.
     if remote.attribute("transport") != "fc" {

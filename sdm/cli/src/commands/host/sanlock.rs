@@ -16,6 +16,9 @@ const DAEMON_CONFIGURATION: &str = "/etc/sanlock/sanlock.conf";
 const PID_FILE: &str = "/run/sanlock/sanlock.pid";
 const MODULES: &str = "/etc/modules-load.d/sdm-watchdog.conf";
 
+/// With a longer time, the cluster does not fence the host by its leases.
+const FIRE_SECONDS_MAX: u32 = 60;
+
 pub fn parse_module(text: &str) -> Result<String, &'static str> {
     let is_name = text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text.chars().all(|one| one.is_ascii_alphanumeric() || "_-".contains(one));
@@ -24,6 +27,10 @@ pub fn parse_module(text: &str) -> Result<String, &'static str> {
 
 pub fn is_lock_manager() -> bool {
     system::setting(QEMU_CONFIGURATION, "lock_manager").is_some_and(|manager| manager == "sanlock")
+}
+
+pub fn has_automatic_leases() -> bool {
+    system::setting(PLUGIN_CONFIGURATION, "auto_disk_leases").is_some_and(|value| value != "0")
 }
 
 pub fn prepare(steps: &mut Steps, worker: &Service, module: Option<&str>, runs_vms: bool) {
@@ -150,13 +157,22 @@ fn prepare_daemon(steps: &mut Steps, daemon: &Service, group: &str) {
              files; then run `{}`",
             steps.prepare_command()
         );
-        steps.require("sanlock_watchdog_used", "the running sanlock uses the watchdog", uses_watchdog(), &hint);
+        steps.require(
+            "sanlock_watchdog_used",
+            "the running sanlock uses the watchdog",
+            daemon_setting("use_watchdog") == Some(1),
+            &hint,
+        );
+        let fires_in_time = daemon_setting("watchdog_fire_timeout").is_none_or(|seconds| seconds <= FIRE_SECONDS_MAX);
+        let requirement = format!("the running sanlock has a watchdog_fire_timeout of at most {FIRE_SECONDS_MAX} s");
+        let hint = format!("remove that setting from {DAEMON_CONFIGURATION}, and run `{}`", steps.prepare_command());
+        steps.require("sanlock_fire_timeout", &requirement, fires_in_time, &hint);
     }
 }
 
-fn uses_watchdog() -> bool {
-    let status = system::run("sanlock", &["client", "status", "-D"]).unwrap_or_default();
-    status.split_whitespace().any(|setting| setting == "use_watchdog=1")
+fn daemon_setting(key: &str) -> Option<u32> {
+    let status = system::run("sanlock", &["client", "status", "-D"]).ok()?;
+    status.split_whitespace().find_map(|setting| system::value_in(setting, key))?.parse().ok()
 }
 
 fn prepare_lock_manager(steps: &mut Steps, has_daemon: bool) {
@@ -165,6 +181,10 @@ fn prepare_lock_manager(steps: &mut Steps, has_daemon: bool) {
     let has_plugin = steps.require("sanlock_plugin", "libvirt's plugin for sanlock is installed", is_installed, hint);
     // With this lock manager and no daemon, libvirt would start no VM at all.
     if !has_plugin || !has_daemon {
+        return;
+    }
+    let requirement = format!("{PLUGIN_CONFIGURATION} leaves the leases to sdm");
+    if !steps.require("automatic_leases", &requirement, !has_automatic_leases(), "set auto_disk_leases = 0 there") {
         return;
     }
     let key = "require_lease_for_disks";

@@ -75,6 +75,13 @@ impl Steps {
         self.items.push(Step { name, state: State::Warning, requirement: risk, hint: Some(hint) });
     }
 
+    /// A path that was never connected, as after a failure at boot, is in no list of paths.
+    pub fn warn_of_single_path(&mut self, device: &str, paths: usize, hint: &str) {
+        if paths == 1 {
+            self.warn("single_path", format!("{device} has only one path"), format!("if it should have more: {hint}"));
+        }
+    }
+
     /// A requirement that `change` meets. `is_met` examines the host, before the change and after it.
     pub fn ensure(
         &mut self,

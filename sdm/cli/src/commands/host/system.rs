@@ -129,6 +129,37 @@ impl Service {
     }
 }
 
+pub fn require_unmasked(steps: &mut Steps, name: &'static str, unit: &'static str) -> bool {
+    let is_masked = Service::read(unit).property("LoadState") == "masked";
+    !is_masked || steps.require(name, &format!("{unit} is not masked"), false, &format!("systemctl unmask {unit}"))
+}
+
+/// Requires that no file which is read after `own` has a setting. It would take effect at the next boot or connection.
+/// `sets` gets the lines of a file without its comments.
+pub fn require_no_override(
+    steps: &mut Steps,
+    name: &'static str,
+    own: &str,
+    directories: &[&str],
+    sets: impl Fn(&str) -> bool,
+) {
+    let own = Path::new(own);
+    let entries = directories.iter().filter_map(|directory| fs::read_dir(directory).ok()).flatten().flatten();
+    let later = entries.map(|entry| entry.path()).filter(|path| path.file_name() > own.file_name());
+    for path in later.filter(|path| path.extension() == own.extension()) {
+        let text = fs::read_to_string(&path).unwrap_or_default();
+        if sets(&text.lines().filter(|line| !line.trim_start().starts_with('#')).collect::<Vec<_>>().join("\n")) {
+            let requirement = format!("{} does not override the time limit in {}", path.display(), own.display());
+            steps.require(
+                name,
+                &requirement,
+                false,
+                "remove its setting, or give it a name that sorts before sdm's file",
+            );
+        }
+    }
+}
+
 /// Whether one of the files has changed since a daemon wrote its pid file.
 pub fn has_changed_since(pid_file: &str, files: &[&str]) -> bool {
     let changed_at = |file: &str| fs::metadata(file).ok().map(|metadata| (metadata.ctime(), metadata.ctime_nsec()));

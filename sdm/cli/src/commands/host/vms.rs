@@ -1,5 +1,6 @@
 //! The steps for VMs: libvirt, its hook, the groups, the worker and AppArmor.
 
+use super::sanlock;
 use super::sanlock::PLUGIN_CONFIGURATION;
 use super::steps::Steps;
 use super::system;
@@ -17,6 +18,8 @@ pub const QEMU_CONFIGURATION: &str = "/etc/libvirt/qemu.conf";
 
 pub const HOOK: &str = "/etc/libvirt/hooks/qemu.d/sdm";
 const HOOK_SCRIPT: &str = include_str!("../../../../../packaging/libvirt/sdm");
+/// What the hook of every release has.
+const HOOK_CALL: &str = r#" hook "$@""#;
 const DAEMONS: [&str; 2] = ["libvirtd.service", MODULAR_DAEMON];
 const MODULAR_DAEMON: &str = "virtqemud.service";
 
@@ -51,6 +54,10 @@ pub fn prepare(steps: &mut Steps, worker: &Service, file: &Path, configuration: 
             system::write_file(HOOK.as_ref(), &script, Some(0o755))
         },
     );
+    if let Ok(script) = fs::read_to_string(HOOK) {
+        let hint = format!("remove {HOOK}, and run `{}`", steps.prepare_command());
+        steps.require("hook_content", "the hook passes libvirt's calls to sdm", script.contains(HOOK_CALL), &hint);
+    }
     let program = system::setting(HOOK, "sdm").unwrap_or_else(|| "/usr/bin/sdm".to_owned());
     let is_installed = system::is_executable(program.as_ref());
     let hint = "copy this program there";
@@ -118,6 +125,7 @@ pub fn start_worker(steps: &mut Steps, worker: &Service, runs_vms: bool, uses_sa
     let unit = worker.unit;
     let is_enabled = || worker.current().is_enabled();
     steps.ensure("service_enabled", &format!("{unit} starts at boot"), is_enabled, || worker.control("enable"));
+    system::require_unmasked(steps, "renewal", "sdm-renew.timer");
     let is_current = || runs_with_settings(&worker.current(), runs_vms, uses_sanlock, has_luns);
     steps.ensure("service", &format!("{unit} runs with these settings"), is_current, || worker.control("restart"));
 }
@@ -139,6 +147,15 @@ fn runs_with_settings(worker: &Service, runs_vms: bool, uses_sanlock: bool, has_
 /// libvirt reads its configuration and looks for hooks only when it starts.
 pub fn reload_libvirt(steps: &mut Steps) {
     let Some(daemon) = daemon() else { return };
+    let socket = if daemon.unit == MODULAR_DAEMON { "virtqemud.socket" } else { "libvirtd.socket" };
+    let is_enabled =
+        || daemon.current().is_enabled() || Service::find(&[socket]).is_some_and(|socket| socket.is_enabled());
+    steps
+        .ensure("libvirt_enabled", &format!("{} starts at boot", daemon.unit), is_enabled, || daemon.control("enable"));
+    // libvirt would not come back.
+    if sanlock::is_lock_manager() && sanlock::has_automatic_leases() {
+        return;
+    }
     let files = [HOOK, QEMU_CONFIGURATION, PLUGIN_CONFIGURATION];
     let is_current = || daemon.current().is_active() && system::has_started_after(&pid_file(daemon.unit), &files);
     let requirement = format!("{} runs with the hook and its configuration", daemon.unit);
