@@ -352,6 +352,7 @@ impl Command {
             Self::BeginMerge { .. } | Self::ReportJobSlots { .. } => LEVEL_10,
             Self::ReportOutdated { suspicion, .. } if *suspicion != Suspicion::Restored => LEVEL_11,
             Self::ReconcileAccepted { .. } | Self::ReportOutdated { .. } => LEVEL_10,
+            Self::Reconcile(Reconcile::AddDomain { .. }) => LEVEL_11,
             Self::Reconcile(Reconcile::Forget { .. }) => LEVEL_10,
             Self::Certificates(change) if change.needs_level_11() => LEVEL_11,
             Self::Certificates(change) if change.needs_level_9() => LEVEL_9,

@@ -237,6 +237,9 @@ pub struct FoundVolume {
     pub image_bytes: u64,
     /// The file's modification time in seconds since 1970. For display only.
     pub modified_s: u64,
+    /// The file's digest in the manifest of a replica.
+    #[serde(default)]
+    pub manifest_digest: Option<FileHash>,
     /// The contents of its `.meta` file, or the read error.
     pub metadata: Result<FoundMetadata, String>,
 }

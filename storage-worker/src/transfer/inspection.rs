@@ -425,6 +425,7 @@ fn volume(found: FoundVolume) -> wire::FoundVolume {
         links: found.links,
         image_size: found.image_bytes,
         modified_unix_s: found.modified_s,
+        manifest_digest: found.manifest_digest.map(|digest| digest.0.to_vec().into()).unwrap_or_default(),
         ..Default::default()
     };
     let metadata = match found.metadata {

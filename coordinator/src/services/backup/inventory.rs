@@ -305,7 +305,11 @@ impl DomainInventory {
                 ReadVolume { placement, volume: *volume, presence }
             })
         });
-        let later = self.later.iter().filter_map(|disk| {
+        // Later, this cluster may have created the placement, or the operator may have decided.
+        let is_first_reading = state.is_suspended()
+            || block::is_accepting(state, self.domain)
+            || state.domains.get(&self.domain).is_some_and(|domain| domain.adopted_epoch.is_none());
+        let later = self.later.iter().filter(|_| is_first_reading).filter_map(|disk| {
             let disk = state.disks.get(disk)?;
             Some(ReadVolume {
                 placement: disk.placement,

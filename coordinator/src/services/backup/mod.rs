@@ -3,6 +3,7 @@
 //! - `api`: the gRPC handlers.
 //! - `reconcile`: the steps of a reconciliation.
 //! - `accepted_luns`: runs those steps for the task of `domain accept`.
+//! - `later_domain`: adds a domain that is newer than the backup.
 //! - `inventory`: compares a domain's listing with the catalog.
 //! - `recovery`: adopts disks that are newer than the backup.
 //! - `recovery_chain`: builds catalog rows from a placement on the storage.
@@ -11,6 +12,7 @@
 mod accepted_luns;
 mod api;
 pub(crate) mod inventory;
+mod later_domain;
 pub(crate) mod reconcile;
 pub(crate) mod recovery;
 pub(crate) mod recovery_chain;

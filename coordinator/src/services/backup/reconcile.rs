@@ -14,6 +14,7 @@ use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use crate::request::worker_call::target;
 use crate::services::backup::inventory::DomainInventory;
+use crate::services::backup::later_domain;
 use crate::services::backup::recovery::Choices;
 use crate::services::backup::recovery::Recovery;
 use crate::services::backup::steps::propose_step;
@@ -37,6 +38,7 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::reconcile_response::Message;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
+use sdm_state::State;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::records;
 use sdm_state::shared_storage::records::Differences;
@@ -76,7 +78,12 @@ struct DomainResult {
 
 impl Reconciliation {
     pub(crate) async fn begin(core: Core, request: v1::ReconcileRequest) -> Result<Self, Refusal> {
-        let view = Call::begin(&core).read().await?;
+        let mut view = Call::begin(&core).read().await?;
+        let from = takeable_clusters(&view.state, &request.take_from_cluster_ids)?;
+        if let Some(later) = request.add_domain.filter(|_| !request.dry_run && view.state.meta.restored.is_some()) {
+            later_domain::add(&core, &view.state, later, &from).await?;
+            view = Call::begin(&core).read().await?;
+        }
         let restored = view.state.meta.restored.as_ref();
         let mut domains: Vec<Domain> = match request.domain.as_str() {
             "" => view.state.domains.values().cloned().collect(),
@@ -89,19 +96,6 @@ impl Reconciliation {
                 "reconcile applies to a cluster created by `sdm backup restore`; check that --endpoints \
                      names its members; after an array has restored a LUN, use `sdm domain accept`",
             ));
-        }
-        if request.take_from_cluster_ids.len() > TAKE_FROM_MAX {
-            let message = format!("at most {TAKE_FROM_MAX} clusters can be specified");
-            return Err(Refusal::new(Class::Invalid, Reason::TooManyClusters, message));
-        }
-        let mut from = restored.map(|restored| restored.ancestors.clone()).unwrap_or_default();
-        for text in &request.take_from_cluster_ids {
-            let id = text.parse().map_err(|_| {
-                let shown = resolve::short(text);
-                Refusal::new(Class::Invalid, Reason::BadClusterId, format!("{shown:?} is not a valid cluster id"))
-                    .hint("`sdm backup reconcile --dry-run` shows which cluster owns each domain")
-            })?;
-            from.push(id);
         }
         let adopt = parse_ids(&request.adopt_placement_ids)?;
         let mut discard = parse_ids(&request.discard_placement_ids)?;
@@ -177,7 +171,7 @@ impl Reconciliation {
                     Ok(()) => reading.report(domain, "adopted"),
                     Err(refusal) => with_refusal(reading.report(domain, "failed"), refusal),
                 },
-                Err(refusal) => with_refusal(unread(domain), refusal.clone()),
+                Err(refusal) => with_refusal(unread(domain), with_detach_hint(domain, refusal.clone())),
             };
             if block::is_accepting(&self.view.state, domain.id) && report.state == "adopted" {
                 accepted.push(domain.id);
@@ -437,6 +431,36 @@ impl Reconciliation {
             ))
         }))
     }
+}
+
+/// The ancestors of this cluster, and the clusters that the operator has named.
+fn takeable_clusters(state: &State, named: &[String]) -> Result<Vec<ClusterId>, Refusal> {
+    if named.len() > TAKE_FROM_MAX {
+        let message = format!("at most {TAKE_FROM_MAX} clusters can be specified");
+        return Err(Refusal::new(Class::Invalid, Reason::TooManyClusters, message));
+    }
+    let mut from = state.meta.restored.as_ref().map(|restored| restored.ancestors.clone()).unwrap_or_default();
+    for text in named {
+        let id = text.parse().map_err(|_| {
+            let shown = resolve::short(text);
+            Refusal::new(Class::Invalid, Reason::BadClusterId, format!("{shown:?} is not a valid cluster id"))
+                .hint("`sdm backup reconcile --dry-run` shows which cluster owns each domain")
+        })?;
+        from.push(id);
+    }
+    Ok(from)
+}
+
+/// The usual hint is for a detach of this cluster.
+fn with_detach_hint(domain: &Domain, refusal: Refusal) -> Refusal {
+    if refusal.reason != Reason::DomainReleased || domain.adopted_epoch.is_some() {
+        return refusal;
+    }
+    refusal.hint(format!(
+        "it was detached after the backup; run `sdm backup reconcile --release --without {0}` and `sdm domain forget {0} \
+         --reason detached --confirm {0}`, and then attach it if you need it",
+        domain.name
+    ))
 }
 
 fn parse_ids(placements: &[String]) -> Result<Vec<PlacementId>, Refusal> {

@@ -21,6 +21,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::holding_replica;
+use sdm_state::runs;
 use sdm_state::shared_storage::block;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
@@ -379,7 +380,12 @@ async fn recover(
         Ok::<_, Refusal>(name)
     };
     match adopted.await {
-        Ok(name) => (report.state, report.name) = (if dry_run { "adoptable" } else { "adopted" }.to_owned(), name),
+        Ok(name) => {
+            if known.is_none() {
+                (report.message, report.hint) = namesake_note(&view.state, &report.name).unwrap_or_default();
+            }
+            (report.state, report.name) = (if dry_run { "adoptable" } else { "adopted" }.to_owned(), name);
+        }
         Err(refusal) if matches!(refusal.class, Class::Unavailable | Class::Timeout) => return Err(refusal),
         Err(refusal) => {
             (report.state, report.message, report.hint) =
@@ -387,4 +393,19 @@ async fn recover(
         }
     }
     Ok(report)
+}
+
+/// The message and the hint for a new disk that has the name of a VM's disk on the storage. It has probably replaced that one.
+fn namesake_note(state: &State, name: &str) -> Option<(String, String)> {
+    let old = state.disk_named(&name.parse().ok()?)?;
+    let vm = runs::definitions_of(state, old.id).next()?;
+    let message = format!(
+        "it was named {name}, as after `sdm replica restore --replace`, but VM {} has the older disk of that name again",
+        runs::vm_label(&vm.name)
+    );
+    let hint = format!(
+        "before the VM starts, compare the disks; after the release, give it this one: sdm vm edit {}",
+        runs::definition_word(state, vm)
+    );
+    Some((message, hint))
 }

@@ -8,6 +8,7 @@ use sdm_proto::order::LayerName;
 use sdm_proto::order::wire::decoded;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
+use sdm_state::holding_replica;
 use sdm_state::plan::is_commit_target;
 use sdm_state::shared_storage::block;
 use sdm_state::tables::catalog::Disk;
@@ -117,6 +118,9 @@ pub(crate) fn disk_rows(
     let mut volumes = Vec::new();
     for found in &chain {
         let mut row = volume_row(state, placement.disk, found)?;
+        if holding_replica(state, placement.disk).is_some() && found.volume_id != top.volume_id {
+            row.digest = found.manifest_digest[..].try_into().ok();
+        }
         let is_partly_overwritten = is_partly_overwritten(image, found);
         let is_overwritten =
             is_partly_overwritten || may_be_overwritten(state, &row, &chain) || has_other_name(&row, found);

@@ -39,7 +39,9 @@ fn authority(core: &Core) -> Result<Arc<Authority>, Refusal> {
     if authority.is_err() && core.inner.is_witness {
         // This class makes clients try the next member.
         let message = format!("member {} is a witness, and cannot sign certificates", core.member_name());
-        return Err(Refusal::new(Class::Unavailable, Reason::NoCaKey, message).hint("use another member as endpoint"));
+        let hint = "use another member as endpoint; if none is left, copy ca-key.pem from a former member's TLS directory \
+                    into that of this one, and restart it";
+        return Err(Refusal::new(Class::Unavailable, Reason::NoCaKey, message).hint(hint));
     }
     authority
 }

@@ -120,7 +120,7 @@ pub(crate) async fn forget_domain(core: &Core, request: v1::ForgetDomainRequest)
 
 /// Validates an attach request, and returns its domain id, name and former pool. The path of a block domain
 /// becomes its first device.
-pub(super) fn parse_attach(
+pub(crate) fn parse_attach(
     request: &mut v1::AttachDomainRequest,
 ) -> Result<(DomainId, Option<Name>, Option<PoolId>), Refusal> {
     if is_device_path(&request.path) || (!request.path.is_empty() && !request.devices.is_empty()) {
@@ -237,7 +237,7 @@ pub(super) fn attached(
     })
 }
 
-pub(super) fn inspection(state: &State, request: &v1::AttachDomainRequest, id: DomainId) -> wire::InspectDomainRequest {
+pub(crate) fn inspection(state: &State, request: &v1::AttachDomainRequest, id: DomainId) -> wire::InspectDomainRequest {
     let domain_id = id.to_string();
     let path = request.path.clone();
     let local = request.local;
@@ -365,10 +365,9 @@ fn parse_catalog(state: &State, id: DomainId, page: &wire::InspectDomainResponse
         let restored = state.meta.restored.as_ref();
         let before = restored.is_some_and(|at| at.ancestors.iter().any(|id| id.to_string() == page.cluster_id));
         let hint = if before {
-            format!(
-                "this cluster was restored from a backup of that cluster, which still owns the domain; if that cluster \
-                 is gone, import each disk: {IMPORT_CHAIN_HINT}"
-            )
+            "this cluster was restored from a backup of that cluster; if that cluster is gone, take the domain over: sdm \
+             backup reconcile --add-domain DIR"
+                .to_owned()
         } else {
             "detach the domain from that cluster first: sdm domain maintenance NAME, sdm domain detach NAME".to_owned()
         };

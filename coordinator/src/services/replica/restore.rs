@@ -23,6 +23,7 @@ use sdm_proto::vm::Firmware;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::coverage::present_source;
+use sdm_state::replicas::health;
 use sdm_state::replicas::known_replica;
 use sdm_state::replicas::vm_at;
 use sdm_state::runs;
@@ -114,7 +115,11 @@ impl Point {
             let is_in_point = disk.target.is_some_and(|target| targets.contains(&target));
             is_in_point && (is_whole || request.disks.iter().any(|wanted| wanted == disk.name.as_str()))
         };
+        let from_directory = |what: &str| format!("{what}, add --dir with the path of the replica's domain");
         let mut notes = Vec::new();
+        if request.point.is_empty() && health::has_newer_data(state, replica) {
+            notes.push(from_directory("the storage has newer points, from after the cluster's backup; to restore one"));
+        }
         let mut disks = Vec::new();
         for own in replica.disks.iter().filter(is_wanted) {
             let target = resolve::disk(state, &own.target.unwrap_or_default().to_string())?;
@@ -126,9 +131,11 @@ impl Point {
                     target.name
                 ));
             }
+            let snapshot = resolve::snapshot_id(state, target, point.name.as_str())
+                .map_err(|refusal| refusal.hint(from_directory("to restore a point that the storage has")))?;
             let data = DiskSource::Copy {
                 disk: target.id,
-                snapshot: Some(resolve::snapshot_id(state, target, point.name.as_str())?),
+                snapshot: Some(snapshot),
                 format: Some(own.format),
                 preallocated: own.properties.preallocated,
             };

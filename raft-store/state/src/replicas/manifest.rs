@@ -57,7 +57,9 @@ pub(crate) fn manifest(state: &State, txn: &Txn, chain_plan: &ChainPlan) -> Opti
     let mut vm_texts = Vec::new();
     for row in volumes() {
         let Some(Snapshot { name, created_unix_ms, .. }) = row.snapshot.clone() else { continue };
-        let own = source_names(replica, &name);
+        // Each disk has its own name for a recovered layer.
+        let is_recovered = is_level_11 && health::is_recovered(replica, row);
+        let own = if is_recovered { vec![disk.name.clone()] } else { source_names(replica, &name) };
         let vm = point_named(&name).and_then(|point| vm_text(state, replica, point));
         points.push(ManifestPoint {
             missing: point_named(&name).map(|point| point.missing.clone()).unwrap_or_default(),

@@ -24,6 +24,7 @@ pub use reference::parse_absolute_path;
 pub use reference::parse_name;
 pub use reference::parse_optional_reference;
 pub use reference::parse_reference;
+pub use reference::split_domain_directory;
 pub use request_id::parse_request_id;
 pub use resource::split as split_resource;
 pub use size::parse_disk_size;

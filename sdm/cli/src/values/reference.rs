@@ -1,5 +1,6 @@
 //! Parses new names, references to existing objects (a name or an id), and paths on worker hosts.
 
+use sdm_proto::ids::DomainId;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -39,6 +40,15 @@ pub fn parse_absolute_path(option: &str, text: &str) -> Result<String, Refusal> 
     let message = format!("{option}: {} is not an absolute path", quoted(text));
     Err(Refusal::new(Class::Invalid, Reason::BadPath, message)
         .hint("pass the absolute path as it appears on the worker hosts"))
+}
+
+/// The path and the id of a domain whose own directory this is. Any other directory is the path, with an empty id.
+pub fn split_domain_directory(directory: &str) -> (String, String) {
+    match directory.rsplit_once('/').map(|(path, id)| (path, id.parse::<DomainId>())) {
+        Some(("", Ok(id))) => ("/".to_owned(), id.to_string()),
+        Some((path, Ok(id))) => (path.to_owned(), id.to_string()),
+        Some((_, Err(_))) | None => (directory.to_owned(), String::new()),
+    }
 }
 
 #[cfg(test)]

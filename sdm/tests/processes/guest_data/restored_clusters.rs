@@ -10,6 +10,7 @@ use sdm_test_cluster::text_of;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
 use serde_json::Value;
+use std::os::unix::fs::PermissionsExt;
 
 pub(super) fn back_up(fixture: &Fixture) {
     fixture.done("gc run");
@@ -253,6 +254,153 @@ fn a_damaged_point_gets_no_new_digest() {
     lose_and_restore(&mut fixture);
     fixture.done("backup reconcile");
     release(&fixture);
-    fixture.done("replica sync r");
     assert_eq!(fixture.refused("replica restore r --to fast").reason(), "HASH_MISMATCH");
+}
+
+/// Creates the replica `r` of the disk `web`, and syncs it before and after the cluster's backup.
+fn sync_around_the_backup(fixture: &Fixture) {
+    fixture.import("web", "compat=1.1");
+    fixture.done("replica create r --disks web --to bulk");
+    fixture.done("replica sync r");
+    back_up(fixture);
+    fixture.guest("web", &["write -P 2 2M 1M"]);
+    fixture.done("replica sync r");
+    fixture.done("gc run");
+}
+
+#[test]
+fn the_damage_of_an_adopted_replica_is_found_and_cannot_be_accepted_or_served() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    sync_around_the_backup(&fixture);
+    lose_and_restore(&mut fixture);
+    fixture.done("backup reconcile");
+    release(&fixture);
+    fixture.done("replica verify r");
+    let base = fixture.volumes("r.web").remove(0);
+    run("qemu-io", &["-c", "write -P 9 0 512", text_of(&base, "path")]);
+    assert!(fixture.sdm.run(&["replica", "verify", "r"]).stdout.contains("HASH_WRONG"));
+    let point = text_of(&fixture.done("replica show r")["points"][0], "name").to_owned();
+    let accept = format!("volume accept {} --reason hint", text_of(&base, "id"));
+    assert_eq!(fixture.refused(&accept).reason(), "REPLICA_READ_ONLY");
+    assert_eq!(fixture.refused(&format!("disk clone r.web copy --snapshot {point}")).reason(), "REPLICA_DAMAGED");
+    let serve = format!("disk nbd r.web --snapshot {point} --socket {}", text(&fixture.cluster.path("nbd")));
+    assert_eq!(fixture.refused(&serve).reason(), "REPLICA_DAMAGED");
+}
+
+#[test]
+fn a_restore_and_a_promotion_name_the_points_that_the_catalog_lacks() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    sync_around_the_backup(&fixture);
+    lose_and_restore(&mut fixture);
+    fixture.done("backup reconcile");
+    release(&fixture);
+    let restored = fixture.sdm.run(&["replica", "restore", "r", "--to", "fast"]);
+    assert!(restored.code == 0 && restored.stderr.contains("newer points"), "{restored:?}");
+    assert!(fixture.done("replica promote r --dry-run").to_string().contains("an unlisted point"));
+
+    fixture.import("added", "compat=1.1");
+    fixture.done("replica set r --include added");
+    fixture.done("replica sync r");
+    fixture.done(&format!("replica verify r --dir {}", text(&fixture.cluster.path("bulk"))));
+}
+
+#[test]
+fn a_domain_that_is_newer_than_the_backup_is_added_with_its_disks() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.import("moved", "compat=1.1");
+    back_up(&fixture);
+    let later = fixture.cluster.make_domain("later");
+    fixture.done("disk move moved --to later");
+    fixture.guest("moved", &["write -P 2 2M 1M"]);
+    fixture.done("disk create new --domain later --size 1M");
+    fixture.done("gc run");
+    lose_and_restore(&mut fixture);
+    assert_eq!(fixture.done("backup reconcile")["illegal_disks"], 1);
+    release(&fixture);
+    fixture.refused(&format!("domain attach {} --local", text(&later))).says(
+        5,
+        "DOMAIN_NOT_DETACHED",
+        &["--add-domain"],
+    );
+    let added = fixture.done(&format!("backup reconcile --add-domain {} --local", text(&later)));
+    assert_eq!(states(&added), ["moved adopted", "new adopted"]);
+    await_reach(&fixture.sdm, "later", true);
+    fixture.done("snapshot create moved again");
+    fixture.assert_holds("moved", "2 2M 1M");
+    fixture.done("domain check later --hash");
+}
+
+#[test]
+fn a_domain_that_was_detached_after_the_backup_is_attached_as_the_hint_says() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.import("web", "compat=1.1");
+    back_up(&fixture);
+    fixture.done("snapshot create web later");
+    fixture.done("gc run");
+    fixture.done("domain maintenance fast");
+    fixture.done("domain detach fast --yes");
+    lose_and_restore(&mut fixture);
+    let refused = fixture.refused("backup reconcile");
+    for command in text_of(&refused.error, "hint").split('`').filter_map(|part| part.strip_prefix("sdm ")) {
+        fixture.done(command);
+    }
+    fixture.done(&format!("domain attach {} --local", text(&fixture.fast)));
+    fixture.done("snapshot show web later");
+    fixture.assert_holds("web", "1 0 1M");
+}
+
+#[test]
+fn a_disk_that_is_undecided_only_after_the_release_cannot_be_used() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.import("web", "compat=1.1");
+    back_up(&fixture);
+    let (old, saved) = (fixture.leaf("web").parent().expect("a directory").to_owned(), fixture.cluster.path("saved"));
+    run("cp", &["-a", text(&old), text(&saved)]);
+    fixture.done("disk move web --to bulk");
+    fixture.done("gc run");
+    std::fs::rename(saved, old).expect("put back");
+    lose_and_restore(&mut fixture);
+    let (bulk, away) = (fixture.cluster.path("bulk"), fixture.cluster.path("away"));
+    std::fs::rename(&bulk, &away).expect("unmounted");
+    fixture.refused("backup reconcile");
+    fixture.done("backup reconcile --release --without bulk");
+    std::fs::rename(&away, &bulk).expect("mounted");
+    assert_eq!(states(&fixture.done("backup reconcile")), ["web undecided"]);
+    assert_eq!(fixture.refused("disk attach web --host host-1").reason(), "DISK_ILLEGAL");
+}
+
+#[test]
+fn a_disk_from_the_trash_is_legal_after_another_reconcile() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.import("web", "compat=1.1");
+    fixture.done("domain set fast --retention 7d");
+    fixture.done("disk delete web");
+    back_up(&fixture);
+    lose_and_restore(&mut fixture);
+    fixture.done("backup reconcile");
+    release(&fixture);
+    fixture.done("gc trash restore web");
+    assert_eq!(fixture.done("backup reconcile")["illegal_disks"], 0);
+    fixture.guest("web", &["read -P 1 0 1M"]);
+}
+
+#[test]
+fn reconcile_says_that_a_vm_has_its_replaced_disk_again() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.import("web", "compat=1.1");
+    let xml = fixture.cluster.path("vm.xml");
+    let devices = "<devices><disk><source sdm='web'/><target dev='vda'/></disk></devices>";
+    std::fs::write(&xml, format!("<domain type='kvm'><name>shop</name><os><type>hvm</type></os>{devices}</domain>"))
+        .unwrap();
+    fixture.done(&format!("vm define {}", text(&xml)));
+    fixture.done("replica create r --vm shop --to bulk");
+    fixture.done("replica sync r");
+    back_up(&fixture);
+    let mode = fixture.cluster.path("state.backup").metadata().unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600, "a backup has the secrets of VMs");
+    fixture.done("replica restore r --replace --yes");
+    fixture.done("gc run");
+    lose_and_restore(&mut fixture);
+    let reconciled = fixture.done("backup reconcile");
+    assert!(reconciled["disks"].to_string().contains("VM shop has the older disk"), "{reconciled}");
 }

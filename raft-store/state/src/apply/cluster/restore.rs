@@ -17,8 +17,11 @@ use crate::shared_storage::block;
 use crate::shared_storage::copies;
 use crate::shared_storage::copies::Barred;
 use crate::state::State;
+use crate::state::replicas::holding_replica;
+use crate::state::replicas::put_replica;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
+use crate::tables::catalog::IllegalMark;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Leaving;
 use crate::tables::catalog::Volume;
@@ -31,6 +34,7 @@ use crate::tables::cluster::restore::Reconcile;
 use crate::tables::cluster::restore::Restored;
 use crate::tables::cluster::restore::VolumePresence;
 use crate::tables::gc::garbage::Hold;
+use crate::tables::replicas::Replica;
 use crate::tables::reply::Reply;
 use crate::tables::shared_storage::leases::LockspaceReports;
 use crate::tables::table::Table;
@@ -38,14 +42,20 @@ use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::work::Work;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::location::Location;
+use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+
+/// Why the volumes in the trash are illegal. The state compares this text, so it must not change.
+const UNCHECKED_TRASH: &str = "the storage was not checked since the restore";
 
 /// The identity of the restored cluster.
 #[derive(Clone, Debug)]
@@ -69,7 +79,9 @@ impl State {
         let meta = &mut self.meta;
         let mut ancestors = meta.restored.take().map(|restored| restored.ancestors).unwrap_or_default();
         ancestors.push(old);
-        meta.restored = Some(Restored { ancestors, epoch: meta.epoch, index: restore.index, suspended: true });
+        let clock_ms = if restore.member.feature_level_max >= LEVEL_11 { meta.clock_ms } else { 0 };
+        meta.restored =
+            Some(Restored { ancestors, epoch: meta.epoch, index: restore.index, clock_ms, suspended: true });
         meta.cluster_id = Some(restore.cluster_id);
         meta.epoch = meta.epoch.saturating_add(1);
         meta.applied_index = meta.applied_index.max(restore.index);
@@ -124,6 +136,7 @@ impl State {
         }
         self.mark_trash_illegal();
         self.forget_hashes();
+        self.postpone_expiry();
         pending_merges::stop_all(&mut self);
         self
     }
@@ -152,20 +165,25 @@ impl State {
             if self.users_of(id).next().is_none()
                 && let Some(row) = self.volumes.get(&id).cloned()
             {
-                self.put_legality(
-                    row,
-                    false,
-                    "",
-                    IllegalReason::Other("the storage was not checked since the restore".into()),
-                );
+                self.put_legality(row, false, "", IllegalReason::Other(UNCHECKED_TRASH.into()));
             }
         }
     }
 
-    /// Guest writes and in-place merges after the backup may have changed any volume.
+    /// Guest writes and in-place merges after the backup may have changed any volume. The points of a replica keep their
+    /// digests, because nothing else would tell their damage.
     fn forget_hashes(&mut self) {
         for row in self.volumes.values().filter(|row| row.has_known_data()).cloned().collect::<Vec<_>>() {
-            self.put_volume(row.without_checksums());
+            let is_point = row.snapshot.is_some() && holding_replica(self, row.disk).is_some();
+            let digest = row.digest.filter(|_| is_point && self.meta.feature_level >= LEVEL_11);
+            self.put_volume(Volume { digest, ..row.without_checksums() });
+        }
+    }
+
+    /// Gives the operator time to hold the points again that were held after the backup.
+    fn postpone_expiry(&mut self) {
+        for replica in self.replicas.values().cloned().collect::<Vec<_>>() {
+            put_replica(self, Replica { merged_ms: self.meta.clock_ms, ..replica });
         }
     }
 
@@ -238,6 +256,7 @@ impl State {
         }
         match step {
             Reconcile::RaiseEpoch { epoch } => self.raise_epoch(context, *epoch),
+            Reconcile::AddDomain { domain, name, path, local } => self.add_later_domain(*domain, name, path, *local),
             Reconcile::Adopted { domain, epoch } => self.adopted(*domain, *epoch),
             Reconcile::MarkDisks { missing, found } => self.mark_disks(missing, found),
             Reconcile::MarkVolumes { volumes } => self.mark_volumes(volumes),
@@ -262,6 +281,15 @@ impl State {
             self.end_session(context, session, "the cluster's epoch was raised");
         }
         self.meta.epoch = epoch;
+        Ok(Reply::Done)
+    }
+
+    fn add_later_domain(&mut self, id: DomainId, name: &Name, path: &str, local: bool) -> Result<Reply, Refusal> {
+        if !self.domains.contains(&id) {
+            self.check_later_domain(id, name, path)?;
+            let location = Location::File { path: path.to_owned(), local };
+            self.put_domain(Domain::new(id, name.clone(), location, TxnId::default(), self.meta.clock_ms));
+        }
         Ok(Reply::Done)
     }
 
@@ -316,14 +344,20 @@ impl State {
             // A scan never overrides an operator's decision.
             let was_missing =
                 row.illegal_mark.as_ref().is_some_and(|bar| bar.by.is_empty() && bar.reason == IllegalReason::Missing);
+            let is_level_11 = self.meta.feature_level >= LEVEL_11;
+            let was_unchecked = is_level_11 && row.illegal_mark.as_deref().is_some_and(is_unchecked_trash);
             let is_accepting = self.domain_of_placement(read.placement).is_some_and(|id| block::is_accepting(self, id));
             match read.presence {
                 VolumePresence::Missing if row.legal => self.put_legality(row, false, "", IllegalReason::Missing),
-                // After the release, this cluster may have created the directory, or the operator has decided.
-                VolumePresence::Superseded if row.legal && (self.is_suspended() || is_accepting) => {
+                // From level 11 on, the member reports it only for the first reading of a domain.
+                VolumePresence::Superseded if row.legal && (self.is_suspended() || is_accepting || is_level_11) => {
                     self.put_legality(row, false, "", IllegalReason::Superseded);
                 }
                 VolumePresence::There if was_missing => self.put_legality(row, true, "", IllegalReason::Missing),
+                VolumePresence::There if was_unchecked => {
+                    self.put_legality(row, true, "", IllegalReason::Missing);
+                    self.want_projection(read.placement);
+                }
                 VolumePresence::Damaged if row.legal => {
                     self.put_legality(row, false, "", IllegalReason::Other(DAMAGED_RECORDS.into()));
                     replicas::record_loss(self, read.volume, DAMAGED_RECORDS);
@@ -381,6 +415,10 @@ impl State {
         context.workers_changed = true;
         Ok(Reply::Done)
     }
+}
+
+fn is_unchecked_trash(mark: &IllegalMark) -> bool {
+    mark.by.is_empty() && matches!(&mark.reason, IllegalReason::Other(words) if words.to_string() == UNCHECKED_TRASH)
 }
 
 fn check_volume_count(count: usize) -> Result<(), Refusal> {

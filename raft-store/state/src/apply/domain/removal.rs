@@ -16,6 +16,7 @@ use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
@@ -48,15 +49,17 @@ impl State {
             self.note(&mut txn, format!("garbage items abandoned: {given_up}"));
             return self.end(context, txn, Phase::Committed(Outcome { domain: Some(id), ..Outcome::default() }));
         };
-        self.put_forgotten(Forgotten {
-            domain: id,
-            name: domain.name.clone(),
-            path: domain.location.to_string(),
-            at_ms: self.meta.clock_ms,
-            by: txn.initiator.clone(),
-            reason: txn.reason.clone(),
-            txn: txn.id,
-        });
+        if !is_only_in_backup(self, &domain) {
+            self.put_forgotten(Forgotten {
+                domain: id,
+                name: domain.name.clone(),
+                path: domain.location.to_string(),
+                at_ms: self.meta.clock_ms,
+                by: txn.initiator.clone(),
+                reason: txn.reason.clone(),
+                txn: txn.id,
+            });
+        }
         self.begin_leaving(context, txn, domain);
     }
 
@@ -179,4 +182,13 @@ impl State {
         words.push("storage is not modified".to_owned());
         words
     }
+}
+
+/// Whether a restored cluster has never taken the domain over. Its storage then names another owner or none, so no attach
+/// can mistake an old list of disks for the current one.
+fn is_only_in_backup(state: &State, domain: &Domain) -> bool {
+    let Some(restored) = state.meta.restored.as_ref().filter(|_| state.meta.feature_level >= LEVEL_11) else {
+        return false;
+    };
+    domain.adopted_epoch.is_none() && domain.created_ms <= restored.clock_ms
 }

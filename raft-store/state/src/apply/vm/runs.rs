@@ -185,7 +185,9 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
     let host = state.worker_label(worker);
     let (kind, text) = match begin.kind {
         BeginKind::Start => (Kind::VmStarted, format!("starts on host {host}")),
-        BeginKind::Restore | BeginKind::ManagedRestore => (Kind::VmStarted, format!("resumes from saved memory on host {host}")),
+        BeginKind::Restore | BeginKind::ManagedRestore => {
+            (Kind::VmStarted, format!("resumes from saved memory on host {host}"))
+        }
         BeginKind::Found => (Kind::VmStarted, format!("was found running on host {host}")),
         BeginKind::Incoming => {
             (Kind::VmChanged, format!("migrates from host {} to host {host}", state.worker_label(run.worker())))

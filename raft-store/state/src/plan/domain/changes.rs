@@ -29,6 +29,7 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::AttachDomain;
 use crate::tables::txn::domain_spec::DomainChange;
+use crate::tables::txn::domain_spec::DomainContents;
 use crate::tables::work::Owner;
 use sdm_proto::block::LunFaultKind;
 use sdm_proto::feature_level::LEVEL_10;
@@ -287,6 +288,15 @@ impl State {
         Err(Refusal::new(Class::Conflict, Reason::DomainPathTaken, message)
             .hint("two domains cannot share a path; choose another directory or device")
             .blocker("domain", other.name.as_str(), format!("at {}", other.location)))
+    }
+
+    /// Checks a domain that was created after the backup from which this cluster was restored.
+    pub(crate) fn check_later_domain(&self, id: DomainId, name: &Name, path: &str) -> Result<(), Refusal> {
+        check_domain_path(path)?;
+        self.refuse_forgotten(id)?;
+        self.refuse_domain_name(name, None)?;
+        self.refuse_domain_path(path)?;
+        self.refuse_too_many(&DomainContents::default(), 1)
     }
 
     fn plan_domain_attach(&self, attach: &AttachDomain) -> Result<Plan, Refusal> {

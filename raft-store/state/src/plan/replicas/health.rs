@@ -66,6 +66,21 @@ pub(crate) fn is_unlisted(replica: &Replica, row: &Volume) -> bool {
     replica.point(name).is_none() && replica.pending_point().is_none_or(|point| point.name != *name)
 }
 
+/// Whether a sync has added the layer after the backup from which the cluster was restored. It is no point, and never expires.
+#[must_use]
+pub fn is_recovered(replica: &Replica, row: &Volume) -> bool {
+    let Some(Snapshot { name, origin: None, .. }) = &row.snapshot else { return false };
+    replica.point(name).is_none() && replica.pending_point().is_none_or(|point| point.name != *name)
+}
+
+/// Whether a disk of the newest point has later data, which the catalog has in no point.
+#[must_use]
+pub fn has_newer_data(state: &State, replica: &Replica) -> bool {
+    let targets = replica.points.last().into_iter().flat_map(|point| replica.targets_of(point));
+    let mut tops = targets.filter_map(|disk| state.chain(disk).filter(|row| row.snapshot.is_some()).last());
+    tops.any(|row| is_recovered(replica, row))
+}
+
 /// How many of the disk's volumes its points need.
 pub(super) fn needed_layers(state: &State, replica: &Replica, disk: DiskId) -> usize {
     let chain: Vec<&Volume> = state.chain(disk).collect();

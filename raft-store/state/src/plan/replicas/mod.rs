@@ -52,6 +52,7 @@ use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
+use crate::tables::txn::PartialExport;
 use crate::tables::txn::Spec;
 use crate::tables::txn::description::LeafUse;
 use sdm_proto::feature_level::LEVEL_10;
@@ -175,6 +176,11 @@ fn check_room_for_point(state: &State, replica: &Replica, target: &Disk) -> Resu
     let name = &replica.name;
     let message = format!("disk {} has {CHAIN_MAX} volumes, because expired points were not merged", target.name);
     let mut hint = format!("sdm replica set {name} --prune");
+    let recovered = state.chain(target.id).find(|row| health::is_recovered(replica, row));
+    if let Some(snapshot) = recovered.and_then(|row| row.snapshot.as_ref()) {
+        let delete = format!("sdm snapshot delete {} {}", target.name, snapshot.name);
+        hint = format!("the points from after the cluster's backup never expire, so delete one: {delete}; or: {hint}");
+    }
     if health::is_damaged(state, replica) {
         hint += &format!("; damaged points stay until you drop them: sdm replica drop {name}");
     }
@@ -225,6 +231,9 @@ pub(super) fn refuse_change(state: &State, spec: &Spec) -> Result<(), Refusal> {
     else {
         return Ok(());
     };
+    if state.meta.feature_level >= LEVEL_11 {
+        refuse_hiding_damage(state, replica, spec)?;
+    }
     let is_allowed = if expiry::permits(state, replica, spec) {
         true
     } else if let Spec::DeleteSnapshot { volume, in_place: false, .. } = spec {
@@ -248,6 +257,26 @@ pub(super) fn refuse_change(state: &State, spec: &Spec) -> Result<(), Refusal> {
         }
         refusal.hint(format!("to move it with its points: sdm disk move {} --to DOMAIN --keep-sharing", disk.name))
     })
+}
+
+/// Refuses to pass on a damaged file without its verification, and to replace the digest that shows its damage.
+fn refuse_hiding_damage(state: &State, replica: &Replica, spec: &Spec) -> Result<(), Refusal> {
+    if let Spec::CloneLinked { disk, snapshot, .. }
+    | Spec::ExportChain { disk, snapshot, form: Some(PartialExport::Ranges { .. }), .. } = *spec
+        && state.seen_chain(disk, snapshot).into_iter().any(health::is_damaged_file)
+    {
+        return Err(health::damage_refusal(state, replica));
+    }
+    if let Spec::AcceptVolume { volume, .. } = spec
+        && state.volumes.get(volume).is_some_and(|row| row.digest.is_some())
+    {
+        let name = &replica.name;
+        let message = format!("volume {volume} is a file of replica {name}, so any change of it is damage");
+        let hint =
+            format!("`sdm replica verify {name}` names the remedies; `sdm replica restore --allow-damaged` reads it");
+        return Err(Refusal::new(Class::Precondition, Reason::ReplicaReadOnly, message).hint(hint));
+    }
+    Ok(())
 }
 
 pub(super) fn refuse_replica(state: &State, disk: &Disk) -> Result<(), Refusal> {

@@ -117,7 +117,8 @@ pub(in crate::plan) fn plan_change(state: &State, name: &Name, change: &ReplicaC
             }
             refuse_dropped_top(state, replica, point)?;
             objects.extend(replica.disks.iter().filter_map(|disk| state.disks.get(&disk.target?)).map(disk_label));
-            format!("promote replica {name} to ordinary disks, with the data of point {}", point.name)
+            let data = if health::has_newer_data(state, replica) { "an unlisted point after" } else { "point" };
+            format!("promote replica {name} to ordinary disks, with the data of {data} {}", point.name)
         }
         ReplicaChange::Delete => {
             let replica = known_replica(state, name)?;

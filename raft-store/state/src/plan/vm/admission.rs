@@ -30,9 +30,9 @@ use crate::tables::runs::BeginRun;
 use crate::tables::runs::HOST_RUN_DISKS_MAX;
 use crate::tables::runs::Run;
 use crate::tables::runs::RunDisk;
+use crate::tables::runs::SavedDisk;
 use crate::tables::runs::Uuid;
 use crate::tables::runs::VM_NAME_BYTES_MAX;
-use crate::tables::runs::SavedDisk;
 use crate::tables::tasks::Goal;
 use crate::tables::txn::Spec;
 use crate::tables::txn::description::LeafUse;
@@ -299,7 +299,8 @@ fn check_usable(state: &State, host: &Worker, disk: &Disk, domain: &Domain, acce
 /// Saved memory contains the guest's caches, which are valid only for the disk as it was.
 fn check_saved(state: &State, worker: WorkerId, begin: &BeginRun, disk: &Disk) -> Result<(), Refusal> {
     // A managed save never leaves its host, so it is older than a save on another host.
-    let is_newest = |saved: &&SavedDisk| begin.kind != BeginKind::ManagedRestore || saved.host.is_none_or(|host| host == worker);
+    let is_newest =
+        |saved: &&SavedDisk| begin.kind != BeginKind::ManagedRestore || saved.host.is_none_or(|host| host == worker);
     let saved = state.saved_disks.get(&(disk.id, begin.vm)).filter(is_newest);
     if disk.template || saved.is_some_and(|saved| saved.placement == disk.placement) {
         return Ok(());

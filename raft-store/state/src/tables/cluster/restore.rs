@@ -16,6 +16,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::names::Name;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -38,6 +39,9 @@ pub struct Restored {
     pub epoch: u64,
     /// The last entry in the backup.
     pub index: u64,
+    /// The cluster's clock in the backup. Set from level 11 on.
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub clock_ms: u64,
     /// Until the operator releases the cluster, it only reads and adopts domains.
     pub suspended: bool,
 }
@@ -148,4 +152,6 @@ pub enum Reconcile {
         /// Domains to skip. They stay unreachable until they are adopted.
         without: Vec<DomainId>,
     },
+    /// Adds a file domain that an earlier cluster has created after the backup, without its disks. From level 11 on.
+    AddDomain { domain: DomainId, name: Name, path: String, local: bool },
 }

@@ -4,6 +4,7 @@
 use super::recovery_view::covers;
 use super::recovery_view::recovery_text;
 use super::recovery_view::refusal_of;
+use crate::commands::common::feature_level::require_level;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -12,9 +13,12 @@ use crate::output::Report;
 use crate::output::Table;
 use crate::output::one_line;
 use crate::output::plural;
+use crate::values::parse_absolute_path;
 use crate::values::parse_cluster_id;
+use crate::values::split_domain_directory;
 use clap::Args;
 use sdm_client::services;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -39,6 +43,12 @@ pub struct ReconcileCluster {
     /// Also take over domains owned by this cluster, which must be permanently gone
     #[arg(long, value_name = "CLUSTER_ID", conflicts_with = "release", value_delimiter = ',')]
     take_from: Vec<String>,
+    /// First add the file domain at this path, which was created or attached after the backup
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["release", "dry_run"])]
+    add_domain: Option<String>,
+    /// With --add-domain, allow a directory that is not on mounted storage
+    #[arg(long, requires = "add_domain")]
+    local: bool,
     /// Adopt this placement for a disk that has several; the others become held garbage
     #[arg(long, value_name = "PLACEMENT", conflicts_with = "release", value_delimiter = ',')]
     adopt: Vec<String>,
@@ -126,7 +136,9 @@ struct Released {
 impl Report for Released {
     fn text(&self) -> String {
         let next = "the workers regain access to the domains within seconds; check with: sdm domain list";
-        format!("released: the cluster is active in epoch {}; {next}\n", self.epoch)
+        let lost =
+            "repeat the changes from after the backup, above all those to VM definitions and each `sdm replica hold`";
+        format!("released: the cluster is active in epoch {}; {next}\n{lost}\n", self.epoch)
     }
 }
 
@@ -186,6 +198,7 @@ impl ReconcileCluster {
             adopt_placement_ids: self.adopt.clone(),
             discard_placement_ids: self.discard.clone(),
             domain: String::new(),
+            add_domain: self.later_domain(context).await?,
         };
         if !self.dry_run {
             context.in_flight.set(Begun::Change("sdm backup reconcile --dry-run".to_owned()));
@@ -212,6 +225,13 @@ impl ReconcileCluster {
             None => ExitCode::Done,
         };
         context.printer.print(&Reconciled { dry_run: self.dry_run, summary, domains, disks }).map(|_| exit)
+    }
+
+    async fn later_domain(&self, context: &Context) -> Result<Option<v1::LaterDomain>, Failure> {
+        let Some(directory) = &self.add_domain else { return Ok(None) };
+        let (path, domain_id) = split_domain_directory(&parse_absolute_path("--add-domain", directory)?);
+        require_level(context, "added domains", LEVEL_11).await?;
+        Ok(Some(v1::LaterDomain { path, domain_id, local: self.local }))
     }
 
     async fn release(&self, context: &Context) -> Result<ExitCode, Failure> {

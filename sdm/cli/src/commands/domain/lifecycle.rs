@@ -20,12 +20,12 @@ use crate::output::plural;
 use crate::values::parse_absolute_path;
 use crate::values::parse_name;
 use crate::values::parse_reference;
+use crate::values::split_domain_directory;
 use crate::views::AttachPlanView;
 use crate::views::TransactionText;
 use clap::Args;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
-use sdm_proto::ids::DomainId;
 use sdm_proto::names::is_device_path;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -379,15 +379,12 @@ impl AttachDomain {
         let devices: Vec<_> =
             if is_block { self.directory.iter().chain(&self.device).cloned().collect() } else { Vec::new() };
         let directory = if is_block { String::new() } else { parse_absolute_path("DIR", self.place())? };
-        let (path, id) = match directory.rsplit_once('/').map(|(path, id)| (path, id.parse::<DomainId>())) {
-            Some((path, Ok(id))) => (path, id.to_string()),
-            _ => (directory.as_str(), String::new()),
-        };
+        let (path, id) = split_domain_directory(&directory);
         let io_timeout_s = self.sanlock.resolve()?;
         Ok(v1::AttachDomainRequest {
             header: Some(header.clone()),
             devices: parse_devices(context.printer, &devices)?,
-            path: if path.is_empty() && !is_block { "/".to_owned() } else { path.to_owned() },
+            path,
             domain_id: id,
             local: self.local,
             name: self

@@ -145,6 +145,7 @@ fn details_of(scan: &Scan, found: &ScannedPlacement, volume: &ScannedVolume) -> 
         links: volume.mapped.users.into(),
         image_bytes: image_bytes.unwrap_or(0),
         modified_s: volume.metadata.as_ref().map_or(0, |metadata| metadata.created_at_s),
+        manifest_digest: None,
         metadata: file.and(metadata).map_err(str::to_owned),
     })
 }

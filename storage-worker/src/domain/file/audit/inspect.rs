@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use sdm_proto::order::MANIFEST_FILE;
 use uuid::Uuid;
 
 use crate::domain::error::Optional;
@@ -39,6 +40,7 @@ use crate::domain::file::ovirt::scan::has_images;
 use crate::domain::file::ovirt::scan::not_an_image;
 use crate::domain::file::ovirt::scan::scan_images;
 use crate::domain::file::placement::attempt::read_mark;
+use crate::domain::file::placement::stable_names::read_manifest;
 use crate::domain::file::placement::switch_mark::has_switched;
 use crate::domain::file::placement::write_meta::read_metadata;
 use crate::domain::file::small_files::whole_file::read_text_up_to;
@@ -262,6 +264,12 @@ pub(crate) async fn volumes_of<D: DomainDriver>(
     if details != Details::Yes {
         return Ok((volumes, Vec::new()));
     }
+    let mut listed = Vec::new();
+    if names.iter().any(|entry| entry.name == MANIFEST_FILE)
+        && let Some(manifest) = read_manifest(domain.driver(), &directory.join(MANIFEST_FILE)?).await?
+    {
+        listed = manifest.files;
+    }
     let mut found = Vec::new();
     for volume in &volumes {
         // A volume that has disappeared is being deleted.
@@ -276,6 +284,7 @@ pub(crate) async fn volumes_of<D: DomainDriver>(
                 links: stat.links,
                 image_bytes,
                 modified_s: stat.modified / 1_000_000_000,
+                manifest_digest: listed.iter().find(|file| file.file == *volume).and_then(|file| file.digest),
                 metadata,
             });
         }

@@ -388,6 +388,7 @@ fn found_volume(layer: &Layer) -> FoundVolume {
         links: 1,
         image_bytes: layer.virtual_bytes,
         modified_s: 0,
+        manifest_digest: None,
         metadata: Ok(layer.metadata.clone().into()),
     }
 }
