@@ -3,6 +3,9 @@
 use super::Fixture;
 use super::path_of;
 use super::replicas::flip_byte;
+use super::restored_clusters::back_up;
+use super::restored_clusters::lose_and_restore;
+use super::restored_clusters::release;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::Need;
 use sdm_test_processes::ready;
@@ -16,9 +19,10 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 
-/// The files below a directory whose names end so.
+/// The files below a directory whose names end so, without a mirror's marker.
 fn files(directory: &Path, ending: &str) -> BTreeSet<PathBuf> {
-    let found = run("find", &[text(directory), "-type", "f", "-name", &format!("*{ending}")]);
+    let found =
+        run("find", &[text(directory), "-type", "f", "!", "-name", ".cluster-*", "-name", &format!("*{ending}")]);
     found.lines().map(PathBuf::from).collect()
 }
 
@@ -275,4 +279,39 @@ fn a_remote_rsync_syncs_the_files_unless_it_is_too_old() {
     assert!(mirror(&[]).stderr.contains("add --no-fsync"));
     mirror(&["--no-fsync"]).result();
     fixture.sdm.done(&["replica", "verify", "r", "--dir", text(&copy)]);
+}
+
+#[test]
+fn a_restored_cluster_does_not_delete_the_points_that_only_the_mirror_has() {
+    if !ready("rsync", &[Need::Tool("rsync")]) {
+        return;
+    }
+    let Some(mut fixture) = Fixture::start() else { return };
+    let (bulk, copy) = (fixture.cluster.path("bulk"), fixture.cluster.scratch().dir("mirror"));
+    let mirror = ["replica", "mirror", "r", "--to", text(&copy)];
+    fixture.with_mirrored_replica();
+    back_up(&fixture);
+    let snapshot = fixture.cluster.path("snapshot");
+    run("cp", &["-a", text(&bulk), text(&snapshot)]);
+    let lost = fixture.night(2);
+    fixture.done("gc run");
+    fixture.sdm.done(&mirror);
+
+    // Mirroring again replaces a damaged manifest.
+    flip_byte(&files(&copy, ".replica.json").pop_last().unwrap());
+    fixture.sdm.done(&mirror);
+    fixture.done(&format!("replica verify r --dir {}", text(&copy)));
+
+    std::fs::remove_dir_all(&bulk).unwrap();
+    std::fs::rename(&snapshot, &bulk).unwrap();
+    lose_and_restore(&mut fixture);
+    fixture.done("backup reconcile");
+    release(&fixture);
+    fixture.night(3);
+    let kept = fixture.sdm.run_for_people(&mirror);
+    assert!(kept.code == 10 && kept.stderr.contains(&lost), "{kept:?}");
+    fixture.done(&format!("replica restore r --dir {} --point {lost} --to fast", text(&copy)));
+    fixture.assert_holds("a-restored", "2 0 2M");
+    std::fs::remove_file(kept.stderr.split("remove ").last().unwrap().trim()).unwrap();
+    assert_eq!(fixture.sdm.done(&mirror)["deleted"], true);
 }

@@ -128,8 +128,8 @@ impl Report for DirectoryView {
             let [file, aside] = [file.clone(), file.with_added_extension("damaged")]
                 .map(|path| one_line(&shell_word(&path.to_string_lossy())).to_string());
             notes += &format!(
-                "no transfer replaces a damaged file; if this is a mirror and `sdm replica verify {}` passes, rename the \
-                 file, mirror again with --no-delete, and undo the renaming if that brings no new file: mv {file} {aside}\n",
+                "if this is a mirror and `sdm replica verify {}` passes, run: mv {file} {aside}\n\
+                 then mirror again with --no-delete; if that brings no new file, rename the damaged one back\n",
                 self.replica
             );
         }

@@ -14,9 +14,11 @@ use super::not_mounted;
 use super::replica_of;
 use super::stored_files::Depth;
 use super::stored_files::FileTests;
+use super::tool::Comparison;
 use super::tool::Tool;
 use super::tool::is_remote;
 use super::tool::join;
+use crate::commands::status_of;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -26,9 +28,11 @@ use clap::Args;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use sdm_proto::human::plural;
+use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::points::missing_disk_note;
 use sdm_proto::values::points::no_point;
 use sdm_proto::wire::v1;
 use serde::Serialize;
@@ -40,6 +44,9 @@ use std::path::PathBuf;
 
 /// A merge or the collector can replace files during a transfer. The next round then copies their successors.
 const ROUNDS_MAX: u32 = 3;
+
+/// Precedes the id of the cluster that keeps the mirror, in the name of an empty file.
+const CLUSTER_MARKER: &str = ".cluster-";
 
 #[derive(Args, Debug)]
 #[command(after_help = "Run it on a host that mounts the replica's domain.\n\n\
@@ -87,6 +94,28 @@ struct Transfer {
     points: Vec<String>,
     skipped: BTreeMap<String, String>,
     files: BTreeSet<PathBuf>,
+    /// The files of the mirror afterwards, with their lengths.
+    mirrored: BTreeMap<PathBuf, u64>,
+}
+
+/// A point that an earlier cluster has mirrored. The replica may never have had it, so its absence does not mean that it has
+/// expired.
+struct UnknownPoint {
+    name: String,
+    /// That of the earlier cluster.
+    marker: String,
+}
+
+impl UnknownPoint {
+    fn find(replica: &v1::Replica, marker: &str, mirrored: &BTreeMap<PathBuf, u64>, kept: &[String]) -> Option<Self> {
+        let paths = || mirrored.keys().filter_map(|path| path.to_str());
+        let other = paths().find(|path| path.starts_with(CLUSTER_MARKER) && *path != marker)?;
+        let manifests = paths().filter(|path| path.ends_with(MANIFEST_FILE) && !kept.iter().any(|own| own == path));
+        // A manifest is named after its newest point.
+        let mut names = manifests.filter_map(|path| path.rsplit('/').next()?.split('.').next());
+        let name = names.rfind(|name| replica.points.iter().all(|point| point.name != *name))?;
+        Some(Self { name: name.to_owned(), marker: other.to_owned() })
+    }
 }
 
 /// The files of a mirror.
@@ -184,6 +213,28 @@ impl MirrorReplica {
         Ok(())
     }
 
+    fn uses_fsync(&self) -> bool {
+        is_remote(&self.to) && !self.no_fsync
+    }
+
+    /// Copies the data first. No point can be restored without its manifest, so a damaged one is replaced.
+    async fn copy_files(&self, directory: &Path, mirror: &str, files: &BTreeSet<PathBuf>) -> Result<(), Refusal> {
+        let (texts, data): (Vec<_>, Vec<_>) =
+            relative(directory, files).into_iter().partition(|path| path.ends_with(".json"));
+        self.tool.copy(directory, mirror, &data, Comparison::Length, self.uses_fsync()).await?;
+        self.tool.copy(directory, mirror, &texts, Comparison::Content, self.uses_fsync()).await
+    }
+
+    /// Adds the empty file that says which cluster has last deleted files of the mirror.
+    async fn mark(&self, mirror: &str, name: &str) -> Result<(), Refusal> {
+        let created = tempfile::tempdir().and_then(|made| File::create(made.path().join(name)).map(|_| made));
+        let directory = created.map_err(|error| {
+            Refusal::new(Class::Aborted, Reason::MirrorFailed, format!("cannot create a temporary file: {error}"))
+                .hint("set TMPDIR to a writable directory")
+        })?;
+        self.tool.copy(directory.path(), mirror, &[name.to_owned()], Comparison::Length, self.uses_fsync()).await
+    }
+
     /// Copies the sound points. `None` if the replica has changed meanwhile so that the round must be repeated.
     async fn copy(&self, context: &Context, replica: &v1::Replica, mirror: &str) -> Result<Option<Transfer>, Failure> {
         let directory = directory_of(replica)?;
@@ -202,8 +253,7 @@ impl MirrorReplica {
                 .hint(remedy(replica))
                 .into());
         }
-        let fsync = is_remote(mirror) && !self.no_fsync;
-        let copied = self.tool.copy(directory, mirror, &relative(directory, &transfer.files), fsync).await;
+        let copied = self.copy_files(directory, mirror, &transfer.files).await;
         // A tool can succeed without a file: if that has vanished, or because of the operator's options.
         let listing = Listing { directory, lengths: self.tool.list(mirror).await };
         let lacking: Vec<&PathBuf> = transfer.files.iter().filter(|path| !listing.has(path)).collect();
@@ -223,7 +273,7 @@ impl MirrorReplica {
             // rclone syncs nothing, and a crypt remote may be on any disk of this host.
             blocking(rustix::fs::sync).await?;
         }
-        Ok(Some(transfer))
+        Ok(Some(Transfer { mirrored: listing.lengths, ..transfer }))
     }
 
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
@@ -245,17 +295,40 @@ impl MirrorReplica {
                 self.check_local_target(&directory)?;
             }
             let mirror = join(&self.to, &directory.file_name().unwrap_or_default().to_string_lossy());
-            let Some(Transfer { points, skipped, files }) = self.copy(context, &replica, &mirror).await? else {
+            let Some(Transfer { points, skipped, files, mirrored }) = self.copy(context, &replica, &mirror).await?
+            else {
                 continue;
             };
 
-            let deleted = !self.no_delete && skipped.is_empty();
+            kept.extend(files);
+            let mut kept = relative(&directory, &kept);
+            let marker = format!("{CLUSTER_MARKER}{}", status_of(context).await?.cluster_id);
+            let unknown = UnknownPoint::find(&replica, &marker, &mirrored, &kept).filter(|_| !self.no_delete);
+            let deleted = !self.no_delete && skipped.is_empty() && unknown.is_none();
             if deleted {
-                kept.extend(files);
-                self.tool.delete_others(&directory, &mirror, &relative(&directory, &kept)).await?;
+                if !mirrored.contains_key(Path::new(&marker)) {
+                    self.mark(&mirror, &marker).await?;
+                }
+                kept.push(marker);
+                self.tool.delete_others(&directory, &mirror, &kept).await?;
+            }
+            if let Some(UnknownPoint { name, marker }) = &unknown {
+                let message = format!(
+                    "the mirror keeps all its files, because it has point {name}, which this restored cluster does not know"
+                );
+                let hint = format!(
+                    "restore what you need with --dir; to let the next run delete such points, remove {}",
+                    join(&mirror, marker)
+                );
+                context.printer.warn(&message, &hint);
             }
             for (point, cause) in &skipped {
                 context.printer.warn(&format!("point {point} is not mirrored: {cause}"), "");
+            }
+            if let Some(newest) = replica.points.last() {
+                for disk in &newest.missing {
+                    context.printer.warn(&missing_disk_note(&newest.name, disk), "");
+                }
             }
             let is_whole = skipped.is_empty();
             if !is_whole {
@@ -264,7 +337,7 @@ impl MirrorReplica {
                     .warn("the mirror keeps all its files, because it may have those points", &remedy(&replica));
             }
             context.printer.print(&Mirrored { replica: replica.name, mirror, points, skipped, deleted })?;
-            return Ok(if is_whole { ExitCode::Done } else { ExitCode::HealthWarning });
+            return Ok(if is_whole && unknown.is_none() { ExitCode::Done } else { ExitCode::HealthWarning });
         }
         Err(Refusal::new(
             Class::Aborted,

@@ -1,5 +1,5 @@
-//! Runs the operator's rsync or rclone. A call overwrites only a file of the wrong length, and only `delete_others`
-//! deletes any.
+//! Runs the operator's rsync or rclone. A call overwrites only a file of the wrong length or a damaged manifest, and
+//! only `delete_others` deletes any.
 
 use clap::Args;
 use sdm_proto::reason::Reason;
@@ -21,6 +21,14 @@ pub(super) struct Tool {
     /// Further options for each call of the tool, such as --bwlimit=10M
     #[arg(last = true, value_name = "OPTIONS")]
     options: Vec<OsString>,
+}
+
+/// How a copy finds that the target has another file.
+#[derive(Clone, Copy)]
+pub(super) enum Comparison {
+    /// Finds a file that has arrived in part, and reads nothing.
+    Length,
+    Content,
 }
 
 fn failed(message: String, hint: &str) -> Refusal {
@@ -89,18 +97,26 @@ impl Tool {
         text.lines().filter_map(entry).collect()
     }
 
-    /// Copies those of the files that the target lacks, or has only in part after an interruption.
-    /// With `fsync`, rsync syncs each file.
-    pub async fn copy(&self, from: &Path, to: &str, paths: &[String], fsync: bool) -> Result<(), Refusal> {
+    /// Copies those of the files that the target lacks, or has with other content. With `fsync`, rsync syncs each file.
+    pub async fn copy(
+        &self,
+        from: &Path,
+        to: &str,
+        paths: &[String],
+        by: Comparison,
+        fsync: bool,
+    ) -> Result<(), Refusal> {
         let list = list_file(paths)?;
-        let options: &[&str] = if self.rclone {
-            &["copy", "--size-only", "--files-from"]
-        } else if fsync {
-            &["-a", "--sparse", "--size-only", "--fsync", "--files-from"]
-        } else {
-            &["-a", "--sparse", "--size-only", "--files-from"]
-        };
-        self.run(options, list.path(), &from.to_string_lossy(), to).await
+        let mut options = if self.rclone { vec!["copy"] } else { vec!["-a", "--sparse"] };
+        options.push(match by {
+            Comparison::Length => "--size-only",
+            Comparison::Content => "--checksum",
+        });
+        if fsync && !self.rclone {
+            options.push("--fsync");
+        }
+        options.push("--files-from");
+        self.run(&options, list.path(), &from.to_string_lossy(), to).await
     }
 
     /// Deletes the files of the target that are neither in `kept` nor in the source.
