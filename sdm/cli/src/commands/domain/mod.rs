@@ -78,12 +78,12 @@ pub enum DomainCommand {
     /// Continue with LUNs that were copied, restored or renamed, or whose cluster is lost
     ///
     /// It relabels the LUNs, and makes the catalog agree with the disks on them. No data is copied. Stop the domain's VMs,
-    /// and run it with --dry-run first. If it is interrupted, repeat it.
+    /// and run it with --dry-run first.
     Accept(accept::AcceptLuns),
     /// Empty a LUN and remove it from its block domain, or move all disks to another domain
     ///
-    /// VMs keep running, and clones keep sharing their volumes. The disks move one at a time; after an interruption,
-    /// repeat the command. It names what it leaves behind, and then exits with code 5.
+    /// VMs keep running, and clones keep sharing their volumes. The disks move one at a time, also after Ctrl-C.
+    /// The command names what it leaves behind, and then exits with code 5.
     Drain(drain::DrainDomain),
     /// Set how long a domain retains deleted disks, and whether a block domain discards or erases their space
     Set(SetDomain),

@@ -84,7 +84,7 @@ pub struct AcquireLock {
     /// How long to wait for the lock [default: do not wait]
     #[arg(long, value_name = "DURATION")]
     wait: Option<String>,
-    /// How long the lock survives without a renewal from this process; clamped to between 3s and 10m [default: 10s]
+    /// How long the lock survives without a renewal from this process; the cluster limits it, by default to between 3s and 10m [default: 10s]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<String>,
     /// Reason for the lock, shown to clients that wait for it
