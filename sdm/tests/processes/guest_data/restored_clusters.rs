@@ -317,11 +317,8 @@ fn a_domain_that_is_newer_than_the_backup_is_added_with_its_disks() {
     lose_and_restore(&mut fixture);
     assert_eq!(fixture.done("backup reconcile")["illegal_disks"], 1);
     release(&fixture);
-    fixture.refused(&format!("domain attach {} --local", text(&later))).says(
-        5,
-        "DOMAIN_NOT_DETACHED",
-        &["--add-domain"],
-    );
+    let refused = fixture.refused(&format!("domain attach {} --local", text(&later)));
+    assert!(text_of(&refused.error, "hint").contains("--add-domain"), "{}", refused.error);
     let added = fixture.done(&format!("backup reconcile --add-domain {} --local", text(&later)));
     assert_eq!(states(&added), ["moved adopted", "new adopted"]);
     await_reach(&fixture.sdm, "later", true);

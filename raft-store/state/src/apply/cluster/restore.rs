@@ -331,6 +331,9 @@ impl State {
 
     fn mark_volumes(&mut self, volumes: &[ReadVolume]) -> Result<Reply, Refusal> {
         check_volume_count(volumes.len())?;
+        let is_level_11 = self.meta.feature_level >= LEVEL_11;
+        // The member reports a later placement only from a domain's first reading.
+        let reads_late_domain = is_level_11 && self.domains.values().any(|domain| domain.adopted_epoch.is_none());
         let mut over_lost_copies = Vec::new();
         for read in volumes.iter().filter(|read| self.placements.contains(&read.placement)).collect::<Vec<_>>() {
             let Some(row) = self.volumes.get(&read.volume).cloned() else { continue };
@@ -344,13 +347,14 @@ impl State {
             // A scan never overrides an operator's decision.
             let was_missing =
                 row.illegal_mark.as_ref().is_some_and(|bar| bar.by.is_empty() && bar.reason == IllegalReason::Missing);
-            let is_level_11 = self.meta.feature_level >= LEVEL_11;
             let was_unchecked = is_level_11 && row.illegal_mark.as_deref().is_some_and(is_unchecked_trash);
             let is_accepting = self.domain_of_placement(read.placement).is_some_and(|id| block::is_accepting(self, id));
             match read.presence {
                 VolumePresence::Missing if row.legal => self.put_legality(row, false, "", IllegalReason::Missing),
-                // From level 11 on, the member reports it only for the first reading of a domain.
-                VolumePresence::Superseded if row.legal && (self.is_suspended() || is_accepting || is_level_11) => {
+                // After the release, this cluster may have created the directory, or the operator has decided.
+                VolumePresence::Superseded
+                    if row.legal && (self.is_suspended() || is_accepting || reads_late_domain) =>
+                {
                     self.put_legality(row, false, "", IllegalReason::Superseded);
                 }
                 VolumePresence::There if was_missing => self.put_legality(row, true, "", IllegalReason::Missing),

@@ -491,6 +491,7 @@ impl State {
             Ok(plan) if follows_move(self, &txn, &locks, &plan.locks) => {
                 // The set keeps its id, and so its place in the queues.
                 let again = LockSet { resources: plan.locks, ..requested };
+                self.put_txn(Txn { summary: plan.summary.into(), ..txn });
                 self.release(context, lock);
                 self.put_lock(again.clone());
                 if !self.is_blocked(&again) {

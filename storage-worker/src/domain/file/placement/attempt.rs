@@ -302,7 +302,6 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
         mut unsynced: Vec<Arc<dyn DomainFile>>,
     ) -> Result<(), DomainError> {
         let driver = self.domain.driver();
-        self.require_volumes(volumes).await?;
         self.write_metadata(volumes, &mut unsynced).await?;
         if self.domain.has_leases().await? {
             for spec in &self.order.volumes {
@@ -334,7 +333,9 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
         for file in unsynced {
             file.sync()?;
         }
-        Ok(driver.sync_directory(&self.directory).await?)
+        driver.sync_directory(&self.directory).await?;
+        // This comes last, because the opening of each file above waits while the job is paused.
+        self.require_volumes(volumes).await
     }
 
     async fn publish(self: Box<Self>) -> Result<(), DomainError> {

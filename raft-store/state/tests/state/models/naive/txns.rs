@@ -19,6 +19,7 @@ use sdm_state::tables::gc::garbage::Kind;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::work::Report;
 
 pub type Answer = Result<(), String>;
@@ -146,10 +147,25 @@ impl Naive {
                 self.end(id, Phase::Committed);
             }
             Spec::Garbage(order) => {
+                let sets_retention = matches!(order, GarbageOrder::SetRetention { .. });
                 self.do_garbage(order, id);
                 self.end(id, Phase::Committed);
+                if sets_retention {
+                    self.refuse_permanent_deletions();
+                }
             }
             other => panic!("the model knows no {other:?}"),
+        }
+    }
+
+    fn refuse_permanent_deletions(&mut self) {
+        for txn in self.locks.iter().filter(|lock| !lock.held).map(|lock| lock.txn).collect::<Vec<_>>() {
+            let Spec::DeleteDisk { disk } = self.txn_mut(txn).spec else { continue };
+            let Some(row) = self.disks.iter().find(|row| row.id == disk) else { continue };
+            let domain = self.domains.iter().find(|domain| domain.id == row.domain).expect("a domain of the model");
+            if domain.retention.unwrap_or(self.settings.retention_ms) == 0 {
+                self.end(txn, Phase::Refused("CHANGED_WHILE_WAITING".into()));
+            }
         }
     }
 
