@@ -9,6 +9,7 @@ use sdm_test_cluster::names;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 
@@ -27,6 +28,12 @@ pub(super) fn lose_and_restore(fixture: &mut Fixture) {
     fixture.cluster.start_node("host-1");
     fixture.sdm = fixture.cluster.sdm_at(&["node-r"]);
     await_worker(&fixture.sdm, "host-1");
+    // The member lists the worker shortly before the worker knows its cluster.
+    until("the worker answers", || {
+        let read = fixture.sdm.run(&["backup", "reconcile", "--dry-run"]);
+        let printed = read.stdout + &read.stderr;
+        if printed.contains("has not joined a cluster yet") { Err(printed) } else { Ok(()) }
+    });
 }
 
 pub(super) fn release(fixture: &Fixture) {
