@@ -12,6 +12,7 @@
 //! - `wire`: the generated messages and services.
 //! - `block`, `location`: the extents of block domains; where a domain is, and so its kind.
 //! - `ownership`, `storage`: the owner, group and mode of a domain's files; mounts, and the features of storage.
+//! - `mount_check`: whether a directory is on mounted storage.
 //! - `ovirt`: disk types, and the images that an attach adopts.
 //! - `guests`, `vm`: the volumes that a host maps for guests; stable paths, stored definitions and firmware state.
 //! - `report`, `order`: what a worker reports, and the work that it is given.
@@ -38,6 +39,7 @@ mod identifiers;
 pub mod legacy;
 pub mod limits;
 pub mod location;
+pub mod mount_check;
 pub mod msgpack;
 #[cfg(feature = "grpc")]
 pub mod net;

@@ -9,6 +9,7 @@ use crate::StateView;
 use crate::disk::FileWriter;
 use jiff::Timestamp;
 use sdm_proto::ids::ClusterId;
+use sdm_proto::mount_check::mount_point;
 use std::ffi::OsString;
 use std::fs::DirBuilder;
 use std::fs::File;
@@ -116,11 +117,12 @@ impl BackupDirectory {
 
     /// Fails if the file system that had the directory is not mounted. The backups would otherwise go to the one beneath.
     fn require_mount(&self) -> io::Result<()> {
-        if self.path.starts_with(&self.data_dir) {
-            return Ok(());
-        }
         let record = self.data_dir.join(MOUNT_RECORD);
         let now = mount_point(&self.path)?;
+        // The data directory's own file system needs no record.
+        if self.path.starts_with(&self.data_dir) && self.data_dir.starts_with(now) && !record.exists() {
+            return Ok(());
+        }
         let before = PathBuf::from(OsString::from_vec(std::fs::read(&record).unwrap_or_default()));
         if before == now {
             return Ok(());
@@ -155,23 +157,6 @@ impl BackupDirectory {
         let free = log.f_bavail.saturating_mul(log.f_frsize);
         Ok(if is_shared { free.saturating_sub(LOG_RESERVE_BYTES) / (STATE_COPIES_RESERVED + 1) } else { u64::MAX })
     }
-}
-
-/// The highest directory of the path that is on the same file system as its lowest existing one.
-fn mount_point(path: &Path) -> io::Result<&Path> {
-    let mut lowest = None;
-    let mut highest = path;
-    for directory in path.ancestors() {
-        let device = match directory.metadata() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            found => found?.dev(),
-        };
-        if *lowest.get_or_insert(device) != device {
-            break;
-        }
-        highest = directory;
-    }
-    Ok(highest)
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {

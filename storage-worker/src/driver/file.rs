@@ -1,6 +1,8 @@
 //! The real driver: holds a directory open and resolves every path below it with `openat2`. Its futures block.
 //! `file_handle` implements the calls on open files, and `access` chooses the user for each call.
 
+use sdm_proto::mount_check::Holder;
+use sdm_proto::mount_check::holder_of;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::fd::BorrowedFd;
@@ -443,7 +445,8 @@ impl DomainDriver for FileDriver {
             return Ok(true);
         }
         self.access(&EntryPath::root(), |_| {
-            super::mount_check::is_on_mounted_storage(Path::new(&self.display))
+            holder_of(Path::new(&self.display))
+                .map(|holder| holder == Holder::MountedStorage)
                 .map_err(|error| StorageError::new("stat", &self.display, error))
         })
     }

@@ -3,6 +3,7 @@
 //! A handle has two descriptors. Aligned parts use the O_DIRECT one, and the unaligned tail uses the other. `sync`
 //! syncs both, because only the descriptor that wrote learns of a failed writeback.
 
+use super::data_runs::next_run;
 use super::file::IO_THREADS;
 use std::io;
 use std::ops::Range;
@@ -15,7 +16,6 @@ use rustix::fs::Advice;
 use rustix::fs::AtFlags;
 use rustix::fs::FallocateFlags;
 use rustix::fs::FlockOperation;
-use rustix::fs::SeekFrom;
 use rustix::fs::StatxFlags;
 use rustix::io::Errno;
 use sdm_proto::runtime::sync_check::check_file_system;
@@ -328,16 +328,7 @@ impl DomainFile for FileHandle {
             return Ok(None);
         }
         let seek = |to| self.call("storage.seek", || rustix::fs::seek(&self.buffered, to));
-        let start = match seek(SeekFrom::Data(offset)) {
-            Ok(start) => start,
-            Err(error) => match error.source.raw_os_error().map(Errno::from_raw_os_error) {
-                Some(Errno::NXIO) => return Ok(None),
-                // Without a hole map everything is data.
-                Some(Errno::INVAL | Errno::OPNOTSUPP) => return Ok(nonempty(offset..self.stat()?.bytes)),
-                _ => return Err(error),
-            },
-        };
-        Ok(nonempty(start..seek(SeekFrom::Hole(start))?))
+        next_run(offset, seek, || Ok(self.stat()?.bytes))
     }
 
     fn trust_block_count(&self) -> Result<(), StorageError> {
@@ -419,10 +410,6 @@ impl FileHandle {
         }
         Ok(done)
     }
-}
-
-fn nonempty(range: Range<u64>) -> Option<Range<u64>> {
-    (!range.is_empty()).then_some(range)
 }
 
 /// Another file system, one without shared blocks, or a range that does not begin and end at a block.

@@ -1,5 +1,6 @@
 //! Implements `Lun` with one `O_DIRECT` descriptor of a block device or a plain file.
 
+use super::data_runs::next_run;
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsFd;
@@ -320,14 +321,9 @@ impl Lun for LunHandle {
             return Ok(None);
         }
         let seek = |to| call("storage.seek", &self.path, || rustix::fs::seek(&self.file, to));
-        let start = match seek(SeekFrom::Data(offset)) {
-            Err(error) if has_errno(&error, &[Errno::NXIO]) => return Ok(None),
-            // Without a hole map everything is data.
-            Err(error) if has_errno(&error, &[Errno::INVAL, Errno::OPNOTSUPP]) => return Ok(Some(offset..self.bytes)),
-            start => start?,
-        };
-        let end = seek(SeekFrom::Hole(start))?.next_multiple_of(ALIGNMENT).min(self.bytes);
-        Ok(Some(start - start % ALIGNMENT..end).filter(|range| !range.is_empty()))
+        let Some(run) = next_run(offset, seek, || Ok(self.bytes))? else { return Ok(None) };
+        let end = run.end.next_multiple_of(ALIGNMENT).min(self.bytes);
+        Ok(Some(run.start - run.start % ALIGNMENT..end).filter(|range| !range.is_empty()))
     }
 
     fn signature(&self) -> Option<String> {

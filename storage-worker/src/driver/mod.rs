@@ -3,7 +3,7 @@
 //! A driver is opened on one directory and reaches everything below it by a validated [`EntryPath`]. It never follows a
 //! link out, and knows nothing of domains, placements or formats.
 //!
-//! - `file`, `file_handle`: the real driver, for local and NFS directories, with `clone_range`, `mount_check`,
+//! - `file`, `file_handle`: the real driver, for local and NFS directories, with `clone_range`, `data_runs`,
 //!   `mount` and `shared_sync`.
 //! - `ownership`, `access`, `user`: the owner, group and mode of new entries; the user that accesses the storage.
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
@@ -29,6 +29,7 @@
 mod access;
 mod block_device;
 mod clone_range;
+mod data_runs;
 mod entry_path;
 mod error;
 mod ext3;
@@ -40,7 +41,6 @@ mod lun;
 mod lun_handle;
 mod lun_search;
 mod mount;
-mod mount_check;
 mod ownership;
 mod shared_sync;
 mod throttled;
