@@ -262,7 +262,7 @@ fn the_mirror_keeps_the_files_that_the_replica_lacks_and_names_its_own_damage() 
 }
 
 #[test]
-fn a_remote_rsync_syncs_the_files_unless_it_is_too_old() {
+fn rsync_syncs_the_files_unless_it_is_too_old() {
     if !ready("rsync", &[Need::Tool("rsync")]) {
         return;
     }
@@ -279,6 +279,10 @@ fn a_remote_rsync_syncs_the_files_unless_it_is_too_old() {
     assert!(mirror(&[]).stderr.contains("add --no-fsync"));
     mirror(&["--no-fsync"]).result();
     fixture.sdm.done(&["replica", "verify", "r", "--dir", text(&copy)]);
+
+    // A later run trusts each file that has its length, so a local one must be durable before it gets its name.
+    let failed = fixture.sdm.run(&["replica", "mirror", "r", "--to", text(&copy), "--", "--no-such-option"]);
+    assert!(failed.stderr.contains("add --no-fsync"), "{failed:?}");
 }
 
 #[test]
@@ -295,11 +299,12 @@ fn a_restored_cluster_does_not_delete_the_points_that_only_the_mirror_has() {
     run("cp", &["-a", text(&bulk), text(&snapshot)]);
     let lost = fixture.night(2);
     fixture.done("gc run");
-    fixture.sdm.done(&mirror);
+    let adding = [&mirror[..], &["--no-delete"]].concat();
+    fixture.sdm.done(&adding);
 
     // Mirroring again replaces a damaged manifest.
     flip_byte(&files(&copy, ".replica.json").pop_last().unwrap());
-    fixture.sdm.done(&mirror);
+    fixture.sdm.done(&adding);
     fixture.done(&format!("replica verify r --dir {}", text(&copy)));
 
     std::fs::remove_dir_all(&bulk).unwrap();
@@ -314,4 +319,26 @@ fn a_restored_cluster_does_not_delete_the_points_that_only_the_mirror_has() {
     fixture.assert_holds("a-restored", "2 0 2M");
     std::fs::remove_file(kept.stderr.split("remove ").last().unwrap().trim()).unwrap();
     assert_eq!(fixture.sdm.done(&mirror)["deleted"], true);
+}
+
+#[test]
+fn a_damaged_manifest_that_still_parses_does_not_reach_the_mirror() {
+    if !ready("rsync", &[Need::Tool("rsync")]) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
+    let (source, copy) = (fixture.with_mirrored_replica(), fixture.cluster.scratch().dir("mirror"));
+    let (mirror, verify) =
+        (["replica", "mirror", "r", "--to", text(&copy)], format!("replica verify r --dir {}", text(&copy)));
+    fixture.sdm.done(&mirror);
+    let path = files(&source, ".replica.json").pop_last().unwrap();
+    let mut manifest: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    // The file's name has only the start of the digest.
+    manifest["files"][0]["digest"] = format!("{:.56}00000000", text_of(&manifest["files"][0], "digest")).into();
+    std::fs::write(&path, manifest.to_string()).unwrap();
+    fixture.sdm.refused(&mirror).says(5, "REPLICA_DAMAGED", &["differs from"]);
+    fixture.done(&verify);
+    fixture.night(2);
+    fixture.sdm.done(&mirror);
+    fixture.done(&verify);
 }

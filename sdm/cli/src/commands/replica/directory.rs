@@ -267,7 +267,7 @@ fn find_manifests(directory: &Path, depth: u32, printer: Printer, found: &mut Ve
     Ok(())
 }
 
-fn read_manifest(path: &Path) -> io::Result<Manifest> {
+pub(super) fn read_manifest(path: &Path) -> io::Result<Manifest> {
     let manifest: Manifest = serde_json::from_slice(&read_limited(path)?)?;
     if manifest.version > MANIFEST_VERSION {
         return Err(io::Error::other("a newer release of sdm wrote it"));

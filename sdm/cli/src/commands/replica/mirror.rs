@@ -10,6 +10,7 @@ use super::directory::blocking;
 use super::directory::read_replica;
 use super::directory::read_vm;
 use super::directory_of;
+use super::manifest_copies;
 use super::not_mounted;
 use super::replica_of;
 use super::stored_files::Depth;
@@ -27,7 +28,10 @@ use crate::output::one_line;
 use clap::Args;
 use rustix::fs::Mode;
 use rustix::process::umask;
+use sdm_client::transfer::cannot_read;
 use sdm_proto::human::plural;
+use sdm_proto::mount_check::Holder;
+use sdm_proto::mount_check::holder_of;
 use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -45,7 +49,7 @@ use std::path::PathBuf;
 /// A merge or the collector can replace files during a transfer. The next round then copies their successors.
 const ROUNDS_MAX: u32 = 3;
 
-/// Precedes the id of the cluster that keeps the mirror, in the name of an empty file.
+/// Precedes the id of a cluster that has written the mirror, in the name of an empty file.
 const CLUSTER_MARKER: &str = ".cluster-";
 
 #[derive(Args, Debug)]
@@ -61,7 +65,7 @@ pub struct MirrorReplica {
     /// Keep the files that the replica no longer has, as a bucket with object lock requires
     #[arg(long)]
     no_delete: bool,
-    /// Omit rsync's --fsync, for a server older than 3.2.4; a power cut there can then damage the mirror
+    /// Omit rsync's --fsync, for an rsync older than 3.2.4; a power cut can then damage the mirror
     #[arg(long)]
     no_fsync: bool,
     #[command(flatten)]
@@ -133,8 +137,8 @@ impl Listing<'_> {
     }
 }
 
-/// The files that restore the point, or what it lacks. A damaged file must not replace the mirror's sound ones, so each
-/// file that the mirror lacks is verified.
+/// The files that restore the point, or what it lacks. A damaged file must not replace the mirror's sound ones, so the
+/// manifest and each file that the mirror lacks are verified.
 async fn files_of(
     point: Option<&StoredPoint>,
     listing: &Listing<'_>,
@@ -156,6 +160,10 @@ async fn files_of(
             files.push(file.path.clone());
         }
         if let Some(Err(cause)) = chain.vm_file.as_deref().map(read_vm) {
+            return Ok(Err(cause));
+        }
+        let manifest = chain.manifest.clone();
+        if let Some(cause) = blocking(move || manifest_copies::difference(&manifest)).await? {
             return Ok(Err(cause));
         }
         files.extend(chain.vm_file.iter().chain([&chain.manifest]).cloned());
@@ -198,9 +206,11 @@ fn present_files(directory: &Path) -> BTreeSet<PathBuf> {
 }
 
 impl MirrorReplica {
-    /// Refuses a place that is no directory of this host, or is in the replica's own domain.
-    fn check_local_target(&self, directory: &Path) -> Result<(), Refusal> {
-        let invalid = |message: String, hint: &str| Refusal::new(Class::Invalid, Reason::BadPath, message).hint(hint);
+    /// Refuses a place that is no directory of this host, is not mounted, or is in the replica's own domain.
+    fn check_local_target(&self, context: &Context, directory: &Path) -> Result<(), Failure> {
+        let invalid = |message: String, hint: &str| {
+            Failure::from(Refusal::new(Class::Invalid, Reason::BadPath, message).hint(hint))
+        };
         let Some(target) = Path::new(&self.to).canonicalize().ok().filter(|path| path.is_dir()) else {
             let message = format!("--to: {:?} is not a directory", self.to);
             return Err(invalid(message, "mount or create it; a remote place has the form HOST:PATH"));
@@ -210,29 +220,38 @@ impl MirrorReplica {
             let message = format!("--to: {} is in the replica's own domain", target.display());
             return Err(invalid(message, "choose a directory on other storage"));
         }
+        match holder_of(&target).map_err(|error| cannot_read(&target, &error))? {
+            Holder::MountedStorage => {}
+            Holder::System => {
+                let message = format!("{} is on this host's own file system", target.display());
+                context.printer.warn(&message, "if other storage belongs there, mount it and mirror again");
+            }
+            Holder::MissingMount(point) => {
+                return Err(invalid(
+                    format!("--to: {} is not mounted", point.display()),
+                    "mount it, as /etc/fstab lists it",
+                ));
+            }
+        }
         Ok(())
-    }
-
-    fn uses_fsync(&self) -> bool {
-        is_remote(&self.to) && !self.no_fsync
     }
 
     /// Copies the data first. No point can be restored without its manifest, so a damaged one is replaced.
     async fn copy_files(&self, directory: &Path, mirror: &str, files: &BTreeSet<PathBuf>) -> Result<(), Refusal> {
         let (texts, data): (Vec<_>, Vec<_>) =
             relative(directory, files).into_iter().partition(|path| path.ends_with(".json"));
-        self.tool.copy(directory, mirror, &data, Comparison::Length, self.uses_fsync()).await?;
-        self.tool.copy(directory, mirror, &texts, Comparison::Content, self.uses_fsync()).await
+        self.tool.copy(directory, mirror, &data, Comparison::Length, !self.no_fsync).await?;
+        self.tool.copy(directory, mirror, &texts, Comparison::Content, !self.no_fsync).await
     }
 
-    /// Adds the empty file that says which cluster has last deleted files of the mirror.
+    /// Adds the empty file that says that this cluster has added points to the mirror.
     async fn mark(&self, mirror: &str, name: &str) -> Result<(), Refusal> {
         let created = tempfile::tempdir().and_then(|made| File::create(made.path().join(name)).map(|_| made));
         let directory = created.map_err(|error| {
             Refusal::new(Class::Aborted, Reason::MirrorFailed, format!("cannot create a temporary file: {error}"))
                 .hint("set TMPDIR to a writable directory")
         })?;
-        self.tool.copy(directory.path(), mirror, &[name.to_owned()], Comparison::Length, self.uses_fsync()).await
+        self.tool.copy(directory.path(), mirror, &[name.to_owned()], Comparison::Length, !self.no_fsync).await
     }
 
     /// Copies the sound points. `None` if the replica has changed meanwhile so that the round must be repeated.
@@ -292,7 +311,7 @@ impl MirrorReplica {
                 return Err(not_mounted(&directory).into());
             }
             if !is_remote(&self.to) {
-                self.check_local_target(&directory)?;
+                self.check_local_target(context, &directory)?;
             }
             let mirror = join(&self.to, &directory.file_name().unwrap_or_default().to_string_lossy());
             let Some(Transfer { points, skipped, files, mirrored }) = self.copy(context, &replica, &mirror).await?
@@ -303,12 +322,12 @@ impl MirrorReplica {
             kept.extend(files);
             let mut kept = relative(&directory, &kept);
             let marker = format!("{CLUSTER_MARKER}{}", status_of(context).await?.cluster_id);
-            let unknown = UnknownPoint::find(&replica, &marker, &mirrored, &kept).filter(|_| !self.no_delete);
+            if !mirrored.contains_key(Path::new(&marker)) {
+                self.mark(&mirror, &marker).await?;
+            }
+            let unknown = if self.no_delete { None } else { UnknownPoint::find(&replica, &marker, &mirrored, &kept) };
             let deleted = !self.no_delete && skipped.is_empty() && unknown.is_none();
             if deleted {
-                if !mirrored.contains_key(Path::new(&marker)) {
-                    self.mark(&mirror, &marker).await?;
-                }
                 kept.push(marker);
                 self.tool.delete_others(&directory, &mirror, &kept).await?;
             }
@@ -362,6 +381,6 @@ async fn sync_file_system(mirror: &str) -> Result<(), Failure> {
 fn remedy(replica: &v1::Replica) -> String {
     match &replica.damage {
         Some(damage) => damage.hint.clone(),
-        None => format!("`sdm replica verify {0}` finds the cause; then: sdm replica sync {0}", replica.name),
+        None => format!("run `sdm replica verify {0}`, and then `sdm replica sync {0}`", replica.name),
     }
 }

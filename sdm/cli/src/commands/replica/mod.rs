@@ -5,10 +5,11 @@
 //! - `inspect`: `show` and `verify`.
 //! - `restore`: `restore`. `points` selects what it reads from a directory, and `salvage` reads a damaged point.
 //! - `mirror`, `repair`: copy files to and from a mirror, with the `tool` that the operator has chosen.
-//! - `directory`, `stored_files`: the manifests and the files of a replica in a directory.
+//! - `directory`, `manifest_copies`, `stored_files`: the manifests and the files of a replica in a directory.
 
 pub mod directory;
 mod inspect;
+mod manifest_copies;
 mod mirror;
 mod points;
 mod repair;
