@@ -187,7 +187,9 @@ impl DomainInventory {
             self.placements.push(image.clone());
             self.volumes.extend(there.iter().filter_map(|id| id.parse::<VolumeId>().ok()));
         }
-        if let Some(row) = row.filter(|_| block::is_accepting(state, self.domain)) {
+        if let Some(row) = row
+            && block::is_accepting(state, self.domain)
+        {
             let unreadable = image.volumes.iter().filter(|volume| volume.format.is_empty());
             self.unreadable
                 .extend(unreadable.filter_map(|volume| Some((row.placement, volume.volume_id.parse().ok()?))));

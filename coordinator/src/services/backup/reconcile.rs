@@ -80,7 +80,12 @@ impl Reconciliation {
     pub(crate) async fn begin(core: Core, request: v1::ReconcileRequest) -> Result<Self, Refusal> {
         let mut view = Call::begin(&core).read().await?;
         let from = takeable_clusters(&view.state, &request.take_from_cluster_ids)?;
-        if let Some(later) = request.add_domain.filter(|_| !request.dry_run && view.state.meta.restored.is_some()) {
+        if request.add_domain.is_some() && request.dry_run {
+            return Err(Refusal::new(Class::Invalid, Reason::Usage, "a dry run cannot add a domain"));
+        }
+        if let Some(later) = request.add_domain
+            && view.state.meta.restored.is_some()
+        {
             later_domain::add(&core, &view.state, later, &from).await?;
             view = Call::begin(&core).read().await?;
         }

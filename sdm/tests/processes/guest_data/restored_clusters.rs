@@ -367,7 +367,8 @@ fn a_disk_that_is_undecided_only_after_the_release_cannot_be_used() {
     let (bulk, away) = (fixture.cluster.path("bulk"), fixture.cluster.path("away"));
     std::fs::rename(&bulk, &away).expect("unmounted");
     fixture.refused("backup reconcile");
-    fixture.done("backup reconcile --release --without bulk");
+    let released = fixture.sdm.run_for_people(&["backup", "reconcile", "--release", "--without", "bulk"]);
+    assert!(released.code == 0 && released.stderr.contains("moved to bulk"), "{released:?}");
     std::fs::rename(&away, &bulk).expect("mounted");
     assert_eq!(states(&fixture.done("backup reconcile")), ["web undecided"]);
     assert_eq!(fixture.refused("disk attach web --host host-1").reason(), "DISK_ILLEGAL");
@@ -407,4 +408,26 @@ fn reconcile_says_that_a_vm_has_its_replaced_disk_again() {
     lose_and_restore(&mut fixture);
     let reconciled = fixture.done("backup reconcile");
     assert!(reconciled["disks"].to_string().contains("VM shop has the older disk"), "{reconciled}");
+}
+
+#[test]
+fn a_point_that_was_held_after_the_backup_outlives_the_next_syncs() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.done("disk create web --domain fast --size 8M --format raw");
+    fixture.done("replica create r --disks web --to bulk --keep 1");
+    // Points of equal sizes are cheap to merge, so nothing else postpones their expiry.
+    let sync = |fixture: &Fixture, byte: u8| {
+        fixture.guest("web", &[&format!("write -P {byte} 0 2M")]);
+        text_of(&fixture.done("replica sync r")["point"], "name").to_owned()
+    };
+    let point = sync(&fixture, 1);
+    back_up(&fixture);
+    fixture.done(&format!("replica hold r {point}"));
+    lose_and_restore(&mut fixture);
+    fixture.done("backup reconcile");
+    release(&fixture);
+    sync(&fixture, 2);
+    sync(&fixture, 3);
+    fixture.done(&format!("replica restore r --point {point} --to fast"));
+    fixture.assert_holds("web-restored", "1 0 2M");
 }

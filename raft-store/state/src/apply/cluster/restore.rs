@@ -175,7 +175,7 @@ impl State {
     fn forget_hashes(&mut self) {
         for row in self.volumes.values().filter(|row| row.has_known_data()).cloned().collect::<Vec<_>>() {
             let is_point = row.snapshot.is_some() && holding_replica(self, row.disk).is_some();
-            let digest = row.digest.filter(|_| is_point && self.meta.feature_level >= LEVEL_11);
+            let digest = if is_point && self.meta.feature_level >= LEVEL_11 { row.digest } else { None };
             self.put_volume(Volume { digest, ..row.without_checksums() });
         }
     }

@@ -187,8 +187,6 @@ impl State {
 /// Whether a restored cluster has never taken the domain over. Its storage then names another owner or none, so no attach
 /// can mistake an old list of disks for the current one.
 fn is_only_in_backup(state: &State, domain: &Domain) -> bool {
-    let Some(restored) = state.meta.restored.as_ref().filter(|_| state.meta.feature_level >= LEVEL_11) else {
-        return false;
-    };
-    domain.adopted_epoch.is_none() && domain.created_ms <= restored.clock_ms
+    let Some(restored) = &state.meta.restored else { return false };
+    state.meta.feature_level >= LEVEL_11 && domain.adopted_epoch.is_none() && domain.created_ms <= restored.clock_ms
 }

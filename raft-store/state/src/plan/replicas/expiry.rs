@@ -148,8 +148,10 @@ pub(crate) fn merges_wait(state: &State, replica: &Replica) -> bool {
         is_costly |= sizes.last().is_some_and(|newest| sizes.iter().any(|bytes| bytes / 2 > *newest));
         increment_bytes = sizes.into_iter().skip(1).fold(increment_bytes, u64::saturating_add);
     }
+    // The backup of the cluster's state lacks the later holds, so the operator needs time to repeat them.
+    let may_lack_holds = state.meta.restored.as_ref().is_some_and(|restored| replica.merged_ms <= restored.clock_ms);
     // The increments are merged while their copy and the next point still fit.
-    is_costly && has_space(state, replica.domain, increment_bytes.saturating_mul(2))
+    (is_costly || may_lack_holds) && has_space(state, replica.domain, increment_bytes.saturating_mul(2))
 }
 
 /// Whether the volume is a base that is much larger than the layer above it.
