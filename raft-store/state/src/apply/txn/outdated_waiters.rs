@@ -18,6 +18,7 @@ use crate::tables::txn::Txn;
 use crate::tables::txn::gc_spec::GarbageOrder;
 use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -59,7 +60,9 @@ impl OutdatedWaiters {
             let disks = held.filter(|resource| matches!(resource, Resource::Disk(_))).cloned();
             found("the revert would also discard a new snapshot", waiters(state, disks, discards_snapshots))
         } else if may_end_retention(&done.spec) {
-            let is_final = |disk: &DiskId| state.domain_of_disk(*disk).is_some_and(|id| state.retention_ms(id) == 0);
+            let has_lost_trash =
+                |domain| sets_retention_of(state, &done.spec, domain) && state.retention_ms(domain) == 0;
+            let is_final = |disk: &DiskId| state.domain_of_disk(*disk).is_some_and(has_lost_trash);
             let waiting = state.open_txns_from(0).filter(|txn| matches!(txn.phase, Phase::Waiting { .. }));
             let deletions = waiting.filter(|txn| deleted_disks(&txn.spec).iter().any(is_final));
             found(
@@ -125,6 +128,15 @@ fn discards_snapshots(spec: &Spec) -> bool {
 fn may_end_retention(spec: &Spec) -> bool {
     matches!(spec, Spec::Garbage(GarbageOrder::SetRetention { .. }))
         || matches!(spec, Spec::ChangeSetting { key, .. } if key == "retention")
+}
+
+/// Call it for an operation that sets a retention. The cluster's setting applies to the domains without their own.
+fn sets_retention_of(state: &State, spec: &Spec, domain: DomainId) -> bool {
+    if let Spec::Garbage(GarbageOrder::SetRetention { domain: changed, .. }) = spec {
+        *changed == domain
+    } else {
+        state.domains.get(&domain).is_some_and(|row| row.retention_ms.is_none())
+    }
 }
 
 /// The disks that the operation deletes, or moves to the trash.

@@ -13,6 +13,7 @@ use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use world::World;
 use world::request;
 
@@ -80,6 +81,18 @@ fn a_waiting_deletion_does_not_become_permanent() {
     let deletion = world.begin(Spec::DeleteDisk { disk });
     world.begin(retention(0));
     assert_eq!(world.refusal_of(deletion).reason, "CHANGED_WHILE_WAITING");
+}
+
+#[test]
+fn a_deletion_keeps_waiting_when_another_domain_gets_a_retention() {
+    let mut world = World::founded();
+    let (session, domain) = world.with_domain("w1", "d1");
+    let other = world.add_domain("w1", session, "d2");
+    let disk = world.add_disk("w1", session, "a", domain);
+    world.begin(Spec::CreateSnapshot { disk, name: name("s"), description: String::new() });
+    let deletion = world.begin(Spec::DeleteDisk { disk });
+    world.begin(Spec::Garbage(GarbageOrder::SetRetention { domain: other, retention_ms: Some(60_000) }));
+    assert!(matches!(world.phase(deletion), Phase::Waiting { .. }));
 }
 
 #[test]

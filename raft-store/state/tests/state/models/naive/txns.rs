@@ -147,23 +147,23 @@ impl Naive {
                 self.end(id, Phase::Committed);
             }
             Spec::Garbage(order) => {
-                let sets_retention = matches!(order, GarbageOrder::SetRetention { .. });
+                let changed = if let GarbageOrder::SetRetention { domain, .. } = order { Some(domain) } else { None };
                 self.do_garbage(order, id);
                 self.end(id, Phase::Committed);
-                if sets_retention {
-                    self.refuse_permanent_deletions();
+                if let Some(domain) = changed {
+                    self.refuse_permanent_deletions(domain);
                 }
             }
             other => panic!("the model knows no {other:?}"),
         }
     }
 
-    fn refuse_permanent_deletions(&mut self) {
+    fn refuse_permanent_deletions(&mut self, changed: DomainId) {
         for txn in self.locks.iter().filter(|lock| !lock.held).map(|lock| lock.txn).collect::<Vec<_>>() {
             let Spec::DeleteDisk { disk } = self.txn_mut(txn).spec else { continue };
             let Some(row) = self.disks.iter().find(|row| row.id == disk) else { continue };
             let domain = self.domains.iter().find(|domain| domain.id == row.domain).expect("a domain of the model");
-            if domain.retention.unwrap_or(self.settings.retention_ms) == 0 {
+            if domain.id == changed && domain.retention.unwrap_or(self.settings.retention_ms) == 0 {
                 self.end(txn, Phase::Refused("CHANGED_WHILE_WAITING".into()));
             }
         }
