@@ -156,3 +156,19 @@ fn a_disk_that_reaches_the_trash_during_the_question_is_not_purged_unasked() {
     assert!(session.code == 2 && session.screen.contains("disk late (trash"), "{session:?}");
     assert_eq!(items(&done(&sdm, "gc trash list")).len(), 2);
 }
+
+#[test]
+fn the_deletion_of_several_vms_asks_again_if_one_gets_a_disk() {
+    let Some(cluster) = start(&["a", "b", "late"]) else { return };
+    let (sdm, file) = (cluster.sdm(), cluster.path("vm.xml"));
+    for disk in ["a", "b"] {
+        let devices = format!("<devices><disk><source sdm='{disk}'/><target dev='vda'/></disk></devices>");
+        let xml = format!("<domain type='kvm'><name>vm-{disk}</name><os><type>hvm</type></os>{devices}</domain>");
+        std::fs::write(&file, xml).unwrap();
+        done(&sdm, &format!("vm define {}", text(&file)));
+    }
+    let attach = || _ = done(&sdm, "vm attach vm-b late --persistent");
+    let session = at_terminal_after(&sdm, "vm delete vm-a vm-b", "y\nn\n", attach);
+    assert!(session.code == 2 && session.screen.contains("late"), "{session:?}");
+    assert_eq!(list(&sdm, "disk").len(), 3);
+}

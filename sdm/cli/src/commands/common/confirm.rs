@@ -26,6 +26,19 @@ pub struct Confirmation {
     yes: bool,
 }
 
+#[derive(PartialEq)]
+pub struct Question {
+    pub action: String,
+    pub details: Vec<String>,
+}
+
+impl Question {
+    /// The plan of a repeated request has no log entries, because the request changes nothing.
+    pub fn unless_repeated(log_entries: u32, action: String, details: Vec<String>) -> Option<Self> {
+        (log_entries > 0).then_some(Self { action, details })
+    }
+}
+
 impl Confirmation {
     /// Asks the user to type `name`, unless `--yes` was given. `action` is a verb phrase such as "remove worker h1".
     pub async fn require(&self, action: &str, name: &str) -> Result<(), Failure> {
@@ -74,24 +87,35 @@ impl Confirmation {
         header: &MutationHeader,
         send: impl AsyncFn(MutationHeader) -> Result<A, sdm_client::Error>,
     ) -> Result<(), Failure> {
+        let question = async |dry_run| {
+            let plan = plan_of(send(dry_run).await?)?;
+            Ok(Question::unless_repeated(plan.log_entries, plan.summary, plan.warnings))
+        };
+        self.review_with(header, question).await
+    }
+
+    /// Like `review`, with a question that `question` derives from dry runs with the given header.
+    pub async fn review_with(
+        &self,
+        header: &MutationHeader,
+        question: impl AsyncFn(MutationHeader) -> Result<Option<Question>, Failure>,
+    ) -> Result<(), Failure> {
         if !self.prompts() || header.dry_run {
             return Ok(());
         }
         // More can be at stake by the time that the user answers, such as another disk in the trash, so plan again.
         let mut confirmed = None;
-        loop {
-            let plan = plan_of(send(MutationHeader { dry_run: true, ..header.clone() }).await?)?;
-            let question = (plan.summary, plan.warnings);
-            // The plan of a repeated request has no log entries, because the request changes nothing.
-            if plan.log_entries == 0 || confirmed.as_ref() == Some(&question) {
-                return Ok(());
+        while let Some(current) = question(MutationHeader { dry_run: true, ..header.clone() }).await? {
+            if confirmed.as_ref() == Some(&current) {
+                break;
             }
             if confirmed.is_some() {
                 _ = writeln!(std::io::stderr(), "The effect of the command changed while you were asked.");
             }
-            self.ask(&question.0, &question.1).await?;
-            confirmed = Some(question);
+            self.ask(&current.action, &current.details).await?;
+            confirmed = Some(current);
         }
+        Ok(())
     }
 
     /// Like `review`, for the deletion of a disk. It does not ask if the disk goes to the trash.

@@ -5,6 +5,7 @@ use super::notes;
 use super::vm_of;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::confirm::Question;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::plan_of;
 use crate::commands::common::task;
@@ -120,13 +121,11 @@ impl DeleteVmSnapshot {
             };
             context.cluster.delete_vm_snapshot(&request).await
         };
-        if self.confirmed.prompts() && !header.dry_run {
-            let plan = plan_of(send(v1::MutationHeader { dry_run: true, ..header.clone() }).await?)?;
-            // The plan of a repeated request has no log entries.
-            if plan.log_entries > 0 {
-                self.confirmed.ask(&plan.summary, &plan.steps).await?;
-            }
-        }
+        let question = async |dry_run| {
+            let plan = plan_of(send(dry_run).await?)?;
+            Ok(Question::unless_repeated(plan.log_entries, plan.summary, plan.steps))
+        };
+        self.confirmed.review_with(&header, question).await?;
         let code =
             change_disks(context, (&self.change, &header), "snapshot-delete", Vec::new(), send(header.clone())).await?;
         if !header.dry_run && self.change.waits() {

@@ -9,6 +9,7 @@ use super::several;
 use super::several::Answer;
 use super::vm_of;
 use crate::commands::common::confirm::Confirmation;
+use crate::commands::common::confirm::Question;
 use crate::commands::common::feature_level::require_level;
 use crate::commands::common::list_all;
 use crate::commands::common::submit::Change;
@@ -100,14 +101,14 @@ impl DeleteVm {
         require_level(context, "deletions of VMs", LEVEL_10).await?;
         if let [vm] = &self.vms[..] {
             self.confirmed.review(&header, async |header| send_deletion(context, vm, &keep, header).await).await?;
-        } else if self.confirmed.prompts() && !header.dry_run {
-            self.review_all(context).await?;
+        } else {
+            self.confirmed.review_with(&header, async |_| self.question(context).await.map(Some)).await?;
         }
         let delete = async |position: usize| self.delete(context, &self.vms[position], &keep).await;
         several::for_each(context, &self.vms, delete).await
     }
 
-    async fn review_all(&self, context: &Context) -> Result<(), Failure> {
+    async fn question(&self, context: &Context) -> Result<Question, Failure> {
         let mut details = Vec::new();
         for vm in &self.vms {
             let header = v1::MutationHeader { dry_run: true, ..self.change.mutation.header()? };
@@ -115,7 +116,7 @@ impl DeleteVm {
             details.push(plan.summary);
             details.extend(plan.warnings);
         }
-        self.confirmed.ask(&format!("delete {}", plural(self.vms.len() as u64, "VM")), &details).await
+        Ok(Question { action: format!("delete {}", plural(self.vms.len() as u64, "VM")), details })
     }
 
     async fn delete(
