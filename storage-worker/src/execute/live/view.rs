@@ -77,7 +77,7 @@ impl Live<'_> {
     /// Like `view`, with one call less.
     pub(super) async fn view_again(&self, disk: &LiveDisk, device: &str) -> Result<View, OrderError> {
         // This is the barrier, so it comes first.
-        let job = self.hypervisor()?.block_job(self.order.vm, device.to_owned()).await?;
+        let mut job = self.hypervisor()?.block_job(self.order.vm, device.to_owned()).await?;
         let vm = self.hypervisor()?.describe(self.order.vm).await?;
         let found = find(&vm, disk).filter(|found| found.device == device && !found.has_foreign_layer);
         let side = match found {
@@ -86,6 +86,10 @@ impl Live<'_> {
             _ => Side::Unknown,
         };
         let mirror = found.and_then(|found| found.mirror);
+        if mirror.is_none() && job.is_some_and(|job| matches!(job.kind, JobKind::Copy | JobKind::ActiveCommit)) {
+            // The job may have ended between the two calls, and would then look like another program's.
+            job = self.hypervisor()?.block_job(self.order.vm, device.to_owned()).await?;
+        }
         Ok(View { vm, device: device.to_owned(), side, job, mirror })
     }
 
