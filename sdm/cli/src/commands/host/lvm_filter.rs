@@ -49,7 +49,7 @@ fn second_filter() -> Option<&'static str> {
     let sets_filter =
         |line: &str| !line.ends_with(MARK) && line.split('#').next().is_some_and(|code| code.contains("global_filter"));
     let other = [FILE, "/etc/lvm/lvm.conf"].into_iter().find(|file| text(file).lines().any(sets_filter));
-    other.filter(|_| text(FILE).contains(MARK))
+    if text(FILE).contains(MARK) { other } else { None }
 }
 
 /// The list of devices that LVM uses instead of its filters. Enterprise Linux has one by default.

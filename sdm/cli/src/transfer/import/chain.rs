@@ -110,7 +110,9 @@ impl Chain {
             paths.push(file.path.clone());
             let below = if format == ImageFormat::Qcow2 { increment_of(&file)? } else { None };
             // A guest may have written to the files of a VM.
-            if let Some(increment) = increment.filter(|_| !self.options.trusts_backing) {
+            if let Some(increment) = increment
+                && !self.options.trusts_backing
+            {
                 check_base(&increment, &file, below.as_ref(), self.options.printer).await?;
             }
             increment = below;
