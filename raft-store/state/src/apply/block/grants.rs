@@ -38,6 +38,8 @@ use sdm_proto::block::PlacementMap;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::failpoint;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::WorkerId;
@@ -131,10 +133,26 @@ fn successor_of(state: &State, garbage: Token) -> Option<PlacementMap> {
     // The old leaf may have left the catalog, and a transaction may have changed several disks.
     let by_volume = row.volumes.iter().rev().find_map(|id| Some(state.volumes.get(id)?.disk));
     let by_txn = state.txns.get(&row.txn).and_then(|txn| txn.spec.describe().disk);
-    let disk = state.disks.get(&by_txn.or(by_volume)?).filter(|disk| state.is_legal(disk))?;
-    let map =
-        state.extent_maps.get(&disk.placement).filter(|map| map.domain == row.place.domain && map.slot.is_some())?;
+    let placement = kept_placement(state, by_txn.or(by_volume)?)?;
+    let map = state.extent_maps.get(&placement).filter(|map| map.domain == row.place.domain && map.slot.is_some())?;
     Some(PlacementMap { placement: map.placement.uuid(), slot: map.slot, volumes: Vec::new() })
+}
+
+/// The placement of a disk that an operator can still use or bring back.
+fn kept_placement(state: &State, id: DiskId) -> Option<PlacementId> {
+    if state.meta.feature_level < LEVEL_11 {
+        return state.disks.get(&id).filter(|disk| state.is_legal(disk)).map(|disk| disk.placement);
+    }
+    if let Some(disk) = state.disks.get(&id) {
+        return Some(disk.placement);
+    }
+    let row = state.garbage.get(state.index.trashed_disks.get(&id)?)?;
+    // The collector may clear the mark of expired trash at any moment.
+    let is_expired = row.held.is_none() && row.due_ms <= state.meta.clock_ms;
+    if is_expired || row.is_deletion_assigned() {
+        return None;
+    }
+    row.placement
 }
 
 /// Whether the order writes the owner records of more extents.
