@@ -380,9 +380,7 @@ async fn disks_are_recovered_without_a_cluster() {
     let read = async |directory: &str, name: &str| {
         content(&target.open(&EntryPath::parse(&format!("{directory}/{name}")).unwrap(), OpenHow::READ).await.unwrap())
     };
-    // A damaged owner record is no obstacle.
     let luns = fixture.luns().await;
-    record_of(&luns, fixture.map(1).volumes[0].allocation.runs[0].first).write(b"damage").unwrap();
 
     let domain = fixture.offline().await;
     let disks = domain.disks();
@@ -395,6 +393,16 @@ async fn disks_are_recovered_without_a_cluster() {
     let note = String::from_utf8(read(&directory, "disk.txt").await).unwrap();
     assert_eq!(note.lines().skip(1).collect::<Vec<_>>(), [&format!("leaf: {LEAF}"), "format: qcow2"]);
     assert!(matches!(domain.recover(&disks[0], &target).await, Err(RecoveryError::Exists(_))));
+
+    // An extent without its owner record is copied, but nothing proves its data.
+    record_of(&luns, fixture.map(1).volumes[0].allocation.runs[0].first).write(b"damage").unwrap();
+    fixture.storage.mount(Path::new("/unproven")).unwrap();
+    let other_target = fixture.storage.open_root(Path::new("/unproven")).await.unwrap();
+    let domain = fixture.offline().await;
+    let unproven = domain.recover(&domain.disks()[0], &other_target).await;
+    assert!(matches!(unproven, Err(RecoveryError::Damaged { .. })), "{unproven:?}");
+    let copy = EntryPath::parse(&format!("{directory}.partial/{VOLUME}")).unwrap();
+    assert!(content(&other_target.open(&copy, OpenHow::READ).await.unwrap()) == sparse_image());
 
     volume_record(&luns, 0).write(b"damage").unwrap();
     let domain = fixture.offline().await;

@@ -230,7 +230,7 @@ fn reason_and_hint(error: &RecoveryError) -> (Reason, &'static str) {
         }
         RecoveryError::Damaged { .. } => (
             Reason::DomainCorrupt,
-            "if the cluster still runs, `sdm volume repair DISK` rewrites the records; otherwise use the intact volumes",
+            "if the cluster still runs, `sdm volume repair DISK` rewrites the records; otherwise check the copied volumes",
         ),
         RecoveryError::Copy(CopyError::Source(_)) => (Reason::FileNotReadable, "check the LUNs and the kernel log"),
         RecoveryError::Copy(_) | RecoveryError::Target(_) | RecoveryError::Path(_) => (

@@ -49,7 +49,7 @@ fn note_of(disk: &StoredDisk) -> String {
 pub enum RecoveryError {
     #[error("`{0}` already exists")]
     Exists(EntryPath),
-    #[error("{problems}; the intact volumes are in `{directory}`")]
+    #[error("{problems}; the readable volumes are in `{directory}`")]
     Damaged { problems: String, directory: EntryPath },
     #[error(transparent)]
     Copy(#[from] CopyError),
@@ -116,6 +116,9 @@ impl OfflineDomain {
             let id = volume.mapped.allocation.volume;
             if let Err(why) = self.scan.file(volume) {
                 problems.push(format!("volume {id}: {why}"));
+            } else if volume.lacks_owner_record {
+                // It is still copied, because only the record may be lost.
+                problems.push(format!("volume {id}: an extent lacks its owner record, and may hold other data"));
             }
         }
         let chain: Vec<_> = found.iter().filter_map(|volume| self.scan.metadata(placement, volume)).collect();

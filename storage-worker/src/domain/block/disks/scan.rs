@@ -65,7 +65,7 @@ pub(super) struct ScannedVolume {
     /// It lacks a position, or has two extents for one.
     pub is_broken: bool,
     /// Only its slot names one of its extents.
-    lacks_owner_record: bool,
+    pub lacks_owner_record: bool,
     /// Positions and their extents.
     claims: Vec<(u32, u32)>,
 }
