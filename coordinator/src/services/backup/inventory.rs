@@ -360,9 +360,14 @@ fn is_replaced(state: &State, placement: &Placement) -> bool {
     let Some(recorded) = state.disks.get(&placement.disk).and_then(|disk| state.placements.get(&disk.placement)) else {
         return false;
     };
-    // A token that an acceptance has rewritten says nothing about its age in this cluster.
-    let is_comparable = placement.token.epoch > 0 || recorded.domain == placement.domain;
-    let is_older = placement.cluster == Some(state.cluster_id()) || (is_comparable && placement.token < recorded.token);
+    let has_older_token = placement.token < recorded.token;
+    let is_older = if recorded.domain == placement.domain {
+        // An earlier acceptance may have taken the catalog back to before a placement of this cluster.
+        has_older_token
+    } else {
+        // A token that an acceptance has rewritten says nothing about its age in this cluster.
+        placement.cluster == Some(state.cluster_id()) || (placement.token.epoch > 0 && has_older_token)
+    };
     is_older && block::is_accepting(state, placement.domain)
 }
 

@@ -44,12 +44,21 @@ pub(super) fn compare_disks(
     disks
 }
 
-/// The placements between which the records do not decide.
-fn open_choices<'a>(state: &State, id: DiskId, placements: &[&'a StoredDisk]) -> Vec<&'a StoredDisk> {
+/// The placements between which the records do not decide. `recorded` is the catalog's, if the LUNs have it.
+fn open_choices<'a>(
+    state: &State,
+    id: DiskId,
+    placements: &[&'a StoredDisk],
+    recorded: Option<&'a StoredDisk>,
+) -> Vec<&'a StoredDisk> {
     let newest = placements.iter().find(|found| !found.is_superseded);
     let is_decisive = |found: &&&StoredDisk| found.has_switched == Some(true) || holding_replica(state, id).is_some();
     if let Some(found) = newest.filter(is_decisive) {
         return vec![found];
+    }
+    if let Some(recorded) = recorded {
+        let later = newest.copied().filter(|found| recorded.is_superseded && found.has_switched != Some(false));
+        return std::iter::once(recorded).chain(later).collect();
     }
     let switched: Vec<_> = placements.iter().copied().filter(|found| found.has_switched != Some(false)).collect();
     let frozen: BTreeSet<_> = switched.iter().flat_map(|found| found.volumes.iter().rev().skip(1)).collect();
@@ -80,7 +89,7 @@ fn compare_disk(
 ) -> Option<v1::SurveyedDisk> {
     let known = state.disks.get(&id);
     let recorded = placements.iter().find(|found| known.is_some_and(|disk| disk.placement.uuid() == found.placement));
-    let choices = recorded.map_or_else(|| open_choices(state, id, placements), |found| vec![*found]);
+    let choices = open_choices(state, id, placements, recorded.copied());
     let newest = placements.iter().find(|found| !found.is_superseded);
     let found = if let [only] = &choices[..] { only } else { newest? };
     let mut trash = state.garbage_in(domain).filter_map(|row| row.trash.as_ref());
@@ -92,7 +101,8 @@ fn compare_disk(
         ("damaged", Some(problem.clone()))
     } else if let Some(disk) = known {
         let difference = difference(state, disk, found);
-        (if difference.is_some() { "changed" } else { "same" }, difference)
+        let has_later_placement = recorded.is_some_and(|recorded| recorded.placement != found.placement);
+        (if difference.is_some() || has_later_placement { "changed" } else { "same" }, difference)
     } else if is_trashed {
         ("trashed", Some("it stays in the trash, and is held there".to_owned()))
     } else {
