@@ -185,4 +185,7 @@ pub struct RecordSample {
     pub marks: Vec<Token>,
     #[serde(default)]
     pub has_lost_label: bool,
+    /// The number of extents in the header. Workers before release 0.5 do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extents: Option<u32>,
 }

@@ -234,8 +234,9 @@ fn require_one_set(
             lun.path.escape_debug(),
             lun.wwid.escape_debug()
         );
-        return Err(refusal(Reason::LunMissing, message)
-            .hint("name every LUN with --device; if that one is lost or was removed, add --lost"));
+        return Err(refusal(Reason::LunMissing, message).hint(
+            "name every LUN with --device, also one that was drained since; if that one will never return, add --lost",
+        ));
     }
     let is_copy =
         identity.luns.first().zip(identity.layout.luns.first()).is_some_and(|(lun, former)| lun.wwid != former.wwid);

@@ -8,6 +8,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::order::LunAnswer;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
+use sdm_state::State;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::luns;
 use sdm_state::shared_storage::luns::Evidence;
@@ -58,7 +59,11 @@ async fn check_domain(core: &Core, domain: DomainId) -> Result<(), Refusal> {
     }
     let Some((root, sample)) = state.root(domain).zip(luns::sample(state, domain)) else { return Ok(()) };
     let LunAnswer::Sample(found) = query(core, state, root, sample).await? else { return Ok(()) };
-    if luns::evidence_of_restore(state, state, &found).is_none() {
+    let evidence = |after: &State| {
+        luns::evidence_of_older_layout(state, after, domain, &found)
+            .or_else(|| luns::evidence_of_restore(state, after, &found))
+    };
+    if evidence(state).is_none() {
         return Ok(());
     }
     let after = Call::begin(core).read().await?;
@@ -66,7 +71,7 @@ async fn check_domain(core: &Core, domain: DomainId) -> Result<(), Refusal> {
     if !luns::is_checked(&after.state, domain) {
         return Ok(());
     }
-    let Some(Evidence { words, suspicion }) = luns::evidence_of_restore(state, &after.state, &found) else {
+    let Some(Evidence { words, suspicion }) = evidence(&after.state) else {
         return Ok(());
     };
     tracing::warn!(%domain, evidence = words, ?suspicion, "the LUNs contradict the catalog");

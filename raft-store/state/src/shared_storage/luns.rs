@@ -250,6 +250,23 @@ pub fn evidence_of_restore(before: &State, after: &State, found: &RecordSample) 
     None
 }
 
+/// An extension writes the header before it commits, and a removed LUN's extents keep their numbers. So only a restore
+/// leaves the header with fewer extents than the state.
+#[must_use]
+pub fn evidence_of_older_layout(
+    before: &State,
+    after: &State,
+    domain: DomainId,
+    found: &RecordSample,
+) -> Option<Evidence> {
+    let expected = block::layout(before, domain)?.extents.min(block::layout(after, domain)?.extents);
+    if found.extents? >= expected {
+        return None;
+    }
+    let words = "their header is from before the domain was extended".to_owned();
+    Some(Evidence { words, suspicion: Suspicion::Restored })
+}
+
 /// Whether a task rewrites the domain's records, because the operator has decided that the catalog is right.
 #[must_use]
 pub fn is_catalog_trusted(state: &State, domain: DomainId) -> bool {

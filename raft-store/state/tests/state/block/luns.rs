@@ -20,6 +20,7 @@ use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::shared_storage::extents::AcceptanceStage;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::domain_spec::DomainChange;
+use sdm_state::tables::txn::gc_spec::GarbageOrder;
 
 fn add_lun(fixture: &mut BlockFixture, name: &str) -> LunExtents {
     let domain = fixture.fixture.domains[0];
@@ -185,4 +186,41 @@ fn lost_lun_is_no_evidence_of_a_restore_even_if_its_disk_is_legal() {
     let state = &fixture.fixture.world.state;
     let sample = RecordSample { lacking: vec![(row.placement.uuid(), 4)], ..Default::default() };
     assert_eq!(luns::evidence_of_restore(state, state, &sample), None);
+}
+
+#[test]
+fn superseded_placement_needs_its_successor_also_if_the_disk_is_in_the_trash_or_illegal() {
+    for is_trashed in [true, false] {
+        let (mut fixture, domain, _) = with_second_lun();
+        fixture.commit(Spec::Garbage(GarbageOrder::SetRetention { domain, retention_ms: Some(86_400_000) }));
+        fixture.commit(snapshot(&fixture, 0));
+        fixture.settle();
+        let state = &fixture.fixture.world.state;
+        let garbage = state.garbage_in(domain).map(|row| row.id).collect();
+        let disk = state.disks.get(&fixture.fixture.disks[0]).unwrap().clone();
+        if is_trashed {
+            fixture.commit(Spec::DeleteDisk { disk: disk.id });
+        } else {
+            fixture.commit(Spec::SetVolumeLegality { disk: disk.id, volume: disk.volumes[1], legal: false });
+        }
+        fixture.settle();
+        let world = &mut fixture.fixture.world;
+        world.apply(Command::Collect { garbage });
+        let mut orders = HOSTS.iter().flat_map(|host| world.assignments(host)).map(|assignment| assignment.order);
+        let deletion = orders.find(|order| matches!(order, Order::DeletePlacement(_))).expect("a deletion");
+        let successor = deletion.domain().extents.as_ref().and_then(|extents| extents.successor.as_ref());
+        assert_eq!(successor.map(|map| map.placement), Some(disk.placement.uuid()));
+    }
+}
+
+#[test]
+fn header_from_before_an_extension_proves_a_restore_unless_it_was_read_during_it() {
+    let (mut fixture, domain, _) = with_second_lun();
+    let before = fixture.fixture.world.state.clone();
+    add_lun(&mut fixture, "third");
+    let after = &fixture.fixture.world.state;
+    let found = RecordSample { extents: Some(block::layout(&before, domain).unwrap().extents), ..Default::default() };
+    assert!(luns::evidence_of_older_layout(after, after, domain, &found).is_some());
+    assert_eq!(luns::evidence_of_older_layout(&before, after, domain, &found), None);
+    assert_eq!(luns::evidence_of_older_layout(after, after, domain, &RecordSample::default()), None);
 }

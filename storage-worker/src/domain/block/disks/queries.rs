@@ -13,6 +13,7 @@ use crate::domain::block::LunError;
 use crate::domain::block::Luns;
 use crate::domain::block::Owner;
 use crate::domain::block::checksummed::Decoded;
+use crate::domain::block::label::Label;
 use crate::domain::block::layout::Layout;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::lifecycle::reduce;
@@ -27,6 +28,7 @@ use sdm_proto::order::LunQuery;
 use sdm_proto::order::QueryLuns;
 use sdm_proto::order::RecordSample;
 use sdm_proto::reason::Reason;
+use sdm_proto::text::shell_word;
 use sdm_proto::token::Token;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -120,8 +122,18 @@ fn only_named(luns: &Luns, devices: &[String]) -> Result<Luns, DomainError> {
     let mut all = luns.all.to_vec();
     let mut layout = Layout::clone(&luns.layout);
     for (position, lun) in luns.all.iter().enumerate().rev() {
-        if !luns.missing.contains(&position) && devices.iter().any(|path| path == lun.path()) {
+        let is_present = !luns.missing.contains(&position);
+        if is_present && devices.iter().any(|path| path == lun.path()) {
             continue;
+        }
+        // Leaving it out would give up its data for good.
+        let is_member = |label: Label| luns.layout.has_id(label.domain) && !label.is_deleted;
+        if is_present && Label::read_intact(lun).ok().flatten().is_some_and(is_member) {
+            let message = format!("the domain's LUN `{}` is present, but was not named", lun.path());
+            let options: Vec<_> =
+                luns.present().map(|(_, lun)| format!("--device {}", shell_word(lun.path()))).collect();
+            let hint = format!("name every LUN that the domain has on the storage: {}", options.join(" "));
+            return Err(LunError::refused(Reason::LunMissing, message, hint).into());
         }
         if layout.is_essential(position) || layout.pending.is_some() {
             let message = format!("the domain cannot work without its LUN that was at `{}`", lun.path());
@@ -180,7 +192,8 @@ fn identity_of(luns: &Luns) -> Result<LunIdentity, DomainError> {
 }
 
 fn read_sample(luns: &Luns, maps: &[PlacementMap], free_mark_slots: &[u32]) -> Result<RecordSample, DomainError> {
-    let mut sample = RecordSample { has_lost_label: !luns.unlabeled.is_empty(), ..RecordSample::default() };
+    let extents = Some(luns.layout().extents);
+    let mut sample = RecordSample { has_lost_label: !luns.unlabeled.is_empty(), extents, ..RecordSample::default() };
     for map in maps {
         let count = count_lacking(luns, map)?;
         if count > 0 {
