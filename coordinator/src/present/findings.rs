@@ -132,6 +132,12 @@ pub(crate) fn present_finding(
              its records: sdm domain repair {domain} --trust-catalog; otherwise {}",
             damage_hint(name)
         ),
+        // An acceptance does not correct the sizes of a disk in the trash.
+        Some(Reason::SizeWrong) if is_block => format!(
+            "if the array has restored the LUN, or did so while the disk was in the trash: sdm domain accept {domain} \
+             --dry-run; otherwise {}",
+            damage_hint(name)
+        ),
         _ if is_block && is_damage(&finding.reason) => damage_hint(name),
         Some(Reason::VolumeMissing) if disk.volumes.len() > 1 => format!(
             "restore the file from a backup of the storage; if another program, such as oVirt, merged it into another \

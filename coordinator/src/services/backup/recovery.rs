@@ -347,9 +347,10 @@ async fn recover(
     let Some(newest) = candidates.last() else { return Ok(v1::DiskRecovery::default()) };
     let known = view.state.disks.get(&newest.placement.disk);
     let recorded_name = newest.image.volumes.last().map(|top| top.disk_name.escape_debug().to_string());
+    let name = known.map(|disk| disk.name.to_string()).or(recorded_name).filter(|name| !name.is_empty());
     let mut report = v1::DiskRecovery {
         disk_id: newest.placement.disk.to_string(),
-        name: known.map(|disk| disk.name.to_string()).or(recorded_name).unwrap_or_default(),
+        name: name.unwrap_or_else(|| newest.placement.disk.to_string()),
         candidates: candidates.iter().map(|found| found.shown.clone()).collect(),
         ..Default::default()
     };

@@ -267,8 +267,8 @@ pub(super) async fn read_catalog(
     id: DomainId,
 ) -> Result<FoundCatalog, Refusal> {
     state.refuse_suspended()?;
-    refuse_known(state, id)?;
     let is_block = !request.devices.is_empty();
+    refuse_known(state, id, is_block)?;
     let is_able = |worker: &&Worker| worker.takes_work() && (!is_block || worker.supports(LEVEL_9));
     let owners = || state.workers.values().filter(is_able).filter(|worker| worker.owns_path(&request.path));
     // An old worker takes a directory without a mark for a damaged one. The state refuses the attach if all are old.
@@ -289,7 +289,7 @@ pub(super) async fn read_catalog(
         match call.await {
             Ok(page) => {
                 let id = page.domain_id.parse().unwrap_or(id);
-                refuse_known(state, id)?;
+                refuse_known(state, id, is_block)?;
                 let blake3 =
                     (!page.catalog.is_empty()).then(|| blake3::hash(page.catalog.as_bytes()).to_hex().to_string());
                 let mut catalog = parse_catalog(state, id, &page)?;
@@ -331,11 +331,24 @@ pub(super) async fn read_catalog(
     Err(last)
 }
 
-fn refuse_known(state: &State, id: DomainId) -> Result<(), Refusal> {
-    state.refuse_forgotten(id)?;
+fn refuse_known(state: &State, id: DomainId, is_block: bool) -> Result<(), Refusal> {
+    if is_block {
+        state.refuse_forgotten_luns(id)?;
+    } else {
+        state.refuse_forgotten(id)?;
+    }
     let Some(known) = state.domains.get(&id) else { return Ok(()) };
     let message = format!("domain {id} is already attached as {}", known.name);
-    Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint(format!("sdm domain show {}", known.name)))
+    let name = &known.name;
+    let hint = if is_block {
+        format!(
+            "sdm domain show {name}; if the array has restored its LUNs to before the attach, do not forget the \
+             domain: attach them in a temporary cluster, stop that cluster, and run `sdm domain accept {name}` here"
+        )
+    } else {
+        format!("sdm domain show {name}")
+    };
+    Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint(hint))
 }
 
 /// The catalog of a domain that only oVirt has used. The domain keeps oVirt's name if that is valid here.

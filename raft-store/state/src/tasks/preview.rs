@@ -301,7 +301,10 @@ fn cannot_fit(state: &State, drain: &Drain, refusal: Refusal) -> Refusal {
     let message = format!("the drain cannot fit, so nothing was changed: {}", refusal.message).into();
     let name = state.domains.get(&drain.to).map(|domain| domain.name.as_str()).unwrap_or_default();
     let hint = if state.domains.get(&drain.to).is_some_and(|domain| domain.block.is_some()) {
-        format!("free space (`sdm gc run`), or add a LUN: sdm domain extend {name} --device PATH")
+        format!(
+            "free space or volume slots (`sdm gc run`), or add a LUN, which adds only space: \
+             sdm domain extend {name} --device PATH"
+        )
     } else {
         format!("free space in domain {name} (`sdm gc run`)")
     };

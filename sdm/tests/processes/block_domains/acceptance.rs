@@ -321,3 +321,83 @@ fn empty_lun_that_another_cluster_has_taken_over_is_not_added() {
     old.refused(&format!("domain extend san --device {}", text(&second))).says(5, "LUN_NOT_EMPTY", &["another one"]);
     new.import("web", 8);
 }
+
+#[test]
+fn placement_that_is_newer_than_the_catalogs_is_not_discarded() {
+    let fixture = Fixture::start(16);
+    fixture.done("settings set lun_check_interval 0s");
+    fixture.import("web", 1);
+    let later = fixture.lun.with_extension("later");
+    let mut formats = ["qcow2", "raw"].into_iter().cycle();
+    let newer = until("the later copy has both placements", || {
+        fixture.check();
+        copy_of(&fixture.lun);
+        fixture.done(&format!("disk convert web --format {}", formats.next().expect("a format")));
+        run("cp", &[text(&fixture.lun), text(&later)]);
+        let garbage = list(&fixture.sdm, "gc");
+        if !garbage.iter().any(|row| row["attempts"] == 0) {
+            return Err(format!("{garbage:?}"));
+        }
+        Ok(text_of(&list(&fixture.sdm, "disk")[0], "placement_id").to_owned())
+    });
+    fixture.check();
+    restore(&fixture.lun);
+    fixture.accept();
+
+    fixture.done("domain maintenance san");
+    rename(&later, fixture.lun.with_extension("copy")).unwrap();
+    restore(&fixture.lun);
+    assert_eq!(states(&fixture.done("domain accept san --dry-run")), ["web changed"]);
+    assert_eq!(fixture.sdm.run(&["domain", "accept", "san"]).code, 5);
+    fixture.done("domain activate san");
+    fixture.done(&format!("backup reconcile --adopt {newer}"));
+    fixture.assert_holds("web", "web");
+}
+
+#[test]
+fn lun_that_is_present_cannot_be_given_up() {
+    let fixture = Fixture::start(4);
+    let second = fixture.add_lun(8);
+    fixture.import("split", 6);
+    fixture.done("domain maintenance san");
+    let refused = fixture.refused(&format!("domain accept san --lost --device {}", text(&fixture.lun)));
+    let hint = refused.says(5, "LUN_MISSING", &[text(&second)]).hint().to_owned();
+    let (_, options) = hint.split_once("storage: ").expect("the options");
+    assert_eq!(states(&fixture.done(&format!("domain accept san {options}"))), ["split same"]);
+}
+
+#[test]
+fn restore_to_before_an_extension_is_noticed() {
+    let fixture = Fixture::start(4);
+    fixture.done("settings set lun_check_interval 0s");
+    copy_of(&fixture.lun);
+    fixture.add_lun(8);
+    restore(&fixture.lun);
+    fixture.done("settings set lun_check_interval 1s");
+    await_warning(&fixture, "LUN_RESTORED");
+    fixture.accept();
+    fixture.import("web", 2);
+}
+
+#[test]
+fn disk_from_the_trash_gets_its_older_size_from_the_acceptance_that_the_check_names() {
+    let fixture = Fixture::start(8);
+    fixture.done("settings set lun_check_interval 0s");
+    fixture.done("domain set san --retention 1d");
+    fixture.import("web", 1);
+    fixture.check();
+    copy_of(&fixture.lun);
+    fixture.done("disk resize web 3MiB");
+    fixture.done("disk delete web");
+    until("the deletion is written to the LUN", || {
+        let found = fixture.done(&format!("offline disks --device {}", text(&fixture.lun)));
+        if found["items"][0]["illegal"] == true { Ok(()) } else { Err(found.to_string()) }
+    });
+    restore(&fixture.lun);
+    fixture.accept();
+    fixture.done("gc trash restore web");
+    let check = fixture.sdm.run(&split_arguments("domain check san"));
+    assert!(check.stdout.contains("while the disk was in the trash: sdm domain accept san"), "{check:?}");
+    fixture.accept();
+    assert_eq!(fixture.done("disk show web")["virtual_size"], 1 << 20);
+}

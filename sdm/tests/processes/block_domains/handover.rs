@@ -1,6 +1,8 @@
 //! Detaches and attaches a domain on plain files, which needs neither LVM nor root.
 
 use super::Fixture;
+use super::acceptance::copy_of;
+use super::acceptance::restore;
 use crate::luns;
 use sdm_test_cluster::items;
 use sdm_test_cluster::list;
@@ -48,4 +50,22 @@ fn detached_domain_returns_with_names_snapshots_and_labels() {
     for (disk, original) in [("vm", "web"), ("new", "new")] {
         fixture.assert_holds(disk, original);
     }
+}
+
+#[test]
+fn restore_to_before_the_attach_gets_hints_for_luns() {
+    let fixture = Fixture::start(8);
+    let lun = text(&fixture.lun);
+    let attach = format!("domain attach --device {lun}");
+    fixture.done("domain maintenance san");
+    fixture.done("domain detach san --yes");
+    copy_of(&fixture.lun);
+    fixture.done(&attach);
+    fixture.done("domain maintenance san");
+    restore(&fixture.lun);
+    assert!(fixture.refused(&attach).hint().contains("do not forget the domain"));
+    let offline = fixture.refused(&format!("offline disks --device {lun}"));
+    assert!(offline.hint().contains("sdm domain attach"), "{offline:?}");
+    fixture.done("domain forget san --reason test --confirm san");
+    assert!(fixture.refused(&attach).says(5, "DOMAIN_FORGOTTEN", &["san"]).hint().contains("--clone"));
 }

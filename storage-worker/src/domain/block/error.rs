@@ -42,7 +42,7 @@ pub enum LunError {
     Shrunk { path: String, bytes: u64, needed: u64 },
     #[error("the domain's {part} on `{path}` is damaged")]
     Damaged { path: String, part: &'static str },
-    #[error("`{path}` is not a LUN of a block domain: it has no label, and no header names it")]
+    #[error("`{path}` is not a LUN of an attached block domain: it has no label, and no header names it")]
     NoLabel { path: String },
     #[error("the domain has another LUN, which was at `{path}` and had the WWID {wwid}")]
     NotGiven { path: String, wwid: String },
@@ -134,9 +134,11 @@ impl LunError {
                 Reason::DomainCorrupt,
                 "find out what else writes to the LUN, and restore it from a snapshot or a copy",
             ),
-            Self::NoLabel { .. } => {
-                (Reason::DomainMissing, "check the path; if that LUN was overwritten, omit it and pass --allow-missing")
-            }
+            Self::NoLabel { .. } => (
+                Reason::DomainMissing,
+                "check the path; a detached domain needs `sdm domain attach` first; if that LUN was overwritten, \
+                 omit it and pass --allow-missing",
+            ),
             Self::NotGiven { .. } => {
                 (Reason::LunMissing, "name every LUN of the domain; if one is lost, omit it and pass --allow-missing")
             }

@@ -307,7 +307,11 @@ impl State {
             return Err(Refusal::new(Class::Conflict, Reason::DomainExists, message).hint("sdm domain list"));
         }
         contents.sanlock.map_or(Ok(()), sanlock::check_setting)?;
-        self.refuse_forgotten(*domain)?;
+        if attach.block.is_some() {
+            self.refuse_forgotten_luns(*domain)?;
+        } else {
+            self.refuse_forgotten(*domain)?;
+        }
         self.refuse_domain_name(name, None)?;
         self.refuse_domain_path(path)?;
         self.refuse_too_many(contents, 1)?;

@@ -151,7 +151,7 @@ pub(super) fn plan_accept(state: &State, accept: &AcceptDomain) -> Result<Plan, 
     let name = if state.domains.contains(&id) {
         &state.known_domain(id)?.name
     } else {
-        state.refuse_forgotten(id)?;
+        state.refuse_forgotten_luns(id)?;
         state.plan_create_domain(&accept.name, accept.location().path(), false)?;
         if state.garbage_in(id).next().is_some() {
             let message = format!("domain {id} was deleted, and its LUNs are being wiped");
