@@ -4,10 +4,12 @@
 //! - `stream`, `commit_urgency`: pipelined log replication, and which commits it announces at once.
 //! - `snapshot`: snapshot transfer, both ends.
 //! - `service`: incoming calls.
+//! - `history`: the check that a leader's log continues this member's.
 //! - `convert`: openraft types to and from wire messages.
 
 mod commit_urgency;
 mod convert;
+mod history;
 mod network;
 mod service;
 mod snapshot;

@@ -2,6 +2,7 @@
 
 use super::convert;
 use super::convert::WireError;
+use super::history;
 use super::snapshot;
 use crate::consensus::core::Core;
 use futures_util::StreamExt;
@@ -92,6 +93,7 @@ impl RaftService for RaftServer {
         let request = convert::read_append(request.get_ref()).inspect_err(|error| end_for_newer(&self.core, error))?;
         self.core.inner.leader_silence.reset();
         let cannot_reach_leader = self.core.inner.links.is_broken(request.vote.leader_id.node_id);
+        history::check(&self.core, request.vote.leader_id, history::ids_of(&request)).await.map_err(stopped)?;
         let response = self.core.inner.raft.append_entries(request).await.map_err(stopped)?;
         Ok(Response::new(wire::AppendResponse { cannot_reach_leader, ..convert::append_response(&response) }))
     }
@@ -120,6 +122,19 @@ impl RaftService for RaftServer {
                 }
             });
             std::future::ready(read)
+        });
+        let core = self.core.clone();
+        let input = input.then(move |request| {
+            let core = core.clone();
+            let leader = request.vote.leader_id;
+            let ids = history::ids_of(&request);
+            async move {
+                if history::check(&core, leader, ids).await.is_err() {
+                    // The member is stopping, which ends the input.
+                    std::future::pending::<()>().await;
+                }
+                request
+            }
         });
         // A leader never closes its stream, so end it here to allow a graceful shutdown.
         let input = input.take_until(self.core.closing().clone().cancelled_owned());
@@ -176,7 +191,10 @@ impl RaftService for RaftServer {
             to_status(&refusal)
         })?;
         tracing::info!(bytes = file.length(), "received a snapshot");
-        let response = self.core.inner.raft.install_full_snapshot(vote, file.into_snapshot()).await.map_err(stopped)?;
+        let received = file.into_snapshot();
+        let ids = Vec::from_iter(received.meta.last_log_id);
+        history::check(&self.core, vote.leader_id, ids).await.map_err(stopped)?;
+        let response = self.core.inner.raft.install_full_snapshot(vote, received).await.map_err(stopped)?;
         Ok(Response::new(wire::InstallSnapshotResponse { vote: Some(convert::vote(&response.vote)) }))
     }
 
