@@ -119,6 +119,16 @@ impl Acknowledgements {
         self.followers().iter().filter(|(_, follower)| is_cut_off(follower)).map(|(id, _)| *id).collect()
     }
 
+    /// A process that starts with all acknowledged entries is not the one that lacked some. It cannot prove that by an
+    /// acknowledgement, because it accepts no entries before its check-in.
+    pub fn on_start(&self, id: NodeId, last_index: u64) {
+        let mut followers = self.followers();
+        let Some(follower) = followers.get_mut(&id) else { return };
+        if follower.acknowledged.is_some_and(|acknowledged| acknowledged.index <= last_index) {
+            follower.lost = None;
+        }
+    }
+
     /// The index of an entry that the follower acknowledged and then lost.
     pub fn reverted(&self, id: NodeId) -> Option<u64> {
         self.followers().get(&id)?.lost.map(|lost| lost.index)
@@ -188,6 +198,17 @@ mod tests {
         let beat = |answer| known.on_answer(2, Some(vote(5)), Some(Instant::now()), Ok(answer));
         assert!(beat(Err(conflict_at(at(5, 80)))).is_err());
         beat(Ok(Some(at(5, 80)))).unwrap().unwrap();
+        assert_eq!(known.reverted(2), None);
+    }
+
+    #[test]
+    fn start_with_all_acknowledged_entries_is_not_blamed_for_a_copy() {
+        let known = Acknowledgements::default();
+        known.on_answer(2, Some(vote(5)), None, Ok(Ok(Some(at(5, 80))))).unwrap().unwrap();
+        assert!(known.on_answer(2, Some(vote(5)), None, Ok(Err(conflict_at(at(5, 80))))).is_err());
+        known.on_start(2, 79);
+        assert_eq!(known.reverted(2), Some(80));
+        known.on_start(2, 80);
         assert_eq!(known.reverted(2), None);
     }
 

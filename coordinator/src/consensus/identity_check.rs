@@ -42,6 +42,12 @@ const ASK_TIME_MAX: Duration = Duration::from_secs(4);
 /// How long the answering leader may take to confirm its quorum.
 const CONFIRM_TIME: Duration = Duration::from_millis(500);
 
+/// How long a member's former address may take to answer. The caller waits only for [`ASK_TIME`].
+const FORMER_ADDRESS_TIME: Duration = Duration::from_millis(400);
+
+/// The `last_index` of a running member, whose log is still growing.
+const RUNNING: u64 = u64::MAX;
+
 /// How long to wait for further responses once there are enough.
 const LATE_TIME: Duration = Duration::from_millis(200);
 
@@ -104,8 +110,7 @@ fn request(core: &Core, is_start: bool) -> CheckInRequest {
         incarnation: local.incarnation.clone(),
         starts: local.starts.load(Ordering::Acquire),
         address: local.address.clone(),
-        // A running member's log is still growing, so its length is not reported.
-        last_index: if is_start { local.begin.log_end.unwrap_or_default() } else { u64::MAX },
+        last_index: if is_start { local.begin.log_end.unwrap_or_default() } else { RUNNING },
         term: vote.map_or(0, |vote| vote.term),
         vote_node_id: vote.map_or(0, |vote| vote.node_id),
         confirm: false,
@@ -272,6 +277,7 @@ fn old_copy(core: &Core, id: NodeId, why: &str) -> Refusal {
 pub(crate) async fn answer(core: &Core, request: &CheckInRequest) -> Result<CheckInResponse, Refusal> {
     // Verify before the slow quorum check, because a caller with enough responses waits only briefly for objections.
     verify_peer(core, request)?;
+    refuse_clone(core, request).await?;
     note_address(core, request);
     let confirmed = request.confirm && is_followed(core).await && {
         verify_peer(core, request)?;
@@ -280,7 +286,30 @@ pub(crate) async fn answer(core: &Core, request: &CheckInRequest) -> Result<Chec
     let leadership = core.inner.leadership.borrow();
     let leader = leadership.leader.and_then(|id| Some((id, leadership.raft_members.get(&id)?.node.address.clone())));
     let (leader_id, leader_address) = leader.unwrap_or_default();
-    Ok(CheckInResponse { node_id: core.node_id(), leader_id, leader_address, confirmed })
+    let address = core.inner.local.address.clone();
+    Ok(CheckInResponse { node_id: core.node_id(), leader_id, leader_address, confirmed, address })
+}
+
+/// Refuses a peer that starts at a new address while another process answers as that member at the former one.
+async fn refuse_clone(core: &Core, newcomer: &CheckInRequest) -> Result<(), Refusal> {
+    let id = newcomer.node_id;
+    let Some(row) = core.view().state.members.get(&id).cloned() else { return Ok(()) };
+    let former = core.inner.peers.moved_to(id).unwrap_or(row.address);
+    if newcomer.last_index == RUNNING || former == newcomer.address {
+        return Ok(());
+    }
+    let question = request(core, false);
+    let Ok(answer) = ask(core, Some(id), former.clone(), question, FORMER_ADDRESS_TIME).await else { return Ok(()) };
+    // One process may be reachable at both addresses.
+    if answer.address.is_empty() || answer.address == newcomer.address {
+        return Ok(());
+    }
+    let name = row.name;
+    let message = format!("this data directory is a copy: member {name} is running at {former}");
+    Err(Refusal::new(Class::Precondition, Reason::OldCopy, message).hint(format!(
+        "to add a member, start it under another name on an empty data directory with --join; to move {name}, stop \
+         it first, and then move its data directory"
+    )))
 }
 
 /// Refuses a peer that was removed or runs on an old copy of its data directory.
@@ -334,6 +363,9 @@ async fn is_followed(core: &Core) -> bool {
 /// Refuses a peer whose log is shorter than it acknowledged to this leader.
 fn refuse_short_log(core: &Core, request: &CheckInRequest) -> Result<(), Refusal> {
     let id = request.node_id;
+    if request.last_index != RUNNING {
+        core.inner.peers.acknowledgements().on_start(id, request.last_index);
+    }
     if let Some(lost) = core.inner.peers.acknowledgements().reverted(id) {
         return Err(old_copy(core, id, &format!("its log no longer contains entry {lost}")));
     }

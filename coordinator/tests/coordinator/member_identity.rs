@@ -232,3 +232,59 @@ async fn call_to_wrong_member_is_refused_at_first_message() {
         .await;
     assert!(!status.has_quorum, "no other member took entries in b's place");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_stops_when_its_leader_lacks_committed_entries() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    started(&cluster, "a", "b", 1).await;
+    let saved = tempfile::tempdir().unwrap();
+    cluster.stop("c");
+    cluster.stop("b");
+    copy(&cluster.data_dir("b"), saved.path());
+    cluster.start("b", Start::Resume);
+    let core = cluster.core("a").await;
+    // The lost history is the longer one, so that it covers the first entry of the next leader.
+    for number in 0..20 {
+        core.propose(open_session_for(&format!("lost {number}"), OUTLIVES_MS), soon()).await.unwrap();
+    }
+    drop(core);
+    cluster.stop("a");
+    cluster.stop("b");
+
+    put_back(saved.path(), &cluster.data_dir("b"));
+    // Each election raises the term, which must pass those of the lost history.
+    for round in 0..4 {
+        cluster.start("b", Start::Resume);
+        cluster.start("c", Start::Resume);
+        cluster.core("b").await.propose(open_session_for(&format!("new {round}"), OUTLIVES_MS), soon()).await.unwrap();
+        cluster.stop("b");
+        cluster.stop("c");
+    }
+    for name in ["b", "c", "a"] {
+        cluster.start(name, Start::Resume);
+    }
+    let refusal = ended_as(&mut cluster, "a", "STATE_DIVERGED").await;
+    assert!(refusal.hint.as_str().contains("keep this data directory"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clone_is_refused_while_the_original_runs() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    started(&cluster, "a", "c", 1).await;
+    cluster.stop("c");
+    copy(&cluster.data_dir("c"), &cluster.data_dir("x"));
+    cluster.start("c", Start::Resume);
+    started(&cluster, "b", "c", 2).await;
+    // A copy of a running member has the current start count.
+    let [original, clone] = ["c", "x"].map(|name| cluster.data_dir(name).join("identity.json.starts"));
+    std::fs::copy(original, clone).unwrap();
+    // The leader would notice that the copy's log is short, so the copy reaches only a follower.
+    let leader = cluster.leader("a").await;
+    cluster.network.cut("x", &leader);
+    let mut config = cluster.config("x", Start::Resume);
+    config.name = "c".parse().unwrap();
+    cluster.start_as("x", config);
+    let refusal = ended_as(&mut cluster, "x", "OLD_COPY").await;
+    assert!(refusal.message.as_str().contains("is running at c:7400"), "{refusal}");
+    cluster.core("c").await.propose(open_session("the original goes on"), soon()).await.unwrap();
+}
