@@ -39,6 +39,7 @@ pub(super) async fn admit(core: &Core, newcomers: &Newcomers, hello: CheckedHell
     for identity in view.state.workers.get(&worker).map(|known| &known.identity).into_iter().chain([&hello.identity]) {
         check_name(Role::Worker, identity.name.as_str())?;
     }
+    refuse_rolled_back(&view.state, view.applied_index().unwrap_or_default(), &hello)?;
     if let Some(session) = hello.session.filter(|session| is_live(&view.state, &hello, *session)) {
         renew(&call, session).await?;
         tracing::info!(%worker, session = session.id, "a worker resumed its session");
@@ -91,6 +92,31 @@ fn check_cluster(state: &State, remembered: &str, member: &str) -> Result<(), Re
         "check --coordinators; if this cluster was restored from a backup of the worker's cluster, \
                  restart the worker with --readmit {own}"
     )))
+}
+
+/// Refuses to lead a worker that has seen entries which the cluster lacks. Such a cluster would delete disks that it
+/// takes for garbage. `state` and `log_index` are from a linearizable read.
+fn refuse_rolled_back(state: &State, log_index: u64, hello: &CheckedHello) -> Result<(), Refusal> {
+    let applied = log_index.max(state.applied_index());
+    // A session's id is a log index. The row still shows the loss when the log has grown past that index again.
+    let recorded = state.workers.get(&hello.identity.id).and_then(|row| row.last_session()).unwrap_or(applied);
+    let lost = if hello.last_session > recorded {
+        hello.last_session
+    } else if hello.seen_index > applied {
+        hello.seen_index
+    } else {
+        return Ok(());
+    };
+    let message = format!(
+        "worker {} has seen entry {lost}, which the cluster has lost: its members run on old copies of their data \
+         directories",
+        hello.identity.name
+    );
+    tracing::error!("{message}");
+    Err(Refusal::new(Class::Precondition, Reason::OldCopy, message).hint(
+        "stop all members, and start them on the data directories that they used last; if those are lost, run `sdm \
+         backup create FILE --data-dir DIR`, then `sdm backup restore` and `sdm backup reconcile`",
+    ))
 }
 
 /// Below level 11 the worker's level is left out, because older members would drop it and their rows would differ.
@@ -146,6 +172,8 @@ mod tests {
             identity,
             cluster_id: String::new(),
             session: None,
+            last_session: 0,
+            seen_index: 0,
             abilities: Default::default(),
             requires_tls: false,
         }

@@ -33,6 +33,10 @@ pub(super) struct CheckedHello {
     pub cluster_id: String,
     /// The session to resume.
     pub session: Option<SessionRef>,
+    /// The last session that the worker got from its cluster, or 0.
+    pub last_session: u64,
+    /// The highest log index that the worker's process has seen, or 0.
+    pub seen_index: u64,
     pub abilities: Abilities,
     pub requires_tls: bool,
 }
@@ -129,6 +133,8 @@ fn check(hello: v1::Hello, caller: Option<&Caller>) -> Result<CheckedHello, Refu
         identity,
         cluster_id: hello.cluster_id,
         session,
+        last_session: hello.last_session,
+        seen_index: hello.seen_index,
         abilities: Abilities {
             obeys_limits: hello.obeys_limits,
             runs_vms: hello.runs_vms,
@@ -210,6 +216,8 @@ mod tests {
             cluster_id: String::new(),
             session_id: String::new(),
             session_epoch: 0,
+            last_session: 0,
+            seen_index: 0,
         }
     }
 

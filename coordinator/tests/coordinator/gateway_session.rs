@@ -193,3 +193,21 @@ async fn clone_is_refused_while_the_original_renews_its_session() {
         assert_eq!((refusal.class, refusal.reason.as_str()), (Class::Conflict, "WORKER_CLONED"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_that_has_seen_more_than_the_cluster_is_refused() {
+    let fixture = Fixture::open().await;
+    let first = FakeWorker::connect(&fixture, hello("a")).await.unwrap().welcome;
+    let session: u64 = first.session_id.parse().unwrap();
+    // The log is past the lost session's index again.
+    FakeWorker::connect(&fixture, hello("b")).await.unwrap();
+    for ahead in [
+        Hello { last_session: session + 1, ..hello("a") },
+        Hello { seen_index: session + 1_000_000, ..hello("a") },
+        Hello { last_session: session + 1_000_000, ..hello("c") },
+    ] {
+        let refusal = FakeWorker::connect(&fixture, ahead).await.err().expect("it is refused");
+        assert_eq!(refusal.reason, "OLD_COPY", "{refusal}");
+    }
+    FakeWorker::connect(&fixture, Hello { last_session: session, seen_index: session, ..hello("a") }).await.unwrap();
+}

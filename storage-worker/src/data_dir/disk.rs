@@ -311,7 +311,7 @@ mod tests {
     fn a_directory_keeps_its_identity_and_its_cluster() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("made/when/missing");
-        let membership = Membership { cluster_id: "c1".into(), epoch: 3 };
+        let membership = Membership { cluster_id: "c1".into(), epoch: 3, last_session: 7 };
         let first = {
             let worker = DiskDataDir::open(&path).unwrap();
             assert_eq!(worker.membership(), None);

@@ -41,6 +41,9 @@ pub struct Membership {
     pub cluster_id: String,
     /// Its epoch when the worker was last admitted.
     pub epoch: u64,
+    /// The last session that it gave the worker, or 0. A cluster that lacks this session was rolled back.
+    #[serde(default)]
+    pub last_session: u64,
 }
 
 /// Shared locks that a worker's children inherit. A lock is held as long as one of those children lives.

@@ -294,6 +294,8 @@ impl Gateway {
         let identity = self.settings.data_dir.identity();
         let (session_id, session_epoch) =
             self.session.as_ref().map_or((String::new(), 0), |session| (session.id.clone(), session.epoch));
+        let membership = self.settings.data_dir.membership();
+        let last_session = membership.as_ref().map_or(0, |of| of.last_session);
         let hello = Hello {
             worker_id: identity.worker.to_string(),
             name: self.settings.name.clone(),
@@ -303,7 +305,9 @@ impl Gateway {
             boot_id: identity.boot_id.clone(),
             process_nonce: identity.process_nonce.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            cluster_id: self.settings.data_dir.membership().map(|of| of.cluster_id).unwrap_or_default(),
+            cluster_id: membership.map(|of| of.cluster_id).unwrap_or_default(),
+            last_session,
+            seen_index: self.newest_set.1,
             session_id,
             session_epoch,
             feature_level: FEATURE_LEVEL_MAX,
@@ -363,7 +367,8 @@ impl Gateway {
 
     /// Stores the membership durably and uses it as this worker's identity.
     async fn remember(&mut self, welcome: &Welcome) -> Result<(), GatewayError> {
-        let membership = Membership { cluster_id: welcome.cluster_id.clone(), epoch: welcome.epoch };
+        let last_session: u64 = welcome.session_id.parse().unwrap_or_default();
+        let membership = Membership { cluster_id: welcome.cluster_id.clone(), epoch: welcome.epoch, last_session };
         let data_dir = Arc::clone(&self.settings.data_dir);
         if let Some(of) = data_dir.membership().filter(|of| of.cluster_id != membership.cluster_id) {
             let message = format!("this worker belongs to cluster {}, not to {}", of.cluster_id, membership.cluster_id);
@@ -376,12 +381,18 @@ impl Gateway {
         }
         let name = format!("worker/{}", data_dir.identity().worker);
         let joined = membership.clone();
-        self.settings
-            .pool
-            .run(move || data_dir.join(&joined))
-            .await
-            .unwrap_or_else(|source| Err(DataDirError::Io { action: "write", path: "worker.json".into(), source }))?;
-        let Membership { cluster_id, epoch } = membership;
+        let has_joined = data_dir.membership().is_some_and(|of| of.epoch == membership.epoch);
+        let written = self.settings.pool.run(move || data_dir.join(&joined)).await;
+        let written = written
+            .unwrap_or_else(|source| Err(DataDirError::Io { action: "write", path: "worker.json".into(), source }));
+        if let Err(error) = written {
+            if !has_joined {
+                return Err(error.into());
+            }
+            // A full system disk must not keep a worker from serving its guests.
+            tracing::warn!(%error, "cannot record the session, so a rollback of the cluster may go unnoticed");
+        }
+        let Membership { cluster_id, epoch, .. } = membership;
         self.settings.identity.set(PeerIdentity { cluster_id, epoch, name });
         Ok(())
     }

@@ -217,7 +217,7 @@ async fn readmit(data_dir: &Arc<dyn DataDir>, cluster: ClusterId, pool: Blocking
     }
     tracing::warn!(from = known, to = wanted, "readmitting this worker to another cluster because of --readmit");
     let data_dir = Arc::clone(data_dir);
-    let membership = Membership { cluster_id: wanted, epoch: 0 };
+    let membership = Membership { cluster_id: wanted, epoch: 0, last_session: 0 };
     let written = pool.run(move || data_dir.join(&membership)).await;
     Ok(written
         .unwrap_or_else(|source| Err(DataDirError::Io { action: "write", path: "worker.json".into(), source }))?)

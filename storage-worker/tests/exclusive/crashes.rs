@@ -167,7 +167,7 @@ async fn orders_have_the_same_result_after_a_crash_at_any_call() {
 }
 
 fn membership() -> Membership {
-    Membership { cluster_id: "c1".into(), epoch: 3 }
+    Membership { cluster_id: "c1".into(), epoch: 3, last_session: 7 }
 }
 
 #[test]
