@@ -4,6 +4,7 @@ use super::CertificateInfo;
 use super::NewIdentity;
 use super::certificate;
 use super::certificate::BACKDATE_S;
+use super::certificate::EXTENDS_PREFIX;
 use super::certificate::ROLE_PREFIX;
 use super::directory;
 use super::directory::CA;
@@ -51,6 +52,9 @@ const HOSTS_MAX: usize = 32;
 
 /// A server's certificate is valid for `ROLE.sdm.internal`, so that a standard client can verify the role too.
 const ROLE_DOMAIN: &str = ".sdm.internal";
+
+/// The attribute `description` of X.520.
+const DESCRIPTION_OID: [u64; 4] = [2, 5, 4, 13];
 
 pub(crate) fn role_host(role: Role) -> String {
     format!("{role}{ROLE_DOMAIN}")
@@ -129,6 +133,18 @@ impl Authority {
         hosts: &[String],
         lifetime: Duration,
     ) -> Result<(CertificateInfo, v1::SignedIdentity), Refusal> {
+        self.sign_extending(None, now_unix, public_key, principal, hosts, lifetime)
+    }
+
+    fn sign_extending(
+        &self,
+        extends_unix: Option<u64>,
+        now_unix: u64,
+        public_key: &[u8],
+        principal: &Principal,
+        hosts: &[String],
+        lifetime: Duration,
+    ) -> Result<(CertificateInfo, v1::SignedIdentity), Refusal> {
         if lifetime.as_secs() == 0 || lifetime > LIFETIME_MAX {
             let message = "the lifetime of a certificate must be between one second and ten years";
             return Err(Refusal::new(Class::Invalid, Reason::BadDuration, message));
@@ -136,6 +152,10 @@ impl Authority {
         let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| bad_request("its key type is unsupported"))?;
         let mut params = parameters(&principal.name, now_unix, lifetime)?;
         params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{ROLE_PREFIX}{}", principal.role));
+        if let Some(issued) = extends_unix {
+            let description = DnType::CustomDnType(DESCRIPTION_OID.to_vec());
+            params.distinguished_name.push(description, format!("{EXTENDS_PREFIX}{issued}"));
+        }
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -152,11 +172,18 @@ impl Authority {
     }
 
     /// Signs a successor with the same key, principal, hosts and lifetime, and returns it with its PEM text.
+    ///
+    /// The signer may not know the revocations. So the successor keeps the old time of issue, and a revocation by name
+    /// covers both.
     pub fn renew(&self, old: &CertificateInfo) -> Result<(CertificateInfo, String), Refusal> {
-        self.renew_at(unix_now(), old)
+        let lifetime = old.lifetime().min(LIFETIME_MAX);
+        let extends_unix = Some(old.issued_unix());
+        let (new, signed) =
+            self.sign_extending(extends_unix, unix_now(), &old.public_key, &old.principal, &old.hosts, lifetime)?;
+        Ok((new, signed.certificate_pem))
     }
 
-    /// Like `renew`, on a host whose clock shows `now_unix`.
+    /// Like `renew`, for a signer that has checked the revocations. The successor is issued at `now_unix`.
     pub fn renew_at(&self, now_unix: u64, old: &CertificateInfo) -> Result<(CertificateInfo, String), Refusal> {
         let lifetime = old.lifetime().min(LIFETIME_MAX);
         let (new, signed) = self.sign_at(now_unix, &old.public_key, &old.principal, &old.hosts, lifetime)?;

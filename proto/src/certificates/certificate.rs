@@ -26,6 +26,9 @@ pub(crate) const BACKDATE_S: u64 = 15 * 60;
 /// The start of the common name of each CA that sdm creates.
 pub(crate) const OWN_CA_PREFIX: &str = "sdm CA ";
 
+/// The start of the subject's description in a certificate that was renewed without the cluster. A time follows it.
+pub(crate) const EXTENDS_PREFIX: &str = "extends the certificate of ";
+
 /// The limit of RFC 5280. Serial numbers are stored in the replicated state.
 const SERIAL_BYTES_MAX: usize = 20;
 
@@ -48,6 +51,8 @@ pub struct CertificateInfo {
     /// In seconds since 1970, like `not_after`.
     pub not_before: u64,
     pub not_after: u64,
+    /// If it was renewed without the cluster: when the certificate that it extends was issued.
+    pub extends_unix: Option<u64>,
     /// The subject public key info, in DER.
     pub public_key: Vec<u8>,
 }
@@ -75,7 +80,10 @@ impl CertificateInfo {
         let alternatives = certificate.subject_alternative_name().ok().flatten();
         let alternatives = alternatives.iter().flat_map(|extension| &extension.value.general_names);
         let validity = certificate.validity();
+        let mut texts = subject.iter_attributes().filter_map(|attribute| attribute.as_str().ok());
+        let extends_unix = texts.find_map(|text| text.strip_prefix(EXTENDS_PREFIX)?.parse::<u64>().ok());
         Ok(Self {
+            extends_unix,
             serial: hex(&serial),
             issuer: ca_name(certificate.issuer()),
             principal: Principal::new(role, name)?,
@@ -104,11 +112,13 @@ impl CertificateInfo {
         (!is_named && !self.hosts.iter().all(is_standard)).then_some(host)
     }
 
-    /// When it was signed, in seconds since 1970. Only sdm's own CA is known to backdate its certificates.
+    /// When it, or the certificate that it extends, was signed, in seconds since 1970. Only sdm's own CA is known to
+    /// backdate its certificates.
     #[must_use]
     pub fn issued_unix(&self) -> u64 {
         let is_backdated = self.issuer.strip_prefix("CN=").is_some_and(|name| name.starts_with(OWN_CA_PREFIX));
-        if is_backdated { self.not_before.saturating_add(BACKDATE_S) } else { self.not_before }
+        let signed = if is_backdated { self.not_before.saturating_add(BACKDATE_S) } else { self.not_before };
+        signed.min(self.extends_unix.unwrap_or(signed))
     }
 
     /// The time from issue to expiry.

@@ -159,3 +159,18 @@ fn the_ca_is_replaced_without_a_restart() {
     sdm.done(&["disk", "export", "web-01", text(&cluster.path("exported"))]);
     cluster.sdm_with(left_out).refused(&["status"]).says(6, "UNKNOWN_CA", &["viewer/vic"]);
 }
+
+#[test]
+fn a_certificate_that_its_host_renews_keeps_the_time_that_revocations_compare() {
+    let cluster = Cluster::prepare(&Topology::standard().tls());
+    let authority = Authority::open(&cluster.ca_dir()).expect("the CA");
+    let issued = tls::unix_now() - 400 * 86_400;
+    let current = certificate_in(&cluster.identity(Role::Member, "node-a"));
+    let (expired, _) = authority.renew_at(issued, &current).expect("an expired certificate");
+    let (first, _) = authority.renew(&expired).expect("a successor");
+    let (second, _) = authority.renew(&first).expect("another successor");
+    assert_eq!((first.issued_unix(), second.issued_unix()), (issued, issued));
+    assert!(!second.remaining().is_zero() && second.lifetime() == current.lifetime(), "{second:?}");
+    let (by_cluster, _) = authority.renew_at(issued + 1, &second).expect("the cluster's renewal");
+    assert_eq!(by_cluster.issued_unix(), issued + 1);
+}
