@@ -23,6 +23,7 @@ use crate::services::domain::records::differences;
 use crate::services::domain::sanlock;
 use futures_util::stream::StreamExt;
 use sdm_proto::batches::batches;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -301,6 +302,8 @@ impl Reconciliation {
         if self.view.state.meta.restored.is_none() {
             return Ok(());
         }
+        // This comes first, because the takeover erases who the owner was.
+        self.hold_garbage_of_sibling(domain.id, reading.cluster).await?;
         let epoch = if block::is_unmapped(&self.view.state, domain.id) {
             let epoch = self.take_over(domain, worker).await?;
             let (mut second, _) = self.read(domain, true).await?;
@@ -322,6 +325,21 @@ impl Reconciliation {
             self.take_over(domain, worker).await?
         };
         self.propose(Reconcile::Adopted { domain: domain.id, epoch }).await
+    }
+
+    /// Garbage never returns within one line of restores, but another line may have had it as a disk.
+    async fn hold_garbage_of_sibling(&self, domain: DomainId, owner: ClusterId) -> Result<(), Refusal> {
+        let view = self.core.view();
+        let state = &view.state;
+        let is_ancestor = state.meta.restored.as_ref().is_some_and(|restored| restored.ancestors.contains(&owner));
+        if is_ancestor || owner == state.cluster_id() || state.meta.feature_level < LEVEL_11 {
+            return Ok(());
+        }
+        let unheld: Vec<_> = state.garbage_in(domain).filter(|row| row.held.is_none()).map(|row| row.id).collect();
+        for garbage in unheld.chunks(MARKED_DISKS_MAX) {
+            self.propose(Reconcile::HoldGarbage { garbage: garbage.to_vec() }).await?;
+        }
+        Ok(())
     }
 
     fn check_owner(&self, domain: &Domain, reading: &DomainInventory) -> Result<(), Refusal> {

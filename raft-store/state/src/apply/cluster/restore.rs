@@ -53,6 +53,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::token::Token;
 
 /// Why the volumes in the trash are illegal. The state compares this text, so it must not change.
 const UNCHECKED_TRASH: &str = "the storage was not checked since the restore";
@@ -257,6 +258,7 @@ impl State {
         match step {
             Reconcile::RaiseEpoch { epoch } => self.raise_epoch(context, *epoch),
             Reconcile::AddDomain { domain, name, path, local } => self.add_later_domain(*domain, name, path, *local),
+            Reconcile::HoldGarbage { garbage } => self.hold_taken_garbage(context, garbage),
             Reconcile::Adopted { domain, epoch } => self.adopted(*domain, *epoch),
             Reconcile::MarkDisks { missing, found } => self.mark_disks(missing, found),
             Reconcile::MarkVolumes { volumes } => self.mark_volumes(volumes),
@@ -289,6 +291,28 @@ impl State {
             self.check_later_domain(id, name, path)?;
             let location = Location::File { path: path.to_owned(), local };
             self.put_domain(Domain::new(id, name.clone(), location, TxnId::default(), self.meta.clock_ms));
+        }
+        Ok(Reply::Done)
+    }
+
+    fn hold_taken_garbage(&mut self, context: &mut ApplyContext, garbage: &[Token]) -> Result<Reply, Refusal> {
+        check_volume_count(garbage.len())?;
+        for id in garbage {
+            let Some(mut row) = self.garbage.get(id).cloned() else { continue };
+            if row.held.is_some() {
+                continue;
+            }
+            row.held = Some(Hold {
+                reason: "the cluster that this domain was taken from may have used it as a disk".to_owned(),
+                by: "sdm backup reconcile".to_owned(),
+                txn: row.txn,
+                since_ms: self.meta.clock_ms,
+            });
+            // A held row has no attempt. The other cluster's mark has kept this one from deleting anything.
+            if row.work.attempt.take().is_some() {
+                context.workers_changed = true;
+            }
+            self.put_garbage(row);
         }
         Ok(Reply::Done)
     }

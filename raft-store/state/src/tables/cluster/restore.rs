@@ -17,6 +17,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -154,4 +155,7 @@ pub enum Reconcile {
     },
     /// Adds a file domain that an earlier cluster has created after the backup, without its disks. From level 11 on.
     AddDomain { domain: DomainId, name: Name, path: String, local: bool },
+    /// Holds at most `MARKED_DISKS_MAX` rows of a domain that is taken from a cluster which is no ancestor. That
+    /// cluster may come from an earlier backup, in which they were disks. From level 11 on.
+    HoldGarbage { garbage: Vec<Token> },
 }

@@ -454,3 +454,15 @@ fn restored_state_round_trips_and_second_restore_keeps_both_ancestors() {
     assert_eq!(ancestors, &[first, cluster(1)]);
     assert!(world.state.garbage.values().all(|garbage| garbage.cluster == Some(first)));
 }
+
+#[test]
+fn garbage_of_a_domain_that_is_taken_from_a_sibling_is_held() {
+    let mut world = busy();
+    restore(&mut world, 1);
+    let garbage: Vec<_> = world.state.garbage.values().map(|row| row.id).collect();
+    assert!(!garbage.is_empty());
+    for _ in 0..2 {
+        assert_eq!(step(&mut world, Reconcile::HoldGarbage { garbage: garbage.clone() }), Reply::Done);
+        assert!(world.state.garbage.values().all(|row| row.held.is_some()));
+    }
+}
