@@ -316,12 +316,18 @@ impl Tls {
 #[must_use]
 pub fn replacement_steps(Principal { role, name }: &Principal, host: &str, dir: &str) -> String {
     let mut witness = String::new();
+    let mut without_quorum = String::new();
     if *role == Role::Member {
+        without_quorum = format!(
+            ". Without a quorum, create the new directory on another member's host with `sdm cert issue {name} --role \
+             member --host {host} --ca-dir MEMBER_TLS_DIR --dir NEW`; for a witness, delete its ca-key.pem before you \
+             copy it"
+        );
         witness = format!(", or for a witness `sdm cert token create --witness --name {name}`");
     }
     format!(
         "have an admin run `sdm cert token create --role {role} --name {name}`{witness}. On the {role}'s host, move {dir} away, \
          run `sdm cert enroll TOKEN --host {host} --dir {dir}`, give the new directory the old one's owner, and start \
-         the {role}"
+         the {role}{without_quorum}"
     )
 }

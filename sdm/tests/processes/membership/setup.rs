@@ -535,6 +535,7 @@ fn two_hosts_and_a_witness_survive_the_loss_of_a_host() {
     std::fs::write(fixture.scratch.join("w/tls/member/cert.pem"), expired).unwrap();
     let refused = fixture.on("w", "serve");
     assert!(refused.stderr.contains("`sdm cert token create --witness --name w`"), "{refused:?}");
+    assert!(refused.stderr.contains("--ca-dir"), "a way that needs no quorum: {refused:?}");
 }
 
 #[test]
