@@ -86,8 +86,8 @@ async fn read_until(reader: &mut LogReader, next: u64, end: u64) -> io::Result<V
 pub enum OpenError {
     #[error(
         "the data directory has no identity; a new member writes one when it bootstraps or joins a cluster \
-             (--bootstrap, --join); if this was a member, restore {} from a copy",
-        crate::disk::IDENTITY_FILE
+             (--bootstrap, --join); if this was a member and you moved its directory, complete the move; \
+             otherwise replace the member"
     )]
     NoIdentity,
     #[error(transparent)]

@@ -51,8 +51,8 @@ pub enum RecoveryError {
         durable_last: String,
     },
     #[error(
-        "the file {WITNESS_FILE} is missing, so the log cannot be verified; restore the entire data \
-             directory (never this file alone), or: {REPLACE_MEMBER}"
+        "the file {WITNESS_FILE} is missing, so the log cannot be verified; if you moved the data \
+             directory, complete the move; otherwise: {REPLACE_MEMBER}"
     )]
     WitnessMissing,
     #[error("the file {WITNESS_FILE} is damaged: {0}; {REPLACE_MEMBER}")]

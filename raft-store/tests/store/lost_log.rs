@@ -94,6 +94,7 @@ async fn missing_or_damaged_witness_is_refused() {
         assert!(machine.lose_file("witness"));
         let refused = open(&machine.start(), 1).await.expect_err("refused");
         assert!(matches!(refused, OpenError::Log(RecoveryError::WitnessMissing)), "{refused}");
+        assert!(refused.to_string().contains("complete the move"), "{refused}");
     }
 }
 
