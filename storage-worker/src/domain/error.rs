@@ -146,6 +146,8 @@ pub enum DomainError {
     },
     #[error("the placement `{0}` does not exist")]
     PlacementMissing(String),
+    #[error("the storage at {} was unmounted or replaced while it was written", .0.display())]
+    StorageReplaced(PathBuf),
     #[error("the detach may have released the domain, and must be finished")]
     DetachUnfinished(#[source] StorageError),
 }

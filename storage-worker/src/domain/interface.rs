@@ -55,6 +55,11 @@ pub trait Domain: Send + Sync {
     /// Begins an attempt, and drops what an earlier run of the same attempt left.
     async fn begin<'a>(&'a self, order: &'a NewPlacement) -> Result<Box<dyn Attempt + 'a>, DomainError>;
 
+    /// Verifies that the domain's path still leads to the storage that was opened, so that others will see the writes.
+    fn require_same_storage(&self) -> Result<(), DomainError> {
+        Ok(())
+    }
+
     /// Verifies that a placement exists, whoever created it.
     async fn require_present(&self, placement: Uuid) -> Result<(), DomainError>;
 

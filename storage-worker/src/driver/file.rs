@@ -451,6 +451,14 @@ impl DomainDriver for FileDriver {
         })
     }
 
+    fn is_at_its_path(&self) -> Result<bool, StorageError> {
+        let own = call("storage.stat", &self.display, || rustix::fs::fstat(&self.root))?;
+        match locate(Path::new(&self.display)) {
+            Err(error) if error.is(StorageErrorKind::NotFound) => Ok(false),
+            found => found.map(|(_, found)| (found.st_dev, found.st_ino) == (own.st_dev, own.st_ino)),
+        }
+    }
+
     async fn mount(&self) -> Result<Mount, StorageError> {
         super::mount::mount_of(self.root.as_fd()).map_err(|error| StorageError::new("stat", &self.display, error))
     }

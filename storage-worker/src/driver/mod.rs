@@ -156,6 +156,11 @@ pub trait DomainDriver: Send + Sync + 'static {
     /// Whether the root is a mount point, or is below a mount point for storage.
     fn is_mounted(&self) -> impl Future<Output = Result<bool, StorageError>> + Send;
 
+    /// Whether the path at which the root was opened still leads to it. A lazy unmount leaves an open directory usable.
+    fn is_at_its_path(&self) -> Result<bool, StorageError> {
+        Ok(true)
+    }
+
     /// How this host has mounted the root's file system.
     fn mount(&self) -> impl Future<Output = Result<Mount, StorageError>> + Send;
 

@@ -244,6 +244,10 @@ impl<D: DomainDriver> DomainDriver for Throttled<D> {
         self.inner.is_mounted().await
     }
 
+    fn is_at_its_path(&self) -> Result<bool, StorageError> {
+        self.inner.is_at_its_path()
+    }
+
     async fn mount(&self) -> Result<Mount, StorageError> {
         self.inner.mount().await
     }

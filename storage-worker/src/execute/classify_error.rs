@@ -215,6 +215,9 @@ impl From<DomainError> for OrderError {
                 "identify their owner from the .sdm marks and .meta files, and move them away manually; the \
                      deletion will be retried",
             ),
+            DomainError::StorageReplaced(_) => {
+                (Reason::PlacementMissing, "mount the domain's storage, and repeat the command")
+            }
             DomainError::PlacementMissing(_) => (
                 Reason::PlacementMissing,
                 "the placement was deleted outside sdm, or another file system is mounted there",

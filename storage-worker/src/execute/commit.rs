@@ -105,6 +105,7 @@ pub(crate) async fn commit_layer(
         }
         CommitAction::Settle => Layer::new(known, open_to_change(&*domain, placement, known.volume).await?).sizes()?,
     };
+    domain.require_same_storage()?;
     Ok(PlacementReport { volumes: vec![report] })
 }
 

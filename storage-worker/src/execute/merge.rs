@@ -106,6 +106,7 @@ pub(crate) async fn merge_in_place(
         settle(&*file)?;
     }
     merged?;
+    domain.require_same_storage()?;
     report(&*file, child.volume)
 }
 

@@ -126,3 +126,22 @@ fn a_move_keeps_its_source_if_somebody_removes_the_new_file() {
     assert_eq!(fixture.done("disk show one")["domain"], "fast");
     fixture.done("disk verify one");
 }
+
+#[test]
+fn a_move_fails_if_a_copy_takes_the_place_of_its_target() {
+    let fixture = Fixture::start().with_plain_vm();
+    let domain = text_of(&fixture.done("domain show slow"), "path").to_owned();
+    let moving = fixture.queue(&format!("disk move one --to slow {SLOW}"));
+    until("the new file exists", || {
+        let found = sdm_test_processes::run("find", &[&domain, "-type", "f", "-path", "*/images/.sdm-*/*-*"]);
+        if found.trim().is_empty() { Err(String::new()) } else { Ok(()) }
+    });
+    // The job keeps the old directory open, as after a lazy unmount.
+    let copy = format!("{domain}.copy");
+    sdm_test_processes::run("cp", &["-a", &domain, &copy]);
+    std::fs::rename(&domain, format!("{domain}.detached")).unwrap();
+    std::fs::rename(&copy, &domain).unwrap();
+    fixture.done(&format!("job limit {moving} none"));
+    assert_eq!(fixture.run(&format!("txn watch {moving}")).refusal().reason(), "PLACEMENT_MISSING");
+    assert_eq!(fixture.done("disk show one")["domain"], "fast");
+}

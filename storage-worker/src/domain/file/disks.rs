@@ -88,6 +88,13 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
         Ok(Box::new(FileAttempt::begin(self, order).await?))
     }
 
+    fn require_same_storage(&self) -> Result<(), DomainError> {
+        if self.driver().is_at_its_path()? {
+            return Ok(());
+        }
+        Err(DomainError::StorageReplaced(self.root().path().to_owned()))
+    }
+
     async fn require_present(&self, placement: Uuid) -> Result<(), DomainError> {
         let directory = self.placement(placement)?;
         let found = self.driver().stat(&directory).await?;

@@ -5,6 +5,7 @@
 //! ```
 //! A crash at any point leaves either the dot directory, which only this token uses, or the complete placement.
 
+use crate::domain::Domain;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use tonic::async_trait;
@@ -343,7 +344,8 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
             return Ok(());
         }
         self.rename().await?;
-        self.domain.finish_publication(self.order).await
+        self.domain.finish_publication(self.order).await?;
+        self.domain.require_same_storage()
     }
 
     async fn discard(self: Box<Self>) -> Result<(), DomainError> {
