@@ -18,6 +18,7 @@
 //! - `copies`: the definition of a restored or cloned VM.
 //! - `settings`: the definition of a new VM, and changes of its memory, CPUs and networks.
 //! - `adoption`: the disks of a libvirt VM, and the definition of its copy.
+//! - `migration`: marks the definition of an incoming migration.
 //! - `fragments`: splits a definition for validation.
 
 #![forbid(unsafe_code)]
@@ -34,6 +35,7 @@ mod fragments;
 mod hardware;
 mod identity;
 mod layout;
+mod migration;
 mod omissions;
 mod safety;
 mod settings;
@@ -82,6 +84,7 @@ pub use hardware::hardware;
 pub use hardware::mac_addresses;
 pub use layout::needs_new_port;
 pub use layout::next_disk_address;
+pub use migration::with_migration_token;
 pub use omissions::Omission;
 pub use omissions::omissions;
 pub use safety::check_disks;

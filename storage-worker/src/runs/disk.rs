@@ -270,6 +270,7 @@ fn suffix(kind: NoteKind) -> &'static str {
         NoteKind::CurrentFirmware => ".firmware",
         NoteKind::FreshFirmware => ".fresh",
         NoteKind::FirmwareWatch => ".watch",
+        NoteKind::Migration => ".migration",
         NoteKind::Unreleased => ".unreleased",
         NoteKind::Scan => ".scan",
         NoteKind::Switched => ".switched",

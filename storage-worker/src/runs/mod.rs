@@ -4,6 +4,7 @@
 //! - `hook`: the calls of libvirt's hook; `socket` carries them from `sdm hook` to the worker.
 //! - `adoption`: protects the original of an adopted VM.
 //! - `firmware`: moves UEFI variables and TPM state between libvirt's files and the worker.
+//! - `migration`: tells an incoming migration from a start.
 //! - `holding`: records the VMs whose disks this host has not released.
 //! - `apparmor`: the rules with which a confined QEMU opens its volumes.
 
@@ -13,6 +14,7 @@ mod disk;
 pub mod firmware;
 pub mod holding;
 mod hook;
+pub mod migration;
 mod run_dir;
 mod socket;
 

@@ -56,6 +56,8 @@ pub enum NoteKind {
     FreshFirmware,
     /// It exists while the firmware files on this host are those of a guest, and it is locked while they are read.
     FirmwareWatch,
+    /// The token in the definition of the VM's announced migration to this host.
+    Migration,
     /// This host has not released the VM's disks.
     Unreleased,
     /// The disk's block job has missed no write of the guest. It has the disk's id instead of a VM's.

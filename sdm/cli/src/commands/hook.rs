@@ -7,6 +7,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::abridged;
+use sdm_storage_worker::hypervisor::Vm;
 use sdm_storage_worker::hypervisor::paths;
 use sdm_storage_worker::hypervisor::xml;
 use sdm_storage_worker::runs::DiskRunDir;
@@ -19,6 +20,7 @@ use sdm_storage_worker::runs::firmware::FirmwareFiles;
 use sdm_storage_worker::runs::firmware::StoredFirmware;
 use sdm_storage_worker::runs::holding::holds_disks;
 use sdm_storage_worker::runs::is_worker_listening;
+use sdm_storage_worker::runs::migration;
 use std::ffi::OsStr;
 use std::ffi::OsString;
 use std::io;
@@ -116,6 +118,7 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
     if operation.may_refuse() {
         xml::check_disks(&text)?;
     }
+    follow_migration(operation, &vm, &text)?;
     let confined = confine(operation, vm.id, &text);
     let firmware = FirmwareFiles::of(vm.id, &text);
     let ask = || ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm: vm.clone() }).and(confined.clone());
@@ -155,6 +158,34 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
             ended.and(reported)
         }
         HookOperation::Migrate | HookOperation::Restore | HookOperation::ManagedRestore => ask(),
+    }
+}
+
+/// Marks the definition of an incoming migration, and withdraws its announcement before any other start.
+fn follow_migration(operation: HookOperation, vm: &Vm, xml: &str) -> Result<(), Refusal> {
+    let failed = |error| {
+        Refusal::new(Class::Precondition, Reason::FolderUnusable, format!("cannot track the VM's migration: {error}"))
+            .hint("check that /run has space, and that this host's worker runs")
+    };
+    match operation {
+        HookOperation::Migrate if is_worker_listening() => {
+            let marked =
+                migration::announce(vm.id, xml, &format!("{:032x}", rand::random::<u128>())).map_err(failed)?;
+            // libvirt continues with what its hook prints.
+            io::stdout().write_all(marked.as_bytes()).map_err(failed)
+        }
+        HookOperation::Prepare | HookOperation::Restore | HookOperation::ManagedRestore => {
+            if migration::has_failed(vm.id, xml).map_err(failed)? {
+                ask_worker(paths::ROOT.as_ref(), &HookCall { operation: HookOperation::FailedStart, vm: vm.clone() })?;
+            }
+            migration::forget(vm.id).map_err(failed)
+        }
+        HookOperation::Migrate
+        | HookOperation::Start
+        | HookOperation::Release { .. }
+        | HookOperation::FailedStart
+        | HookOperation::Reconnect
+        | HookOperation::Attach => Ok(()),
     }
 }
 

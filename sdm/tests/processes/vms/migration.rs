@@ -97,6 +97,14 @@ fn a_failed_or_cancelled_migration_leaves_exactly_one_holder() {
     with_failing_start(target, || source.migrate(&vm, target, &[]).finish());
     assert_only_holder(&rig, &vm, HOST_1);
 
+    // This migration fails after its announcement, and libvirt does not tell the hook.
+    let namesake = "<domain type='qemu'><name>web</name><memory>32768</memory><os><type>hvm</type></os></domain>";
+    target.virsh(&["define", &vm.write_file("namesake.xml", namesake)]);
+    assert_ne!(source.migrate(&vm, target, &[]).finish().code, 0);
+    target.virsh(&["undefine", "web"]);
+    let file = vm.write_file("second.xml", &vm.virsh_xml(&rig.sdm));
+    assert_refused(&target.try_virsh(&["create", &file]), "VM_RUNNING", &[HOST_1]);
+
     let (migration, gate) = hold_migration(&rig, &vm);
     assert_eq!(rig.run_of(&vm).expect("it runs")["incoming_worker"], HOST_2);
     assert_eq!(items(&rig.sdm.done(&["disk", "attachments", "root"])).len(), 2);
