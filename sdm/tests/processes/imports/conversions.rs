@@ -242,3 +242,15 @@ fn reference_out_of_the_directory_is_refused() {
     refused("embedded", "../outside");
     fixture.assert_only_disks(0);
 }
+
+#[test]
+fn a_vmdk_that_lacks_a_part_of_its_last_grain_is_refused() {
+    if !ready("a_vmdk_that_lacks_a_part_of_its_last_grain_is_refused", TOOLS) {
+        return;
+    }
+    let fixture = Fixture::new("cut");
+    noise(fixture.files.path(), "raw", 1);
+    fixture.shell("qemu-img convert -O vmdk raw cut; cp cut padded; truncate -s -30000 cut; truncate -s +512 padded");
+    fixture.import(&fixture.path("cut"), "cut", &[]).refusal().says(2, "CONVERSION_FAILED", &["truncated"]);
+    fixture.import(&fixture.path("padded"), "padded", &[]).result();
+}

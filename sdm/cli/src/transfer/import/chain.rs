@@ -172,6 +172,13 @@ impl Chain {
         if format == ImageFormat::Vdi && vdi_bytes(&head) > file.size {
             return Err(node.unreadable("it is truncated"));
         }
+        // The check passes if only a part of the last grain is missing.
+        if format == ImageFormat::Vmdk
+            && vmdk::ends_within_grain(&head, file.size)
+            && node.data_end().await? > file.size
+        {
+            return Err(node.unreadable("it is truncated"));
+        }
         node.check().await?;
         if let Some(backing) = info["backing-filename"].as_str().filter(|backing| !backing.is_empty()) {
             // Detecting the format would let the guest of a raw base choose it.

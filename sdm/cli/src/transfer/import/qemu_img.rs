@@ -66,6 +66,13 @@ impl Node {
         self.query(&["map", "--output=json"]).await
     }
 
+    /// The offset in the image's file at which its last uncompressed data ends.
+    pub async fn data_end(&self) -> Result<u64, Error> {
+        let map = self.map().await?;
+        let end = |range: &Value| Some(range["offset"].as_u64()?.saturating_add(range["length"].as_u64()?));
+        Ok(map.as_array().into_iter().flatten().filter_map(end).max().unwrap_or(0))
+    }
+
     /// Converts to qcow2, with zeros for the ranges that cannot be read.
     pub async fn salvage(&self, target: &str) -> Result<(), Error> {
         self.run(&["convert", "--salvage", "-q", "-O", "qcow2"], &[target], &[0]).await.map(drop)

@@ -12,6 +12,13 @@ pub fn is_sparse_extent(head: &[u8]) -> bool {
     head.starts_with(b"COWD") || (head.starts_with(b"KDMV") && head.get(12..20).is_some_and(|size| size != [0; 8]))
 }
 
+/// Whether a sparse extent without compression ends within a grain, as a truncated one may.
+pub fn ends_within_grain(head: &[u8], file_bytes: u64) -> bool {
+    let grain_sectors = head.get(20..28).and_then(|field| field.try_into().ok()).map_or(0, u64::from_le_bytes);
+    let is_uncompressed = head.starts_with(b"KDMV") && head.get(77..79) == Some(&[0, 0]);
+    is_uncompressed && !file_bytes.is_multiple_of(grain_sectors.saturating_mul(512))
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub struct Extent {
     pub file: String,
