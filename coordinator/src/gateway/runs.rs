@@ -163,7 +163,7 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
             let firmware = Firmware::new(report.parts)?;
             let is_fresh = |part: &String| report.fresh_parts.contains(part);
             let fresh_parts = FIRMWARE_PARTS.map(str::to_owned).into_iter().filter(is_fresh).collect();
-            return Ok(RunRequest::ReportFirmware { token, firmware, fresh_parts });
+            return Ok(RunRequest::ReportFirmware { token, firmware, fresh_parts, is_withheld: report.is_withheld });
         }
         Request::Chain(report) => return chain_report(report).map(RunRequest::ReportChain),
         Request::Qemu(report) => return qemu_report(&report),

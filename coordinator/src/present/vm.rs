@@ -167,6 +167,10 @@ pub(crate) fn whole_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
             .map(|(kind, description)| v1::VmDevice { kind: kind.to_owned(), description })
             .collect();
         vm.unmanaged = xml::omissions(&text).iter().map(ToString::to_string).collect();
+        if row.is_firmware_outdated {
+            vm.unmanaged
+                .push("the newest firmware state, which only the VM's last host has; see its worker's log".to_owned());
+        }
         if let Some(run) = state.runs.get(&id) {
             vm.pending = pending_changes(state, row, run);
         }

@@ -343,7 +343,9 @@ impl Command {
             Self::Run { request: RunRequest::Begin(BeginRun { kind: BeginKind::ManagedRestore, .. }), .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportQemu { .. } | RunRequest::ReportDevices { .. }, .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportGuest { halt: Some(Halt::NeedsRestart), .. }, .. } => LEVEL_11,
-            Self::Run { request: RunRequest::ReportFirmware { fresh_parts, .. }, .. } if !fresh_parts.is_empty() => {
+            Self::Run { request: RunRequest::ReportFirmware { fresh_parts, is_withheld, .. }, .. }
+                if *is_withheld || !fresh_parts.is_empty() =>
+            {
                 LEVEL_11
             }
             Self::Run { request: RunRequest::ReportGuest { .. } | RunRequest::ReportFirmware { .. }, .. } => LEVEL_9,
@@ -352,7 +354,7 @@ impl Command {
             Self::BeginMerge { .. } | Self::ReportJobSlots { .. } => LEVEL_10,
             Self::ReportOutdated { suspicion, .. } if *suspicion != Suspicion::Restored => LEVEL_11,
             Self::ReconcileAccepted { .. } | Self::ReportOutdated { .. } => LEVEL_10,
-            Self::Reconcile(Reconcile::AddDomain { .. }) => LEVEL_11,
+            Self::Reconcile(Reconcile::AddDomain { .. } | Reconcile::HoldGarbage { .. }) => LEVEL_11,
             Self::Reconcile(Reconcile::Forget { .. }) => LEVEL_10,
             Self::Certificates(change) if change.needs_level_11() => LEVEL_11,
             Self::Certificates(change) if change.needs_level_9() => LEVEL_9,

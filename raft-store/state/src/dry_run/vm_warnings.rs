@@ -53,7 +53,7 @@ fn unknown_tpm(state: &State, definition: &Definition) -> Option<String> {
     let has_tpm =
         conflicts::firmware_files(definition).iter().any(|file| file.part != UEFI_PART && file.path.is_some());
     let warning = "the cluster has no state of this VM's TPM; if the VM has run before, start it on that host first, \
-                   because a start elsewhere replaces the TPM; define a new VM with --reset-firmware";
+                   because a start elsewhere replaces the TPM and backups lack it; define a new VM with --reset-firmware";
     (has_tpm && !is_known).then(|| warning.to_owned())
 }
 

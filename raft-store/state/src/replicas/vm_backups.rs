@@ -43,7 +43,8 @@ pub fn vm_backup(state: &State, vm: Uuid) -> Option<Backup> {
         }
     }
     let has_foreign_disk = foreign_devices(state, vm).into_iter().any(|device| !is_excluded(Exclusion::Device(device)));
-    if has_foreign_disk || unexamined_run(state, vm).is_some() {
+    let lacks_firmware = state.definitions.get(&vm).is_some_and(|row| row.is_firmware_outdated);
+    if has_foreign_disk || lacks_firmware || unexamined_run(state, vm).is_some() {
         backups.push(Backup::None);
     }
     let worst = *backups.iter().min()?;

@@ -34,12 +34,23 @@ pub struct DefinedVm {
     pub started_with: Option<Definition>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interruption: Option<Interruption>,
+    /// A host has a newer state than `firmware`, and cannot send it. From level 11 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_firmware_outdated: bool,
 }
 
 impl DefinedVm {
     #[must_use]
     pub fn new(definition: Definition, firmware: Firmware) -> Self {
-        Self { definition, firmware, firmware_host: None, previous: None, started_with: None, interruption: None }
+        Self {
+            definition,
+            firmware,
+            firmware_host: None,
+            previous: None,
+            started_with: None,
+            interruption: None,
+            is_firmware_outdated: false,
+        }
     }
 
     /// A hash of the definition, by which an edit detects another change. Log entries have it, so it must not change.

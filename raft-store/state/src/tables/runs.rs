@@ -170,6 +170,9 @@ pub enum RunRequest {
         /// The parts that neither the cluster nor the host had at the start. Set from level 11 on.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         fresh_parts: Vec<String>,
+        /// The host has a state that it cannot send. Set from level 11 on.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_withheld: bool,
     },
     /// The QEMU process of the side with this token.
     ReportQemu {

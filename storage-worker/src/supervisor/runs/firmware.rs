@@ -45,6 +45,7 @@ impl VmHost {
         if let Err(why) = &firmware {
             tracing::error!(vm = run.vm_name, why, "the VM's firmware state cannot follow it to other hosts");
         }
+        let is_withheld = run.is_level_11 && firmware.is_err();
         // Even an empty report makes this host keep its files at the next start.
         let parts = firmware.unwrap_or_default().to_wire();
         let mut fresh_parts = Vec::new();
@@ -53,7 +54,8 @@ impl VmHost {
         {
             fresh_parts = serde_json::from_slice(&note).unwrap_or_default();
         }
-        self.ask(Request::Firmware(wire::FirmwareReport { token: run.token.clone(), parts, fresh_parts })).await?;
+        self.ask(Request::Firmware(wire::FirmwareReport { token: run.token.clone(), parts, fresh_parts, is_withheld }))
+            .await?;
         reported.insert(run.token.clone(), hash);
         // The guest has state from now on, even if the cluster could not store it.
         self.run_dir.remove_note(NoteKind::FreshFirmware, vm).map_err(note_failed)?;

@@ -70,6 +70,7 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
             row.definition = Definition { layout: old.layout.clone(), ..*definition };
             if !firmware.0.is_empty() {
                 row.firmware = firmware;
+                row.is_firmware_outdated = false;
                 row.firmware_host = None;
             }
         }
@@ -178,6 +179,7 @@ pub(super) fn report_firmware(
     token: Token,
     firmware: &Firmware,
     fresh_parts: &[String],
+    is_withheld: bool,
 ) -> Result<(), Refusal> {
     let Some((run, _)) = runs::runs_at(state, worker).find(|(_, side)| side.token == token) else { return Ok(()) };
     if run.worker() != worker {
@@ -189,7 +191,7 @@ pub(super) fn report_firmware(
         }
         // A part that the host could not read keeps its last state.
         row.firmware.0.extend(firmware.0.clone());
-        put_definition(state, DefinedVm { firmware_host: Some(worker), ..row });
+        put_definition(state, DefinedVm { firmware_host: Some(worker), is_firmware_outdated: is_withheld, ..row });
     }
     Ok(())
 }

@@ -97,11 +97,11 @@ pub(in crate::apply) fn request(
             Ok(Reply::Done)
         }
         // A late copy must not replace a newer state.
-        RunRequest::ReportFirmware { token, firmware, fresh_parts } => {
+        RunRequest::ReportFirmware { token, firmware, fresh_parts, is_withheld } => {
             if let Some(reply) = state.repeated(session, sequence)? {
                 return Ok(reply);
             }
-            definitions::report_firmware(state, worker, *token, firmware, fresh_parts)?;
+            definitions::report_firmware(state, worker, *token, firmware, fresh_parts, *is_withheld)?;
             state.remember(session, sequence, &Reply::Done);
             Ok(Reply::Done)
         }

@@ -95,8 +95,12 @@ fn only_the_newest_report_of_the_guests_host_changes_the_firmware_state() {
     let mut fixture = Fixture::new();
     fixture.commit(define(1, &fixture.disks[..1], Firmware::default()));
     assert!(!format!("{:?}", Vec::from_iter(fixture.world.state.txns.values())).contains("secret"));
-    let report =
-        |token, content| RunRequest::ReportFirmware { token, firmware: firmware(content), fresh_parts: Vec::new() };
+    let report = |token, content| RunRequest::ReportFirmware {
+        token,
+        firmware: firmware(content),
+        fresh_parts: Vec::new(),
+        is_withheld: false,
+    };
     let source = fixture.start("w1", 1, &[0], BeginKind::Start);
     let late = Command::Run {
         session: fixture.world.session_of("w1"),
@@ -155,7 +159,10 @@ fn a_rename_keeps_the_firmware_state_of_the_vm_and_its_snapshots() {
     fixture.commit(define(2, &fixture.disks[1..2], Firmware::default()));
     fixture.commit(snapshot(1, &disks));
     let token = fixture.start("w1", 1, &[0], BeginKind::Start);
-    fixture.request("w1", RunRequest::ReportFirmware { token, firmware: firmware("after"), fresh_parts: Vec::new() });
+    fixture.request(
+        "w1",
+        RunRequest::ReportFirmware { token, firmware: firmware("after"), fresh_parts: Vec::new(), is_withheld: false },
+    );
     fixture.fails(rename("new"), "VM_RUNNING");
     fixture.end("w1", 1, false);
     fixture.fails(rename("vm2"), "VM_EXISTS");
@@ -280,5 +287,16 @@ fn follow_changes(changes: &[(usize, usize)]) {
             BTreeMap::from_iter(again.drives.into_iter().filter_map(|drive| Some((drive.device, drive.disk?)))),
             model
         );
+    }
+}
+
+#[test]
+fn the_firmware_state_is_outdated_while_its_host_cannot_send_it() {
+    let mut fixture = Fixture::new();
+    fixture.commit(define(1, &fixture.disks[..1], firmware("old")));
+    let token = fixture.start("w1", 1, &[0], BeginKind::Start);
+    for (firmware, is_withheld) in [(Firmware::default(), true), (firmware("new"), false)] {
+        fixture.request("w1", RunRequest::ReportFirmware { token, firmware, fresh_parts: Vec::new(), is_withheld });
+        assert_eq!(row(&fixture.world, 1).is_firmware_outdated, is_withheld);
     }
 }

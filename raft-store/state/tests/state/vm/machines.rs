@@ -84,7 +84,7 @@ impl Fixture {
     fn report_firmware(&mut self, token: Token, fresh_parts: &[&str]) {
         let firmware = Firmware::new([("uefi".to_owned(), "written".to_owned())]).unwrap();
         let fresh_parts = fresh_parts.iter().map(|part| (*part).to_owned()).collect();
-        self.request("w1", RunRequest::ReportFirmware { token, firmware, fresh_parts });
+        self.request("w1", RunRequest::ReportFirmware { token, firmware, fresh_parts, is_withheld: false });
     }
 
     fn variables(&self) -> String {
