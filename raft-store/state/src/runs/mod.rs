@@ -44,9 +44,11 @@ pub(crate) use restore::is_unreconciled;
 pub use crate::state::runs::run_of_attachment;
 pub use crate::state::runs::run_of_disk;
 
+use crate::tables::catalog::Disk;
 use crate::tables::runs::is_plain;
 pub use crate::tables::runs::vm_label;
 use crate::tables::txn::Txn;
+use sdm_proto::feature_level::LEVEL_11;
 
 use crate::state::State;
 use crate::tables::gc::garbage::Garbage;
@@ -189,4 +191,12 @@ pub fn exit_hint(state: &State, txn: &Txn) -> Option<String> {
             txn.lock.unwrap_or_default()
         ),
     })
+}
+
+/// libvirt 11.3 cannot parse QEMU's description of 26 layers, and then ends the guest when its daemon restarts.
+pub(crate) const GUEST_CHAIN_MAX: u64 = 24;
+
+/// Whether [`GUEST_CHAIN_MAX`] applies to the disk.
+pub(crate) fn has_guest_limit(state: &State, disk: &Disk) -> bool {
+    state.meta.feature_level >= LEVEL_11 && run_of_disk(state, disk.id).is_some()
 }

@@ -186,7 +186,7 @@ pub(crate) fn check_start(state: &State, txn: &Txn) -> Result<(), Refusal> {
         check_workers(state, disk, from, to)?;
     }
     if from.id != to.id {
-        refuse_saved(state, disk)?;
+        refuse_saved(state, disk, "the move")?;
         refuse_second_file(state, disk, to)?;
         return refuse_source_beside_replica(state, disk, to);
     }
@@ -223,11 +223,11 @@ pub(crate) fn saves_at(state: &State, disk: DiskId, placement: PlacementId) -> i
     rows.take_while(move |saved| saved.disk == disk).filter(move |saved| saved.placement == placement)
 }
 
-/// A VM's saved memory has the disk's stable paths, which name its domain.
-fn refuse_saved(state: &State, disk: &Disk) -> Result<(), Refusal> {
+/// A VM's saved memory has the disk's stable paths, which name its domain and its leaf.
+pub(super) fn refuse_saved(state: &State, disk: &Disk, change: &str) -> Result<(), Refusal> {
     let Some(SavedDisk { vm, .. }) = saves_at(state, disk.id, disk.placement).next() else { return Ok(()) };
     let name = &disk.name;
-    let message = format!("VM {vm} was saved with disk {name}, and could not be restored after the move");
+    let message = format!("VM {vm} was saved with disk {name}, and could not be restored after {change}");
     Err(Refusal::new(Class::Precondition, Reason::SavedStateStale, message).hint(format!(
         "restore the VM first; or give up its saved memory by a snapshot: sdm snapshot create {name} NAME"
     )))

@@ -1,11 +1,15 @@
 //! Plans creating, deleting (merging) and reverting to snapshots. Each builds a new placement of the same disk.
 
 use crate::plan::Plan;
+use crate::plan::disk::relocation::refuse_saved;
 use crate::plan::disk_label;
 use crate::plan::plan;
 use crate::plan::replicas::has_room_for_anchor;
+use crate::plan::replicas::locks::is_anchor;
 use crate::plan::vm::live_merge::Merge;
+use crate::runs::GUEST_CHAIN_MAX;
 use crate::runs::foreign_chain;
+use crate::runs::has_guest_limit;
 use crate::runs::run_of_disk;
 use crate::shared_storage::block;
 use crate::shared_storage::confirmation::refuse_unconfirmed;
@@ -20,6 +24,7 @@ use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
@@ -82,6 +87,9 @@ fn has_room_for_copy(state: &State, disk: &Disk, merge: &Merge<'_>) -> bool {
     }
 }
 
+/// The volumes that a running VM's snapshots leave for the old and the new anchor of a sync.
+const GUEST_ANCHORS: u64 = 2;
+
 impl State {
     /// A disk whose data may be changed: it exists, is not a template and is not attached.
     pub(in crate::plan) fn changeable_disk(&self, id: DiskId, verb: &str) -> Result<(&Disk, &Domain), Refusal> {
@@ -136,7 +144,10 @@ impl State {
     }
 
     pub(crate) fn refuse_long_chain(&self, disk: &Disk, more: usize) -> Result<(), Refusal> {
-        let most = self.meta.settings.chain_max;
+        let mut most = self.meta.settings.chain_max;
+        if has_guest_limit(self, disk) {
+            most = most.min(GUEST_CHAIN_MAX - GUEST_ANCHORS);
+        }
         let length = (disk.volumes.len() + more) as u64;
         if length <= most {
             return Ok(());
@@ -170,6 +181,9 @@ impl State {
             let message = format!("disk {} already has a snapshot {name} (volume {})", disk.name, other.id);
             return Err(Refusal::new(Class::Conflict, Reason::SnapshotExists, message)
                 .hint(format!("choose another name, or see `sdm snapshot list {}`", disk.name)));
+        }
+        if self.meta.feature_level >= LEVEL_11 && is_anchor(self, disk.id, name) {
+            refuse_saved(self, disk, "the sync")?;
         }
         if !has_room_for_anchor(self, disk, name) {
             self.check_room_for_leaf(disk)?;

@@ -41,7 +41,7 @@ pub(crate) fn has_reader(state: &State, disk: DiskId) -> bool {
 }
 
 /// Whether a running sync takes the snapshot of this name.
-pub(super) fn is_anchor(state: &State, disk: DiskId, name: &Name) -> bool {
+pub(in crate::plan) fn is_anchor(state: &State, disk: DiskId, name: &Name) -> bool {
     replicas_of(state, disk).any(|replica| {
         let anchor = replica.pending_point().and_then(|point| derived_name(&replica.name, &point.name));
         anchor.as_ref() == Some(name)

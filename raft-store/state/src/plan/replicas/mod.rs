@@ -16,6 +16,8 @@ pub mod lost_writes;
 mod requests;
 pub(crate) mod shared_anchors;
 
+use crate::runs::GUEST_CHAIN_MAX;
+use crate::runs::has_guest_limit;
 use crate::shared_storage::block;
 use crate::shared_storage::confirmation::refuse_unconfirmed;
 use crate::tables::replicas::RETIRED_MAX;
@@ -204,7 +206,8 @@ fn check_room_for_chain(replica: &Replica, source: &Disk) -> Result<(), Refusal>
 pub(crate) fn has_room_for_anchor(state: &State, disk: &Disk, name: &Name) -> bool {
     let entries = replicas_of(state, disk.id).flat_map(Replica::current_disks).filter(|own| own.source == disk.id);
     let anchors: BTreeSet<&VolumeId> = entries.flat_map(|own| &own.snapshots).collect();
-    let has_room = (disk.volumes.len() as u64) < CHAIN_MAX && anchors.len() < EXTRA_ANCHORS_MAX;
+    let most = if has_guest_limit(state, disk) { GUEST_CHAIN_MAX } else { CHAIN_MAX };
+    let has_room = (disk.volumes.len() as u64) < most && anchors.len() < EXTRA_ANCHORS_MAX;
     state.meta.feature_level >= LEVEL_11 && has_room && locks::is_anchor(state, disk.id, name)
 }
 

@@ -2,6 +2,7 @@
 
 use crate::live::fixture::FAULTY_QEMU;
 use crate::live::fixture::LiveFixture;
+use crate::live::fixture::answer;
 use crate::live::fixture::build;
 use crate::live::fixture::end_run;
 use crate::live::fixture::refusal;
@@ -338,4 +339,32 @@ fn a_leaf_that_differs_from_its_anchor_is_held_with_its_point_until_an_operator_
     let garbage = fixture.world.state.garbage.values().find(|row| row.placement == Some(old.placement)).unwrap().id;
     commit(&mut fixture.world, Spec::Garbage(GarbageOrder::Unhold { garbage }));
     assert_eq!(lost_writes::errors(&fixture.world.state), []);
+}
+
+#[test]
+fn a_sync_does_not_make_saved_memory_useless() {
+    let mut fixture = synced();
+    end_run(&mut fixture.world, true);
+    let placement = disk(&fixture, fixture.disks[0]).placement;
+    commit(&mut fixture.world, sync_at(60, false));
+    run_task(&mut fixture.world, |_, _| None);
+    assert_eq!(replica(&fixture.world).sync_error.as_ref().unwrap().reason, "SAVED_STATE_STALE");
+    assert_eq!(disk(&fixture, fixture.disks[0]).placement, placement);
+}
+
+#[test]
+fn the_chain_of_a_running_vm_stays_short_enough_for_libvirt_and_leaves_room_for_a_sync() {
+    let mut fixture = synced();
+    let id = fixture.disks[0];
+    let snapshot =
+        |number| Spec::CreateSnapshot { disk: id, name: name(&format!("s{number}")), description: String::new() };
+    for number in disk(&fixture, id).volumes.len()..22 {
+        let txn = fixture.world.begin(snapshot(number));
+        build(&mut fixture.world, txn);
+        answer(&mut fixture.world, txn, Applied);
+    }
+    let refused = fixture.world.begin(snapshot(22));
+    assert_eq!(fixture.world.refusal_of(refused).reason, "CHAIN_TOO_LONG");
+    let step = begin_sync(&mut fixture);
+    assert!(!fixture.world.phase(step).is_final());
 }

@@ -5,6 +5,7 @@ use super::virsh;
 use super::vm_of;
 use crate::commands::worker::admin::vms_of;
 use crate::commands::worker::admin::worker_of;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -223,6 +224,7 @@ impl MigrateVm {
             .into());
         }
         if vm.worker_id != target.id {
+            context.in_flight.set(Begun::Change(format!("sdm vm show {}", shell_word(&vm.name))));
             self.run_virsh(vm, &target.name).await?;
         }
         let mut migrated = await_handover(context, &vm.id).await?;

@@ -5,6 +5,7 @@ use super::definitions::stored_xml;
 use super::disks::chain_of;
 use super::disks::lookup;
 use super::several;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -17,6 +18,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
+use sdm_proto::text::shell_word;
 use sdm_proto::vm::default_ids;
 use sdm_proto::wire::v1;
 use sdm_storage_worker::hypervisor::Hypervisor;
@@ -149,6 +151,8 @@ impl StartVm {
         let mut xml = fill(context, &template, id).await?;
         if !self.dry_run {
             let libvirt = Libvirt::new(self.libvirt_socket.clone()).with_backports(context.qemu_backports.clone());
+            // libvirt continues without this command, also while its hook waits for a locked disk.
+            context.in_flight.set(Begun::Change(format!("sdm vm show {}", shell_word(template.name()))));
             for start in 1.. {
                 let Err(error) = libvirt.create(&xml, false).await else { break };
                 // libvirt's messages are translated, so it is asked what it knows about the VM.
@@ -269,6 +273,11 @@ fn refusal_of(error: HypervisorError, is_active: bool) -> Refusal {
         (
             Reason::HookMissing,
             "run `sdm host prepare` as root, which installs /etc/libvirt/hooks/qemu.d/sdm and restarts libvirtd",
+        )
+    } else if message.contains("nesting too deep") {
+        (
+            Reason::LibvirtRefused,
+            "libvirt cannot run so long a chain; delete snapshots until each disk has at most 24 volumes",
         )
     } else if is_active {
         (Reason::VmRunning, "sdm vm list")
