@@ -2,6 +2,7 @@
 //!
 //! A base is found only by its snapshot's id. A name can be used again, and a volume can get other data.
 
+use crate::state::replicas::replicas_of;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -153,6 +154,13 @@ pub(super) fn plan_import(state: &State, disk: DiskId, increment: &Increment) ->
         let hint = match state.chain(disk.id).find(|row| holds_base(row)) {
             Some(row) => format!("apply the next increment instead, or discard the later data: sdm snapshot revert {name} {} --discard-newer", state.snapshot_named_or_id(disk, row.id)),
             None => "apply the increments in their order, to a disk that was imported from a whole export of the first base; that export must be made before the first increment".to_owned(),
+        };
+        let hint = match replicas_of(state, disk.id).find(|replica| replica.policy.anchor) {
+            Some(replica) => format!(
+                "{hint}; if the anchor of replica {0} is in the way, run `sdm replica set {0} --no-anchor` and sync it",
+                replica.name
+            ),
+            None => hint,
         };
         let message = format!("the increment applies to snapshot {base_name} ({base_id}), but disk {name} {found}");
         return Err(Refusal::new(Class::Precondition, Reason::WrongBase, message).hint(hint));

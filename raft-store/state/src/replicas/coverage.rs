@@ -7,6 +7,7 @@ use crate::tables::replicas::Point;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::runs::Run;
+use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::text::shell_word;
@@ -51,9 +52,21 @@ pub fn present_source(state: &State, disk: &ReplicaDisk) -> DiskId {
 
 /// The disks that a sync would copy now, with the excluded ones. Without its VM, a replica continues with the last disks.
 pub(crate) fn subject_disks(state: &State, replica: &Replica) -> Vec<DiskId> {
-    replica.vm.and_then(|vm| vm_disks(state, vm)).unwrap_or_else(|| {
-        replica.disks.iter().filter(|disk| disk.is_wanted()).map(|disk| present_source(state, disk)).collect()
-    })
+    let wanted = replica.disks.iter().filter(|disk| disk.is_wanted());
+    let Some(mut disks) = replica.vm.and_then(|vm| vm_disks(state, vm)) else {
+        return wanted.map(|disk| present_source(state, disk)).collect();
+    };
+    if state.meta.feature_level < LEVEL_11 {
+        return disks;
+    }
+    // A lost disk must leave the VM before that can start, but the replica has its only copy.
+    for own in wanted.filter(|own| own.target.is_some()) {
+        let id = present_source(state, own);
+        if !state.disks.contains(&id) && !disks.contains(&id) {
+            disks.push(id);
+        }
+    }
+    disks
 }
 
 /// What a replica leaves out although it is not excluded.

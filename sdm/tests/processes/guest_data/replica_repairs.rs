@@ -4,6 +4,7 @@ use super::Fixture;
 use super::path_of;
 use super::replicas::CLUSTER;
 use super::replicas::flip_byte;
+use crate::luns::Kind;
 use rustix::process::Signal;
 use sdm_test_cluster::nothing_is_open;
 use sdm_test_cluster::text_of;
@@ -114,6 +115,11 @@ fn a_prune_frees_a_full_domain_whose_nights_overwrite_and_add_data() {
     assert_eq!(fixture.points().len(), 1);
     fixture.done("replica verify r");
     fixture.done("gc run");
+    // The manifest lacks the digest of the merged file until the next sync.
+    let checked = fixture.sdm.run_for_people(&["replica", "verify", "r", "--dir", text(&mount)]);
+    assert!(checked.stdout.contains(" unverified "), "{checked:?}");
+    let mirror = format!("replica mirror r --to {}", text(&fixture.cluster.scratch().dir("mirror")));
+    fixture.refused(&mirror).says(5, "REPLICA_DAMAGED", &["no digest"]);
     fixture.done("replica sync r");
     for pattern in ["4 0 3M", "1 5M 5M", "2 10M 5M", "3 15M 5M"] {
         fixture.assert_holds("r.a", pattern);
@@ -327,4 +333,37 @@ fn the_stable_names_of_a_lost_directory_go_with_its_points() {
         if std::fs::exists(&directory).unwrap() { Err(run("find", &[&directory])) } else { Ok(()) }
     });
     assert_eq!(fixture.sync()["method"], "full");
+}
+
+#[test]
+fn the_last_point_of_a_deleted_disk_stays_after_it_has_left_the_vm() {
+    let Some(fixture) = Fixture::start() else { return };
+    for disk in ["root", "data"] {
+        fixture.done(&format!("disk create {disk} --domain fast --size 8M --format qcow2"));
+    }
+    fixture.guest("data", &["write -P 7 0 1M"]);
+    fixture.define(&["root", "data"], "");
+    fixture.done("replica create r --vm web --to bulk --keep 1");
+    let point = text_of(&fixture.sync(), "name").to_owned();
+    fixture.done("vm detach web data --persistent");
+    fixture.done("disk delete data");
+    fixture.done("replica sync r");
+    fixture.done("replica set r --prune --yes");
+    assert_eq!(fixture.done("replica show r")["state"], "incomplete");
+    fixture.done(&format!("replica restore r --point {point} --disks data --to fast"));
+    fixture.assert_holds("data-restored", "7 0 1M");
+}
+
+#[test]
+fn a_block_domain_merges_expired_points_at_once() {
+    let Some(fixture) = Fixture::start() else { return };
+    Kind::Block.make_domain(&fixture.cluster, "san", 128);
+    fixture.done("disk create a --domain fast --size 16M --format qcow2");
+    fixture.guest("a", &["write -P 1 0 8M"]);
+    fixture.done("replica create r --disks a --to san --keep 1");
+    for _ in 0..4 {
+        fixture.sync();
+    }
+    // Only the large base waits for its weekly merge.
+    assert_eq!(fixture.points().len(), 2);
 }

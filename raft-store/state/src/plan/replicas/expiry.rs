@@ -9,6 +9,7 @@ use super::SPARE_LAYERS;
 use super::has_space;
 use super::health;
 use crate::plan::replicas::locks::has_reader;
+use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
@@ -150,8 +151,10 @@ pub(crate) fn merges_wait(state: &State, replica: &Replica) -> bool {
     }
     // The backup of the cluster's state lacks the later holds, so the operator needs time to repeat them.
     let may_lack_holds = state.meta.restored.as_ref().is_some_and(|restored| replica.merged_ms <= restored.clock_ms);
+    // A block domain has no mirrors, and each point takes one of its limited volumes.
+    let spares_mirror = is_costly && block::layout(state, replica.domain).is_none();
     // The increments are merged while their copy and the next point still fit.
-    (is_costly || may_lack_holds) && has_space(state, replica.domain, increment_bytes.saturating_mul(2))
+    (spares_mirror || may_lack_holds) && has_space(state, replica.domain, increment_bytes.saturating_mul(2))
 }
 
 /// Whether the volume is a base that is much larger than the layer above it.

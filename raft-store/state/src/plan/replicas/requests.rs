@@ -125,6 +125,12 @@ pub(in crate::plan) fn plan_change(state: &State, name: &Name, change: &ReplicaC
             if let Some(point) = replica.policy.held.iter().find(|point| replica.point(point).is_some()) {
                 return Err(held_refusal(name, point));
             }
+            // The deletion waits for a restore before it changes anything, but would meet other readers only later.
+            let is_read =
+                state.locks_at(&restore_lock(name)).is_empty() && replica.targets().any(|disk| has_reader(state, disk));
+            if is_read && state.meta.feature_level >= LEVEL_11 {
+                return Err(busy(name, "is being read").hint("sdm txn list --open"));
+            }
             let points = replica.points.len() as u64;
             format!("delete replica {name} with {}", plural(points, "restore point"))
         }
@@ -161,9 +167,9 @@ fn busy(name: &Name, what: &str) -> Refusal {
 }
 
 pub(super) fn present_replica<'s>(state: &'s State, name: &Name) -> Result<&'s Replica, Refusal> {
-    Some(known_replica(state, name)?)
-        .filter(|replica| !replica.is_removed)
-        .ok_or_else(|| busy(name, "is being removed"))
+    Some(known_replica(state, name)?).filter(|replica| !replica.is_removed).ok_or_else(|| {
+        busy(name, "is being removed").hint(format!("if the removal has failed, finish it: sdm replica delete {name}"))
+    })
 }
 
 fn check_new(

@@ -97,6 +97,8 @@ struct PointView {
     missing: Vec<Name>,
     /// Whether a file exists with wrong contents. Otherwise a defect is a file that is absent.
     damaged: bool,
+    /// Whether a file has no digest in its manifest.
+    unverified: bool,
     /// Why its VM cannot be read. Null if it can, or if it has none.
     vm_defect: Option<String>,
 }
@@ -105,8 +107,12 @@ impl Report for DirectoryView {
     fn text(&self) -> String {
         let mut table = Table::new(&["POINT", "STATE", "RESTORABLE DISKS"]);
         let mut notes = String::new();
-        for PointView { name, disks, defects, missing, damaged, vm_defect, .. } in &self.points {
-            let whole = if self.verified { "verified" } else { "complete" };
+        for PointView { name, disks, defects, missing, damaged, unverified, vm_defect, .. } in &self.points {
+            let whole = match (self.verified, unverified) {
+                (true, false) => "verified",
+                (true, true) => "unverified",
+                (false, _) => "complete",
+            };
             let disks: Vec<&str> = disks.iter().map(Name::as_str).collect();
             let flaw = if *damaged { "damaged" } else { "incomplete" };
             let is_whole = defects.is_empty() && vm_defect.is_none();
@@ -156,6 +162,12 @@ async fn directory_view(
         let defects: BTreeMap<Name, String> =
             defects.into_iter().map(|(disk, defect)| (disk.clone(), defect.message)).collect();
         let disks = point.disks.iter().map(|disk| disk.source.clone()).filter(|disk| !defects.contains_key(disk));
+        let mut unverified = false;
+        for disk in &point.disks {
+            if let Ok(chain) = tests.intact_chain(disk, depth).await? {
+                unverified |= chain.files.iter().any(|file| file.digest.is_none());
+            }
+        }
         points.push(PointView {
             name: point.name.clone(),
             created_unix_ms: point.created_unix_ms,
@@ -163,6 +175,7 @@ async fn directory_view(
             defects,
             missing: point.missing.clone(),
             damaged,
+            unverified,
             vm_defect: point.vm_defect.clone(),
         });
     }

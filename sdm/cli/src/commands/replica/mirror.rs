@@ -152,6 +152,9 @@ async fn files_of(
             Err(defect) => return Ok(Err(format!("disk {}: {}", disk.source, defect.message))),
         };
         for file in &chain.files {
+            if file.digest.is_none() {
+                return Ok(Err(format!("{} has no digest until the next sync", file.path.display())));
+            }
             if !listing.has(&file.path)
                 && let Some(defect) = tests.defect(file, Depth::Digest).await?
             {
