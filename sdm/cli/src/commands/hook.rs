@@ -129,6 +129,8 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
     };
     let begin = || {
         ask()?;
+        // A token that stays only makes the next start withdraw an announcement that has ended.
+        _ = migration::forget(vm.id);
         let stored = StoredFirmware::take(vm.id).map_err(failed)?;
         stored.remove_deleted_tpms();
         Ok::<_, Refusal>(stored)
@@ -177,8 +179,9 @@ fn follow_migration(operation: HookOperation, vm: &Vm, xml: &str) -> Result<(), 
         HookOperation::Prepare | HookOperation::Restore | HookOperation::ManagedRestore => {
             if migration::has_failed(vm.id, xml).map_err(failed)? {
                 ask_worker(paths::ROOT.as_ref(), &HookCall { operation: HookOperation::FailedStart, vm: vm.clone() })?;
+                migration::forget(vm.id).map_err(failed)?;
             }
-            migration::forget(vm.id).map_err(failed)
+            Ok(())
         }
         HookOperation::Migrate
         | HookOperation::Start
