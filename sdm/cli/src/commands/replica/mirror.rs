@@ -141,6 +141,7 @@ impl Listing<'_> {
 /// manifest and each file that the mirror lacks are verified.
 async fn files_of(
     point: Option<&StoredPoint>,
+    newest_point: &str,
     listing: &Listing<'_>,
     tests: &mut FileTests,
 ) -> Result<Result<Vec<PathBuf>, String>, Failure> {
@@ -152,7 +153,8 @@ async fn files_of(
             Err(defect) => return Ok(Err(format!("disk {}: {}", disk.source, defect.message))),
         };
         for file in &chain.files {
-            if file.digest.is_none() {
+            // No sync rewrites the manifest of a chain that has ended.
+            if file.digest.is_none() && chain.newest_point.as_str() == newest_point {
                 return Ok(Err(format!("{} has no digest until the next sync", file.path.display())));
             }
             if !listing.has(&file.path)
@@ -182,10 +184,14 @@ async fn plan(context: &Context, replica: &v1::Replica, listing: &Listing<'_>) -
     }
     let mut tests = FileTests::new(context.printer);
     let mut transfer = Transfer::default();
+    let newest_point = replica.points.last().map_or("", |point| point.name.as_str());
     for point in &replica.points {
         let found = stored.points.iter().find(|found| found.name.as_str() == point.name);
-        let files =
-            if point.damaged { Err("it is damaged".to_owned()) } else { files_of(found, listing, &mut tests).await? };
+        let files = if point.damaged {
+            Err("it is damaged".to_owned())
+        } else {
+            files_of(found, newest_point, listing, &mut tests).await?
+        };
         match files {
             Ok(files) => {
                 transfer.points.push(point.name.clone());
