@@ -85,9 +85,10 @@ async fn read_until(reader: &mut LogReader, next: u64, end: u64) -> io::Result<V
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
-        "the data directory has no identity; a new member writes one when it bootstraps or joins a cluster \
+        "the data directory has no identity ({}); a new member writes one when it bootstraps or joins a cluster \
              (--bootstrap, --join); if this was a member and you moved its directory, complete the move; \
-             otherwise replace the member"
+             otherwise replace the member",
+        crate::disk::IDENTITY_FILE
     )]
     NoIdentity,
     #[error(transparent)]

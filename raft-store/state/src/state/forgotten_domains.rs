@@ -28,9 +28,9 @@ impl State {
 
     /// Like `refuse_forgotten`, for a block domain. The row does not record the domain's kind.
     pub fn refuse_forgotten_luns(&self, domain: DomainId) -> Result<(), Refusal> {
-        let hint = "the LUNs are unchanged; accept a copy under a new id with `sdm domain accept NAME --clone`, \
-                    or copy the disks out with `sdm offline recover`; if they are detached, first attach them \
-                    in another cluster";
+        let hint = "the LUNs are unchanged; accept a copy under a new id with `sdm domain accept NAME --clone \
+                    --device PATH`, or copy the disks out with `sdm offline recover`; if they are detached, first \
+                    attach them in another cluster";
         self.refuse_forgotten(domain).map_err(|refusal| refusal.hint(hint))
     }
 }

@@ -223,6 +223,8 @@ fn domain_without_its_label_is_collected_but_deleted_only_after_a_repair() {
 #[test]
 fn first_lun_from_before_an_extension_is_extended_again() {
     let fixture = Fixture::start(4);
+    // The periodic check would report the old header as a restore.
+    fixture.done("settings set lun_check_interval 0s");
     let (lun, snapshot) = (text(&fixture.lun), fixture.cluster.path("array-snapshot"));
     run("cp", &[lun, text(&snapshot)]);
     fixture.add_lun(4);
