@@ -53,6 +53,7 @@ pub(crate) use space::space;
 pub(crate) use storage::detach_warning;
 pub(crate) use storage::storage;
 pub(crate) use storage::unsafe_mounts;
+pub(crate) use vm::WITHHELD_FIRMWARE;
 pub(crate) use vm::any_vm;
 pub(crate) use vm::vm_disk;
 pub(crate) use vm::whole_vm;

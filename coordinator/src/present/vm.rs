@@ -154,6 +154,10 @@ fn render_with_layout(state: &State, definition: &Definition, row: &DefinedVm) -
     render(state, &Definition { layout: row.definition.layout.clone(), ..definition.clone() })
 }
 
+/// What the cluster lacks while a VM's firmware state is outdated.
+pub(crate) const WITHHELD_FIRMWARE: &str =
+    "the newest firmware state, which only the VM's last host has; see its worker's log";
+
 /// The VM with its devices and snapshots.
 pub(crate) fn whole_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
     let mut vm = any_vm(state, id)?;
@@ -168,8 +172,7 @@ pub(crate) fn whole_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
             .collect();
         vm.unmanaged = xml::omissions(&text).iter().map(ToString::to_string).collect();
         if row.is_firmware_outdated {
-            vm.unmanaged
-                .push("the newest firmware state, which only the VM's last host has; see its worker's log".to_owned());
+            vm.unmanaged.push(WITHHELD_FIRMWARE.to_owned());
         }
         if let Some(run) = state.runs.get(&id) {
             vm.pending = pending_changes(state, row, run);

@@ -185,6 +185,9 @@ impl<'s> Source<'s> {
                 notes.push(format!("not cloned: disk {}, which was not in the VM's definition", disk.name));
             }
         }
+        if row.is_firmware_outdated {
+            notes.push(format!("not cloned: {}", present::WITHHELD_FIRMWARE));
+        }
         // Unlike a name, the id of a shared disk cannot change while the task runs.
         let xml = xml::render(&Definition { name: row.definition.name.clone(), ..definition.clone() }, |disk| {
             disk.to_string()

@@ -1,6 +1,7 @@
 //! The calls of `VmService` that read and change stored definitions.
 
 use crate::consensus::core::Core;
+use crate::present::WITHHELD_FIRMWARE;
 use crate::request::call::Call;
 use crate::request::disk_files::require_no_writer;
 use crate::request::mutation::Mutation;
@@ -197,6 +198,9 @@ pub(crate) async fn get_vm_definition(
     let disk_name = |disk: DiskId| if request.disk_ids { disk.to_string() } else { runs::disk_name_or_id(state, disk) };
     let xml = xml::render(&Definition { name: current.name.clone(), ..definition.clone() }, disk_name);
     let mut notes: Vec<String> = xml::omissions(&xml).iter().map(|omission| format!("left out: {omission}")).collect();
+    if row.is_firmware_outdated {
+        notes.push(format!("left out: {WITHHELD_FIRMWARE}"));
+    }
     for disk in runs::unrecorded_disks(state, definition, &request.snapshot) {
         notes.push(format!("left out: disk {}, which was not in the VM's definition", disk.name));
     }

@@ -223,3 +223,26 @@ fn firmware_state_survives_a_stop_a_crash_a_revert_a_copy_a_rename_and_a_restore
         first.virsh(&["destroy", text_of(&restored, "vm")]);
     }
 }
+
+#[test]
+fn firmware_state_beyond_the_limit_is_named_by_what_leaves_it_out() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (host, vm) = (rig.host(HOST_1), rig.create_vm("web", &["root"]));
+    let os = "<loader readonly='yes' type='pflash'>/usr/share/OVMF/OVMF_CODE_4M.fd</loader><nvram template='/usr/share/OVMF/OVMF_VARS_4M.fd'/></os>";
+    let file = vm.write_file("uefi.xml", &vm.xml().replace("</os>", os).replace(">16<", ">128<"));
+    done(host, &format!("vm define {file}"));
+    done(host, "vm start web");
+    host.virsh(&["suspend", "web"]);
+    let incompressible: Vec<u8> = (0..90_000).map(|_| rand::random()).collect();
+    variables(host, "web").write_all_at(&incompressible, 100_000).unwrap();
+    until("the cluster knows that its state is outdated", || {
+        let shown = done(host, "vm show web").to_string();
+        if shown.contains("newest firmware state") { Ok(()) } else { Err(shown) }
+    });
+    done(host, "vm stop web --force");
+    let export = format!("vm export web {} --format qcow2", text(&rig.cluster.path("web.ova")));
+    for line in [&export, "vm clone web copy", "vm snapshot web one"] {
+        let result = done(host, line);
+        assert!(result.to_string().contains("newest firmware state"), "{line}: {result}");
+    }
+}
