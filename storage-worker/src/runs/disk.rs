@@ -262,6 +262,7 @@ fn is_same_device(target: &Path, wanted: &Path) -> bool {
 fn suffix(kind: NoteKind) -> &'static str {
     match kind {
         NoteKind::Pause => ".pause",
+        NoteKind::LastChains => ".chains",
         NoteKind::Freeze => ".freeze",
         NoteKind::Hook => ".hook",
         NoteKind::Hold => ".hold",

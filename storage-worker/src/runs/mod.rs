@@ -5,6 +5,7 @@
 //! - `adoption`: protects the original of an adopted VM.
 //! - `firmware`: moves UEFI variables and TPM state between libvirt's files and the worker.
 //! - `migration`: tells an incoming migration from a start.
+//! - `last_chains`: the chains of a VM that has ended during a switch.
 //! - `holding`: records the VMs whose disks this host has not released.
 //! - `apparmor`: the rules with which a confined QEMU opens its volumes.
 
@@ -14,6 +15,7 @@ mod disk;
 pub mod firmware;
 pub mod holding;
 mod hook;
+pub mod last_chains;
 pub mod migration;
 mod run_dir;
 mod socket;

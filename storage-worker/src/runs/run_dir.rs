@@ -40,6 +40,8 @@ impl LinkTarget {
 pub enum NoteKind {
     /// The worker has suspended the guest.
     Pause,
+    /// The disks with which the VM has ended while it had a `Pause`.
+    LastChains,
     /// The worker has frozen the guest's file systems.
     Freeze,
     /// What the hook has learned about the VM's next start or last end.

@@ -20,6 +20,7 @@ use sdm_storage_worker::runs::firmware::FirmwareFiles;
 use sdm_storage_worker::runs::firmware::StoredFirmware;
 use sdm_storage_worker::runs::holding::holds_disks;
 use sdm_storage_worker::runs::is_worker_listening;
+use sdm_storage_worker::runs::last_chains;
 use sdm_storage_worker::runs::migration;
 use std::ffi::OsStr;
 use std::ffi::OsString;
@@ -119,9 +120,9 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
         xml::check_disks(&text)?;
     }
     follow_migration(operation, &vm, &text)?;
-    let confined = confine(operation, vm.id, &text);
+    let prepared = keep_last_chains(operation, &vm).and(confine(operation, vm.id, &text));
     let firmware = FirmwareFiles::of(vm.id, &text);
-    let ask = || ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm: vm.clone() }).and(confined.clone());
+    let ask = || ask_worker(paths::ROOT.as_ref(), &HookCall { operation, vm: vm.clone() }).and(prepared.clone());
     let failed = |error| {
         let message = format!("cannot pass on the VM's UEFI variables or TPM state: {error}");
         Refusal::new(Class::Precondition, Reason::FolderUnusable, message)
@@ -161,6 +162,16 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
         }
         HookOperation::Migrate | HookOperation::Restore | HookOperation::ManagedRestore => ask(),
     }
+}
+
+fn keep_last_chains(operation: HookOperation, vm: &Vm) -> Result<(), Refusal> {
+    if !matches!(operation, HookOperation::Release { .. }) {
+        return Ok(());
+    }
+    last_chains::keep(&DiskRunDir::default(), vm).map_err(|error| {
+        Refusal::new(Class::Precondition, Reason::FolderUnusable, format!("cannot note the VM's last chains: {error}"))
+            .hint("check that /run has space")
+    })
 }
 
 /// Marks the definition of an incoming migration, and withdraws its announcement before any other start.

@@ -98,11 +98,15 @@ impl Live<'_> {
         let Some(note) = self.run_dir()?.note(NoteKind::Pause, self.order.vm).map_err(note_failed)? else {
             return Ok(());
         };
+        let suspension = serde_json::from_slice(&note);
         if self.hypervisor()?.state(self.order.vm).await == Err(HypervisorError::NotRunning) {
+            if let Ok(suspension) = &suspension {
+                self.mark_last_chains(suspension).await?;
+            }
             return self.forget_suspension();
         }
         tracing::info!(vm = %self.order.vm, "finishing an interrupted order that suspended the guest");
-        match serde_json::from_slice(&note).map_err(|error| failed(&error, "the worker's note is damaged"))? {
+        match suspension.map_err(|error| failed(&error, "the worker's note is damaged"))? {
             Suspension::Switch { disk, attempt } => self.resume_switch(&disk, &attempt).await,
             Suspension::SwitchLeaves { disks, attempt } => self.resume_switch_of_leaves(&disks, &attempt).await,
             Suspension::Flush => {
@@ -174,6 +178,8 @@ impl Live<'_> {
     /// The caller holds the VM's lock, and has seen the guest run.
     pub(super) fn note_suspension(&self, note: &Suspension) -> Result<(), OrderError> {
         let content = serde_json::to_vec(note).map_err(|error| failed(&error, ""))?;
+        // The hook may have written it just after the last suspension had ended.
+        self.run_dir()?.remove_note(NoteKind::LastChains, self.order.vm).map_err(note_failed)?;
         self.run_dir()?.write_note(NoteKind::Pause, self.order.vm, &content).map_err(note_failed)
     }
 
@@ -184,7 +190,8 @@ impl Live<'_> {
     }
 
     pub(super) fn forget_suspension(&self) -> Result<(), OrderError> {
-        self.run_dir()?.remove_note(NoteKind::Pause, self.order.vm).map_err(note_failed)
+        self.run_dir()?.remove_note(NoteKind::Pause, self.order.vm).map_err(note_failed)?;
+        self.run_dir()?.remove_note(NoteKind::LastChains, self.order.vm).map_err(note_failed)
     }
 
     /// Suspends the guest under a note. If something else has paused it first, removes the note and returns false.

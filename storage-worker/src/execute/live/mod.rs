@@ -4,6 +4,7 @@
 //!
 //! - `snapshot`, `grow`, `mirror`, `merge`, `switch`, `plug`, `unplug`, `stop`: one action each.
 //! - `commit_leaves`, `switch_leaves`: the two actions of a snapshot by active commits.
+//! - `ended_switch`: marks the switches of a VM that has ended before its worker could.
 //! - `scan`: starts and pivots copies and active commits, without losing a write to a fault of QEMU.
 //! - `leaf_comparison`: verifies the result of a sync's active commits.
 //! - `merge_checks`: refuses a merge that would lose something.
@@ -17,6 +18,7 @@
 mod block_job;
 mod commit_leaves;
 mod confinement;
+mod ended_switch;
 mod grow;
 mod guest;
 mod leaf_comparison;

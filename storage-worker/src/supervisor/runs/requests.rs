@@ -12,6 +12,7 @@ use crate::order::RequireNoWriter;
 use crate::process::OrderEnd;
 use crate::runs::NoteKind;
 use crate::runs::firmware::StoredFirmware;
+use crate::runs::last_chains;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -104,6 +105,12 @@ impl VmHost {
     /// Call it only when libvirt has said that the run's QEMU is gone.
     pub(super) async fn end(&self, view: &View, vm: Uuid) -> Result<(), Refusal> {
         let Some(run) = view.run_of(vm) else { return Ok(()) };
+        // Once the run has ended, any worker decides a switch without a mark for the old chain.
+        if last_chains::are_pending(&*self.run_dir, vm).map_err(note_failed)? {
+            let message = format!("VM {} ended during a switch, whose result is not on the storage yet", run.vm_name);
+            return Err(Refusal::new(Class::Precondition, Reason::Locked, message)
+                .hint("the log of this host's worker has the cause; the disk's new domain must be writable there"));
+        }
         self.report_last_chains(run).await?;
         // The guest has never run on the target of a failed migration.
         self.report_firmware(run)

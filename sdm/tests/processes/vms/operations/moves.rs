@@ -15,7 +15,6 @@ use sdm_test_cluster::rig::Vm;
 use sdm_test_cluster::rig::done_unless_late;
 use sdm_test_cluster::text_of;
 use sdm_test_cluster::txn_history;
-use sdm_test_processes::run;
 use sdm_test_processes::text;
 use sdm_test_processes::until;
 use serde_json::Value;
@@ -228,14 +227,14 @@ fn ten_disks_of_one_vm_move_at_once() {
 }
 
 #[test]
-fn the_mark_decides_when_qemu_dies_around_the_pivot() {
+fn the_pivot_decides_when_qemu_dies_in_the_switch() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let (vm, host) = (rig.create_large_vm("web", &["root"]), rig.host(HOST_1));
     // A qcow2 target lacks writes until it is flushed.
     rig.sdm.done(&["snapshot", "create", "root", "first"]);
     rig.add_cold_tables(&vm);
     for (step, to, winner) in
-        [("noted", DOMAIN_2, DOMAIN_1), ("pivoted", DOMAIN_2, DOMAIN_1), ("marked", DOMAIN_2, DOMAIN_2)]
+        [("noted", DOMAIN_2, DOMAIN_1), ("pivoted", DOMAIN_2, DOMAIN_2), ("marked", DOMAIN_1, DOMAIN_1)]
     {
         host.start_vm(&vm);
         let gate = host.gate(&format!("live.switch.{step}"));
@@ -277,18 +276,48 @@ fn a_resume_by_hand_in_the_switch_loses_no_write() {
     rig.verify_writes(&vm);
     host.make_busy(&vm);
 
-    // If QEMU then dies before the mark, the old chain wins although it lacks writes. The new one is held, and has them.
     let (gate, command) = resume_after("pivoted", DOMAIN_2);
     host.kill_qemu(&vm);
     gate.open();
-    assert_eq!(command.finish().refusal().reason(), "VM_NOT_RUNNING");
-    let held = rig.collect_garbage();
-    assert_eq!(held.iter().map(|row| text_of(row, "state")).collect::<Vec<_>>(), ["held"]);
-    let leaf = text_of(&leaf_of(&rig, "root"), "id").to_owned();
-    let images = std::fs::read_dir(rig.domain_dir(DOMAIN_2).join("images")).expect("it is listed");
-    let kept = images.flatten().map(|image| image.path().join(&leaf)).find(|path| path.exists()).expect("it is kept");
-    run("cp", &[text(&kept), text_of(&leaf_of(&rig, "root"), "path")]);
+    command.finish().result();
+    rig.await_run_ended(&vm);
     rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_guest_that_is_resumed_and_stopped_while_its_worker_is_dead_loses_no_write() {
+    let Some(mut rig) = Rig::start(Layout::fixed_qemu()) else { return };
+    let vm = rig.create_vm_with_size("web", &["root"], DISK_BYTES);
+    rig.sdm.done(&["snapshot", "create", "root", "first"]);
+    let move_disk = ["disk", "move", "root", "--to", DOMAIN_2];
+    let commit = ["snapshot", "delete", "root", "first", "--yes"];
+    let sync = ["replica", "sync", "r"];
+    for (command, step) in [(&move_disk[..], "switch"), (&commit, "switch"), (&sync, "leaves")] {
+        rig.host(HOST_1).start_vm(&vm);
+        if command == sync {
+            rig.sdm.done(&["replica", "create", "r", "--disks", "root", "--to", DOMAIN_1]);
+            rig.sdm.done(&sync);
+        }
+        let gate = rig.host(HOST_1).gate(&format!("live.{step}.pivoted"));
+        let started = rig.sdm.start(command);
+        gate.await_reached();
+        started.kill();
+        rig.cluster.kill(HOST_1);
+        gate.open();
+        rig.host(HOST_1).virsh(&["resume", vm.name()]);
+        vm.await_writes(20);
+        rig.host(HOST_1).kill_qemu(&vm);
+        until("libvirt has released the VM", || match rig.host(HOST_1).state(&vm) {
+            Some(state) if !state.starts_with("shut off") => Err(state),
+            Some(_) | None => Ok(()),
+        });
+        rig.start_worker(HOST_1);
+        rig.await_run_ended(&vm);
+        rig.await_transactions();
+        rig.verify_writes(&vm);
+    }
+    assert_eq!(domain_of(&rig, "root"), DOMAIN_2);
+    rig.sync_and_compare(&["root"]);
 }
 
 #[test]
