@@ -63,6 +63,7 @@ pub(crate) async fn resize_volume(
         settle(&*file)?;
     }
     let virtual_bytes = grown?;
+    domain.require_same_storage()?;
     let stat = file.stat()?;
     let placed = MetaTarget { placement: order.placement, creator: &order.token, attempt: &order.attempt };
     match domain.record_change(placed, order.leaf.volume, VolumeChange::Grown(virtual_bytes)).await {
