@@ -1,5 +1,6 @@
 //! Builds a placement from existing files: a pull, an import, or a local copy (see `local_copy`).
 
+use super::read_back::read_back;
 use std::sync::Arc;
 use std::sync::OnceLock;
 
@@ -57,6 +58,12 @@ impl ProgressTracker {
             let done_bytes = base.saturating_add(done);
             sink(Progress { done_bytes, total_bytes: total.max(base.saturating_add(bytes)) });
         }
+    }
+
+    /// A callback that repeats the progress so far, so that an attempt does not look stalled.
+    pub fn heartbeat(&self) -> impl Fn() + Send + Sync + use<> {
+        let progress = self.progress();
+        move || progress(0, 0)
     }
 
     pub fn add(&mut self, bytes: u64) {
@@ -171,6 +178,10 @@ async fn receive_volumes(
         // A resumed attempt must have something left to receive, or it would not learn that the source has changed.
         let is_last = reports.len() + 1 == order.placement.volumes.len();
         reports.push(if is_last { made } else { journal.finish(made) });
+    }
+    // A pulled chain does not say whether it replaces its source.
+    if !is_import {
+        read_back(attempt, &reports, context, tracker.heartbeat()).await?;
     }
     Ok(reports)
 }

@@ -1,5 +1,6 @@
 //! Builds a placement layer by layer from hard links, new volumes, byte copies and flattened layers.
 
+use super::read_back::read_back;
 use crate::order::Checksums;
 use std::sync::Arc;
 
@@ -256,6 +257,10 @@ impl ChainBuild<'_> {
                 }
             };
             made.reports.push(report);
+        }
+        // A sync's source is another disk, which keeps the data.
+        if self.sources.is_some_and(|sources| sources.is_superseded) && self.order.changes().is_none() {
+            read_back(self.attempt, journal.copied(), self.context, tracker.heartbeat()).await?;
         }
         Ok(made)
     }

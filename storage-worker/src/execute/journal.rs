@@ -96,6 +96,11 @@ impl<'j> Journal<'j> {
         self.point.finished.iter().find(|report| report.volume == spec.volume).cloned()
     }
 
+    /// The volumes that this attempt and earlier ones have completed.
+    pub fn copied(&self) -> &[VolumeReport] {
+        &self.point.finished
+    }
+
     /// The part of a volume that an earlier attempt wrote.
     pub fn done(&self, spec: &VolumeSpec) -> Option<&Prefix> {
         self.point.partial.as_ref().filter(|(volume, _)| *volume == spec.volume).map(|(_, prefix)| prefix)

@@ -9,6 +9,7 @@ use super::free_space::require_room;
 use super::journal::Journal;
 use super::journal::stamp_of;
 use super::properties::reserve_qcow2;
+use super::read_back::read_back;
 use super::run::finish;
 use super::volumes::open_volume;
 use crate::copy::CopyOptions;
@@ -64,6 +65,7 @@ pub(crate) async fn copy_placement(
             tracker.add(made.file_bytes);
             reports.push(made);
         }
+        read_back(&*attempt, &reports, context, tracker.heartbeat()).await?;
         Ok(BuiltVolumes::durable(reports))
     };
     let copied = copied.await;

@@ -6,6 +6,7 @@
 //! - `chain_sources`, `new_volume`: the volumes that a chain is built from, and its empty ones.
 //! - `appended`: a layer that has the changes of another disk, from its chain or from an increment.
 //! - `linked_copy`: a layer that links another disk's copy of a shared volume.
+//! - `read_back`: verifies the copies that are to replace their source.
 //! - `journal`: reports checkpoints, and resumes from those of an earlier attempt.
 //! - `resize`, `merge`, `commit`, `repair`: change published volumes in place.
 //! - `live`: changes the disks of a running VM.
@@ -30,6 +31,7 @@ mod local_copy;
 mod merge;
 mod new_volume;
 mod properties;
+mod read_back;
 mod repair;
 mod resize;
 mod run;

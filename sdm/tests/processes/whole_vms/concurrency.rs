@@ -3,8 +3,11 @@
 use super::Fixture;
 use sdm_test_cluster::list;
 use sdm_test_cluster::text_of;
+use sdm_test_cluster::txn_history;
 use sdm_test_processes::until;
 use serde_json::Value;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 
 const SLOW: &str = "--limit 1KiB/s";
 
@@ -105,8 +108,8 @@ fn a_repeated_import_refuses_another_archive_of_the_same_vm() {
     fixture.done(&import);
     fixture.done(&import);
     let attached = fixture.done("disk attach two --host host-1");
-    let file = std::fs::File::options().write(true).open(text_of(&attached["attachment"], "path")).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&file, b"newer", 0).unwrap();
+    let file = File::options().write(true).open(text_of(&attached["attachment"], "path")).unwrap();
+    file.write_all_at(b"newer", 0).unwrap();
     fixture.done("disk detach two");
     fixture.done("vm export plain plain.ova --format qcow2 --overwrite");
     assert_eq!(fixture.run(&import).refusal().reason(), "REQUEST_ID_REUSED");
@@ -125,6 +128,28 @@ fn a_move_keeps_its_source_if_somebody_removes_the_new_file() {
     assert_eq!(fixture.run(&format!("txn watch {moving}")).refusal().reason(), "PLACEMENT_MISSING");
     assert_eq!(fixture.done("disk show one")["domain"], "fast");
     fixture.done("disk verify one");
+}
+
+#[test]
+fn a_move_starts_again_if_somebody_overwrites_the_new_file() {
+    let fixture = Fixture::start();
+    fixture.write("image", "data".repeat(8 << 20));
+    fixture.done("disk import image --name one --domain fast --format raw");
+    let domain = text_of(&fixture.done("domain show slow"), "path").to_owned();
+    let moving = fixture.queue("disk move one --to slow --limit 2MiB/s");
+    until("copied data is overwritten", || {
+        let found = sdm_test_processes::run("find", &[&domain, "-type", "f", "-path", "*/images/.sdm-*/*-*"]);
+        let file = File::options().read(true).write(true).open(found.trim()).map_err(|error| error.to_string())?;
+        let mut bytes = [0; 4];
+        if file.read_exact_at(&mut bytes, 0).is_err() || &bytes != b"data" {
+            return Err(String::new());
+        }
+        file.write_all_at(b"junk", 0).and_then(|()| file.sync_all()).map_err(|error| error.to_string())
+    });
+    fixture.finish(&moving);
+    assert_eq!(fixture.done("disk show one")["domain"], "slow");
+    fixture.done("disk verify one");
+    assert!(txn_history(&fixture.cluster.sdm(), &moving).1.concat().contains("differs from what was written"));
 }
 
 #[test]

@@ -1,0 +1,44 @@
+//! Reads the copied volumes of a placement back before that placement replaces its source.
+
+use super::classify_error::OrderError;
+use super::classify_error::refused;
+use crate::copy::CopyError;
+use crate::copy::verify_file;
+use crate::domain::Attempt;
+use crate::driver::StorageErrorKind;
+use crate::order::Checksums;
+use crate::order::OrderContext;
+use crate::order::Verification;
+use crate::order::VolumeReport;
+use sdm_proto::reason::Reason;
+
+/// It opens each volume again, so that it also notices a replaced file. `heartbeat` is called regularly.
+pub(super) async fn read_back(
+    attempt: &dyn Attempt,
+    copied: &[VolumeReport],
+    context: &OrderContext,
+    heartbeat: impl Fn(),
+) -> Result<(), OrderError> {
+    for report in copied.iter().filter(|report| report.digest.is_some()) {
+        let file = match attempt.resume_volume(report.volume).await {
+            Err(error) if error.is_storage(StorageErrorKind::NotFound) => {
+                let message = format!("the copy of volume {} was removed", report.volume);
+                return Err(refused(Reason::PlacementMissing, message, "find out what else writes to the target"));
+            }
+            opened => opened?,
+        };
+        let recorded = Checksums { digest: report.digest, blake3: None };
+        let verification = Verification { recorded, digest_only: true };
+        match verify_file(&file, verification, &context.cancel, |_, _| heartbeat()).await {
+            Ok(_) => {}
+            // This reason makes the cluster drop the checkpoint. `HASH_MISMATCH` would blame the source.
+            Err(CopyError::HashMismatch { .. }) => {
+                let message = format!("the copy of volume {} differs from what was written to it", report.volume);
+                let hint = "the next attempt starts from the beginning; check the target's storage, and what else writes there";
+                return Err(refused(Reason::ResumeFailed, message, hint));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
