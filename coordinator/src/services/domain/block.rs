@@ -37,6 +37,9 @@ use std::time::Duration;
 /// A worker that takes longer to open a device does not hold up an extension.
 const OPEN_WITHIN: Duration = Duration::from_secs(3);
 
+/// Two intervals of a worker's probes.
+const LABEL_PROBE_WAIT: Duration = Duration::from_secs(4);
+
 pub(crate) async fn create_block_domain(
     core: &Core,
     request: v1::CreateBlockDomainRequest,
@@ -87,6 +90,8 @@ pub(crate) async fn repair_domain(core: &Core, request: v1::RepairDomainRequest)
     // A request without it keeps the hash that release 0.4 gave it.
     if request.trust_catalog {
         hash = hash.flag("trust-catalog", true);
+    } else {
+        await_label_probe(core, &request.domain).await;
     }
     let resolve = |state: &State| {
         let domain = resolve::domain(state, &request.domain)?.id;
@@ -100,6 +105,19 @@ pub(crate) async fn repair_domain(core: &Core, request: v1::RepairDomainRequest)
         })
     };
     Mutation::parse(request.header.clone(), hash)?.begin(core, resolve).await
+}
+
+/// A check of the LUNs can find a lost label before the workers' probes have reported it.
+async fn await_label_probe(core: &Core, domain: &str) {
+    let is_unconfirmed = |state: &State| {
+        let Ok(domain) = resolve::domain(state, domain) else { return false };
+        let was_lost =
+            domain.block.as_ref().is_some_and(|row| row.outdated.is_some() && row.suspicion == Suspicion::Overwritten);
+        was_lost && block::current_suspicion(state, domain.id) != Suspicion::Overwritten
+    };
+    let mut applied = core.watch();
+    let confirmed = async { while is_unconfirmed(&core.view().state) && applied.changed().await.is_ok() {} };
+    _ = tokio::time::timeout(LABEL_PROBE_WAIT, confirmed).await;
 }
 
 pub(crate) async fn discard_domain(core: &Core, request: v1::DiscardDomainRequest) -> Result<MutationResult, Refusal> {

@@ -71,7 +71,8 @@ fn lost_label_shows_that_the_records_were_overwritten() {
     let fixture = without_records();
     erase(&fixture, &["SDM_LUN"]);
     fixture.done("settings set lun_check_interval 1s");
-    await_suspicion(&fixture, "have lost a label");
+    // No worker's probe may have reported the label yet.
+    await_warning(&fixture, "LUN_RESTORED");
     fixture.done("domain repair san");
     assert_repaired(&fixture);
 }
