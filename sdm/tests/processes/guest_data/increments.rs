@@ -50,6 +50,8 @@ fn increments_are_plain_overlays_that_apply_only_to_their_unchanged_base() {
         run("qemu-img", &["check", &file(day)]);
         run("qemu-img", &["compare", "-F", "qcow2", &fixture.snapshot_path(day), &file(day)]);
     }
+    let onto_base = format!("disk export web {} --snapshot tue --since mon --overwrite --yes", file("mon"));
+    fixture.refused(&onto_base).says(2, "USAGE", &["backing file"]);
     fixture.refused(&format!("disk export web {} --snapshot mon --since tue", file("no"))).says(5, "WRONG_BASE", &[]);
 
     fixture.pipe("--snapshot mon --format qcow2", &other, "--name web --domain fast");

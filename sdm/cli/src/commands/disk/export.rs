@@ -276,6 +276,26 @@ impl ExportDisk {
         }
     }
 
+    /// An increment that took the place of its backing file would be useless, and the base would be lost.
+    async fn refuse_to_replace_base(&self, context: &Context) -> Result<(), Failure> {
+        let (Some(since), Ok(file)) = (&self.since, self.file.canonicalize()) else { return Ok(()) };
+        let backing = match &self.backing {
+            Some(backing) => backing.clone(),
+            None => {
+                let since = parse_reference("--since", since)?;
+                let disk = disk_of(context, &parse_reference("DISK", &self.disk)?).await?;
+                let name = disk.snapshots.iter().find(|base| base.id == since).map_or(&since, |base| &base.name);
+                format!("{name}.{}", self.backing_format.unwrap_or(DiskFormat::Qcow2).as_str())
+            }
+        };
+        if self.file.with_file_name(backing).canonicalize().is_ok_and(|base| base == file) {
+            let message = format!("{} is the backing file of this increment", self.file.display());
+            let hint = "export the increment to another file, or name its real base with --backing";
+            return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint(hint).into());
+        }
+        Ok(())
+    }
+
     /// Runs the export. Returns `None` for a dry run.
     pub async fn export(&self, context: &Context) -> Result<Option<Exported>, Failure> {
         let header = self.mutation.header()?;
@@ -292,6 +312,7 @@ impl ExportDisk {
         if let Some(txn) = self.completed(context, &id).await {
             return self.repeat(context, txn).await.map(Some);
         }
+        self.refuse_to_replace_base(context).await?;
         if self.overwrite && !header.dry_run && !self.is_to_stdout() {
             self.confirmed.ask_to_overwrite(&self.file).await?;
         }
