@@ -1,6 +1,7 @@
 //! Reports the checkpoints of an attempt that copies volumes, and resumes from those of an earlier attempt.
 
 use crate::driver::DomainFile;
+use crate::volume::RAW_ALIGNMENT;
 use std::sync::Arc;
 use std::sync::OnceLock;
 
@@ -121,7 +122,11 @@ impl<'j> Journal<'j> {
         }
         let target = self.attempt.create_volume(spec.volume).await?;
         let is_preallocated_raw = spec.preallocated && spec.format == VolumeFormat::Raw;
-        if is_preallocated_raw && let Some(bytes) = spec.virtual_bytes {
+        // oVirt does not pad raw files, and a copy must keep its source's length to keep its digest.
+        let is_unpadded = spec.unrounded_bytes == Some(spec.file_bytes);
+        let bytes =
+            if is_unpadded { Some(spec.file_bytes / RAW_ALIGNMENT * RAW_ALIGNMENT) } else { spec.virtual_bytes };
+        if is_preallocated_raw && let Some(bytes) = bytes.filter(|bytes| *bytes > 0) {
             let written = |done| {
                 allocated(done);
                 progress(0, bytes);

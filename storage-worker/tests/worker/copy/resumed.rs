@@ -287,3 +287,21 @@ async fn pull_takes_no_checkpoint_that_differs_from_the_source() {
     };
     assert_eq!(refusal(stage.run(2, None, context, damage).await).code, Reason::HashMismatch);
 }
+
+#[tokio::test]
+async fn unpadded_preallocated_volume_keeps_its_length_and_digest() {
+    const UNPADDED: u64 = 5 * MIB + 4608;
+    for kind in [Kind::Move, Kind::Pull] {
+        let mut stage = Stage::new(kind, true).await;
+        stage.volumes.truncate(1);
+        stage.source(0).set_len(UNPADDED).expect("it is cut");
+        let spec = &mut stage.volumes[0];
+        spec.preallocated = true;
+        spec.unrounded_bytes = Some(UNPADDED);
+        spec.file_bytes = UNPADDED;
+        spec.verification = Default::default();
+        placed(stage.run(2, None, OrderContext::silent(), |chunk| chunk).await);
+        let [source, copy] = [1, 2].map(|placement| std::fs::read(stage.path(placement, 0)).expect("it is read"));
+        assert!(source == copy, "{kind:?}: {} of {} bytes", copy.len(), source.len());
+    }
+}
