@@ -5,6 +5,7 @@
 //! holder finds is that of an interrupted order.
 
 use crate::order::LiveOutcome;
+use crate::runs::last_chains;
 use std::io;
 use std::time::Duration;
 
@@ -99,7 +100,9 @@ impl Live<'_> {
             return Ok(());
         };
         let suspension = serde_json::from_slice(&note);
-        if self.hypervisor()?.state(self.order.vm).await == Err(HypervisorError::NotRunning) {
+        // libvirt does not answer while the VM's next start waits for this recovery.
+        let has_ended = last_chains::are_pending(self.run_dir()?, self.order.vm).map_err(note_failed)?;
+        if has_ended || self.hypervisor()?.state(self.order.vm).await == Err(HypervisorError::NotRunning) {
             if let Ok(suspension) = &suspension {
                 self.mark_last_chains(suspension).await?;
             }

@@ -108,8 +108,10 @@ impl VmHost {
         // Once the run has ended, any worker decides a switch without a mark for the old chain.
         if last_chains::are_pending(&*self.run_dir, vm).map_err(note_failed)? {
             let message = format!("VM {} ended during a switch, whose result is not on the storage yet", run.vm_name);
-            return Err(Refusal::new(Class::Precondition, Reason::Locked, message)
-                .hint("the log of this host's worker has the cause; the disk's new domain must be writable there"));
+            return Err(Refusal::new(Class::Precondition, Reason::Locked, message).hint(format!(
+                "make the disk's new domain writable on this host; if it is lost, and nobody resumed the guest by hand, \
+                 return to the old chain: rm /run/sdm/notes/{vm}.chains"
+            )));
         }
         self.report_last_chains(run).await?;
         // The guest has never run on the target of a failed migration.
