@@ -259,7 +259,7 @@ impl ChainBuild<'_> {
             made.reports.push(report);
         }
         // A sync's source is another disk, which keeps the data.
-        if self.sources.is_some_and(|sources| sources.is_superseded) && self.order.changes().is_none() {
+        if self.sources.is_some_and(|sources| sources.may_be_superseded) && self.order.changes().is_none() {
             read_back(self.attempt, journal.copied(), self.context, tracker.heartbeat()).await?;
         }
         Ok(made)

@@ -45,6 +45,8 @@ pub(super) struct Sources<'o> {
     files: Vec<Option<OpenVolume>>,
     /// Whether the new placement replaces this one, so that whatever it does not take over is lost.
     pub is_superseded: bool,
+    /// Also true for an older mark, which names no disk.
+    pub may_be_superseded: bool,
 }
 
 impl<'o> Sources<'o> {
@@ -80,7 +82,7 @@ impl<'o> Sources<'o> {
                 }
             }
         }
-        let sources = Self { chain, files, is_superseded };
+        let sources = Self { chain, files, is_superseded, may_be_superseded: is_superseded || mark.disk.is_none() };
         // QEMU leaves a layer clean when it freezes it.
         if is_superseded && !order.under_guest {
             sources.check_frozen_leaf(order, context)?;
