@@ -67,6 +67,11 @@ pub trait Domain: Send + Sync {
     /// pool and derive the placement's id.
     async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError>;
 
+    /// Whether a volume was written, replaced or removed after its placement was published. A LUN cannot tell.
+    async fn has_changed(&self, _placement: Uuid, _volume: Uuid) -> Result<bool, DomainError> {
+        Ok(false)
+    }
+
     /// Opens a volume of a published placement for reading.
     async fn open_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError>;
 

@@ -362,7 +362,8 @@ impl Tree {
             Node::Directory(names) => names.values().filter(|child| **child == id).count() as u64,
             _ => 0,
         });
-        let modified = self.content(id).map_or(0, |content| content.writes);
+        // A file that was created later counts as newer.
+        let modified = self.content(id).map_or(0, |content| (id << 20) + content.writes);
         Ok(EntryStat {
             kind,
             bytes,

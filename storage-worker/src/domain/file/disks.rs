@@ -1,5 +1,6 @@
 //! Implements the operations on disks for a file domain, in which a placement is a directory.
 
+use super::formats::names::MARK;
 use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::order::ManifestFile;
 use std::sync::Arc;
@@ -111,6 +112,15 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
             require_origin(&directory, &mark, placement, token)?;
         }
         Ok(mark)
+    }
+
+    async fn has_changed(&self, placement: Uuid, volume: Uuid) -> Result<bool, DomainError> {
+        let directory = self.placement(placement)?;
+        // The mark is written after the volumes, by the same storage's clock.
+        let mark = self.driver().stat(&directory.join(MARK)?).await?;
+        let file = self.driver().stat(&directory.join(&volume.to_string())?).await?;
+        // A shared file may have come from another storage with its time.
+        Ok(mark.zip(file).is_none_or(|(mark, file)| file.links == 1 && file.modified > mark.modified))
     }
 
     async fn open_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError> {

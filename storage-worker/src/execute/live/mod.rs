@@ -8,6 +8,7 @@
 //! - `scan`: starts and pivots copies and active commits, without losing a write to a fault of QEMU.
 //! - `leaf_comparison`: verifies the result of a sync's active commits.
 //! - `merge_checks`: refuses a merge that would lose something.
+//! - `target_checks`: refuses a switch to a copy that another program has changed.
 //! - `zeros`: keeps a commit from making a thin volume thick.
 //! - `view`: waits for libvirt's earlier calls, and reads a disk's chain.
 //! - `block_job`: follows, limits and cancels a block job.
@@ -32,6 +33,7 @@ mod snapshot;
 mod stop;
 mod switch;
 mod switch_leaves;
+mod target_checks;
 mod unplug;
 mod view;
 mod zeros;

@@ -48,7 +48,7 @@ impl Live<'_> {
         if self.order.run_ended {
             return Ok(match self.decide(disk, Winner::Old).await? {
                 Winner::New => LiveOutcome::Applied,
-                Winner::Old => LiveOutcome::Unchanged(self.vm_ended()),
+                Winner::Old => LiveOutcome::Unchanged(self.ended_in_switch()),
             });
         }
         let begun = Instant::now();
@@ -148,6 +148,13 @@ impl Live<'_> {
         cause(Reason::ChainUnknown, message, hint)
     }
 
+    /// The cause of the outcome when the VM has ended and its switch has no mark.
+    pub(super) fn ended_in_switch(&self) -> Refusal {
+        let hint = "the disk has its old chain; if somebody resumed the guest by hand while its worker was down, and the \
+                    host then restarted, restore the disk from a backup; otherwise repeat the command";
+        Refusal { hint: hint.to_owned(), ..self.vm_ended() }
+    }
+
     /// Does the slow work while the guest still runs, and then switches. Returns why the job was ended instead.
     async fn switch_running(&self, disk: &LiveDisk, view: View) -> Result<Option<Refusal>, OrderError> {
         let new = new_chain(disk)?;
@@ -159,11 +166,12 @@ impl Live<'_> {
         }
         let view = self.catch_up(disk, view, Instant::now()).await?;
         // The pivot flushes the target, and the suspend flushes the source. Both then have little left to do.
-        let staged = match self.sync_leaf(new).await {
-            Ok(()) => self.stage_mark(disk, Winner::New, &self.order.attempt).await,
-            Err(error) => Err(error),
+        let staged = async {
+            self.sync_leaf(new).await?;
+            self.require_intact_copy(disk).await?;
+            self.stage_mark(disk, Winner::New, &self.order.attempt).await
         };
-        let mark = match staged {
+        let mark = match staged.await {
             Ok(mark) => mark,
             Err(OrderError::Refused(refusal)) => return self.cancel_job(disk, view).await.map(|_| Some(refusal)),
             // An operator cannot abort this stage, so a target that keeps failing must end it.

@@ -125,7 +125,7 @@ impl Live<'_> {
         let mut switched = SwitchedLeaves::default();
         for disk in &self.order.disks {
             match self.decide(disk, Winner::Old).await? {
-                Winner::Old => outcome = LiveOutcome::Unchanged(self.vm_ended()),
+                Winner::Old => outcome = LiveOutcome::Unchanged(self.ended_in_switch()),
                 Winner::New => {
                     self.clean_frozen_layer(new_chain(&committed(disk)?)?).await?;
                     switched.disks.push(DiskId::from_uuid(disk.disk));

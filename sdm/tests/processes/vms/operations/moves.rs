@@ -15,6 +15,7 @@ use sdm_test_cluster::rig::Vm;
 use sdm_test_cluster::rig::done_unless_late;
 use sdm_test_cluster::text_of;
 use sdm_test_cluster::txn_history;
+use sdm_test_processes::run;
 use sdm_test_processes::text;
 use sdm_test_processes::until;
 use serde_json::Value;
@@ -176,7 +177,7 @@ fn a_target_that_fills_up_ends_the_move_and_leaves_nothing() {
         let planned = rig.sdm.run(&["disk", "move", "root", "--to", DOMAIN_2, "--dry-run"]);
         if planned.code == 0 { Ok(()) } else { Err(planned.stderr) }
     });
-    let gate = host.gate("live.switch.pivoted");
+    let gate = host.gate("live.switch.suspended");
     let (command, _) = start_move(&rig, "root", DOMAIN_2, &[]);
     gate.await_reached();
     fill();
@@ -184,6 +185,30 @@ fn a_target_that_fills_up_ends_the_move_and_leaves_nothing() {
     gate.open();
     assert_eq!(command.finish().refusal().reason(), "VM_NOT_RUNNING");
     std::fs::remove_file(&filler).expect("it is removed");
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_guest_does_not_switch_to_a_copy_that_another_program_has_changed() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
+    rig.sdm.done(&["snapshot", "create", "root", "first"]);
+    let volumes = rig.sdm.done(&["disk", "show", "root"])["volumes"].take();
+    let replace = r#"cp "$1" "$1.new" && mv "$1.new" "$1""#;
+    let overwrite = r#"dd if=/dev/urandom of="$1" bs=512 count=1 conv=notrunc status=none"#;
+    for (volume, script) in [(0, overwrite), (1, replace), (1, overwrite)] {
+        let gate = host.gate("live.mirror.ready");
+        let (command, _) = start_move(&rig, "root", DOMAIN_2, &[]);
+        gate.await_reached();
+        let copy = run("find", &[text(&rig.domain_dir(DOMAIN_2)), "-name", text_of(&volumes[volume], "id")]);
+        run("sh", &["-c", script, "sh", copy.trim()]);
+        gate.open();
+        let refused = command.finish().refusal();
+        assert!(refused.message().contains("another program has changed"), "{script}: {}", refused.message());
+        assert_eq!(rig.collect_garbage(), [] as [Value; 0]);
+        vm.await_writes(3);
+    }
+    assert_eq!(domain_of(&rig, "root"), DOMAIN_1);
     rig.verify(&[&vm]);
 }
 
