@@ -151,7 +151,8 @@ impl Report for RecoveryView {
             table.row([or_dash(&disk.name), or_dash(disk.format.unwrap_or_default()), disk.state(), leaf.clone()]);
         }
         let table = if self.items.is_empty() { String::new() } else { table.render() };
-        format!("{table}recovered {} of domain {}\n", plural(self.items.len() as u64, "disk"), self.domain_id)
+        let disks = plural(self.items.len() as u64, "disk");
+        format!("{table}recovered {disks} of domain {}; the guests' data was not verified\n", self.domain_id)
     }
 }
 
@@ -168,7 +169,7 @@ impl Devices {
 
     pub(super) async fn list(self, context: &Context) -> Result<ExitCode, Failure> {
         let domain = self.open().await?;
-        let items = domain.disks().into_iter().map(DiskView::from).collect();
+        let items = domain.examined_disks().into_iter().map(DiskView::from).collect();
         context.printer.print(&DisksView { domain_id: domain.id(), items })
     }
 }
@@ -176,7 +177,7 @@ impl Devices {
 impl Recover {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let domain = self.source.open().await?;
-        let disks = self.select(domain.disks())?;
+        let disks = self.select(domain.examined_disks())?;
         std::fs::create_dir_all(&self.to).map_err(|error| self.not_writable(&error))?;
         let target = FileStorage.open_root(&self.to).await.map_err(|error| self.not_writable(&error))?;
         let mut items = Vec::new();

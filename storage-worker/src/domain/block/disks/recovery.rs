@@ -1,5 +1,6 @@
 //! Lists the disks of a block domain and copies them to plain files, from the LUNs alone. It never writes to a LUN.
 
+use crate::volume::qcow2::read_virtual_bytes;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -91,6 +92,25 @@ impl OfflineDomain {
             disks.push(StoredDisk { is_superseded, ..disk });
         }
         disks.sort_by(|disk, other| disk.name.cmp(&other.name));
+        disks
+    }
+
+    /// Like `disks`, but also reads the header of each qcow2 volume.
+    pub fn examined_disks(&self) -> Vec<StoredDisk> {
+        let mut disks = self.disks();
+        for disk in &mut disks {
+            let Some(placement) = self.scan.placements.get(&disk.placement) else { continue };
+            for volume in self.scan.volumes_of(placement) {
+                let format = self.scan.metadata(placement, volume).map(|metadata| metadata.format);
+                let (Some(VolumeFormat::Qcow2), Ok(file)) = (format, self.scan.file(volume)) else { continue };
+                let id = volume.mapped.allocation.volume;
+                match read_virtual_bytes(&file) {
+                    Ok(Some(_)) => {}
+                    Ok(None) => disk.problems.push(format!("volume {id} has no qcow2 header")),
+                    Err(error) => disk.problems.push(format!("volume {id}: {error}")),
+                }
+            }
+        }
         disks
     }
 
