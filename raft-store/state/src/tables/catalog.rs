@@ -384,7 +384,7 @@ impl Volume {
         Self { blake3: None, digest: None, check: None, unwritten: false, has_equal_copies: false, ..self }
     }
 
-    /// The row of a frozen volume on LUNs that may have changed. Its checksums and its known damage await a reading.
+    /// The row of a volume on LUNs that may have changed. Its checksums and its known damage await a reading.
     pub(crate) fn without_assurances(self) -> Self {
         let check = self.check.clone().filter(|check| check.result != CheckResult::Sound);
         Self { check, unwritten: false, has_equal_copies: false, ..self }

@@ -1,4 +1,4 @@
-//! An acceptance keeps the checksums of frozen volumes, so damage on the accepted LUNs is found and never built on.
+//! An acceptance keeps the checksums of volumes, so damage on the accepted LUNs is found and never built on.
 
 use super::Fixture;
 use super::acceptance::copy_of;
@@ -67,4 +67,33 @@ fn snapshot_is_verified_before_a_clone_or_a_merge_builds_on_it() {
     assert_eq!(fixture.refused("disk clone damaged b --snapshot s").reason(), "VOLUME_UNCONFIRMED");
     fixture.done("settings set commit_size_min 0");
     assert_eq!(fixture.refused("snapshot delete damaged s --yes").reason(), "HASH_MISMATCH");
+}
+
+#[test]
+fn disk_that_no_guest_has_written_keeps_its_checksum() {
+    let fixture = Fixture::start(12);
+    fixture.import("iso", 2);
+    fixture.check();
+    damage_base(&fixture, "iso");
+    fixture.accept();
+    let checked = fixture.sdm.run(&split_arguments("domain check san --hash"));
+    assert!(checked.code != 0 && checked.stdout.contains("HASH_WRONG"), "{checked:?}");
+}
+
+#[test]
+fn leaf_without_a_header_is_not_ok_offline() {
+    let fixture = Fixture::start(12);
+    fixture.import("db", 2);
+    fixture.done("snapshot create db s");
+    fixture.check();
+    let id = fixture.done("disk show db")["volumes"][1]["id"].clone();
+    let found = FoundDomain::read(&fixture.lun);
+    let area = &found.volumes.values().find(|volume| id == volume.id).expect("the volume").extents[&0].data;
+    area.write(&vec![0; area.read().len()]);
+    let (lun, rescue) = (fixture.lun.display(), fixture.cluster.path("rescue"));
+    let listed = fixture.done(&format!("offline disks --device {lun}"));
+    assert!(listed["items"][0]["problems"].to_string().contains("no qcow2 header"), "{listed}");
+    let recovered =
+        fixture.sdm.run(&split_arguments(&format!("offline recover --device {lun} --to {}", rescue.display())));
+    assert_eq!(recovered.code, 8, "{recovered:?}");
 }

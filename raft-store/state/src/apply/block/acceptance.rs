@@ -187,16 +187,13 @@ pub(in crate::apply) fn forget(state: &mut State, context: &mut ApplyContext, id
     Ok(Reply::Done)
 }
 
-/// Drops what the catalog knows of the placement's data, but not the checksums and the damage of its frozen volumes.
+/// Drops what the catalog knows of the placement's data, but not the checksums and the damage of its volumes.
 fn forget_data(state: &mut State, placement: PlacementId) {
-    let disk = state.placements.get(&placement).and_then(|row| state.disks.get(&row.disk));
-    let id = disk.map(|disk| disk.id);
-    let disk = disk.or_else(|| Some(&state.trash_at(placement)?.disk));
-    let leaf = disk.filter(|disk| !disk.template).and_then(|disk| disk.volumes.last().copied());
+    let id = state.placements.get(&placement).and_then(|row| state.disks.get(&row.disk)).map(|disk| disk.id);
     let allocations = state.extent_maps.get(&placement).into_iter().flat_map(|map| block::allocations(state, map));
     let volumes = allocations.filter_map(|allocation| state.volumes.get(&VolumeId::from_uuid(allocation.volume)));
     for row in volumes.filter(|row| row.has_known_data()).cloned().collect::<Vec<_>>() {
-        let is_kept = state.meta.feature_level >= LEVEL_11 && Some(row.id) != leaf;
+        let is_kept = state.meta.feature_level >= LEVEL_11;
         state.put_volume(if is_kept { row.without_assurances() } else { row.without_checksums() });
     }
     if let Some(id) = id {

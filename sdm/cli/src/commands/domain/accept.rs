@@ -138,7 +138,12 @@ impl Report for Accepted {
         if state == "maintenance" {
             text += &format!("next: sdm domain activate {name}\n");
         }
-        text + &format!("next: verify its snapshots, which clones and merges need: sdm domain check {name} --hash\n")
+        if self.survey.disks.iter().any(|disk| disk.state == "new") {
+            text += "note: new disks have no checksums, so sdm cannot verify their data\n";
+        }
+        text + &format!(
+            "next: verify the known checksums, which clones and merges need: sdm domain check {name} --hash\n"
+        )
     }
 }
 

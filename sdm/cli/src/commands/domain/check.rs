@@ -78,7 +78,11 @@ impl Report for CheckResult {
             ));
         }
         let differences = self.findings.len() as u64 + summary.left_out;
-        let words = if differences == 0 { "no differences".to_owned() } else { plural(differences, "difference") };
+        let words = match differences {
+            0 if summary.unverified > 0 => "no differences in the structure and the verified volumes".to_owned(),
+            0 => "no differences".to_owned(),
+            _ => plural(differences, "difference"),
+        };
         text + &format!(
             "domain {0}: {1} checked by worker {2}: {words}; nothing was changed\nto find data that is not \
                  in the catalog, run: sdm gc audit {0}\n",
