@@ -890,7 +890,7 @@ pub enum Reason {
     ReserveLow,
     /// The transaction was open when the backup was taken, and the restore aborted it.
     Restored,
-    /// A copy cannot continue from its checkpoint, so its next attempt starts from the beginning.
+    /// A copy cannot continue from its checkpoint, or differs when it is read back. Its next attempt starts from the beginning.
     ResumeFailed,
     /// The retention exceeds the maximum.
     RetentionTooLong,
