@@ -8,7 +8,8 @@ fn every_recorded_command_flag_and_value_still_parses() {
         include_str!("../../tests/fixtures/ad40abb/command_lines.txt"),
         include_str!("../../tests/fixtures/68ed16d/command_lines.txt"),
         include_str!("../../tests/fixtures/002d7f1/command_lines.txt"),
-        include_str!("../../tests/fixtures/5308168/command_lines.txt")
+        include_str!("../../tests/fixtures/5308168/command_lines.txt"),
+        include_str!("../../tests/fixtures/fe955b3/command_lines.txt")
     );
     let mut parser = command_line();
     let rejection = |line: &str| {

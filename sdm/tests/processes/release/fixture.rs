@@ -14,6 +14,7 @@ pub const RELEASE_0_1: &str = "ad40abb";
 pub const RELEASE_0_2: &str = "68ed16d";
 pub const RELEASE_0_3: &str = "002d7f1";
 pub const RELEASE_0_4: &str = "5308168";
+pub const RELEASE_0_5: &str = "fe955b3";
 
 /// The path of one of a release's fixtures.
 pub fn file(release: &str, name: &str) -> String {

@@ -66,7 +66,7 @@ fn the_detached_domain_keeps_its_labels(release: &str) {
 
 // Release 0.1 has no `sdm init`.
 for_each_release!(
-    [of_0_2: RELEASE_0_2, of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4],
+    [of_0_2: RELEASE_0_2, of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4, of_0_5: RELEASE_0_5],
     the_host_starts_with_its_identities_history_settings_and_run,
     the_detached_domain_keeps_its_labels
 );

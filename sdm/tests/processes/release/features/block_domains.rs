@@ -82,7 +82,7 @@ fn the_scsi_key_is_kept_and_is_revoked_when_its_host_is_down(release: &str) {
 }
 
 for_each_release!(
-    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4],
+    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4, of_0_5: RELEASE_0_5],
     disks_on_the_lun_have_their_bytes_and_can_be_changed,
     a_disk_is_recovered_from_the_lun_without_a_cluster,
     the_detached_volume_group_attaches_to_another_cluster,

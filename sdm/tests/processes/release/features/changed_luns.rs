@@ -63,7 +63,7 @@ fn the_accepted_domain_agrees_with_its_lun_and_can_be_changed(release: &str) {
 }
 
 for_each_release!(
-    [of_0_4: RELEASE_0_4],
+    [of_0_4: RELEASE_0_4, of_0_5: RELEASE_0_5],
     the_drained_disk_has_its_bytes_and_a_further_lun_is_added_and_drained,
     the_accepted_domain_agrees_with_its_lun_and_can_be_changed
 );

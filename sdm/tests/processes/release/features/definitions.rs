@@ -33,8 +33,8 @@ fn the_clone_has_its_own_data_seed_and_firmware_and_outlives_its_original(releas
     assert_eq!(upgraded.firmware("twin", "twin-disk1"), json!({"tpm1.2": "", "tpm2": "", "uefi": uefi}));
 }
 
-for_each_release!([of_0_4: RELEASE_0_4], the_clone_has_its_own_data_seed_and_firmware_and_outlives_its_original);
+for_each_release!([of_0_4: RELEASE_0_4, of_0_5: RELEASE_0_5], the_clone_has_its_own_data_seed_and_firmware_and_outlives_its_original);
 for_each_release!(
-    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4],
+    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4, of_0_5: RELEASE_0_5],
     the_definition_is_kept_and_a_revert_restores_the_earlier_firmware_state
 );

@@ -1,10 +1,11 @@
-//! Uses what releases 0.3 and 0.4 added, from the archive that `record-features.sh` writes.
+//! Uses what releases 0.3 to 0.5 added, from the archive that `record-features.sh` writes.
 //!
 //! - `block_domains`: disks on a LUN, a detached volume group, and SCSI keys.
 //! - `changed_luns`: a drained LUN and an accepted domain.
 //! - `replicas`: a replica, and increments.
 //! - `restore_points`: a held and a damaged point, and mirrors.
 //! - `definitions`: a VM's definition and its firmware state, and a cloned VM.
+//! - `tasks`: a created VM, and an open task.
 //! - `wwid`: makes an unpacked LUN pass for the recorded one.
 
 mod block_domains;
@@ -12,6 +13,7 @@ mod changed_luns;
 mod definitions;
 mod replicas;
 mod restore_points;
+mod tasks;
 mod wwid;
 
 use super::answers::Comparison;
@@ -158,6 +160,6 @@ fn commands_give_the_recorded_answers_and_state_hashes(release: &str) {
 }
 
 for_each_release!(
-    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4],
+    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4, of_0_5: RELEASE_0_5],
     commands_give_the_recorded_answers_and_state_hashes
 );

@@ -94,7 +94,7 @@ fn a_new_increment_applies_to_the_disk_that_the_release_imported(release: &str) 
 }
 
 for_each_release!(
-    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4],
+    [of_0_3: RELEASE_0_3, of_0_4: RELEASE_0_4, of_0_5: RELEASE_0_5],
     each_point_restores,
     the_replica_takes_a_further_sync_and_merges_its_points,
     a_new_cluster_restores_from_the_directory,

@@ -70,13 +70,22 @@ fn the_held_point_outlasts_a_repair_and_a_prune(release: &str) {
 }
 
 fn a_new_cluster_restores_from_the_mirror(release: &str) {
+    restore_from_mirror(release, "mirrors/web");
+}
+
+/// From 0.5 on, `sdm replica mirror` makes a mirror.
+fn a_new_cluster_restores_from_the_mirror_of_the_command(release: &str) {
+    restore_from_mirror(release, "mirrors/site");
+}
+
+fn restore_from_mirror(release: &str, mirror: &str) {
     if !ready("a restore from a mirror", &[Need::Tool("qemu-img")]) {
         return;
     }
     let upgraded = UpgradedCluster::start_new_cluster(release);
     // A restore must not depend on the files from which the mirror was made.
     std::fs::remove_dir_all(upgraded.path("spare")).expect("the recorded domain is removed");
-    let restore = format!("replica restore web --dir {} --to main", upgraded.path("mirrors/web"));
+    let restore = format!("replica restore web --dir {} --to main", upgraded.path(mirror));
     upgraded.done(&restore);
     for disk in ["web-root", "web-data"] {
         upgraded.assert_holds(&format!("{disk}-restored"), &format!("{disk}@point-3"));
@@ -89,8 +98,9 @@ fn a_new_cluster_restores_from_the_mirror(release: &str) {
 }
 
 for_each_release!(
-    [of_0_4: RELEASE_0_4],
+    [of_0_4: RELEASE_0_4, of_0_5: RELEASE_0_5],
     the_damage_is_reported_until_the_file_is_copied_back_from_the_mirror,
     the_held_point_outlasts_a_repair_and_a_prune,
     a_new_cluster_restores_from_the_mirror
 );
+for_each_release!([of_0_5: RELEASE_0_5], a_new_cluster_restores_from_the_mirror_of_the_command);
