@@ -14,8 +14,11 @@ pub const LEVEL_9: u32 = 9;
 /// The level of release 0.4. It is frozen.
 pub const LEVEL_10: u32 = 10;
 
-/// The level of release 0.5. It may change until that release.
+/// The level of release 0.5. It is frozen.
 pub const LEVEL_11: u32 = 11;
 
+/// The level of release 0.6. It may change until that release.
+pub const LEVEL_12: u32 = 12;
+
 /// The highest level that this build supports. Members and workers report it.
-pub const FEATURE_LEVEL_MAX: u32 = LEVEL_11;
+pub const FEATURE_LEVEL_MAX: u32 = LEVEL_12;

@@ -16,7 +16,7 @@ use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use std::path::PathBuf;
 
 /// Frozen recordings: level, BLAKE3 of the log's text, and hash of the replayed state.
-const SETTLED: [(u32, &str, &str); 4] = [
+const SETTLED: [(u32, &str, &str); 5] = [
     (
         7,
         "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
@@ -36,6 +36,11 @@ const SETTLED: [(u32, &str, &str); 4] = [
         10,
         "15e8d30823b66f6ea3f763b60fef1bae3f406ded54f4bac8dd7a34dfa803a387",
         "a3765a399c142bc79775e4df3126b4168902f3fc946e39565be4bdd3ab7100f3",
+    ),
+    (
+        11,
+        "c0e8ce24f34b8d5cba895956d650f6ea7cfc90a21963d0af83119061c5201d20",
+        "daae8f5391580ed37365be8a6a3c5068b490fc8880891c79d82cc7e12b7ed268",
     ),
 ];
 
