@@ -8,6 +8,7 @@ use crate::histories::Coverage;
 use crate::histories::Driver;
 use crate::histories::History;
 use crate::histories::InvariantChecks;
+use crate::histories::Log;
 use crate::histories::Rng;
 use crate::histories::Step;
 use crate::histories::Step::Own;
@@ -107,4 +108,11 @@ fn no_fenced_host_can_write_and_no_other_guest_is_cut_off() {
         let has_sanlock = seed.is_multiple_of(2);
         FencingHistory { guests: GuestHistory { fixture: BlockFixture::fenced(has_sanlock) } }
     });
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    let driver = Driver { histories: 2, steps: 80..160, weights: vec![weights()] };
+    driver
+        .logs(|seed| FencingHistory { guests: GuestHistory { fixture: BlockFixture::fenced(seed.is_multiple_of(2)) } })
 }

@@ -9,6 +9,7 @@ use crate::histories::Driver;
 use crate::histories::Garbage;
 use crate::histories::History;
 use crate::histories::InvariantChecks;
+use crate::histories::Log;
 use crate::histories::Rng;
 use crate::histories::Step;
 use crate::histories::Step::Own;
@@ -145,4 +146,10 @@ impl History for GuestHistory {
 fn no_extension_is_lost_and_no_disk_stays_locked() {
     let driver = Driver { histories: histories::count(6, 200), steps: 80..160, weights: vec![Weights::of(WEIGHTS)] };
     driver.run(|_| GuestHistory { fixture: BlockFixture::new(96) });
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    let driver = Driver { histories: 2, steps: 80..160, weights: vec![Weights::of(WEIGHTS)] };
+    driver.logs(|_| GuestHistory { fixture: BlockFixture::new(96) })
 }

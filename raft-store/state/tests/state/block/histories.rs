@@ -7,6 +7,7 @@ use crate::histories::Driver;
 use crate::histories::Garbage;
 use crate::histories::History;
 use crate::histories::InvariantChecks;
+use crate::histories::Log;
 use crate::histories::Rng;
 use crate::histories::Step;
 use crate::histories::Step::Own;
@@ -269,4 +270,9 @@ fn delete_everything(history: &mut OperationHistory) {
 #[test]
 fn no_extent_is_freed_early_or_never() {
     Driver { histories: histories::count(8, 200), steps: 60..140, weights: vec![weights()] }.run(|_| start());
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    Driver { histories: 4, steps: 60..140, weights: vec![weights()] }.logs(|_| start())
 }

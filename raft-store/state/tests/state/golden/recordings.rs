@@ -44,7 +44,7 @@ const SETTLED: [(u32, &str, &str); 5] = [
     ),
 ];
 
-fn file(level: u32, name: &str) -> PathBuf {
+pub fn file(level: u32, name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("golden/level-{level}")).join(name)
 }
 
@@ -52,7 +52,7 @@ fn read(level: u32, name: &str) -> String {
     std::fs::read_to_string(file(level, name)).unwrap_or_else(|error| panic!("level {level}, {name}: {error}"))
 }
 
-fn unhex(text: &str) -> Vec<u8> {
+pub fn unhex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter_map(|c| char::from(c).to_digit(16)).map(|d| d as u8).collect();
     digits.chunks_exact(2).map(|pair| pair[0] * 16 + pair[1]).collect()
 }
@@ -94,7 +94,11 @@ fn replay(level: u32) -> State {
 /// The entries of the highest level's log, which has every command, operation and report.
 pub fn recorded_entries() -> Vec<sdm_state::Entry> {
     bless();
-    let log = read(FEATURE_LEVEL_MAX, "log.hex");
+    entries_of(FEATURE_LEVEL_MAX)
+}
+
+pub fn entries_of(level: u32) -> Vec<sdm_state::Entry> {
+    let log = read(level, "log.hex");
     log.lines().map(|line| decode_entry(&unhex(line)).expect("a recorded entry decodes")).collect()
 }
 
@@ -107,8 +111,7 @@ fn apply_next(state: &mut State, command: Command) {
     state.apply(state.applied_index() + 1, &entry);
 }
 
-fn raise_level(state: &mut State) {
-    let level = FEATURE_LEVEL_MAX;
+pub fn raise_level(state: &mut State, level: u32) {
     for id in state.members.values().map(|member| member.id).collect::<Vec<_>>() {
         apply_next(state, Command::ReportMember { id, version: "new".into(), feature_level_max: level });
     }
@@ -125,7 +128,7 @@ fn every_recorded_log_replays_to_its_recorded_rows_apart_from_text() {
         let mut states = [replay(level), recorded(level)];
         for state in &mut states {
             assert_eq!(state.meta.feature_level, level);
-            raise_level(state);
+            raise_level(state, FEATURE_LEVEL_MAX);
             assert!(state.txns.values().any(|txn| txn.earlier_placement.is_some()), "level {level}");
             assert!(state.txns.values().any(|txn| txn.adopted_orphans.is_some()), "level {level}");
         }

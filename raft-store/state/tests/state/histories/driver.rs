@@ -11,6 +11,7 @@ use super::first_seed;
 use super::steps::Player;
 use crate::world::World;
 use crate::world::check_after;
+use sdm_state::Entry;
 use std::any::Any;
 use std::fmt::Debug;
 use std::ops::Range;
@@ -20,6 +21,9 @@ use std::time::Instant;
 
 /// Longest line of a failed history's trace.
 const TRACE_LINE_MAX: usize = 600;
+
+/// The entries of a history, from the founding of its cluster.
+pub type Log = Vec<Entry>;
 
 pub struct Driver<Action> {
     pub histories: u32,
@@ -61,6 +65,25 @@ impl<Action: Copy + Debug> Driver<Action> {
             steps.insert(cut, SeededStep { step: Step::Reload, seed });
             play_or_shrink(seed, steps, |steps| play_in_lockstep([start(seed), start(seed)], seed, steps));
         }
+    }
+
+    /// Plays the histories without their checks, and returns the entries of each. A subject expects the decisions of the
+    /// highest level, so a history ends early if the subject panics.
+    pub fn logs<H: History<Action = Action>>(&self, start: impl Fn(u64) -> H) -> Vec<Log> {
+        let mut logs = Vec::new();
+        for seed in self.seeds() {
+            let mut player = Player::new(start(seed));
+            player.history.world().checks_each_entry = false;
+            _ = catch_unwind(AssertUnwindSafe(|| {
+                player.history.prepare(&mut Rng(!seed));
+                for step in self.draw(seed) {
+                    player.take(step.step, &mut Rng(step.seed));
+                }
+                player.history.finish();
+            }));
+            logs.push(player.history.world().entries.clone());
+        }
+        logs
     }
 
     fn seeds(&self) -> impl Iterator<Item = u64> {

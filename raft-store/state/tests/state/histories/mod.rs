@@ -15,6 +15,7 @@ mod weights;
 
 pub use coverage::Coverage;
 pub use driver::Driver;
+pub use driver::Log;
 pub use history::History;
 pub use history::InvariantChecks;
 pub use rng::Rng;

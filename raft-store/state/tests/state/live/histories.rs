@@ -7,6 +7,7 @@ use crate::histories::Coverage;
 use crate::histories::Driver;
 use crate::histories::History;
 use crate::histories::InvariantChecks;
+use crate::histories::Log;
 use crate::histories::Rng;
 use crate::histories::Step;
 use crate::histories::Step::Own;
@@ -369,4 +370,9 @@ fn the_catalog_names_a_chain_with_all_writes_whatever_dies() {
     let coverage = driver.run(|_| LiveHistory::new());
     coverage.assert_reached(&["Snapshot", "Rollback", "Grow", "Mirror", "Switch", "Commit", "Relink", "AddLeaf"]);
     coverage.assert_reached(&["Snapshot after the run", "Mirror after the run", "Switch after the run"]);
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    Driver { histories: 6, steps: 150..151, weights: vec![Weights::of(WEIGHTS)] }.logs(|_| LiveHistory::new())
 }

@@ -9,6 +9,7 @@ use crate::histories::Coverage;
 use crate::histories::Driver;
 use crate::histories::History;
 use crate::histories::InvariantChecks;
+use crate::histories::Log;
 use crate::histories::Rng;
 use crate::histories::Step;
 use crate::histories::Step::Own;
@@ -397,4 +398,9 @@ fn join(a: Mode, b: Mode) -> Mode {
 fn lock_table_matches_naive_model() {
     let driver = Driver { histories: histories::count(80, 400), steps: 1..60, weights: vec![Weights::of(WEIGHTS)] };
     driver.run(|_| LockHistory::new());
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    Driver { histories: 4, steps: 40..60, weights: vec![Weights::of(WEIGHTS)] }.logs(|_| LockHistory::new())
 }

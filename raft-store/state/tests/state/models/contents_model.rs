@@ -9,6 +9,7 @@
 
 use crate::histories;
 use crate::histories::Driver;
+use crate::histories::Log;
 use crate::histories::Weights;
 use crate::models::cluster_model::ContentsHistory;
 use crate::models::cluster_model::Founded;
@@ -72,4 +73,13 @@ fn disk_contents_are_preserved_in_random_histories() {
     if histories >= COVERING {
         coverage.assert_reached(COVERED);
     }
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    let base = Founded::new();
+    let driver = Driver { histories: 6, steps: 75..76, weights: vec![Weights::of(WEIGHTS)] };
+    let logs = driver.logs(|_| ContentsHistory::new(&base));
+    // Each history continues a fork of the founded cluster.
+    logs.into_iter().map(|log| [base.entries(), &log].concat()).collect()
 }

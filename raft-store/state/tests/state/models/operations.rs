@@ -10,6 +10,7 @@ use crate::models::actions::Maintenance;
 use crate::models::actions::MemberChange;
 use crate::models::actions::Throttle;
 use crate::world;
+use crate::world::MEMBER_LEVEL;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::values::Rate;
@@ -24,7 +25,6 @@ use sdm_state::tables::attachments::Access;
 use sdm_state::tables::attachments::AttachmentChange;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::cluster::members::AnnouncedMember;
-use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::cluster::setting_keys::SETTINGS;
 use sdm_state::tables::cluster::settings::Settings;
 use sdm_state::tables::cluster::workers::WorkerChange;
@@ -279,7 +279,7 @@ impl OperationHistory {
             MemberChange::ReportVersion => Command::ReportMember {
                 id,
                 version: format!("{}", self.world.index),
-                feature_level_max: FEATURE_LEVEL_MAX,
+                feature_level_max: MEMBER_LEVEL.get(),
             },
             MemberChange::ReportStart => {
                 Command::ReportStart { id, starts: self.world.index % 5, address: format!("m:{}", self.world.index) }

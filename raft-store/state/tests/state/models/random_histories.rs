@@ -7,6 +7,7 @@ use crate::histories;
 use crate::histories::Coverage;
 use crate::histories::Driver;
 use crate::histories::Garbage;
+use crate::histories::Log;
 use crate::histories::Outcome;
 use crate::histories::Step;
 use crate::histories::Step::Own;
@@ -168,4 +169,10 @@ fn invariants_hold_after_every_entry_and_everything_ends_once_healed() {
 #[test]
 fn replicas_stay_equal_across_snapshot() {
     driver(40).run_on_two_members(|_| OperationHistory::new());
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    let weights = vec![throttled(general_with_maintenance()), throttled(chains()), chains(), maintenance()];
+    Driver { histories: 8, steps: 90..120, weights }.logs(|_| OperationHistory::new())
 }

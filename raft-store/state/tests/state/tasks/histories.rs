@@ -9,6 +9,7 @@ use crate::histories::Driver;
 use crate::histories::Garbage;
 use crate::histories::History;
 use crate::histories::InvariantChecks;
+use crate::histories::Log;
 use crate::histories::Outcome;
 use crate::histories::Rng;
 use crate::histories::Step;
@@ -199,4 +200,9 @@ fn each_task_ends_whole_or_taken_back() {
         "domain-drain committed",
         "domain-drain aborted",
     ]);
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    Driver { histories: 6, steps: 120..200, weights: vec![Weights::of(WEIGHTS)] }.logs(|_| TaskHistory::new())
 }

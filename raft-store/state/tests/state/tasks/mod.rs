@@ -1,6 +1,6 @@
 //! Tests of tasks, the transactions that run other transactions.
 
 pub mod goals;
-mod histories;
+pub mod histories;
 pub mod leader;
 mod rules;

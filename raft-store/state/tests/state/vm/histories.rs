@@ -7,6 +7,7 @@ use crate::histories::Coverage;
 use crate::histories::Driver;
 use crate::histories::History;
 use crate::histories::InvariantChecks;
+use crate::histories::Log;
 use crate::histories::Rng;
 use crate::histories::Step;
 use crate::histories::Step::Own;
@@ -272,4 +273,9 @@ impl History for RunHistory {
 fn no_qemu_ever_has_a_disk_without_its_attachment() {
     let driver = Driver { histories: histories::count(24, 100), steps: 120..160, weights: vec![Weights::of(WEIGHTS)] };
     driver.run(|_| RunHistory::new()).assert_reached(&["Incoming", "Plug", "Start", "Stop", "Unplug", "WorkerFenced"]);
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    Driver { histories: 4, steps: 120..160, weights: vec![Weights::of(WEIGHTS)] }.logs(|_| RunHistory::new())
 }

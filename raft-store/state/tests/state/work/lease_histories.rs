@@ -7,6 +7,7 @@ use crate::histories::Coverage;
 use crate::histories::Driver;
 use crate::histories::History;
 use crate::histories::InvariantChecks;
+use crate::histories::Log;
 use crate::histories::Rng;
 use crate::histories::Step;
 use crate::histories::Step::Own;
@@ -270,4 +271,9 @@ impl History for LeaseHistory {
 fn no_attempt_is_fenced_while_it_can_write() {
     let driver = Driver { histories: histories::count(96, 200), steps: 100..140, weights: vec![Weights::of(WEIGHTS)] };
     driver.run(|_| LeaseHistory::new()).assert_reached(&["WorkerFenced", "merge in place"]);
+}
+
+/// Histories for `golden::histories` to record.
+pub fn logs() -> Vec<Log> {
+    Driver { histories: 4, steps: 100..140, weights: vec![Weights::of(WEIGHTS)] }.logs(|_| LeaseHistory::new())
 }

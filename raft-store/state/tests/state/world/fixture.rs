@@ -1,12 +1,12 @@
 //! The setup that tests of one disk share.
 
+use super::MEMBER_LEVEL;
 use super::World;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::order::Assignment;
 use sdm_state::command::SessionRef;
-use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 
@@ -20,7 +20,7 @@ pub struct Fixture {
 
 impl Fixture {
     pub fn new() -> Self {
-        Self::at_level(FEATURE_LEVEL_MAX)
+        Self::at_level(MEMBER_LEVEL.get())
     }
 
     pub fn at_level(level: u32) -> Self {

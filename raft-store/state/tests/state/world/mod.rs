@@ -51,6 +51,7 @@ use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
+use std::cell::Cell;
 
 pub struct World {
     pub state: State,
@@ -93,13 +94,18 @@ pub fn identity(worker: &str, process: &str) -> WorkerIdentity {
     }
 }
 
+thread_local! {
+    /// The highest level that the members of this thread's tests support. A recording of histories lowers it.
+    pub static MEMBER_LEVEL: Cell<u32> = const { Cell::new(FEATURE_LEVEL_MAX) };
+}
+
 pub fn member(member: &str) -> AddMember {
     AddMember {
         name: name(member),
         address: format!("{member}:7400"),
         incarnation: format!("incarnation of {member}"),
         version: "test".into(),
-        feature_level_max: FEATURE_LEVEL_MAX,
+        feature_level_max: MEMBER_LEVEL.get(),
     }
 }
 

@@ -27,6 +27,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::order::Assignment;
 use sdm_proto::token::Token;
 use sdm_state::Command;
+use sdm_state::Entry;
 use sdm_state::Reply;
 use sdm_state::State;
 use sdm_state::command::Begin;
@@ -101,6 +102,10 @@ impl Founded {
         }
         world.apply(Command::CloseSession(session));
         Self { world, storage, model }
+    }
+
+    pub fn entries(&self) -> &[Entry] {
+        &self.world.entries
     }
 }
 
