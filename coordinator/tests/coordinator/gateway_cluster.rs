@@ -20,6 +20,7 @@ use sdm_proto::wire::internal::v1::gateway_message::Message as Out;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::domain_service_client::DomainServiceClient;
 use sdm_proto::wire::v1::transaction_service_client::TransactionServiceClient;
+use sdm_test_support::clock::SimulatedClock;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::service::interceptor::InterceptedService;
@@ -81,7 +82,7 @@ fn other_than<'a>(leader: &str) -> &'a str {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_session_and_work_survive_leader_change() {
-    let mut cluster = Cluster::of(&MEMBERS).await;
+    let mut cluster = Cluster::on_clock(&MEMBERS, &SimulatedClock::default()).await;
     let leader = cluster.leader("a").await;
     let member = other_than(&leader);
     let mut worker = worker_at(&cluster, member, hello("w")).await;
@@ -96,7 +97,7 @@ async fn worker_session_and_work_survive_leader_change() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_fails_over_to_another_member_with_same_work() {
-    let mut cluster = Cluster::of(&MEMBERS).await;
+    let mut cluster = Cluster::on_clock(&MEMBERS, &SimulatedClock::default()).await;
     let leader = cluster.leader("a").await;
     let first = other_than(&leader);
     let mut worker = worker_at(&cluster, first, hello("w")).await;
@@ -119,7 +120,7 @@ async fn worker_fails_over_to_another_member_with_same_work() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_member_acknowledges_nothing_and_ends_watches() {
-    let mut cluster = Cluster::of(&MEMBERS).await;
+    let mut cluster = Cluster::on_clock(&MEMBERS, &SimulatedClock::default()).await;
     let leader = cluster.leader("a").await;
     let member = other_than(&leader);
     let mut worker = worker_at(&cluster, member, hello("w")).await;

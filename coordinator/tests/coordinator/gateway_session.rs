@@ -15,7 +15,7 @@ use sdm_test_support::clock::SimulatedClock;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_gets_welcome_assignments_and_acknowledgements() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     let welcome = worker.welcome.clone();
     assert_eq!((welcome.member.as_str(), welcome.epoch, welcome.ttl_ms), ("m1", 1, 10_000));
@@ -38,7 +38,7 @@ async fn worker_gets_welcome_assignments_and_acknowledgements() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_resumes_session_on_new_stream() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let first = FakeWorker::connect(&fixture, hello("a")).await.unwrap().welcome;
     let resuming = Hello {
         session_id: first.session_id.clone(),
@@ -71,7 +71,7 @@ async fn resuming_session_renews_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn goodbye_ends_session_at_once_and_keeps_earlier_reports() {
     // The clock is stopped, so only the worker's goodbye can end the session.
-    let fixture = Fixture::open_on(Some(SimulatedClock::default())).await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     worker.send(In::Goodbye(Goodbye {})).await;
     loop {
@@ -89,7 +89,7 @@ async fn goodbye_ends_session_at_once_and_keeps_earlier_reports() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn goodbye_applies_even_if_worker_does_not_wait() {
-    let fixture = Fixture::open_on(Some(SimulatedClock::default())).await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     worker.send(In::Goodbye(Goodbye {})).await;
     worker.close_stream();
@@ -98,7 +98,7 @@ async fn goodbye_applies_even_if_worker_does_not_wait() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_process_is_notified() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut old = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     let new = FakeWorker::connect(&fixture, Hello { process_nonce: "another".into(), ..hello("a") }).await.unwrap();
     assert_ne!(new.welcome.session_id, old.welcome.session_id);
@@ -119,7 +119,7 @@ async fn replaced_process_is_notified() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_worker_under_a_live_name_and_one_of_another_cluster_are_refused() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let _first = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     let namesake = Hello { name: "a".into(), ..hello("b") };
     let refusal = FakeWorker::connect(&fixture, namesake).await.err().unwrap();
@@ -134,7 +134,7 @@ async fn a_second_worker_under_a_live_name_and_one_of_another_cluster_are_refuse
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_message_ends_stream_with_reason() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     for nonsense in [In::Report(Report { token: "x".into(), ..Report::default() }), In::Hello(hello("a"))] {
         let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
         worker.send(nonsense).await;
@@ -151,7 +151,7 @@ async fn invalid_message_ends_stream_with_reason() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closing_member_ends_its_streams() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     worker.set_where(|_| true).await;
     fixture.close().await;
@@ -196,7 +196,7 @@ async fn clone_is_refused_while_the_original_renews_its_session() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_that_has_seen_more_than_the_cluster_is_refused() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let first = FakeWorker::connect(&fixture, hello("a")).await.unwrap().welcome;
     let session: u64 = first.session_id.parse().unwrap();
     // The log is past the lost session's index again.

@@ -42,7 +42,7 @@ async fn set_up(fixture: &Fixture, worker: &mut FakeWorker) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn report_commits_and_removes_assignment() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     let id = ask_for_domain(&fixture, "nfs1").await;
     let assignment = worker.only_assignment().await;
@@ -57,7 +57,7 @@ async fn report_commits_and_removes_assignment() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_report_is_answered_with_current_assignments() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     ask_for_domain(&fixture, "nfs1").await;
     let assignment = worker.only_assignment().await;
@@ -121,7 +121,7 @@ async fn failed_attempt_is_retried_with_new_token_and_leaves_garbage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_gets_the_same_work_again_over_a_new_stream() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     set_up(&fixture, &mut worker).await;
     fixture.move_disk("web-01", "nfs2", None).await.unwrap();
@@ -133,7 +133,7 @@ async fn a_worker_gets_the_same_work_again_over_a_new_stream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_on_a_worker_of_the_first_release_cannot_be_paused() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut old = hello("a");
     old.feature_level = 0;
     old.obeys_limits = false;

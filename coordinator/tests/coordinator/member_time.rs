@@ -4,7 +4,7 @@ use crate::cluster;
 use cluster::Cluster;
 use cluster::TIMEOUT;
 use cluster::TIMING;
-use cluster::open_session;
+use cluster::open_session_for;
 use futures_util::FutureExt;
 use futures_util::StreamExt;
 use futures_util::TryFutureExt;
@@ -36,15 +36,17 @@ use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
 use tokio::time::Instant;
 
-/// How long a leader keeps a lease of ten seconds, as `open_session` asks for.
-const KEPT_MS: u64 = sdm_proto::limits::lease_kept_ms(10_000);
+const TTL_MS: u64 = 10_000;
+
+/// How long a leader keeps such a lease.
+const KEPT_MS: u64 = sdm_proto::limits::lease_kept_ms(TTL_MS);
 
 fn soon() -> Instant {
     Instant::now() + TIMEOUT
 }
 
 async fn session(core: &Core, nonce: &str) -> SessionRef {
-    match core.propose(open_session(nonce), soon()).await.unwrap().reply {
+    match core.propose(open_session_for(nonce, TTL_MS), soon()).await.unwrap().reply {
         Reply::Session { session, .. } => session,
         reply => panic!("{reply}"),
     }
@@ -201,7 +203,7 @@ impl AsyncWrite for NarrowConnection {
 /// A session that such a member kept alive would never learn of new work or of broken locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_without_replication_renews_no_leases() {
-    let mut cluster = Cluster::of(&["a", "b"]).await;
+    let mut cluster = Cluster::on_clock(&["a", "b"], &SimulatedClock::default()).await;
     // Long election timeouts keep it following its leader.
     cluster.timing = RaftTiming { election_ms: 60_000, ..TIMING };
     let mut config = cluster.config("c", join_a());

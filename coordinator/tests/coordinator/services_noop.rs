@@ -21,9 +21,9 @@ async fn noop(fixture: &Fixture, id: &str, name: &str, wait_ms: u64) -> Result<v
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn noop_returns_after_worker_report_commits_it() {
-    let fixture = Fixture::open().await;
+    let fixture = Fixture::with_stopped_clock().await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
-    let (requested, ()) = tokio::join!(noop(&fixture, ID, "user/bench/7", 20_000), async {
+    let (requested, ()) = tokio::join!(noop(&fixture, ID, "user/bench/7", 60_000), async {
         let assignment = worker.only_assignment().await;
         assert!(matches!(assignment.order, Some(Order::Noop(_))), "{assignment:?}");
         worker.report(&assignment.token, Outcome::Done(Done::default())).await;
@@ -39,8 +39,8 @@ async fn noop_returns_after_worker_report_commits_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn noop_without_wait_returns_at_once_and_without_worker_is_refused() {
-    let fixture = Fixture::open().await;
-    let refusal = noop(&fixture, "", "bench/7", 20_000).await.unwrap_err();
+    let fixture = Fixture::with_stopped_clock().await;
+    let refusal = noop(&fixture, "", "bench/7", 60_000).await.unwrap_err();
     assert_eq!(refusal.reason, "NO_LIVE_WORKER");
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     let txn = noop(&fixture, "", "bench/7", 0).await.unwrap();

@@ -23,6 +23,7 @@ use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_test_member::Crash;
 use sdm_test_member::SimulatedDisk;
+use sdm_test_support::clock::SimulatedClock;
 use sdm_test_support::network::SimulatedNetwork;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -48,9 +49,9 @@ pub fn secret(text: &str) -> ClusterSecret {
     ClusterSecret::from_bytes(text.as_bytes()).unwrap()
 }
 
-/// A command with a countable effect: it opens a client session of ten seconds.
+/// A command with a countable effect: it opens a client session whose lease outlives the test.
 pub fn open_session(nonce: &str) -> Command {
-    open_session_for(nonce, 10_000)
+    open_session_for(nonce, 600_000)
 }
 
 /// Like `open_session`, with a custom lease.
@@ -159,11 +160,23 @@ impl Cluster {
     /// A founder `a`, and others that joined it.
     pub async fn of(names: &[&str]) -> Self {
         let mut cluster = Self::new();
-        for (at, name) in names.iter().enumerate() {
-            cluster.start(name, if at == 0 { Start::Bootstrap } else { Start::Join("a:7400".to_owned()) });
-            cluster.members[*name].core().await;
-        }
+        cluster.found(names).await;
         cluster
+    }
+
+    /// Like `of`, with a clock that the test controls. No lease expires while it stands still.
+    pub async fn on_clock(names: &[&str], clock: &SimulatedClock) -> Self {
+        let mut cluster = Self::new();
+        cluster.clock = Some(Arc::new(clock.clone()));
+        cluster.found(names).await;
+        cluster
+    }
+
+    async fn found(&mut self, names: &[&str]) {
+        for (at, name) in names.iter().enumerate() {
+            self.start(name, if at == 0 { Start::Bootstrap } else { Start::Join("a:7400".to_owned()) });
+            self.members[*name].core().await;
+        }
     }
 
     pub fn data_dir(&self, name: &str) -> PathBuf {
