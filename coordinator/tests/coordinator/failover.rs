@@ -2,12 +2,12 @@
 
 use crate::cluster;
 use cluster::Cluster;
+use cluster::ENDLESS;
 use cluster::TIMEOUT;
 use cluster::open_session;
 use sdm_coordinator::Start;
 use sdm_proto::net::Transport;
 use sdm_proto::net::channel;
-use sdm_proto::values::RaftTiming;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::member_service_client::MemberServiceClient;
 use sdm_proto::wire::internal::v1::raft_service_client::RaftServiceClient;
@@ -15,9 +15,6 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Timers that never start an election during a test.
-const ENDLESS: RaftTiming = RaftTiming { heartbeat_ms: 100, election_ms: 600_000 };
 
 /// A cluster with leader `a` whose timers never start an election.
 async fn of_timers_that_never_end(failure: Option<ErrorKind>) -> Cluster {
@@ -68,40 +65,35 @@ async fn leader_exit_is_detected_on_stream_opened_by_command() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_cut_off_from_leader_only_does_not_depose_it() {
-    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
-    let leader = cluster.leader("a").await;
-    let other = ["a", "b", "c"].into_iter().find(|name| *name != leader).unwrap();
-    let term = cluster.status(&leader).await.term;
+    let mut cluster = Cluster::with_steady_leader(None).await;
+    let term = cluster.status("a").await.term;
     for _ in 0..3 {
-        cluster.network.cut(&leader, other);
+        cluster.network.cut("a", "c");
         // A request through the third member shows that the leader is unchanged.
-        let third = ["a", "b", "c"].into_iter().find(|name| *name != leader && *name != other).unwrap();
-        let core = cluster.core(third).await;
+        let core = cluster.core("b").await;
         core.propose(open_session(&format!("{term}")), Instant::now() + TIMEOUT).await.unwrap();
         cluster.network.heal();
-        cluster.core(other).await.read(Instant::now() + TIMEOUT).await.unwrap();
+        cluster.core("c").await.read(Instant::now() + TIMEOUT).await.unwrap();
     }
-    assert_eq!(cluster.status(&leader).await.term, term);
+    assert_eq!(cluster.status("a").await.term, term);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_is_silent_to_one_member_stays() {
-    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
-    let leader = cluster.leader("a").await;
-    let others: Vec<&str> = ["a", "b", "c"].into_iter().filter(|name| *name != leader).collect();
-    propose(&cluster, &others, "before").await;
-    let term = cluster.status(&leader).await.term;
-    let alone = cluster.core(others[0]).await;
+    let mut cluster = Cluster::with_steady_leader(None).await;
+    propose(&cluster, &["b", "c"], "before").await;
+    let term = cluster.status("a").await.term;
+    let alone = cluster.core("c").await;
     let (before, deadline) = (alone.lost_alone(), Instant::now() + TIMEOUT);
-    cluster.network.cut(&leader, others[0]);
-    while alone.lost_alone() == before {
+    cluster.network.cut("a", "c");
+    while alone.lost_alone() == before || !has_lost(&cluster, "c", "a").await {
         assert!(Instant::now() < deadline, "the member does not notice the silence");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert!(has_lost(&cluster, others[0], &leader).await && !has_lost(&cluster, others[1], &leader).await);
+    assert!(!has_lost(&cluster, "b", "a").await);
     cluster.network.heal();
-    propose(&cluster, &others, "after").await;
-    assert_eq!(cluster.status(&leader).await.term, term);
+    propose(&cluster, &["b", "c"], "after").await;
+    assert_eq!(cluster.status("a").await.term, term);
 }
 
 /// Whether a member says that it has lost a leader.

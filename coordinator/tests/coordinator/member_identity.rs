@@ -97,9 +97,9 @@ async fn stale_directory_copy_is_stopped_before_voting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_detects_follower_that_lost_acknowledged_entries() {
-    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let mut cluster = Cluster::with_steady_leader(None).await;
     let leader = cluster.leader("a").await;
-    let follower = cluster.members.keys().find(|name| **name != leader).cloned().unwrap();
+    let follower = "c".to_owned();
     let saved = tempfile::tempdir().unwrap();
     cluster.stop(&follower);
     let dir = cluster.data_dir(&follower);
@@ -198,9 +198,9 @@ async fn until_tried(cluster: &Cluster, host: &str, times: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_member_does_not_depose_leader_on_return() {
-    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    let mut cluster = Cluster::with_steady_leader(None).await;
     let leader = cluster.leader("a").await;
-    let away = cluster.members.keys().find(|name| **name != leader).cloned().unwrap();
+    let away = "c".to_owned();
     let term = cluster.status(&leader).await.term;
     cluster.isolate(&away);
     // The member loses the leader and sends several pre-vote requests.
@@ -211,7 +211,7 @@ async fn partitioned_member_does_not_depose_leader_on_return() {
     assert_eq!(cluster.status(&away).await.term, term, "it counted no term up while it was alone");
     cluster.network.heal();
     cluster.core(&away).await.propose(open_session("with it"), soon()).await.unwrap();
-    let status = cluster.status(&away).await;
+    let status = cluster.status_until(&away, |status| status.has_quorum && !status.leader.is_empty()).await;
     assert_eq!((status.leader, status.term), (leader, term));
 }
 

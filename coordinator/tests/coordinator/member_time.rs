@@ -66,12 +66,7 @@ async fn applied(core: &Core, wanted: impl Fn(&sdm_state::State) -> bool) {
 /// Three members on one clock.
 async fn on_one_clock() -> (Cluster, SimulatedClock) {
     let clock = SimulatedClock::default();
-    let mut cluster = Cluster::new();
-    cluster.clock = Some(Arc::new(clock.clone()));
-    for (name, start) in [("a", Start::Bootstrap), ("b", join_a()), ("c", join_a())] {
-        cluster.start(name, start);
-        cluster.core(name).await;
-    }
+    let cluster = Cluster::on_clock(&["a", "b", "c"], &clock).await;
     (cluster, clock)
 }
 
@@ -81,7 +76,8 @@ fn join_a() -> Start {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_clock_ticks_once_a_minute_and_lost_time_is_not_caught_up() {
-    let (cluster, clock) = on_one_clock().await;
+    let clock = SimulatedClock::default();
+    let cluster = Cluster::with_steady_leader(Some(&clock)).await;
     let core = cluster.core("b").await;
     let begun = core.read(soon()).await.unwrap().state.meta.clock_ms;
     clock.advance(61_000);
@@ -98,7 +94,8 @@ async fn the_clock_ticks_once_a_minute_and_lost_time_is_not_caught_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_lives_with_keepalives_at_any_member_and_expires_without() {
-    let (cluster, clock) = on_one_clock().await;
+    let clock = SimulatedClock::default();
+    let cluster = Cluster::with_steady_leader(Some(&clock)).await;
     let (b, c) = (cluster.core("b").await, cluster.core("c").await);
     let (kept, left) = (session(&b, "kept").await, session(&b, "left").await);
     for core in [&b, &c, &b] {

@@ -45,6 +45,9 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Raft's timers in tests: shorter than real ones, far longer than an fsync.
 pub const TIMING: RaftTiming = RaftTiming { heartbeat_ms: 100, election_ms: 500 };
 
+/// Timers that never start an election during a test.
+pub const ENDLESS: RaftTiming = RaftTiming { heartbeat_ms: 100, election_ms: 600_000 };
+
 pub fn secret(text: &str) -> ClusterSecret {
     ClusterSecret::from_bytes(text.as_bytes()).unwrap()
 }
@@ -169,6 +172,20 @@ impl Cluster {
         let mut cluster = Self::new();
         cluster.clock = Some(Arc::new(clock.clone()));
         cluster.found(names).await;
+        cluster
+    }
+
+    /// The leader `a` and two followers. Only `c` has timers that expire, so a slow machine causes no election.
+    pub async fn with_steady_leader(clock: Option<&SimulatedClock>) -> Self {
+        let mut cluster = match clock {
+            Some(clock) => Self::on_clock(&["a"], clock).await,
+            None => Self::of(&["a"]).await,
+        };
+        for (name, timing) in [("b", ENDLESS), ("c", TIMING)] {
+            cluster.timing = timing;
+            cluster.start(name, Start::Join("a:7400".to_owned()));
+            cluster.core(name).await;
+        }
         cluster
     }
 
