@@ -25,20 +25,16 @@ fn soon() -> Instant {
 async fn three_members_form_cluster_and_each_serves_requests() {
     let mut cluster = Cluster::of(&["a", "b", "c"]).await;
     for name in ["a", "b", "c"] {
+        // On a busy machine a ping or a sync can be late, which a status reports for a while.
         let status = cluster
             .status_until(name, |status| {
-                status
-                    .members
-                    .iter()
-                    .filter(|m| m.reachable && ["leader", "follower"].contains(&m.role.as_str()))
-                    .count()
-                    == 3
+                let voters =
+                    status.members.iter().filter(|m| m.reachable && ["leader", "follower"].contains(&m.role.as_str()));
+                voters.count() == 3 && status.has_quorum && status.checks.is_empty()
             })
             .await;
-        assert!(status.has_quorum);
         assert_eq!(status.answered_by, name);
         assert_eq!(status.members.iter().filter(|member| member.role == "leader").count(), 1);
-        assert!(status.checks.is_empty(), "{:?}", status.checks);
     }
 }
 

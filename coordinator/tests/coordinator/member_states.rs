@@ -89,7 +89,7 @@ async fn members_report_same_hash_and_status_shows_it() {
         .status_until("b", |status| status.members.iter().all(|member| member.hash_index >= COMPARED_EVERY))
         .await;
     assert!(status.members.windows(2).all(|pair| pair[0].state_hash == pair[1].state_hash), "{status:?}");
-    assert!(status.checks.is_empty(), "{:?}", status.checks);
+    cluster.status_until("b", |status| status.checks.is_empty()).await;
     let core = cluster.core("a").await;
     let all = async {
         while core.view().state.last_hash_point().is_none_or(|point| point.reports.len() < 3) {

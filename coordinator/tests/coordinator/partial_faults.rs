@@ -40,6 +40,13 @@ fn check<'a>(status: &'a v1::GetStatusResponse, code: &str) -> Option<&'a v1::He
     status.checks.iter().find(|check| check.code == code)
 }
 
+/// Waits for a hint with these words. A status gives another one if a peer's answer is late.
+async fn no_quorum_hint(cluster: &mut Cluster, name: &str, words: &str) -> String {
+    let has_words = |check: &v1::HealthCheck| check.hint.contains(words);
+    let status = cluster.status_until(name, |status| check(status, "NO_QUORUM").is_some_and(has_words)).await;
+    check(&status, "NO_QUORUM").unwrap().hint.clone()
+}
+
 fn member<'a>(status: &'a v1::GetStatusResponse, name: &str) -> &'a v1::Member {
     status.members.iter().find(|member| member.name == name).unwrap()
 }
@@ -54,9 +61,8 @@ async fn a_leader_that_can_send_but_cannot_be_reached_hands_over() {
     let status = cluster.status_until(other, |status| status.has_quorum).await;
     assert_eq!((status.tolerated_failures, member(&status, leader).state.as_str()), (Some(0), "unreachable"));
 
-    let status = cluster.status_until(leader, |status| check(status, "NO_QUORUM").is_some()).await;
-    let hint = &check(&status, "NO_QUORUM").unwrap().hint;
-    assert!(hint.contains("leads a majority") && hint.contains(&format!("reaches {leader}:7400")), "{hint}");
+    let hint = no_quorum_hint(&mut cluster, leader, "leads a majority").await;
+    assert!(hint.contains(&format!("reaches {leader}:7400")), "{hint}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -65,7 +71,10 @@ async fn a_follower_with_a_stalled_disk_does_not_count() {
     cluster.disks[stalled].hold_syncs();
     commit(&cluster, leader, "stalled").await;
     for name in NAMES {
-        let status = cluster.status_until(name, |status| status.tolerated_failures == Some(0)).await;
+        // A late ping also lowers the count, so wait for the cause too.
+        let has_stalled = |status: &v1::GetStatusResponse| member(status, stalled).state == "stalled";
+        let status =
+            cluster.status_until(name, |status| status.tolerated_failures == Some(0) && has_stalled(status)).await;
         assert!(check(&status, "MEMBER_DISK_STALLED").unwrap().message.contains(&format!("member {stalled} ")));
         assert!(member(&status, stalled).state == "stalled" && member(&status, stalled).lag > 0, "{status:#?}");
     }
@@ -74,9 +83,12 @@ async fn a_follower_with_a_stalled_disk_does_not_count() {
 
     // The leader still confirms reads, because heartbeats need no sync.
     cluster.kill(other);
-    let status = cluster.status_until(leader, |status| status.has_lost_quorum()).await;
+    let names_the_sync = |status: &v1::GetStatusResponse| {
+        check(status, "NO_QUORUM").is_some_and(|check| check.hint.contains("has not finished"))
+    };
+    let status = cluster.status_until(leader, |status| status.has_lost_quorum() && names_the_sync(status)).await;
     let hint = &check(&status, "NO_QUORUM").unwrap().hint;
-    assert!(hint.contains("do not restore") && hint.contains("has not finished"), "{hint}");
+    assert!(hint.contains("do not restore"), "{hint}");
 
     cluster.disks[stalled].release_syncs();
     commit(&cluster, stalled, "released").await;
@@ -107,8 +119,7 @@ async fn a_member_that_answers_but_gets_no_entries_does_not_count() {
 async fn a_member_that_is_cut_off_from_the_leader_names_that_link() {
     let (mut cluster, [leader, cut_off, other]) = three_members(None).await;
     cluster.network.cut(leader, cut_off);
-    let status = cluster.status_until(cut_off, |status| check(status, "NO_QUORUM").is_some()).await;
-    let hint = &check(&status, "NO_QUORUM").unwrap().hint;
+    let hint = no_quorum_hint(&mut cluster, cut_off, "follows the leader").await;
     assert!(hint.starts_with(&format!("{other} follows the leader {leader}, so use another endpoint")), "{hint}");
     assert!(hint.ends_with(&format!("{leader}:7400")), "{hint}");
 }
@@ -117,8 +128,8 @@ async fn a_member_that_is_cut_off_from_the_leader_names_that_link() {
 async fn followers_that_cannot_reach_each_other_cannot_replace_the_leader() {
     let (mut cluster, [leader, one, other]) = three_members(None).await;
     cluster.network.cut(one, other);
-    let status = cluster.status_until(leader, |status| status.tolerated_failures == Some(0)).await;
-    assert!(check(&status, "MEMBERS_DISCONNECTED").is_some(), "{status:#?}");
+    let is_reported = |status: &v1::GetStatusResponse| check(status, "MEMBERS_DISCONNECTED").is_some();
+    cluster.status_until(leader, |status| status.tolerated_failures == Some(0) && is_reported(status)).await;
     cluster.network.heal();
     cluster.status_until(leader, |status| status.tolerated_failures == Some(1) && status.checks.is_empty()).await;
 }

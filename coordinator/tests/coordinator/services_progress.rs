@@ -4,6 +4,7 @@ use crate::fixture;
 use fixture::Fixture;
 use fixture::TIMEOUT;
 use fixture::secret;
+use fixture::until;
 use fixture::worker::FakeWorker;
 use fixture::worker::hello;
 use sdm_proto::auth::Guard;
@@ -140,8 +141,9 @@ async fn jobs(fixture: &Fixture) -> Vec<v1::Job> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_job_shows_worker_progress() {
     let (fixture, moving) = moving(true).await;
-    let listed = jobs(&fixture).await;
-    assert_eq!(listed[0].progress.as_ref().map(|progress| progress.done_bytes), Some(1 << 19));
+    // A list leaves out the progress if the worker's answer is late.
+    let listed = until("a list has the progress", async || jobs(&fixture).await.remove(0).progress).await;
+    assert_eq!(listed.done_bytes, 1 << 19);
     let request = v1::WatchTransactionRequest { id: moving.id };
     let mut updates = fixture.transactions().watch_transaction(request).await.unwrap().into_inner();
     let seen = async {
