@@ -103,17 +103,6 @@ impl Session {
     }
 }
 
-/// The last log index, once the members' startup reports have finished.
-async fn quiet(core: &Core) -> Option<u64> {
-    let mut changes = core.watch();
-    loop {
-        let last = *changes.borrow_and_update();
-        if tokio::time::timeout(Duration::from_secs(1), changes.changed()).await.is_err() {
-            return last;
-        }
-    }
-}
-
 fn token(granted: &v1::AcquireResponse) -> Token {
     granted.token.parse().unwrap()
 }
@@ -201,6 +190,22 @@ async fn wait_resumes_at_another_member_without_log_entry() {
     let others: Vec<&str> = ["a", "b", "c"].into_iter().filter(|name| *name != leader).collect();
     let mut first = Session::open(locks(&cluster, others[0]), "1").await;
     let mut second = Session::open(locks(&cluster, others[1]), "2").await;
+    let core = cluster.core(&leader).await;
+    let deadline = tokio::time::Instant::now() + cluster::TIMEOUT;
+    // The members write entries of their own at any time. An entry of the repetition would be in every round.
+    while entries_of_resumed_wait(&core, &mut first, &mut second).await != 1 {
+        assert!(tokio::time::Instant::now() < deadline, "the repetition made an entry beside the release");
+    }
+}
+
+/// The index of the last committed entry.
+async fn last_index(core: &Core) -> u64 {
+    core.read(tokio::time::Instant::now() + cluster::TIMEOUT).await.unwrap().applied_index().unwrap()
+}
+
+/// Lets `second` wait for a lock of `first`, and resume the wait at the member of `first`. Returns the number of log
+/// entries from then until the grant.
+async fn entries_of_resumed_wait(core: &Core, first: &mut Session, second: &mut Session) -> u64 {
     let held = first.acquire("r", "X", 0).await.unwrap();
     let request = second.request("r", "X", 60_000);
     let (mut client, requested) = (second.client.clone(), request.clone());
@@ -208,10 +213,9 @@ async fn wait_resumes_at_another_member_without_log_entry() {
     first.until_counted((1, 1)).await;
     // The caller disconnects and retries on the holder's member.
     given_up.abort();
-    let core = cluster.core(&leader).await;
-    let before = quiet(&core).await;
+    let before = last_index(core).await;
     let (calls, sent) = tokio::sync::mpsc::channel(4);
-    let stream = locks(&cluster, others[0]).lock(tokio_stream::wrappers::ReceiverStream::new(sent)).await.unwrap();
+    let stream = first.client.clone().lock(tokio_stream::wrappers::ReceiverStream::new(sent)).await.unwrap();
     let mut answers = stream.into_inner();
     let items = [(1, Some(Call::Acquire(request))), (2, None)].map(|(number, call)| v1::LockCall { number, call });
     calls.send(v1::LockCalls { items: items.into() }).await.unwrap();
@@ -220,8 +224,11 @@ async fn wait_resumes_at_another_member_without_log_entry() {
     assert_eq!(first.count().await, (1, 1));
     first.release(&held.lock_id).await.unwrap();
     let got = answers_of(&mut answers, 1).await;
-    assert!(matches!(&got[&1], Outcome::Acquired(granted) if token(granted) > token(&held)), "{got:?}");
-    assert_eq!(quiet(&core).await, before.map(|before| before + 1), "the repetition made an entry beside the release");
+    let Outcome::Acquired(granted) = &got[&1] else { panic!("{got:?}") };
+    assert!(token(granted) > token(&held), "{got:?}");
+    let entries = last_index(core).await - before;
+    second.release(&granted.lock_id).await.unwrap();
+    entries
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
