@@ -1,4 +1,6 @@
 //! Runs three members under openraft, with simulated disks and direct calls in place of a network.
+//!
+//! Time is simulated too, so that a slow machine causes no election. It advances only while all tasks wait.
 
 use crate::common::id;
 use crate::common::open;
@@ -40,9 +42,13 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::Mutex;
+use std::time::Duration;
 
 /// Snapshot chunk size, small enough that every snapshot has many chunks.
 const CHUNK: usize = 64;
+
+/// The pause in each turn of a loop, without which Raft's timers would stand still.
+const PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Clone)]
 struct Running {
@@ -203,7 +209,7 @@ impl Cluster {
                         return running;
                     }
                 }
-                tokio::task::yield_now().await;
+                tokio::time::sleep(PAUSE).await;
             }
         };
         tokio::time::timeout(TIMEOUT, search).await.expect("a leader is elected")
@@ -212,6 +218,7 @@ impl Cluster {
     async fn tick(&self, count: u64) -> u64 {
         let mut index = 0;
         for stamp in 0..count {
+            tokio::time::sleep(PAUSE).await;
             let command = sdm_state::Command::Tick;
             let entry = sdm_state::Entry { stamp_ms: stamp, unix_ms: 0, entropy: [0; 16], command };
             let leader = self.leader().await;
@@ -254,7 +261,7 @@ async fn compact(member: &Running, index: u64) {
     wait.metrics(|m| m.purged.is_some_and(|id| id.index >= index), "purged").await.expect("the log is purged");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn acknowledged_entries_survive_crash_of_all_members() {
     let cluster = founded(&[1, 2, 3]).await;
     let index = cluster.tick(20).await;
@@ -272,7 +279,7 @@ async fn acknowledged_entries_survive_crash_of_all_members() {
     assert!(cluster.member(2).view.load().applied_index() >= Some(index));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lagging_member_catches_up_from_snapshot() {
     let cluster = founded(&[1, 2, 3]).await;
     cluster.tick(5).await;
@@ -305,7 +312,7 @@ impl Network {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn member_catches_up_under_load_over_flaky_connections() {
     let cluster = founded(&[1, 2, 3]).await;
     cluster.tick(5).await;
@@ -333,7 +340,7 @@ async fn member_catches_up_under_load_over_flaky_connections() {
     assert!(cluster.machines[&3].snapshot_names().iter().all(|name| !name.ends_with(".tmp")));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn snapshot_transfer_restarts_after_receiver_crash() {
     let cluster = founded(&[1, 2, 3]).await;
     cluster.tick(5).await;
@@ -360,7 +367,7 @@ async fn snapshot_transfer_restarts_after_receiver_crash() {
     assert!(cluster.machines[&3].snapshot_names().iter().all(|name| !name.ends_with(".tmp")));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_learner_after_a_full_purge_catches_up_and_becomes_a_voter() {
     let mut cluster = founded(&[1]).await;
     let index = cluster.tick(10).await;
@@ -377,7 +384,7 @@ async fn a_new_learner_after_a_full_purge_catches_up_and_becomes_a_voter() {
     assert_eq!(voters, [1, 2]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn disk_failure_stops_member_and_others_continue() {
     let cluster = founded(&[1, 2, 3]).await;
     cluster.tick(3).await;
@@ -396,7 +403,7 @@ async fn disk_failure_stops_member_and_others_continue() {
 }
 
 /// The leader takes the answer to a snapshot as proof that its entries are durable, also if the follower skips it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_skipped_snapshot_is_acknowledged_only_when_its_entries_are_durable() {
     let entries: Vec<_> = (0..4).map(|index| tick(1, index)).collect();
     let mut leader = open(&SimulatedDisk::new().start(), 1).await.expect("opens");
