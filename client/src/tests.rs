@@ -1,4 +1,4 @@
-//! Tests failover and watches against mock members on a simulated network.
+//! Tests failover and watches against mock members on a simulated network, in simulated time.
 
 use super::Cluster;
 use super::Link;
@@ -135,7 +135,7 @@ fn refusal(class: Class, reason: Reason) -> Option<Refusal> {
     Some(Refusal::new(class, reason, "said the member"))
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dead_and_non_member_endpoints_are_skipped_once() {
     let fixture = Fixture::new();
     let joining = fixture.member("joining", refusal(Class::Unavailable, Reason::NotAMemberYet)).await;
@@ -146,7 +146,7 @@ async fn dead_and_non_member_endpoints_are_skipped_once() {
     assert_eq!((joining.load(Ordering::Relaxed), good.load(Ordering::Relaxed)), (1, 2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refusal_is_returned_without_trying_other_endpoints() {
     let fixture = Fixture::new();
     fixture.member("first", refusal(Class::NotFound, Reason::DiskNotFound)).await;
@@ -157,10 +157,10 @@ async fn refusal_is_returned_without_trying_other_endpoints() {
     assert_eq!(second.load(Ordering::Relaxed), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn all_endpoints_dead_fails_at_once_and_names_each() {
     let fixture = Fixture::new();
-    let begun = std::time::Instant::now();
+    let begun = tokio::time::Instant::now();
     let error = ask(&fixture.cluster(&["a", "b"])).await.unwrap_err();
     assert_eq!((error.refusal.reason.as_str(), error.refusal.class), ("UNREACHABLE", Class::Unavailable));
     assert_eq!((error.kind, error.outcome_unknown), (ErrorKind::Unavailable, false));
@@ -169,7 +169,7 @@ async fn all_endpoints_dead_fails_at_once_and_names_each() {
     assert!(begun.elapsed() < super::cluster::RETRY_WINDOW, "no endpoint is alive, so the call does not wait");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn member_without_quorum_is_retried_before_giving_up() {
     let fixture = Fixture::new();
     let lonely = fixture.member("lonely", refusal(Class::Unavailable, Reason::NoQuorum)).await;
@@ -178,19 +178,19 @@ async fn member_without_quorum_is_retried_before_giving_up() {
     assert!(lonely.load(Ordering::Relaxed) > 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn hung_member_causes_only_short_delay() {
     let fixture = Fixture::new();
     // It accepts connections and never reads from them.
     let (_, _hanging) = fixture.network.host("hung").listen("hung:1".into()).await.unwrap();
     fixture.member("good", None).await;
     let cluster = fixture.cluster(&["hung", "good"]);
-    let begun = std::time::Instant::now();
+    let begun = tokio::time::Instant::now();
     assert_eq!(ask(&cluster).await.unwrap(), "good");
     assert!(begun.elapsed() < super::cluster::RETRY_WINDOW, "{:?}", begun.elapsed());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn already_done_refusal_is_success_only_after_silent_member() {
     let fixture = Fixture::new();
     let (_, _hanging) = fixture.network.host("hung").listen("hung:1".into()).await.unwrap();
@@ -222,7 +222,7 @@ fn summarize(event: TransactionEvent) -> (String, String) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn watch_fails_over_to_another_member() {
     let fixture = Fixture::new();
     fixture.member("a", None).await;
@@ -237,7 +237,7 @@ async fn watch_fails_over_to_another_member() {
     assert_eq!(summarize(watch.next().await.unwrap()), ("b".into(), "committed".into()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn watch_of_unknown_transaction_is_refused() {
     let fixture = Fixture::new();
     fixture.member("a", refusal(Class::NotFound, Reason::TransactionNotFound)).await;

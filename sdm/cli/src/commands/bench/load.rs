@@ -192,7 +192,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn every_operation_is_counted_as_done_or_failed() {
         let done = Arc::new(AtomicU64::new(0));
         let clients = vec![Counting(done.clone()), Counting(done.clone())];
