@@ -139,12 +139,13 @@ mod tests {
         let mut accepted = incoming.next().await.unwrap().unwrap();
         assert_eq!(accepted.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
 
+        // Paused time would jump to the timeout while the kernel delivers the byte.
+        tokio::time::resume();
         let mut caller = TcpStream::connect(address).await.unwrap();
-        let mut accepted = incoming.next().await.unwrap().unwrap();
         caller.write_u8(7).await.unwrap();
-        caller.flush().await.unwrap();
-        tokio::task::yield_now().await;
+        let mut accepted = incoming.next().await.unwrap().unwrap();
         assert_eq!(accepted.read_u8().await.unwrap(), 7);
+        tokio::time::pause();
         let waited = tokio::time::timeout(10 * FIRST_BYTE_TIMEOUT, accepted.read_u8()).await;
         assert!(waited.is_err(), "it may be silent from then on: {waited:?}");
     }
