@@ -6,22 +6,52 @@ use crate::worker_cluster::Setup;
 use crate::worker_cluster::Worker;
 use crate::worker_cluster::assignment;
 use crate::worker_cluster::raw;
+use futures_util::future::BoxFuture;
 use sdm_proto::ids::DomainId;
-use sdm_proto::runtime::Clock;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::assignment::Order;
 use sdm_proto::wire::internal::v1::report::Outcome;
+use sdm_storage_worker::order;
+use sdm_storage_worker::process::OrderRunner;
+use sdm_storage_worker::process::Threads;
 use sdm_test_support::clock::SimulatedClock;
 use sdm_test_worker::InProcess;
 use std::future::Future;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+/// Runs orders on threads, and counts those that run. An order that hangs does not get here.
+#[derive(Default)]
+struct CountedThreads {
+    threads: Threads,
+    running: Arc<AtomicUsize>,
+}
+
+impl OrderRunner for CountedThreads {
+    fn run(&self, order: order::Order, context: order::OrderContext) -> BoxFuture<'static, order::Outcome> {
+        let running = Arc::clone(&self.running);
+        running.fetch_add(1, Ordering::SeqCst);
+        let ended = self.threads.run(order, context);
+        Box::pin(async move {
+            let outcome = ended.await;
+            running.fetch_sub(1, Ordering::SeqCst);
+            outcome
+        })
+    }
+
+    fn may_block(&self) -> bool {
+        self.threads.may_block()
+    }
+}
 
 struct Bench {
     setup: Setup,
     clock: SimulatedClock,
     processes: InProcess,
+    running: Arc<AtomicUsize>,
 }
 
 async fn bench() -> Bench {
@@ -33,9 +63,11 @@ async fn bench_with_lease(ttl_ms: u64) -> Bench {
     let cluster = Cluster::new(ttl_ms);
     let coordinators = vec![cluster.member("m1").await];
     let clock = SimulatedClock::default();
-    let processes = InProcess::default();
+    let threads = CountedThreads::default();
+    let running = Arc::clone(&threads.running);
+    let processes = InProcess::new(Arc::new(threads));
     let setup = Setup { cluster, coordinators, clock: Arc::new(clock.clone()), processes: Arc::new(processes.clone()) };
-    Bench { setup, clock, processes }
+    Bench { setup, clock, processes, running }
 }
 
 impl Bench {
@@ -46,18 +78,20 @@ impl Bench {
         domain
     }
 
-    /// Speeds up the clock, but not so much that real work on a slow machine times out.
     async fn passing_time<T>(&self, until: impl Future<Output = T>) -> T {
         self.passing(100, until).await
     }
 
-    /// Advances the clock by `step_ms` every 5 ms.
+    /// Advances the clock by `step_ms` every 5 ms. It stands still while a thread works, so only a hung order times out.
     async fn passing<T>(&self, step_ms: u64, until: impl Future<Output = T>) -> T {
         tokio::pin!(until);
         loop {
             tokio::select! {
                 done = &mut until => return done,
-                () = tokio::time::sleep(Duration::from_millis(5)) => self.clock.advance(step_ms),
+                () = tokio::time::sleep(Duration::from_millis(5)) => {}
+            }
+            if self.running.load(Ordering::SeqCst) == 0 {
+                self.clock.advance(step_ms);
             }
         }
     }
@@ -192,8 +226,11 @@ async fn a_paused_copy_is_not_stalled_and_continues_when_it_is_resumed() {
     };
     let copy = assignment(token, Order::Copy(copy));
     cluster.assign("w1", vec![wire::Assignment { paused: true, ..copy.clone() }], vec![]);
-    let an_hour_later = bench.clock.sleep_until(bench.clock.now_ms() + 3_600_000);
-    bench.passing(60_000, an_hour_later).await;
+    // The paused copy keeps its thread, so `passing` would not advance the clock.
+    for _minute in 0..60 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        bench.clock.advance(60_000);
+    }
     assert!(!domain.file(token, &volumes[0].volume_id).exists());
 
     cluster.assign("w1", vec![copy], vec![]);

@@ -361,7 +361,8 @@ impl Setup {
             transport: Arc::new(self.cluster.network.host(name)),
             clock: Arc::clone(&self.clock),
             processes: Arc::clone(&self.processes),
-            pool: BlockingPool::default(),
+            // The data directory is in memory, and a simulated clock would not wait for another thread.
+            pool: BlockingPool::InPlace,
         };
         let stop = CancellationToken::new();
         let directory = directory.open().unwrap();
