@@ -15,6 +15,7 @@ use sdm_state::shared_storage::block;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::cluster::settings::Settings;
 use sdm_state::tables::txn::Spec;
+use std::time::Duration;
 
 fn commit(world: &mut World, spec: Spec) {
     let id = TxnId::derive("cost", &[&world.index.to_be_bytes()]);
@@ -69,10 +70,16 @@ fn life_of_a_disk(world: &mut World, domain: DomainId) {
 
 #[test]
 fn operations_do_not_scan_the_volumes_of_a_block_domain() {
-    let [small, large] = [100, 10_000].map(|volumes| {
-        let (mut world, domain) = filled(volumes);
-        (0..10).map(|_| cpu_time(|| life_of_a_disk(&mut world, domain)).1).min().expect("ten runs")
-    });
+    let mut worlds = [100, 10_000].map(filled);
+    let mut best = [Duration::MAX; 2];
+    // The worlds take turns, so that a busy period of the machine slows both.
+    for _ in 0..10 {
+        for ((world, domain), best) in worlds.iter_mut().zip(&mut best) {
+            let ((), took) = cpu_time(|| life_of_a_disk(world, *domain));
+            *best = took.min(*best);
+        }
+    }
+    let [small, large] = best;
     println!("{small:?} beside 100 volumes, {large:?} beside 10,000");
     assert!(large < small * 3, "{small:?} beside 100 volumes, {large:?} beside 10,000");
 }
