@@ -11,6 +11,7 @@ use sdm_proto::wire::internal::v1::Failed;
 use sdm_proto::wire::internal::v1::assignment::Order;
 use sdm_proto::wire::internal::v1::report::Outcome;
 use sdm_proto::wire::v1;
+use sdm_test_support::clock::SimulatedClock;
 
 async fn ask_for_domain(fixture: &Fixture, name: &str) -> String {
     let request = v1::CreateDomainRequest {
@@ -100,13 +101,21 @@ async fn move_checkpoints_commits_and_source_is_collected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_attempt_is_retried_with_new_token_and_leaves_garbage() {
-    let fixture = Fixture::open().await;
+    let clock = SimulatedClock::default();
+    let fixture = Fixture::open_on(Some(clock.clone())).await;
     let mut worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     set_up(&fixture, &mut worker).await;
     let begun = fixture.move_disk("web-01", "nfs2", None).await.unwrap();
     let first = worker.only_assignment().await;
     let failed = Failed { reason: "EIO".into(), message: "read failed".into(), hint: String::new() };
     worker.report(&first.token, Outcome::Failed(failed)).await;
+    until("the failure is recorded", async || {
+        let txn = fixture.transaction(&begun.id).await.unwrap();
+        (!txn.last_error.is_empty()).then_some(())
+    })
+    .await;
+    // Longer than the delay of the first retry, and shorter than the worker's lease.
+    clock.advance(5_000);
     let is_copy = |order: &Option<Order>| matches!(order, Some(Order::Copy(_)));
     let set = worker.set_where(|set| set.items.iter().any(|item| is_copy(&item.order) && item.attempt == 2)).await;
     let second = set.items.into_iter().find(|item| is_copy(&item.order)).unwrap();
