@@ -41,6 +41,7 @@ pub use qemu::qemu_name;
 pub use sanlock::NEEDS_SANLOCK;
 pub use sanlock::Sanlock;
 pub use scratch::Scratch;
+pub use slow_store::ClosedGate;
 pub use slow_store::SlowStore;
 pub use slow_store::StoreCounts;
 pub use target::built_program;

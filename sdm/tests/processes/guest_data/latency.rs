@@ -1,19 +1,25 @@
-//! Counts the bytes that operations read, and how often they wait, on a store that delays each read and write.
+//! Counts the bytes that operations read, and how often they wait, on a store that serves reads and writes in rounds.
 //!
-//! A loop that waits for one call after another exceeds each limit several times. The limits leave room for a busy host,
-//! on which fewer calls overlap.
+//! A loop that waits for one call after another exceeds each limit several times. The limits leave room for a worker that
+//! keeps its queue short, because it has measured no gain from a deeper one.
 
 use super::Fixture;
+use sdm_test_cluster::Started;
+use sdm_test_cluster::split_arguments;
 use sdm_test_processes::Need;
 use sdm_test_processes::SlowStore;
-use sdm_test_processes::StoreCounts;
 use sdm_test_processes::ready;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
+use std::process::Command;
+use std::process::Stdio;
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 const DELAY: Duration = Duration::from_millis(30);
+
+/// A worker deepens its queue only if it measures a gain, so the delay must outweigh the CPU time of a round.
+const LONG_DELAY: Duration = Duration::from_millis(120);
 
 /// A cluster with the further domain `slow`.
 struct Site {
@@ -32,16 +38,30 @@ impl Site {
         Some(Self { fixture, store })
     }
 
-    fn count(&self, line: &str) -> StoreCounts {
-        let counts = self.store.count(DELAY, Duration::ZERO, || drop(self.fixture.done(line)));
-        eprintln!("{line}: {counts:?}");
-        counts
+    fn read_bytes(&self, line: &str) -> u64 {
+        self.store.count(Duration::ZERO, Duration::ZERO, || drop(self.fixture.done(line))).read_bytes
+    }
+
+    fn spawn(&self, line: &str) -> Started {
+        self.fixture.sdm.start(&split_arguments(line))
     }
 
     #[track_caller]
     fn assert_waits(&self, line: &str, most: u64) {
-        let counts = self.count(line);
-        assert!(counts.waits <= most, "{line}: {counts:?}");
+        self.assert_waits_of(DELAY, most, || self.spawn(line));
+    }
+
+    /// Asserts that a command succeeds within `most` rounds of the store.
+    #[track_caller]
+    fn assert_waits_of(&self, delay: Duration, most: u64, start: impl FnOnce() -> Started) {
+        let gate = self.store.close_gate();
+        let mut command = start();
+        let pids = [self.fixture.cluster.pid("host-1"), command.pid()];
+        let counts = gate.serve(delay, &pids, || command.is_running());
+        let finished = command.finish();
+        eprintln!("{}: {counts:?}", finished.line);
+        assert_eq!(finished.code, 0, "{finished:?}");
+        assert!(counts.waits <= most, "{}: {counts:?}", finished.line);
     }
 
     fn path(&self, name: &str) -> String {
@@ -81,7 +101,7 @@ fn the_holes_of_an_image_with_preallocated_metadata_are_not_read() {
     run("qemu-io", &["-c", "write -P 7 1G 8M", "-c", "write -P 8 1500M 512", "-c", "write -P 9 2047M 1M", &image]);
     site.fixture.done(&format!("disk import {image} --name d --domain slow --format qcow2 --no-blake3"));
     let assert_reads_data = |line: &str| {
-        let read_bytes = site.count(line).read_bytes;
+        let read_bytes = site.read_bytes(line);
         assert!((9 * MIB..13 * MIB).contains(&read_bytes), "{line}: {read_bytes}");
     };
     assert_reads_data("disk copy d raw --to fast --format raw");
@@ -91,7 +111,7 @@ fn the_holes_of_an_image_with_preallocated_metadata_are_not_read() {
     site.assert_expected(&exported);
     site.fixture.done("snapshot create d before");
     // It verifies the source's digest, copies the data, and reads it back.
-    let read_bytes = site.count("snapshot delete d before --in-place").read_bytes;
+    let read_bytes = site.read_bytes("snapshot delete d before --in-place");
     assert!(read_bytes < 36 * MIB, "{read_bytes}");
     site.assert_disk_expected("d");
 
@@ -135,18 +155,17 @@ fn copies_exports_and_nbd_deepen_their_queues() {
     site.fixture.guest("d", &["write -P 1 0 192M"]);
     site.remember();
     // Four calls at once need 48 waits for the reads.
-    site.assert_waits("disk copy d copy --to fast", 40);
+    site.assert_waits_of(LONG_DELAY, 40, || site.spawn("disk copy d copy --to fast"));
     let copy = site.path("copy");
-    site.assert_waits(&format!("disk export d {copy} --no-blake3"), 40);
+    site.assert_waits_of(LONG_DELAY, 40, || site.spawn(&format!("disk export d {copy} --no-blake3")));
     site.assert_expected(&copy);
     let server = site.fixture.sdm.command(&["disk", "nbd", "d"]);
-    let server = std::iter::once(server.get_program()).chain(server.get_args()).map(|word| word.to_str().unwrap());
-    let arguments: Vec<_> =
-        ["SDM_CONFIG=none", "nbdcopy", "--", "["].into_iter().chain(server).chain(["]", &copy]).collect();
+    let mut nbdcopy = Command::new("nbdcopy");
+    nbdcopy.env("SDM_CONFIG", "none").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    nbdcopy.args(["--", "["]).arg(server.get_program()).args(server.get_args()).arg("]").arg(&copy);
     std::fs::remove_file(&copy).unwrap();
     // nbdcopy sends 768 requests.
-    let counts = site.store.count(DELAY, Duration::ZERO, || drop(run("env", &arguments)));
-    assert!(counts.waits <= 130, "{counts:?}");
+    site.assert_waits_of(LONG_DELAY, 130, || Started::new("nbdcopy".to_owned(), nbdcopy));
     site.assert_expected(&copy);
 }
 
@@ -162,6 +181,6 @@ fn tables_are_read_together_and_only_if_they_are_needed() {
     site.assert_waits("replica sync r", 250);
     site.remember();
     site.assert_disk_expected("r.d");
-    let idle = site.count("replica sync r");
-    assert!(idle.read_bytes < 2 * MIB, "{idle:?}");
+    let idle_bytes = site.read_bytes("replica sync r");
+    assert!(idle_bytes < 2 * MIB, "{idle_bytes}");
 }

@@ -1,13 +1,17 @@
 //! Delays the calls of a slow store, and counts them.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Mutex;
+use std::sync::mpsc;
 use std::time::Duration;
 use std::time::Instant;
 
 #[derive(Debug, Default, Clone, Copy)]
 pub struct StoreCounts {
     pub read_bytes: u64,
-    /// The waits for reads and writes. Calls that begin during one delay share a wait.
+    /// The waits for reads and writes. Calls that begin during one delay, or in one round of a gate, share a wait.
     pub waits: u64,
 }
 
@@ -20,6 +24,27 @@ struct Period {
     metadata_delay: Duration,
     counts: StoreCounts,
     wait_began: Option<Instant>,
+    /// Whether reads and writes wait for `release` instead of a delay.
+    is_holding: bool,
+    /// A held call continues when its sender is dropped.
+    held: Vec<mpsc::Sender<()>>,
+    /// The directories in /proc of the threads that have held a call.
+    threads: BTreeSet<PathBuf>,
+}
+
+impl Period {
+    /// Adds the calling thread's call to the current round.
+    fn hold(&mut self) -> mpsc::Receiver<()> {
+        if self.held.is_empty() {
+            self.wait_began = Some(Instant::now());
+            self.counts.waits += 1;
+        }
+        let thread = std::fs::read_link("/proc/thread-self").expect("/proc is there");
+        self.threads.insert(Path::new("/proc").join(thread));
+        let (sender, receiver) = mpsc::channel();
+        self.held.push(sender);
+        receiver
+    }
 }
 
 impl Meter {
@@ -27,6 +52,29 @@ impl Meter {
     pub fn restart(&self, data_delay: Duration, metadata_delay: Duration) -> StoreCounts {
         let next = Period { data_delay, metadata_delay, ..Period::default() };
         std::mem::replace(&mut *self.0.lock().expect("the meter"), next).counts
+    }
+
+    /// Begins a period in which each read and write waits for `release`.
+    pub fn restart_holding(&self) {
+        *self.0.lock().expect("the meter") = Period { is_holding: true, ..Period::default() };
+    }
+
+    pub fn held_calls(&self) -> usize {
+        self.0.lock().expect("the meter").held.len()
+    }
+
+    /// Whether the first of the held calls has waited this long.
+    pub fn has_held_for(&self, time: Duration) -> bool {
+        self.0.lock().expect("the meter").wait_began.is_some_and(|began| began.elapsed() >= time)
+    }
+
+    pub fn threads(&self) -> BTreeSet<PathBuf> {
+        self.0.lock().expect("the meter").threads.clone()
+    }
+
+    /// Lets the held calls continue.
+    pub fn release(&self) {
+        self.0.lock().expect("the meter").held.clear();
     }
 
     pub fn delay_metadata(&self) {
@@ -38,6 +86,12 @@ impl Meter {
         let mut period = self.0.lock().expect("the meter");
         let delay = period.data_delay;
         period.counts.read_bytes += read_bytes;
+        if period.is_holding {
+            let released = period.hold();
+            drop(period);
+            _ = released.recv();
+            return;
+        }
         if period.wait_began.is_none_or(|began| began.elapsed() >= delay) {
             period.wait_began = Some(Instant::now());
             period.counts.waits += 1;

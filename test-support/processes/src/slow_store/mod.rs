@@ -4,11 +4,14 @@
 //! Threads of this process serve it, so only child processes should use it. It has no page cache, like a LUN.
 //!
 //! - `meter`: the delays and the counts.
+//! - `gate`: serves calls in rounds, for counts that must not depend on the host's speed.
 //! - `file_system`: passes each call on to another directory.
 
 mod file_system;
+mod gate;
 mod meter;
 
+pub use gate::ClosedGate;
 pub use meter::StoreCounts;
 
 use crate::text;
@@ -51,6 +54,11 @@ impl SlowStore {
         self.meter.restart(data_delay, metadata_delay);
         work();
         self.meter.restart(Duration::ZERO, Duration::ZERO)
+    }
+
+    /// Holds all reads and writes from now on, until the gate serves them.
+    pub fn close_gate(&self) -> ClosedGate<'_> {
+        ClosedGate::new(&self.meter)
     }
 }
 
