@@ -8,6 +8,7 @@ use browser::Browser;
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Topology;
 use sdm_test_cluster::http_get;
+use sdm_test_cluster::request_id;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::ready;
 use sdm_test_processes::text;
@@ -48,24 +49,32 @@ fn the_page_follows_the_cluster_without_a_reload() {
     let before = browser.run(reader);
     assert!(before[2].as_str().is_some_and(|selected| selected.contains(cluster.address_of("node-a"))), "{before}");
 
-    let file = noise(cluster.scratch().path(), "image", 8);
-    let import = ["disk", "import", text(&file), "--name", "web-01", "--domain", "nfs1", "--limit", "64KiB/s"];
-    let importing = sdm.start(&[&import[..], &["--reason", HOSTILE]].concat());
-    browser.await_text("#jobs", "limited to 64.0 KiB/s");
-    let waiting = sdm.start(&["disk", "create", "web-01", "--domain", "nfs1", "--size", "1MiB"]);
-    sdm.done(&["worker", "drain", "host-1", "--reason", HOSTILE]);
-    browser.await_text("#health", HOSTILE_SHOWN);
-    browser.await_text("#locks", "waits for lock/");
-    browser.await_text("#transactions", HOSTILE_SHOWN);
+    // The import takes hours at its first limit. At the higher one, it still outlasts the wait for the graph.
+    let (file, id) = (noise(cluster.scratch().path(), "image", 48), request_id(&sdm));
+    let import = ["disk", "import", text(&file), "--name", "web-01", "--domain", "nfs1", "--limit", "1KiB/s"];
+    let importing = sdm.start(&[&import[..], &["--reason", HOSTILE, "--request-id", &id]].concat());
+    browser.await_text("#jobs", "limited to 1.0 KiB/s");
+    sdm.done(&["job", "limit", &id, "512KiB/s"]);
     until("the graph shows a rate", || {
         let label = browser.run("return document.querySelector('.graph').ariaLabel").to_string();
         if label.contains("now 0 B/s") { Err(label) } else { Ok(()) }
     });
-    let status = sdm.done(&["status"]);
-    let mut checks = status["checks"].as_array().into_iter().flatten();
-    let drained = checks.find(|check| text_of(check, "message").contains("host-1")).expect("a check names the worker");
-    let hints = browser.run("return [...document.querySelectorAll('#health code')].map(code => code.textContent)");
-    assert!(hints.as_array().is_some_and(|hints| hints.contains(&drained["hint"])), "{hints}");
+    sdm.done(&["job", "limit", &id, "1KiB/s"]);
+    let waiting = sdm.start(&["disk", "create", "web-01", "--domain", "nfs1", "--size", "1MiB"]);
+    // The request must be queued while the domain still has a worker that takes work.
+    browser.await_text("#locks", "waits for lock/");
+    sdm.done(&["worker", "drain", "host-1", "--reason", HOSTILE]);
+    browser.await_text("#health", HOSTILE_SHOWN);
+    browser.await_text("#transactions", HOSTILE_SHOWN);
+    until("the page has the hint of `sdm status`", || {
+        let status = sdm.done(&["status"]);
+        let mut checks = status["checks"].as_array().into_iter().flatten();
+        let drained =
+            checks.find(|check| text_of(check, "message").contains("host-1")).expect("a check names the worker");
+        let hints = browser.run("return [...document.querySelectorAll('#health code')].map(code => code.textContent)");
+        let is_shown = hints.as_array().is_some_and(|hints| hints.contains(&drained["hint"]));
+        if is_shown { Ok(()) } else { Err(format!("{drained} {hints}")) }
+    });
     assert_eq!(browser.run(reader), before);
     assert_clean(&browser);
     waiting.kill();
