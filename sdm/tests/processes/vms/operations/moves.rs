@@ -12,7 +12,6 @@ use sdm_test_cluster::rig::HOST_1;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::rig::Vm;
-use sdm_test_cluster::rig::done_unless_late;
 use sdm_test_cluster::text_of;
 use sdm_test_cluster::txn_history;
 use sdm_test_processes::run;
@@ -66,6 +65,14 @@ fn await_speed(rig: &Rig, vm: &Vm, bytes_per_second: u64) {
         } else {
             Err(job)
         }
+    });
+}
+
+#[track_caller]
+fn await_released(rig: &Rig, vm: &Vm) {
+    until("libvirt has released the VM", || match rig.host(HOST_1).state(vm) {
+        Some(state) if !state.starts_with("shut off") => Err(state),
+        Some(_) | None => Ok(()),
     });
 }
 
@@ -149,7 +156,10 @@ fn a_live_move_keeps_snapshots_sizes_and_allocation() {
 fn a_target_that_fills_up_ends_the_move_and_leaves_nothing() {
     let Some(rig) = Rig::start(Layout { small_second_domain: Some(96 << 20), ..Layout::default() }) else { return };
     let (vm, host) = (running_vm_with_data(&rig), rig.host(HOST_1));
+    // The worker must not look at the target before it is full for good, or free space while it is being filled.
+    let started = host.gate("live.mirror.started");
     let (command, id) = start_move(&rig, "root", DOMAIN_2, &["--limit", SLOW]);
+    started.await_reached();
     await_speed(&rig, &vm, 1024);
     let filler = rig.cluster.path(DOMAIN_2).join("filler");
     let fill = || {
@@ -161,8 +171,8 @@ fn a_target_that_fills_up_ends_the_move_and_leaves_nothing() {
         }
     };
     fill();
-    // The worker may have noticed already.
-    done_unless_late(&rig.sdm, &["job", "limit", &id, "none"], &["JOB_ENDED"]);
+    rig.sdm.done(&["job", "limit", &id, "none"]);
+    started.open();
 
     let refused = command.finish().refusal();
     assert_eq!(refused.reason(), "NO_SPACE", "{}", refused.message());
@@ -173,15 +183,24 @@ fn a_target_that_fills_up_ends_the_move_and_leaves_nothing() {
     std::fs::remove_file(&filler).expect("it is removed");
 
     // A full target does not keep a dead VM's disk locked.
-    until("the domain's space is known again", || {
-        let planned = rig.sdm.run(&["disk", "move", "root", "--to", DOMAIN_2, "--dry-run"]);
-        if planned.code == 0 { Ok(()) } else { Err(planned.stderr) }
-    });
     let gate = host.gate("live.switch.suspended");
-    let (command, _) = start_move(&rig, "root", DOMAIN_2, &[]);
-    gate.await_reached();
+    // A report of the full domain can still arrive, even after a dry run has passed.
+    let command = until("the domain's space is known again", || {
+        let (mut command, _) = start_move(&rig, "root", DOMAIN_2, &[]);
+        until("the move reaches its switch or ends", || {
+            if gate.is_reached() || !command.is_running() { Ok(()) } else { Err("it runs".to_owned()) }
+        });
+        if gate.is_reached() {
+            return Ok(command);
+        }
+        let refused = command.finish().refusal();
+        assert_eq!(refused.reason(), "NO_SPACE", "{}", refused.message());
+        Err(refused.message().to_owned())
+    });
     fill();
     host.kill_qemu(&vm);
+    // As long as libvirt shows the VM, the worker may blame the full target for the end of the job.
+    await_released(&rig, &vm);
     gate.open();
     assert_eq!(command.finish().refusal().reason(), "VM_NOT_RUNNING");
     std::fs::remove_file(&filler).expect("it is removed");
@@ -332,10 +351,7 @@ fn a_guest_that_is_resumed_and_stopped_while_its_worker_is_dead_loses_no_write()
         rig.host(HOST_1).virsh(&["resume", vm.name()]);
         vm.await_writes(20);
         rig.host(HOST_1).kill_qemu(&vm);
-        until("libvirt has released the VM", || match rig.host(HOST_1).state(&vm) {
-            Some(state) if !state.starts_with("shut off") => Err(state),
-            Some(_) | None => Ok(()),
-        });
+        await_released(&rig, &vm);
         rig.start_worker(HOST_1);
         rig.await_run_ended(&vm);
         rig.await_transactions();
