@@ -291,14 +291,14 @@ fn a_host_that_was_down_at_expiry_renews_its_workers_certificate() {
     let (member, file) = (fixture.scratch.join("a/tls/member"), fixture.scratch.join("a/tls/worker/cert.pem"));
     let read = || CertificateInfo::from_pem(&std::fs::read_to_string(&file).unwrap()).unwrap();
     let (old, authority) = (read(), Authority::open(&member).unwrap());
-    let (brief, signed) = authority.sign(&old.public_key, &old.principal, &old.hosts, Duration::from_secs(8)).unwrap();
+    let (issued, lifetime) = (unix_now() - 7200, Duration::from_secs(3600));
+    let (brief, signed) = authority.sign_at(issued, &old.public_key, &old.principal, &old.hosts, lifetime).unwrap();
     std::fs::write(&file, signed.certificate_pem).unwrap();
-    until("the certificate expires", || (unix_now() > brief.not_after).then_some(()).ok_or_else(String::new));
     let checked = fixture.on("a", "config check");
     assert!(checked.code == 0 && checked.stderr.contains("is valid only from"), "{checked:?}");
     assert_eq!(read(), brief, "a check changes nothing");
     let _host = serve::ready(fixture.start("a"));
-    assert!(read().not_after > brief.not_after);
+    assert!(!read().remaining().is_zero());
 }
 
 #[test]

@@ -19,10 +19,13 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// Replaces a certificate with one for the same key that expires soon.
-fn shorten(cluster: &Cluster, identity: &Path, seconds: u64) -> CertificateInfo {
+const HOUR_S: u64 = 3600;
+
+/// Replaces a certificate with one for the same key that was issued `age_s` ago.
+fn reissue(cluster: &Cluster, identity: &Path, age_s: u64, lifetime_s: u64) -> CertificateInfo {
     let (old, authority) = (certificate_in(identity), Authority::open(&cluster.ca_dir()).expect("the CA"));
-    let signed = authority.sign(&old.public_key, &old.principal, &old.hosts, Duration::from_secs(seconds));
+    let (issued, lifetime) = (tls::unix_now() - age_s, Duration::from_secs(lifetime_s));
+    let signed = authority.sign_at(issued, &old.public_key, &old.principal, &old.hosts, lifetime);
     let (new, signed) = signed.expect("a certificate");
     // A running member must not read half of the file.
     fs::write(identity.join("cert.new"), signed.certificate_pem).expect("cert.new");
@@ -45,7 +48,7 @@ fn members_and_workers_outlive_their_certificates() {
     let identities = nodes.map(|(role, name)| cluster.identity(role, name));
     // Another member signs for this one.
     fs::remove_file(identities[1].join("ca-key.pem")).expect("the CA's key");
-    let first = identities.each_ref().map(|identity| shorten(&cluster, identity, 15));
+    let first = identities.each_ref().map(|identity| reissue(&cluster, identity, 0, 15));
     for name in ["node-a", "node-b", "node-c", "host-1"] {
         cluster.start_node(name);
     }
@@ -67,19 +70,19 @@ fn members_and_workers_outlive_their_certificates() {
 #[test]
 fn a_member_that_was_down_at_expiry_starts_and_status_warns_of_other_certificates() {
     let mut cluster = Cluster::prepare(&Topology::standard().tls());
-    // Its successor lasts as long, and must not expire before the member has verified it.
-    await_expiry(&shorten(&cluster, &cluster.identity(Role::Member, "node-a"), 10));
     let member = cluster.identity(Role::Member, "node-a");
-    let expired = certificate_in(&member);
+    let expired = reissue(&cluster, &member, 2 * HOUR_S, HOUR_S);
     cluster.start_node("node-a");
     until("the member signs a certificate", || {
         (certificate_in(&member) != expired).then_some(()).ok_or_else(String::new)
     });
-    shorten(&cluster, &member, 3600);
     cluster.await_members(1);
 
     let admin = cluster.sdm();
-    let ann = cluster.sdm_with(cluster.identity_with(Role::Viewer, "ann", &[], Duration::from_secs(12)));
+    // The warning begins in the last quarter of a certificate's lifetime.
+    let identity = cluster.identity(Role::Viewer, "ann");
+    reissue(&cluster, &identity, 7 * HOUR_S, 8 * HOUR_S);
+    let ann = cluster.sdm_with(identity);
     ann.done(&["status"]);
     let of_ann = || warnings(&admin, "CERTIFICATE_EXPIRING").iter().any(|message| message.contains("viewer/ann"));
     until("status warns", || of_ann().then_some(()).ok_or_else(String::new));
