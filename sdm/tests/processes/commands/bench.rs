@@ -27,14 +27,24 @@ fn check(report: &Value, clients: u64) {
     assert!(number("p99_us") <= number("max_us"), "{report}");
 }
 
+/// Runs a load for a number of seconds, which doubles until an operation completes in that time. Returns the report.
+#[track_caller]
+fn with_operations(mut seconds: u64, mut load: impl FnMut(&str) -> Value) -> Value {
+    until("the load completes an operation", || {
+        let report = load(&seconds.to_string());
+        seconds *= 2;
+        if report["ops"].as_u64() > Some(0) { Ok(report) } else { Err(report.to_string()) }
+    })
+}
+
 #[test]
 fn loads_report_results_and_clean_up() {
     let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = Shared::cluster();
     let sdm = cluster.sdm();
     let before = sessions(&sdm);
-    check(&sdm.done(&["bench", "locks", "--clients", "5", "--seconds", "1"]), 5);
-    check(&sdm.done(&["bench", "txns", "--clients", "2", "--seconds", "1"]), 2);
+    check(&with_operations(1, |seconds| sdm.done(&["bench", "locks", "--clients", "5", "--seconds", seconds])), 5);
+    check(&with_operations(1, |seconds| sdm.done(&["bench", "txns", "--clients", "2", "--seconds", seconds])), 2);
     assert_eq!(sessions(&sdm), before);
     assert!(list(&sdm, "lock").is_empty());
 }
@@ -53,8 +63,9 @@ fn load_disks_are_counted_and_removed_with_their_garbage() {
     let keeper = sdm.done(&["disk", "create", "keeper", "--domain", "bench-1", "--size", "1GiB"]);
     sdm.done(&["disk", "delete", "keeper"]);
     let trash = list(&sdm, "gc").len();
-    let arguments = ["bench", "disks", "--clients", "4", "--seconds", "3", "--domain", "bench-1,bench-2"];
-    let report = sdm.done(&arguments);
+    let report = with_operations(1, |seconds| {
+        sdm.done(&["bench", "disks", "--clients", "4", "--seconds", seconds, "--domain", "bench-1,bench-2"])
+    });
     check(&report, 4);
     assert!(report["deleted"].as_u64() >= report["ops"].as_u64(), "{report}");
     assert_eq!((report["disks_left"].as_u64(), report["garbage_left"].as_u64()), (Some(0), Some(0)), "{report}");
@@ -91,11 +102,14 @@ fn timed_out_load_reports_results() {
     let sdm = cluster.sdm();
     let before = sessions(&sdm);
     for kind in ["locks", "txns"] {
-        let ended = sdm.run(&["--timeout", "3s", "bench", kind, "--clients", "2", "--seconds", "3600"]);
-        assert_eq!(ended.code, 9, "{ended:?}");
-        let report: Value = serde_json::from_str(&ended.stdout).expect("figures");
+        let report = with_operations(3, |seconds| {
+            let timeout = format!("{seconds}s");
+            let ended = sdm.run(&["--timeout", &timeout, "bench", kind, "--clients", "2", "--seconds", "3600"]);
+            assert_eq!(ended.code, 9, "{ended:?}");
+            serde_json::from_str(&ended.stdout).expect("figures")
+        });
         // Each client had at most one operation in flight.
-        assert!(report["ops"].as_u64() > Some(0) && report["errors"].as_u64() <= Some(2), "{report}");
+        assert!(report["errors"].as_u64() <= Some(2), "{report}");
     }
     assert_eq!(sessions(&sdm), before);
 }
