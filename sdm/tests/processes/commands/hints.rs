@@ -101,7 +101,7 @@ fn lock_release_suggests_a_break_only_if_it_is_allowed() {
     let sdm = cluster.sdm();
     create(&sdm, "locked-disk", "locked");
     let _holders =
-        ["user/own", "disk/locked-disk"].map(|name| sdm.start(&["lock", "acquire", name, "--", "sleep", "90"]));
+        ["user/own", "disk/locked-disk"].map(|name| sdm.start(&["lock", "acquire", name, "--", "sleep", "3600"]));
     follow(&sdm, sdm.refused(&["lock", "release", &lock_on(&sdm, "user/own")]).hint(), "sdm lock break");
     let refused = sdm.refused(&["lock", "release", &lock_on(&sdm, "disk/locked-disk")]);
     assert!(!refused.hint().contains("lock break"), "{refused:?}");
@@ -114,7 +114,7 @@ fn countdowns_move_while_the_log_is_idle() {
     cluster.make_domain("share-1");
     let sdm = cluster.sdm();
     create(&sdm, "web", "share-1");
-    let _holder = sdm.start(&["lock", "acquire", "disk/web", "--", "sleep", "90"]);
+    let _holder = sdm.start(&["lock", "acquire", "disk/web", "--", "sleep", "3600"]);
     lock_on(&sdm, "disk/web");
     let waiting = sdm.done(&["disk", "resize", "web", "2M", "--no-wait"]);
     let id = text_of(&waiting["transaction"], "id");

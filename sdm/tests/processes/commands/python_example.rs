@@ -76,7 +76,7 @@ fn the_python_examples_fail_over_create_and_lock_a_disk_and_clone_a_vm() {
     assert_eq!(run(&["vm", "show", "copy"]).result()["disks"][0]["disk"], "copy-disk1");
 
     // The same request id gives the same disk, whose lock is now taken.
-    let _holder = sdm.start(&["--tls-dir", text(&admin), "lock", "acquire", "disk/web", "--", "sleep", "90"]);
+    let _holder = sdm.start(&["--tls-dir", text(&admin), "lock", "acquire", "disk/web", "--", "sleep", "3600"]);
     until("the lock is held", || {
         let locks = run(&["lock", "list"]).stdout;
         if locks.contains("disk/web") { Ok(()) } else { Err(locks) }

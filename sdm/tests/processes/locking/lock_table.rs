@@ -159,7 +159,7 @@ fn breaking_a_lock_ends_its_command_and_grants_the_waiter() {
         let (sdm, files) = (cluster.sdm(), &files_of_second);
         let stop = files.join("second.stop");
         std::fs::write(&stop, "").expect("the directory is writable");
-        sdm.start(&["lock", "acquire", "torn", "--wait", "60s", "--", "true"])
+        sdm.start(&["lock", "acquire", "torn", "--wait", "1h", "--", "true"])
     };
     until("a waiter is queued", || {
         let waiters = sdm.done(&["lock", "show", &lock])["waiters"].as_u64().unwrap_or_default();

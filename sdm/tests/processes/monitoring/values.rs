@@ -43,7 +43,7 @@ fn job_lock_wait_and_trash_are_measured() {
     assert_eq!(value(&scrape, "sdm_job_remaining_bytes"), Some(4.0 * MIB));
     assert_eq!(value(&scrape, "sdm_locks_held"), Some(1.0));
     await_value(&cluster, "host-1", "sdm_worker_attempts_running", |attempts| attempts == 1.0);
-    let waiting = sdm.start(&["lock", "acquire", "--wait", "60s", "disk/web", "--", "true"]);
+    let waiting = sdm.start(&["lock", "acquire", "--wait", "1h", "disk/web", "--", "true"]);
     let scrape = await_value(&cluster, "node-a", "sdm_lock_oldest_wait_seconds", |seconds| seconds > 0.0);
     assert_eq!(value(&scrape, "sdm_locks_waiting"), Some(1.0));
     sdm.done(&["job", "limit", &id, "none"]);

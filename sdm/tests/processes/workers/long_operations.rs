@@ -183,10 +183,22 @@ fn waiting_command_shows_the_lock_holder() {
     let cluster = Shared::cluster();
     let fixture = fixture(&cluster, "told");
     let (id, held) = fixture.hold_move(&cluster, "told");
-    let waiting = fixture.sdm.start_for_people(&["disk", "delete", "told", "--wait-lock", "3s"]);
-    let over = waiting.finish();
+    let over = fixture.sdm.run_for_people(&["disk", "delete", "told", "--wait-lock", "1s"]);
     assert_eq!((over.code, over.stdout.as_str()), (5, ""), "{over:?}");
-    assert!(over.stderr.lines().any(|line| !line.starts_with("error") && line.contains(&id)), "{over:?}");
+
+    let (own_id, stderr) = (request_id(&fixture.sdm), fixture.work.join("stderr"));
+    let line = ["disk", "delete", "told", "--wait-lock", "1h", "--request-id", &own_id];
+    let waiting = fixture.sdm.start_with(&[], &line, |command| {
+        command.stderr(std::fs::File::create(&stderr).expect("it is created"));
+    });
+    until("the command names the holder", || {
+        let shown = std::fs::read_to_string(&stderr).expect("it is there");
+        let is_named = shown.lines().any(|line| !line.starts_with("error") && line.contains(&id));
+        if is_named { Ok(()) } else { Err(shown) }
+    });
+    fixture.sdm.done(&["txn", "abort", &own_id, "--reason", "seen enough"]);
+    let aborted = waiting.finish();
+    assert_eq!((aborted.code, aborted.stdout.as_str()), (8, ""), "{aborted:?}");
     held.resume().finish().result();
     fixture.disk_is("told", "told-2");
 }
