@@ -103,6 +103,7 @@ pub fn hold_export(sdm: &Sdm, disk: &str, dir: &Path) -> (Started, Stopped, Path
                     return (command, stopped, file);
                 }
             }
+            std::thread::sleep(POLL_INTERVAL);
         }
         command.finish().result();
         std::fs::remove_file(&file).expect("it was just made");

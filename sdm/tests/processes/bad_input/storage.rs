@@ -196,6 +196,7 @@ fn hang_in_the_middle(sdm: &Sdm, mount: &Mount, behind: &Path) -> (Started, Stop
                     return (command, stopped);
                 }
             }
+            std::thread::sleep(Duration::from_micros(500));
         }
         command.finish().result();
         sdm.done(&["disk", "move", "web-01", "--to", "sound"]);

@@ -28,7 +28,7 @@ use std::process::Stdio;
 
 /// A script that reports its lock token and runs until it is terminated.
 const HOLD: &str =
-    "echo \"$SDM_LOCK_TOKEN\" > \"$1.new\" && mv \"$1.new\" \"$1\"; while [ ! -e \"$2\" ]; do sleep 0.02; done; exit 7";
+    "echo \"$SDM_LOCK_TOKEN\" > \"$1.new\" && mv \"$1.new\" \"$1\"; while [ ! -e \"$2\" ]; do sleep 0.1; done; exit 7";
 
 /// A command that holds a lock, or waits for it.
 struct Holder {

@@ -23,7 +23,7 @@ use std::sync::LazyLock;
 
 /// A script that reports its start and runs until it is terminated.
 const HOLD: &str =
-    "echo $SDM_LOCK_SESSION > \"$1.new\" && mv \"$1.new\" \"$1\"; while [ ! -e \"$2\" ]; do sleep 0.02; done";
+    "echo $SDM_LOCK_SESSION > \"$1.new\" && mv \"$1.new\" \"$1\"; while [ ! -e \"$2\" ]; do sleep 0.1; done";
 
 /// Starts a command under a lock, and also returns its session.
 fn hold(sdm: &Sdm, dir: &Scratch, name: &str, resources: &[&str]) -> (Started, String) {
