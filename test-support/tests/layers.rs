@@ -14,7 +14,7 @@ const CRATES: [&str; 10] = [
     "vm-xml",
     "server",
     "client",
-    "raft-store/state",
+    "state",
     "raft-store",
     "coordinator",
     "storage-worker",
@@ -238,7 +238,7 @@ fn an_upward_import_is_found_in_each_form() {
 
 #[test]
 fn no_module_calls_a_method_of_the_state_that_a_later_one_defines() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../raft-store/state/src");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/src");
     let root = fs::read_to_string(source.join("lib.rs")).unwrap();
     let mut files = BTreeMap::new();
     for path in rust_files(&source) {

@@ -16,7 +16,7 @@ const SOURCE_DIRS: [&str; 10] = [
     "vm-xml/src",
     "client/src",
     "raft-store/src",
-    "raft-store/state/src",
+    "state/src",
     "coordinator/src",
     "storage-worker/src",
     "sdm/cli/src",
