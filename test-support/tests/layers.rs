@@ -18,12 +18,12 @@ const CRATES: [&str; 10] = [
     "raft-store",
     "coordinator",
     "storage-worker",
-    "sdm/cli",
+    "cli",
     "chaos-tests",
 ];
 
 /// The keys of the configuration file are derived from the options of the commands, and the commands read that file.
-const EXCEPTION: &str = "sdm/cli/src/configuration/keys.rs";
+const EXCEPTION: &str = "cli/src/configuration/keys.rs";
 
 /// The position of each listed module, and of each name that the crate's root exports from one.
 fn positions(root: &str) -> BTreeMap<&str, usize> {

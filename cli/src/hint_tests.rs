@@ -19,7 +19,7 @@ const SOURCE_DIRS: [&str; 10] = [
     "state/src",
     "coordinator/src",
     "storage-worker/src",
-    "sdm/cli/src",
+    "cli/src",
     "sdm/src",
 ];
 
@@ -36,7 +36,7 @@ struct Mention {
 }
 
 fn workspace() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
 /// Collects all files with this extension under a directory.

@@ -35,7 +35,7 @@ fn escape_tags(markdown: &str) -> String {
 
 fn check_page(name: &str, body: &str) {
     let page = format!("<!-- Generated; do not edit. To update: {BLESS} -->\n{}", escape_tags(body));
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(name);
     if std::env::var_os("SDM_BLESS").is_some_and(|value| value == "1") {
         std::fs::write(&path, &page).unwrap();
     }

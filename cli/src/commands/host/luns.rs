@@ -28,7 +28,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const RULES: &str = "/etc/udev/rules.d/99-sdm.rules";
-const DEVICE_ACCESS: &str = include_str!("../../../../../packaging/systemd/luns.conf");
+const DEVICE_ACCESS: &str = include_str!("../../../../packaging/systemd/luns.conf");
 
 /// The steps begin without the cluster if that does not answer.
 const CLUSTER_WAIT: Duration = Duration::from_secs(3);

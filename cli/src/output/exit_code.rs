@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn the_code_of_the_packaged_units_is_listed() {
-        let unit = include_str!("../../../../packaging/systemd/sdm.service");
+        let unit = include_str!("../../../packaging/systemd/sdm.service");
         assert!(EXIT_CODES.iter().any(|(_, number, _)| unit.contains(&format!("SDM_NO_RESTART_EXIT_CODE={number}\n"))));
     }
 

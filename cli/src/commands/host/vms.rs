@@ -17,7 +17,7 @@ use std::path::Path;
 pub const QEMU_CONFIGURATION: &str = "/etc/libvirt/qemu.conf";
 
 pub const HOOK: &str = "/etc/libvirt/hooks/qemu.d/sdm";
-const HOOK_SCRIPT: &str = include_str!("../../../../../packaging/libvirt/sdm");
+const HOOK_SCRIPT: &str = include_str!("../../../../packaging/libvirt/sdm");
 /// What the hook of every release has.
 const HOOK_CALL: &str = r#" hook "$@""#;
 const DAEMONS: [&str; 2] = ["libvirtd.service", MODULAR_DAEMON];

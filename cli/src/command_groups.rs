@@ -94,7 +94,7 @@ mod tests {
     fn the_help_begins_as_the_readme_does() {
         let help = printed("-h");
         let (sentence, _) = help.split_once('.').unwrap();
-        let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../README.md")).unwrap();
+        let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).unwrap();
         assert!(readme.replace('`', "").contains(sentence), "{sentence}");
     }
 }
