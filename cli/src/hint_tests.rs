@@ -10,7 +10,7 @@ use std::path::Path;
 use std::path::PathBuf;
 
 /// Source directories whose messages reach users, relative to the workspace root.
-const SOURCE_DIRS: [&str; 10] = [
+const SOURCE_DIRS: [&str; 11] = [
     "proto/src",
     "server/src",
     "vm-xml/src",
@@ -18,6 +18,7 @@ const SOURCE_DIRS: [&str; 10] = [
     "raft-store/src",
     "state/src",
     "coordinator/src",
+    "host-io/src",
     "storage-worker/src",
     "cli/src",
     "sdm/src",

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::path::PathBuf;
 
-const CRATES: [&str; 10] = [
+const CRATES: [&str; 11] = [
     "proto",
     "vm-xml",
     "server",
@@ -17,6 +17,7 @@ const CRATES: [&str; 10] = [
     "state",
     "raft-store",
     "coordinator",
+    "host-io",
     "storage-worker",
     "cli",
     "chaos-tests",

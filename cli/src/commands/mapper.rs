@@ -3,12 +3,12 @@
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::shutdown::Shutdown;
+use sdm_host_io::mapper::DeviceMapper;
+use sdm_host_io::mapper::SOCKET;
+use sdm_host_io::mapper::Service;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_storage_worker::mapper::DeviceMapper;
-use sdm_storage_worker::mapper::SOCKET;
-use sdm_storage_worker::mapper::Service;
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 /// O_DIRECT needs this alignment of offsets, lengths and memory.
-pub(super) const BLOCK_BYTES: usize = sdm_storage_worker::driver::DIRECT_ALIGNMENT;
+pub(super) const BLOCK_BYTES: usize = sdm_host_io::driver::DIRECT_ALIGNMENT;
 
 const WINDOW_BYTES: usize = BUFFER_BYTES;
 

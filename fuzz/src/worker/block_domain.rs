@@ -2,6 +2,12 @@
 
 use std::path::Path;
 
+use sdm_host_io::order::CreateBlockDomain;
+use sdm_host_io::order::CreateDisk;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::VolumeFormat;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::BlockOptions;
 use sdm_proto::block::ExtentRange;
@@ -13,12 +19,6 @@ use sdm_proto::location::Location;
 use sdm_proto::token::Token;
 use sdm_storage_worker::domain::block::Luns;
 use sdm_storage_worker::execute::run_on;
-use sdm_storage_worker::order::CreateBlockDomain;
-use sdm_storage_worker::order::CreateDisk;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::VolumeFormat;
 use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use sdm_host_io::order::Done;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::ScanRecords;
 use sdm_proto::block::ExtentRange;
 use sdm_storage_worker::domain::block::Area;
 use sdm_storage_worker::domain::block::OfflineDomain;
-use sdm_storage_worker::order::Done;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::ScanRecords;
 
 use super::block_domain::BlockDomain;
 use super::block_domain::LUN;

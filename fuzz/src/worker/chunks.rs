@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use sdm_storage_worker::copy::CopyContext;
-use sdm_storage_worker::copy::HeadGate;
-use sdm_storage_worker::copy::ReceiveOptions;
-use sdm_storage_worker::copy::receive_file;
-use sdm_storage_worker::order::CHUNK_BYTES_MAX;
-use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::order::Chunk;
-use sdm_storage_worker::order::FileHash;
-use sdm_storage_worker::order::Mark;
-use sdm_storage_worker::order::Verification;
+use sdm_host_io::copy::CopyContext;
+use sdm_host_io::copy::HeadGate;
+use sdm_host_io::copy::ReceiveOptions;
+use sdm_host_io::copy::receive_file;
+use sdm_host_io::order::CHUNK_BYTES_MAX;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::Chunk;
+use sdm_host_io::order::FileHash;
+use sdm_host_io::order::Mark;
+use sdm_host_io::order::Verification;
 
 use crate::fixture::checksums;
 use crate::fixture::noise;

@@ -3,6 +3,13 @@
 
 use std::path::Path;
 
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::order::FoundKind;
+use sdm_host_io::order::InspectDomain;
+use sdm_host_io::order::InspectionPage;
+use sdm_host_io::order::RenameDomain;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::token::Token;
@@ -11,13 +18,6 @@ use sdm_storage_worker::domain::file::DomainMetadata;
 use sdm_storage_worker::domain::file::create_domain;
 use sdm_storage_worker::domain::file::inspect_domain;
 use sdm_storage_worker::domain::file::rename_domain;
-use sdm_storage_worker::driver::DomainDriver;
-use sdm_storage_worker::driver::EntryPath;
-use sdm_storage_worker::driver::Storage;
-use sdm_storage_worker::order::FoundKind;
-use sdm_storage_worker::order::InspectDomain;
-use sdm_storage_worker::order::InspectionPage;
-use sdm_storage_worker::order::RenameDomain;
 use serde_json::json;
 
 use super::MOUNT;

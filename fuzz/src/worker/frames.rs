@@ -5,11 +5,11 @@ use std::fmt::Debug;
 use std::path::Path;
 
 use bytes::Bytes;
-use sdm_storage_worker::order::CHUNK_BYTES_MAX;
-use sdm_storage_worker::order::Done;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::VolumeFormat;
+use sdm_host_io::order::CHUNK_BYTES_MAX;
+use sdm_host_io::order::Done;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::VolumeFormat;
 use sdm_storage_worker::process::OrderState;
 use sdm_storage_worker::process::frame;
 use sdm_storage_worker::process::frame::ChunkHeader;

@@ -1,8 +1,8 @@
 //! Fuzzes libvirt's replies and events. The first byte selects the client's call. Each message has a kind and a body.
 
-use sdm_storage_worker::hypervisor::Hypervisor;
-use sdm_storage_worker::hypervisor::HypervisorError;
-use sdm_storage_worker::hypervisor::Libvirt;
+use sdm_host_io::hypervisor::Hypervisor;
+use sdm_host_io::hypervisor::HypervisorError;
+use sdm_host_io::hypervisor::Libvirt;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;

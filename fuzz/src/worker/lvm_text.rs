@@ -1,13 +1,13 @@
 //! Fuzzes LVM's text of a detached block domain. A group that an attach accepts must lie within its LUN.
 
+use sdm_host_io::order::Done;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::Outcome;
 use sdm_proto::order::DetachDomain;
 use sdm_proto::order::InspectDomain;
 use sdm_proto::order::InspectLuns;
 use sdm_storage_worker::domain::block::Area;
 use sdm_storage_worker::domain::block::checksummed;
-use sdm_storage_worker::order::Done;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::Outcome;
 use serde_json::json;
 
 use super::block_domain::BlockDomain;

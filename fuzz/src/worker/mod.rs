@@ -15,11 +15,11 @@ pub mod volume_meta;
 
 use std::path::Path;
 
-use sdm_storage_worker::driver::DomainDriver;
-use sdm_storage_worker::driver::DomainFile;
-use sdm_storage_worker::driver::EntryPath;
-use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::Storage;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::Storage;
 use sdm_test_support::fuzz::Target;
 use sdm_test_support::fuzz::block_on;
 use sdm_test_worker::SimulatedFile;

@@ -6,16 +6,16 @@
 
 use std::sync::Arc;
 
-use sdm_storage_worker::copy::CopyContext;
+use sdm_host_io::copy::CopyContext;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::volume::qcow2;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::Header;
+use sdm_host_io::volume::qcow2::Map;
+use sdm_host_io::volume::qcow2::Mapped;
 use sdm_storage_worker::flatten::ChainBuilder;
 use sdm_storage_worker::flatten::LayerFormat;
 use sdm_storage_worker::flatten::flatten_to_raw;
-use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::volume::qcow2;
-use sdm_storage_worker::volume::qcow2::Backing;
-use sdm_storage_worker::volume::qcow2::Header;
-use sdm_storage_worker::volume::qcow2::Map;
-use sdm_storage_worker::volume::qcow2::Mapped;
 use sdm_test_worker::SimulatedFile;
 
 use super::block_on;

@@ -1,12 +1,12 @@
 //! Fuzzes the sanlock daemon's replies about a lockspace, its hosts and its leases. A host may count as dead only after
 //! its I/O timeouts and the watchdog's time.
 
+use sdm_host_io::lease::FAIL_IO_TIMEOUTS;
+use sdm_host_io::lease::LeaseDaemon;
+use sdm_host_io::lease::Membership;
+use sdm_host_io::lease::Sanlock;
+use sdm_host_io::lease::WATCHDOG_S;
 use sdm_proto::wire::internal::v1::host_report::State;
-use sdm_storage_worker::lease::FAIL_IO_TIMEOUTS;
-use sdm_storage_worker::lease::LeaseDaemon;
-use sdm_storage_worker::lease::Membership;
-use sdm_storage_worker::lease::Sanlock;
-use sdm_storage_worker::lease::WATCHDOG_S;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;

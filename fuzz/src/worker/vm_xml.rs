@@ -1,11 +1,11 @@
 //! Fuzzes a VM's XML: a template that is accepted can be filled, and the result names exactly the catalog's chains.
 //! A definition that is stored can be defined again, and its firmware files are in libvirt's directory.
 
+use sdm_host_io::hypervisor::StableVolume;
+use sdm_host_io::hypervisor::xml;
+use sdm_host_io::hypervisor::xml::FilledDisk;
+use sdm_host_io::hypervisor::xml::Template;
 use sdm_proto::ids::DiskId;
-use sdm_storage_worker::hypervisor::StableVolume;
-use sdm_storage_worker::hypervisor::xml;
-use sdm_storage_worker::hypervisor::xml::FilledDisk;
-use sdm_storage_worker::hypervisor::xml::Template;
 use uuid::Uuid;
 
 fn filled(disk: usize) -> FilledDisk {

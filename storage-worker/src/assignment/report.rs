@@ -1,11 +1,11 @@
 //! Converts the end of an attempt to a report. An error is a failure if the order could succeed later or on
 //! another host, and a refusal if it would be the same everywhere.
 
-use crate::order;
-use crate::order::Order;
-use crate::order::Outcome;
-use crate::order::VolumeFormat;
 use crate::process::OrderEnd;
+use sdm_host_io::order;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::VolumeFormat;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;

@@ -1,20 +1,20 @@
 //! Decodes an assignment in either encoding, validates it, and completes its order.
 
 use super::AllowedPaths;
-use crate::order::Assignment;
-use crate::order::BuildChain;
-use crate::order::BuildPlacement;
-use crate::order::CreateBlockDomain;
-use crate::order::CreateDisk;
-use crate::order::ExtendDomain;
-use crate::order::InitLeases;
-use crate::order::LayerSource;
-use crate::order::LeaseFiles;
-use crate::order::LiveAction;
-use crate::order::Order;
-use crate::order::PullSource;
-use crate::order::Source;
-use crate::order::Stream;
+use sdm_host_io::order::Assignment;
+use sdm_host_io::order::BuildChain;
+use sdm_host_io::order::BuildPlacement;
+use sdm_host_io::order::CreateBlockDomain;
+use sdm_host_io::order::CreateDisk;
+use sdm_host_io::order::ExtendDomain;
+use sdm_host_io::order::InitLeases;
+use sdm_host_io::order::LayerSource;
+use sdm_host_io::order::LeaseFiles;
+use sdm_host_io::order::LiveAction;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::PullSource;
+use sdm_host_io::order::Source;
+use sdm_host_io::order::Stream;
 use sdm_proto::block::BlockOptions;
 use sdm_proto::block::EXTENT_BYTES_RANGE;
 use sdm_proto::block::ExtentRange;

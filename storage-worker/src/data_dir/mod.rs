@@ -12,7 +12,7 @@ mod host;
 pub use disk::DiskDataDir;
 pub use error::DataDirError;
 
-use crate::lease::Lockspace;
+use sdm_host_io::lease::Lockspace;
 use sdm_proto::ids::WorkerId;
 use serde::Deserialize;
 use serde::Serialize;

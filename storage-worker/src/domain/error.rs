@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use uuid::Uuid;
 
-use crate::driver::EntryKind;
-use crate::driver::InvalidEntryPath;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::InvalidEntryPath;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
 
 use super::block::LunError;
 use super::block::VolumeError;

@@ -3,8 +3,8 @@
 //! A *placement* is a chain of volumes under one id. An *attempt* builds one, which is invisible until it is published.
 //! A missing volume is a storage error of the kind `NotFound`.
 
-use crate::driver::ImageUsers;
-use crate::driver::StorageErrorKind;
+use sdm_host_io::driver::ImageUsers;
+use sdm_host_io::driver::StorageErrorKind;
 use sdm_proto::order::ManifestFile;
 use std::sync::Arc;
 
@@ -13,23 +13,23 @@ use uuid::Uuid;
 
 use super::DomainError;
 use super::PlacementMark;
-use crate::driver::DomainFile;
-use crate::driver::Space;
-use crate::driver::StorageError;
-use crate::order::CheckPlacements;
-use crate::order::CheckReport;
-use crate::order::DeletePlacement;
-use crate::order::DeletionReport;
-use crate::order::DomainReport;
-use crate::order::InspectDomain;
-use crate::order::InspectionPage;
-use crate::order::LeafFile;
-use crate::order::LeafSizes;
-use crate::order::NewPlacement;
-use crate::order::OrderContext;
-use crate::order::ProjectPlacement;
-use crate::order::ResumePoint;
-use crate::order::VolumeReport;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::Space;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::order::CheckPlacements;
+use sdm_host_io::order::CheckReport;
+use sdm_host_io::order::DeletePlacement;
+use sdm_host_io::order::DeletionReport;
+use sdm_host_io::order::DomainReport;
+use sdm_host_io::order::InspectDomain;
+use sdm_host_io::order::InspectionPage;
+use sdm_host_io::order::LeafFile;
+use sdm_host_io::order::LeafSizes;
+use sdm_host_io::order::NewPlacement;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::ProjectPlacement;
+use sdm_host_io::order::ResumePoint;
+use sdm_host_io::order::VolumeReport;
 use sdm_proto::location::DomainRoot;
 
 /// Opens and lists the domains of one kind.

@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use crate::driver::StorageError;
-use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
-use crate::lease::format::Geometry;
-use crate::lease::format::HostRecord;
-use crate::lease::format::hosts;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::lease::format::DEFAULT_IO_TIMEOUT_S;
+use sdm_host_io::lease::format::Geometry;
+use sdm_host_io::lease::format::HostRecord;
+use sdm_host_io::lease::format::hosts;
 
 /// How long a lockspace is usually watched, in I/O timeouts. A host renews every two, and one write may take another.
 pub(super) const TIMEOUTS_WATCHED: u64 = 3;

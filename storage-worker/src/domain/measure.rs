@@ -1,12 +1,12 @@
 //! Reads the sizes of leaves while guests may be writing them. It takes no image lock, which could keep a guest from
 //! starting, and reads no qcow2 table, which a running QEMU keeps inconsistent on storage.
 
-use crate::driver::DomainFile;
-use crate::driver::StorageError;
-use crate::order::LeafFile;
-use crate::order::LeafSizes;
-use crate::order::VolumeFormat;
-use crate::volume::qcow2;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::order::LeafFile;
+use sdm_host_io::order::LeafSizes;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::volume::qcow2;
 
 pub(super) fn leaf_sizes(leaf: &LeafFile, file: &dyn DomainFile) -> Result<LeafSizes, StorageError> {
     let stat = file.stat()?;

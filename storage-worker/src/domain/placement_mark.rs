@@ -10,8 +10,8 @@ use serde::Deserialize;
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::order::NewPlacement;
-use crate::order::VolumeReport;
+use sdm_host_io::order::NewPlacement;
+use sdm_host_io::order::VolumeReport;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementMark {

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::DomainError;
-use crate::order::AdoptDomain;
+use sdm_host_io::order::AdoptDomain;
 
 /// Returns whether a domain with this owner already belongs to the order's cluster and epoch, or an error if it may not
 /// be adopted.

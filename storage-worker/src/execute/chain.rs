@@ -1,7 +1,7 @@
 //! Builds a placement layer by layer from hard links, new volumes, byte copies and flattened layers.
 
 use super::read_back::read_back;
-use crate::order::Checksums;
+use sdm_host_io::order::Checksums;
 use std::sync::Arc;
 
 use uuid::Uuid;
@@ -32,28 +32,28 @@ use super::run::finish;
 use super::run::validate_placement;
 use super::verify::verify_source;
 use super::volumes::layer_format;
-use crate::copy::CopyOptions;
-use crate::copy::copy_file;
-use crate::copy::verify_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
-use crate::driver::DomainFile;
 use crate::flatten::ChainBuilder;
 use crate::flatten::flatten_to_qcow2;
 use crate::flatten::flatten_to_raw;
-use crate::order::BuildChain;
-use crate::order::Chunk;
-use crate::order::LayerSource;
-use crate::order::OrderContext;
-use crate::order::Verification;
-use crate::order::VolumeFormat;
-use crate::order::VolumeReport;
-use crate::order::VolumeSpec;
-use crate::volume::RAW_ALIGNMENT;
-use crate::volume::qcow2::Backing;
-use crate::volume::qcow2::BackingFile;
-use crate::volume::qcow2::FileImage;
-use crate::volume::qcow2::Header;
+use sdm_host_io::copy::CopyOptions;
+use sdm_host_io::copy::copy_file;
+use sdm_host_io::copy::verify_file;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::order::BuildChain;
+use sdm_host_io::order::Chunk;
+use sdm_host_io::order::LayerSource;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Verification;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeReport;
+use sdm_host_io::order::VolumeSpec;
+use sdm_host_io::volume::RAW_ALIGNMENT;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::BackingFile;
+use sdm_host_io::volume::qcow2::FileImage;
+use sdm_host_io::volume::qcow2::Header;
 use sdm_proto::reason::Reason;
 use tokio::sync::mpsc;
 

@@ -4,17 +4,17 @@
 use sdm_proto::text::shell_word;
 use std::error::Error;
 
-use crate::copy::CopyError;
 use crate::domain::DomainError;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
-use crate::driver::chain;
 use crate::flatten::FlattenError;
-use crate::order::Failure;
-use crate::order::Outcome;
-use crate::order::Refusal;
-use crate::volume::VOLUME_BYTES_MAX;
-use crate::volume::qcow2::Qcow2Error;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::driver::chain;
+use sdm_host_io::order::Failure;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::Refusal;
+use sdm_host_io::volume::VOLUME_BYTES_MAX;
+use sdm_host_io::volume::qcow2::Qcow2Error;
 use sdm_proto::reason::Reason;
 
 const UNEXPECTED_ENTRY_HINT: &str =

@@ -6,8 +6,8 @@ use uuid::Uuid;
 use crate::domain::Domain;
 use crate::domain::DomainError;
 use crate::domain::DomainKind;
-use crate::order::InspectDomain;
-use crate::order::InspectionPage;
+use sdm_host_io::order::InspectDomain;
+use sdm_host_io::order::InspectionPage;
 use sdm_proto::location::DomainRoot;
 
 #[derive(Clone, Copy)]

@@ -6,9 +6,9 @@ use super::domains::Domains;
 use crate::domain::block;
 use crate::domain::file::FileDomain;
 use crate::domain::file::ensure_domain_leases;
-use crate::driver::Storage;
-use crate::order::InitLeases;
-use crate::order::LeaseFiles;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::order::InitLeases;
+use sdm_host_io::order::LeaseFiles;
 
 pub(crate) async fn init_leases<S: Storage>(
     storage: &S,

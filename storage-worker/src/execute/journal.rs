@@ -1,7 +1,7 @@
 //! Reports the checkpoints of an attempt that copies volumes, and resumes from those of an earlier attempt.
 
-use crate::driver::DomainFile;
-use crate::volume::RAW_ALIGNMENT;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::volume::RAW_ALIGNMENT;
 use std::sync::Arc;
 use std::sync::OnceLock;
 
@@ -9,21 +9,21 @@ use uuid::Uuid;
 
 use super::classify_error::OrderError;
 use super::classify_error::not_resumed;
-use crate::copy::CopyContext;
 use crate::domain::Attempt;
-use crate::driver::EntryStat;
-use crate::order::Checkpoint;
-use crate::order::NewPlacement;
-use crate::order::OrderContext;
-use crate::order::Prefix;
-use crate::order::ResumePoint;
-use crate::order::VolumeFormat;
-use crate::order::VolumeReport;
-use crate::order::VolumeRole;
-use crate::order::VolumeSpec;
-use crate::volume::create_raw_preallocated;
-use crate::volume::qcow2::FileImage;
-use crate::volume::qcow2::Header;
+use sdm_host_io::copy::CopyContext;
+use sdm_host_io::driver::EntryStat;
+use sdm_host_io::order::Checkpoint;
+use sdm_host_io::order::NewPlacement;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Prefix;
+use sdm_host_io::order::ResumePoint;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeReport;
+use sdm_host_io::order::VolumeRole;
+use sdm_host_io::order::VolumeSpec;
+use sdm_host_io::volume::create_raw_preallocated;
+use sdm_host_io::volume::qcow2::FileImage;
+use sdm_host_io::volume::qcow2::Header;
 
 /// Complete volumes get a checkpoint of their own once they hold this much data, because each may be too short for one.
 const FINISHED_BYTES: u64 = 1 << 30;

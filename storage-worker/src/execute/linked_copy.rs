@@ -5,12 +5,12 @@ use super::chain::ChainBuild;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
 use super::volumes::open_volume;
-use crate::copy::verify_file;
-use crate::order::LocalPlacement;
-use crate::order::Verification;
-use crate::order::VolumeReport;
-use crate::order::VolumeSpec;
-use crate::volume::RAW_ALIGNMENT;
+use sdm_host_io::copy::verify_file;
+use sdm_host_io::order::LocalPlacement;
+use sdm_host_io::order::Verification;
+use sdm_host_io::order::VolumeReport;
+use sdm_host_io::order::VolumeSpec;
+use sdm_host_io::volume::RAW_ALIGNMENT;
 use sdm_proto::reason::Reason;
 
 impl ChainBuild<'_> {

@@ -12,13 +12,13 @@ use super::properties::reserve_qcow2;
 use super::read_back::read_back;
 use super::run::finish;
 use super::volumes::open_volume;
-use crate::copy::CopyOptions;
-use crate::copy::copy_file;
 use crate::domain::Domain;
-use crate::order::BuildPlacement;
-use crate::order::LocalPlacement;
-use crate::order::OrderContext;
-use crate::order::VolumeReport;
+use sdm_host_io::copy::CopyOptions;
+use sdm_host_io::copy::copy_file;
+use sdm_host_io::order::BuildPlacement;
+use sdm_host_io::order::LocalPlacement;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::VolumeReport;
 
 pub(crate) async fn copy_placement(
     domains: Domains<'_>,

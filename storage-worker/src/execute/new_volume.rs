@@ -7,17 +7,17 @@ use super::classify_error::require_size;
 use super::properties::reserve_qcow2;
 use super::properties::reserved_file_bytes;
 use super::volumes::sizes_report;
-use crate::driver::DomainFile;
-use crate::order::OrderContext;
-use crate::order::VolumeFormat;
-use crate::order::VolumeReport;
-use crate::order::VolumeSpec;
-use crate::volume::RAW_ALIGNMENT;
-use crate::volume::create_raw;
-use crate::volume::create_raw_preallocated;
-use crate::volume::qcow2::BackingFile;
-use crate::volume::qcow2::create_empty;
-use crate::volume::seed_image;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeReport;
+use sdm_host_io::order::VolumeSpec;
+use sdm_host_io::volume::RAW_ALIGNMENT;
+use sdm_host_io::volume::create_raw;
+use sdm_host_io::volume::create_raw_preallocated;
+use sdm_host_io::volume::qcow2::BackingFile;
+use sdm_host_io::volume::qcow2::create_empty;
+use sdm_host_io::volume::seed_image;
 use sdm_proto::vm::VmSeed;
 
 /// Makes a new file an empty volume; the caller syncs it.

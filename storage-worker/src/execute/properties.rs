@@ -4,17 +4,17 @@ use std::ops::Range;
 
 use super::classify_error::OrderError;
 use super::classify_error::refused;
-use crate::driver::DomainFile;
-use crate::order::CatalogVolume;
-use crate::order::OrderContext;
-use crate::order::VolumeFormat;
-use crate::order::VolumeSpec;
-use crate::volume::VOLUME_BYTES_MAX;
-use crate::volume::preallocated_qcow2_bytes;
-use crate::volume::qcow2::Backing;
-use crate::volume::qcow2::BitmapSet;
-use crate::volume::qcow2::LayerBitmaps;
-use crate::volume::reserve_all;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::order::CatalogVolume;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeSpec;
+use sdm_host_io::volume::VOLUME_BYTES_MAX;
+use sdm_host_io::volume::preallocated_qcow2_bytes;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::BitmapSet;
+use sdm_host_io::volume::qcow2::LayerBitmaps;
+use sdm_host_io::volume::reserve_all;
 use sdm_proto::reason::Reason;
 
 /// The bitmaps of the layer that replaces those of a chain's `layers` that are in `replaced`.

@@ -2,14 +2,14 @@
 
 use super::classify_error::OrderError;
 use super::classify_error::refused;
-use crate::copy::CopyError;
-use crate::copy::verify_file;
 use crate::domain::Attempt;
-use crate::driver::StorageErrorKind;
-use crate::order::Checksums;
-use crate::order::OrderContext;
-use crate::order::Verification;
-use crate::order::VolumeReport;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::verify_file;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Verification;
+use sdm_host_io::order::VolumeReport;
 use sdm_proto::reason::Reason;
 use uuid::Uuid;
 

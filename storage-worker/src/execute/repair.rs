@@ -6,21 +6,21 @@ use super::classify_error::OrderError;
 use super::resize::settle;
 use super::resize::sync_failed;
 use super::volumes::open_to_change;
-use crate::copy::verify_file;
 use crate::domain::Attempt;
 use crate::domain::Domain;
-use crate::driver::DomainFile;
-use crate::order::Checksums;
-use crate::order::OrderContext;
-use crate::order::SourceChain;
-use crate::order::VolumeFormat;
-use crate::order::VolumeReport;
-use crate::order::VolumeRole;
-use crate::order::VolumeSpec;
-use crate::volume::qcow2;
-use crate::volume::qcow2::Backing;
-use crate::volume::qcow2::FileImage;
-use crate::volume::qcow2::Qcow2Error;
+use sdm_host_io::copy::verify_file;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::SourceChain;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeReport;
+use sdm_host_io::order::VolumeRole;
+use sdm_host_io::order::VolumeSpec;
+use sdm_host_io::volume::qcow2;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::FileImage;
+use sdm_host_io::volume::qcow2::Qcow2Error;
 
 /// Repairs a file that is open for writing, if it is dirty. Returns whether it was.
 pub(crate) fn repair_if_dirty(

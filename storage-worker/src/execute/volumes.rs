@@ -11,17 +11,17 @@ use super::domains::Domains;
 use super::resize::settle;
 use crate::domain::Domain;
 use crate::domain::DomainError;
-use crate::driver::DomainFile;
-use crate::driver::StorageErrorKind;
 use crate::flatten::Chain;
 use crate::flatten::ChainBuilder;
 use crate::flatten::LayerFormat;
-use crate::order::CancelFlag;
-use crate::order::CatalogVolume;
-use crate::order::LeafSizes;
-use crate::order::MeasureLeaves;
-use crate::order::VolumeFormat;
-use crate::order::VolumeReport;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::CatalogVolume;
+use sdm_host_io::order::LeafSizes;
+use sdm_host_io::order::MeasureLeaves;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeReport;
 
 /// Opens a volume for reading.
 pub(super) async fn open_unlocked(

@@ -4,12 +4,12 @@ use super::ClusterKind;
 use std::sync::Arc;
 use std::sync::Mutex;
 
-use crate::copy::CopyError;
-use crate::copy::UNIT_BYTES;
-use crate::driver::DomainFile;
-use crate::order::CancelFlag;
-use crate::order::FileHash;
-use crate::volume::qcow2::Compression;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::UNIT_BYTES;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::FileHash;
+use sdm_host_io::volume::qcow2::Compression;
 
 use super::Baseline;
 use super::FlattenError;

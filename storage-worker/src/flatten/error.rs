@@ -1,9 +1,9 @@
 //! The errors of flattening and merging.
 
-use crate::copy::CopyError;
-use crate::driver::StorageError;
-use crate::order::FileHash;
-use crate::volume::qcow2::Qcow2Error;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::order::FileHash;
+use sdm_host_io::volume::qcow2::Qcow2Error;
 
 /// Why a flatten or merge failed. A flatten's target is then unusable.
 #[derive(Debug, thiserror::Error)]

@@ -5,8 +5,8 @@
 
 use std::ops::Range;
 
-use crate::copy::CopyError;
-use crate::driver::DomainFile;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::driver::DomainFile;
 
 const SEGMENT_BLOCKS: u64 = 1024;
 
@@ -105,11 +105,11 @@ impl HoleMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::DomainDriver;
-    use crate::driver::EntryPath;
-    use crate::driver::FileStorage;
-    use crate::driver::OpenHow;
-    use crate::driver::Storage;
+    use sdm_host_io::driver::DomainDriver;
+    use sdm_host_io::driver::EntryPath;
+    use sdm_host_io::driver::FileStorage;
+    use sdm_host_io::driver::OpenHow;
+    use sdm_host_io::driver::Storage;
     use std::os::unix::fs::FileExt;
 
     const BLOCK: u64 = 64 << 10;

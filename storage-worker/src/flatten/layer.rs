@@ -5,14 +5,14 @@ use std::sync::PoisonError;
 
 use sdm_proto::digest::BLOCK_BYTES;
 
-use crate::copy::CopyError;
-use crate::driver::DomainFile;
-use crate::order::CancelFlag;
-use crate::volume::qcow2;
-use crate::volume::qcow2::Backing;
-use crate::volume::qcow2::FileImage;
-use crate::volume::qcow2::Map;
-use crate::volume::qcow2::Mapped;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::volume::qcow2;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::FileImage;
+use sdm_host_io::volume::qcow2::Map;
+use sdm_host_io::volume::qcow2::Mapped;
 
 use super::FlattenError;
 use super::hole_map::HoleMap;

@@ -8,13 +8,13 @@ use std::sync::PoisonError;
 use bytes::Bytes;
 use sdm_proto::digest::BLOCK_BYTES;
 
-use crate::copy::CopyError;
-use crate::copy::filled_buffer;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::DomainFile;
-use crate::order::FileHash;
-use crate::volume::qcow2;
-use crate::volume::qcow2::Compression;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::filled_buffer;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::order::FileHash;
+use sdm_host_io::volume::qcow2;
+use sdm_host_io::volume::qcow2::Compression;
 
 use super::FlattenError;
 use super::hole_map::HoleMap;

@@ -50,8 +50,8 @@ pub use range_sender::send_ranges;
 pub use raw_target::flatten_to_raw;
 pub use sender::send_flattened;
 
-use crate::order::CancelFlag;
-use crate::order::Checksums;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::Checksums;
 
 /// The callbacks of a running flatten.
 #[derive(Clone, Copy)]

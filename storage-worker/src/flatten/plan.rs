@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::copy::UNIT_BYTES;
+use sdm_host_io::copy::UNIT_BYTES;
 
 use super::Chain;
 use super::FlattenError;

@@ -6,7 +6,7 @@
 //! The layers' allocation maps fix this layout before any data is read. An allocated cluster that turns out to hold
 //! only zeros therefore keeps its place, and is sent as a hole.
 
-use crate::copy::Pipeline;
+use sdm_host_io::copy::Pipeline;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -15,16 +15,16 @@ use sdm_proto::digest::hash_block;
 use sdm_proto::runtime::Buffer;
 use tokio::sync::mpsc;
 
-use crate::copy::BlockHashes;
-use crate::copy::ChunkStream;
-use crate::copy::CopyError;
-use crate::copy::Hashing;
-use crate::copy::ReadUnit;
-use crate::copy::Sent;
-use crate::copy::UNIT_BYTES;
-use crate::order::Checksums;
-use crate::order::Chunk;
-use crate::volume::qcow2::NewImage;
+use sdm_host_io::copy::BlockHashes;
+use sdm_host_io::copy::ChunkStream;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::Hashing;
+use sdm_host_io::copy::ReadUnit;
+use sdm_host_io::copy::Sent;
+use sdm_host_io::copy::UNIT_BYTES;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::Chunk;
+use sdm_host_io::volume::qcow2::NewImage;
 
 use super::Chain;
 use super::FlattenContext;
@@ -37,7 +37,7 @@ use super::sender::runs_of;
 use super::source_check::SourceCheck;
 use super::units::Zeros;
 use super::units::read_unit;
-use crate::volume::qcow2::BackingFile;
+use sdm_host_io::volume::qcow2::BackingFile;
 
 const CLUSTER_BYTES: u64 = TARGET_CLUSTER_BYTES as u64;
 

@@ -4,19 +4,19 @@
 //! Every cluster of the file is used exactly once, so the refcounts follow from the number of clusters. Checkpoints
 //! are taken between L2 tables, which cover 512 MiB each.
 
-use crate::copy::UNIT_BYTES;
+use sdm_host_io::copy::UNIT_BYTES;
 use std::sync::Arc;
 
 use sdm_proto::failpoint;
 
-use crate::copy::Checkpoints;
-use crate::copy::CopyContext;
-use crate::copy::CopyError;
-use crate::copy::Pipeline;
-use crate::driver::DomainFile;
-use crate::order::Prefix;
-use crate::volume::qcow2::BackingFile;
-use crate::volume::qcow2::NewImage;
+use sdm_host_io::copy::Checkpoints;
+use sdm_host_io::copy::CopyContext;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::order::Prefix;
+use sdm_host_io::volume::qcow2::BackingFile;
+use sdm_host_io::volume::qcow2::NewImage;
 
 use super::Chain;
 use super::FlattenContext;

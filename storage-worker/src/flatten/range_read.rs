@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::copy::UNIT_BYTES;
-use crate::copy::filled_buffer;
-use crate::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::copy::UNIT_BYTES;
+use sdm_host_io::copy::filled_buffer;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
 
 use super::Chain;
 use super::FlattenError;

@@ -1,16 +1,16 @@
 //! Serves a chain for random reads: two maps, and then the data of each range that the reader requests.
 
-use crate::copy::Pipeline;
-use crate::copy::filled_chunk;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::copy::filled_chunk;
 use tokio::sync::mpsc;
 
 use super::FlattenError;
 use super::chain::Chain;
 use super::layer::Content;
-use crate::copy::CopyError;
-use crate::order::CHUNK_BYTES_MAX;
-use crate::order::Checksums;
-use crate::order::Chunk;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::order::CHUNK_BYTES_MAX;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::Chunk;
 
 /// Sends the ranges that read as zeros, and those that no layer above the first `lower_layers` holds, each as a
 /// volume of holes. Then it answers each hole from `requests` with its data, in order, until they end.

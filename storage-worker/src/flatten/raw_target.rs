@@ -1,16 +1,16 @@
 //! Writes flattened layers as a sparse raw volume. The work is divided into units of `UNIT_BYTES`, which threads read
 //! and write. A cluster of a unit that holds no data stays a hole.
 
-use crate::copy::Pipeline;
-use crate::copy::UNIT_BYTES;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::copy::UNIT_BYTES;
 use std::sync::Arc;
 
-use crate::copy::Checkpoints;
-use crate::copy::CopyContext;
-use crate::copy::CopyError;
-use crate::copy::FileHasher;
-use crate::copy::Hashing;
-use crate::driver::DomainFile;
+use sdm_host_io::copy::Checkpoints;
+use sdm_host_io::copy::CopyContext;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::FileHasher;
+use sdm_host_io::copy::Hashing;
+use sdm_host_io::driver::DomainFile;
 
 use super::Chain;
 use super::FlattenError;
@@ -92,7 +92,7 @@ fn write_unit(
     layers: &[LayerBytes],
     read: &UnitRead,
     sharing: &Sharing,
-) -> Result<(), crate::driver::StorageError> {
+) -> Result<(), sdm_host_io::driver::StorageError> {
     let origins: Vec<Origin> = read.origins().collect();
     let bytes = read.buffer.bytes().get(..read.plan.length).unwrap_or_default();
     let mut start = None;

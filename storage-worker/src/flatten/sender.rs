@@ -1,20 +1,20 @@
 //! Sends flattened layers as a raw image, in a stream of chunks that omits zeros.
 
-use crate::copy::Pipeline;
-use crate::copy::UNIT_BYTES;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::copy::UNIT_BYTES;
 use std::ops::Range;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use crate::copy::BlockHashes;
-use crate::copy::ChunkStream;
-use crate::copy::CopyError;
-use crate::copy::Hashing;
-use crate::copy::ReadUnit;
-use crate::copy::Sent;
-use crate::order::Checksums;
-use crate::order::Chunk;
+use sdm_host_io::copy::BlockHashes;
+use sdm_host_io::copy::ChunkStream;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::Hashing;
+use sdm_host_io::copy::ReadUnit;
+use sdm_host_io::copy::Sent;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::Chunk;
 
 use super::Chain;
 use super::FlattenContext;

@@ -13,12 +13,12 @@ use super::FlattenContext;
 use super::FlattenError;
 use super::layer_bytes::LayerBytes;
 use super::units::UnitRead;
-use crate::copy::CopyContext;
-use crate::copy::CopyError;
-use crate::copy::Hashing;
-use crate::copy::UnitHashes;
-use crate::copy::hash_range;
-use crate::order::Prefix;
+use sdm_host_io::copy::CopyContext;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::Hashing;
+use sdm_host_io::copy::UnitHashes;
+use sdm_host_io::copy::hash_range;
+use sdm_host_io::order::Prefix;
 
 pub(super) struct SourceCheck<'p> {
     layers: Arc<Vec<LayerBytes>>,

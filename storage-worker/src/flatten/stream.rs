@@ -11,17 +11,17 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 
-use crate::copy::CopyError;
-use crate::copy::Pipeline;
-use crate::copy::TreeHash;
-use crate::copy::UNIT_BYTES;
-use crate::copy::UnitHash;
-use crate::copy::hash_unit;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::DomainFile;
-use crate::driver::StorageError;
-use crate::order::Checksums;
-use crate::order::Prefix;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::copy::TreeHash;
+use sdm_host_io::copy::UNIT_BYTES;
+use sdm_host_io::copy::UnitHash;
+use sdm_host_io::copy::hash_unit;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::Prefix;
 
 use super::Chain;
 use super::FlattenError;

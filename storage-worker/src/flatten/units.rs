@@ -6,11 +6,11 @@ use sdm_proto::digest::NodeHash;
 use sdm_proto::digest::hash_block;
 use sdm_proto::runtime::Buffer;
 
-use crate::copy::BlockHashes;
-use crate::copy::Hashing;
-use crate::copy::UNIT_BYTES;
-use crate::copy::UnitHashes;
-use crate::copy::hash_blocks;
+use sdm_host_io::copy::BlockHashes;
+use sdm_host_io::copy::Hashing;
+use sdm_host_io::copy::UNIT_BYTES;
+use sdm_host_io::copy::UnitHashes;
+use sdm_host_io::copy::hash_blocks;
 
 use super::FlattenError;
 use super::layer::Content;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::copy::Pipeline;
-use crate::driver::DomainFile;
-use crate::driver::StorageError;
 use crate::flatten::FlattenError;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::StorageError;
 
 /// A write that the next cluster may extend.
 struct OpenWrite {

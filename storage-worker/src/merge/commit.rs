@@ -14,19 +14,19 @@ use super::run_reader::PlannedRun;
 use super::run_reader::Run;
 use super::run_reader::RunReader;
 use super::run_reader::run_bytes_max;
-use crate::copy::CopyError;
-use crate::copy::UNIT_BYTES;
-use crate::copy::is_zero;
-use crate::driver::DomainFile;
-use crate::driver::StorageError;
 use crate::flatten::Chain;
 use crate::flatten::ChainBuilder;
 use crate::flatten::ClusterKind;
 use crate::flatten::FlattenError;
 use crate::flatten::LayerFormat;
-use crate::volume::qcow2::Backing;
-use crate::volume::qcow2::ClusterAllocator;
-use crate::volume::qcow2::Qcow2Error;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::UNIT_BYTES;
+use sdm_host_io::copy::is_zero;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::ClusterAllocator;
+use sdm_host_io::volume::qcow2::Qcow2Error;
 
 /// A commit between two volumes of the same virtual size.
 pub(crate) struct Commit<'c> {

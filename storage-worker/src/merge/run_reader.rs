@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::copy::Pipeline;
-use crate::copy::UNIT_BYTES;
-use crate::copy::is_zero;
 use crate::flatten::Chain;
 use crate::flatten::FlattenError;
 use crate::flatten::RangeRead;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::copy::UNIT_BYTES;
+use sdm_host_io::copy::is_zero;
 
 /// The longest run of clusters of this size that is read at once.
 pub(super) fn run_bytes_max(cluster_bytes: u64) -> u64 {

@@ -3,14 +3,14 @@
 //! Whatever cannot be read or written here goes through the stream. The client then meets the same error, and reports it
 //! with the file's name.
 
-use crate::copy::Pipeline;
-use crate::copy::send_unhashed;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::DomainFile;
-use crate::driver::FileHandle;
-use crate::order::CHUNKS_IN_FLIGHT;
-use crate::order::Checksums;
-use crate::order::Chunk;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::copy::send_unhashed;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::FileHandle;
+use sdm_host_io::order::CHUNKS_IN_FLIGHT;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::Chunk;
 use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::net::file_offer::FileReport;
 use sdm_proto::net::file_offer::OFFER_TIMEOUT;

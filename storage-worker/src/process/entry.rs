@@ -5,9 +5,9 @@
 use super::child_loop;
 use super::child_loop::Threads;
 use super::spawned::inherited_hypervisor;
-use crate::lease::Sanlock;
-use crate::order::SharedBuffers;
-use crate::runs::DiskRunDir;
+use sdm_host_io::lease::Sanlock;
+use sdm_host_io::order::SharedBuffers;
+use sdm_host_io::runs::DiskRunDir;
 use sdm_proto::net::file_offer::receive_descriptor;
 use std::ffi::CStr;
 use std::io;

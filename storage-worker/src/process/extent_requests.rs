@@ -2,7 +2,7 @@
 
 use super::frame::OrderState;
 use super::frame::Supply;
-use crate::order::CancelFlag;
+use sdm_host_io::order::CancelFlag;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::Shortage;
 use sdm_proto::block::WantedExtents;
@@ -33,7 +33,7 @@ impl ExtentRequests {
         self.changed.notify_all();
     }
 
-    /// See [`crate::order::ExtentSupply`].
+    /// See [`sdm_host_io::order::ExtentSupply`].
     pub(super) fn ask(&self, wanted: WantedExtents) -> Result<Allocation, Option<Shortage>> {
         self.state.send_if_modified(|state| state.want(wanted));
         let mut supply = self.supply.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,21 +1,21 @@
 //! The frames between a supervisor and its I/O process: two lengths, a MessagePack header with named fields, and a chunk's raw bytes.
 //! Those may be in a shared buffer instead. Both ends are the same binary, so the format has no version.
 
-use crate::lease::Lease;
-use crate::order::CHUNK_BYTES_MAX;
-use crate::order::Checkpoint;
-use crate::order::Checksums;
-use crate::order::Chunk;
-use crate::order::Mark;
-use crate::order::Order;
-use crate::order::Outcome;
-use crate::order::Progress;
-use crate::order::ResumePoint;
-use crate::order::SharedBuffers;
-use crate::order::SpeedLimit;
 use bytes::Buf;
 use bytes::Bytes;
 use bytes::BytesMut;
+use sdm_host_io::lease::Lease;
+use sdm_host_io::order::CHUNK_BYTES_MAX;
+use sdm_host_io::order::Checkpoint;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::Chunk;
+use sdm_host_io::order::Mark;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::Progress;
+use sdm_host_io::order::ResumePoint;
+use sdm_host_io::order::SharedBuffers;
+use sdm_host_io::order::SpeedLimit;
 use sdm_proto::block::Allocation;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::block::Shortage;
@@ -340,8 +340,8 @@ async fn exactly<R: AsyncRead + Unpin>(reader: &mut R, bytes: usize) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::order::shared_buffers::SLOTS;
     use proptest::prelude::*;
+    use sdm_host_io::order::shared_buffers::SLOTS;
 
     fn check(frames: Vec<(ToChild, Bytes)>) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();

@@ -42,12 +42,12 @@ pub use io_process::RunningOrder;
 pub use spawned::SpawnedProcesses;
 
 use crate::data_dir::ChildrenLock;
-use crate::hypervisor::Hypervisor;
-use crate::lease::LeaseDaemon;
-use crate::order::SharedBuffers;
-use crate::runs::DiskRunDir;
-use crate::runs::RunDir;
 use futures_util::future::BoxFuture;
+use sdm_host_io::hypervisor::Hypervisor;
+use sdm_host_io::lease::LeaseDaemon;
+use sdm_host_io::order::SharedBuffers;
+use sdm_host_io::runs::DiskRunDir;
+use sdm_host_io::runs::RunDir;
 use std::io;
 use std::sync::Arc;
 use tokio::io::AsyncRead;

@@ -1,6 +1,6 @@
 //! Remembers where the probes have found the first LUN of each block domain, because sanlock opens a LUN by its path.
 
-use crate::lease::Lockspace;
+use sdm_host_io::lease::Lockspace;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -3,14 +3,14 @@
 //! It works from the notes in the run directory and needs no member, so that a lost quorum cannot keep a guest paused.
 
 use super::attempt::AttemptContext;
-use crate::order::LiveAction;
-use crate::order::LiveOrder;
-use crate::order::Order;
-use crate::order::Outcome;
 use crate::process::IoProcess;
 use crate::process::OrderEnd;
-use crate::runs::NoteKind;
-use crate::runs::RunDir;
+use sdm_host_io::order::LiveAction;
+use sdm_host_io::order::LiveOrder;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::runs::NoteKind;
+use sdm_host_io::runs::RunDir;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;

@@ -5,8 +5,8 @@ use super::attempt::Attempt;
 use super::write_queue::WritePermit;
 use super::write_queue::WriteTarget;
 use crate::assignment::report;
-use crate::order::Order;
-use crate::order::ResumePoint;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::ResumePoint;
 use sdm_proto::reason::Reason;
 use sdm_proto::report::Report;
 

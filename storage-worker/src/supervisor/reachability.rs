@@ -1,8 +1,8 @@
 //! Decides what to report about a domain. One good probe makes it reachable; a hang or two consecutive bad probes make
 //! it unreachable. Capacity is reported again when it has changed enough.
 
-use crate::order;
 use bytes::Bytes;
+use sdm_host_io::order;
 use sdm_proto::block::LunExtents;
 use sdm_proto::order::wire::encoded;
 use sdm_proto::reason::Reason;

@@ -4,12 +4,12 @@ use super::attempt::Attempt;
 use super::domain_process::DomainProcess;
 use super::write_queue::WriteTarget;
 use crate::assignment::report;
-use crate::order::KeyChange;
-use crate::order::LiveAction;
-use crate::order::Order;
-use crate::order::Outcome;
-use crate::order::ReleaseExtents;
 use crate::process::OrderEnd;
+use sdm_host_io::order::KeyChange;
+use sdm_host_io::order::LiveAction;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::ReleaseExtents;
 use sdm_proto::report::Report;
 
 /// The pause after a failed probe.

@@ -4,12 +4,12 @@
 use super::attempt::Attempt;
 use super::write_queue::WriteTarget;
 use crate::assignment::report;
-use crate::order::Assignment;
-use crate::order::Order;
-use crate::order::Stream;
-use crate::order::silence;
 use crate::process::IoProcess;
 use crate::process::OrderState;
+use sdm_host_io::order::Assignment;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::Stream;
+use sdm_host_io::order::silence;
 use sdm_proto::reason::Reason;
 use sdm_proto::report::Report;
 use std::time::Duration;

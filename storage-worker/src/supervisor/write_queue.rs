@@ -7,8 +7,8 @@
 //! the same paths.
 
 use crate::data_dir::LeftoverProcesses;
-use crate::order::LiveAction;
-use crate::order::Order;
+use sdm_host_io::order::LiveAction;
+use sdm_host_io::order::Order;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

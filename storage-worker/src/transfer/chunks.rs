@@ -1,11 +1,11 @@
 //! Converts chunks to and from wire messages without copying their bytes. Each message is validated alone; the receiver
 //! validates the sequence.
 
-use crate::order::CHUNK_BYTES_MAX;
-use crate::order::Checksums;
-use crate::order::Chunk;
-use crate::order::FileHash;
-use crate::order::Mark;
+use sdm_host_io::order::CHUNK_BYTES_MAX;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::Chunk;
+use sdm_host_io::order::FileHash;
+use sdm_host_io::order::Mark;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::pull_codec::PullStream;
 use super::reader_stream::ReaderStream;
-use crate::order::SharedBuffers;
+use sdm_host_io::order::SharedBuffers;
 
 /// With a window of 4 MiB each, they fill 10 Gbit/s at 20 ms.
 pub(super) const LANES: u32 = 8;

@@ -4,7 +4,6 @@
 //! The bytes on the wire are those that tonic writes. tonic still handles the request and the headers, and the body
 //! passes it as an extension of the response.
 
-use crate::order::SharedBuffers;
 use bytes::Buf;
 use bytes::BufMut;
 use bytes::Bytes;
@@ -17,6 +16,7 @@ use prost::Message as _;
 use prost::encoding::WireType;
 use prost::encoding::encode_key;
 use prost::encoding::encode_varint;
+use sdm_host_io::order::SharedBuffers;
 use sdm_proto::limits;
 use sdm_proto::wire::internal::v1::PullResponse;
 use sdm_proto::wire::internal::v1::pull_response::Message;
@@ -251,8 +251,8 @@ impl PullStream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::order::CHUNK_BYTES_MAX;
     use proptest::prelude::*;
+    use sdm_host_io::order::CHUNK_BYTES_MAX;
     use sdm_proto::wire::internal::v1::PullVolume;
     use sdm_proto::wire::v1::Piece;
 

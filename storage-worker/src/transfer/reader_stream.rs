@@ -1,7 +1,7 @@
 //! The response stream of a download or pull. It tells the attempt whether the reader consumed everything or
 //! disconnected early.
 
-use crate::order::Chunk;
+use sdm_host_io::order::Chunk;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use std::pin::Pin;

@@ -2,9 +2,9 @@
 //! logged.
 
 use super::lanes::Lane;
-use crate::order::Checksums;
-use crate::order::Chunk;
-use crate::order::ResumePoint;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::Chunk;
+use sdm_host_io::order::ResumePoint;
 use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -57,7 +57,7 @@ pub(crate) struct Reader {
     pub finished: oneshot::Receiver<()>,
     /// The reader verifies the digest, and needs no BLAKE3.
     pub digest_only: bool,
-    /// See [`crate::order::SendPlacement::resume`].
+    /// See [`sdm_host_io::order::SendPlacement::resume`].
     pub resume: Option<Box<ResumePoint>>,
     /// The ranges that the reader wants, as holes, if it does not read a whole file.
     pub requests: Option<mpsc::Receiver<Chunk>>,

@@ -3,18 +3,18 @@
 #![cfg(debug_assertions)]
 
 use crate::ALONE;
+use sdm_host_io::copy::CopyContext;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::CopyOptions;
+use sdm_host_io::copy::copy_file;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::FileStorage;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::Verification;
 use sdm_proto::failpoint;
-use sdm_storage_worker::copy::CopyContext;
-use sdm_storage_worker::copy::CopyError;
-use sdm_storage_worker::copy::CopyOptions;
-use sdm_storage_worker::copy::copy_file;
-use sdm_storage_worker::driver::DomainDriver;
-use sdm_storage_worker::driver::EntryPath;
-use sdm_storage_worker::driver::FileStorage;
-use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::Storage;
-use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::order::Verification;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;

@@ -20,12 +20,12 @@ use crate::fixture::qemu_img;
 use crate::fixture::refusal;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_host_io::driver::FileStorage;
+use sdm_host_io::order::Done;
+use sdm_host_io::order::MergeInPlace;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::VolumeFormat;
 use sdm_proto::reason::Reason;
-use sdm_storage_worker::driver::FileStorage;
-use sdm_storage_worker::order::Done;
-use sdm_storage_worker::order::MergeInPlace;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::VolumeFormat;
 use std::path::Path;
 use uuid::Uuid;
 

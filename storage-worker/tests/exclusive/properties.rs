@@ -18,13 +18,13 @@ use crate::fixture::text;
 use crate::fixture::tool;
 use crate::resize::resize;
 use crate::resize::resized;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::VolumeFormat;
 use sdm_proto::location::DomainRoot;
 use sdm_storage_worker::domain::Domain;
 use sdm_storage_worker::domain::file::FileDomain;
 use sdm_storage_worker::execute::run_on;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::VolumeFormat;
 use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 

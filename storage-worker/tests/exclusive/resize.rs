@@ -1,6 +1,6 @@
 //! Tests in-place resizes and `.meta` rewrites: only the intended file changes, and nothing shrinks.
 
-use sdm_storage_worker::order::CatalogVolume;
+use sdm_host_io::order::CatalogVolume;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -18,21 +18,21 @@ use crate::fixture::refusal;
 use crate::fixture::root;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::Done;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::PlacementReport;
+use sdm_host_io::order::ProjectPlacement;
+use sdm_host_io::order::ResizeVolume;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::volume::qcow2::check;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::file::Legality;
 use sdm_storage_worker::domain::file::VolumeMetadata;
 use sdm_storage_worker::execute::run;
-use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::order::Done;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::PlacementReport;
-use sdm_storage_worker::order::ProjectPlacement;
-use sdm_storage_worker::order::ResizeVolume;
-use sdm_storage_worker::order::VolumeFormat;
-use sdm_storage_worker::volume::qcow2::check;
 use uuid::Uuid;
 
 const MIB: u64 = 1 << 20;

@@ -23,11 +23,11 @@ use crate::fixture::POOL;
 use crate::fixture::done;
 use crate::fixture::skip;
 use crate::fixture::tool;
+use sdm_host_io::driver::FileStorage;
+use sdm_host_io::order::CreateBlockDomain;
+use sdm_host_io::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::domain::block::Luns;
-use sdm_storage_worker::driver::FileStorage;
-use sdm_storage_worker::order::CreateBlockDomain;
-use sdm_storage_worker::order::Order;
 
 struct LoopDevice {
     path: String,

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sdm_host_io::lease::Sanlock;
+use sdm_host_io::order::Done;
+use sdm_host_io::order::InspectDomain;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
 use sdm_storage_worker::execute::run;
-use sdm_storage_worker::lease::Sanlock;
-use sdm_storage_worker::order::Done;
-use sdm_storage_worker::order::InspectDomain;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
 use sdm_storage_worker::process::Threads;
 use sdm_storage_worker::process::frame;
 use sdm_storage_worker::process::frame::FromChild;

@@ -1,9 +1,9 @@
 //! Tests the libvirt client against a scripted daemon, for what the real one in the tests of VMs never does.
 
+use sdm_host_io::hypervisor::Hypervisor;
+use sdm_host_io::hypervisor::HypervisorError;
+use sdm_host_io::hypervisor::Libvirt;
 use sdm_proto::reason::Reason;
-use sdm_storage_worker::hypervisor::Hypervisor;
-use sdm_storage_worker::hypervisor::HypervisorError;
-use sdm_storage_worker::hypervisor::Libvirt;
 use std::io::Read;
 use std::io::Write;
 use std::net::Shutdown;

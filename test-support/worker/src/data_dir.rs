@@ -1,5 +1,6 @@
 //! An in-memory data directory whose contents outlive the worker that opened it.
 
+use sdm_host_io::lease::Lockspace;
 use sdm_proto::ids::WorkerId;
 use sdm_storage_worker::data_dir::ChildrenLock;
 use sdm_storage_worker::data_dir::DataDir;
@@ -7,7 +8,6 @@ use sdm_storage_worker::data_dir::DataDirError;
 use sdm_storage_worker::data_dir::Identity;
 use sdm_storage_worker::data_dir::LeftoverProcesses;
 use sdm_storage_worker::data_dir::Membership;
-use sdm_storage_worker::lease::Lockspace;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::Mutex;

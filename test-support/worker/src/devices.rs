@@ -1,10 +1,10 @@
 //! The mapper's devices, as tables in memory.
 
-use sdm_storage_worker::mapper::Backend;
-use sdm_storage_worker::mapper::Device;
-use sdm_storage_worker::mapper::Request;
-use sdm_storage_worker::mapper::Service;
-use sdm_storage_worker::mapper::Table;
+use sdm_host_io::mapper::Backend;
+use sdm_host_io::mapper::Device;
+use sdm_host_io::mapper::Request;
+use sdm_host_io::mapper::Service;
+use sdm_host_io::mapper::Table;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;

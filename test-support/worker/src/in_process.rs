@@ -3,20 +3,20 @@
 
 use crate::SimulatedRunDir;
 use futures_util::future::BoxFuture;
+use sdm_host_io::hypervisor::Hypervisor;
+use sdm_host_io::lease::LeaseDaemon;
+use sdm_host_io::lease::Sanlock;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::runs::RunDir;
 use sdm_storage_worker::data_dir::ChildrenLock;
-use sdm_storage_worker::hypervisor::Hypervisor;
-use sdm_storage_worker::lease::LeaseDaemon;
-use sdm_storage_worker::lease::Sanlock;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
 use sdm_storage_worker::process::Child;
 use sdm_storage_worker::process::Exit;
 use sdm_storage_worker::process::IoProcesses;
 use sdm_storage_worker::process::OrderRunner;
 use sdm_storage_worker::process::Threads;
 use sdm_storage_worker::process::serve;
-use sdm_storage_worker::runs::RunDir;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;

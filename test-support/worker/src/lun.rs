@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use sdm_storage_worker::driver::DomainFile;
-use sdm_storage_worker::driver::Lun;
-use sdm_storage_worker::driver::LunProperties;
-use sdm_storage_worker::driver::StorageError;
-use sdm_storage_worker::driver::check_lun_range;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::Lun;
+use sdm_host_io::driver::LunProperties;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::check_lun_range;
 
 use crate::SimulatedFile;
 use crate::tree::PAGE_BYTES;

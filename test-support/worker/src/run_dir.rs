@@ -1,22 +1,22 @@
 //! A `/run/sdm` in memory. Its clones are one host's directory.
 
 use crate::SimulatedDevices;
+use sdm_host_io::mapper::Device;
+use sdm_host_io::mapper::Request;
+use sdm_host_io::runs::Claim;
+use sdm_host_io::runs::HookHandle;
+use sdm_host_io::runs::HookRequest;
+use sdm_host_io::runs::LinkName;
+use sdm_host_io::runs::LinkTarget;
+use sdm_host_io::runs::Links;
+use sdm_host_io::runs::NoteKind;
+use sdm_host_io::runs::QUEUED_CALLS_MAX;
+use sdm_host_io::runs::RunDir;
+use sdm_host_io::runs::VmLock;
+use sdm_host_io::runs::apparmor::VolumeAccess;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_storage_worker::mapper::Device;
-use sdm_storage_worker::mapper::Request;
-use sdm_storage_worker::runs::Claim;
-use sdm_storage_worker::runs::HookHandle;
-use sdm_storage_worker::runs::HookRequest;
-use sdm_storage_worker::runs::LinkName;
-use sdm_storage_worker::runs::LinkTarget;
-use sdm_storage_worker::runs::Links;
-use sdm_storage_worker::runs::NoteKind;
-use sdm_storage_worker::runs::QUEUED_CALLS_MAX;
-use sdm_storage_worker::runs::RunDir;
-use sdm_storage_worker::runs::VmLock;
-use sdm_storage_worker::runs::apparmor::VolumeAccess;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use sdm_storage_worker::driver::EntryKind;
-use sdm_storage_worker::driver::EntryStat;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryStat;
 
 /// Granularity of holes.
 pub(crate) const PAGE_BYTES: usize = 4096;

@@ -21,8 +21,8 @@ use crate::harness::lab::Version;
 use crate::harness::lab::text;
 use anyhow::Result;
 use anyhow::ensure;
-use sdm_storage_worker::lease::FAIL_IO_TIMEOUTS;
-use sdm_storage_worker::lease::WATCHDOG_S;
+use sdm_host_io::lease::FAIL_IO_TIMEOUTS;
+use sdm_host_io::lease::WATCHDOG_S;
 use serde_json::Value;
 use std::time::Instant;
 

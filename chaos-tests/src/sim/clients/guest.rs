@@ -7,9 +7,9 @@ use super::overlay::GuestError;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::OpenHow;
 use sdm_proto::wire::v1;
-use sdm_storage_worker::driver::DomainFile;
-use sdm_storage_worker::driver::OpenHow;
 use sdm_test_worker::SimulatedStorage;
 use std::collections::BTreeSet;
 
@@ -150,9 +150,9 @@ impl Content {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sdm_storage_worker::driver::DomainDriver;
-    use sdm_storage_worker::driver::EntryPath;
-    use sdm_storage_worker::driver::Storage;
+    use sdm_host_io::driver::DomainDriver;
+    use sdm_host_io::driver::EntryPath;
+    use sdm_host_io::driver::Storage;
     use std::path::Path;
 
     /// An empty image with 4 KiB clusters: header, L1 table, refcount table and refcount block.

@@ -3,12 +3,12 @@
 //! writes them.
 
 use super::overlay::GuestError;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::Storage;
 use sdm_proto::wire::v1;
-use sdm_storage_worker::driver::DomainDriver;
-use sdm_storage_worker::driver::DomainFile;
-use sdm_storage_worker::driver::EntryPath;
-use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::Storage;
 use sdm_test_worker::SimulatedFile;
 use sdm_test_worker::SimulatedStorage;
 use std::path::Path;

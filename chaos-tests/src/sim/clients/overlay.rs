@@ -5,8 +5,8 @@ use super::image::Layer;
 use super::image::OFFSET;
 use super::image::ZEROS;
 use super::image::entries;
-use sdm_storage_worker::driver::StorageError;
-use sdm_storage_worker::driver::StorageErrorKind;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
 
 /// The L1 and L2 flag of a cluster whose refcount is exactly 1.
 const COPIED: u64 = 1 << 63;

@@ -9,8 +9,8 @@ use futures_util::FutureExt;
 use sdm_client::Link;
 use sdm_client::services::disks;
 use sdm_client::services::replicas;
+use sdm_host_io::volume::qcow2::increment_in;
 use sdm_proto::wire::v1;
-use sdm_storage_worker::volume::qcow2::increment_in;
 use tokio::time::Instant;
 
 use crate::history::Guarantee;

@@ -7,12 +7,12 @@
 //! - Nothing is written through a hard link to another placement.
 //! - No attempt writes a volume in place after a later attempt has opened it for that.
 
+use sdm_host_io::order::BuildChain;
+use sdm_host_io::order::NewPlacement;
+use sdm_host_io::order::Order;
 use sdm_proto::block::ExtentSet;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::token::Token;
-use sdm_storage_worker::order::BuildChain;
-use sdm_storage_worker::order::NewPlacement;
-use sdm_storage_worker::order::Order;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -5,9 +5,9 @@ use crate::sim::invariants::fencing::Change;
 use crate::sim::invariants::fencing::Journal;
 use crate::sim::invariants::fencing::OrderLabel;
 use futures_util::FutureExt;
-use sdm_storage_worker::driver::DomainDriver;
-use sdm_storage_worker::driver::EntryPath;
-use sdm_storage_worker::driver::StorageError;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::StorageError;
 use sdm_test_worker::SimulatedDriver;
 use std::sync::Arc;
 

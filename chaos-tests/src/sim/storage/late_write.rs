@@ -4,8 +4,8 @@
 use crate::sim::invariants::fencing::Change;
 use crate::sim::invariants::fencing::Journal;
 use crate::sim::invariants::fencing::OrderLabel;
-use sdm_storage_worker::driver::DomainFile;
-use sdm_storage_worker::driver::StorageError;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::StorageError;
 use sdm_test_worker::SimulatedFile;
 use std::sync::Arc;
 use std::sync::Weak;

@@ -1,7 +1,7 @@
 //! What NFS clients remember of names that existed. Until an entry expires or its host revalidates it, `stat` returns
 //! the old attributes, and the old path of a placement's directory still works after another host has renamed it.
 
-use sdm_storage_worker::driver::EntryStat;
+use sdm_host_io::driver::EntryStat;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::Mutex;

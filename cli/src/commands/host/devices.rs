@@ -1,7 +1,7 @@
 //! Finds a LUN among the host's block devices, in udev's database.
 
 use super::system;
-use sdm_storage_worker::driver::device_wwid;
+use sdm_host_io::driver::device_wwid;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;

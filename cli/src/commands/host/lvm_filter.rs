@@ -5,7 +5,7 @@
 
 use super::steps::Steps;
 use super::system;
-use sdm_storage_worker::mapper::NODES;
+use sdm_host_io::mapper::NODES;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;

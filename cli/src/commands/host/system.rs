@@ -2,7 +2,7 @@
 
 use super::steps::Steps;
 use crate::output::one_line;
-use sdm_storage_worker::driver::group_id;
+use sdm_host_io::driver::group_id;
 use std::fs;
 use std::io;
 use std::io::Write;

@@ -7,14 +7,14 @@ use crate::output::Report;
 use crate::values::parse_reference;
 use clap::Args;
 use sdm_client::services;
+use sdm_host_io::hypervisor::StableVolume;
+use sdm_host_io::hypervisor::VmDisk;
+use sdm_host_io::hypervisor::xml;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 use sdm_proto::wire::v1;
-use sdm_storage_worker::hypervisor::StableVolume;
-use sdm_storage_worker::hypervisor::VmDisk;
-use sdm_storage_worker::hypervisor::xml;
 use serde::Serialize;
 
 /// The prefixes of libvirt's device names, each with its usual bus.

@@ -1,11 +1,11 @@
 //! Runs virsh, for the commands that need libvirt's own client.
 
+use sdm_host_io::hypervisor::Hypervisor;
+use sdm_host_io::hypervisor::Libvirt;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
-use sdm_storage_worker::hypervisor::Hypervisor;
-use sdm_storage_worker::hypervisor::Libvirt;
 use std::io;
 use tokio::process::Command;
 

@@ -10,11 +10,11 @@ use super::blocking;
 use crate::output::Progress;
 use sdm_client::Error;
 use sdm_client::transfer::read_error;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::volume::qcow2;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::volume::qcow2;
 use std::io;
 
 /// The image that the import would send to a worker.

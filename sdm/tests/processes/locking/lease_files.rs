@@ -1,9 +1,9 @@
 //! Compares the lease files that sdm writes with those of sanlock, and has a real daemon use them.
 
-use sdm_storage_worker::lease::format;
-use sdm_storage_worker::lease::format::Geometry;
-use sdm_storage_worker::lease::format::InvalidHostRecord;
-use sdm_storage_worker::lease::format::LeaseFile;
+use sdm_host_io::lease::format;
+use sdm_host_io::lease::format::Geometry;
+use sdm_host_io::lease::format::InvalidHostRecord;
+use sdm_host_io::lease::format::LeaseFile;
 use sdm_test_processes::NEEDS_SANLOCK;
 use sdm_test_processes::Sanlock;
 use sdm_test_processes::Scratch;

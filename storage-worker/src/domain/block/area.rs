@@ -4,11 +4,11 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::copy::is_zero;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::Lun;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
+use sdm_host_io::copy::is_zero;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::Lun;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
 use sdm_proto::failpoint;
 
 /// Its offset and size are aligned for direct I/O.

@@ -7,11 +7,11 @@
 //! The three numbers have 4 bytes and are little-endian.
 
 use super::Area;
-use crate::driver::StorageError;
+use sdm_host_io::driver::StorageError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
 
 const VERSION: u32 = 1;
 

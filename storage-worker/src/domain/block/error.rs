@@ -5,7 +5,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::text::shell_word;
 use uuid::Uuid;
 
-use crate::programs::LvmError;
+use sdm_host_io::programs::LvmError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LunError {

@@ -16,8 +16,8 @@ use super::LunError;
 use super::checksummed;
 use super::layout::Layout;
 use crate::domain::DomainError;
-use crate::driver::Lun;
-use crate::driver::StorageError;
+use sdm_host_io::driver::Lun;
+use sdm_host_io::driver::StorageError;
 use sdm_proto::location::DomainRoot;
 
 const KIB: usize = 1 << 10;

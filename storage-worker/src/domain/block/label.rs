@@ -2,7 +2,7 @@
 //! before LVM's metadata. LVM may write an older copy of it back, so it does not change while the domain is in use.
 //! The header repeats the fields that identify the LUN, so a lost label can be written again.
 
-use crate::driver::StorageError;
+use sdm_host_io::driver::StorageError;
 use std::sync::Arc;
 
 use serde::Deserialize;
@@ -15,8 +15,8 @@ use super::checksummed;
 use super::checksummed::Decoded;
 use super::layout::Layout;
 use crate::domain::DomainError;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::Lun;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::Lun;
 
 const KIND: &[u8; 8] = b"SDM_LUN\0";
 const OFFSET: usize = 2048;

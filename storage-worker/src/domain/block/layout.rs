@@ -12,7 +12,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::LunError;
-use crate::driver::Lun;
+use sdm_host_io::driver::Lun;
 
 pub(super) const MIB: u64 = 1 << 20;
 

@@ -25,12 +25,12 @@ use super::lun_paths::open_first;
 use super::lun_paths::open_member;
 use super::missing_lun::MissingLun;
 use crate::domain::DomainError;
-use crate::driver::Lun;
-use crate::driver::LunAccess;
-use crate::driver::Storage;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
-use crate::lease::format::Geometry;
+use sdm_host_io::driver::Lun;
+use sdm_host_io::driver::LunAccess;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::lease::format::Geometry;
 use sdm_proto::location::DomainRoot;
 
 /// How far a header is looked for without a label and without a cluster. The leases of the most volumes end before this.

@@ -6,9 +6,9 @@ use std::ops::Range;
 
 use super::layout::Layout;
 use super::layout::RECORD_BYTES;
-use crate::driver::Lun;
-use crate::driver::LunProperties;
-use crate::driver::StorageError;
+use sdm_host_io::driver::Lun;
+use sdm_host_io::driver::LunProperties;
+use sdm_host_io::driver::StorageError;
 
 pub(super) struct MissingLun {
     known: sdm_proto::block::Lun,

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use crate::domain::error::Optional;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryPath;
-use crate::driver::Mount;
-use crate::driver::OpenHow;
-use crate::driver::Storage;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
-use crate::lease::format::Geometry;
-use crate::order::DomainReport;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::Mount;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::lease::format::Geometry;
+use sdm_host_io::order::DomainReport;
 use sdm_proto::location::DomainRoot;
 
 use super::FILE_MODE;

@@ -14,11 +14,11 @@ use super::cause;
 use super::view::View;
 use crate::execute::classify_error::OrderError;
 use crate::execute::free_space::floor_bytes;
-use crate::hypervisor::Call;
-use crate::order::LiveAction;
-use crate::order::LiveDisk;
-use crate::order::Progress;
-use crate::order::Refusal;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::order::LiveAction;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::Progress;
+use sdm_host_io::order::Refusal;
 
 /// libvirt cannot pause a block job, so a paused job gets the lowest speed.
 pub(super) const PAUSED_BYTES_PER_SECOND: u64 = 1;

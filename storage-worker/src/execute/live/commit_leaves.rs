@@ -13,12 +13,12 @@ use super::new_chain;
 use super::view::Side;
 use crate::execute::classify_error::OrderError;
 use crate::execute::classify_error::invalid;
-use crate::hypervisor::BlockJob;
-use crate::order::LiveAction;
-use crate::order::LiveDisk;
-use crate::order::LiveOrder;
-use crate::order::LiveOutcome;
-use crate::order::Refusal;
+use sdm_host_io::hypervisor::BlockJob;
+use sdm_host_io::order::LiveAction;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOrder;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::order::Refusal;
 
 /// A job is cancelled when the guest has added this much to its work, beyond as much as the job began with.
 const ADDED_BYTES_MAX: u64 = 256 << 20;
@@ -163,7 +163,7 @@ impl Live<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hypervisor::JobKind;
+    use sdm_host_io::hypervisor::JobKind;
 
     #[test]
     fn a_job_is_outrun_only_when_its_work_has_more_than_doubled() {

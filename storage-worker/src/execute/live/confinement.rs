@@ -1,11 +1,11 @@
 //! Decides which volumes a confined QEMU may open during and after an order.
 
 use super::Live;
-use crate::order::LiveAction;
-use crate::order::LiveChain;
-use crate::order::LiveDisk;
-use crate::order::LiveOrder;
-use crate::runs::apparmor::VolumeAccess;
+use sdm_host_io::order::LiveAction;
+use sdm_host_io::order::LiveChain;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOrder;
+use sdm_host_io::runs::apparmor::VolumeAccess;
 use sdm_proto::guests::device_name;
 
 impl Live<'_> {
@@ -72,7 +72,7 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hypervisor::StableVolume;
+    use sdm_host_io::hypervisor::StableVolume;
     use sdm_proto::location::DomainRoot;
     use sdm_proto::location::Location;
     use uuid::Uuid;

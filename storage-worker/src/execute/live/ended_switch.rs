@@ -11,9 +11,9 @@ use super::guest::note_failed;
 use super::new_chain;
 use crate::domain::Winner;
 use crate::execute::classify_error::OrderError;
-use crate::order::LiveChain;
-use crate::order::LiveDisk;
-use crate::runs::last_chains;
+use sdm_host_io::order::LiveChain;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::runs::last_chains;
 
 impl Live<'_> {
     pub(super) async fn mark_last_chains(&self, suspension: &Suspension) -> Result<(), OrderError> {

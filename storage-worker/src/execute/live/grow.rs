@@ -12,15 +12,15 @@ use crate::execute::classify_error::invalid;
 use crate::execute::classify_error::require_size;
 use crate::execute::free_space::require_room;
 use crate::execute::properties::reserved_file_bytes;
-use crate::hypervisor::Call;
-use crate::hypervisor::StableVolume;
-use crate::order::LiveChain;
-use crate::order::LiveDisk;
-use crate::order::LiveOutcome;
-use crate::order::LiveReport;
-use crate::order::Refusal;
-use crate::volume::RAW_ALIGNMENT;
-use crate::volume::extend_reserved;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::StableVolume;
+use sdm_host_io::order::LiveChain;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::order::LiveReport;
+use sdm_host_io::order::Refusal;
+use sdm_host_io::volume::RAW_ALIGNMENT;
+use sdm_host_io::volume::extend_reserved;
 
 impl Live<'_> {
     pub(super) async fn grow(&self) -> Result<LiveReport, OrderError> {

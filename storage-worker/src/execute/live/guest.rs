@@ -4,8 +4,8 @@
 //! what somebody else has paused or frozen. Only the holder of the VM's lock touches a note, so a note that the next
 //! holder finds is that of an interrupted order.
 
-use crate::order::LiveOutcome;
-use crate::runs::last_chains;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::runs::last_chains;
 use std::io;
 use std::time::Duration;
 
@@ -22,12 +22,12 @@ use super::cause;
 use super::step;
 use crate::execute::classify_error::OrderError;
 use crate::execute::classify_error::failed;
-use crate::hypervisor::Call;
-use crate::hypervisor::HypervisorError;
-use crate::hypervisor::VmState;
-use crate::order::LiveDisk;
-use crate::runs::NoteKind;
-use crate::runs::VmLock;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::HypervisorError;
+use sdm_host_io::hypervisor::VmState;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::runs::NoteKind;
+use sdm_host_io::runs::VmLock;
 
 /// How long an attempt waits for a paused guest. It then fails, so that the transaction shows why it waits.
 const PAUSED_GUEST_TIMEOUT: Duration = Duration::from_secs(3);

@@ -20,9 +20,6 @@ use super::cause;
 use super::guest::note_failed;
 use super::new_chain;
 use super::step;
-use crate::copy::Pipeline;
-use crate::copy::UNIT_BYTES;
-use crate::driver::DomainFile;
 use crate::execute::classify_error::OrderError;
 use crate::execute::classify_error::failed;
 use crate::execute::classify_error::invalid;
@@ -31,13 +28,16 @@ use crate::flatten::Chain;
 use crate::flatten::ChainBuilder;
 use crate::flatten::FlattenError;
 use crate::flatten::LayerFormat;
-use crate::hypervisor::StableVolume;
-use crate::order::Failure;
-use crate::order::LiveDisk;
-use crate::order::LiveOutcome;
-use crate::order::LiveReport;
-use crate::order::Refusal;
-use crate::runs::NoteKind;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::copy::UNIT_BYTES;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::hypervisor::StableVolume;
+use sdm_host_io::order::Failure;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::order::LiveReport;
+use sdm_host_io::order::Refusal;
+use sdm_host_io::runs::NoteKind;
 
 /// The attempts after which volumes that cannot be read are reported. Their delays add up to about five minutes. The
 /// storage can fail for a while, and an order can lack the newest extents of a thin volume.

@@ -13,11 +13,11 @@ use uuid::Uuid;
 use super::Live;
 use super::cause;
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::Call;
-use crate::hypervisor::StableVolume;
-use crate::hypervisor::Vm;
-use crate::order::LiveChain;
-use crate::order::Refusal;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::StableVolume;
+use sdm_host_io::hypervisor::Vm;
+use sdm_host_io::order::LiveChain;
+use sdm_host_io::order::Refusal;
 
 /// A VM's own leases, and that of one new leaf.
 const DEVICES_MAX: usize = VM_LEASES_MAX + 1;
@@ -217,7 +217,7 @@ fn contains(volumes: &[StableVolume], wanted: &StableVolume) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hypervisor::VmDisk;
+    use sdm_host_io::hypervisor::VmDisk;
 
     fn leaves(disks: usize, generation: u128) -> Vec<StableVolume> {
         let id = Uuid::from_u128;

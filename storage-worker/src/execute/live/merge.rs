@@ -22,18 +22,18 @@ use crate::execute::free_space::require_room;
 use crate::execute::merge::backing_file;
 use crate::execute::merge::restore_backing;
 use crate::execute::volumes::open_to_change;
-use crate::hypervisor::Call;
-use crate::hypervisor::JobKind;
-use crate::hypervisor::StableVolume;
-use crate::order::LiveAction;
-use crate::order::LiveDisk;
-use crate::order::LiveOrder;
-use crate::order::LiveOutcome;
-use crate::order::Refusal;
-use crate::order::VolumeFormat;
-use crate::volume::qcow2;
-use crate::volume::qcow2::Backing;
-use crate::volume::qcow2::BackingFile;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::JobKind;
+use sdm_host_io::hypervisor::StableVolume;
+use sdm_host_io::order::LiveAction;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOrder;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::order::Refusal;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::volume::qcow2;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::BackingFile;
 
 /// The layers that a merge concerns, from the root's side.
 pub(super) struct Merge {

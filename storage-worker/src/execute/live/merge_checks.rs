@@ -5,20 +5,20 @@
 
 use super::Live;
 use super::merge::Merge;
-use crate::driver::DomainFile;
 use crate::execute::classify_error::OrderError;
 use crate::execute::verify::verify_source;
 use crate::execute::volumes::open_unlocked;
 use crate::execute::volumes::open_volume;
-use crate::hypervisor::JobKind;
-use crate::order::CatalogVolume;
-use crate::order::LiveDisk;
-use crate::order::Progress;
-use crate::order::VolumeFormat;
-use crate::volume::qcow2;
-use crate::volume::qcow2::Backing;
-use crate::volume::qcow2::LayerBitmaps;
-use crate::volume::qcow2::Qcow2Error;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::hypervisor::JobKind;
+use sdm_host_io::order::CatalogVolume;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::Progress;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::volume::qcow2;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::LayerBitmaps;
+use sdm_host_io::volume::qcow2::Qcow2Error;
 
 impl Live<'_> {
     pub(super) async fn check_merge(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {

@@ -8,10 +8,10 @@ use super::step;
 use super::view::Side;
 use super::view::View;
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::Call;
-use crate::order::LiveDisk;
-use crate::order::LiveOutcome;
-use crate::order::Refusal;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::order::Refusal;
 
 /// How often the target's free space is checked. On NFS, each check takes several round trips.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);

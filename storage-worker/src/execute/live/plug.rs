@@ -1,9 +1,9 @@
 //! Hot-plugs a disk, or inserts it as a CD-ROM. The cluster has attached it already, and keeps that attachment unless the
 //! outcome is `Unchanged`.
 
-use crate::hypervisor::xml::plug_bus;
-use crate::order::LiveAction;
-use crate::order::LiveReport;
+use sdm_host_io::hypervisor::xml::plug_bus;
+use sdm_host_io::order::LiveAction;
+use sdm_host_io::order::LiveReport;
 use sdm_proto::reason::Reason;
 
 use super::Live;
@@ -11,14 +11,14 @@ use super::cause;
 use super::step;
 use super::view::Side;
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::Call;
-use crate::hypervisor::HypervisorError;
-use crate::hypervisor::Vm;
-use crate::hypervisor::VmDisk;
-use crate::hypervisor::xml::free_device;
-use crate::order::LiveDisk;
-use crate::order::LiveOutcome;
-use crate::order::Refusal;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::HypervisorError;
+use sdm_host_io::hypervisor::Vm;
+use sdm_host_io::hypervisor::VmDisk;
+use sdm_host_io::hypervisor::xml::free_device;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::order::Refusal;
 
 impl Live<'_> {
     pub(super) async fn plug(&self) -> Result<LiveReport, OrderError> {

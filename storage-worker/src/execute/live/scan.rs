@@ -25,12 +25,12 @@ use super::step;
 use super::view::Side;
 use super::view::View;
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::Call;
-use crate::hypervisor::QemuBuild;
-use crate::hypervisor::VmState;
-use crate::order::LiveDisk;
-use crate::order::Refusal;
-use crate::runs::NoteKind;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::QemuBuild;
+use sdm_host_io::hypervisor::VmState;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::Refusal;
+use sdm_host_io::runs::NoteKind;
 
 /// How long after the suspend the guest is resumed without the scan's end. The rest of 2 s is for the last poll and the
 /// resume.

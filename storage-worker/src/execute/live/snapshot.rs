@@ -19,11 +19,11 @@ use crate::execute::classify_error::OrderError;
 use crate::execute::classify_error::invalid;
 use crate::execute::repair::repair_if_dirty;
 use crate::execute::volumes::open_to_change;
-use crate::hypervisor::Call;
-use crate::order::LiveChain;
-use crate::order::LiveOutcome;
-use crate::order::LiveReport;
-use crate::order::Refusal;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::order::LiveChain;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::order::LiveReport;
+use sdm_host_io::order::Refusal;
 
 /// The time from a freeze to its thaw that earns a warning. Windows thaws by itself after it.
 const SLOW_FREEZE: Duration = Duration::from_secs(10);

@@ -10,10 +10,10 @@ use super::Live;
 use super::cause;
 use super::step;
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::Call;
-use crate::hypervisor::HypervisorError;
-use crate::hypervisor::VmState;
-use crate::order::LiveOutcome;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::HypervisorError;
+use sdm_host_io::hypervisor::VmState;
+use sdm_host_io::order::LiveOutcome;
 
 pub(super) const POLL: Duration = Duration::from_millis(250);
 

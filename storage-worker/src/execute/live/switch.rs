@@ -26,11 +26,11 @@ use super::view::View;
 use crate::domain::SwitchMark;
 use crate::domain::Winner;
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::VmState;
-use crate::order::Failure;
-use crate::order::LiveDisk;
-use crate::order::LiveOutcome;
-use crate::order::Refusal;
+use sdm_host_io::hypervisor::VmState;
+use sdm_host_io::order::Failure;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::order::Refusal;
 
 /// How long the mirror may catch up before the guest is suspended. It never does under a guest that writes faster.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);

@@ -26,12 +26,12 @@ use super::view::View;
 use crate::domain::SwitchMark;
 use crate::domain::Winner;
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::Call;
-use crate::hypervisor::VmState;
-use crate::order::LiveDisk;
-use crate::order::LiveOutcome;
-use crate::order::LiveReport;
-use crate::order::Refusal;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::VmState;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOutcome;
+use sdm_host_io::order::LiveReport;
+use sdm_host_io::order::Refusal;
 
 /// The pivots copy the backlog while the guest is suspended, so the switch waits this long for a smaller one.
 const BACKLOG_BYTES_MAX: u64 = 128 << 20;

@@ -7,8 +7,8 @@ use super::Live;
 use super::new_chain;
 use crate::execute::classify_error::OrderError;
 use crate::execute::classify_error::refused;
-use crate::order::LiveDisk;
-use crate::volume::qcow2::read_virtual_bytes;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::volume::qcow2::read_virtual_bytes;
 
 impl Live<'_> {
     pub(super) async fn require_intact_copy(&self, disk: &LiveDisk) -> Result<(), OrderError> {

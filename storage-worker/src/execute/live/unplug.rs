@@ -12,12 +12,12 @@ use super::step;
 use super::stop::POLL;
 use super::stop::polls_within;
 use super::view::View;
-use crate::driver::ImageUsers;
-use crate::driver::StorageErrorKind;
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::Call;
-use crate::order::LiveDisk;
-use crate::order::LiveOutcome;
+use sdm_host_io::driver::ImageUsers;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::LiveOutcome;
 
 /// A guest that supports hot-unplugging needs a few seconds, also with PCIe's five seconds for an operator to cancel.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,14 +7,14 @@ use super::Live;
 use super::cause;
 
 use crate::execute::classify_error::OrderError;
-use crate::hypervisor::BlockJob;
-use crate::hypervisor::JobKind;
-use crate::hypervisor::Mirror;
-use crate::hypervisor::Vm;
-use crate::hypervisor::VmDisk;
-use crate::order::LiveChain;
-use crate::order::LiveDisk;
-use crate::order::Refusal;
+use sdm_host_io::hypervisor::BlockJob;
+use sdm_host_io::hypervisor::JobKind;
+use sdm_host_io::hypervisor::Mirror;
+use sdm_host_io::hypervisor::Vm;
+use sdm_host_io::hypervisor::VmDisk;
+use sdm_host_io::order::LiveChain;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::order::Refusal;
 
 /// The chain that QEMU has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,21 +10,21 @@ use sdm_proto::runtime::Buffer;
 
 use super::Live;
 use super::merge::Merge;
-use crate::copy::Pipeline;
-use crate::copy::UNIT_BYTES;
-use crate::copy::is_zero;
-use crate::driver::DomainFile;
-use crate::driver::StorageError;
 use crate::execute::classify_error::OrderError;
 use crate::execute::volumes::open_volume;
-use crate::hypervisor::JobKind;
-use crate::order::CancelFlag;
-use crate::order::LiveDisk;
-use crate::volume::qcow2;
-use crate::volume::qcow2::Backing;
-use crate::volume::qcow2::FileImage;
-use crate::volume::qcow2::Map;
-use crate::volume::qcow2::Mapped;
+use sdm_host_io::copy::Pipeline;
+use sdm_host_io::copy::UNIT_BYTES;
+use sdm_host_io::copy::is_zero;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::hypervisor::JobKind;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::LiveDisk;
+use sdm_host_io::volume::qcow2;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::FileImage;
+use sdm_host_io::volume::qcow2::Map;
+use sdm_host_io::volume::qcow2::Mapped;
 
 /// Looks up guest addresses in a frozen qcow2 layer.
 struct Layer<'f> {

@@ -4,7 +4,7 @@
 //! A chain can change just before the VM ends, so the definition that the hook gets at the end is compared too.
 
 use super::VmHost;
-use crate::hypervisor::Vm;
+use sdm_host_io::hypervisor::Vm;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;

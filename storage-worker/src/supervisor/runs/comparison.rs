@@ -4,11 +4,11 @@
 use super::VmHost;
 use super::host::Note;
 use super::links::View;
-use crate::hypervisor::Call;
-use crate::hypervisor::HypervisorError;
-use crate::hypervisor::Vm;
-use crate::hypervisor::VmState;
-use crate::runs::NoteKind;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::HypervisorError;
+use sdm_host_io::hypervisor::Vm;
+use sdm_host_io::hypervisor::VmState;
+use sdm_host_io::runs::NoteKind;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::internal::v1::begin_run::Kind;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Reports a VM's layout, and its disks that are not in the catalog.
 
 use super::VmHost;
-use crate::hypervisor::Vm;
+use sdm_host_io::hypervisor::Vm;
 use sdm_proto::order::wire::encoded;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::run_request::Request;

@@ -2,9 +2,9 @@
 
 use super::host::VmHost;
 use super::host::note_failed;
-use crate::runs::NoteKind;
-use crate::runs::firmware::CurrentFirmware;
-use crate::runs::firmware::POLL_INTERVAL_MS;
+use sdm_host_io::runs::NoteKind;
+use sdm_host_io::runs::firmware::CurrentFirmware;
+use sdm_host_io::runs::firmware::POLL_INTERVAL_MS;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::vm::Firmware;
 use sdm_proto::wire::internal::v1 as wire;

@@ -2,12 +2,12 @@
 
 use super::links::View;
 use crate::gateway::Outbox;
-use crate::hypervisor::Hypervisor;
-use crate::lease::LeaseDaemon;
 use crate::metrics::WorkerMetrics;
-use crate::runs::NoteKind;
-use crate::runs::RunDir;
 use crate::supervisor::volumes::Volumes;
+use sdm_host_io::hypervisor::Hypervisor;
+use sdm_host_io::lease::LeaseDaemon;
+use sdm_host_io::runs::NoteKind;
+use sdm_host_io::runs::RunDir;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

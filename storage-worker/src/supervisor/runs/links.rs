@@ -2,15 +2,15 @@
 //! than all earlier sets, so a link never moves back. Without a set, nothing changes.
 
 use crate::assignment::AllowedPaths;
-use crate::mapper::nodes_directory;
-use crate::order::LiveOrder;
-use crate::runs::LinkName;
-use crate::runs::LinkTarget;
-use crate::runs::Links;
-use crate::runs::RunDir;
-use crate::runs::holding;
 use crate::supervisor::domain_process::DomainProcess;
 use crate::supervisor::volumes::Volumes;
+use sdm_host_io::mapper::nodes_directory;
+use sdm_host_io::order::LiveOrder;
+use sdm_host_io::runs::LinkName;
+use sdm_host_io::runs::LinkTarget;
+use sdm_host_io::runs::Links;
+use sdm_host_io::runs::RunDir;
+use sdm_host_io::runs::holding;
 use sdm_proto::guests::HostVolumes;
 use sdm_proto::guests::device_name;
 use sdm_proto::location::DomainRoot;

@@ -33,10 +33,10 @@ mod requests;
 use super::attempt::AttemptContext;
 use crate::assignment::AllowedPaths;
 use crate::gateway::Outbox;
-use crate::runs::Claim;
 use crate::supervisor::volumes::Volumes;
 pub(super) use host::VmHost;
 use links::StablePaths;
+use sdm_host_io::runs::Claim;
 use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
 

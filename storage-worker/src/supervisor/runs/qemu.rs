@@ -1,8 +1,8 @@
 //! Reports the QEMU that runs each VM, with its known faults, and removes the notes of block jobs that have no run.
 
 use super::VmHost;
-use crate::hypervisor::QemuBuild;
-use crate::runs::NoteKind;
+use sdm_host_io::hypervisor::QemuBuild;
+use sdm_host_io::runs::NoteKind;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::run_request::Request;
 use std::collections::BTreeSet;

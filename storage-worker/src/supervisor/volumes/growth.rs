@@ -1,10 +1,10 @@
 //! Sets libvirt's thresholds on thin volumes, acts on their events, and resumes the guests that have waited for space.
 
 use super::step::Step;
-use crate::hypervisor::DiskEvent;
-use crate::hypervisor::HypervisorError;
-use crate::hypervisor::Pause;
 use crate::supervisor::runs::VmHost;
+use sdm_host_io::hypervisor::DiskEvent;
+use sdm_host_io::hypervisor::HypervisorError;
+use sdm_host_io::hypervisor::Pause;
 use sdm_proto::guests::MapMode;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

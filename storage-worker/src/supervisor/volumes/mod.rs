@@ -17,11 +17,11 @@ mod step;
 
 use super::attempt::AttemptContext;
 use super::runs::VmHost;
-use crate::hypervisor::StableVolume;
-use crate::mapper::Device;
-use crate::runs::NoteKind;
-use crate::runs::RunDir;
 use reserve_usage::ReserveUsage;
+use sdm_host_io::hypervisor::StableVolume;
+use sdm_host_io::mapper::Device;
+use sdm_host_io::runs::NoteKind;
+use sdm_host_io::runs::RunDir;
 use sdm_proto::block::ExtentSet;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
@@ -264,7 +264,7 @@ impl Volumes {
                     let must_be_closed = unused && volume.mode != MapMode::ReadOnly;
                     if must_be_closed && devices.iter().any(|it| it.name == name && it.is_open) {
                         let message =
-                            format!("a process has the device {}/{name} open", crate::mapper::nodes_directory());
+                            format!("a process has the device {}/{name} open", sdm_host_io::mapper::nodes_directory());
                         return Err(Refusal::new(Class::Precondition, Reason::VolumeInUse, message)
                             .hint("find it with fuser, and end it"));
                     }

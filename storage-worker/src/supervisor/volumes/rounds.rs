@@ -1,16 +1,16 @@
 //! Loads and removes the devices of one domain, one round at a time, and reports its extensions.
 
 use super::DomainVolumes;
-use crate::order::Done;
-use crate::order::MapVolumes;
-use crate::order::MappedDevices;
-use crate::order::Order;
-use crate::order::Outcome;
 use crate::process::IoProcess;
 use crate::process::OrderEnd;
-use crate::runs::NoteKind;
 use crate::supervisor::attempt::AttemptContext;
 use crate::supervisor::runs::VmHost;
+use sdm_host_io::order::Done;
+use sdm_host_io::order::MapVolumes;
+use sdm_host_io::order::MappedDevices;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::runs::NoteKind;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::HostVolumes;
 use sdm_proto::guests::device_name;

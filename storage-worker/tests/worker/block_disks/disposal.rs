@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
 use sdm_proto::block::Disposal;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::location::DomainRoot;
@@ -11,8 +13,6 @@ use sdm_proto::order::DiscardExtents;
 use sdm_proto::reason::Reason;
 use sdm_proto::token::Token;
 use sdm_storage_worker::execute::run_on;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
 use sdm_test_worker::DISCARDED;
 use uuid::Uuid;
 

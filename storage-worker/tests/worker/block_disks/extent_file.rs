@@ -1,6 +1,6 @@
 //! Compares a volume on scattered extents with a vector of bytes.
 
-use sdm_storage_worker::driver::DomainFile;
+use sdm_host_io::driver::DomainFile;
 
 use super::Fixture;
 use super::MIB;

@@ -1,6 +1,10 @@
 //! Cuts the power at each call of a detach, of an attach and of its abort. The domain never has two users, and a retry
 //! finds the disk's data.
 
+use sdm_host_io::order::Done;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Outcome;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::order::AdoptImages;
@@ -12,10 +16,6 @@ use sdm_proto::ovirt::ImagePage;
 use sdm_storage_worker::domain::DomainKind;
 use sdm_storage_worker::domain::block::BlockDomains;
 use sdm_storage_worker::domain::block::Luns;
-use sdm_storage_worker::order::Done;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
 use sdm_test_worker::SimulatedStorage;
 use serde_json::json;
 use uuid::Uuid;

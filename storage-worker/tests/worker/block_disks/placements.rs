@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::Prefix;
+use sdm_host_io::order::ResumePoint;
+use sdm_host_io::order::VolumeFormat;
 use sdm_proto::block::GrantedExtents;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::execute::run_on;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Prefix;
-use sdm_storage_worker::order::ResumePoint;
-use sdm_storage_worker::order::VolumeFormat;
 
 use super::Fixture;
 use super::MARKER;

@@ -1,11 +1,11 @@
 //! The seal of a thin volume that a host has mapped.
 
+use sdm_host_io::order::Order;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::guests::HostVolume;
 use sdm_proto::guests::MapMode;
 use sdm_proto::order::MapVolumes;
 use sdm_proto::order::SealVolume;
-use sdm_storage_worker::order::Order;
 
 use super::Fixture;
 use super::MARKER;

@@ -24,20 +24,20 @@ use crate::fixture::placed;
 use crate::fixture::placement_path;
 use crate::fixture::refusal;
 use crate::fixture::root;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::order::FileHash;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::VolumeFormat;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
-use sdm_storage_worker::driver::DomainDriver;
-use sdm_storage_worker::driver::DomainFile;
-use sdm_storage_worker::driver::EntryPath;
-use sdm_storage_worker::driver::OpenHow;
-use sdm_storage_worker::driver::Storage;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::execute::run_on;
-use sdm_storage_worker::order::FileHash;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::VolumeFormat;
 use sdm_test_worker::SimulatedStorage;
 
 const MIB: u64 = 1 << 20;
@@ -230,13 +230,13 @@ async fn simulated(data: usize) -> (SimulatedStorage, DomainRoot, DomainRoot) {
     send_chunks(&sender, &bytes).await;
     drop(sender);
     let mut order = copy_order(&source, 0, &source, 1);
-    order.source = sdm_storage_worker::order::Source::Import;
+    order.source = sdm_host_io::order::Source::Import;
     placed(run_on(&storage, Order::BuildPlacement(order), context).await);
     (storage, source, target)
 }
 
-async fn send_chunks(sender: &tokio::sync::mpsc::Sender<sdm_storage_worker::order::Chunk>, bytes: &[u8]) {
-    use sdm_storage_worker::order::Chunk;
+async fn send_chunks(sender: &tokio::sync::mpsc::Sender<sdm_host_io::order::Chunk>, bytes: &[u8]) {
+    use sdm_host_io::order::Chunk;
     let total = bytes.len() as u64;
     sender.send(Chunk::Open { ordinal: 0, bytes: total, digest_only: false }).await.expect("room");
     for (index, part) in bytes.chunks(MIB as usize).enumerate() {

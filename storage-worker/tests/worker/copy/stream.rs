@@ -1,6 +1,6 @@
 //! Tests volume streams: import, export, pull, and invalid streams.
 
-use sdm_storage_worker::order::CatalogVolume;
+use sdm_host_io::order::CatalogVolume;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -15,21 +15,21 @@ use crate::fixture::placement_path;
 use crate::fixture::refusal;
 use crate::fixture::root;
 use bytes::Bytes;
+use sdm_host_io::order::BuildPlacement;
+use sdm_host_io::order::CHUNKS_IN_FLIGHT;
+use sdm_host_io::order::Checksums;
+use sdm_host_io::order::Chunk;
+use sdm_host_io::order::FileHash;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::PlacementReport;
+use sdm_host_io::order::SendPlacement;
+use sdm_host_io::order::Source;
+use sdm_host_io::order::VolumeFormat;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
 use sdm_storage_worker::execute::run;
-use sdm_storage_worker::order::BuildPlacement;
-use sdm_storage_worker::order::CHUNKS_IN_FLIGHT;
-use sdm_storage_worker::order::Checksums;
-use sdm_storage_worker::order::Chunk;
-use sdm_storage_worker::order::FileHash;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::PlacementReport;
-use sdm_storage_worker::order::SendPlacement;
-use sdm_storage_worker::order::Source;
-use sdm_storage_worker::order::VolumeFormat;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 

@@ -16,6 +16,15 @@ use crate::fixture::placement;
 use crate::fixture::placement_path;
 use crate::fixture::refusal;
 use crate::fixture::root;
+use sdm_host_io::order::CreateDisk;
+use sdm_host_io::order::DeletePlacement;
+use sdm_host_io::order::Done;
+use sdm_host_io::order::LocalPlacement;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::Source;
+use sdm_host_io::order::VolumeFormat;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::order::MANIFEST_FILE;
@@ -25,15 +34,6 @@ use sdm_proto::token::Token;
 use sdm_storage_worker::domain::file::VolumeMetadata;
 use sdm_storage_worker::execute::run;
 use sdm_storage_worker::execute::run_on;
-use sdm_storage_worker::order::CreateDisk;
-use sdm_storage_worker::order::DeletePlacement;
-use sdm_storage_worker::order::Done;
-use sdm_storage_worker::order::LocalPlacement;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::Source;
-use sdm_storage_worker::order::VolumeFormat;
 use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 
@@ -102,7 +102,7 @@ async fn invalid_disks_are_refused_before_anything_is_created() {
     }
     let mut twice = placement(&domain, 1, VolumeFormat::Raw, Some(SIZE));
     twice.volumes.push(twice.volumes[0].clone());
-    let order = Order::CreateDisk(sdm_storage_worker::order::CreateDisk { placement: twice, seed: None });
+    let order = Order::CreateDisk(sdm_host_io::order::CreateDisk { placement: twice, seed: None });
     assert_eq!(refusal(execute(order).await).code, Reason::InvalidOrder);
     assert!(names(&images(&domain)).is_empty());
 }

@@ -10,28 +10,28 @@ use crate::fixture::done;
 use crate::fixture::placed;
 use crate::fixture::placement;
 use crate::fixture::root;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::order::BuildChain;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::CatalogVolume;
+use sdm_host_io::order::LayerSource;
+use sdm_host_io::order::LocalPlacement;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Outcome;
+use sdm_host_io::order::ResizeVolume;
+use sdm_host_io::order::SourceChain;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeRole;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::check_layer;
 use sdm_proto::location::DomainRoot;
 use sdm_storage_worker::domain::Domain;
 use sdm_storage_worker::domain::file::FileDomain;
-use sdm_storage_worker::driver::DomainDriver;
-use sdm_storage_worker::driver::DomainFile;
-use sdm_storage_worker::driver::EntryPath;
-use sdm_storage_worker::driver::OpenHow;
 use sdm_storage_worker::execute::run_on;
-use sdm_storage_worker::order::BuildChain;
-use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::order::CatalogVolume;
-use sdm_storage_worker::order::LayerSource;
-use sdm_storage_worker::order::LocalPlacement;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::Outcome;
-use sdm_storage_worker::order::ResizeVolume;
-use sdm_storage_worker::order::SourceChain;
-use sdm_storage_worker::order::VolumeFormat;
-use sdm_storage_worker::order::VolumeRole;
-use sdm_storage_worker::volume::qcow2::Backing;
-use sdm_storage_worker::volume::qcow2::check_layer;
 use sdm_test_worker::SimulatedStorage;
 use uuid::Uuid;
 
@@ -59,7 +59,7 @@ async fn stage() -> (SimulatedStorage, DomainRoot) {
 }
 
 /// Adds two data clusters to an empty image as QEMU would, by appending an L2 table and the clusters.
-fn write_clusters(file: &dyn DomainFile, value: u8) -> Result<(), sdm_storage_worker::driver::StorageError> {
+fn write_clusters(file: &dyn DomainFile, value: u8) -> Result<(), sdm_host_io::driver::StorageError> {
     let cluster = 65536;
     let end = file.stat()?.bytes;
     let (l2, first, second) = (end, end + cluster, end + 2 * cluster);

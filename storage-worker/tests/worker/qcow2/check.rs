@@ -9,11 +9,11 @@ use crate::fixture::noise;
 use crate::fixture::qemu_img;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::Qcow2Facts;
+use sdm_host_io::volume::qcow2::Qcow2Error;
+use sdm_host_io::volume::qcow2::check;
 use sdm_proto::reason::Reason;
-use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::order::Qcow2Facts;
-use sdm_storage_worker::volume::qcow2::Qcow2Error;
-use sdm_storage_worker::volume::qcow2::check;
 
 fn check_bytes(bytes: &[u8]) -> Result<Qcow2Facts, Qcow2Error> {
     check(bytes, &CancelFlag::new())

@@ -10,12 +10,12 @@ use crate::fixture::qemu_img;
 use crate::fixture::root;
 use crate::fixture::text;
 use crate::fixture::tool;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::Order;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::volume::qcow2::check;
 use sdm_storage_worker::execute::run;
-use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::order::Order;
-use sdm_storage_worker::order::OrderContext;
-use sdm_storage_worker::order::VolumeFormat;
-use sdm_storage_worker::volume::qcow2::check;
 
 #[tokio::test]
 async fn an_empty_image_is_what_qemu_expects() {

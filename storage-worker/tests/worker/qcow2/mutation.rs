@@ -10,8 +10,8 @@ use crate::fixture::qemu_img;
 use crate::fixture::text;
 use crate::fixture::tool;
 use proptest::prelude::*;
-use sdm_storage_worker::order::CancelFlag;
-use sdm_storage_worker::volume::qcow2::check;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::volume::qcow2::check;
 
 /// Small images with every feature, and where their metadata may be: anywhere.
 static IMAGES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {

@@ -9,12 +9,12 @@ use crate::sim::hypervisor::Libvirtd;
 use crate::sim::shared::Shared;
 use sdm_client::services::vms;
 use sdm_client::services::workers;
+use sdm_host_io::hypervisor::Call;
+use sdm_host_io::hypervisor::StableVolume;
+use sdm_host_io::hypervisor::Vm;
+use sdm_host_io::hypervisor::VmDisk;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
-use sdm_storage_worker::hypervisor::Call;
-use sdm_storage_worker::hypervisor::StableVolume;
-use sdm_storage_worker::hypervisor::Vm;
-use sdm_storage_worker::hypervisor::VmDisk;
 use std::sync::Arc;
 use uuid::Uuid;
 

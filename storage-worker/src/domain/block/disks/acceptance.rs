@@ -27,7 +27,7 @@ use crate::domain::block::lifecycle::new_luns::open_new;
 use crate::domain::block::lifecycle::repair::IO_TIMEOUT_S;
 use crate::domain::block::lvm::GroupWriter;
 use crate::domain::block::lvm::VolumeGroup;
-use crate::driver::Storage;
+use sdm_host_io::driver::Storage;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::order::AcceptLuns;
 use sdm_proto::reason::Reason;

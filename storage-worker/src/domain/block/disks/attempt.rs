@@ -29,11 +29,11 @@ use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::block::checksummed::Decoded;
 use crate::domain::file::VolumeMetadata;
-use crate::driver::DomainFile;
-use crate::driver::StorageErrorKind;
-use crate::order::NewPlacement;
-use crate::order::ResumePoint;
-use crate::order::VolumeReport;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::NewPlacement;
+use sdm_host_io::order::ResumePoint;
+use sdm_host_io::order::VolumeReport;
 
 pub(super) struct BlockAttempt<'d> {
     domain: &'d BlockDomain,

@@ -14,9 +14,9 @@ use crate::domain::DomainError;
 use crate::domain::block::checksummed::Decoded;
 use crate::domain::check::Check;
 use crate::domain::check::PlacementCheck;
-use crate::order::ExpectedPlacement;
-use crate::order::FindingReason;
-use crate::order::VolumeSpec;
+use sdm_host_io::order::ExpectedPlacement;
+use sdm_host_io::order::FindingReason;
+use sdm_host_io::order::VolumeSpec;
 
 #[async_trait]
 impl PlacementCheck for BlockDomain {

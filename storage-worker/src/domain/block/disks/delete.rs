@@ -21,7 +21,7 @@ use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
-use crate::order::DeletionReport;
+use sdm_host_io::order::DeletionReport;
 
 /// Idempotent.
 ///

@@ -24,7 +24,7 @@ use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
-use crate::order::DeletionReport;
+use sdm_host_io::order::DeletionReport;
 
 /// After this much, the records are cleared and the order can be cancelled.
 const CHUNK_BYTES: u64 = 1 << 30;

@@ -7,7 +7,7 @@ use super::VolumeError;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
-use crate::lease::format;
+use sdm_host_io::lease::format;
 
 fn lease_area(luns: &Luns, allocation: &Allocation) -> Result<Area, VolumeError> {
     let missing = || VolumeError::BadOrder(format!("the lease slot {} does not exist", allocation.slot));

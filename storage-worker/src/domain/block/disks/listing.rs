@@ -11,14 +11,14 @@ use super::scan::Scan;
 use super::scan::ScannedPlacement;
 use super::scan::ScannedVolume;
 use crate::domain::DomainError;
-use crate::order::DomainState;
-use crate::order::FoundImage;
-use crate::order::FoundKind;
-use crate::order::FoundVolume;
-use crate::order::InspectDomain;
-use crate::order::InspectionPage;
-use crate::order::VolumeFormat;
-use crate::volume::qcow2;
+use sdm_host_io::order::DomainState;
+use sdm_host_io::order::FoundImage;
+use sdm_host_io::order::FoundKind;
+use sdm_host_io::order::FoundVolume;
+use sdm_host_io::order::InspectDomain;
+use sdm_host_io::order::InspectionPage;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::volume::qcow2;
 
 /// Each page reads all records again, so pages are large.
 const PLACEMENTS_MAX: usize = 1000;

@@ -52,7 +52,7 @@ pub use recovery::OfflineDomain;
 pub use recovery::RecoveryError;
 
 /// The unit of direct I/O.
-const BLOCK_BYTES: usize = crate::driver::DIRECT_ALIGNMENT;
+const BLOCK_BYTES: usize = sdm_host_io::driver::DIRECT_ALIGNMENT;
 
 /// The most that a LUN writes atomically. Whatever is rewritten in place fits one sector.
 const SECTOR_BYTES: usize = 512;

@@ -33,15 +33,15 @@ use crate::domain::block::LunError;
 use crate::domain::block::Luns;
 use crate::domain::block::checksummed::Decoded;
 use crate::domain::file::VolumeMetadata;
-use crate::order::ProjectPlacement;
-use crate::order::VolumeFormat;
-use crate::order::VolumeReport;
-use crate::order::VolumeRole;
-use crate::order::VolumeSpec;
-use crate::volume::qcow2;
-use crate::volume::qcow2::Backing;
-use crate::volume::qcow2::FileImage;
-use crate::volume::qcow2::Qcow2Error;
+use sdm_host_io::order::ProjectPlacement;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeReport;
+use sdm_host_io::order::VolumeRole;
+use sdm_host_io::order::VolumeSpec;
+use sdm_host_io::volume::qcow2;
+use sdm_host_io::volume::qcow2::Backing;
+use sdm_host_io::volume::qcow2::FileImage;
+use sdm_host_io::volume::qcow2::Qcow2Error;
 
 /// Idempotent. A volume that cannot be repaired is reported last, so that it can still be marked illegal.
 pub(super) fn project_placement(domain: &BlockDomain, order: &ProjectPlacement) -> Result<(), DomainError> {

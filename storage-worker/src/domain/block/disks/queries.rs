@@ -19,7 +19,7 @@ use crate::domain::block::layout::MIB;
 use crate::domain::block::lifecycle::reduce;
 use crate::domain::file::TIMEOUTS_WATCHED_IN_POOL;
 use crate::domain::live_hosts::find_live_hosts;
-use crate::driver::Storage;
+use sdm_host_io::driver::Storage;
 use sdm_proto::block::Lun;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::order::LunAnswer;

@@ -1,6 +1,6 @@
 //! Lists the disks of a block domain and copies them to plain files, from the LUNs alone. It never writes to a LUN.
 
-use crate::volume::qcow2::read_virtual_bytes;
+use sdm_host_io::volume::qcow2::read_virtual_bytes;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,24 +13,24 @@ use super::scan::Publication;
 use super::scan::Scan;
 use super::scan::ScannedPlacement;
 use super::volume_context::VolumeContext;
-use crate::copy::CopyContext;
-use crate::copy::CopyError;
-use crate::copy::CopyOptions;
-use crate::copy::copy_file;
 use crate::domain::DomainError;
 use crate::domain::block::Luns;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryPath;
-use crate::driver::InvalidEntryPath;
-use crate::driver::OpenHow;
-use crate::driver::Storage;
-use crate::driver::StorageError;
-use crate::order::CancelFlag;
-use crate::order::OrderContext;
-use crate::order::Verification;
-use crate::order::VolumeFormat;
-use crate::order::VolumeRole;
+use sdm_host_io::copy::CopyContext;
+use sdm_host_io::copy::CopyError;
+use sdm_host_io::copy::CopyOptions;
+use sdm_host_io::copy::copy_file;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::InvalidEntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Verification;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeRole;
 
 /// The file in each recovered directory that names the leaf and its format.
 const NOTE: &str = "disk.txt";

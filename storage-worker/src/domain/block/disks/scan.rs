@@ -29,9 +29,9 @@ use crate::domain::block::METADATA_BYTES;
 use crate::domain::block::RECORD_BYTES;
 use crate::domain::block::checksummed::Decoded;
 use crate::domain::file::VolumeMetadata;
-use crate::order::FoundMetadata;
+use sdm_host_io::order::FoundMetadata;
 
-use crate::order::VolumeRole;
+use sdm_host_io::order::VolumeRole;
 
 pub(super) struct Scan {
     pub luns: Luns,

@@ -2,15 +2,15 @@
 //! and the heartbeat.
 
 use super::VolumeError;
-use crate::runs::RunDir;
+use sdm_host_io::runs::RunDir;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 
-use crate::order::CancelFlag;
-use crate::order::ExtentSupply;
-use crate::order::OrderContext;
-use crate::order::Progress;
+use sdm_host_io::order::CancelFlag;
+use sdm_host_io::order::ExtentSupply;
+use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Progress;
 
 #[derive(Clone)]
 pub(super) struct VolumeContext {

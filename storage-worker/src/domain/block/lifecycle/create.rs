@@ -23,9 +23,9 @@ use crate::domain::block::layout::METADATA_BYTES;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::lvm::GroupWriter;
 use crate::domain::block::lvm::VolumeGroup;
-use crate::driver::Storage;
-use crate::driver::StorageError;
-use crate::order::CreateBlockDomain;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::order::CreateBlockDomain;
 
 /// Idempotent. A refusal of a LUN changes nothing.
 pub async fn create_domain<S: Storage>(storage: &S, order: &CreateBlockDomain) -> Result<BlockLayout, DomainError> {

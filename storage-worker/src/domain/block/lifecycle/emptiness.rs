@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use crate::domain::block::checksummed::is_filled_with;
 use crate::domain::block::layout::MIB;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::Lun;
-use crate::driver::StorageError;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::Lun;
+use sdm_host_io::driver::StorageError;
 
 const END_BYTES: u64 = 8 * MIB;
 const SAMPLES: u64 = 64;

@@ -17,8 +17,8 @@ use crate::domain::block::header::Header;
 use crate::domain::block::layout::Layout;
 use crate::domain::block::lvm::GroupWriter;
 use crate::domain::block::lvm::VolumeGroup;
-use crate::driver::Storage;
-use crate::order::ExtendDomain;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::order::ExtendDomain;
 
 /// Idempotent. A refusal of a LUN changes nothing.
 pub async fn extend_domain<S: Storage>(storage: &S, order: &ExtendDomain) -> Result<BlockLayout, DomainError> {

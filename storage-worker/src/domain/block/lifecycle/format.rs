@@ -28,11 +28,11 @@ use crate::domain::block::luns::require_owner;
 use crate::domain::block::luns::require_size;
 use crate::domain::live_hosts::TIMEOUTS_WATCHED;
 use crate::domain::live_hosts::find_live_hosts;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::Lun;
-use crate::driver::Storage;
-use crate::driver::StorageError;
-use crate::order::FormatDomain;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::Lun;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::order::FormatDomain;
 
 /// Idempotent. Writes nothing if the first LUN has no label of this domain.
 ///

@@ -5,9 +5,9 @@ use crate::domain::block::Luns;
 use crate::domain::block::header::Owner;
 use crate::domain::block::luns::require_owner;
 use crate::domain::takeover::is_taken;
-use crate::driver::Storage;
-use crate::order::AdoptDomain;
-use crate::order::RenameDomain;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::order::AdoptDomain;
+use sdm_host_io::order::RenameDomain;
 
 /// Idempotent. The volume group's tags keep the old name until the domain grows or is detached.
 pub async fn rename_domain<S: Storage>(storage: &S, order: &RenameDomain) -> Result<(), DomainError> {

@@ -5,10 +5,10 @@ use crate::domain::block::Area;
 use crate::domain::block::Luns;
 use crate::domain::block::checksummed::is_filled_with;
 use crate::domain::block::layout::MIB;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::Storage;
-use crate::driver::StorageError;
-use crate::lease::format;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::lease::format;
 use sdm_proto::location::DomainRoot;
 
 const BLOCK_BYTES: u64 = DIRECT_ALIGNMENT as u64;

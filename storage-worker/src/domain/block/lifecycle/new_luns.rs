@@ -15,10 +15,10 @@ use crate::domain::block::Luns;
 use crate::domain::block::disks::recorded_volumes;
 use crate::domain::block::label::Label;
 use crate::domain::block::luns::open_lun;
-use crate::driver::Lun;
-use crate::driver::LunAccess;
-use crate::driver::Storage;
-use crate::driver::StorageErrorKind;
+use sdm_host_io::driver::Lun;
+use sdm_host_io::driver::LunAccess;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageErrorKind;
 
 const VOLUMES_NAMED_MAX: usize = 8;
 

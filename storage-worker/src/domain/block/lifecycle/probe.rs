@@ -8,9 +8,9 @@ use sdm_proto::storage::StorageProbe;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::Storage;
-use crate::mapper;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::mapper;
 use sdm_proto::location::DomainRoot;
 
 /// The faults that are cheap enough to look for in every probe.

@@ -11,7 +11,7 @@ use crate::domain::block::layout::RECORD_BYTES;
 use crate::domain::block::lun_paths::open_member;
 use crate::domain::block::lvm::GroupWriter;
 use crate::domain::block::lvm::VolumeGroup;
-use crate::driver::Storage;
+use sdm_host_io::driver::Storage;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::order::ReduceDomain;
 use sdm_proto::reason::Reason;

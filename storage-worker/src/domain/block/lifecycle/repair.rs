@@ -14,10 +14,10 @@ use crate::domain::block::label::Label;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::lvm::GroupWriter;
 use crate::domain::block::lvm::VolumeGroup;
-use crate::driver::Storage;
-use crate::lease::format;
-use crate::order::DomainFinding;
-use crate::order::RepairDomain;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::lease::format;
+use sdm_host_io::order::DomainFinding;
+use sdm_host_io::order::RepairDomain;
 
 /// sanlock's default. A host states its own timeout when it joins.
 pub(in crate::domain::block) const IO_TIMEOUT_S: u16 = 10;
@@ -60,7 +60,7 @@ fn has_leases(luns: &Luns) -> Result<bool, DomainError> {
     let lease = luns.on_first(luns.layout().lease_offset(None), MIB).read()?;
     let lockspace = luns.on_first(luns.layout().lockspace_offset, MIB).read()?;
     // Both are empty if SANLock was never on in an attached domain. Turning it on initializes them.
-    let is_lease_valid = crate::copy::is_zero(&lease) || format::stored_resource_name(&lease).is_some();
+    let is_lease_valid = sdm_host_io::copy::is_zero(&lease) || format::stored_resource_name(&lease).is_some();
     Ok(is_lease_valid && format::hosts(luns.geometry(), &lockspace).is_ok())
 }
 

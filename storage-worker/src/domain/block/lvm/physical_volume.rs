@@ -8,9 +8,9 @@ use crate::domain::block::Area;
 use crate::domain::block::checksummed;
 use crate::domain::block::layout::MIB;
 use crate::domain::block::layout::Part;
-use crate::driver::DIRECT_ALIGNMENT;
-use crate::driver::Lun;
-use crate::driver::StorageError;
+use sdm_host_io::driver::DIRECT_ALIGNMENT;
+use sdm_host_io::driver::Lun;
+use sdm_host_io::driver::StorageError;
 
 const BLOCK_BYTES: u64 = DIRECT_ALIGNMENT as u64;
 const SECTOR_BYTES: usize = 512;

@@ -31,7 +31,7 @@ use crate::domain::file::edited_metadata;
 use crate::domain::file::is_plain_uuid;
 use crate::domain::file::metadata_value;
 use crate::domain::file::metadata_without;
-use crate::driver::Lun;
+use sdm_host_io::driver::Lun;
 
 /// LVM counts in these, whatever the LUN's sector size.
 const SECTOR_BYTES: u64 = 512;

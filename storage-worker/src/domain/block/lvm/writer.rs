@@ -9,11 +9,11 @@ use super::volume_group::system_id;
 use crate::domain::DomainError;
 use crate::domain::block::LunError;
 use crate::domain::block::Luns;
-use crate::mapper;
-use crate::programs::LvmAction;
-use crate::programs::LvmCall;
-use crate::programs::LvmCaller;
-use crate::programs::LvmError;
+use sdm_host_io::mapper;
+use sdm_host_io::programs::LvmAction;
+use sdm_host_io::programs::LvmCall;
+use sdm_host_io::programs::LvmCaller;
+use sdm_host_io::programs::LvmError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Method {

@@ -12,14 +12,14 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use uuid::Uuid;
 
-use crate::driver::DomainDriver;
-use crate::driver::EntryPath;
-use crate::driver::StorageErrorKind;
-use crate::order::Finding;
-use crate::order::FindingReason;
-use crate::order::FoundVolume;
-use crate::order::VolumeFormat;
-use crate::volume::RAW_ALIGNMENT;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::Finding;
+use sdm_host_io::order::FindingReason;
+use sdm_host_io::order::FoundVolume;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::volume::RAW_ALIGNMENT;
 
 use super::inspect::CATALOG_BYTES_MAX;
 use super::inspect::Details;

@@ -15,11 +15,11 @@ use crate::domain::file::placement::template::template_of;
 use crate::domain::file::placement::write_meta::has_other_chain;
 use crate::domain::file::placement::write_meta::read_metadata;
 use crate::domain::placement_mark::adopted_token;
-use crate::driver::DomainDriver;
-use crate::driver::EntryKind;
-use crate::driver::StorageErrorKind;
-use crate::order::FindingReason;
-use crate::order::VolumeSpec;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::FindingReason;
+use sdm_host_io::order::VolumeSpec;
 
 #[async_trait]
 impl<D: DomainDriver> PlacementCheck for FileDomain<D> {

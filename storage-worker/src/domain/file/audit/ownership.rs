@@ -4,14 +4,14 @@ use sdm_proto::ownership::ALL;
 use sdm_proto::ownership::READ;
 use sdm_proto::ownership::READ_WRITE;
 
-use crate::driver::DomainDriver;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::RepairSite;
-use crate::driver::StorageErrorKind;
-use crate::order::DomainFinding;
-use crate::order::ExpectedPlacement;
-use crate::order::VolumeRole;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::RepairSite;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::DomainFinding;
+use sdm_host_io::order::ExpectedPlacement;
+use sdm_host_io::order::VolumeRole;
 use sdm_proto::reason::Reason;
 
 use crate::domain::DomainError;

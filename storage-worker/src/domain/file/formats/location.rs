@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::driver::DomainDriver;
-use crate::driver::Mount;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::Mount;
 
 use crate::domain::DomainError;
 use crate::domain::file::open::FileDomain;

@@ -6,7 +6,7 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use uuid::Uuid;
 
-use crate::order::VolumeReport;
+use sdm_host_io::order::VolumeReport;
 use sdm_proto::location::DomainRoot;
 
 use crate::domain::PlacementMark;

@@ -8,10 +8,10 @@ use std::fmt::Write;
 use uuid::Uuid;
 
 use crate::domain::VolumeChange;
-use crate::order::FoundMetadata;
-use crate::order::VolumeFormat;
-use crate::order::VolumeRole;
-use crate::order::VolumeSpec;
+use sdm_host_io::order::FoundMetadata;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeRole;
+use sdm_host_io::order::VolumeSpec;
 
 /// vdsm's limit for the whole file.
 const RECORD_BYTES_MAX: usize = 512;

@@ -7,11 +7,11 @@
 
 use uuid::Uuid;
 
-use crate::driver::DomainDriver;
-use crate::driver::EntryPath;
-use crate::driver::Storage;
-use crate::driver::StorageErrorKind;
-use crate::order::AdoptDomain;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::AdoptDomain;
 
 use crate::domain::DomainError;
 use crate::domain::file::formats::identity::DomainIdentity;
@@ -143,9 +143,9 @@ mod tests {
     use super::*;
     use crate::domain::file::create_domain;
     use crate::domain::file::inspect_domain;
-    use crate::driver::FileStorage;
-    use crate::order::CreateDomain;
-    use crate::order::InspectDomain;
+    use sdm_host_io::driver::FileStorage;
+    use sdm_host_io::order::CreateDomain;
+    use sdm_host_io::order::InspectDomain;
     use sdm_proto::location::DomainRoot;
     use std::path::Path;
 

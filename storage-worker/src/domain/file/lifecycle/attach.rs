@@ -2,9 +2,9 @@
 //!
 //! As in `adopt`, the new mark is created under an exclusive name, so only one of two concurrent attaches wins.
 
-use crate::driver::Storage;
-use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
-use crate::order::AttachDomain;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::lease::format::DEFAULT_IO_TIMEOUT_S;
+use sdm_host_io::order::AttachDomain;
 use sdm_proto::location::DomainRoot;
 
 use super::adopt::withdraw;

@@ -1,18 +1,18 @@
 //! Creates a domain: builds it under a temporary name and publishes it with one rename.
 
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::OpenHow;
-use crate::driver::Storage;
-use crate::driver::StorageErrorKind;
-use crate::driver::group_id;
-use crate::driver::user_id;
-use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
-use crate::lease::format::Geometry;
-use crate::order::CreateDomain;
-use crate::order::DomainReport;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::driver::group_id;
+use sdm_host_io::driver::user_id;
+use sdm_host_io::lease::format::DEFAULT_IO_TIMEOUT_S;
+use sdm_host_io::lease::format::Geometry;
+use sdm_host_io::order::CreateDomain;
+use sdm_host_io::order::DomainReport;
 use sdm_proto::location::DomainRoot;
 
 use super::delete::remove_domain_directory;
@@ -254,7 +254,7 @@ async fn build<D: DomainDriver>(driver: &D, staged: &EntryPath, order: &CreateDo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::FileStorage;
+    use sdm_host_io::driver::FileStorage;
     use std::path::Path;
     use uuid::Uuid;
 

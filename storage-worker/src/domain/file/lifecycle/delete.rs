@@ -2,12 +2,12 @@
 
 use crate::domain::error::Optional;
 use crate::domain::file::placement::delete::Evidence;
-use crate::driver::DomainDriver;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::Storage;
-use crate::order::DeleteDomain;
-use crate::order::DeletionReport;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::order::DeleteDomain;
+use sdm_host_io::order::DeletionReport;
 use sdm_proto::order::STABLE_DIRECTORY;
 
 use super::create::MAILBOXES;

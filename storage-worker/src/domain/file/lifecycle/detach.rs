@@ -6,14 +6,14 @@
 //! Before the first mark, an abort leaves a usable domain. After it, no worker opens the domain and no other cluster
 //! attaches it, so the removal cannot hit the files of a new owner. oVirt accepts the domain only after the last step.
 
-use crate::driver::DomainDriver;
-use crate::driver::EntryPath;
-use crate::driver::Storage;
-use crate::driver::StorageErrorKind;
-use crate::order::DetachDomain;
-use crate::order::Finding;
-use crate::order::ReadCatalog;
-use crate::order::WriteCatalog;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::DetachDomain;
+use sdm_host_io::order::Finding;
+use sdm_host_io::order::ReadCatalog;
+use sdm_host_io::order::WriteCatalog;
 use sdm_proto::location::DomainRoot;
 
 use super::adopt::create_next;
@@ -189,8 +189,8 @@ fn require_written(found: Option<DomainIdentity>, wanted: &DomainIdentity) -> Re
 mod tests {
     use super::*;
     use crate::domain::file::create_domain;
-    use crate::driver::FileStorage;
-    use crate::order::CreateDomain;
+    use sdm_host_io::driver::FileStorage;
+    use sdm_host_io::order::CreateDomain;
     use uuid::Uuid;
 
     #[tokio::test]

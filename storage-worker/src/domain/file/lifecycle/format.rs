@@ -6,14 +6,14 @@
 
 use crate::domain::error::Optional;
 use crate::domain::file::placement::delete::unlink_counted;
-use crate::driver::DomainDriver;
-use crate::driver::Entry;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::Storage;
-use crate::driver::StorageErrorKind;
-use crate::order::DeletionReport;
-use crate::order::FormatDomain;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::Entry;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::DeletionReport;
+use sdm_host_io::order::FormatDomain;
 
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::TemporaryName;

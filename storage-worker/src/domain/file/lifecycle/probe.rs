@@ -6,14 +6,14 @@
 use sdm_proto::ownership::Ownership;
 use sdm_proto::storage::StorageProbe;
 
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryPath;
-use crate::driver::OpenHow;
-use crate::driver::Storage;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
-use crate::driver::chain;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::driver::chain;
 use sdm_proto::location::DomainRoot;
 
 use crate::domain::DomainError;

@@ -1,9 +1,9 @@
 //! Changes the name or the pool in `dom_md/metadata`.
 
-use crate::driver::DomainDriver;
-use crate::driver::EntryPath;
-use crate::driver::Storage;
-use crate::order::RenameDomain;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::order::RenameDomain;
 
 use crate::domain::DomainError;
 use crate::domain::file::formats::metadata::Checksum;

@@ -3,10 +3,10 @@
 use uuid::Uuid;
 
 use crate::domain::error::Optional;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryPath;
-use crate::driver::OpenHow;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
 
 use super::scan::scan_images;
 use crate::domain::DomainError;

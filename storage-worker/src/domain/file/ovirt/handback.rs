@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-use crate::driver::DomainDriver;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::StorageErrorKind;
-use crate::lease::format::DEFAULT_IO_TIMEOUT_S;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::lease::format::DEFAULT_IO_TIMEOUT_S;
 
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;

@@ -12,16 +12,16 @@ use sdm_proto::ovirt::replacement_id;
 use uuid::Uuid;
 
 use crate::domain::Domain;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::OpenHow;
-use crate::driver::StorageErrorKind;
-use crate::order::AdoptImages;
-use crate::order::VolumeFormat;
-use crate::volume::qcow2;
-use crate::volume::qcow2::Qcow2Error;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::AdoptImages;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::volume::qcow2;
+use sdm_host_io::volume::qcow2::Qcow2Error;
 
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::MARK;

@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::ImageUsers;
-use crate::driver::OpenHow;
-use crate::driver::StorageErrorKind;
-use crate::order::VolumeRole;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::ImageUsers;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::VolumeRole;
 
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::PlacementFile;

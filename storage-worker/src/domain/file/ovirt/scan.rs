@@ -10,15 +10,15 @@ use sdm_proto::ovirt::ImagePage;
 use sdm_proto::ovirt::OvirtImage;
 use uuid::Uuid;
 
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::Entry;
-use crate::driver::EntryKind;
-use crate::driver::OpenHow;
-use crate::driver::Storage;
-use crate::driver::StorageErrorKind;
-use crate::order::AdoptImages;
-use crate::order::VolumeReport;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::Entry;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::AdoptImages;
+use sdm_host_io::order::VolumeReport;
 
 use super::handback::give_marks;
 use super::id_replacement::IdReplacement;

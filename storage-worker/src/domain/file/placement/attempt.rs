@@ -17,15 +17,15 @@ use sdm_proto::order::ManifestFile;
 use uuid::Uuid;
 
 use crate::domain::Attempt;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::OpenHow;
-use crate::driver::StorageErrorKind;
-use crate::order::NewPlacement;
-use crate::order::ResumePoint;
-use crate::order::VolumeReport;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::NewPlacement;
+use sdm_host_io::order::ResumePoint;
+use sdm_host_io::order::VolumeReport;
 
 use super::delete::remove_contents;
 use super::stable_names::StableNames;

@@ -13,15 +13,15 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 use crate::domain::error::Optional;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::ImageUsers;
-use crate::driver::OpenHow;
-use crate::driver::StorageErrorKind;
-use crate::order::DeletePlacement;
-use crate::order::DeletionReport;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::ImageUsers;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::DeletePlacement;
+use sdm_host_io::order::DeletionReport;
 
 use super::attempt::read_mark;
 use super::attempt::require_origin;

@@ -5,11 +5,11 @@
 
 use uuid::Uuid;
 
-use crate::copy::is_zero;
 use crate::domain::DomainError;
 use crate::domain::file::FileDomain;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
+use sdm_host_io::copy::is_zero;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
 
 /// How much is read at each end. It covers partition tables, superblocks and data that is stored in the inode.
 const EDGE_BYTES: u64 = 128 << 10;

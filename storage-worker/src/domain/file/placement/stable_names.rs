@@ -28,10 +28,10 @@ use crate::domain::file::open::FileDomain;
 use crate::domain::file::small_files::whole_file::read_text_up_to;
 use crate::domain::file::small_files::whole_file::remove;
 use crate::domain::file::small_files::whole_file::replace;
-use crate::driver::DomainDriver;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::StorageErrorKind;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::StorageErrorKind;
 
 /// `None` if the file is missing or is no manifest.
 pub(crate) async fn read_manifest<D: DomainDriver>(

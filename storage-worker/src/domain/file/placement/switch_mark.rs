@@ -10,9 +10,9 @@ use crate::domain::Domain;
 use crate::domain::SwitchMark;
 use crate::domain::Winner;
 use crate::domain::error::Optional;
-use crate::driver::DomainDriver;
-use crate::driver::EntryPath;
-use crate::driver::StorageErrorKind;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::StorageErrorKind;
 
 use crate::domain::DomainError;
 use crate::domain::file::formats::names::MARK;

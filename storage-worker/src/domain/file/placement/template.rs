@@ -6,9 +6,9 @@
 use uuid::Uuid;
 
 use crate::domain::error::Optional;
-use crate::driver::DomainDriver;
-use crate::order::VolumeRole;
-use crate::order::VolumeSpec;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::order::VolumeRole;
+use sdm_host_io::order::VolumeSpec;
 
 use super::write_meta::known_metadata;
 use crate::domain::DomainError;

@@ -6,10 +6,10 @@ use uuid::Uuid;
 use crate::domain::Domain;
 use crate::domain::MetaTarget;
 use crate::domain::error::Optional;
-use crate::driver::DomainDriver;
-use crate::driver::EntryPath;
-use crate::order::ProjectPlacement;
-use crate::order::VolumeSpec;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::order::ProjectPlacement;
+use sdm_host_io::order::VolumeSpec;
 
 use super::template::template_of;
 use crate::domain::DomainError;

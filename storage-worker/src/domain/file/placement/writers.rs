@@ -3,10 +3,10 @@
 use uuid::Uuid;
 
 use crate::domain::error::Optional;
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::ImageUsers;
-use crate::driver::OpenHow;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::ImageUsers;
+use sdm_host_io::driver::OpenHow;
 
 use crate::domain::DomainError;
 use crate::domain::file::open::FileDomain;

@@ -4,11 +4,11 @@
 //! A hung rename can still land after a newer attempt's. This module does not prevent that: the cluster has the file
 //! written again once no late rename is possible.
 
-use crate::driver::DomainDriver;
-use crate::driver::EntryKind;
-use crate::driver::EntryPath;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
 
 use super::whole_file::remove;
 use super::whole_file::write_new;

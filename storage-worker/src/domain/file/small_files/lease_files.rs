@@ -4,11 +4,11 @@
 
 use uuid::Uuid;
 
-use crate::driver::DomainDriver;
-use crate::driver::EntryPath;
-use crate::lease::format;
-use crate::lease::format::Geometry;
-use crate::lease::format::LeaseFile;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::lease::format;
+use sdm_host_io::lease::format::Geometry;
+use sdm_host_io::lease::format::LeaseFile;
 
 use super::new_files::NewFile;
 use super::new_files::create_missing;

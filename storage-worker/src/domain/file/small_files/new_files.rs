@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryPath;
-use crate::driver::OpenHow;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
 
 use super::atomic_replace::clear;
 use super::atomic_replace::is_staging_name;

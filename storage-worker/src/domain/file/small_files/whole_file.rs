@@ -1,11 +1,11 @@
 //! Reads and writes a domain's small files in one piece, with a size limit.
 
-use crate::driver::DomainDriver;
-use crate::driver::DomainFile;
-use crate::driver::EntryPath;
-use crate::driver::OpenHow;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
+use sdm_host_io::driver::DomainDriver;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryPath;
+use sdm_host_io::driver::OpenHow;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
 
 use crate::domain::DomainError;
 use crate::domain::file::FILE_MODE;

@@ -2,11 +2,11 @@
 
 use super::ExtentFile;
 use crate::domain::DomainError;
-use crate::driver::DomainFile;
-use crate::driver::EntryKind;
-use crate::driver::EntryStat;
-use crate::driver::ImageUsers;
-use crate::driver::StorageError;
+use sdm_host_io::driver::DomainFile;
+use sdm_host_io::driver::EntryKind;
+use sdm_host_io::driver::EntryStat;
+use sdm_host_io::driver::ImageUsers;
+use sdm_host_io::driver::StorageError;
 use std::ops::Range;
 use std::sync::PoisonError;
 

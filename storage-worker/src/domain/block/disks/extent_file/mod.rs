@@ -29,7 +29,6 @@ use sdm_proto::block::Allocation;
 use sdm_proto::block::MappedVolume;
 use sdm_proto::failpoint;
 
-use crate::copy::is_zero;
 use crate::domain::DomainError;
 use crate::domain::block::Area;
 use crate::domain::block::Luns;
@@ -41,10 +40,11 @@ use crate::domain::block::disks::formats::slot::VolumeRecord;
 use crate::domain::block::disks::records::Records;
 use crate::domain::block::disks::records::require_no_stray;
 use crate::domain::block::disks::volume_context::VolumeContext;
-use crate::driver::StorageError;
-use crate::driver::StorageErrorKind;
-use crate::order::Progress;
-use crate::volume::RangeSet;
+use sdm_host_io::copy::is_zero;
+use sdm_host_io::driver::StorageError;
+use sdm_host_io::driver::StorageErrorKind;
+use sdm_host_io::order::Progress;
+use sdm_host_io::volume::RangeSet;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 

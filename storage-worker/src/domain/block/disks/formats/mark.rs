@@ -14,7 +14,6 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::owner_record::seal_within;
-use crate::copy::is_zero;
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
 use crate::domain::block::Area;
@@ -25,9 +24,10 @@ use crate::domain::block::checksummed::Decoded;
 use crate::domain::block::disks::BLOCK_BYTES;
 use crate::domain::block::disks::SECTOR_BYTES;
 use crate::domain::block::disks::VolumeError;
-use crate::order::VolumeFormat;
-use crate::order::VolumeRole;
-use crate::order::VolumeSpec;
+use sdm_host_io::copy::is_zero;
+use sdm_host_io::order::VolumeFormat;
+use sdm_host_io::order::VolumeRole;
+use sdm_host_io::order::VolumeSpec;
 
 const MARK_KIND: &[u8; 8] = b"SDM_MARK";
 const PROPERTIES_KIND: &[u8; 8] = b"SDM_DISK";
@@ -184,9 +184,9 @@ pub(in crate::domain::block::disks) fn mark_area(luns: &Luns, map: &PlacementMap
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::order::CatalogVolume;
-    use crate::order::FileHash;
-    use crate::order::VolumeReport;
+    use sdm_host_io::order::CatalogVolume;
+    use sdm_host_io::order::FileHash;
+    use sdm_host_io::order::VolumeReport;
 
     #[test]
     fn the_longest_chain_fits() {

@@ -28,7 +28,7 @@ use crate::domain::block::disks::BLOCK_BYTES;
 use crate::domain::block::disks::SECTOR_BYTES;
 use crate::domain::block::disks::VolumeError;
 use crate::domain::file::VolumeMetadata;
-use crate::volume::VOLUME_BYTES_MAX;
+use sdm_host_io::volume::VOLUME_BYTES_MAX;
 
 const RECORD_KIND: &[u8; 8] = b"SDM_VOLM";
 const RUNS_KIND: &[u8; 8] = b"SDM_RUNS";

@@ -27,9 +27,9 @@ use crate::domain::block::lvm::GroupWriter;
 use crate::domain::block::lvm::VolumeGroup;
 use crate::domain::file::Legality;
 use crate::domain::file::VolumeMetadata;
-use crate::driver::Storage;
-use crate::order::DetachDomain;
-use crate::order::VolumeFormat;
+use sdm_host_io::driver::Storage;
+use sdm_host_io::order::DetachDomain;
+use sdm_host_io::order::VolumeFormat;
 use sdm_proto::block::Allocation;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use uuid::Uuid;
 
-use crate::order::WriteCatalog;
+use sdm_host_io::order::WriteCatalog;
 
 impl<S: Storage> BlockDomains<'_, S> {
     /// Runs a step on the domain and its group, also in the middle of a detach. Finishes an interrupted commit instead.

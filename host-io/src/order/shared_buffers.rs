@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 
 /// A few more than the chunks that an order can hold: its window, its channels, its pipeline and its lanes. A slot takes memory only
 /// from its first use on.
-pub(crate) const SLOTS: u8 = 64;
+pub const SLOTS: u8 = 64;
 const SLOT_BYTES: usize = super::CHUNK_BYTES_MAX;
 
 /// One state for each slot follows the slots.
@@ -58,7 +58,7 @@ unsafe impl Sync for SharedBuffers {}
 
 impl SharedBuffers {
     /// Returns new buffers, and the file that the other process maps.
-    pub(crate) fn create() -> io::Result<(Arc<Self>, OwnedFd)> {
+    pub fn create() -> io::Result<(Arc<Self>, OwnedFd)> {
         // The limit applies to memory files too, and exceeding it raises a signal.
         if rustix::process::getrlimit(Resource::Fsize).current.is_some_and(|limit| limit < FILE_BYTES as u64) {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -69,7 +69,7 @@ impl SharedBuffers {
     }
 
     /// Maps a file from `create`.
-    pub(crate) fn map(file: &OwnedFd) -> io::Result<Arc<Self>> {
+    pub fn map(file: &OwnedFd) -> io::Result<Arc<Self>> {
         // SAFETY: the kernel chooses the address, so nothing is replaced.
         let reserved = unsafe {
             rustix::mm::mmap_anonymous(std::ptr::null_mut(), RESERVED_BYTES, ProtFlags::empty(), MapFlags::PRIVATE)
@@ -94,7 +94,7 @@ impl SharedBuffers {
     }
 
     /// Lets the orders of this I/O process read their outgoing chunks straight into these buffers.
-    pub(crate) fn share_with_orders(self: &Arc<Self>) {
+    pub fn share_with_orders(self: &Arc<Self>) {
         WITH_SUPERVISOR.get_or_init(|| Arc::clone(self));
     }
 
@@ -116,7 +116,7 @@ impl SharedBuffers {
     }
 
     /// Claims a slot for a payload of this length, which `put` then need not copy.
-    pub(crate) fn claim(self: &Arc<Self>, length: usize) -> Option<ClaimedSlot> {
+    pub fn claim(self: &Arc<Self>, length: usize) -> Option<ClaimedSlot> {
         if !(PAYLOAD_BYTES_MIN..=SLOT_BYTES).contains(&length) {
             return None;
         }
@@ -143,7 +143,7 @@ impl SharedBuffers {
 
     /// Returns a slot with the payload, which the other process must then `take`. The payload is copied unless it is in
     /// a slot already.
-    pub(crate) fn put(self: &Arc<Self>, payload: &[u8]) -> Option<u8> {
+    pub fn put(self: &Arc<Self>, payload: &[u8]) -> Option<u8> {
         if let Some(slot) = self.slot_of(payload) {
             self.state(slot).fetch_add(1, Ordering::AcqRel);
             return Some(slot);
@@ -154,7 +154,7 @@ impl SharedBuffers {
     }
 
     /// Returns the payload that the other process has `put`, or `None` if there is no such payload.
-    pub(crate) fn take(self: &Arc<Self>, slot: u8, length: usize) -> Option<Bytes> {
+    pub fn take(self: &Arc<Self>, slot: u8, length: usize) -> Option<Bytes> {
         let is_valid = slot < SLOTS && length <= SLOT_BYTES && self.state(slot).load(Ordering::Acquire) >= CLAIMED;
         is_valid.then(|| Bytes::from_owner(Payload { buffers: Arc::clone(self), slot, length }))
     }
@@ -168,16 +168,16 @@ impl Drop for SharedBuffers {
 }
 
 /// A slot that only its claimant uses so far. It is page-aligned, and may hold stale data.
-pub(crate) struct ClaimedSlot(Payload);
+pub struct ClaimedSlot(Payload);
 
 impl ClaimedSlot {
-    pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
+    pub fn bytes_mut(&mut self) -> &mut [u8] {
         let Payload { buffers, slot, length } = &self.0;
         // SAFETY: the range is within the slot, and no other thread or process knows of the slot yet.
         unsafe { std::slice::from_raw_parts_mut(buffers.address(*slot), *length) }
     }
 
-    pub(crate) fn freeze(self) -> Bytes {
+    pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self.0)
     }
 }

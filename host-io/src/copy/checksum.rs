@@ -17,17 +17,17 @@ use crate::order::Prefix;
 const UNIT_BLOCKS: usize = UNIT_BYTES / BLOCK_BYTES;
 
 /// The hash of each block of a unit; `None` for zeros.
-pub(crate) type BlockHashes = [Option<NodeHash>; UNIT_BLOCKS];
+pub type BlockHashes = [Option<NodeHash>; UNIT_BLOCKS];
 
 /// Hashes the blocks of a unit. Zeros follow `data`.
-pub(crate) fn hash_blocks(data: &[u8]) -> BlockHashes {
+pub fn hash_blocks(data: &[u8]) -> BlockHashes {
     let mut blocks = data.chunks(BLOCK_BYTES);
     std::array::from_fn(|_| blocks.next().and_then(hash_block))
 }
 
 /// Which checksums are computed.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Hashing {
+pub struct Hashing {
     pub file_bytes: u64,
     /// The length of the file's stream, which may omit the zeros that pad a raw volume.
     pub stream_bytes: u64,
@@ -36,7 +36,7 @@ pub(crate) struct Hashing {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct UnitHashes {
+pub struct UnitHashes {
     pub index: u64,
     blocks: BlockHashes,
     /// BLAKE3 as a part of the stream, and as a part of the file.
@@ -75,7 +75,7 @@ impl Hashing {
 
 /// Combines the hashes of units, in ascending order.
 #[derive(Debug, Clone)]
-pub(crate) struct FileHasher {
+pub struct FileHasher {
     hashing: Hashing,
     digest: DigestTree,
     /// As in `UnitHashes`.

@@ -50,8 +50,8 @@ pub struct HookCall {
 }
 
 pub struct HookRequest {
-    pub(crate) call: HookCall,
-    pub(crate) reply: oneshot::Sender<Result<(), Refusal>>,
+    pub call: HookCall,
+    pub reply: oneshot::Sender<Result<(), Refusal>>,
 }
 
 /// Calls a worker's side of the hook within one process.

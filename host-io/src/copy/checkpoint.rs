@@ -21,7 +21,7 @@ const INTERVAL_MIN_MS: u64 = 1_000;
 const INTERVAL_MAX_MS: u64 = 30_000;
 
 /// Counts towards the next checkpoint. A sync runs on a thread of its own, so that the copy goes on meanwhile.
-pub(crate) struct Checkpoints<'p> {
+pub struct Checkpoints<'p> {
     context: CopyContext<'p>,
     target: Arc<dyn DomainFile>,
     /// At most one sync.

@@ -42,23 +42,23 @@ pub use send::Sent;
 pub use send::send_file;
 pub use tree_hash::TreeHash;
 
-pub(crate) use buffers::filled_buffer;
-pub(crate) use buffers::filled_chunk;
-pub(crate) use checkpoint::Checkpoints;
-pub(crate) use checksum::BlockHashes;
-pub(crate) use checksum::FileHasher;
-pub(crate) use checksum::Hashing;
-pub(crate) use checksum::UnitHashes;
-pub(crate) use checksum::hash_blocks;
-pub(crate) use hash::hash_range;
-pub(crate) use pipeline::Pipeline;
+pub use buffers::filled_buffer;
+pub use buffers::filled_chunk;
+pub use checkpoint::Checkpoints;
+pub use checksum::BlockHashes;
+pub use checksum::FileHasher;
+pub use checksum::Hashing;
+pub use checksum::UnitHashes;
+pub use checksum::hash_blocks;
+pub use hash::hash_range;
+pub use pipeline::Pipeline;
 pub(crate) use pipeline::run_together;
 pub(crate) use queue_depth::QueueDepth;
-pub(crate) use send::ChunkStream;
-pub(crate) use send::ReadUnit;
-pub(crate) use send::send_unhashed;
-pub(crate) use tree_hash::UnitHash;
-pub(crate) use tree_hash::hash_unit;
+pub use send::ChunkStream;
+pub use send::ReadUnit;
+pub use send::send_unhashed;
+pub use tree_hash::UnitHash;
+pub use tree_hash::hash_unit;
 
 use std::ops::Range;
 
@@ -104,7 +104,7 @@ impl<'p> CopyContext<'p> {
 }
 
 /// Compares with `memcmp`, the fastest method that needs no intrinsics.
-pub(crate) fn is_zero(bytes: &[u8]) -> bool {
+pub fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; 4096] = [0; 4096];
     bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.get(..chunk.len()) == Some(chunk))
 }

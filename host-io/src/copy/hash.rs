@@ -42,7 +42,7 @@ pub async fn verify_file(
 }
 
 /// Passes the hashes of the units in `range` to `take`, in order. The rest of the file counts as zeros.
-pub(crate) async fn hash_range(
+pub async fn hash_range(
     file: &Arc<dyn DomainFile>,
     hashing: Hashing,
     range: Range<u64>,

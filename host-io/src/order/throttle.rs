@@ -22,7 +22,7 @@ const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 /// Completes when an order has been silent for `timeout`, plus the time that its speed limit explains. It never completes
 /// during a pause, and a new speed limit restarts it.
-pub(crate) async fn silence<F: Future<Output = ()>>(
+pub async fn silence<F: Future<Output = ()>>(
     mut speed_limit: watch::Receiver<SpeedLimit>,
     timeout: Duration,
     sleep: impl Fn(Duration) -> F,

@@ -10,7 +10,7 @@ mod chunk;
 mod context;
 mod live;
 mod outcome;
-pub(crate) mod shared_buffers;
+pub mod shared_buffers;
 mod throttle;
 
 pub use chunk::CHUNK_BYTES_MAX;
@@ -25,4 +25,4 @@ pub use sdm_proto::report::FindingReason;
 pub use shared_buffers::SharedBuffers;
 pub use throttle::Direction;
 pub use throttle::Throttle;
-pub(crate) use throttle::silence;
+pub use throttle::silence;

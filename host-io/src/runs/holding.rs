@@ -28,7 +28,7 @@ pub fn holds_disks(run_dir: &dyn RunDir, vm_name: &str) -> io::Result<bool> {
 }
 
 /// Makes the notes match the assignments.
-pub(crate) fn record(run_dir: &dyn RunDir, runs: &[HostRun], domains: &[HostVolumes]) -> io::Result<()> {
+pub fn record(run_dir: &dyn RunDir, runs: &[HostRun], domains: &[HostVolumes]) -> io::Result<()> {
     let recorded = read_all(run_dir)?;
     let mut current = recorded.clone();
     for holding in current.values_mut() {

@@ -18,7 +18,7 @@ pub fn keep(run_dir: &dyn RunDir, vm: &Vm) -> io::Result<()> {
     run_dir.write_note(NoteKind::LastChains, vm.id, &serde_json::to_vec(&vm.disks)?)
 }
 
-pub(crate) fn read(run_dir: &dyn RunDir, vm: Uuid) -> io::Result<Vec<VmDisk>> {
+pub fn read(run_dir: &dyn RunDir, vm: Uuid) -> io::Result<Vec<VmDisk>> {
     match run_dir.note(NoteKind::LastChains, vm)? {
         Some(content) => Ok(serde_json::from_slice(&content)?),
         None => Ok(Vec::new()),
@@ -26,6 +26,6 @@ pub(crate) fn read(run_dir: &dyn RunDir, vm: Uuid) -> io::Result<Vec<VmDisk>> {
 }
 
 /// Whether the worker has yet to mark the switches that these chains show.
-pub(crate) fn are_pending(run_dir: &dyn RunDir, vm: Uuid) -> io::Result<bool> {
+pub fn are_pending(run_dir: &dyn RunDir, vm: Uuid) -> io::Result<bool> {
     Ok(run_dir.note(NoteKind::Pause, vm)?.is_some() && run_dir.note(NoteKind::LastChains, vm)?.is_some())
 }

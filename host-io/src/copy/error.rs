@@ -70,7 +70,7 @@ impl From<Mismatch> for CopyError {
 
 impl CopyError {
     /// Classifies a failed write. A full file system becomes `NoSpace`.
-    pub(crate) fn target(source: StorageError, missing_bytes: u64) -> Self {
+    pub fn target(source: StorageError, missing_bytes: u64) -> Self {
         match source.kind {
             StorageErrorKind::NoSpace | StorageErrorKind::Quota => Self::NoSpace { missing_bytes, source },
             _ => Self::Target(source),

@@ -8,7 +8,7 @@ use crate::driver::DIRECT_ALIGNMENT;
 use crate::order::SharedBuffers;
 
 /// Returns `length` bytes that `fill` has written.
-pub(crate) fn filled_buffer<E>(length: usize, fill: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Bytes, E> {
+pub fn filled_buffer<E>(length: usize, fill: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Bytes, E> {
     if length <= BUFFER_BYTES {
         let mut buffer = Buffer::take();
         fill(&mut buffer.bytes_mut()[..length])?;
@@ -22,7 +22,7 @@ pub(crate) fn filled_buffer<E>(length: usize, fill: impl FnOnce(&mut [u8]) -> Re
 }
 
 /// Like [`filled_buffer`], for a chunk that the supervisor can then take without a copy.
-pub(crate) fn filled_chunk<E>(length: usize, fill: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Bytes, E> {
+pub fn filled_chunk<E>(length: usize, fill: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Bytes, E> {
     let Some(mut slot) = SharedBuffers::with_supervisor().and_then(|buffers| buffers.claim(length)) else {
         return filled_buffer(length, fill);
     };

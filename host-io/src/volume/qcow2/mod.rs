@@ -50,7 +50,7 @@ pub use create::create_empty;
 pub use decompress::decompress;
 pub use encode::BackingFile;
 pub use error::Qcow2Error;
-pub(crate) use error::counted;
+pub use error::counted;
 pub use extensions::INCREMENT_HEAD_BYTES;
 pub use extensions::increment_in;
 pub use header::Backing;

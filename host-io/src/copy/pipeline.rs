@@ -22,7 +22,7 @@ enum Pending<'j, R> {
 }
 
 /// Dropping the pipeline waits for running jobs and discards queued ones, so no thread touches the files afterwards.
-pub(crate) struct Pipeline<'j, R> {
+pub struct Pipeline<'j, R> {
     pool: Option<ThreadPool<'j>>,
     results: VecDeque<Pending<'j, R>>,
 }

@@ -66,7 +66,7 @@ impl FileHandle {
     }
 
     /// A file that a client has opened with O_DIRECT, so it serves only aligned requests.
-    pub(crate) fn of_client(file: OwnedFd) -> Self {
+    pub fn of_client(file: OwnedFd) -> Self {
         Self::new("the client's file".to_owned(), file, None, Caching::DirectIfPossible, User::process())
     }
 

@@ -90,7 +90,7 @@ pub enum Qcow2Error {
 }
 
 /// Formats a count with a noun that takes a regular plural.
-pub(crate) fn counted(count: u32, noun: &str) -> String {
+pub fn counted(count: u32, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

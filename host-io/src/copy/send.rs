@@ -112,7 +112,7 @@ fn is_rounding(source: &dyn DomainFile, added: Range<u64>) -> Result<bool, CopyE
 }
 
 /// A unit that was read.
-pub(crate) struct ReadUnit {
+pub struct ReadUnit {
     pub bytes: Bytes,
     /// The data ranges, ascending. The rest is holes.
     pub data: Vec<Range<usize>>,
@@ -138,7 +138,7 @@ fn nonzero_data(unit: Unit, bytes: &[u8]) -> Vec<Range<usize>> {
 }
 
 /// Sends the data and the last hole of a file of `bytes` bytes to a receiver in this process, which hashes them.
-pub(crate) async fn send_unhashed(
+pub async fn send_unhashed(
     source: Arc<dyn DomainFile>,
     bytes: u64,
     outgoing: &mpsc::Sender<Chunk>,
@@ -170,7 +170,7 @@ pub(crate) async fn send_unhashed(
 }
 
 /// Sends a file's chunks in order.
-pub(crate) struct ChunkStream<'s> {
+pub struct ChunkStream<'s> {
     outgoing: &'s mpsc::Sender<Chunk>,
     cancel: &'s CancelFlag,
     hashing: Hashing,

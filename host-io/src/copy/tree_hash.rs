@@ -62,18 +62,18 @@ impl TreeHash {
     }
 
     /// Restores the state that `subtrees` returned.
-    pub(crate) fn resume(bytes: u64, subtrees: &[Subtree]) -> Self {
+    pub fn resume(bytes: u64, subtrees: &[Subtree]) -> Self {
         Self { units: unit_count(bytes), subtrees: subtrees.iter().copied().collect() }
     }
 
     /// The collected subtrees: about one per level if the units arrived in order.
-    pub(crate) fn subtrees(&self) -> Vec<Subtree> {
+    pub fn subtrees(&self) -> Vec<Subtree> {
         self.subtrees.iter().map(|(place, value)| (*place, *value)).collect()
     }
 
     /// Sets the final size of a tree that was created for a longer file. At least one unit must still be missing,
     /// because the root merge differs from the others.
-    pub(crate) fn set_bytes(&mut self, bytes: u64) {
+    pub fn set_bytes(&mut self, bytes: u64) {
         self.units = unit_count(bytes);
     }
 

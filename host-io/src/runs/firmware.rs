@@ -37,7 +37,7 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 const DEFINITION_DIRECTORIES: [&str; 2] = ["/etc/libvirt/qemu", "/run/libvirt/qemu"];
 
 /// How often the hook polls the files, and the worker the note.
-pub(crate) const POLL_INTERVAL_MS: u64 = 500;
+pub const POLL_INTERVAL_MS: u64 = 500;
 
 /// The content of a `NoteKind::StoredFirmware`.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -89,7 +89,7 @@ fn libvirt_knows(vm: Uuid) -> io::Result<bool> {
 }
 
 /// The content of a `NoteKind::CurrentFirmware`: the parts, or why they cannot be read.
-pub(crate) type CurrentFirmware = Result<BTreeMap<String, String>, String>;
+pub type CurrentFirmware = Result<BTreeMap<String, String>, String>;
 
 /// Changes when a file is written or replaced.
 #[derive(PartialEq)]
