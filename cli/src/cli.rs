@@ -9,6 +9,7 @@ use crate::commands::LockCommand;
 use crate::commands::become_command;
 use crate::commands::server::ServerRunner;
 use crate::commands::store::StoreRunner;
+use crate::commands::worker::WorkerRunner;
 use crate::configuration::Configuration;
 use crate::configuration::Section;
 use crate::context::StaleUse;
@@ -43,8 +44,16 @@ pub struct Cli {
     pub command: Command,
 }
 
+/// The binary's functions for the commands that need crates on which this library does not depend.
+#[derive(Clone, Copy)]
+pub struct Runners {
+    pub server: ServerRunner,
+    pub worker: WorkerRunner,
+    pub store: StoreRunner,
+}
+
 /// Parses the arguments of this process and runs the command.
-pub fn run(run_server: ServerRunner, run_store: StoreRunner) -> ExitCode {
+pub fn run(runners: Runners) -> ExitCode {
     // Only help and errors need the whole tree, and building it takes longer than most commands.
     let matches = match Cli::command().try_get_matches().or_else(|_| command_line().try_get_matches()) {
         Ok(matches) => matches,
@@ -52,7 +61,7 @@ pub fn run(run_server: ServerRunner, run_store: StoreRunner) -> ExitCode {
     };
     match Cli::from_arg_matches(&matches) {
         Ok(cli) => match configure(cli, &matches) {
-            Ok(cli) => execute(cli, &StaleUse::of(&matches), run_server, run_store),
+            Ok(cli) => execute(cli, &StaleUse::of(&matches), runners),
             Err(failure) => Printer::new(requested_format(std::env::args_os())).fail(&failure),
         },
         Err(error) => usage(without_global_options(error), requested_format(std::env::args_os())),
@@ -88,7 +97,7 @@ fn with_full_help(root: clap::Command) -> clap::Command {
     with_examples(tree)
 }
 
-fn execute(cli: Cli, stale_use: &StaleUse, run_server: ServerRunner, run_store: StoreRunner) -> ExitCode {
+fn execute(cli: Cli, stale_use: &StaleUse, runners: Runners) -> ExitCode {
     let Cli { global, command } = cli;
     let printer = Printer::new(global.output);
     if global.stale
@@ -108,7 +117,7 @@ fn execute(cli: Cli, stale_use: &StaleUse, run_server: ServerRunner, run_store: 
             return printer.fail(&Failure::new(Class::Internal, Reason::NoRuntime, message));
         }
     };
-    let result = runtime.block_on(dispatch(command, &global, shutdown, run_server, run_store));
+    let result = runtime.block_on(dispatch(command, &global, shutdown, runners));
     // A read from a hung file system must not delay the exit.
     runtime.shutdown_background();
     match result {
@@ -138,13 +147,12 @@ async fn dispatch(
     command: Command,
     global: &GlobalOptions,
     shutdown: Shutdown,
-    run_server: ServerRunner,
-    run_store: StoreRunner,
+    runners: Runners,
 ) -> Result<ExitCode, Failure> {
     match command {
-        Command::Server(command) => run_server(command, global, shutdown).await,
+        Command::Server(command) => (runners.server)(command, global, shutdown).await,
         Command::Host(command) => command.run(global, shutdown).await,
-        Command::Worker(command) if command.is_process() => command.run(global, shutdown).await,
+        Command::Worker(command) if command.is_process() => (runners.worker)(command, global, shutdown).await,
         Command::Demo(command) => command.run(global, shutdown).await,
         Command::Completions(command) => command.run(documented_tree()),
         Command::Generate(command) => command.run(&documented_tree()),
@@ -152,10 +160,10 @@ async fn dispatch(
         Command::Mapper => crate::commands::mapper::run(shutdown).await,
         Command::Lock(LockCommand::Acquire(command)) => command.run(global, shutdown).await,
         Command::Cert(command) if command.needs_no_identity() => {
-            operate(Command::Cert(command), &GlobalOptions { tls_dir: None, ..global.clone() }, shutdown, run_store)
+            operate(Command::Cert(command), &GlobalOptions { tls_dir: None, ..global.clone() }, shutdown, runners.store)
                 .await
         }
-        command => operate(command, global, shutdown, run_store).await,
+        command => operate(command, global, shutdown, runners.store).await,
     }
 }
 

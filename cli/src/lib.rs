@@ -1,7 +1,7 @@
-//! The command line of `sdm`: the parser, the operator commands, the worker and the demo. It contains no cluster logic.
+//! The command line of `sdm`: the parser, the operator commands and the demo. It contains no cluster logic.
 //!
-//! This library depends on neither the state nor the coordinator, so it compiles beside them. The binary compiles the
-//! body of each generic or `async` function that it calls, so the large ones return boxed futures.
+//! This library depends on neither the state, the coordinator nor the worker, so it compiles beside them. The binary
+//! compiles the body of each generic or `async` function that it calls, so the large ones return boxed futures.
 //!
 //! A module imports only those that are listed before it. The exception is `configuration/keys.rs`, which derives the
 //! keys from the commands' options.

@@ -1,5 +1,5 @@
-//! The `sdm` binary. It compiles last and alone, so it has only the commands that need the coordinator or the state.
-//! The parser and all other commands are in the library `sdm-cli`.
+//! The `sdm` binary. It compiles last and alone, so it has only the commands that need the coordinator, the state or
+//! the worker. The parser and all other commands are in the library `sdm-cli`.
 
 #![forbid(unsafe_code)]
 
@@ -38,5 +38,5 @@ fn main() -> std::process::ExitCode {
         return std::process::ExitCode::from(hook.run().number());
     }
     _ = sdm_server::metrics::COMMIT.set(env!("SDM_COMMIT"));
-    std::process::ExitCode::from(sdm_cli::cli::run(commands::run, commands::store::run).number())
+    std::process::ExitCode::from(sdm_cli::cli::run(commands::RUNNERS).number())
 }

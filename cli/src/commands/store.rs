@@ -1,5 +1,5 @@
-//! The options of the commands that read or write a member's data directory or a backup. The binary runs them, so that
-//! this library does not depend on the state.
+//! The options of the commands that use a member's data directory, a backup or a domain's LUNs directly. The binary runs
+//! them, so that this library depends on neither the state nor the worker.
 
 use crate::commands::common::confirm::Confirmation;
 use crate::context::Context;
@@ -22,6 +22,8 @@ pub enum StoreCommand {
     VerifyDataDir(DataDirArgs),
     Replay(Replay),
     Fill(FillBench),
+    ListLunDisks(Devices),
+    RecoverLunDisks(Recover),
 }
 
 #[derive(Args, Debug)]
@@ -98,6 +100,28 @@ pub struct Replay {
     /// Print the rows of this table instead, one JSON object per line
     #[arg(long, value_name = "TABLE", value_parser = clap::builder::PossibleValuesParser::new(STATE_TABLES), ignore_case = true)]
     pub dump: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct Devices {
+    /// A LUN of the domain, or a clone of it; other LUNs are also looked for at their recorded paths
+    #[arg(long = "device", value_name = "PATH", required = true, num_args = 1..)]
+    pub devices: Vec<PathBuf>,
+    /// Continue without LUNs that are lost; the disks that have data on them cannot be recovered
+    #[arg(long)]
+    pub allow_missing: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct Recover {
+    #[command(flatten)]
+    pub source: Devices,
+    /// Directory that gets one new directory for each disk
+    #[arg(long, value_name = "DIR")]
+    pub to: PathBuf,
+    /// Copy only the disk with this name, id or placement id
+    #[arg(long, value_name = "NAME")]
+    pub disk: Option<String>,
 }
 
 #[derive(Args, Debug)]

@@ -9,6 +9,15 @@ use std::ops::Range;
 use super::DIRECT_ALIGNMENT;
 use super::StorageError;
 
+/// The first bytes of the label that ties a LUN to its block domain, and where they are.
+pub const LABEL_KIND: &[u8; 8] = b"SDM_LUN\0";
+pub const LABEL_OFFSET: usize = 2048;
+
+/// Whether a device or a file that begins with these bytes is a LUN of a block domain.
+pub fn has_label(start: &[u8]) -> bool {
+    start.get(LABEL_OFFSET..).is_some_and(|label| label.starts_with(LABEL_KIND))
+}
+
 /// An open LUN, used by several threads at once, by position.
 pub trait Lun: Send + Sync {
     fn path(&self) -> &str;

@@ -1,8 +1,9 @@
-//! The commands that need the coordinator. `sdm_cli::commands::server` has their options.
+//! The commands that need the coordinator, the state or the worker. `sdm_cli::commands` has their options.
 //!
 //! - `serve`, `coordinator`: run a member; `backup_schedule` and `archive_settings` validate its options.
 //! - `setup`, `config`: create and check this host's configuration.
-//! - `store`: the commands that need the state, but no running member.
+//! - `worker`: runs a worker.
+//! - `store`: the commands that read or write stored data without a running member.
 
 mod archive_settings;
 mod backup_schedule;
@@ -10,16 +11,29 @@ mod config;
 mod coordinator;
 mod serve;
 mod setup;
-pub mod store;
+mod store;
+mod worker;
 
 use futures_util::future::LocalBoxFuture;
+use sdm_cli::cli::Runners;
 use sdm_cli::commands::server::ServerCommand;
+use sdm_cli::commands::worker::WorkerCommand;
 use sdm_cli::options::GlobalOptions;
 use sdm_cli::output::ExitCode;
 use sdm_cli::output::Failure;
 use sdm_cli::shutdown::Shutdown;
 
-pub fn run(
+pub const RUNNERS: Runners = Runners { server: run_server, worker: run_worker, store: store::run };
+
+fn run_worker(
+    command: WorkerCommand,
+    global: &GlobalOptions,
+    shutdown: Shutdown,
+) -> LocalBoxFuture<'_, Result<ExitCode, Failure>> {
+    Box::pin(worker::run(command, global, shutdown))
+}
+
+fn run_server(
     command: ServerCommand,
     global: &GlobalOptions,
     shutdown: Shutdown,

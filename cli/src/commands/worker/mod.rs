@@ -1,10 +1,8 @@
-//! `sdm worker`: runs a storage worker in the foreground until SIGINT or SIGTERM, or lists the workers. `admin` has the
+//! `sdm worker`: the options of a storage worker, which the binary runs, and the list of workers. `admin` has the
 //! subcommands that show or change one worker.
 
 pub(crate) mod admin;
 
-use super::common::data_dir::data_dir_error_class;
-use super::common::listening::Listening;
 use super::worker::admin::ChangeWorker;
 use super::worker::admin::ConfirmDown;
 use super::worker::admin::LimitWorker;
@@ -12,44 +10,29 @@ use super::worker::admin::RemoveWorker;
 use super::worker::admin::show;
 use crate::commands::common::list_all;
 use crate::context::Context;
-use crate::logging;
 use crate::options::GlobalOptions;
 use crate::output::ExitCode;
 use crate::output::Failure;
-use crate::output::causes_text;
-use crate::service_manager::ServiceManager;
 use crate::shutdown::Shutdown;
-use crate::shutdown::die_with_parent;
-use crate::values::parse_absolute_path;
-use crate::values::parse_address;
-use crate::values::parse_addresses;
-use crate::values::parse_cluster_id;
-use crate::values::parse_name;
 use crate::views::List;
 use crate::views::WorkerView;
 use clap::Args;
 use clap::Subcommand;
-use futures_util::future::BoxFuture;
+use futures_util::future::LocalBoxFuture;
 use sdm_client::services;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::runtime::BlockingPool;
-use sdm_proto::runtime::BootClock;
 use sdm_proto::vm::Backport;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::ListWorkersRequest;
-use sdm_storage_worker::WorkerConfig;
-use sdm_storage_worker::WorkerError;
-use sdm_storage_worker::process::SpawnedProcesses;
-use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
-use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
+
+/// The binary's function that runs a worker.
+pub type WorkerRunner = fn(WorkerCommand, &GlobalOptions, Shutdown) -> LocalBoxFuture<'_, Result<ExitCode, Failure>>;
 
 // The options of the worker process. A subcommand needs none of them.
 #[derive(Args, Debug)]
@@ -59,44 +42,44 @@ pub struct WorkerCommand {
     verb: Option<WorkerVerb>,
     /// Name of this worker
     #[arg(long, required = true)]
-    name: Option<String>,
+    pub name: Option<String>,
     /// HOST:PORT to listen on for transfers and other workers
     #[arg(long, value_name = "ADDR", required = true)]
-    listen: Option<String>,
+    pub listen: Option<String>,
     /// HOST:PORT for metrics and health probes; requires TLS unless it is a loopback address [default: off]
     #[arg(long, value_name = "ADDR")]
-    http_listen: Option<String>,
+    pub http_listen: Option<String>,
     /// Data directory for the worker's identity and local state; created if missing
     #[arg(long, value_name = "DIR", required = true)]
-    data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Comma-separated HOST:PORT addresses of one or more cluster members
     #[arg(long, value_name = "ADDR,...", value_delimiter = ',', required = true)]
-    coordinators: Vec<String>,
+    pub coordinators: Vec<String>,
     /// HOST:PORT at which other hosts reach this worker [default: the --listen address]
     #[arg(long, value_name = "ADDR")]
-    advertise: Option<String>,
+    pub advertise: Option<String>,
     /// Comma-separated path prefixes under which the worker may access storage [default: all paths]
     #[arg(long, value_name = "PREFIX,...", value_delimiter = ',')]
-    reach: Vec<String>,
+    pub reach: Vec<String>,
     /// Number of copies and other jobs to run at once, from 1 to 64; each takes up to 128 MiB of memory, and further jobs are queued
     #[arg(long, value_name = "N", default_value_t = limits::JOB_SLOTS_DEFAULT)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::JOB_SLOTS_MAX)))]
-    max_jobs: u32,
+    pub max_jobs: u32,
     /// Serve the VMs of this host's libvirt: keep stable paths in /run/sdm, answer the hook, and change disks under guests
     #[arg(long)]
-    vms: bool,
+    pub vms: bool,
     /// libvirt's socket, for --vms [default: virtqemud-sock or libvirt-sock in /run/libvirt]
     #[arg(long, value_name = "FILE")]
-    libvirt_socket: Option<PathBuf>,
+    pub libvirt_socket: Option<PathBuf>,
     /// Comma-separated builds of QEMU that have the fix of a known fault although their version does not, for --vms; `sdm host check` prints the values
     #[arg(long, value_name = "FAULT=BUILD,...", value_delimiter = ',')]
-    qemu_backports: Vec<Backport>,
+    pub qemu_backports: Vec<Backport>,
     /// Switch the worker to this cluster, after a restore from a backup
     #[arg(long, value_name = "CLUSTER_ID")]
-    readmit: Option<String>,
+    pub readmit: Option<String>,
     /// Exit when the parent thread exits, or at once if the parent process is not PID
     #[arg(long, hide = true, value_name = "PID", num_args = 0..=1, require_equals = true)]
-    die_with_parent: Option<Option<u32>>,
+    pub die_with_parent: Option<Option<u32>>,
 }
 
 #[derive(Subcommand, Debug)]
@@ -144,125 +127,9 @@ impl WorkerCommand {
             Some(WorkerVerb::Remove(remove)) => remove.run(context).await,
             Some(WorkerVerb::ConfirmDown(confirm)) => confirm.run(context).await,
             Some(WorkerVerb::Fence(fence)) => fence.run(context).await,
-            // `cli` runs the worker process directly.
+            // The binary runs the worker process.
             None => Ok(ExitCode::Internal),
         }
-    }
-
-    /// Validates the options.
-    pub async fn resolve(&self, global: &GlobalOptions) -> Result<WorkerConfig, Failure> {
-        let (Some(name), Some(listen), Some(data_dir)) = (&self.name, &self.listen, &self.data_dir) else {
-            return Err(Failure::new(Class::Invalid, Reason::Usage, "--name, --listen and --data-dir are required"));
-        };
-        let secret = global.secret()?;
-        let transport = global.transport()?;
-        let authenticates = secret.is_set() || transport.tls().is_some();
-        let Listening { listen, advertise } =
-            Listening::resolve(listen, self.advertise.as_deref(), authenticates).await?;
-        let prefix = |prefix: &String| parse_absolute_path("--reach", prefix).map(PathBuf::from);
-        let reach: Result<Vec<_>, _> = self.reach.iter().map(prefix).collect();
-        Ok(WorkerConfig {
-            name: parse_name("--name", name)?.into(),
-            listen,
-            http_listen: self
-                .http_listen
-                .as_deref()
-                .map(|address| parse_address("--http-listen", address))
-                .transpose()?,
-            advertise,
-            data_dir: data_dir.clone(),
-            coordinators: parse_addresses("--coordinators", &self.coordinators)?,
-            readmit: self.readmit.as_deref().map(|text| parse_cluster_id("--readmit", text)).transpose()?,
-            reach: reach?,
-            max_jobs: self.max_jobs,
-            secret,
-            transport,
-            clock: Arc::new(BootClock),
-            processes: Arc::new(self.processes()?),
-            pool: BlockingPool::default(),
-        })
-    }
-
-    fn processes(&self) -> Result<SpawnedProcesses, Failure> {
-        let usage = |message: String| Failure::new(Class::Invalid, Reason::Usage, message);
-        // I/O processes run in another directory.
-        let socket = self.libvirt_socket.as_ref().map(std::path::absolute).transpose();
-        match socket.map_err(|error| usage(format!("--libvirt-socket is not a valid path: {error}")))? {
-            socket if self.vms => Ok(SpawnedProcesses::default().with_libvirt(socket, self.qemu_backports.clone())),
-            Some(_) => Err(usage("--libvirt-socket has no effect without --vms".to_owned())),
-            None => Ok(SpawnedProcesses::default()),
-        }
-    }
-
-    pub async fn run(self, global: &GlobalOptions, shutdown: Shutdown) -> Result<ExitCode, Failure> {
-        logging::begin(global.log_format);
-        if let Some(parent) = self.die_with_parent {
-            die_with_parent(parent)?;
-        }
-        let mut manager = ServiceManager::default();
-        let worker = self.serve(
-            global,
-            Box::pin(shutdown.clone().requested()),
-            Box::pin(manager.heartbeat().beat()),
-            CancellationToken::new(),
-        );
-        manager.supervise(shutdown, worker).await?;
-        Ok(ExitCode::Done)
-    }
-
-    /// Runs the worker on threads of its own, so that its transfers never delay the member's Raft messages.
-    pub fn serve_on_own_threads(
-        self,
-        global: GlobalOptions,
-        stop: CancellationToken,
-        heartbeat: BoxFuture<'static, Infallible>,
-        admitted: CancellationToken,
-    ) -> BoxFuture<'static, Result<(), Failure>> {
-        Box::pin(async move {
-            let failed =
-                |error| Failure::new(Class::Internal, Reason::NoRuntime, format!("the worker cannot start: {error}"));
-            let (sender, ended) = oneshot::channel();
-            let work = move || {
-                let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
-                let ended = runtime.block_on(self.serve(&global, Box::pin(stop.cancelled()), heartbeat, admitted));
-                // A call to a hung file system must not delay the exit.
-                runtime.shutdown_background();
-                ended
-            };
-            std::thread::Builder::new()
-                .name("worker".to_owned())
-                .spawn(move || _ = sender.send(work()))
-                .map_err(failed)?;
-            ended
-                .await
-                .unwrap_or_else(|_| Err(Failure::new(Class::Internal, Reason::ServerFailed, "the worker panicked")))
-        })
-    }
-
-    /// Runs the worker until `stop` completes. Polls `heartbeat` once it has started.
-    async fn serve(
-        self,
-        global: &GlobalOptions,
-        stop: BoxFuture<'_, ()>,
-        heartbeat: BoxFuture<'static, Infallible>,
-        admitted: CancellationToken,
-    ) -> Result<(), Failure> {
-        let config = self.resolve(global).await?;
-        global.log_secret_warning();
-        sdm_storage_worker::run_with(config, stop, heartbeat, admitted).await.map_err(failure_of)
-    }
-}
-
-fn failure_of(error: WorkerError) -> Failure {
-    let message = causes_text(&error);
-    match error {
-        WorkerError::Refused(refusal) => refusal.into(),
-        WorkerError::Config(_) => Failure::new(Class::Invalid, Reason::BadConfiguration, message),
-        WorkerError::DataDir(error) => Failure::new(data_dir_error_class(&error), Reason::FolderUnusable, message),
-        WorkerError::Listen { .. } => Refusal::new(Class::Precondition, Reason::CannotListen, message)
-            .hint("check that no other process uses the port and that the address belongs to this host")
-            .into(),
-        WorkerError::Server(_) => Failure::new(Class::Internal, Reason::ServerFailed, message),
     }
 }
 

@@ -1,6 +1,7 @@
 //! The member and the worker of one host: builds them from the configuration, and runs them in one process.
 
 use crate::commands::coordinator;
+use crate::commands::worker;
 use clap::Parser;
 use sdm_cli::cli::Cli;
 use sdm_cli::commands::Command;
@@ -93,7 +94,7 @@ impl Host {
                     member = Some((command, global));
                 }
                 Command::Worker(command) => {
-                    let config = command.resolve(&global).await.map_err(located)?;
+                    let config = worker::resolve(&command, &global).await.map_err(located)?;
                     let address = config.advertise.as_ref().unwrap_or(&config.listen);
                     let identity =
                         Identity::check(&*config.transport, Role::Worker, &config.name, address, identities.first());
@@ -185,7 +186,8 @@ impl Host {
                 started.cancel();
                 heartbeat.beat().await
             };
-            let ended = command.serve_on_own_threads(global, stop_worker.clone(), Box::pin(heartbeat), admitted).await;
+            let ended =
+                worker::serve_on_own_threads(command, global, stop_worker.clone(), Box::pin(heartbeat), admitted).await;
             ended.map_err(|failure| configuration.locate(Section::Worker, failure))
         };
         let control = async {

@@ -1,8 +1,10 @@
-//! The commands that read or write a member's data directory or a backup. `sdm_cli::commands::store` has their options.
+//! The commands that use a member's data directory, a backup or a domain's LUNs directly. `sdm_cli::commands::store` has
+//! their options.
 
 mod backup_creation;
 mod backup_file;
 mod fill;
+mod luns;
 mod stopped_member;
 
 use futures_util::future::LocalBoxFuture;
@@ -20,5 +22,7 @@ pub fn run(command: StoreCommand, context: &Context) -> LocalBoxFuture<'_, Resul
         StoreCommand::VerifyDataDir(source) => Box::pin(stopped_member::verify(source, context)),
         StoreCommand::Replay(command) => Box::pin(stopped_member::replay(command, context)),
         StoreCommand::Fill(command) => Box::pin(fill::run(command, context)),
+        StoreCommand::ListLunDisks(source) => Box::pin(luns::list(source, context)),
+        StoreCommand::RecoverLunDisks(command) => Box::pin(luns::recover(command, context)),
     }
 }

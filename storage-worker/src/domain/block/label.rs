@@ -2,6 +2,8 @@
 //! before LVM's metadata. LVM may write an older copy of it back, so it does not change while the domain is in use.
 //! The header repeats the fields that identify the LUN, so a lost label can be written again.
 
+use sdm_host_io::driver::LABEL_KIND;
+use sdm_host_io::driver::LABEL_OFFSET;
 use sdm_host_io::driver::StorageError;
 use std::sync::Arc;
 
@@ -18,8 +20,6 @@ use crate::domain::DomainError;
 use sdm_host_io::driver::DIRECT_ALIGNMENT;
 use sdm_host_io::driver::Lun;
 
-const KIND: &[u8; 8] = b"SDM_LUN\0";
-const OFFSET: usize = 2048;
 const BYTES: usize = 512;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,11 +38,6 @@ pub(super) struct Label {
     pub claimed_by: Option<Uuid>,
 }
 
-/// Whether a device or a file that begins with these bytes is a LUN of a block domain.
-pub fn has_label(start: &[u8]) -> bool {
-    start.get(OFFSET..).is_some_and(|label| label.starts_with(KIND))
-}
-
 /// The block that holds both labels.
 fn label_block(lun: &Arc<dyn Lun>) -> Area {
     Area::new(lun, 0, DIRECT_ALIGNMENT as u64)
@@ -55,9 +50,11 @@ impl Label {
             return Ok(None);
         }
         let block = label_block(lun).read()?;
-        match checksummed::decode(KIND, &block[OFFSET..]) {
+        match checksummed::decode(LABEL_KIND, &block[LABEL_OFFSET..]) {
             Decoded::Valid(label) => Ok(Some(label)),
-            Decoded::Damaged if block[OFFSET..].starts_with(KIND) => Err(LunError::damaged(lun.path(), "label").into()),
+            Decoded::Damaged if block[LABEL_OFFSET..].starts_with(LABEL_KIND) => {
+                Err(LunError::damaged(lun.path(), "label").into())
+            }
             Decoded::Damaged | Decoded::Empty => Ok(None),
         }
     }
@@ -100,12 +97,13 @@ impl Label {
     }
 
     fn encode(&self, lun: &Arc<dyn Lun>) -> Result<Vec<u8>, LunError> {
-        checksummed::encode(KIND, self, BYTES).ok_or_else(|| LunError::unsuitable(lun.path(), "its WWID is too long"))
+        checksummed::encode(LABEL_KIND, self, BYTES)
+            .ok_or_else(|| LunError::unsuitable(lun.path(), "its WWID is too long"))
     }
 }
 
 fn write_sector(lun: &Arc<dyn Lun>, mut block: Vec<u8>, sector: &[u8]) -> Result<(), StorageError> {
-    block[OFFSET..OFFSET + BYTES].copy_from_slice(&sector[..BYTES]);
+    block[LABEL_OFFSET..LABEL_OFFSET + BYTES].copy_from_slice(&sector[..BYTES]);
     label_block(lun).write(&block)?;
     lun.flush()
 }

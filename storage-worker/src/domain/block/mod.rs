@@ -38,7 +38,6 @@ pub use disks::VolumeError;
 pub use disks::map_volumes;
 pub use error::LunError;
 pub use header::Owner;
-pub use label::has_label;
 pub use layout::MARK_BYTES;
 pub use layout::METADATA_BYTES;
 pub use layout::RECORD_BYTES;

@@ -1,8 +1,5 @@
-//! `sdm offline`: reads storage without a cluster, and without changing it.
-//!
-//! `luns` reads the disks of a block domain. The binary reads the data directory of a stopped member.
-
-mod luns;
+//! `sdm offline`: reads a stopped member's data directory or a block domain's LUNs, without a cluster and without
+//! changing them. The binary runs these commands.
 
 use crate::commands::store;
 use crate::commands::store::StoreCommand;
@@ -22,9 +19,9 @@ pub enum OfflineCommand {
     /// Rebuild the state up to a log entry and print its hash
     Replay(store::Replay),
     /// List the disks on the LUNs of a block domain
-    Disks(luns::Devices),
+    Disks(store::Devices),
     /// Copy the disks of a block domain to plain files
-    Recover(luns::Recover),
+    Recover(store::Recover),
 }
 
 impl OfflineCommand {
@@ -33,8 +30,8 @@ impl OfflineCommand {
             Self::Dump(dump) => run_store(StoreCommand::Dump(dump), context).await,
             Self::Verify(source) => run_store(StoreCommand::VerifyDataDir(source), context).await,
             Self::Replay(replay) => run_store(StoreCommand::Replay(replay), context).await,
-            Self::Disks(devices) => devices.list(context).await,
-            Self::Recover(recover) => recover.run(context).await,
+            Self::Disks(devices) => run_store(StoreCommand::ListLunDisks(devices), context).await,
+            Self::Recover(recover) => run_store(StoreCommand::RecoverLunDisks(recover), context).await,
         }
     }
 }

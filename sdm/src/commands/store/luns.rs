@@ -1,17 +1,18 @@
 //! `sdm offline disks` and `recover`: list the disks of a block domain and copy them to files, from its LUNs alone.
 
-use crate::commands::common::data_dir::data_dir_error_class;
-use crate::context::Context;
-use crate::output::ExitCode;
-use crate::output::Failure;
-use crate::output::Report;
-use crate::output::Table;
-use crate::output::bytes_text;
-use crate::output::causes_text;
-use crate::output::one_line;
-use crate::output::or_dash;
-use crate::output::plural;
-use clap::Args;
+use sdm_cli::commands::common::data_dir::data_dir_error_class;
+use sdm_cli::commands::store::Devices;
+use sdm_cli::commands::store::Recover;
+use sdm_cli::context::Context;
+use sdm_cli::output::ExitCode;
+use sdm_cli::output::Failure;
+use sdm_cli::output::Report;
+use sdm_cli::output::Table;
+use sdm_cli::output::bytes_text;
+use sdm_cli::output::causes_text;
+use sdm_cli::output::one_line;
+use sdm_cli::output::or_dash;
+use sdm_cli::output::plural;
 use sdm_host_io::copy::CopyError;
 use sdm_host_io::driver::FileStorage;
 use sdm_host_io::driver::Storage;
@@ -26,30 +27,8 @@ use sdm_storage_worker::domain::block::OfflineDomain;
 use sdm_storage_worker::domain::block::RecoveryError;
 use serde::Serialize;
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::Path;
 use uuid::Uuid;
-
-#[derive(Args, Debug)]
-pub struct Devices {
-    /// A LUN of the domain, or a clone of it; other LUNs are also looked for at their recorded paths
-    #[arg(long = "device", value_name = "PATH", required = true, num_args = 1..)]
-    devices: Vec<PathBuf>,
-    /// Continue without LUNs that are lost; the disks that have data on them cannot be recovered
-    #[arg(long)]
-    allow_missing: bool,
-}
-
-#[derive(Args, Debug)]
-pub struct Recover {
-    #[command(flatten)]
-    source: Devices,
-    /// Directory that gets one new directory for each disk
-    #[arg(long, value_name = "DIR")]
-    to: PathBuf,
-    /// Copy only the disk with this name, id or placement id
-    #[arg(long, value_name = "NAME")]
-    disk: Option<String>,
-}
 
 #[derive(Serialize)]
 struct DiskView {
@@ -156,72 +135,68 @@ impl Report for RecoveryView {
     }
 }
 
-impl Devices {
-    async fn open(&self) -> Result<OfflineDomain, Failure> {
-        OfflineDomain::open(&FileStorage, &self.devices, self.allow_missing).await.map_err(|error| {
-            let (reason, hint) = match &error {
-                DomainError::Lun(error) => error.reason_and_hint(),
-                _ => (Reason::FileNotReadable, "check the device, and that this user may read it".to_owned()),
-            };
-            Refusal::new(data_dir_error_class(&error), reason, causes_text(&error)).hint(hint).into()
-        })
-    }
-
-    pub(super) async fn list(self, context: &Context) -> Result<ExitCode, Failure> {
-        let domain = self.open().await?;
-        let items = domain.examined_disks().into_iter().map(DiskView::from).collect();
-        context.printer.print(&DisksView { domain_id: domain.id(), items })
-    }
+async fn open(source: &Devices) -> Result<OfflineDomain, Failure> {
+    OfflineDomain::open(&FileStorage, &source.devices, source.allow_missing).await.map_err(|error| {
+        let (reason, hint) = match &error {
+            DomainError::Lun(error) => error.reason_and_hint(),
+            _ => (Reason::FileNotReadable, "check the device, and that this user may read it".to_owned()),
+        };
+        Refusal::new(data_dir_error_class(&error), reason, causes_text(&error)).hint(hint).into()
+    })
 }
 
-impl Recover {
-    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        let domain = self.source.open().await?;
-        let disks = self.select(domain.examined_disks())?;
-        std::fs::create_dir_all(&self.to).map_err(|error| self.not_writable(&error))?;
-        let target = FileStorage.open_root(&self.to).await.map_err(|error| self.not_writable(&error))?;
-        let mut items = Vec::new();
-        let mut failures = Vec::new();
-        for disk in disks {
-            if let Err(error) = domain.recover(&disk, &target).await {
-                failures.push((disk, error));
-                continue;
-            }
-            let directory = self.to.join(disk.directory_name()).display().to_string();
-            let leaf = disk.volumes.last().map(|leaf| format!("{directory}/{leaf}")).unwrap_or_default();
-            items.push(RecoveredDisk { disk: disk.into(), directory, leaf });
-        }
-        let printed = context.printer.print(&RecoveryView { domain_id: domain.id(), items });
-        let Some((_, first)) = failures.first() else { return printed };
-        let (reason, hint) = reason_and_hint(first);
-        let message = format!("{} could not be recovered", plural(failures.len() as u64, "disk"));
-        let mut refusal = Refusal::new(Class::Aborted, reason, message).hint(hint);
-        for (disk, error) in &failures {
-            let description = format!("{}: {}", or_dash(&one_line(&disk.name)), causes_text(error));
-            refusal = refusal.blocker("placement", disk.placement.to_string(), description);
-        }
-        Err(refusal.into())
-    }
+pub(super) async fn list(source: Devices, context: &Context) -> Result<ExitCode, Failure> {
+    let domain = open(&source).await?;
+    let items = domain.examined_disks().into_iter().map(DiskView::from).collect();
+    context.printer.print(&DisksView { domain_id: domain.id(), items })
+}
 
-    fn select(&self, mut disks: Vec<StoredDisk>) -> Result<Vec<StoredDisk>, Failure> {
-        let Some(wanted) = &self.disk else { return Ok(disks) };
-        let id = wanted.parse::<Uuid>().ok();
-        disks.retain(|disk| disk.name == *wanted || id.is_some_and(|id| disk.placement == id || disk.disk == Some(id)));
-        if disks.is_empty() {
-            let message = format!("the LUNs have no disk {}", quoted(wanted));
-            return Err(Refusal::new(Class::NotFound, Reason::DiskNotFound, message)
-                .hint("`sdm offline disks` lists them")
-                .into());
+pub(super) async fn recover(command: Recover, context: &Context) -> Result<ExitCode, Failure> {
+    let domain = open(&command.source).await?;
+    let disks = select(command.disk.as_deref(), domain.examined_disks())?;
+    std::fs::create_dir_all(&command.to).map_err(|error| not_writable(&command.to, &error))?;
+    let target = FileStorage.open_root(&command.to).await.map_err(|error| not_writable(&command.to, &error))?;
+    let mut items = Vec::new();
+    let mut failures = Vec::new();
+    for disk in disks {
+        if let Err(error) = domain.recover(&disk, &target).await {
+            failures.push((disk, error));
+            continue;
         }
-        Ok(disks)
+        let directory = command.to.join(disk.directory_name()).display().to_string();
+        let leaf = disk.volumes.last().map(|leaf| format!("{directory}/{leaf}")).unwrap_or_default();
+        items.push(RecoveredDisk { disk: disk.into(), directory, leaf });
     }
+    let printed = context.printer.print(&RecoveryView { domain_id: domain.id(), items });
+    let Some((_, first)) = failures.first() else { return printed };
+    let (reason, hint) = reason_and_hint(first);
+    let message = format!("{} could not be recovered", plural(failures.len() as u64, "disk"));
+    let mut refusal = Refusal::new(Class::Aborted, reason, message).hint(hint);
+    for (disk, error) in &failures {
+        let description = format!("{}: {}", or_dash(&one_line(&disk.name)), causes_text(error));
+        refusal = refusal.blocker("placement", disk.placement.to_string(), description);
+    }
+    Err(refusal.into())
+}
 
-    fn not_writable(&self, error: &(dyn Error + 'static)) -> Failure {
-        let message = format!("cannot use the directory {}: {}", self.to.display(), causes_text(error));
-        Refusal::new(data_dir_error_class(error), Reason::FileNotWritable, message)
-            .hint("choose another directory with --to")
-            .into()
+fn select(wanted: Option<&str>, mut disks: Vec<StoredDisk>) -> Result<Vec<StoredDisk>, Failure> {
+    let Some(wanted) = wanted else { return Ok(disks) };
+    let id = wanted.parse::<Uuid>().ok();
+    disks.retain(|disk| disk.name == wanted || id.is_some_and(|id| disk.placement == id || disk.disk == Some(id)));
+    if disks.is_empty() {
+        let message = format!("the LUNs have no disk {}", quoted(wanted));
+        return Err(Refusal::new(Class::NotFound, Reason::DiskNotFound, message)
+            .hint("`sdm offline disks` lists them")
+            .into());
     }
+    Ok(disks)
+}
+
+fn not_writable(directory: &Path, error: &(dyn Error + 'static)) -> Failure {
+    let message = format!("cannot use the directory {}: {}", directory.display(), causes_text(error));
+    Refusal::new(data_dir_error_class(error), Reason::FileNotWritable, message)
+        .hint("choose another directory with --to")
+        .into()
 }
 
 fn reason_and_hint(error: &RecoveryError) -> (Reason, &'static str) {
