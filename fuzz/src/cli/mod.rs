@@ -1,4 +1,4 @@
-//! The fuzz targets for the commands' parsers. The test program `processes` includes them, so CI compiles and lints them.
+//! The fuzz targets for the commands' parsers. The test program `parsers` includes them, so CI compiles and lints them.
 
 mod nbd;
 mod ovf;

@@ -6,6 +6,7 @@
 //! - `description`: a running VM.
 //! - `qemu`: the known faults of QEMU.
 //! - `seed`: the configuration for cloud-init.
+//! - `steps`: the failpoints of live operations.
 //! - `stored`: a definition and the firmware state in the cluster.
 
 mod capacity;
@@ -14,6 +15,7 @@ mod layout;
 pub mod paths;
 mod qemu;
 mod seed;
+mod steps;
 mod stored;
 
 pub use capacity::*;
@@ -21,4 +23,5 @@ pub use description::*;
 pub use layout::*;
 pub use qemu::*;
 pub use seed::*;
+pub use steps::LIVE_STEPS;
 pub use stored::*;

@@ -7,11 +7,11 @@
 
 use crate::settings::setting;
 use crate::statistics::median;
+use crate::synthetic_history;
+use crate::synthetic_history::Synthetic;
 use crate::usage::memory_mib;
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Topology;
-use sdm_test_cluster::synthetic_history;
-use sdm_test_cluster::synthetic_history::Synthetic;
 use sdm_test_processes::children_of;
 use std::time::Duration;
 use std::time::Instant;

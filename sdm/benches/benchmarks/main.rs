@@ -22,6 +22,8 @@ mod metadata;
 mod scale;
 mod settings;
 mod statistics;
+#[path = "../../tests/processes/synthetic_history.rs"]
+mod synthetic_history;
 mod thin;
 mod usage;
 

@@ -13,12 +13,12 @@ use sdm_test_cluster::rig::HOST_2;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::split_arguments;
+use sdm_test_processes::LoopDevice;
 use sdm_test_processes::Need;
 use sdm_test_processes::linux_guest_dir;
 use sdm_test_processes::ready;
 use sdm_test_processes::text;
 use sdm_test_processes::within;
-use sdm_test_worker::LoopDevice;
 use std::time::Duration;
 use std::time::Instant;
 

@@ -39,6 +39,5 @@ mod verify;
 mod volumes;
 
 pub(crate) use free_space::floor_bytes;
-pub use live::LIVE_STEPS;
 pub use run::run;
 pub use run::run_on;

@@ -10,7 +10,6 @@
 //! - `rig`: a cluster with libvirt hosts, and guests that write.
 //! - `ovirt`: an independent reader of file domains.
 //! - `ovirt_domain`, `volume_group`: build domains as oVirt leaves them, in a directory and on LUNs.
-//! - `synthetic_history`: a data directory with a long history.
 
 // A test that ignores the result of a command passes if the command never arrives.
 #![deny(unused_must_use)]
@@ -24,7 +23,6 @@ pub mod ovirt;
 pub mod ovirt_domain;
 pub mod rig;
 mod shared;
-pub mod synthetic_history;
 mod topology;
 mod views;
 pub mod volume_group;

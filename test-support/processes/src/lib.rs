@@ -7,9 +7,11 @@
 //! - `process`, `qemu`, `sanlock`: child processes.
 //! - `scratch`, `mount`: temporary directories, their janitor, and mounts.
 //! - `slow_store`: a directory with the latency of network storage.
+//! - `loop_mapper`, `slow_device`: loop devices in place of the mapper's devices; a loop device with slow reads.
 
 #![deny(unused_must_use)]
 
+mod loop_mapper;
 mod mount;
 mod needs;
 mod network;
@@ -17,11 +19,14 @@ mod process;
 mod qemu;
 mod sanlock;
 mod scratch;
+mod slow_device;
 mod slow_store;
 mod target;
 mod tools;
 mod wait;
 
+pub use loop_mapper::LoopDevice;
+pub use loop_mapper::LoopMapper;
 pub use mount::Mount;
 pub use mount::format_image;
 pub use mount::mount_image;
@@ -41,6 +46,7 @@ pub use qemu::qemu_name;
 pub use sanlock::NEEDS_SANLOCK;
 pub use sanlock::Sanlock;
 pub use scratch::Scratch;
+pub use slow_device::slow_device;
 pub use slow_store::ClosedGate;
 pub use slow_store::SlowStore;
 pub use slow_store::StoreCounts;

@@ -1,7 +1,6 @@
 //! Clones a disk many times, and deletes a snapshot beneath the clones. QEMU reads the results.
 
 use super::Fixture;
-use sdm_state::pending_merges::CLOSING_MS;
 use sdm_test_cluster::list;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::run;
@@ -88,6 +87,7 @@ fn an_attachment_waits_until_a_postponed_merge_has_closed_its_files() {
     });
     let begun = Instant::now();
     fixture.done("disk attach gold --host host-1");
-    assert!(begun.elapsed().as_millis() + 1 >= u128::from(CLOSING_MS));
+    // The attachment waits 3 s for the worker of the postponed merge.
+    assert!(begun.elapsed().as_millis() + 1 >= 3_000);
     run("qemu-io", &["-c", "write -P 3 0 64k", text(&fixture.leaf("gold"))]);
 }

@@ -8,12 +8,12 @@ mod faults;
 mod model;
 mod queries;
 
+use crate::synthetic_history;
+use crate::synthetic_history::Synthetic;
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Sdm;
 use sdm_test_cluster::Topology;
 use sdm_test_cluster::items;
-use sdm_test_cluster::synthetic_history;
-use sdm_test_cluster::synthetic_history::Synthetic;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::until;
 use serde_json::Value;

@@ -2,6 +2,7 @@
 
 use super::faults::edit;
 use super::faults::files_below;
+use crate::synthetic_history::open_archive;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -12,7 +13,6 @@ use sdm_raft_store::archive::Selection;
 use sdm_raft_store::archive::Series;
 use sdm_raft_store::archive::Span;
 use sdm_raft_store::archive::Spans;
-use sdm_test_cluster::synthetic_history::open_archive;
 use sdm_test_processes::Scratch;
 use std::collections::BTreeSet;
 

@@ -1,6 +1,7 @@
 //! Creates the contents of a test file system: text, programs, a sparse file, many small files, unusual names and
 //! links.
 
+use sdm_test_processes::built_program;
 use std::fs::File;
 use std::io;
 use std::io::Read;
@@ -23,7 +24,7 @@ pub fn make(root: &Path) -> io::Result<()> {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR"));
     copy_sources(sources, &root.join("sources"), 6)?;
     std::fs::create_dir_all(root.join("bin"))?;
-    let mut program = File::open(env!("CARGO_BIN_EXE_sdm"))?.take(PROGRAM_BYTES);
+    let mut program = File::open(built_program())?.take(PROGRAM_BYTES);
     io::copy(&mut program, &mut File::create(root.join("bin/sdm"))?)?;
     make_sparse(&root.join("sparse.dat"))?;
     for number in 0..SMALL_FILES {

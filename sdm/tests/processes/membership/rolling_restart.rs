@@ -99,11 +99,14 @@ fn supported(sdm: &Sdm) -> u64 {
     known.map(|member| member["feature_level_max"].as_u64().expect("a level")).min().expect("a member")
 }
 
+/// The number of entries between state hashes, which no release may change.
+const STATE_HASH_EVERY: u64 = 4_096;
+
 /// Waits until the log has grown by this many intervals between state hashes.
 pub fn pass_hash_points(sdm: &Sdm, count: u64) {
     let index = || sdm.done(&["status"])["revision"].as_u64().expect("an index");
     let mut seen = index();
-    let target = seen + count * sdm_state::tables::cluster::settings::Settings::default().state_hash_every;
+    let target = seen + count * STATE_HASH_EVERY;
     // The deadline is for progress, because an unoptimized release on a busy machine commits few entries per second.
     while seen < target {
         seen = until("the log grows", || match index() {

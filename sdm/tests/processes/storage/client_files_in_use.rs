@@ -14,6 +14,7 @@ use sdm_test_cluster::request_id;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::Need;
 use sdm_test_processes::Scratch;
+use sdm_test_processes::built_program;
 use sdm_test_processes::qemu_name;
 use sdm_test_processes::ready;
 use sdm_test_processes::run;
@@ -92,7 +93,7 @@ fn a_file_that_cannot_be_locked_is_imported_with_a_warning() {
     cluster.make_domain("unlockable");
     let (sdm, file) = (cluster.sdm(), noise(scratch.path(), "unlockable", 1));
     // Not the binary under test, which may be a release build without failpoints.
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sdm"));
+    let mut command = Command::new(built_program());
     command.env("SDM_FAILPOINTS", "storage.lock=eio").args(["--endpoints", &sdm.endpoints.join(",")]);
     let output = command.args(import_line(&file, "unlockable", "unlockable", &request_id(&sdm))).output();
     let output = output.expect("the command starts");

@@ -38,6 +38,7 @@ mod unplug;
 mod view;
 mod zeros;
 
+use sdm_proto::vm::LIVE_STEPS;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -73,51 +74,6 @@ use sdm_host_io::order::Refusal;
 use sdm_host_io::order::VolumeFormat;
 use sdm_host_io::order::VolumeReport;
 use sdm_host_io::runs::RunDir;
-
-/// The failpoint after each step of each action, in order.
-pub const LIVE_STEPS: &[&str] = &[
-    "live.begun",
-    "live.snapshot.checked",
-    "live.snapshot.noted",
-    "live.snapshot.frozen",
-    "live.snapshot.taken",
-    "live.snapshot.thawed",
-    "live.grow.reserved",
-    "live.grow.resized",
-    "live.scan.noted",
-    "live.scan.suspended",
-    "live.scan.started",
-    "live.scan.proven",
-    "live.scan.resumed",
-    "live.mirror.started",
-    "live.mirror.ready",
-    "live.pull.started",
-    "live.pull.finished",
-    "live.commit.started",
-    "live.commit.finished",
-    "live.commit.ready",
-    "live.switch.noted",
-    "live.switch.suspended",
-    "live.switch.pivoted",
-    "live.switch.marked",
-    "live.switch.resumed",
-    "live.leaves.noted",
-    "live.leaves.suspended",
-    "live.leaves.pivoted",
-    "live.leaves.marked",
-    "live.leaves.snapshot",
-    "live.leaves.resumed",
-    "live.leaves.comparing",
-    "live.flush.noted",
-    "live.flush.suspended",
-    "live.flush.resumed",
-    "live.relink.done",
-    "live.plug.leased",
-    "live.plug.plugged",
-    "live.unplug.asked",
-    "live.unplug.released",
-    "live.stop.asked",
-];
 
 const NO_VMS: &str = "the worker on the VM's host does not run VMs";
 const NO_VMS_HINT: &str = "restart that worker with the option `vms`";

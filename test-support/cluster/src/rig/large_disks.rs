@@ -12,7 +12,7 @@ use sdm_demo_support::batches::CLUSTER_BYTES;
 use sdm_test_processes::Mount;
 use sdm_test_processes::format_image;
 use sdm_test_processes::run;
-use sdm_test_worker::slow_device;
+use sdm_test_processes::slow_device;
 use std::path::Path;
 use std::time::Duration;
 

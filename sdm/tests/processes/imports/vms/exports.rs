@@ -2,9 +2,9 @@
 
 use super::Fixture;
 use super::TOOLS;
-use super::assert_has;
-use super::descriptor;
-use super::item;
+use super::ovf_text::assert_has;
+use super::ovf_text::descriptor;
+use super::ovf_text::item;
 use crate::images::noise;
 use crate::imports::read;
 use sdm_test_cluster::text_of;

@@ -16,7 +16,7 @@ mod sync;
 
 use operations::OPERATIONS;
 use operations::Operation;
-use sdm_storage_worker::execute::LIVE_STEPS;
+use sdm_proto::vm::LIVE_STEPS;
 use sdm_test_cluster::list;
 use sdm_test_cluster::names;
 use sdm_test_cluster::rig::HOST_1;

@@ -1,8 +1,8 @@
 //! What each part of a descriptor becomes.
 
-use super::assert_has;
-use super::descriptor;
-use super::item;
+use crate::ovf_text::assert_has;
+use crate::ovf_text::descriptor;
+use crate::ovf_text::item;
 use clap::Parser;
 use sdm_cli::commands::vm::ovf;
 use sdm_proto::refusal::Refusal;

@@ -1,7 +1,5 @@
 //! Creates the data directory of a cluster's first member with a synthetic history.
 
-use crate::Cluster;
-use crate::program;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::Id;
 use sdm_proto::wire::v1;
@@ -18,6 +16,8 @@ use sdm_state::command::AddMember;
 use sdm_state::command::Found;
 use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use sdm_state::tables::cluster::settings::Settings;
+use sdm_test_cluster::Cluster;
+use sdm_test_cluster::program;
 use std::path::Path;
 use uuid::Uuid;
 
