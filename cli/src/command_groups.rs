@@ -3,7 +3,7 @@
 use clap::Command;
 
 pub struct Group {
-    /// Ends with "commands", by which sdm/tests/fixtures/record.sh finds the group in the help.
+    /// Ends with "commands", by which process-tests/fixtures/record.sh finds the group in the help.
     pub heading: &'static str,
     pub commands: &'static [&'static str],
 }

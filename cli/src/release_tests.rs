@@ -5,11 +5,11 @@ use crate::cli::command_line;
 #[test]
 fn every_recorded_command_flag_and_value_still_parses() {
     let recorded = concat!(
-        include_str!("../../sdm/tests/fixtures/ad40abb/command_lines.txt"),
-        include_str!("../../sdm/tests/fixtures/68ed16d/command_lines.txt"),
-        include_str!("../../sdm/tests/fixtures/002d7f1/command_lines.txt"),
-        include_str!("../../sdm/tests/fixtures/5308168/command_lines.txt"),
-        include_str!("../../sdm/tests/fixtures/fe955b3/command_lines.txt")
+        include_str!("../../process-tests/fixtures/ad40abb/command_lines.txt"),
+        include_str!("../../process-tests/fixtures/68ed16d/command_lines.txt"),
+        include_str!("../../process-tests/fixtures/002d7f1/command_lines.txt"),
+        include_str!("../../process-tests/fixtures/5308168/command_lines.txt"),
+        include_str!("../../process-tests/fixtures/fe955b3/command_lines.txt")
     );
     let mut parser = command_line();
     let rejection = |line: &str| {

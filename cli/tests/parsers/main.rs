@@ -3,5 +3,5 @@
 mod descriptors;
 #[path = "../../../fuzz/src/cli/mod.rs"]
 mod fuzz_targets;
-#[path = "../../../sdm/tests/processes/imports/vms/ovf_text.rs"]
+#[path = "../../../process-tests/processes/imports/vms/ovf_text.rs"]
 mod ovf_text;

@@ -10,7 +10,7 @@ use std::path::Path;
 const RETIRED: [Reason; 1] = [Reason::InPlaceUnsupported];
 
 /// Directories of the repository that hold no code of the product.
-const NOT_PRODUCT: [&str; 5] = ["chaos-tests", "fuzz", "target", "test-support", "tests"];
+const NOT_PRODUCT: [&str; 6] = ["chaos-tests", "fuzz", "process-tests", "target", "test-support", "tests"];
 
 /// Describes each RPC, message, field and enum value of a descriptor set in one line.
 fn declarations(descriptor_set: &[u8]) -> BTreeSet<String> {

@@ -1,4 +1,4 @@
-//! Checks the current build against the fixtures that the releases wrote. See sdm/tests/fixtures/README.md.
+//! Checks the current build against the fixtures that the releases wrote. See process-tests/fixtures/README.md.
 //!
 //! `fixture` unpacks and starts the recorded cluster, `stored_data` uses its data, `answers` compares JSON and exit
 //! codes, `interface` checks the protobuf API and the reason codes, and `tls_host` starts a host from `sdm init`.

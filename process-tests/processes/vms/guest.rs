@@ -24,7 +24,7 @@ fn the_program_is_the_assembled_source() {
     if !ready("the_program_is_the_assembled_source", &[Need::Tool("as"), Need::Tool("ld")]) {
         return;
     }
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/demo-support/src/guest");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../sdm/demo-support/src/guest");
     let scratch = Scratch::new("guest");
     let (object, program) = (scratch.join("guest.o"), scratch.join("guest.bin"));
     run("as", &["--32", "--fatal-warnings", &format!("{source}.S"), "-o", text(&object)]);

@@ -18,7 +18,7 @@ pub const RELEASE_0_5: &str = "fe955b3";
 
 /// The path of one of a release's fixtures.
 pub fn file(release: &str, name: &str) -> String {
-    format!("{}/tests/fixtures/{release}/{name}", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/fixtures/{release}/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 /// The recorded catalog stores absolute paths below this one. Each test links it to its own copy of the archive.
