@@ -18,7 +18,7 @@ pub const CRASH_IMAGES: &str = "as-cut";
 pub fn command_line(planted: bool) -> String {
     // A debug build checks more, and always has failpoints.
     if cfg!(debug_assertions) {
-        return "CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo build && target/debug/chaos-tests".to_owned();
+        return "cargo run --profile ci --bin chaos-tests --".to_owned();
     }
     let features = if planted { " --features planted" } else { "" };
     format!("cargo run --release -p chaos-tests{features} --")
