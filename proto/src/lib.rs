@@ -40,7 +40,6 @@ pub mod legacy;
 pub mod limits;
 pub mod location;
 pub mod mount_check;
-pub mod msgpack;
 #[cfg(feature = "grpc")]
 pub mod net;
 pub mod order;
@@ -73,3 +72,5 @@ pub use identifiers::names;
 pub use identifiers::principal;
 pub use identifiers::request_id;
 pub use identifiers::token;
+
+pub use sdm_msgpack as msgpack;

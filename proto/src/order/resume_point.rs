@@ -57,7 +57,7 @@ impl ResumePoint {
     /// Returns `None` if the point is too large for the cluster.
     pub fn encode(&self) -> Option<Vec<u8>> {
         let mut bytes = vec![VERSION];
-        rmp_serde::encode::write(&mut bytes, self).ok()?;
+        bytes.extend(rmp_serde::to_vec(self).ok()?);
         (bytes.len() <= RESUME_POINT_BYTES_MAX).then_some(bytes)
     }
 
