@@ -385,12 +385,15 @@ fn linked_clone_and_base_may_be_in_different_sections() {
 fn largest_sections_fit_one_command_and_one_frame() {
     let mut world = World::founded();
     let (session, domain) = world.with_domain("w1", "d1");
+    // A check of this large state after each entry of the setup would take most of the test's time.
+    world.checks_each_entry = false;
     for number in 0..120 {
         let disk = world.add_disk("w1", session, &format!("{}{number:03}", "n".repeat(125)), domain);
         let description = "\"".repeat(200);
         world.begin(Spec::DescribeDisk { disk, description });
         world.work("w1", session);
     }
+    world.checks_each_entry = true;
     let id = begin_detach(&mut world, domain);
     let written = detach(&mut world, session, id);
     assert!(written.len() > 1, "they are more than one piece");

@@ -2,11 +2,12 @@
 
 use crate::golden::scenario::scenario;
 use sdm_state::Command;
+use sdm_state::Entry;
 use sdm_state::State;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::work::Report;
-use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
 /// Returns the serde names of an enum's variants, which may appear in an entry.
 fn variants<'de, T: serde::Deserialize<'de>>() -> &'static [&'static str] {
@@ -41,27 +42,21 @@ fn variant(value: &impl std::fmt::Debug) -> String {
     format!("{value:?}").chars().take_while(|c| c.is_alphanumeric()).collect()
 }
 
-/// The state's tables by name, each as text.
-fn tables(state: &State) -> BTreeMap<String, String> {
-    let names = format!("{:#?}", State::default());
-    let tables = names.lines().filter_map(|line| line.strip_prefix("    ")?.strip_suffix(": {},"));
-    let tables: Vec<String> = tables.filter(|name| !name.starts_with(' ')).map(str::to_owned).collect();
-    assert!(tables.len() >= 12, "{tables:?}");
+/// The scenario checks the invariants after each entry, so the tests share one run.
+static ENTRIES: LazyLock<Vec<Entry>> = LazyLock::new(|| scenario().entries);
+
+/// The names of the state's tables that have no row.
+fn empty_tables(state: &State) -> BTreeSet<String> {
     let text = format!("{state:#?}");
-    let mut found = BTreeMap::new();
-    let mut current = String::new();
-    for line in text.lines() {
-        if let Some((name, _)) =
-            line.strip_prefix("    ").filter(|l| !l.starts_with(' ')).and_then(|l| l.split_once(':'))
-        {
-            name.clone_into(&mut current);
-        }
-        if tables.contains(&current) {
-            let table: &mut String = found.entry(current.clone()).or_default();
-            table.push_str(line);
-        }
-    }
-    found
+    let names = text.lines().filter_map(|line| line.strip_prefix("    ")?.strip_suffix(": {},"));
+    names.filter(|name| !name.starts_with(' ')).map(str::to_owned).collect()
+}
+
+/// The state as text, without its derived indexes.
+fn text_of_rows(state: &State) -> String {
+    let text = format!("{state:?}");
+    let (rows, _) = text.rsplit_once(", index: Index").expect("the indexes are the last field");
+    rows.to_owned()
 }
 
 #[test]
@@ -72,9 +67,8 @@ fn every_kind_of_event_is_listed() {
 
 #[test]
 fn recording_covers_every_command_spec_and_report() {
-    let entries = scenario().entries;
     let (mut covered, mut kinds) = (BTreeSet::new(), BTreeSet::new());
-    for entry in &entries {
+    for entry in ENTRIES.iter() {
         covered.insert(variant(&entry.command));
         match &entry.command {
             Command::Begin(begin) => {
@@ -93,26 +87,24 @@ fn recording_covers_every_command_spec_and_report() {
 
 #[test]
 fn state_round_trips_through_rows_and_each_row_affects_hash() {
-    let entries = scenario().entries;
     let mut state = State::default();
-    let mut seen = BTreeSet::new();
+    let mut never_filled = empty_tables(&state);
+    assert!(never_filled.len() >= 12, "{never_filled:?}");
     // Check each row only once and alone: its effect on the hash does not depend on other rows.
     let mut counted = BTreeSet::new();
-    for (at, entry) in entries.iter().enumerate() {
+    for (at, entry) in ENTRIES.iter().enumerate() {
         state.apply(at as u64 + 1, entry);
-        let whole = tables(&state);
         let rows: Vec<Vec<u8>> = state.to_rows().collect();
         let back = State::from_rows(rows.iter().cloned()).expect("rows decode");
-        assert_eq!(tables(&back), whole, "after {entry}");
-        seen.extend(whole.into_iter().filter(|(_, text)| !text.ends_with("{},")).map(|(name, _)| name));
+        assert_eq!(text_of_rows(&back), text_of_rows(&state), "after {entry}");
         let meta = &rows[0];
         let empty = State::from_rows([meta.clone()].into_iter()).expect("rows decode").hash();
         for (at, row) in rows.iter().enumerate().skip(1).filter(|(_, row)| counted.insert((*row).clone())) {
             let alone = State::from_rows([meta.clone(), row.clone()].into_iter()).expect("rows decode");
             let is_event = alone.events.len() == 1;
             assert_eq!(alone.hash() == empty, is_event, "row {at} after {entry}");
+            never_filled = &never_filled & &empty_tables(&alone);
         }
     }
-    let all: BTreeSet<String> = tables(&State::default()).into_keys().collect();
-    assert_eq!(seen, all, "a table stays empty in the scenario: add what fills it");
+    assert!(never_filled.is_empty(), "{never_filled:?} stay empty in the scenario: add what fills them");
 }
