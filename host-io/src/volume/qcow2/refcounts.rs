@@ -9,6 +9,7 @@ use super::cluster_usage::ClusterUsage;
 use super::image::Image;
 use super::image::each_entry;
 use super::image::read_bytes;
+use crate::copy::is_zero;
 use crate::driver::DomainFile;
 use crate::order::CancelFlag;
 
@@ -77,7 +78,11 @@ pub(super) fn compare<I: Image + ?Sized>(
         // What no block covers has a refcount of 0. Blocks come in rising order.
         require_unused(header, usage, checked..first)?;
         let references = usage.references().get(first..).unwrap_or_default();
-        for within in 0..per_block {
+        // Most of the last block is past the end of the file, and zero.
+        let needed_bytes = (references.len().min(per_block) << header.refcount_order).div_ceil(8);
+        let ends_with_zeros = counts.get(needed_bytes..).is_some_and(is_zero);
+        let compared = if ends_with_zeros { (needed_bytes * 8) >> header.refcount_order } else { per_block };
+        for within in 0..compared {
             if within % CANCEL_EVERY == 0 && cancel.is_set() {
                 return Err(Qcow2Error::Cancelled);
             }
