@@ -282,3 +282,21 @@ fn an_upward_call_is_found_in_each_form() {
         assert_eq!(count("low.rs", text), 0, "{text}");
     }
 }
+
+/// The files of the state that may name the unreleased level. Each comparison of levels must stay for the replay of old
+/// logs, so new behaviour goes into a few owners of rules instead of their callers.
+const FILES_WITH_NEW_LEVEL: [&str; 0] = [];
+
+#[test]
+fn only_the_listed_files_of_the_state_name_the_unreleased_level() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../state/src");
+    let level = format!("LEVEL_{}", sdm_proto::feature_level::FEATURE_LEVEL_MAX);
+    let mut found = Vec::new();
+    for path in rust_files(&source) {
+        if fs::read_to_string(&path).unwrap().contains(&level) {
+            found.push(path.strip_prefix(&source).unwrap().to_str().unwrap().to_owned());
+        }
+    }
+    found.sort();
+    assert_eq!(found, FILES_WITH_NEW_LEVEL, "these files name {level}");
+}
