@@ -29,3 +29,4 @@ pub use hook::QUEUED_CALLS_MAX;
 pub use run_dir::*;
 pub use socket::ask_worker;
 pub use socket::is_worker_listening;
+pub use socket::require_worker;

@@ -52,6 +52,17 @@ pub fn is_worker_listening() -> bool {
     probe().is_ok_and(|length| length > 0)
 }
 
+/// Fails if this host certainly has no worker for VMs. Any user may ask, also one who may not use the socket.
+pub fn require_worker() -> Result<(), Refusal> {
+    let path = Path::new(paths::ROOT).join(SOCKET_NAME);
+    match std::os::unix::net::UnixStream::connect(&path) {
+        Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
+            Err(no_worker(format_args!("{}: {error}", path.display())))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 /// Passes a call to the worker that owns `run_dir`, and blocks until it replies.
 pub fn ask_worker(run_dir: &Path, call: &HookCall) -> Result<(), Refusal> {
     let path = run_dir.join(SOCKET_NAME);

@@ -24,6 +24,8 @@ use tokio_util::sync::CancellationToken;
 
 pub const DIRECTORY_NAME: &str = "standalone";
 
+const MEMBER: &str = "standalone";
+
 const DOMAIN: &str = "local";
 
 /// The cluster is normally usable within a second or two; the margin is for loaded machines.
@@ -47,6 +49,15 @@ pub fn directory() -> Option<PathBuf> {
     Some(places::user_data_dir()?.join(DIRECTORY_NAME))
 }
 
+/// Whether the command's cluster is a single-node cluster of `sdm serve`. False if no member answers.
+pub async fn is_contacted(context: &Context) -> bool {
+    let list = async |link| services::cluster(link).list_members(v1::ListMembersRequest::default()).await;
+    match context.cluster.call(list).await {
+        Ok(members) => matches!(members.items.as_slice(), [only] if only.name == MEMBER),
+        Err(_) => false,
+    }
+}
+
 impl Standalone {
     /// Adds the standalone cluster's values as defaults.
     pub fn configure(configuration: &mut Configuration) -> Result<Self, Failure> {
@@ -55,7 +66,7 @@ impl Standalone {
                 .hint("set XDG_DATA_HOME or HOME, or pass --config FILE")
         })?;
         // The names are fixed, because the host's name can change.
-        configuration.set_default("member.name", "standalone");
+        configuration.set_default("member.name", MEMBER);
         configuration.set_default("member.listen", DEFAULT_ENDPOINT);
         configuration.set_default("member.data_dir", directory.join("member"));
         configuration.set_default("worker.name", "localhost");

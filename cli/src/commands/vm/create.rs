@@ -4,6 +4,7 @@ use super::build;
 use super::build::BuildOutcome;
 use super::build::Built;
 use super::build::NewVm;
+use super::local_host;
 use super::notes;
 use super::seed;
 use super::seed::SeedOptions;
@@ -30,9 +31,7 @@ use crate::values::parse_reference;
 use clap::ArgGroup;
 use clap::Args;
 use clap::ValueEnum;
-use sdm_host_io::hypervisor::Libvirt;
 use sdm_proto::reason::Reason;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 use sdm_proto::vm::SEED_SUFFIX;
 use sdm_proto::vm::Seed;
@@ -134,11 +133,7 @@ impl CreateVm {
         let seed = self.seed.read(1)?;
         let request = self.request(context, &seed).await?;
         if self.start {
-            Libvirt::new(None).version().await.map_err(|error| {
-                let refusal = Refusal::from(error);
-                let hint = format!("{}; or leave out --start, and start the VM on its host", refusal.hint);
-                refusal.hint(hint)
-            })?;
+            local_host::require_ready(context).await?;
         }
         self.warn_of_mistakes(context, &seed, &request);
         let send = async |header| {

@@ -1,7 +1,7 @@
 //! `sdm vm`: virtual machines.
 //!
 //! - `several`: runs a command for each of several VMs. `virsh` runs that program.
-//! - `start`: starts a VM through this host's libvirt.
+//! - `start`: starts a VM through this host's libvirt. `local_host` tells whether this host can.
 //! - `definitions`: stores, prints and removes definitions. `import` makes one from an OVA, with `ovf`,
 //!   and `export` writes an OVA.
 //! - `edit`: changes a definition in an editor. `schema` validates it. `settings` changes one by options.
@@ -29,6 +29,7 @@ mod edit;
 mod export;
 mod import;
 mod lifecycle;
+mod local_host;
 mod migration;
 pub(super) mod notes;
 pub mod ovf;

@@ -4,6 +4,7 @@
 use super::definitions::stored_xml;
 use super::disks::chain_of;
 use super::disks::lookup;
+use super::local_host;
 use super::several;
 use crate::context::Begun;
 use crate::context::Context;
@@ -166,7 +167,7 @@ impl StartVm {
                 }
                 let refusal = refusal_of(error, is_active);
                 if (refusal.reason != Reason::StaleDefinition && defined.is_none()) || start == STARTS_MAX {
-                    return Err(refusal.into());
+                    return Err(local_host::explain_failed_start(context, template.name(), refusal).await.into());
                 }
                 id = defined.unwrap_or(id);
                 xml = fill(context, &template, id).await?;
