@@ -103,7 +103,7 @@ fn kill_in(kind: Kind, few: &[FixedCase], more: &[FixedCase]) {
     let (mode, seed) = (Mode::parse(&requested), read_seed());
     eprintln!(
         "to repeat this run: SDM_KILLS='{requested}' SDM_KILLS_SEED={seed} \
-         cargo test --workspace --test processes operations_killed::"
+         process-tests/run operations_killed::"
     );
     let cluster = Cluster::start(&Topology::three_members());
     let world = World::with_kinds(&cluster, "killed", [kind; 2]);

@@ -31,7 +31,7 @@
 # It runs in real mode, and leaves the timer's interrupt and the keyboard to the BIOS. A function may change any
 # register except %si, %di and %bp, unless it says otherwise.
 #
-# guest.bin is the assembled file. `SDM_BLESS=1 cargo test --workspace --test processes vms::guest` rewrites it.
+# guest.bin is the assembled file. `SDM_BLESS=1 process-tests/run vms::guest` rewrites it.
 
 # ---- The workload
 
