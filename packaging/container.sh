@@ -54,5 +54,8 @@ beside_systemd() { nsenter --target "$(</run/systemd.pid)" --mount --pid --cgrou
 
 stop_systemd() {
   kill -KILL "$(</run/systemd.pid)"
-  eventually find "$(</run/systemd.group)" -depth -type d -delete 2>/dev/null
+  eventually remove_control_group
 }
+
+# Fails while a process of the group has not exited.
+remove_control_group() { find "$(</run/systemd.group)" -depth -type d -delete 2>/dev/null; }

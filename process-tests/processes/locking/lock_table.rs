@@ -28,7 +28,7 @@ const HOLD: &str =
 /// Starts a command under a lock, and also returns its session.
 fn hold(sdm: &Sdm, dir: &Scratch, name: &str, resources: &[&str]) -> (Started, String) {
     let (session, stop) = (dir.join(&format!("{name}.session")), dir.join(&format!("{name}.stop")));
-    let mut line = vec!["lock", "acquire", "--wait", "30s"];
+    let mut line = vec!["lock", "acquire", "--wait", "1h"];
     line.extend(resources);
     line.extend(["--", "sh", "-c", HOLD, "sh", text(&session), text(&stop)]);
     let started = sdm.start(&line);

@@ -1,4 +1,4 @@
-//! Backups after the first are increments, and they restore without their cluster.
+//! A schedule makes incremental backups, which restore without their cluster.
 
 use crate::site::Site;
 use sdm_test_cluster::Topology;
@@ -6,6 +6,7 @@ use sdm_test_cluster::text_of;
 use sdm_test_processes::Need;
 use sdm_test_processes::ready;
 use sdm_test_processes::text;
+use sdm_test_processes::until;
 
 /// Leaves the replica `nightly` of the disk `web` in the domain `slow`, with a full point and an increment.
 fn site_with_backups() -> Site {
@@ -19,9 +20,14 @@ fn site_with_backups() -> Site {
 }
 
 #[test]
-fn an_incremental_backup_restores_a_disk() {
+fn a_scheduled_backup_restores_a_disk() {
     let site = site_with_backups();
-    site.done("replica verify nightly");
+    site.done("replica set nightly --every 1s");
+    until("the schedule has added a point", || {
+        let points = site.done("replica show nightly")["points"].take();
+        if points[2].is_object() { Ok(()) } else { Err(points.to_string()) }
+    });
+    site.done("replica set nightly --every none");
     site.done("replica restore nightly --to fast");
     site.assert_holds_image("web-restored");
 }

@@ -1,11 +1,7 @@
-//! Disks are snapshotted, grown and moved, in directories and on LUNs, also under a running VM.
+//! Disks are snapshotted, grown and moved, in directories and on LUNs.
 
 use crate::site::Site;
 use sdm_test_cluster::Topology;
-use sdm_test_cluster::rig::DOMAIN_2;
-use sdm_test_cluster::rig::Layout;
-use sdm_test_cluster::rig::Rig;
-use sdm_test_cluster::split_arguments;
 use sdm_test_processes::text;
 
 #[test]
@@ -23,16 +19,4 @@ fn a_disk_keeps_its_data_through_a_snapshot_a_resize_and_a_move_to_a_lun() {
     let mut grown = site.image.clone();
     grown.resize(2 << 20, 0);
     assert!(site.content_of("web") == grown, "the disk has other data");
-}
-
-#[test]
-fn a_running_guest_loses_no_write_in_a_snapshot_a_resize_and_a_move() {
-    let Some(rig) = Rig::start(Layout::default()) else { return };
-    let vm = rig.running_vm("web", &["root"]);
-    for line in ["vm snapshot web first", "disk resize root 128MiB", &format!("disk move root --to {DOMAIN_2}")] {
-        rig.sdm.done(&split_arguments(line));
-        vm.await_writes(2);
-    }
-    assert_eq!(rig.sdm.done(&["disk", "show", "root"])["domain"], DOMAIN_2);
-    rig.verify(&[&vm]);
 }

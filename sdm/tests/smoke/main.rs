@@ -1,7 +1,8 @@
 //! One end-to-end test with real processes for each capability that the README names. `process-tests` tests them in depth.
 //!
 //! - `site`: the cluster and the files of a test.
-//! - Each other module tests one line of the README's "What it does", or its demo.
+//! - `vms`: the tests that need libvirt. Firmware state and Pacemaker take too long, so only `process-tests` has them.
+//! - Each other module tests one subject.
 
 #![deny(unused_must_use)]
 
@@ -9,6 +10,7 @@ mod backups;
 mod cluster;
 mod creation;
 mod disks;
+mod fencing;
 mod reports;
-mod single_run;
 mod site;
+mod vms;

@@ -30,7 +30,7 @@ const RECORDED: [(u32, &str); 5] = [
     (11, "67443d70f7b5943800f7b9390d324b2434072cf031cff6c305d63d55e303cfc1"),
 ];
 
-/// Hashes do not compress. A difference also stays in the following hashes, so a short prefix finds it.
+/// Hashes do not compress, and a short prefix misses only one difference in four billion.
 const HASH_BYTES: usize = 4;
 
 const KEPT: &str = "kept";

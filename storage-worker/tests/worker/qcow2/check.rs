@@ -294,6 +294,9 @@ fn unsafe_references_are_refused_and_leaks_are_reported() {
     let leaky = with(&good, l2, &[0; 8]);
     let facts = check_bytes(&leaky).expect("leaks are allowed");
     assert_eq!(facts.leaked_clusters, 1);
+    // So is a refcount for a cluster past the end of the file.
+    let past_the_end = with(&good, block + 2 * 30_000, &[0, 1]);
+    assert_eq!(check_bytes(&past_the_end).expect("leaks are allowed").leaked_clusters, 1);
 }
 
 #[test]
