@@ -68,6 +68,8 @@ trap 'echo "failed in line $LINENO"; tail /run/log' ERR
 
 expect 5 prepare "sdm init"
 sdm init --advertise "$2" >/dev/null
+# As if the package, which creates the user, was installed after `sdm init`.
+chown -R root: /etc/sdm/tls /var/lib/sdm
 expect 5 prepare "no unit sdm.service"
 add_unit sdm User=sdm Group=sdm
 expect 5 check "MISSING  libvirt is installed" "apt install"
@@ -87,7 +89,8 @@ expect 5 check "MISSING  the hook passes libvirt's calls" "hint: remove /etc/lib
 # shellcheck disable=SC2016 # The hook expands them.
 echo '"$sdm" hook "$@"' >>/etc/libvirt/hooks/qemu.d/sdm
 expect 0 "prepare --local-domain /srv/new/fast/" "changed  libvirtd.service starts at boot" "changed  the user libvirt-qemu is in the group sdm" \
-  "changed  /etc/sdm/sdm.toml sets worker.vms" "changed  the domain fast is in /srv/new/fast"
+  "changed  /etc/sdm/sdm.toml sets worker.vms" "changed  the domain fast is in /srv/new/fast" \
+  "changed  /etc/sdm/tls/worker belongs to the user sdm" "changed  /var/lib/sdm/member belongs to the user sdm"
 [[ $(sdm disk create web --size 1M) == *"<source sdm='web'/>, then: sdm vm start"* ]]
 rm /run/restarts
 expect 0 "prepare --local-domain /srv/new/fast" "this host is prepared"

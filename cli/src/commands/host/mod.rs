@@ -2,6 +2,7 @@
 //!
 //! - `steps`: runs a step, and reports the results.
 //! - `system`: services, groups and configuration files.
+//! - `ownership`: the owner of the service's directories.
 //! - `vms`: the steps for libvirt, AppArmor and the worker.
 //! - `qemu`: the known faults and the devices of the installed QEMU.
 //! - `sanlock`: the steps for sanlock and the watchdog.
@@ -20,6 +21,7 @@ mod lvm_scan;
 mod multipath;
 mod nfs;
 mod nvme;
+mod ownership;
 mod qemu;
 mod sanlock;
 mod selinux;
@@ -123,6 +125,7 @@ impl HostCommand {
         let uses_sanlock = scope.sanlock || sanlock::is_lock_manager();
         let luns = Luns::find(global, &scope.lun).await?;
         let mut steps = Steps::new(may_change, scope.prepare_command(uses_sanlock));
+        ownership::prepare(&mut steps, &worker, &global.configuration);
         let runs_vms = !scope.no_vms && vms::prepare(&mut steps, &worker, &file, &global.configuration);
         selinux::prepare(&mut steps, &worker, runs_vms, uses_sanlock);
         firewall::prepare(&mut steps, &global.configuration, runs_vms);

@@ -124,7 +124,7 @@ impl Layout {
 }
 
 /// Changes the owner of a tree, without following symbolic links.
-fn give(path: &Path, (user, group): (u32, u32)) -> io::Result<()> {
+pub fn give(path: &Path, (user, group): (u32, u32)) -> io::Result<()> {
     if path.symlink_metadata()?.is_dir() {
         fs::read_dir(path)?.try_for_each(|entry| give(&entry?.path(), (user, group)))?;
     }

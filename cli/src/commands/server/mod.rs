@@ -8,7 +8,7 @@
 
 pub mod address;
 pub mod args;
-mod layout;
+pub(crate) mod layout;
 pub mod new_host;
 pub mod standalone;
 
