@@ -6,6 +6,7 @@ use super::Origin;
 use super::Section;
 use super::Value;
 use super::lists;
+use super::places;
 use crate::output::Failure;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -41,6 +42,15 @@ impl Configuration {
     /// because the default file's identity applies only to the members that it lists.
     pub fn with_endpoints_hint(&self, mut failure: Failure) -> Failure {
         let refusal = &mut failure.refusal;
+        let is_unconfigured = self.file.is_none() && self.get("endpoints").is_none();
+        if is_unconfigured
+            && refusal.reason == Reason::Unreachable
+            && let Some(file) = places::skipped_system_file()
+        {
+            let advice =
+                format!("for this host's cluster, use sudo, because only root's commands read {}", file.display());
+            refusal.hint = format!("{advice}; otherwise {}", refusal.hint).into();
+        }
         let is_listed = refusal.blockers.iter().any(|one| one.kind == "endpoint" && lists(&self.values, &one.id));
         if !is_listed {
             return failure;

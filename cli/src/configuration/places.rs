@@ -18,9 +18,17 @@ pub fn uses_system_places() -> bool {
     user.is_root() || service_ids().is_some_and(|(service, _)| service == user.as_raw())
 }
 
+const SYSTEM_DIRECTORY: &str = "/etc/sdm";
+
+/// The host's configuration, if there is one that this user's commands do not read.
+pub fn skipped_system_file() -> Option<PathBuf> {
+    let file = PathBuf::from(SYSTEM_DIRECTORY).join(FILE_NAME);
+    (!uses_system_places() && file.exists()).then_some(file)
+}
+
 /// `None` if the user has no home directory.
 pub fn default_file() -> Option<PathBuf> {
-    let directory = if uses_system_places() { "/etc/sdm".into() } else { xdg("XDG_CONFIG_HOME", ".config")? };
+    let directory = if uses_system_places() { SYSTEM_DIRECTORY.into() } else { xdg("XDG_CONFIG_HOME", ".config")? };
     Some(directory.join(FILE_NAME))
 }
 
