@@ -3,6 +3,7 @@
 use super::HookCall;
 use super::HookHandle;
 use super::HookRequest;
+use super::hook::NO_WORKER_HINT;
 use super::hook::no_worker;
 use crate::hypervisor::paths;
 use sdm_proto::reason::Reason;
@@ -42,25 +43,29 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Whether this host has a running worker for VMs.
 pub fn is_worker_listening() -> bool {
-    let probe = || -> io::Result<usize> {
-        let mut stream = std::os::unix::net::UnixStream::connect(Path::new(paths::ROOT).join(SOCKET_NAME))?;
-        stream.set_read_timeout(Some(VERDICT_WAIT))?;
-        // The worker refuses an empty call.
-        stream.shutdown(std::net::Shutdown::Write)?;
-        stream.read_to_end(&mut Vec::new())
-    };
-    probe().is_ok_and(|length| length > 0)
+    probe_worker().is_ok()
 }
 
-/// Fails if this host certainly has no worker for VMs. Any user may ask, also one who may not use the socket.
+/// Fails if this host has no worker for VMs. A user who may not use the socket cannot tell, and passes.
 pub fn require_worker() -> Result<(), Refusal> {
-    let path = Path::new(paths::ROOT).join(SOCKET_NAME);
-    match std::os::unix::net::UnixStream::connect(&path) {
+    match probe_worker() {
         Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
-            Err(no_worker(format_args!("{}: {error}", path.display())))
+            let message = format!("this host has no running worker for VMs: {}/{SOCKET_NAME}: {error}", paths::ROOT);
+            Err(Refusal::new(Class::Precondition, Reason::VmsDisabled, message).hint(NO_WORKER_HINT))
         }
-        Ok(_) | Err(_) => Ok(()),
+        Ok(()) | Err(_) => Ok(()),
     }
+}
+
+fn probe_worker() -> io::Result<()> {
+    let mut stream = std::os::unix::net::UnixStream::connect(Path::new(paths::ROOT).join(SOCKET_NAME))?;
+    stream.set_read_timeout(Some(VERDICT_WAIT))?;
+    // The worker refuses an empty call.
+    stream.shutdown(std::net::Shutdown::Write)?;
+    if stream.read_to_end(&mut Vec::new())? == 0 {
+        return Err(io::Error::other("the worker closed the connection"));
+    }
+    Ok(())
 }
 
 /// Passes a call to the worker that owns `run_dir`, and blocks until it replies.

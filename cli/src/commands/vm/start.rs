@@ -151,6 +151,7 @@ impl StartVm {
         };
         let mut xml = fill(context, &template, id).await?;
         if !self.dry_run {
+            local_host::refuse_start_in_standalone(context, template.name(), is_stored).await?;
             let libvirt = Libvirt::new(self.libvirt_socket.clone()).with_backports(context.qemu_backports.clone());
             // libvirt continues without this command, also while its hook waits for a locked disk.
             context.in_flight.set(Begun::Change(format!("sdm vm show {}", shell_word(template.name()))));
@@ -167,7 +168,7 @@ impl StartVm {
                 }
                 let refusal = refusal_of(error, is_active);
                 if (refusal.reason != Reason::StaleDefinition && defined.is_none()) || start == STARTS_MAX {
-                    return Err(local_host::explain_failed_start(context, template.name(), refusal).await.into());
+                    return Err(refusal.into());
                 }
                 id = defined.unwrap_or(id);
                 xml = fill(context, &template, id).await?;
@@ -286,7 +287,10 @@ fn refusal_of(error: HypervisorError, is_active: bool) -> Refusal {
         .split(|letter: char| !letter.is_alphanumeric() && !"-_/".contains(letter))
         .any(|word| word == "kvm")
     {
-        (Reason::LibvirtRefused, "enable KVM on this host, or use <domain type='qemu'> for software emulation")
+        (
+            Reason::LibvirtRefused,
+            "enable KVM on this host, or set <domain type='qemu'> for software emulation with `sdm vm edit VM`",
+        )
     } else if !error.hint().is_empty() {
         (Reason::LibvirtRefused, error.hint())
     } else {
