@@ -17,6 +17,7 @@ const VOLATILE_KEYS: &[&str] = &[
     "address",
     "age_ms",
     "applied_index",
+    "backup_age_ms",
     "boot_id",
     "clock_ms",
     "directory",

@@ -9,6 +9,9 @@ use std::path::Path;
 /// Released codes that this build never returns. They stay, because clients may match them.
 const RETIRED: [Reason; 1] = [Reason::InPlaceUnsupported];
 
+/// libvirt's hook is a shell script, and returns some codes itself.
+const HOOK: &str = include_str!("../../../packaging/libvirt/sdm");
+
 /// Directories of the repository that hold no code of the product.
 const NOT_PRODUCT: [&str; 6] = ["chaos-tests", "fuzz", "process-tests", "target", "test-support", "tests"];
 
@@ -69,7 +72,8 @@ fn every_reason_code_is_still_used(release: &str) {
     let recorded = std::fs::read_to_string(file(release, "reason_codes.txt")).expect("the fixture exists");
     let mut used = BTreeSet::new();
     reasons_in_source(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), false, &mut used);
-    let is_kept = |reason: Reason| used.contains(&format!("{reason:?}")) != RETIRED.contains(&reason);
+    let is_used = |reason: Reason| used.contains(&format!("{reason:?}")) || HOOK.contains(&format!("sdm: {reason}:"));
+    let is_kept = |reason: Reason| is_used(reason) != RETIRED.contains(&reason);
     let wrong: Vec<_> = recorded.lines().filter(|code| !code.parse().is_ok_and(is_kept)).collect();
     assert!(!recorded.is_empty() && wrong.is_empty(), "removed, unused, or retired but used: {wrong:?}");
 }

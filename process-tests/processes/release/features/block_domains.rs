@@ -3,7 +3,6 @@
 use super::UpgradedCluster;
 use sdm_test_cluster::items;
 use sdm_test_cluster::names;
-use sdm_test_cluster::nothing_is_open;
 use sdm_test_cluster::text_of;
 use serde_json::json;
 use std::path::Path;
@@ -24,7 +23,7 @@ fn disks_on_the_lun_have_their_bytes_and_can_be_changed(release: &str) {
     upgraded.assert_holds("linked", "db@mon");
     upgraded.assert_holds("standby", "db@tue");
     upgraded.assert_is_clean("san");
-    nothing_is_open(&upgraded.sdm);
+    upgraded.assert_nothing_is_open();
 }
 
 fn a_disk_is_recovered_from_the_lun_without_a_cluster(release: &str) {

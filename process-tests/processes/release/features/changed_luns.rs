@@ -3,7 +3,6 @@
 use super::UpgradedCluster;
 use sdm_test_cluster::items;
 use sdm_test_cluster::names;
-use sdm_test_cluster::nothing_is_open;
 use sdm_test_cluster::text_of;
 use std::fs::File;
 
@@ -36,7 +35,7 @@ fn the_drained_disk_has_its_bytes_and_a_further_lun_is_added_and_drained(release
         upgraded.assert_holds(disk, "drained");
     }
     upgraded.assert_is_clean("san");
-    nothing_is_open(&upgraded.sdm);
+    upgraded.assert_nothing_is_open();
 }
 
 /// After an acceptance, the cluster's state names the WWID, so `wwid` cannot make the unpacked LUN pass for the recorded

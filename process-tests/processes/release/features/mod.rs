@@ -22,6 +22,7 @@ use super::fixture::Fixture;
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Sdm;
 use sdm_test_cluster::Topology;
+use sdm_test_cluster::nothing_is_open;
 use sdm_test_cluster::split_arguments;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::text;
@@ -119,6 +120,16 @@ impl UpgradedCluster {
     fn assert_is_clean(&self, domain: &str) {
         let check = self.done(&format!("domain check {domain} --hash"));
         assert_eq!(check["findings"], json!([]), "{check}");
+    }
+
+    /// From 0.5 on, the recorded cluster has a paused task, which this aborts first.
+    #[track_caller]
+    fn assert_nothing_is_open(&self) {
+        let has_task = self.new_cluster.is_none() && Path::new(&self.path("contents/task")).exists();
+        if has_task {
+            self.done(&format!("txn abort {}", self.recorded_text("task")));
+        }
+        nothing_is_open(&self.sdm);
     }
 
     /// Reads the manifest of one of a replica's disks.

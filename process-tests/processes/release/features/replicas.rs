@@ -2,7 +2,6 @@
 
 use super::UpgradedCluster;
 use sdm_test_cluster::names;
-use sdm_test_cluster::nothing_is_open;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::Need;
 use sdm_test_processes::ready;
@@ -51,7 +50,7 @@ fn the_replica_takes_a_further_sync_and_merges_its_points(release: &str) {
         upgraded.assert_holds(&format!("web.{disk}@{}", text_of(&point, "name")), disk);
     }
     upgraded.assert_is_clean("spare");
-    nothing_is_open(&upgraded.sdm);
+    upgraded.assert_nothing_is_open();
 }
 
 fn a_new_cluster_restores_from_the_directory(release: &str) {
