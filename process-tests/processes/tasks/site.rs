@@ -135,7 +135,11 @@ impl Site {
                 assert!(exported == original, "{disk}");
             }
         }
-        self.done("gc run");
+        // If the kills have interrupted a deletion three times, the command fails until the collector's pause has ended.
+        until("the garbage is collected", || {
+            let collected = self.cluster.sdm().run(&["gc", "run"]);
+            if collected.code == 0 { Ok(()) } else { Err(collected.stderr) }
+        });
         nothing_is_open(&self.cluster.sdm());
         for domain in names(&items(&self.done("domain list"))) {
             self.done(&format!("domain check {domain}"));
