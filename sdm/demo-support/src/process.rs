@@ -111,7 +111,7 @@ mod tests {
     fn output_omits_what_a_predecessor_wrote() {
         let log = std::env::temp_dir().join(format!("sdm-process-{}.log", std::process::id()));
         for word in ["first", "second"] {
-            let mut process = Process::start(Command::new("echo").arg(word), &log).unwrap();
+            let mut process = Process::start(Command::new("/bin/echo").arg(word), &log).unwrap();
             assert!(process.wait_for_exit(Duration::from_secs(60)).unwrap().success());
             assert_eq!(process.output(), format!("{word}\n"));
         }
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn dropping_kills_the_process() {
-        let mut process = Process::without_log(Command::new("sleep").arg("600").spawn().unwrap());
+        let mut process = Process::without_log(Command::new("/bin/sleep").arg("600").spawn().unwrap());
         assert_eq!(process.wait_for_exit(Duration::from_millis(10)), None);
         let directory = PathBuf::from(format!("/proc/{}", process.pid()));
         drop(process);

@@ -80,7 +80,9 @@ fn create_numbered_dir(base: &Path, name: &str) -> Result<PathBuf> {
 }
 
 fn start_janitor(path: &Path) -> Result<Child> {
-    let mut command = Command::new("sh");
+    let mut command = Command::new("/bin/sh");
+    // The tests also run with nothing but Rust in PATH.
+    command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.args(["-c", JANITOR, "sh"]).arg(path).stdin(Stdio::piped());
     command.stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
     command.spawn().context("starting the janitor")

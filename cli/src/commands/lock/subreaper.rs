@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn parent_pid_is_parsed_after_the_process_name() {
         let own = getpid().as_raw_nonzero().get();
-        let mut child = std::process::Command::new("sleep").arg("1000").spawn().expect("a child");
+        let mut child = std::process::Command::new("/bin/sleep").arg("1000").spawn().expect("a child");
         assert_eq!(parent(i32::try_from(child.id()).expect("a pid")), Some(own));
         child.kill().expect("it runs");
         child.wait().expect("it ends");
