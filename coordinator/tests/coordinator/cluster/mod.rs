@@ -306,7 +306,9 @@ impl Cluster {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.status(name).await;
-            if wanted(&status) {
+            // On a busy machine, the leader can confirm a status too late, and its other fields then say little.
+            let is_late = status.checks.iter().any(|check| check.code == "CLUSTER_SLOW");
+            if wanted(&status) && !is_late {
                 return status;
             }
             assert!(Instant::now() < deadline, "the status of {name} stays {status:#?}");
