@@ -75,7 +75,8 @@ const ROOM_BYTES: usize = 256 << 10;
 
 /// Appends the preallocated zeros to a write buffer.
 pub(super) fn add_room(bytes: &mut Vec<u8>) {
-    bytes.resize(bytes.len() + ROOM_BYTES, 0);
+    // `resize` would write one byte at a time in a debug build.
+    bytes.extend_from_slice(&vec![0; ROOM_BYTES]);
 }
 
 /// Creates a segment that starts with `carried`, and sets `made_bytes`. It is renamed only once it is durable.
