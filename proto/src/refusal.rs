@@ -7,6 +7,10 @@ use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
 
+/// The way out for a cluster whose log was rolled back.
+pub const ROLLBACK_HINT: &str = "stop all members, and start them on the data directories that they used last; if those \
+    are lost, run `sdm backup create FILE --data-dir DIR`, then `sdm backup restore` and `sdm backup reconcile`";
+
 /// The hint for a worker whose port does not accept connections.
 pub const WORKER_PORT_HINT: &str =
     "check that no firewall blocks that port, and that the worker's --advertise address is right";

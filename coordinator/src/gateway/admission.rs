@@ -11,6 +11,7 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
+use sdm_proto::refusal::ROLLBACK_HINT;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls::Role;
 use sdm_proto::wire::internal::v1::Welcome;
@@ -113,10 +114,7 @@ fn refuse_rolled_back(state: &State, log_index: u64, hello: &CheckedHello) -> Re
         hello.identity.name
     );
     tracing::error!("{message}");
-    Err(Refusal::new(Class::Precondition, Reason::OldCopy, message).hint(
-        "stop all members, and start them on the data directories that they used last; if those are lost, run `sdm \
-         backup create FILE --data-dir DIR`, then `sdm backup restore` and `sdm backup reconcile`",
-    ))
+    Err(Refusal::new(Class::Precondition, Reason::OldCopy, message).hint(ROLLBACK_HINT))
 }
 
 /// Below level 11 the worker's level is left out, because older members would drop it and their rows would differ.

@@ -1,5 +1,5 @@
 //! Fencing tokens, and the names on storage that are derived from them. Tokens only increase, so neither a token nor a
-//! derived name is ever reused.
+//! derived name is reused, unless the log is rolled back. A placement's mark therefore also names its transaction.
 
 use crate::ids::ClusterId;
 use crate::ids::DomainId;

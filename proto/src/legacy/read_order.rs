@@ -132,6 +132,7 @@ impl Reader<'_> {
                 volumes: ids(&order.volume_ids)?,
                 live_volumes: ids(&order.live_volume_ids)?,
                 erases_foreign_records: false,
+                transaction: None,
             }),
             WireOrder::Resize(order) => Order::ResizeVolume(ResizeVolume {
                 domain: self.root(&order.domain)?,

@@ -157,6 +157,7 @@ fn placement_orders() -> Vec<Order> {
             volumes: vec![id(10), id(11)],
             live_volumes: vec![id(10)],
             erases_foreign_records: false,
+            transaction: None,
         }),
     ]
 }

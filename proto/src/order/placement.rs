@@ -376,6 +376,10 @@ pub struct DeletePlacement {
     /// In a block domain: an operator has allowed the erasure of other disks' records in the placement's space.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub erases_foreign_records: bool,
+    /// For an attempt that did not commit: the transaction that its mark must name, because a log that was rolled back
+    /// issues its tokens again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transaction: Option<String>,
 }
 
 /// Compares placements on storage with the catalog. Read-only.

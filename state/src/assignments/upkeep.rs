@@ -6,6 +6,7 @@ use crate::shared_storage::block;
 use crate::shared_storage::luns::is_catalog_trusted;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::gc::garbage::Kind;
 use crate::tables::work::Attempt;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -95,6 +96,7 @@ impl State {
             volumes: uuids(&garbage.volumes),
             live_volumes: live.map(|volume| volume.uuid()).collect(),
             erases_foreign_records: garbage.has_foreign_records,
+            transaction: (garbage.kind == Kind::ClosedAttempt).then(|| garbage.txn.to_string()),
         }))
     }
 }

@@ -109,6 +109,9 @@ pub enum DomainError {
         /// The token in the directory's mark, or what is there instead.
         found: String,
     },
+    /// The cluster's log has lost entries that the storage remembers. Nothing was changed.
+    #[error("placement {placement} was {action} by transaction {transaction}, which the cluster has forgotten")]
+    OldCopy { placement: Uuid, action: &'static str, transaction: String },
     /// A deleted file is still open on an NFS client.
     #[error("`{entry}` is still open on some host")]
     StillOpen {

@@ -3,6 +3,7 @@
 //! It is written just before the placement is published, so a published placement always has one. A repeated order
 //! answers from it without reading the volumes.
 
+use super::DomainError;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::token::Token;
@@ -57,6 +58,16 @@ impl PlacementMark {
         let cluster = ClusterId::from_uuid(self.cluster);
         let name = PlacementId::from_uuid(name);
         self.token.parse::<Token>().is_ok_and(|token| token.matches(cluster, name))
+    }
+
+    /// Verifies that an attempt of this transaction has made the placement. Its token does not prove that, because a log
+    /// that was rolled back issues its tokens again.
+    pub(crate) fn require_transaction(&self, transaction: &str) -> Result<(), DomainError> {
+        if self.transaction == transaction {
+            return Ok(());
+        }
+        let transaction = self.transaction.clone();
+        Err(DomainError::OldCopy { placement: self.placement, action: "created", transaction })
     }
 
     /// Whether oVirt created the directory.

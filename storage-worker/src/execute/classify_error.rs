@@ -1,6 +1,7 @@
 //! Maps errors to outcomes. A permanent error becomes a refusal with a reason code and a hint; a transient one becomes
 //! a failure.
 
+use sdm_proto::refusal::ROLLBACK_HINT;
 use sdm_proto::text::shell_word;
 use std::error::Error;
 
@@ -181,6 +182,7 @@ impl From<DomainError> for OrderError {
             DomainError::EvidenceMismatch { .. } => {
                 (Reason::EvidenceMismatch, "another program or cluster wrote to the domain; nothing was changed")
             }
+            DomainError::OldCopy { .. } => (Reason::OldCopy, ROLLBACK_HINT),
             DomainError::Released { .. } => (
                 Reason::DomainReleased,
                 "if `sdm domain list` shows it, finish its detach with `sdm domain detach`; otherwise attach it again: `sdm domain attach`",

@@ -80,6 +80,7 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
     async fn published(&self, order: &NewPlacement) -> Result<Option<Vec<VolumeReport>>, DomainError> {
         let Some(mark) = self.placement_mark(order.placement).await? else { return Ok(None) };
         require_origin(&self.placement(order.placement)?, &mark, order.placement, &order.token)?;
+        mark.require_transaction(&order.transaction)?;
         // The rename may be visible but not yet durable.
         self.finish_publication(order).await?;
         Ok(Some(mark.volumes))

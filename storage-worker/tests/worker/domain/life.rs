@@ -295,6 +295,7 @@ async fn missing_domain_is_not_reported_deleted() {
         volumes: Vec::new(),
         live_volumes: Vec::new(),
         erases_foreign_records: false,
+        transaction: None,
         domain: domain.clone(),
         temporary_name: disk.temporary_name(),
         placement: Some(disk.placement),

@@ -137,6 +137,23 @@ async fn late_publish_races_with_deletion_in_either_order() {
 }
 
 #[tokio::test]
+async fn a_token_that_was_issued_again_neither_takes_nor_deletes_a_placement() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let domain = domain_with_disk(directory.path()).await;
+    let before = names(&placement_path(&domain, 1));
+    let mut again = placement(&domain, 1, VolumeFormat::Raw, Some(SIZE));
+    let own = std::mem::replace(&mut again.transaction, "another".to_owned());
+    let creation = Order::CreateDisk(CreateDisk { placement: again, seed: None });
+    assert_eq!(refusal(execute(creation).await).code, Reason::OldCopy);
+    let deletion =
+        |transaction: &str| DeletePlacement { transaction: Some(transaction.to_owned()), ..delete_order(&domain, 1) };
+    assert_eq!(refusal(delete(&deletion("another")).await).code, Reason::OldCopy);
+    assert_eq!(names(&placement_path(&domain, 1)), before);
+    done(delete(&deletion(&own)).await);
+    assert!(names(&images(&domain)).is_empty());
+}
+
+#[tokio::test]
 async fn deletion_skips_placement_of_another_token() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let domain = domain_with_disk(directory.path()).await;

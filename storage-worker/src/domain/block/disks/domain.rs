@@ -227,6 +227,7 @@ impl Domain for BlockDomain {
             return Ok(None);
         };
         require_token(&mark.origin, &order.token)?;
+        mark.origin.require_transaction(&order.transaction)?;
         // The mark may be visible but not yet durable.
         self.luns.flush()?;
         Ok(Some(mark.origin.volumes))
@@ -350,9 +351,15 @@ impl Domain for BlockDomain {
         if let Some(successor) = self.root.extents.as_ref().and_then(|extents| extents.successor.as_ref()) {
             require_successor(&self.luns, successor)?;
         }
-        match order.placement.and_then(|placement| self.map(placement).ok()) {
-            Some(map) => delete_placement(&self.luns, &self.volume_context, map, order.erases_foreign_records),
-            None => Ok(DeletionReport::default()),
+        let Some(map) = order.placement.and_then(|placement| self.map(placement).ok()) else {
+            return Ok(DeletionReport::default());
+        };
+        if let Decoded::Valid(mark) = MarkSlot::read(&self.luns, map)?.mark
+            && mark.origin.placement == map.placement
+            && let Some(transaction) = &order.transaction
+        {
+            mark.origin.require_transaction(transaction)?;
         }
+        delete_placement(&self.luns, &self.volume_context, map, order.erases_foreign_records)
     }
 }

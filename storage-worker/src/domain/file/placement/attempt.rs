@@ -170,7 +170,10 @@ impl<'d, D: DomainDriver> FileAttempt<'d, D> {
         match self.domain.driver().rename(&self.directory, &self.published).await {
             Err(error) if error.is(StorageErrorKind::NotFound) => {
                 let mark = self.domain.placement_mark(self.order.placement).await?;
-                if mark.is_some_and(|mark| mark.token == self.order.token) { Ok(()) } else { Err(error.into()) }
+                match mark {
+                    Some(mark) if mark.token == self.order.token => mark.require_transaction(&self.order.transaction),
+                    Some(_) | None => Err(error.into()),
+                }
             }
             answer => Ok(answer?),
         }

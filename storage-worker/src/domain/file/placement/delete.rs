@@ -96,6 +96,10 @@ async fn move_for_deletion<D: DomainDriver>(
     match read_mark(domain, directory).await {
         Ok(Some(mark)) => {
             require_origin(directory, &mark, order.placement.unwrap_or(mark.placement), &order.token)?;
+            // A temporary directory was never acknowledged, whichever transaction has built it.
+            if let (Evidence::TheMark, Some(transaction)) = (evidence, &order.transaction) {
+                mark.require_transaction(transaction)?;
+            }
             let marked: Vec<Uuid> = mark.volumes.iter().map(|report| report.volume).collect();
             refuse_unknown_volumes(directory, &names, if order.volumes.is_empty() { &marked } else { &order.volumes })?;
         }
