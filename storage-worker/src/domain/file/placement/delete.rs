@@ -2,7 +2,8 @@
 //!
 //! A late writer with that token may still publish meanwhile. Its rename comes either before the first step, and then
 //! the second step finds the published name, or after it, and then the rename fails. Each directory is renamed to the
-//! deletion's own temporary name before anything is unlinked, so a partly deleted placement is never visible.
+//! deletion's own temporary name before anything is unlinked, so a partly deleted placement is never visible. A full
+//! file system can refuse the new name. The directory is then emptied under its own name, and its mark goes last.
 //!
 //! A directory is deleted completely or not at all. It stays if a process uses one of its volumes, or if it holds a
 //! volume that the order does not list: that volume may be a newer leaf that needs the other files.
@@ -54,8 +55,9 @@ pub async fn delete_placement<D: DomainDriver>(
     remove_directory(domain, &staged, order, &mut report).await?;
     let directories = [Some((dot, Evidence::TheName)), published.map(|directory| (directory, Evidence::TheMark))];
     for (directory, evidence) in directories.into_iter().flatten() {
-        if move_for_deletion(domain, &directory, evidence, order, &staged).await? {
-            remove_directory(domain, &staged, order, &mut report).await?;
+        if verify_directory(domain, &directory, evidence, order).await? {
+            let moved = move_for_deletion(domain.driver(), &directory, &staged).await?;
+            remove_directory(domain, moved, order, &mut report).await?;
         }
     }
     // Only a placement that was in the catalog has volumes. If its directory was lost, its stable names are still there.
@@ -79,13 +81,12 @@ pub(crate) enum Evidence {
     TheMark,
 }
 
-/// Verifies a directory and renames it to the deletion's temporary name. Returns `false` if it does not exist.
-async fn move_for_deletion<D: DomainDriver>(
+/// Verifies that the order may delete the directory. Returns `false` if it does not exist.
+async fn verify_directory<D: DomainDriver>(
     domain: &FileDomain<D>,
     directory: &EntryPath,
     evidence: Evidence,
     order: &DeletePlacement,
-    staged: &EntryPath,
 ) -> Result<bool, DomainError> {
     let driver = domain.driver();
     let Some(found) = driver.stat(directory).await? else { return Ok(false) };
@@ -93,6 +94,10 @@ async fn move_for_deletion<D: DomainDriver>(
         return Err(DomainError::UnexpectedEntry { entry: directory.to_string(), kind: found.kind });
     }
     let names = refuse_unknown(driver, directory).await?;
+    // A deletion on a full file system was interrupted before its last step.
+    if names.is_empty() {
+        return Ok(true);
+    }
     match read_mark(domain, directory).await {
         Ok(Some(mark)) => {
             require_origin(directory, &mark, order.placement.unwrap_or(mark.placement), &order.token)?;
@@ -115,10 +120,24 @@ async fn move_for_deletion<D: DomainDriver>(
     }
     // Before the rename, so that a running guest keeps its paths.
     refuse_in_use(driver, directory, &names, order).await?;
-    // If it is missing, it was published or removed in the meantime, or renamed by a retransmission of this very call.
-    driver.rename(directory, staged).await.optional()?;
-    driver.sync_directory(&images()).await?;
     Ok(true)
+}
+
+/// Renames a verified directory to the deletion's temporary name, if that needs no space. Returns its name afterwards.
+async fn move_for_deletion<'p, D: DomainDriver>(
+    driver: &D,
+    directory: &'p EntryPath,
+    staged: &'p EntryPath,
+) -> Result<&'p EntryPath, DomainError> {
+    match driver.rename(directory, staged).await {
+        Err(error) if matches!(error.kind, StorageErrorKind::NoSpace | StorageErrorKind::Quota) => {
+            return Ok(directory);
+        }
+        // If it is missing, it was published or removed in the meantime, or renamed by a retransmission of this very call.
+        renamed => renamed.optional()?,
+    };
+    driver.sync_directory(&images()).await?;
+    Ok(staged)
 }
 
 fn refuse_unknown_volumes(directory: &EntryPath, names: &[String], known: &[Uuid]) -> Result<(), DomainError> {
@@ -211,7 +230,10 @@ pub(crate) async fn remove_contents<D: DomainDriver>(
     directory: &EntryPath,
 ) -> Result<DeletionReport, DomainError> {
     let mut report = DeletionReport::default();
-    for name in refuse_unknown(driver, directory).await? {
+    let mut names = refuse_unknown(driver, directory).await?;
+    // A retry needs the mark if the directory still has its published name.
+    names.sort_by_key(|name| name == MARK);
+    for name in names {
         unlink_counted(driver, &directory.join(&name)?, &mut report).await?;
     }
     Ok(report)
