@@ -22,6 +22,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::abridged;
+use sdm_proto::text::quoted;
 use std::ffi::OsStr;
 use std::ffi::OsString;
 use std::io;
@@ -143,6 +144,9 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
     match operation {
         HookOperation::Prepare => {
             firmware.end_watch().map_err(failed)?;
+            if let Some((path, other)) = firmware.shared_variables().map_err(failed)? {
+                return Err(shared_variables_refusal(&vm, path, &other));
+            }
             firmware.install(&begin()?).map_err(failed)
         }
         HookOperation::Start => {
@@ -162,6 +166,17 @@ fn call(operation: HookOperation) -> Result<(), Refusal> {
         }
         HookOperation::Migrate | HookOperation::Restore | HookOperation::ManagedRestore => ask(),
     }
+}
+
+fn shared_variables_refusal(vm: &Vm, path: &Path, other: &str) -> Refusal {
+    let message = format!("{} has the UEFI variables of libvirt's VM {}", path.display(), quoted(other));
+    let own = path.with_file_name(format!("{}_VARS.fd", vm.id));
+    let hint = format!(
+        "give this VM a file of its own: add <nvram>{}</nvram> to its <os>, with `sdm vm edit {}` if it is defined",
+        own.display(),
+        vm.id
+    );
+    Refusal::new(Class::Conflict, Reason::FirmwareShared, message).hint(hint)
 }
 
 fn keep_last_chains(operation: HookOperation, vm: &Vm) -> Result<(), Refusal> {

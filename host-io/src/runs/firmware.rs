@@ -6,13 +6,14 @@ use super::NoteKind;
 use super::RunDir;
 use super::adoption;
 use super::disk::if_present;
+use super::firmware_owners;
+use super::firmware_owners::Owner;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use flate2::Compression;
 use flate2::read::ZlibDecoder;
 use flate2::read::ZlibEncoder;
 use sdm_proto::vm::UEFI_PART;
-use sdm_vm_xml::TPM_DIRECTORY;
 use sdm_vm_xml::firmware_files;
 use serde::Deserialize;
 use serde::Serialize;
@@ -33,9 +34,6 @@ use uuid::Uuid;
 /// The size of the UEFI variables on Arm, which are the largest.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Where libvirt keeps the XML of defined and of running VMs.
-const DEFINITION_DIRECTORIES: [&str; 2] = ["/etc/libvirt/qemu", "/run/libvirt/qemu"];
-
 /// How often the hook polls the files, and the worker the note.
 pub const POLL_INTERVAL_MS: u64 = 500;
 
@@ -49,6 +47,8 @@ pub struct StoredFirmware {
     pub is_own: bool,
     /// The guest migrates here or resumes from saved memory, so it has state even if no host has reported any.
     pub has_run: bool,
+    /// The cluster stores the VM's state, so the VM needs no file that another VM has left.
+    pub is_defined: bool,
     pub deleted_vms: Vec<Uuid>,
 }
 
@@ -64,28 +64,9 @@ impl StoredFirmware {
     /// Removes the keys of deleted VMs from this host. The next start repeats a removal that fails.
     pub fn remove_deleted_tpms(&self) {
         for vm in &self.deleted_vms {
-            let directory = Path::new(TPM_DIRECTORY).join(vm.to_string());
-            if directory.exists() && matches!(libvirt_knows(*vm), Ok(false)) {
-                _ = fs::remove_dir_all(directory);
-            }
+            _ = firmware_owners::remove_tpm(*vm);
         }
     }
-}
-
-/// Whether libvirt defines or runs a VM with this UUID, such as the original of an adopted VM. The hook cannot ask libvirt.
-fn libvirt_knows(vm: Uuid) -> io::Result<bool> {
-    let element = format!("<uuid>{vm}</uuid>");
-    for directory in DEFINITION_DIRECTORIES {
-        for entry in if_present(fs::read_dir(directory))?.into_iter().flatten() {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "xml")
-                && if_present(fs::read_to_string(path))?.is_some_and(|xml| xml.contains(&element))
-            {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
 }
 
 /// The content of a `NoteKind::CurrentFirmware`: the parts, or why they cannot be read.
@@ -112,6 +93,12 @@ impl FirmwareFiles {
         (!files.is_empty()).then(|| Self { vm, files, notes: DiskRunDir::default() })
     }
 
+    /// The file of the VM's variables, and the name of another VM of libvirt that has it, if there is one.
+    pub fn shared_variables(&self) -> io::Result<Option<(&Path, String)>> {
+        let Some((_, path)) = self.files.iter().find(|(part, _)| *part == UEFI_PART) else { return Ok(None) };
+        Ok(firmware_owners::other_user(self.vm, path)?.map(|name| (path.as_path(), name)))
+    }
+
     /// Writes the stored state. Call it when the run has begun, and before QEMU starts.
     pub fn install(&self, stored: &StoredFirmware) -> io::Result<()> {
         if let Some((part, _)) = self.files.iter().find(|(part, _)| *part != UEFI_PART) {
@@ -123,6 +110,13 @@ impl FirmwareFiles {
             let links = if *part == UEFI_PART { self.links_of_variables(path) } else { Vec::new() };
             let is_outdated = links.iter().any(|(link, target)| fs::read_link(link).is_ok_and(|old| old != *target));
             let is_own = stored.is_own && !is_outdated;
+            let is_stored = stored.parts.contains_key(*part);
+            match firmware_owners::owner(self.vm, part, path)? {
+                Owner::Unrecorded if is_stored && !is_own => firmware_owners::set_aside(self.vm, part, path)?,
+                Owner::OtherVm if !is_stored && stored.is_defined && !stored.has_run => keep_as_previous(path)?,
+                // Without stored state, an unrecorded file is that of a VM which ran here before it was sdm's.
+                Owner::ThisVm | Owner::OtherVm | Owner::Unrecorded => {}
+            }
             match stored.parts.get(*part).map(String::as_str) {
                 None if !stored.has_run && !path.try_exists()? => fresh_parts.push(*part),
                 None => {}
@@ -144,6 +138,9 @@ impl FirmwareFiles {
             for (link, target) in &links {
                 if_present(set_link(link, target))?;
             }
+            if *part != UEFI_PART {
+                firmware_owners::record_tpm(self.vm)?;
+            }
         }
         if fresh_parts.is_empty() {
             return Ok(());
@@ -154,7 +151,7 @@ impl FirmwareFiles {
     /// The symlinks that record which VM has last used the file, and which file this VM has last used, with their
     /// targets. A copied definition can name this VM's file, and an edited one can name an old file.
     fn links_of_variables(&self, path: &Path) -> Vec<(PathBuf, PathBuf)> {
-        let last_user = (path.with_added_extension("vm"), self.vm.to_string().into());
+        let last_user = (firmware_owners::last_user_link(path), self.vm.to_string().into());
         let last_file = (path.with_file_name(self.vm.to_string()).with_extension("last"), path.to_owned());
         vec![last_user, last_file]
     }
@@ -260,8 +257,12 @@ fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     std::os::unix::fs::fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
     file.write_all(content)?;
     file.sync_all()?;
-    // The old file may be the only one with changes that never reached the cluster.
-    if_present(fs::rename(path, path.with_added_extension("previous")))?;
+    keep_as_previous(path)?;
     fs::rename(temporary, path)?;
     File::open(directory)?.sync_all()
+}
+
+/// The old file may be the only one with changes that never reached the cluster.
+fn keep_as_previous(path: &Path) -> io::Result<()> {
+    if_present(fs::rename(path, path.with_added_extension("previous"))).map(drop)
 }

@@ -3,7 +3,8 @@
 //! - `run_dir`: the interface to `/run/sdm`; `disk` implements it.
 //! - `hook`: the calls of libvirt's hook; `socket` carries them from `sdm hook` to the worker.
 //! - `adoption`: protects the original of an adopted VM.
-//! - `firmware`: moves UEFI variables and TPM state between libvirt's files and the worker.
+//! - `firmware`: moves UEFI variables and TPM state between libvirt's files and the worker; `firmware_owners` says
+//!   whose those files are.
 //! - `migration`: tells an incoming migration from a start.
 //! - `last_chains`: the chains of a VM that has ended during a switch.
 //! - `holding`: records the VMs whose disks this host has not released.
@@ -13,6 +14,7 @@ pub mod adoption;
 pub mod apparmor;
 mod disk;
 pub mod firmware;
+mod firmware_owners;
 pub mod holding;
 mod hook;
 pub mod last_chains;

@@ -225,6 +225,53 @@ fn firmware_state_survives_a_stop_a_crash_a_revert_a_copy_a_rename_and_a_restore
 }
 
 #[test]
+fn firmware_files_that_are_not_the_vms_own_are_neither_used_nor_removed() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (host, vm) = (rig.host(HOST_1), rig.create_vm("web", &["root"]));
+    let os = "<loader readonly='yes' type='pflash'>/usr/share/OVMF/OVMF_CODE_4M.fd</loader><nvram template='/usr/share/OVMF/OVMF_VARS_4M.fd'/></os>";
+    let xml = vm.xml().replace("</os>", os).replace(">16<", ">128<");
+    let mark = |name: &str| {
+        let mut byte = [0];
+        variables(host, name).read_exact_at(&mut byte, MARK_OFFSET).unwrap();
+        byte[0]
+    };
+
+    // libvirt's rename keeps the file, whose name is that of sdm's VM.
+    let plain = format!(
+        "<domain type='qemu'><name>shop</name><memory unit='MiB'>128</memory><os><type machine='q35'>hvm</type>{os}\
+         <features><acpi/></features></domain>"
+    );
+    host.virsh(&["define", &vm.write_file("plain.xml", &plain)]);
+    host.virsh(&["start", "shop", "--paused"]);
+    host.virsh(&["destroy", "shop"]);
+    host.virsh(&["domrename", "shop", "shop-old"]);
+    variables(host, "shop").write_all_at(&[1], MARK_OFFSET).unwrap();
+    done(host, &format!("vm define {} --reset-firmware", vm.write_file("uefi.xml", &xml)));
+    done(host, "vm rename web shop");
+    host.sdm.refused(&["vm", "start", "shop"]).says(4, "FIRMWARE_SHARED", &["shop-old"]);
+    assert_eq!(mark("shop"), 1);
+    host.virsh(&["undefine", "shop-old", "--keep-nvram"]);
+    done(host, "vm start shop");
+    assert_eq!(mark("shop"), 0xff);
+    let kept = std::fs::read(host.path("/var/lib/libvirt/qemu/nvram/shop_VARS.fd.before-sdm")).unwrap();
+    assert_eq!(kept[MARK_OFFSET as usize], 1);
+
+    // The TPM state under a deleted VM's UUID is not sdm's, because the VM had no TPM here.
+    let id = text_of(&done(host, "vm show shop"), "id").to_owned();
+    let tpm = host.path(&format!("/var/lib/libvirt/swtpm/{id}/tpm2"));
+    std::fs::create_dir_all(&tpm).unwrap();
+    variables(host, "shop").write_all_at(&[2], MARK_OFFSET).unwrap();
+    done(host, "vm stop shop --force");
+    done(host, "vm delete shop");
+    let other = rig.create_vm("shop", &["other"]);
+    let xml = other.xml().replace("</os>", os).replace(">16<", ">128<");
+    done(host, &format!("vm define {}", other.write_file("other.xml", &xml)));
+    done(host, "vm start shop");
+    assert_eq!(mark("shop"), 0xff, "a new VM gets no variables of the VM that had its name");
+    assert!(tpm.exists());
+}
+
+#[test]
 fn firmware_state_beyond_the_limit_is_named_by_what_leaves_it_out() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let (host, vm) = (rig.host(HOST_1), rig.create_vm("web", &["root"]));

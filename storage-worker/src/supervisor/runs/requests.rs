@@ -71,10 +71,14 @@ impl VmHost {
         };
         let wire::RunReply { token, firmware, is_own_firmware, deleted_vms, .. } =
             self.ask(Request::Begin(begin)).await.map_err(|refusal| self.blame_version(vm, refusal))?;
+        tracing::info!(vm = vm.name, id = %vm.id, kind = kind.as_str_name(), token, "began a run");
+        let has_run = |view: &View| view.run_of(vm.id).is_some_and(|run| run.token == token);
+        let view = self.view_when(self.clock.now_ms() + QUORUM_WAIT_MS, has_run).await?;
         let stored = StoredFirmware {
             parts: firmware.into_iter().collect(),
             is_own: is_own_firmware,
             has_run: kind != Kind::Start,
+            is_defined: view.run_of(vm.id).is_some_and(|run| run.is_defined),
             deleted_vms: deleted_vms.iter().filter_map(|id| id.parse().ok()).collect(),
         };
         if stored != StoredFirmware::default() && kind != Kind::Found {
@@ -82,9 +86,7 @@ impl VmHost {
                 .write_note(NoteKind::StoredFirmware, vm.id, &serde_json::to_vec(&stored).unwrap_or_default())
                 .map_err(note_failed)?;
         }
-        tracing::info!(vm = vm.name, id = %vm.id, kind = kind.as_str_name(), token, "began a run");
-        let has_run = |view: &View| view.run_of(vm.id).is_some_and(|run| run.token == token);
-        self.view_when(self.clock.now_ms() + QUORUM_WAIT_MS, has_run).await
+        Ok(view)
     }
 
     /// The cluster cannot know that a restore fails only because libvirt has not reported the save.
