@@ -12,6 +12,7 @@
 //! - `vm`: running VMs.
 //! - `work`: workers and their attempts.
 //! - `removals`: the removal of a disk or a job.
+//! - `retirement`: the end of placements, attempts, maps and restore points, each with its proof.
 //! - `timers`: deadlines and retention.
 
 mod block;
@@ -23,6 +24,7 @@ pub(crate) mod live;
 pub(crate) mod locks;
 mod removals;
 mod replicas;
+mod retirement;
 pub(crate) mod tasks;
 mod timers;
 pub(crate) mod txn;

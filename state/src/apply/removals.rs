@@ -4,11 +4,12 @@ use crate::index::changed_rows::Touched;
 use crate::index::volume_users::VolumeUser;
 use crate::state::State;
 use crate::state::runs::forget_saves;
+use crate::tables::gc::proof::Proof;
 use crate::tables::work::Owner;
 use sdm_proto::ids::DiskId;
 
 impl State {
-    pub(crate) fn remove_disk(&mut self, id: DiskId, reason: &str) {
+    pub(crate) fn remove_disk(&mut self, id: DiskId, reason: &str, proof: Proof) {
         if let Some(disk) = self.disks.get(&id) {
             let name = disk.name.clone();
             self.index.disk_names.remove(&name);
@@ -17,7 +18,7 @@ impl State {
             self.index.volume_users.change(VolumeUser::Disk(id), &disk.volumes, &[]);
             self.emit_disk_gone_event(&name, id, reason);
             forget_saves(self, id);
-            super::replicas::disk_removed(self, id);
+            super::replicas::disk_removed(self, id, proof);
         }
         self.disks.remove(&id);
     }

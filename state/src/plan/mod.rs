@@ -8,6 +8,7 @@
 //! - `chain_plan`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
+//! - `needs`: whether garbage is still needed.
 //! - `job_slots`: which queued job starts next.
 
 pub mod certificates;
@@ -17,6 +18,7 @@ pub mod domain;
 mod garbage;
 pub(crate) mod increments;
 pub(crate) mod job_slots;
+pub(crate) mod needs;
 pub(crate) mod replicas;
 pub(crate) mod scheduler;
 mod settings;

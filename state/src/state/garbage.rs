@@ -14,6 +14,14 @@ impl State {
         own.filter_map(|(_, id)| self.garbage.get(id))
     }
 
+    /// Changes a row, if it exists.
+    pub(crate) fn change_garbage(&mut self, id: Token, change: impl FnOnce(&mut Garbage)) {
+        if let Some(mut row) = self.garbage.get(&id).cloned() {
+            change(&mut row);
+            self.put_garbage(row);
+        }
+    }
+
     /// What the closed attempts of a transaction left behind, oldest first.
     pub(crate) fn attempt_garbage(&self, txn: TxnId) -> impl Iterator<Item = &Garbage> + '_ {
         let own = self.index.attempt_garbage.range((txn, Token::default())..).take_while(move |(of, _)| *of == txn);

@@ -11,16 +11,22 @@ use super::keys;
 use super::luns::change_row;
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::hold;
+use crate::apply::retirement::retire;
+use crate::plan::needs::Threat;
+use crate::plan::needs::is_needed;
 use crate::shared_storage::block;
 use crate::shared_storage::luns;
 use crate::state::State;
 use crate::state::extents::put_allocation;
 use crate::state::extents::remove_grant;
-use crate::state::extents::remove_map;
 use crate::state::runs::forget_saves;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::proof::Doubt;
+use crate::tables::gc::proof::Proof;
 use crate::tables::reply::Reply;
 use crate::tables::shared_storage::extents::Acceptance;
 use crate::tables::shared_storage::extents::AcceptanceStage;
@@ -163,8 +169,7 @@ pub(in crate::apply) fn forget(state: &mut State, context: &mut ApplyContext, id
     }
     let keeps_evidence = state.meta.feature_level >= LEVEL_11;
     let most = usize::try_from(state.meta.settings.work_per_entry).unwrap_or(usize::MAX).max(1);
-    let is_kept = |row: &Garbage| row.trash.is_some() || (row.former_map.is_some() && row.held.is_some());
-    let garbage = state.garbage_in(id).filter(|row| !is_kept(row) || row.is_deletion_assigned());
+    let garbage = state.garbage_in(id).filter(|row| !is_needed(state, row, Threat::Acceptance));
     let garbage: Vec<Garbage> = garbage.take(most).cloned().collect();
     let index = &state.index.extents;
     let mut placements: Vec<_> = index.maps.get(id).chain(index.retired.get(id)).take(most).collect();
@@ -182,7 +187,7 @@ pub(in crate::apply) fn forget(state: &mut State, context: &mut ApplyContext, id
     }
     for placement in placements {
         forget_data(state, placement);
-        remove_map(state, placement);
+        retire(state, Retired::Map(placement), Proof::Gone);
     }
     Ok(Reply::Done)
 }
@@ -209,13 +214,12 @@ pub(super) fn finish(state: &mut State, id: DomainId) {
         return;
     }
     set_stage(state, id, AcceptanceStage::Done);
-    for mut row in state.garbage_in(id).filter(|row| row.trash.is_some()).cloned().collect::<Vec<_>>() {
+    for row in state.garbage_in(id).filter(|row| row.trash.is_some()).cloned().collect::<Vec<_>>() {
         let lost = row.trash.as_ref().filter(|trash| !state.extent_maps.contains(&trash.placement.id));
         if let Some(leaf) = lost.and_then(|trash| state.volumes.get(trash.disk.volumes.last()?)).cloned() {
             state.put_legality(leaf, false, "", IllegalReason::Missing);
         }
-        super::restore::hold(state, &mut row, "the domain has accepted LUNs that may be from before this deletion");
-        state.put_garbage(row);
+        hold(state, row.id, &Doubt::TrashOfAcceptedLuns);
     }
 }
 

@@ -1,6 +1,8 @@
 //! Takes and returns the extents and slots of block domains.
 
 use crate::apply::ApplyContext;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::index::extents::Pools;
 use crate::index::extents::Room;
 use crate::plan::domain::block_space::Need;
@@ -9,7 +11,7 @@ use crate::shared_storage::block;
 use crate::state::State;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_map;
-use crate::state::extents::remove_map;
+use crate::tables::gc::proof::Proof;
 use crate::tables::shared_storage::extents::DomainAllocation;
 use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Grant;
@@ -36,7 +38,7 @@ fn make_room(state: &mut State, domain: DomainId, needed: Room) -> Option<Pools>
     }
     while !state.index.extents.pools.get(&domain)?.free().covers(needed) {
         let retired = state.index.extents.retired.get(domain).next()?;
-        remove_map(state, retired);
+        retire(state, Retired::Map(retired), Proof::Gone);
     }
     state.index.extents.pools.get(&domain).cloned()
 }
@@ -127,12 +129,12 @@ pub(super) fn truncate(state: &mut State, id: Token, bytes: u64, is_reused_last:
     put_allocation(state, row);
     let is_last = |user| state.extent_maps.get(&user).is_some_and(|map| map.reuse == Reuse::Last);
     if is_reused_last || state.index.extents.users.get(id).any(is_last) {
-        retire(state, domain, whole.extents().skip(used as usize));
+        put_retired_map(state, domain, whole.extents().skip(used as usize));
     }
 }
 
 /// Gives free extents a retired map of their own, so that they are reused last.
-pub(super) fn retire(state: &mut State, domain: DomainId, extents: impl Iterator<Item = u32>) {
+pub(super) fn put_retired_map(state: &mut State, domain: DomainId, extents: impl Iterator<Item = u32>) {
     let mut extents = extents.peekable();
     let Some(first) = extents.peek() else { return };
     // No other retired map has this extent, so the id is unused.

@@ -5,11 +5,13 @@
 
 use super::grants;
 use crate::apply::ApplyContext;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_map;
-use crate::state::extents::remove_map;
+use crate::tables::gc::proof::Proof;
 use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::shared_storage::extents::DomainAllocation;
 use crate::tables::shared_storage::extents::ExtentMap;
@@ -30,7 +32,6 @@ use sdm_proto::block::Disposal;
 use sdm_proto::block::ExtentRange;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::RANGES_MAX;
-use sdm_proto::failpoint;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -118,7 +119,7 @@ fn next_retired(state: &State, domain: DomainId, start: u32) -> Option<(u32, Pla
 fn take_retired(state: &mut State, context: &mut ApplyContext, retired: PlacementId, placement: PlacementId) {
     let Some(map) = state.extent_maps.get(&retired).cloned() else { return };
     let former: Vec<Allocation> = block::allocations(state, &map).cloned().collect();
-    remove_map(state, retired);
+    retire(state, Retired::Map(retired), Proof::Gone);
     let mut allocations = Vec::new();
     for allocation in former {
         // An array may have restored the deleted volume, whose records must then count as another owner's.
@@ -159,12 +160,6 @@ pub(in crate::apply) fn finish_batch(
     state.note(&mut txn, format!("committed: {discarded_bytes} bytes are discarded"));
     let outcome = Outcome { domain: Some(domain), bytes: discarded_bytes, ..Outcome::default() };
     state.end(context, txn, Phase::Committed(outcome));
-}
-
-/// Planted bug for tests: the extents of a closed discard are reused before its host has let go of them.
-pub(super) fn is_planted_late(state: &State, grant: &Grant) -> bool {
-    let is_batch = |id| state.extent_maps.get(&id).is_some_and(|map| map.slot.is_none());
-    failpoint::skips("plant.late-discard") && grant.written.is_some_and(is_batch)
 }
 
 /// Records what a report says about the array. A worker that lacks no extents and still has no space has met a full array.

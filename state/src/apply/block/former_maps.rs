@@ -3,17 +3,20 @@
 
 use super::restore::extend_map;
 use crate::apply::ApplyContext;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_map;
 use crate::state::extents::remove_allocation;
-use crate::state::extents::remove_map;
 use crate::tables::catalog::Disk;
+use crate::tables::gc::garbage::Files;
 use crate::tables::gc::garbage::Garbage;
-use crate::tables::gc::garbage::Hold;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
+use crate::tables::gc::proof::Doubt;
+use crate::tables::gc::proof::Proof;
 use crate::tables::shared_storage::extents::DomainAllocation;
 use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Reuse;
@@ -56,14 +59,19 @@ pub(super) fn store(state: &mut State, context: &mut ApplyContext, domain: Domai
         let evidence = format!("extents that {owner} had, and that no record on the accepted LUNs claims").into();
         let id = context.next_token(state);
         let held_placement = PlacementId::derive("former extents", &[domain.bytes(), id.to_string().as_bytes()]);
-        let (txn, since_ms) = (TxnId::default(), state.meta.clock_ms);
-        let reason = "they may hold data that the accepted LUNs do not describe".to_owned();
-        state.put_garbage(Garbage {
+        let files = Files {
+            id,
+            kind: Kind::Orphan,
+            place: place.clone(),
             placement: Some(held_placement),
-            held: Some(Hold { reason, by: "sdm domain accept".to_owned(), txn, since_ms }),
-            former_map: Some(Box::new(map)),
-            ..Garbage::new(id, Kind::Orphan, place.clone(), Token::adopted(held_placement), txn, evidence, since_ms)
-        });
+            creator: Token::adopted(held_placement),
+            cluster: None,
+            txn: TxnId::default(),
+            evidence,
+            bytes: 0,
+        };
+        retire(state, Retired::Files(files), Proof::Missing(Doubt::UnclaimedExtents));
+        state.change_garbage(id, |row| row.former_map = Some(Box::new(map)));
     }
 }
 
@@ -91,11 +99,14 @@ pub(super) fn hold_unclaimed(state: &mut State, domain: DomainId) {
         let is_empty = |map: &ExtentMap| map.allocations.is_empty();
         // The map of a disk whose mark alone is lost is worth keeping.
         if state.extent_maps.get(&placement).is_some_and(is_empty) && !(may_return && lacks_mark(state, former)) {
-            remove_map(state, placement);
+            retire(state, Retired::Map(placement), Proof::Gone);
             state.remove_garbage(row.id);
         } else {
             let bytes = block::own_bytes(state, placement).unwrap_or(0);
-            state.put_garbage(Garbage { bytes, former_map: row.former_map.clone().filter(|_| may_return), ..row });
+            state.change_garbage(row.id, |row| {
+                row.bytes = bytes;
+                row.former_map.take_if(|_| !may_return);
+            });
         }
     }
 }
@@ -124,7 +135,7 @@ pub(super) fn give_back(state: &mut State, domain: DomainId) {
         }
         let allocations = former.volumes.iter().map(|mapped| mapped.allocation.id).collect();
         put_map(state, ExtentMap { placement, domain, slot: former.slot, allocations, reuse: Reuse::Last });
-        remove_map(state, held);
+        retire(state, Retired::Map(held), Proof::Gone);
         state.remove_garbage(row.id);
     }
 }

@@ -13,6 +13,8 @@ use super::discard;
 use super::guests;
 use super::keys;
 use crate::apply::ApplyContext;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::plan;
 use crate::plan::domain::block_space;
 use crate::shared_storage::block;
@@ -21,9 +23,9 @@ use crate::state::State;
 use crate::state::extents::put_grant;
 use crate::state::extents::put_map;
 use crate::state::extents::remove_grant;
-use crate::state::extents::remove_map;
 use crate::tables::catalog::Disk;
 use crate::tables::gc::garbage::Kind;
+use crate::tables::gc::proof::Proof;
 use crate::tables::shared_storage::extents::ExtentMap;
 use crate::tables::shared_storage::extents::Fence;
 use crate::tables::shared_storage::extents::Grant;
@@ -198,14 +200,8 @@ fn drop_shared(state: &mut State, garbage: Token) {
 pub(in crate::apply) fn collected(state: &mut State, placement: PlacementId) {
     match state.extent_maps.get(&placement) {
         Some(map) if map.reuse == Reuse::Last => put_map(state, ExtentMap { reuse: Reuse::Retired, ..map.clone() }),
-        _ => remove_map(state, placement),
+        _ => _ = retire(state, Retired::Map(placement), Proof::Gone),
     }
-}
-
-/// Whether a host may still read or write the placement.
-pub(in crate::apply) fn is_granted(state: &State, placement: PlacementId) -> bool {
-    let is_planted = |grant| failpoint::skips("plant.early-reuse") || discard::is_planted_late(state, grant);
-    block::grants_on(state, placement).any(|grant| !(is_planted(grant) && block::is_closed(state, grant)))
 }
 
 /// Whether the next attempt must wait before it takes over the extents of a checkpoint, because an earlier attempt may

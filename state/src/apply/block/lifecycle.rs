@@ -6,14 +6,16 @@ use super::keys;
 use super::trust;
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::give_host_ids;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::plan::domain::block_domains::refuse_former_writers;
 use crate::shared_storage::block;
 use crate::shared_storage::luns::is_catalog_trusted;
 use crate::state::State;
 use crate::state::extents::remove_grant;
-use crate::state::extents::remove_map;
 use crate::state::extents::remove_reserve;
 use crate::tables::catalog::Domain;
+use crate::tables::gc::proof::Proof;
 use crate::tables::shared_storage::extents::AcceptanceStage;
 use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::shared_storage::leases::Sanlock;
@@ -172,7 +174,7 @@ pub(in crate::apply) fn remove_maps(state: &mut State, domain: DomainId, most: u
     let index = &state.index.extents;
     let maps: Vec<_> = index.maps.get(domain).chain(index.retired.get(domain)).take(most.saturating_add(1)).collect();
     for placement in maps.iter().take(most) {
-        remove_map(state, *placement);
+        retire(state, Retired::Map(*placement), Proof::Gone);
     }
     maps.len() > most
 }

@@ -50,7 +50,7 @@ pub(in crate::apply) fn reported(state: &mut State, worker: WorkerId, report: &R
             reserve.extents.remove(*run);
         }
         put_changed(state, reserve);
-        allocator::retire(state, report.domain, retired.into_iter());
+        allocator::put_retired_map(state, report.domain, retired.into_iter());
     }
     for extension in &report.extensions {
         let is_allowed = block::grants_of(state, extension.grant, worker).any(|grant| {
@@ -96,7 +96,7 @@ fn set_target(state: &mut State, key @ (domain, worker): (DomainId, WorkerId)) {
     if growths.is_empty() {
         remove_reserve(state, key);
         if reserve.is_reused_last && state.domains.contains(&domain) {
-            allocator::retire(state, domain, reserve.extents.runs().iter().flat_map(|run| run.extents()));
+            allocator::put_retired_map(state, domain, reserve.extents.runs().iter().flat_map(|run| run.extents()));
         }
         return;
     }

@@ -7,18 +7,22 @@ use super::acceptance;
 use super::former_maps;
 use super::lifecycle::is_growth;
 use crate::apply::ApplyContext;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::hold;
+use crate::apply::retirement::retire;
 use crate::shared_storage::block;
 use crate::shared_storage::records;
 use crate::state::State;
 use crate::state::extents::mark_changed;
 use crate::state::extents::put_allocation;
 use crate::state::extents::put_map;
-use crate::state::extents::remove_map;
 use crate::tables::catalog::Domain;
+use crate::tables::gc::garbage::Files;
 use crate::tables::gc::garbage::Garbage;
-use crate::tables::gc::garbage::Hold;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
+use crate::tables::gc::proof::Doubt;
+use crate::tables::gc::proof::Proof;
 use crate::tables::reply::Reply;
 use crate::tables::shared_storage::extents::DomainAllocation;
 use crate::tables::shared_storage::extents::ExtentMap;
@@ -38,8 +42,6 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-
-const MAY_BE_A_DISKS: &str = "the extents may belong to a disk that is illegal now";
 
 /// `None` once the domain is mapped, because a scan is then older than the state.
 fn unmapped(state: &State, id: DomainId) -> Result<Option<Domain>, Refusal> {
@@ -80,32 +82,30 @@ pub(in crate::apply) fn restore_maps(
     for found in placements {
         let found = &renamed_if_elsewhere(state, id, found);
         let placement = PlacementId::from_uuid(found.map.placement);
-        let mut garbage = garbage_of(state, found).cloned();
-        if !found.is_published && state.domain_of_placement(placement).is_none() {
-            let reason = if records::is_unexplained(found) {
-                MAY_BE_A_DISKS
-            } else {
-                "a host of the old cluster may still write to it"
-            };
-            let since_ms = state.meta.clock_ms;
-            let place = Place::within(&domain);
-            let txn = TxnId::default();
-            let evidence = format!("{} (found after a restore)", records::describe(found)).into();
-            let row = garbage.get_or_insert_with(|| Garbage {
-                placement: Some(placement),
-                cluster: creator(state, found),
-                ..Garbage::new(context.next_token(state), Kind::Orphan, place, found.token, txn, evidence, since_ms)
-            });
-            hold(state, row, reason);
-        } else if found.map.slot.is_none()
-            && let Some(row) = &mut garbage
-        {
-            // The scan lists the volumes of a damaged mark under their creators, which may be superseded.
-            hold(state, row, MAY_BE_A_DISKS);
-        }
+        let known = garbage_of(state, found).map(|row| (row.id, row.trash.is_some()));
+        let is_unfinished = !found.is_published && state.domain_of_placement(placement).is_none();
+        let doubt =
+            if is_unfinished && !records::is_unexplained(found) { Doubt::OldHost } else { Doubt::DamagedRecords };
+        let garbage = match known {
+            Some((_, true)) => None,
+            Some((garbage, false)) => {
+                // The scan lists the volumes of a damaged mark under their creators, which may be superseded.
+                if is_unfinished || found.map.slot.is_none() {
+                    hold(state, garbage, &doubt);
+                }
+                Some(garbage)
+            }
+            None if is_unfinished => {
+                let evidence = format!("{} (found after a restore)", records::describe(found));
+                let files = orphan_files(state, context, Place::within(&domain), found, TxnId::default(), evidence);
+                retire(state, Retired::Files(files), Proof::Missing(doubt))
+            }
+            None => None,
+        };
         extend_map(state, id, found);
-        if let Some(row) = garbage.filter(|row| row.trash.is_none()) {
-            state.put_garbage(Garbage { bytes: block::own_bytes(state, placement).unwrap_or(0), ..row });
+        if let Some(garbage) = garbage {
+            let bytes = block::own_bytes(state, placement).unwrap_or(0);
+            state.change_garbage(garbage, |row| row.bytes = bytes);
         }
     }
     Ok(Reply::Done)
@@ -128,24 +128,32 @@ pub(in crate::apply) fn adopt_maps(
             continue;
         }
         let volumes: Vec<_> = found.map.volumes.iter().map(|mapped| mapped.allocation.volume.to_string()).collect();
-        let evidence =
-            format!("logical volumes that the attach found in no usable disk: {}", volumes.join(", ")).into();
-        let reason = "oVirt left it, so it may hold data".to_owned();
-        let since_ms = state.meta.clock_ms;
-        let row = Garbage {
-            placement: Some(placement),
-            cluster: creator(state, found),
-            bytes: block::own_bytes(state, placement).unwrap_or(0),
-            held: Some(Hold { reason, by: "sdm domain attach".to_owned(), txn, since_ms }),
-            ..Garbage::new(context.next_token(state), Kind::Orphan, place.clone(), found.token, txn, evidence, since_ms)
-        };
-        state.put_garbage(row);
+        let evidence = format!("logical volumes that the attach found in no usable disk: {}", volumes.join(", "));
+        let files = orphan_files(state, context, place.clone(), found, txn, evidence);
+        retire(state, Retired::Files(files), Proof::Missing(Doubt::LeftByOvirt));
     }
 }
 
-pub(super) fn hold(state: &State, row: &mut Garbage, reason: &str) {
-    let by = "sdm backup reconcile".to_owned();
-    row.held.get_or_insert(Hold { reason: reason.to_owned(), by, txn: row.txn, since_ms: state.meta.clock_ms });
+fn orphan_files(
+    state: &State,
+    context: &mut ApplyContext,
+    place: Place,
+    found: &RecordedPlacement,
+    txn: TxnId,
+    evidence: String,
+) -> Files {
+    let placement = PlacementId::from_uuid(found.map.placement);
+    Files {
+        id: context.next_token(state),
+        kind: Kind::Orphan,
+        place,
+        placement: Some(placement),
+        creator: found.token,
+        cluster: creator(state, found),
+        txn,
+        evidence: evidence.into(),
+        bytes: block::own_bytes(state, placement).unwrap_or(0),
+    }
 }
 
 /// A placement whose mark is damaged lacks the volumes that it took over from another one. It gets each one that the
@@ -181,11 +189,9 @@ fn complete_chains(state: &mut State, domain: DomainId) {
 /// Holds the garbage whose maps name the allocation, unless a map that is not garbage names it too.
 fn hold_if_only_garbage(state: &mut State, allocation: Token, garbage: &BTreeMap<PlacementId, Token>) {
     let users = state.index.extents.users.get(allocation);
-    let rows: Option<Vec<_>> = users.map(|user| state.garbage.get(garbage.get(&user)?).cloned()).collect();
-    let Some(rows) = rows else { return };
-    for mut row in rows {
-        hold(state, &mut row, MAY_BE_A_DISKS);
-        state.put_garbage(row);
+    let rows: Option<Vec<Token>> = users.map(|user| garbage.get(&user).copied()).collect();
+    for id in rows.unwrap_or_default() {
+        hold(state, id, &Doubt::DamagedRecords);
     }
 }
 
@@ -225,11 +231,11 @@ pub(in crate::apply) fn map_orphan(state: &mut State, id: DomainId, found: &Reco
     let retired = state.index.extents.retired.get(id).filter_map(|retired| state.extent_maps.get(&retired));
     let retired: Vec<_> = retired.filter(|map| overlaps(state, map, found)).map(|map| map.placement).collect();
     for retired_placement in retired {
-        remove_map(state, retired_placement);
+        retire(state, Retired::Map(retired_placement), Proof::Gone);
     }
     extend_map(state, id, found);
     if state.extent_maps.get(&placement).is_some_and(|map| map.slot.is_none() && map.allocations.is_empty()) {
-        remove_map(state, placement);
+        retire(state, Retired::Map(placement), Proof::Gone);
         return Err("its space has other owners by now".to_owned());
     }
     Ok(())

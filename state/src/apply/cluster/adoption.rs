@@ -2,6 +2,9 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::acceptance::note_restore;
+use crate::apply::retirement::OldPlacement;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::index::volume_users::VolumeUser;
 use crate::runs;
 use crate::shared_storage::block;
@@ -13,9 +16,8 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::cluster::restore::DiskAdoption;
-use crate::tables::gc::garbage::Garbage;
-use crate::tables::gc::garbage::Hold;
-use crate::tables::gc::garbage::Kind;
+use crate::tables::gc::proof::Doubt;
+use crate::tables::gc::proof::Proof;
 use crate::tables::locks::Resource;
 use crate::tables::reply::Reply;
 use crate::tables::shared_storage::extents::Reuse;
@@ -196,8 +198,8 @@ impl State {
         drop_lost_trash(self, adoption);
         let volumes = checked_volumes(self, adoption)?;
         if let Some(replaced) = replaces.filter(|id| *id != placement.id) {
-            self.remove_projection(replaced);
-            self.remove_placement(replaced);
+            // If the storage still has it, it is among the rejected placements.
+            retire(self, Retired::Row(replaced), Proof::Gone);
         }
         if *replaces != Some(placement.id) {
             note_restore(self, placement.domain);
@@ -264,16 +266,10 @@ impl State {
         if self.domain_of_placement(placement.id).is_some() || self.has_garbage_of(placement.token) {
             return;
         }
-        let id = self.discard(context, placement, placement.txn, Kind::Superseded, why, 0);
-        let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() else { return };
-        let held = Some(Hold {
-            reason: "it was not chosen, and may hold data that the adopted placement lacks".to_owned(),
-            by: "sdm backup reconcile".to_owned(),
-            txn: placement.txn,
-            since_ms: self.meta.clock_ms,
-        });
         let bytes = block::own_bytes(self, placement.id).unwrap_or(bytes);
         // The catalog does not know this chain, so its mark lists its volumes.
-        self.put_garbage(Garbage { held, bytes, volumes: Vec::new(), ..row });
+        let retired =
+            OldPlacement { row: placement, txn: placement.txn, why, bytes, volumes: Vec::new(), retention_ms: 0 };
+        retire(self, Retired::Placement(context, retired), Proof::Missing(Doubt::NotChosen));
     }
 }

@@ -11,6 +11,7 @@ use crate::apply::cluster::members::member;
 use crate::apply::disk::pending_merges;
 use crate::apply::domain::sanlock::skip_host_ids;
 use crate::apply::replicas;
+use crate::apply::retirement::hold;
 use crate::apply::vm::fencing::forget_evidence;
 use crate::command::AddMember;
 use crate::shared_storage::block;
@@ -33,7 +34,7 @@ use crate::tables::cluster::restore::ReadVolume;
 use crate::tables::cluster::restore::Reconcile;
 use crate::tables::cluster::restore::Restored;
 use crate::tables::cluster::restore::VolumePresence;
-use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::proof::Doubt;
 use crate::tables::replicas::Replica;
 use crate::tables::reply::Reply;
 use crate::tables::shared_storage::leases::LockspaceReports;
@@ -122,18 +123,14 @@ impl State {
             if garbage.is_deletion_assigned() {
                 garbage.trash = None;
             }
-            if garbage.trash.is_some() && garbage.held.is_none() {
-                // The old cluster may have restored the disk after the backup, and it may be in use.
-                garbage.held = Some(Hold {
-                    reason: "the backup does not know whether this disk was restored after it".to_owned(),
-                    by: "the restore from a backup".to_owned(),
-                    txn: garbage.txn,
-                    since_ms: self.meta.clock_ms,
-                });
-            }
             garbage.deletion_start = None;
             garbage.work = Work { last_error: garbage.work.last_error, ..Work::default() };
+            let (id, is_trash) = (garbage.id, garbage.trash.is_some());
             self.put_garbage(garbage);
+            if is_trash {
+                // The old cluster may have restored the disk after the backup, and it may be in use.
+                hold(&mut self, id, &Doubt::TrashOfBackup);
+            }
         }
         self.mark_trash_illegal();
         self.forget_hashes();
@@ -298,21 +295,8 @@ impl State {
     fn hold_taken_garbage(&mut self, context: &mut ApplyContext, garbage: &[Token]) -> Result<Reply, Refusal> {
         check_volume_count(garbage.len())?;
         for id in garbage {
-            let Some(mut row) = self.garbage.get(id).cloned() else { continue };
-            if row.held.is_some() {
-                continue;
-            }
-            row.held = Some(Hold {
-                reason: "the cluster that this domain was taken from may have used it as a disk".to_owned(),
-                by: "sdm backup reconcile".to_owned(),
-                txn: row.txn,
-                since_ms: self.meta.clock_ms,
-            });
-            // A held row has no attempt. The other cluster's mark has kept this one from deleting anything.
-            if row.work.attempt.take().is_some() {
-                context.workers_changed = true;
-            }
-            self.put_garbage(row);
+            // The other cluster's mark has kept this one from deleting anything.
+            context.workers_changed |= hold(self, *id, &Doubt::OtherCluster);
         }
         Ok(Reply::Done)
     }

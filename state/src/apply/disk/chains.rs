@@ -4,6 +4,9 @@
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7::NEXT_STAGE;
 use crate::apply::replicas;
+use crate::apply::retirement::OldPlacement;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::apply::vm::foreign_chain;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::chain_plan::ChainPlan;
@@ -16,9 +19,10 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
-use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Files;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
+use crate::tables::gc::proof::Proof;
 use crate::tables::txn::Built;
 use crate::tables::txn::Inheritance;
 use crate::tables::txn::MergeMethod;
@@ -146,20 +150,18 @@ impl State {
     pub(in crate::apply) fn discard_built(&mut self, context: &mut ApplyContext, txn: &mut Txn, evidence: &str) {
         for built in std::mem::take(&mut txn.built) {
             let Some(domain) = self.domains.get(&built.domain) else { continue };
-            let place = Place::within(domain);
-            self.put_garbage(Garbage {
+            let files = Files {
+                id: context.next_token(self),
+                kind: Kind::ClosedAttempt,
+                place: Place::within(domain),
                 placement: Some(built.placement),
+                creator: built.token,
+                cluster: None,
+                txn: txn.id,
+                evidence: evidence.into(),
                 bytes: block::own_bytes(self, built.placement).unwrap_or(0),
-                ..Garbage::new(
-                    context.next_token(self),
-                    Kind::ClosedAttempt,
-                    place,
-                    built.token,
-                    txn.id,
-                    evidence.into(),
-                    self.meta.clock_ms,
-                )
-            });
+            };
+            retire(self, Retired::Files(files), Proof::NeverCommitted);
         }
     }
 
@@ -298,12 +300,11 @@ impl State {
                 self.project(context, placement);
             }
             let cause = if txn.adds_leaf() { Some("an empty leaf was added") } else { txn.spec.describe().supersedes };
-            let evidence = cause.unwrap_or("a newer placement replaced it");
-            let id = self.discard(context, &old, txn.id, Kind::Superseded, evidence, 0);
-            // `discard` saw the disk's new chain, but the garbage holds the old one.
-            if let Some(row) = id.and_then(|id| self.garbage.get(&id)).cloned() {
-                self.put_garbage(Garbage { bytes: freed, volumes: old_files, ..row });
-                replicas::placement_replaced(self, txn, disk, row.id);
+            let why = cause.unwrap_or("a newer placement replaced it");
+            let retired =
+                OldPlacement { row: &old, txn: txn.id, why, bytes: freed, volumes: old_files, retention_ms: 0 };
+            if let Some(garbage) = retire(self, Retired::Placement(context, retired), Proof::Replaced { disk }) {
+                replicas::placement_replaced(self, txn, disk, garbage);
             }
         }
         let dropped: Vec<VolumeId> = before.into_iter().filter(|id| !volumes.contains(id)).collect();

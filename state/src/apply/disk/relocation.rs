@@ -7,7 +7,6 @@ use crate::shared_storage::block;
 use crate::shared_storage::copies::user_of_other_copy;
 use crate::state::State;
 use crate::tables::catalog::Volume;
-use crate::tables::gc::garbage::Garbage;
 use crate::tables::runs::SavedDisk;
 use crate::tables::txn::Marker;
 use crate::tables::txn::Outcome;
@@ -38,9 +37,9 @@ pub(in crate::apply) fn commit(
     }
     // Only the maps tell which copies the old placement shares.
     if let Some(bytes) = block::own_bytes(state, old.id)
-        && let Some(garbage) = state.garbage_created_by(old.token).cloned()
+        && let Some(garbage) = state.garbage_created_by(old.token)
     {
-        state.put_garbage(Garbage { bytes, ..garbage });
+        state.change_garbage(garbage.id, |row| row.bytes = bytes);
     }
     let outcome = state.outcome_of_disk(disk);
     let placement = token.placement(state.cluster_id());

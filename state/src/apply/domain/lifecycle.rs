@@ -8,14 +8,17 @@ use crate::apply::block::keys;
 use crate::apply::block::lifecycle::remove_maps;
 use crate::apply::block::luns;
 use crate::apply::domain::sanlock;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
 use crate::tables::catalog::Maintenance;
 use crate::tables::cluster::workers::DomainProbe;
-use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Files;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
+use crate::tables::gc::proof::Proof;
 use crate::tables::shared_storage::extents::BlockDomain;
 use crate::tables::txn::DiscardProgress;
 use crate::tables::txn::Outcome;
@@ -145,15 +148,18 @@ impl State {
         grants::domain_removed(self, context, domain.id);
         let id = context.next_token(self);
         // The directory is named after the domain's id.
-        self.put_garbage(Garbage::new(
+        let directory = Files {
             id,
-            Kind::Deleted,
-            Place { whole_domain: true, ..Place::within(domain) },
-            id,
-            txn.id,
-            format!("the domain was deleted (transaction {})", txn.id).into(),
-            self.meta.clock_ms,
-        ));
+            kind: Kind::Deleted,
+            place: Place { whole_domain: true, ..Place::within(domain) },
+            placement: None,
+            creator: id,
+            cluster: None,
+            txn: txn.id,
+            evidence: format!("the domain was deleted (transaction {})", txn.id).into(),
+            bytes: 0,
+        };
+        retire(self, Retired::Files(directory), Proof::Ordered);
         self.remove_domain_reports(domain.id);
     }
 

@@ -4,11 +4,14 @@
 //! oVirt's operations can explain.
 
 use super::ovirt_adoption::volume_rows;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::plan::domain::attached_catalog::check_layer;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
+use crate::tables::gc::proof::Proof;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -25,9 +28,8 @@ pub(super) fn adopt_change(state: &mut State, domain: DomainId, txn: TxnId, imag
     let disk = state.disks.get(&placement.disk)?.clone();
     match image.change? {
         ImageChange::Deleted => {
-            state.remove_projection(disk.placement);
-            state.remove_disk(disk.id, "deleted while its domain was detached");
-            state.remove_placement(disk.placement);
+            state.remove_disk(disk.id, "deleted while its domain was detached", Proof::Gone);
+            retire(state, Retired::Row(disk.placement), Proof::Gone);
         }
         ImageChange::Modified => match new_chain(state, &disk, txn, image) {
             Ok(chain) => replace_chain(state, &disk, chain),

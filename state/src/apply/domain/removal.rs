@@ -4,6 +4,8 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::lifecycle::remove_maps;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::apply::vm;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -12,6 +14,7 @@ use crate::tables::catalog::DomainState;
 use crate::tables::catalog::Leaving;
 use crate::tables::events::Kind;
 use crate::tables::forgotten_domains::Forgotten;
+use crate::tables::gc::proof::Proof;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
@@ -141,9 +144,8 @@ impl State {
                     None => self.remove_attachment(token),
                 }
             }
-            self.remove_projection(disk.placement);
-            self.remove_disk(disk.id, "");
-            self.remove_placement(disk.placement);
+            self.remove_disk(disk.id, "", Proof::Gone);
+            retire(self, Retired::Row(disk.placement), Proof::Gone);
             // Volumes that are used outside the domain remain.
             self.forget_unused(&disk.volumes);
         }

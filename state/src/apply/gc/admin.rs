@@ -56,11 +56,7 @@ impl State {
         // Repeating a hold with the same reason changes nothing.
         row.held = match (reason, row.held.take()) {
             (Some(reason), Some(known)) if known.reason == reason => Some(known),
-            (Some(reason), _) => {
-                let by = txn.initiator.clone();
-                let since_ms = self.meta.clock_ms;
-                Some(Hold { reason, by, txn: txn.id, since_ms })
-            }
+            (Some(reason), _) => Some(Hold::of_operator(reason, txn.initiator.clone(), txn.id, self.meta.clock_ms)),
             (None, _) => None,
         };
         if row.held.is_none() {

@@ -2,14 +2,16 @@
 //! restored once its deletion is assigned.
 
 use crate::apply::ApplyContext;
-use crate::apply::block::grants;
-use crate::plan::disk::relocation::is_linked_by_move;
-use crate::plan::replicas::anchors::is_read_by_sync;
+use crate::apply::retirement::hold;
+use crate::plan::needs::Need;
+use crate::plan::needs::Threat;
+use crate::plan::needs::is_needed;
+use crate::plan::needs::needed_by;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::gc::garbage::DeletionStart;
 use crate::tables::gc::garbage::Garbage;
-use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::proof::Doubt;
 use crate::tables::reply::Reply;
 use crate::tables::work::Owner;
 use sdm_proto::feature_level::LEVEL_10;
@@ -18,14 +20,11 @@ use sdm_proto::token::Token;
 
 /// Holds garbage whose deletion was refused because its space on a LUN has the records of another disk.
 pub(in crate::apply) fn hold_foreign_records(state: &mut State, id: Token) {
-    let Some(mut row) = state.garbage.get(&id).cloned() else { return };
-    if !row.place.location.is_block() || state.meta.feature_level < LEVEL_10 {
-        return;
+    let is_on_lun = state.garbage.get(&id).is_some_and(|row| row.place.location.is_block());
+    if is_on_lun && state.meta.feature_level >= LEVEL_10 {
+        hold(state, id, &Doubt::ForeignRecords);
+        state.change_garbage(id, |row| row.has_foreign_records = true);
     }
-    let reason = "its space has the records of another disk, which a deletion would erase".to_owned();
-    row.held = Some(Hold { reason, by: "the collector".to_owned(), txn: row.txn, since_ms: state.meta.clock_ms });
-    row.has_foreign_records = true;
-    state.put_garbage(row);
 }
 
 impl State {
@@ -37,8 +36,7 @@ impl State {
     pub fn is_collectable(&self, garbage: &Garbage) -> bool {
         garbage.collectable_from_ms() <= self.meta.clock_ms
             && garbage.work.attempt.is_none()
-            && garbage.held.is_none()
-            && !self.is_garbage_blocked(garbage)
+            && !is_needed(self, garbage, Threat::Deletion)
             && !block::is_unmapped(self, garbage.place.domain)
             && block::refuse_outdated(self, garbage.place.domain).is_ok()
             && (garbage.place.whole_domain || !self.is_domain_locked(garbage.place.domain))
@@ -47,9 +45,7 @@ impl State {
     /// Whether a host may still use the item's extents, a sync has yet to copy its leaf, or a move links its files.
     #[must_use]
     pub fn is_garbage_blocked(&self, garbage: &Garbage) -> bool {
-        garbage.placement.is_some_and(|placement| grants::is_granted(self, placement))
-            || is_read_by_sync(self, garbage)
-            || is_linked_by_move(self, garbage)
+        needed_by(self, garbage, Threat::Deletion).any(Need::is_use)
     }
 
     pub(in crate::apply) fn collect(
@@ -106,7 +102,6 @@ impl State {
         };
         let Some(worker) = row.work.attempt.as_ref().map(|attempt| attempt.worker) else { return };
         let deletion_start = DeletionStart { at_ms: self.meta.clock_ms, worker };
-        let row = Garbage { deletion_start: Some(deletion_start), ..row.clone() };
-        self.put_garbage(row);
+        self.change_garbage(id, |row| row.deletion_start = Some(deletion_start));
     }
 }

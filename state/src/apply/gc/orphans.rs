@@ -9,13 +9,16 @@ use crate::apply::block::restore::creator;
 use crate::apply::block::restore::map_orphan;
 use crate::apply::cluster::level7;
 use crate::apply::cluster::level7::ADOPTED;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::shared_storage::block;
 use crate::shared_storage::records;
 use crate::state::State;
-use crate::tables::gc::garbage::Garbage;
-use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::garbage::Files;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
+use crate::tables::gc::proof::Doubt;
+use crate::tables::gc::proof::Proof;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
@@ -134,9 +137,10 @@ impl State {
         // This transaction is open too, but it is newer than every token that it names.
         for orphan in orphans {
             let found = orphan.records.as_deref();
-            let by = "sdm gc audit".to_owned();
-            let since_ms = self.meta.clock_ms;
-            let held = self.why_orphan_is_held(orphan).map(|reason| Hold { reason, by, txn: txn.id, since_ms });
+            let proof = match self.why_orphan_is_held(orphan) {
+                Some(reason) => Proof::Missing(Doubt::Audit { txn: txn.id, reason }),
+                None => Proof::NeverCommitted,
+            };
             let checked = match found {
                 Some(found) => map_orphan(self, id, found),
                 None => self.is_orphan(orphan.token, orphan.txn),
@@ -157,22 +161,18 @@ impl State {
             };
             let own_bytes = placement.and_then(|id| block::own_bytes(self, id)).unwrap_or(orphan.bytes);
             bytes = bytes.saturating_add(own_bytes);
-            let place = Place::within(&domain);
-            self.put_garbage(Garbage {
+            let files = Files {
+                id: context.next_token(self),
+                kind: Kind::Orphan,
+                place: Place::within(&domain),
                 placement,
+                creator: found.map_or(orphan.token, |found| found.token),
                 cluster: found.and_then(|found| creator(self, found)),
+                txn: orphan.txn.unwrap_or(txn.id),
+                evidence: format!("{} (audit, transaction {})", orphan.evidence, txn.id).into(),
                 bytes: own_bytes,
-                held,
-                ..Garbage::new(
-                    context.next_token(self),
-                    Kind::Orphan,
-                    place,
-                    found.map_or(orphan.token, |found| found.token),
-                    orphan.txn.unwrap_or(txn.id),
-                    format!("{} (audit, transaction {})", orphan.evidence, txn.id).into(),
-                    self.meta.clock_ms,
-                )
-            });
+            };
+            retire(self, Retired::Files(files), proof);
         }
         txn.adopted_orphans = (!self.is_level_7()).then_some(adopted);
         self.note(txn, format!("{adopted}{ADOPTED}, {left} are left alone"));

@@ -3,6 +3,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::disk::relocation;
 use crate::apply::replicas;
+use crate::apply::retirement::hold;
 use crate::apply::vm::hotplug;
 use crate::measurement::grown_size;
 use crate::plan;
@@ -10,8 +11,7 @@ use crate::plan::chain_plan::ChainPlan;
 use crate::state::State;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
-use crate::tables::gc::garbage::Garbage;
-use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::proof::Doubt;
 use crate::tables::txn::Built;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Spec;
@@ -23,10 +23,8 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
-// Stored values, not messages: the state hash covers them.
-const HOLD_REASON: &str =
-    "the VM stopped while its chain was changed, so this chain may have writes that the disk lacks";
-const HELD_BY: &str = "sdm";
+// A stored value, not a message: the state hash covers it.
+const MARKED_BY: &str = "sdm";
 
 /// Makes the catalog follow a finished operation. `results` are those of the last stage.
 pub(super) fn commit(
@@ -159,14 +157,9 @@ pub(super) fn hold_losers(state: &mut State, txn: &mut Txn, creators: &[Token]) 
         return;
     }
     for creator in creators {
-        let own =
-            state.index.garbage_by_creator.range((*creator, Token::default())..).next().filter(|(of, _)| of == creator);
-        let Some(row) = own.and_then(|(_, id)| state.garbage.get(id)).cloned() else { continue };
-        let text = format!("garbage {0} is held; when you have checked the guest's data: sdm gc unhold {0}", row.id);
-        state.note(txn, text);
-        let hold =
-            Hold { reason: HOLD_REASON.to_owned(), by: HELD_BY.to_owned(), txn: txn.id, since_ms: state.meta.clock_ms };
-        state.put_garbage(Garbage { held: Some(hold), ..row });
+        let Some(id) = state.garbage_created_by(*creator).map(|row| row.id) else { continue };
+        state.note(txn, format!("garbage {id} is held; when you have checked the guest's data: sdm gc unhold {id}"));
+        hold(state, id, &Doubt::InterruptedSwitch);
     }
 }
 
@@ -180,7 +173,7 @@ pub(super) fn mark_uncertain_disks_illegal(state: &mut State, context: &mut Appl
         state.note(txn, text);
         let placement =
             state.users_of(leaf.id).next().and_then(|disk| state.disks.get(&disk)).map(|disk| disk.placement);
-        state.put_legality(leaf, false, HELD_BY, IllegalReason::Other(reason.into()));
+        state.put_legality(leaf, false, MARKED_BY, IllegalReason::Other(reason.into()));
         if let Some(placement) = placement {
             state.project(context, placement);
         }

@@ -3,9 +3,12 @@
 use super::level9;
 use super::renewals;
 use super::sources;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::plan::replicas::expiry;
 use crate::plan::replicas::spare_name;
 use crate::state::State;
+use crate::tables::gc::proof::Proof;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::Expiry;
 use crate::tables::replicas::Method;
@@ -33,6 +36,7 @@ pub(super) fn add_point(
     }
     let retired = retire_chains(replica, copies);
     let mut targets = Vec::new();
+    let mut repaired = Vec::new();
     for disk in replica.disks.iter_mut().filter(|disk| !disk.is_retired()) {
         let Some(copy) = copies.iter().find(|copy| copy.source == disk.source) else { continue };
         disk.committed_leaf = None;
@@ -43,8 +47,11 @@ pub(super) fn add_point(
         targets.extend(disk.target);
         let is_repair = copy.sound_layers.is_some();
         if is_repair && let Some(target) = disk.target {
-            remove_lost_disk(state, &mut replica.points, target, &disk.name);
+            repaired.push((target, disk.name.clone()));
         }
+    }
+    for (target, name) in repaired {
+        remove_lost_disk(state, replica, target, &name);
     }
     for old in retired {
         hand_over_name(state, replica, &old);
@@ -113,18 +120,20 @@ fn has_snapshot(state: &State, disk: DiskId, name: &Name) -> bool {
 }
 
 /// Removes a repaired disk from the points that it has lost. They keep their other disks.
-fn remove_lost_disk(state: &State, points: &mut Vec<Point>, target: DiskId, name: &Name) {
-    for point in points.iter_mut() {
+fn remove_lost_disk(state: &mut State, replica: &mut Replica, target: DiskId, name: &Name) {
+    for point in &mut replica.points {
         if point.disks.contains(&target) && !has_snapshot(state, target, &point.name) {
             point.disks.retain(|disk| *disk != target);
             point.missing.push(name.clone());
         }
     }
-    points.retain(|point| !point.disks.is_empty());
+    retire(state, Retired::Points(replica, &|point| point.disks.is_empty()), Proof::Gone);
 }
 
 /// Removes the points that one of their disks no longer has. The backup of a restored cluster can name such points too.
-pub(super) fn remove_merged_points(state: &State, replica: &mut Replica) {
-    replica.points.retain(|point| point.disks.iter().all(|disk| has_snapshot(state, *disk, &point.name)));
+pub(super) fn remove_merged_points(state: &mut State, replica: &mut Replica) {
+    let is_merged = |point: &&Point| point.disks.iter().any(|disk| !has_snapshot(state, *disk, &point.name));
+    let merged: Vec<Name> = replica.points.iter().filter(is_merged).map(|point| point.name.clone()).collect();
+    retire(state, Retired::Points(replica, &|point| merged.contains(&point.name)), Proof::Expired);
     replica.policy.held.retain(|name| replica.points.iter().any(|point| point.name == *name));
 }

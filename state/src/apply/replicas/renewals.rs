@@ -1,5 +1,6 @@
 //! Records where the changes since the newest point are, after a sync has begun to commit leaves into their anchors.
 
+use crate::apply::retirement::hold;
 use crate::plan::replicas::anchors::newest_point;
 use crate::plan::replicas::anchors::own_layer;
 use crate::plan::replicas::anchors::writing_side;
@@ -10,9 +11,8 @@ use crate::state::State;
 use crate::state::replicas::put_replica;
 use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Volume;
-use crate::tables::gc::garbage::Garbage;
-use crate::tables::gc::garbage::Hold;
 use crate::tables::gc::garbage::LostWrites;
+use crate::tables::gc::proof::Doubt;
 use crate::tables::replicas::CommittedLeaf;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::KeptLeaf;
@@ -28,10 +28,6 @@ use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::names::Name;
 use sdm_proto::token::Token;
-
-// Stored values, not messages: the state hash covers them.
-const HOLD_REASON: &str = "its leaf may have writes that QEMU's active commit has lost";
-const HELD_BY: &str = "sdm";
 
 fn committed_leaf(state: &State, disk: &ReplicaDisk, row: &Volume, place: LeafPlace) -> Option<Box<CommittedLeaf>> {
     let since = newest_point(state, disk)?.origin?;
@@ -78,7 +74,10 @@ pub(in crate::apply) fn leaf_replaced(state: &mut State, txn: &Txn, source: Disk
     // A later sync would put the leaf's writes into a point, although the source has lost them.
     let is_trusted = has_no_gap && row.lost_writes.is_none();
     let leaf_of = (state.meta.feature_level >= LEVEL_11).then_some(source);
-    state.put_garbage(Garbage { reader: Some(name.clone()), leaf_of, ..row });
+    state.change_garbage(garbage, |row| {
+        row.reader = Some(name.clone());
+        row.leaf_of = leaf_of;
+    });
     put_replica(state, replica);
 
     let kept = KeptLeaf { row: leaf.clone().without_checksums(), garbage };
@@ -102,11 +101,9 @@ fn with_leaf(state: &State, disk: &ReplicaDisk, leaf: &KeptLeaf) -> Option<Box<S
 fn hold_if_different(state: &mut State, txn: &Txn, source: DiskId, garbage: Token) {
     let Some(switched) = txn.live().and_then(|live| live.switched.as_ref()) else { return };
     let Some(difference) = switched.differences.iter().find(|difference| difference.disk == source) else { return };
-    let Some(row) = state.garbage.get(&garbage).cloned() else { return };
-    let since_ms = state.meta.clock_ms;
-    let hold = Hold { reason: HOLD_REASON.to_owned(), by: HELD_BY.to_owned(), txn: txn.id, since_ms };
     let lost_writes = Box::new(LostWrites { difference: *difference, point: None });
-    state.put_garbage(Garbage { held: Some(hold), lost_writes: Some(lost_writes), ..row });
+    hold(state, garbage, &Doubt::LostWrites);
+    state.change_garbage(garbage, |row| row.lost_writes = Some(lost_writes));
 }
 
 /// Holds a new point that was made from a leaf whose writes the source lacks, and fails the sync. The next sync compares, because the point

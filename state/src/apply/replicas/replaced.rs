@@ -1,10 +1,10 @@
 //! Delays the collection of a replica's old placements, whose files a mirror may be reading, and holds damaged ones.
 
+use crate::apply::retirement::hold;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::state::replicas::put_replica;
-use crate::tables::gc::garbage::Garbage;
-use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::proof::Doubt;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaTask;
@@ -18,15 +18,9 @@ use sdm_proto::token::Token;
 /// The old placements that one disk keeps. An hourly sync with a merge makes half as many in a day.
 const REPLACED_MAX: usize = 100;
 
-// Stored values, not messages: the state hash covers them.
-const HOLD_REASON: &str = "it has the points of a replica that need a damaged file";
-const HELD_BY: &str = "sdm";
-
 /// Call when a transaction has turned a disk's placement into this garbage.
 pub(in crate::apply) fn placement_replaced(state: &mut State, txn: &Txn, disk: DiskId, garbage: Token) {
-    let (Some(replica), Some(mut row)) = (holding_replica(state, disk), state.garbage.get(&garbage).cloned()) else {
-        return;
-    };
+    let (Some(replica), Some(row)) = (holding_replica(state, disk), state.garbage.get(&garbage)) else { return };
     if state.meta.feature_level < LEVEL_10 {
         return;
     }
@@ -37,12 +31,11 @@ pub(in crate::apply) fn placement_replaced(state: &mut State, txn: &Txn, disk: D
     let is_kept = !replica.is_removed && !replica.task.as_ref().is_some_and(goes_at_once);
     if matches!(&txn.spec, Spec::AddPoint { copies, .. } if copies.iter().any(is_repair)) {
         // Most of the data in these points is intact, and a mirror may have a sound copy of the file.
-        let since_ms = state.meta.clock_ms;
-        row.held = Some(Hold { reason: HOLD_REASON.to_owned(), by: HELD_BY.to_owned(), txn: txn.id, since_ms });
+        hold(state, garbage, &Doubt::DamagedPoints);
     } else if !row.place.location.is_block() && is_kept {
-        row.due_ms = row.due_ms.saturating_add(replica.policy.keep_replaced_s() * 1000);
+        let due_ms = row.due_ms.saturating_add(replica.policy.keep_replaced_s() * 1000);
+        state.change_garbage(garbage, |row| row.due_ms = due_ms);
     }
-    state.put_garbage(row);
     for own in replica.disks.iter_mut().filter(|own| own.target == Some(disk)) {
         own.replaced.retain(|id| state.garbage.contains(id));
         own.replaced.push(garbage);
@@ -65,10 +58,9 @@ pub(in crate::apply) fn disk_moved(state: &mut State, disk: DiskId, domain: Doma
 
 /// Returns whether the collector can now delete the garbage.
 fn make_due(state: &mut State, id: Token) -> bool {
-    let Some(row) = state.garbage.get(&id).cloned() else { return false };
-    let is_held = row.held.is_some();
-    state.put_garbage(Garbage { due_ms: row.due_ms.min(state.meta.clock_ms), ..row });
-    !is_held
+    let now_ms = state.meta.clock_ms;
+    state.change_garbage(id, |row| row.due_ms = row.due_ms.min(now_ms));
+    state.garbage.get(&id).is_some_and(|row| row.held.is_none())
 }
 
 /// Lets the collector delete the replica's old placements. Returns whether that frees any.

@@ -5,12 +5,15 @@ use super::level9;
 use super::replaced;
 use super::sources;
 use crate::apply::ApplyContext;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::plan::replicas::derived_name;
 use crate::plan::replicas::is_slot_due;
 use crate::state::State;
 use crate::state::definitions::put_definition;
 use crate::state::replicas::put_replica;
 use crate::tables::definitions::DefinedVm;
+use crate::tables::gc::proof::Proof;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::Exclusion;
 use crate::tables::replicas::Expiry;
@@ -142,7 +145,7 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: ReplicaTask, txn
                 for disk in &mut replica.disks {
                     disk.target = None;
                 }
-                replica.points.clear();
+                retire(state, Retired::Points(replica, &|_| true), Proof::Ordered);
             }
             replica.is_removed = true;
             replica.task = Some(task);
@@ -151,7 +154,7 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: ReplicaTask, txn
     }
 }
 
-fn set_policy(state: &State, replica: &mut Replica, change: &PolicyChange, local_s: u64) {
+fn set_policy(state: &mut State, replica: &mut Replica, change: &PolicyChange, local_s: u64) {
     replica.policy = replica.policy.with(change);
     if change.every_s.is_some() || change.at_s.is_some() || change.time_zone.is_some() {
         replica.scheduled_until_s = local_s;
@@ -159,7 +162,7 @@ fn set_policy(state: &State, replica: &mut Replica, change: &PolicyChange, local
     if let Some(subject) = change.subject {
         replica.vm = subject.vm();
     }
-    replica.points.retain(|point| !change.drop.contains(&point.name));
+    retire(state, Retired::Points(replica, &|point| change.drop.contains(&point.name)), Proof::Ordered);
     if change.changes_disks() {
         sources::resolve(state, replica, &change.include);
     }

@@ -1,5 +1,7 @@
 //! Follows the disks that a replica copies: which they are, and whether their anchors can be trusted.
 
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::plan::replicas::derived_name;
 use crate::replicas::coverage::present_source;
 use crate::replicas::coverage::subject_disks;
@@ -9,9 +11,11 @@ use crate::state::replicas::holding_replica;
 use crate::state::replicas::put_replica;
 use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Volume;
+use crate::tables::gc::proof::Proof;
 use crate::tables::replicas::CHAIN_MAX;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::Exclusion;
+use crate::tables::replicas::Point;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::replicas::SourceStatus;
@@ -197,10 +201,11 @@ pub(in crate::apply) fn require_comparison_of_users(state: &mut State, volume: V
 }
 
 /// Call when a disk leaves the catalog. A source can return, from the trash or with its domain.
-pub(in crate::apply) fn disk_removed(state: &mut State, id: DiskId) {
+pub(in crate::apply) fn disk_removed(state: &mut State, id: DiskId, proof: Proof) {
     require_comparison(state, id);
     let Some(mut replica) = holding_replica(state, id).cloned() else { return };
-    replica.points.retain(|point| !point.disks.is_empty() && !point.disks.contains(&id));
+    let has_disk = |point: &Point| point.disks.is_empty() || point.disks.contains(&id);
+    retire(state, Retired::Points(&mut replica, &has_disk), proof);
     for disk in replica.disks.iter_mut().filter(|disk| disk.target == Some(id)) {
         disk.target = None;
     }

@@ -15,6 +15,9 @@ use crate::apply::live::interruptions;
 use crate::apply::live::merge::with_remnant_hint;
 use crate::apply::live::stages;
 use crate::apply::replicas;
+use crate::apply::retirement::OldPlacement;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::apply::tasks;
 use crate::apply::txn::outdated_waiters::OutdatedWaiters;
 use crate::apply::vm::definitions;
@@ -29,9 +32,7 @@ use crate::tables::catalog::Domain;
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
-use crate::tables::gc::garbage::Garbage;
-use crate::tables::gc::garbage::Kind;
-use crate::tables::gc::garbage::Place;
+use crate::tables::gc::proof::Proof;
 use crate::tables::reply::Reply;
 use crate::tables::txn::MergeMethod;
 use crate::tables::txn::MergeStage;
@@ -464,7 +465,8 @@ impl State {
         self.put_placement(Placement { id: placement, domain: to, disk: id, token, txn, cluster: None });
         self.put_disk(disk);
         if let Some(old) = old {
-            self.discard(context, &old, txn, Kind::Superseded, "the disk was moved", 0);
+            let retired = self.old_placement(&old, txn, "the disk was moved");
+            retire(self, Retired::Placement(context, retired), Proof::Replaced { disk: id });
             for placement in self.only_sharers(old.domain, id, &chain) {
                 self.project(context, placement);
             }
@@ -507,7 +509,9 @@ impl State {
                 .get(&placement.id)
                 .filter(|row| row.work.attempt.is_some() || !row.work.late.is_empty())
                 .cloned();
-            let id = self.discard(context, &placement, txn.id, Kind::Deleted, "the disk was deleted", retention);
+            let retired = self.old_placement(&placement, txn.id, "the disk was deleted");
+            let retired = OldPlacement { retention_ms: retention, ..retired };
+            let id = retire(self, Retired::Placement(context, retired), Proof::Ordered);
             if trash.is_some()
                 && let Some(mut row) = id.and_then(|id| self.garbage.get(&id)).cloned()
             {
@@ -523,7 +527,7 @@ impl State {
                 self.project_trash(&row);
             }
         }
-        self.remove_disk(id, &txn.reason);
+        self.remove_disk(id, &txn.reason, Proof::Ordered);
         for placement in domain.map(|domain| self.only_sharers(domain, id, &disk.volumes)).unwrap_or_default() {
             self.project(context, placement);
         }
@@ -551,39 +555,9 @@ impl State {
         disk.map(|disk| disk.volumes.clone()).unwrap_or_default()
     }
 
-    /// Removes a placement from the catalog and records it as garbage.
-    pub(in crate::apply) fn discard(
-        &mut self,
-        context: &mut ApplyContext,
-        placement: &Placement,
-        txn: TxnId,
-        kind: Kind,
-        why: &str,
-        retention_ms: u64,
-    ) -> Option<Token> {
-        let domain = self.domains.get(&placement.domain)?;
-        let place = Place::within(domain);
-        let bytes = self.own_bytes(placement, |_| false);
-        self.remove_projection(placement.id);
-        self.remove_placement(placement.id);
-        let id = context.next_token(self);
-        self.put_garbage(Garbage {
-            placement: Some(placement.id),
-            // A directory name derives from both the token and the cluster that created it.
-            cluster: self.creator_of(placement),
-            bytes,
-            due_ms: self.meta.clock_ms.saturating_add(retention_ms),
-            volumes: self.garbage_volumes(self.disks.get(&placement.disk)),
-            ..Garbage::new(
-                id,
-                kind,
-                place,
-                placement.token,
-                txn,
-                format!("{why} (transaction {txn})").into(),
-                self.meta.clock_ms,
-            )
-        });
-        Some(id)
+    /// Describes a placement that has its disk's current chain, and is due at once.
+    fn old_placement<'a>(&self, row: &'a Placement, txn: TxnId, why: &'a str) -> OldPlacement<'a> {
+        let volumes = self.garbage_volumes(self.disks.get(&row.disk));
+        OldPlacement { row, txn, why, bytes: self.own_bytes(row, |_| false), volumes, retention_ms: 0 }
     }
 }

@@ -5,6 +5,8 @@ use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::lifecycle::is_held_back;
 use crate::apply::disk::commits;
+use crate::apply::retirement::Retired;
+use crate::apply::retirement::retire;
 use crate::apply::work::job_slots::Slot;
 use crate::plan::job_slots::is_paused;
 use crate::plan::job_slots::needs_slot;
@@ -15,9 +17,10 @@ use crate::plan::work_kind::WorkKind;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::catalog::Domain;
-use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Files;
 use crate::tables::gc::garbage::Kind;
 use crate::tables::gc::garbage::Place;
+use crate::tables::gc::proof::Proof;
 use crate::tables::txn::Event;
 use crate::tables::txn::Txn;
 use crate::tables::work::Attempt;
@@ -290,19 +293,18 @@ impl State {
         evidence: &str,
     ) {
         let placement = if place.whole_domain { None } else { Some(attempt.token.placement(self.cluster_id())) };
-        self.put_garbage(Garbage {
+        let files = Files {
+            id: context.next_token(self),
+            kind: Kind::ClosedAttempt,
+            place,
             placement,
+            creator: attempt.token,
+            cluster: None,
+            txn,
+            evidence: evidence.into(),
             bytes: placement.and_then(|id| block::own_bytes(self, id)).unwrap_or(attempt.checkpoint_bytes),
-            ..Garbage::new(
-                context.next_token(self),
-                Kind::ClosedAttempt,
-                place,
-                attempt.token,
-                txn,
-                evidence.into(),
-                self.meta.clock_ms,
-            )
-        });
+        };
+        retire(self, Retired::Files(files), Proof::NeverCommitted);
     }
 
     /// Assigns pending work, up to the limit per entry.

@@ -116,7 +116,7 @@ impl State {
 
     fn set_files_due(&mut self, creator: Token, due_ms: u64) {
         if let Some(garbage) = self.garbage_created_by(creator) {
-            self.put_garbage(Garbage { due_ms, ..garbage.clone() });
+            self.change_garbage(garbage.id, |row| row.due_ms = due_ms);
         }
     }
 }

@@ -3,7 +3,8 @@
 
 use crate::plan::chain_plan::size_for;
 use crate::plan::domain::block_space::data_bytes;
-use crate::plan::replicas::anchors::is_read_by_sync;
+use crate::plan::needs::Threat;
+use crate::plan::needs::is_needed;
 use crate::plan::vm::live_merge::Merge;
 use crate::runs::run_of_disk;
 use crate::shared_storage::confirmation::refuse_unconfirmed;
@@ -44,7 +45,7 @@ pub(crate) fn possible_commit(state: &State, disk: DiskId, volume: VolumeId) -> 
     }
     // A copy verifies both layers.
     refuse_unconfirmed(state, merge.disk, [merge.lower, merge.upper]).ok()?;
-    let is_kept = |row: &Garbage| row.held.is_some() || row.due_ms > state.meta.clock_ms || is_read_by_sync(state, row);
+    let is_kept = |row: &Garbage| is_needed(state, row, Threat::Commit);
     if state.is_used_beside(merge.disk, volume) || linking_garbage(state, &merge).any(is_kept) {
         return None;
     }

@@ -22,7 +22,6 @@ use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::cluster::workers::Worker;
-use crate::tables::gc::garbage::Garbage;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
@@ -109,13 +108,6 @@ fn trashed_users(state: &State, volume: VolumeId, domain: DomainId) -> impl Iter
             Some(&state.restorable(row).ok()?.disk)
         }
     })
-}
-
-/// Whether a move links files of this disk in the trash.
-pub(crate) fn is_linked_by_move(state: &State, garbage: &Garbage) -> bool {
-    let Some(trash) = &garbage.trash else { return false };
-    let mut markers = state.open_txns_from(0).filter_map(|txn| txn.marker.as_ref());
-    markers.any(|marker| marker.links.values().any(|placement| *placement == trash.placement.id))
 }
 
 /// Refuses to add a second file of a volume to a file domain, unless both are known to be equal.

@@ -6,6 +6,8 @@ use super::changes::blocker;
 use super::changes::name_of;
 use crate::plan::Plan;
 use crate::plan::domain_word;
+use crate::plan::needs::Threat;
+use crate::plan::needs::is_needed;
 use crate::plan::plan;
 use crate::shared_storage::block;
 use crate::shared_storage::luns;
@@ -83,7 +85,7 @@ pub(super) fn refuse_lun_in_use(state: &State, id: DomainId, lun: &LunExtents, i
         if let Some(disk) = state.placements.get(&map.placement).and_then(|row| state.disks.get(&row.disk)) {
             blockers.push(blocker("disk", disk.name.as_str(), "has data on the LUN"));
         } else if let Some(row) = garbage.get(&map.placement) {
-            if !is_missing || row.held.is_some() || state.restorable(row).is_ok() {
+            if !is_missing || is_needed(state, row, Threat::LunRemoval) {
                 blockers.push(state.garbage_blocker(row));
             }
         } else {

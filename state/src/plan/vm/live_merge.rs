@@ -11,6 +11,8 @@ use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::QCOW2_FIXED_BYTES;
 use crate::plan::chain_plan::QCOW2_SHARE;
 use crate::plan::chain_plan::linked;
+use crate::plan::needs::Threat;
+use crate::plan::needs::is_needed;
 use crate::plan::work_kind::JobPlan;
 use crate::runs::qemu::avoids_active_commit;
 use crate::shared_storage::block;
@@ -122,12 +124,8 @@ impl<'s> Merge<'s> {
             let hint = format!("{}; or stop the VM first", refusal.hint);
             refusal.hint(hint)
         })?;
-        let is_kept = |row: &&Garbage| {
-            // A transaction holds its own garbage after a crash. The guest has written such volumes since then.
-            let is_held_by_operator = row.held.as_ref().is_some_and(|hold| hold.txn != row.txn);
-            let is_only_copy = row.lost_writes.as_ref().is_some_and(|lost| lost.point.is_none());
-            (is_held_by_operator || is_only_copy) && row.volumes.contains(&self.lower.id)
-        };
+        let is_kept =
+            |row: &&Garbage| row.volumes.contains(&self.lower.id) && is_needed(state, row, Threat::LiveCommit);
         let Some(held) = state.garbage_in(domain.id).find(is_kept) else { return Ok(()) };
         let message = format!("cannot {what} while its VM runs: garbage on hold contains volume {}", self.lower.id);
         Err(Refusal::new(Class::Precondition, Reason::SharedVolume, message)

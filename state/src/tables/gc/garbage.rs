@@ -5,6 +5,8 @@ use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
+use crate::tables::gc::proof::Doubt;
+use crate::tables::gc::proof::Proof;
 use crate::tables::work::Work;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::failpoint;
@@ -118,6 +120,22 @@ pub struct Garbage {
     /// level 11 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_map: Option<Box<PlacementMap>>,
+    /// Private, so that no other module can build a row.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) proof: Option<Proof>,
+}
+
+/// What becomes garbage. The fields are those of [`Garbage`].
+pub(crate) struct Files {
+    pub id: Token,
+    pub kind: Kind,
+    pub place: Place,
+    pub placement: Option<PlacementId>,
+    pub creator: Token,
+    pub cluster: Option<ClusterId>,
+    pub txn: TxnId,
+    pub evidence: Text,
+    pub bytes: u64,
 }
 
 /// What a sync has found when it compared an anchor with the leaf that QEMU had committed into it.
@@ -148,6 +166,22 @@ pub struct Hold {
     pub txn: TxnId,
     /// When, on the cluster's clock.
     pub since_ms: u64,
+    /// Private, so that no other module can build a hold.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    doubt: Option<Doubt>,
+}
+
+impl Hold {
+    pub(crate) fn of_operator(reason: String, by: String, txn: TxnId, since_ms: u64) -> Self {
+        Self { reason, by, txn, since_ms, doubt: None }
+    }
+
+    /// Only `apply::retirement` calls it.
+    pub(crate) fn of_doubt(doubt: &Doubt, row: &Garbage, since_ms: u64) -> Self {
+        let (by, reason) = doubt.holder_and_reason();
+        let txn = if let Doubt::Audit { txn, .. } = doubt { *txn } else { row.txn };
+        Self { reason: reason.to_owned(), by: by.to_owned(), txn, since_ms, doubt: None }
+    }
 }
 
 /// The first assignment of a deletion.
@@ -166,26 +200,19 @@ impl Place {
 }
 
 impl Garbage {
-    /// Garbage without a published name or a known size, which is due at once.
-    pub(crate) fn new(
-        id: Token,
-        kind: Kind,
-        place: Place,
-        creator: Token,
-        txn: TxnId,
-        evidence: Text,
-        now_ms: u64,
-    ) -> Self {
+    /// Garbage that is due at once. Only `apply::retirement` calls it.
+    pub(crate) fn new(files: Files, now_ms: u64) -> Self {
+        let Files { id, kind, place, placement, creator, cluster, txn, evidence, bytes } = files;
         Self {
             id,
             kind,
             place,
-            placement: None,
+            placement,
             creator,
-            cluster: None,
+            cluster,
             txn,
             evidence,
-            bytes: 0,
+            bytes,
             since_ms: now_ms,
             due_ms: now_ms,
             work: Work::default(),
@@ -199,6 +226,7 @@ impl Garbage {
             leaf_of: None,
             lost_writes: None,
             former_map: None,
+            proof: None,
         }
     }
 

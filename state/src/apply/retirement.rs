@@ -1,0 +1,114 @@
+//! The one way in which placements, attempts, extent maps and restore points end, and the one way in which sdm holds
+//! garbage. Each caller states its proof. `plan::needs` says whether the garbage is still needed afterwards.
+
+#![expect(clippy::disallowed_methods, reason = "this module owns these calls")]
+
+use crate::apply::ApplyContext;
+use crate::state::State;
+use crate::state::extents::remove_map;
+use crate::tables::catalog::Placement;
+use crate::tables::gc::garbage::Files;
+use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::garbage::Hold;
+use crate::tables::gc::garbage::Kind;
+use crate::tables::gc::garbage::Place;
+use crate::tables::gc::proof::Doubt;
+use crate::tables::gc::proof::Proof;
+use crate::tables::replicas::Point;
+use crate::tables::replicas::Replica;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
+use sdm_proto::token::Token;
+
+pub(in crate::apply) enum Retired<'a> {
+    /// A disk's placement, which leaves the catalog and becomes garbage.
+    Placement(&'a mut ApplyContext, OldPlacement<'a>),
+    /// What is on the storage but not in the catalog: an attempt's files, or the directory of a domain.
+    Files(Files),
+    /// The row of a placement whose files stay as they are.
+    Row(PlacementId),
+    /// An extent map. The extents that no other map has become free.
+    Map(PlacementId),
+    /// The points of a replica that the function selects. The caller stores the replica.
+    Points(&'a mut Replica, &'a dyn Fn(&Point) -> bool),
+}
+
+pub(in crate::apply) struct OldPlacement<'a> {
+    pub row: &'a Placement,
+    pub txn: TxnId,
+    pub why: &'a str,
+    /// The bytes that its deletion frees.
+    pub bytes: u64,
+    /// See [`Garbage::volumes`].
+    pub volumes: Vec<VolumeId>,
+    pub retention_ms: u64,
+}
+
+/// Returns the garbage, if it makes any.
+pub(in crate::apply) fn retire(state: &mut State, retired: Retired<'_>, proof: Proof) -> Option<Token> {
+    match retired {
+        Retired::Placement(context, old) => return retire_placement(state, context, old, proof),
+        Retired::Files(files) => return Some(put_garbage(state, Garbage::new(files, state.meta.clock_ms), proof)),
+        Retired::Row(placement) => remove_row(state, placement),
+        Retired::Map(placement) => remove_map(state, placement),
+        Retired::Points(replica, ends) => replica.points.retain(|point| !ends(point)),
+    }
+    None
+}
+
+fn retire_placement(
+    state: &mut State,
+    context: &mut ApplyContext,
+    old: OldPlacement<'_>,
+    proof: Proof,
+) -> Option<Token> {
+    let OldPlacement { row, txn, why, bytes, volumes, retention_ms } = old;
+    let place = Place::within(state.domains.get(&row.domain)?);
+    remove_row(state, row.id);
+    let files = Files {
+        id: context.next_token(state),
+        kind: if proof == Proof::Ordered { Kind::Deleted } else { Kind::Superseded },
+        place,
+        placement: Some(row.id),
+        creator: row.token,
+        // A directory name derives from both the token and the cluster that created it.
+        cluster: state.creator_of(row),
+        txn,
+        evidence: format!("{why} (transaction {txn})").into(),
+        bytes,
+    };
+    let mut garbage = Garbage::new(files, state.meta.clock_ms);
+    garbage.due_ms = garbage.due_ms.saturating_add(retention_ms);
+    garbage.volumes = volumes;
+    Some(put_garbage(state, garbage, proof))
+}
+
+fn remove_row(state: &mut State, placement: PlacementId) {
+    state.remove_projection(placement);
+    state.remove_placement(placement);
+}
+
+fn put_garbage(state: &mut State, mut row: Garbage, proof: Proof) -> Token {
+    if let Proof::Missing(doubt) = &proof {
+        row.held = Some(Hold::of_doubt(doubt, &row, state.meta.clock_ms));
+    }
+    let id = row.id;
+    state.put_garbage(row);
+    id
+}
+
+/// Holds garbage, unless it is held already. Returns whether that has ended the attempt to delete it.
+pub(in crate::apply) fn hold(state: &mut State, id: Token, doubt: &Doubt) -> bool {
+    let Some(mut row) = state.garbage.get(&id).cloned() else { return false };
+    // A row with lost writes also has that reason in another field.
+    let replaces_earlier = *doubt == Doubt::InterruptedSwitch;
+    if row.held.is_some() && !replaces_earlier {
+        return false;
+    }
+    row.held = Some(Hold::of_doubt(doubt, &row, state.meta.clock_ms));
+    // A held row has no attempt. The count of attempts still shows that a deletion was assigned.
+    let was_assigned = row.work.attempt.take().is_some();
+    state.put_garbage(row);
+    was_assigned
+}

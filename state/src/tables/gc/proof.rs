@@ -1,0 +1,94 @@
+//! Why something may be deleted, and why that can be in doubt. Garbage without a valid proof is held for an operator.
+
+use sdm_proto::ids::DiskId;
+use sdm_proto::ids::TxnId;
+use serde::Deserialize;
+use serde::Serialize;
+
+/// Why the end of a placement, an attempt, a map or a restore point loses nothing that anybody wants.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Proof {
+    /// A transaction has checked and committed a newer placement of this disk.
+    Replaced { disk: DiskId },
+    /// No transaction has committed it, so nobody was told that it exists.
+    NeverCommitted,
+    /// An operator has asked for its end.
+    Ordered,
+    /// A replica's retention has ended it.
+    Expired,
+    /// The storage no longer has it, or the cluster no longer has that storage. Only its record ends.
+    Gone,
+    /// There is no proof, so it is held.
+    Missing(Doubt),
+}
+
+/// Why sdm holds garbage.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Doubt {
+    /// It was in the trash at the backup from which the cluster was restored.
+    TrashOfBackup,
+    /// It was in the trash when its domain accepted LUNs.
+    TrashOfAcceptedLuns,
+    /// Its domain was taken from a cluster that is no ancestor.
+    OtherCluster,
+    /// The entry that made it may not have been committed.
+    UnconfirmedEntry,
+    /// A reconcile has adopted another placement of its disk, or none.
+    NotChosen,
+    /// A host of an earlier cluster may still be building it.
+    OldHost,
+    /// Records on the LUNs are damaged, so its extents may be a disk's.
+    DamagedRecords,
+    /// Its space on a LUN has the records of another disk.
+    ForeignRecords,
+    /// No record on the accepted LUNs claims its extents.
+    UnclaimedExtents,
+    LeftByOvirt,
+    /// It has the points of a replica from before a repair.
+    DamagedPoints,
+    /// Its leaf differs from the volume into which QEMU has committed it.
+    LostWrites,
+    /// Its VM has ended during a change of the chain.
+    InterruptedSwitch,
+    /// An audit has found it, and cannot prove that it is an orphan.
+    Audit {
+        txn: TxnId,
+        reason: String,
+    },
+}
+
+impl Doubt {
+    /// Who has set the hold, and why. These are stored values that the state hash covers, so never reword them.
+    pub(super) fn holder_and_reason(&self) -> (&'static str, &str) {
+        const RECONCILE: &str = "sdm backup reconcile";
+        match self {
+            Self::TrashOfBackup => {
+                ("the restore from a backup", "the backup does not know whether this disk was restored after it")
+            }
+            Self::TrashOfAcceptedLuns => {
+                (RECONCILE, "the domain has accepted LUNs that may be from before this deletion")
+            }
+            Self::OtherCluster => (RECONCILE, "the cluster that this domain was taken from may have used it as a disk"),
+            Self::UnconfirmedEntry => (
+                "a backup without a quorum",
+                "it depends on a log entry that may not have been committed; check that no disk needs it",
+            ),
+            Self::NotChosen => (RECONCILE, "it was not chosen, and may hold data that the adopted placement lacks"),
+            Self::OldHost => (RECONCILE, "a host of the old cluster may still write to it"),
+            Self::DamagedRecords => (RECONCILE, "the extents may belong to a disk that is illegal now"),
+            Self::ForeignRecords => {
+                ("the collector", "its space has the records of another disk, which a deletion would erase")
+            }
+            Self::UnclaimedExtents => {
+                ("sdm domain accept", "they may hold data that the accepted LUNs do not describe")
+            }
+            Self::LeftByOvirt => ("sdm domain attach", "oVirt left it, so it may hold data"),
+            Self::DamagedPoints => ("sdm", "it has the points of a replica that need a damaged file"),
+            Self::LostWrites => ("sdm", "its leaf may have writes that QEMU's active commit has lost"),
+            Self::InterruptedSwitch => {
+                ("sdm", "the VM stopped while its chain was changed, so this chain may have writes that the disk lacks")
+            }
+            Self::Audit { reason, .. } => ("sdm gc audit", reason),
+        }
+    }
+}
