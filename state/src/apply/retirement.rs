@@ -16,6 +16,8 @@ use crate::tables::gc::proof::Doubt;
 use crate::tables::gc::proof::Proof;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::Replica;
+use sdm_proto::feature_level::LEVEL_12;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
@@ -32,6 +34,9 @@ pub(in crate::apply) enum Retired<'a> {
     Map(PlacementId),
     /// The points of a replica that the function selects. The caller stores the replica.
     Points(&'a mut Replica, &'a dyn Fn(&Point) -> bool),
+    /// The disks of a replica's points that the function selects. The proof decides whether such a point ends, or stays
+    /// with its other disks.
+    PointDisks(&'a mut Replica, &'a dyn Fn(&State, &Point, DiskId) -> bool),
 }
 
 pub(in crate::apply) struct OldPlacement<'a> {
@@ -53,6 +58,7 @@ pub(in crate::apply) fn retire(state: &mut State, retired: Retired<'_>, proof: P
         Retired::Row(placement) => remove_row(state, placement),
         Retired::Map(placement) => remove_map(state, placement),
         Retired::Points(replica, ends) => replica.points.retain(|point| !ends(point)),
+        Retired::PointDisks(replica, is_lost) => retire_point_disks(state, replica, is_lost, &proof),
     }
     None
 }
@@ -82,6 +88,42 @@ fn retire_placement(
     garbage.due_ms = garbage.due_ms.saturating_add(retention_ms);
     garbage.volumes = volumes;
     Some(put_garbage(state, garbage, proof))
+}
+
+fn retire_point_disks(
+    state: &State,
+    replica: &mut Replica,
+    is_lost: &dyn Fn(&State, &Point, DiskId) -> bool,
+    proof: &Proof,
+) {
+    for mut point in std::mem::take(&mut replica.points) {
+        let (lost, kept): (Vec<DiskId>, Vec<DiskId>) =
+            replica.targets_of(&point).into_iter().partition(|disk| is_lost(state, &point, *disk));
+        if lost.is_empty() {
+            replica.points.push(point);
+        } else if !kept.is_empty() && !ends_point(state, replica, &point, proof) {
+            let lost_disks = replica.disks.iter().filter(|disk| disk.target.is_some_and(|id| lost.contains(&id)));
+            point.missing.extend(lost_disks.map(|disk| disk.name.clone()));
+            point.disks = kept;
+            replica.points.push(point);
+        }
+    }
+}
+
+/// Only an operator or the retention ends a point that still has a disk, and the retention never ends a held one.
+fn ends_point(state: &State, replica: &Replica, point: &Point, proof: &Proof) -> bool {
+    if !has_proofs(state) {
+        return true;
+    }
+    match proof {
+        Proof::Ordered => true,
+        Proof::Expired => !replica.policy.held.contains(&point.name),
+        Proof::Replaced { .. } | Proof::NeverCommitted | Proof::Gone | Proof::Missing(_) => false,
+    }
+}
+
+fn has_proofs(state: &State) -> bool {
+    state.meta.feature_level >= LEVEL_12
 }
 
 fn remove_row(state: &mut State, placement: PlacementId) {

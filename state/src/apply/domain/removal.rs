@@ -8,6 +8,7 @@ use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
 use crate::apply::vm;
 use crate::state::State;
+use crate::state::replicas::holding_replica;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
@@ -24,6 +25,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::token::Token;
+use std::collections::BTreeSet;
 
 /// Maximum number of names in a dry run.
 const NAMES_SHOWN: usize = 20;
@@ -161,6 +163,11 @@ impl State {
             let names: Vec<&str> = shown.map(|disk| disk.name.as_str()).collect();
             let more = if count > names.len() as u64 { ", ..." } else { "" };
             words.push(format!("remove disks from the catalog ({count}): {}{more}", names.join(", ")));
+        }
+        let disks = self.disks_in_from(domain, DiskId::default());
+        let replicas: BTreeSet<_> = disks.filter_map(|disk| Some(&holding_replica(self, disk.id)?.name)).collect();
+        for name in replicas.into_iter().take(NAMES_SHOWN) {
+            words.push(format!("the restore points of replica {name} lose their disks in this domain"));
         }
         for (_, txn) in self.ending_with_domain(domain).into_iter().take(NAMES_SHOWN) {
             let summary = self.txns.get(&txn).map(|txn| txn.summary.to_string()).unwrap_or_default();

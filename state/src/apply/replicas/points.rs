@@ -132,8 +132,8 @@ fn remove_lost_disk(state: &mut State, replica: &mut Replica, target: DiskId, na
 
 /// Removes the points that one of their disks no longer has. The backup of a restored cluster can name such points too.
 pub(super) fn remove_merged_points(state: &mut State, replica: &mut Replica) {
-    let is_merged = |point: &&Point| point.disks.iter().any(|disk| !has_snapshot(state, *disk, &point.name));
-    let merged: Vec<Name> = replica.points.iter().filter(is_merged).map(|point| point.name.clone()).collect();
-    retire(state, Retired::Points(replica, &|point| merged.contains(&point.name)), Proof::Expired);
+    let is_merged =
+        |state: &State, point: &Point, disk| point.disks.contains(&disk) && !has_snapshot(state, disk, &point.name);
+    retire(state, Retired::PointDisks(replica, &is_merged), Proof::Expired);
     replica.policy.held.retain(|name| replica.points.iter().any(|point| point.name == *name));
 }

@@ -15,7 +15,6 @@ use crate::tables::gc::proof::Proof;
 use crate::tables::replicas::CHAIN_MAX;
 use crate::tables::replicas::Comparison;
 use crate::tables::replicas::Exclusion;
-use crate::tables::replicas::Point;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
 use crate::tables::replicas::SourceStatus;
@@ -204,8 +203,7 @@ pub(in crate::apply) fn require_comparison_of_users(state: &mut State, volume: V
 pub(in crate::apply) fn disk_removed(state: &mut State, id: DiskId, proof: Proof) {
     require_comparison(state, id);
     let Some(mut replica) = holding_replica(state, id).cloned() else { return };
-    let has_disk = |point: &Point| point.disks.is_empty() || point.disks.contains(&id);
-    retire(state, Retired::Points(&mut replica, &has_disk), proof);
+    retire(state, Retired::PointDisks(&mut replica, &|_, _, disk| disk == id), proof);
     for disk in replica.disks.iter_mut().filter(|disk| disk.target == Some(id)) {
         disk.target = None;
     }
