@@ -193,7 +193,7 @@ impl State {
             }
             Command::ReportOutdated { domain, acceptance, evidence, suspicion } => {
                 block::acceptance::require_current(self, *domain, *acceptance)
-                    .and_then(|()| block::acceptance::mark_outdated(self, *domain, evidence, *suspicion))
+                    .and_then(|()| block::acceptance::mark_outdated(self, context, *domain, evidence, *suspicion))
             }
             Command::RecordMeasurements { measurements } => record_measurements(self, context, measurements),
             Command::RecordChecks { placement, unix_ms, files } => {

@@ -133,24 +133,37 @@ fn remove_row(state: &mut State, placement: PlacementId) {
 
 fn put_garbage(state: &mut State, mut row: Garbage, proof: Proof) -> Token {
     if let Proof::Missing(doubt) = &proof {
-        row.held = Some(Hold::of_doubt(doubt, &row, state.meta.clock_ms));
+        row.held = Some(Hold::of_doubt(doubt, &row, state.meta.clock_ms, has_proofs(state)));
+    }
+    if has_proofs(state) {
+        row.set_proof(proof);
     }
     let id = row.id;
     state.put_garbage(row);
     id
 }
 
-/// Holds garbage, unless it is held already. Returns whether that has ended the attempt to delete it.
+/// Holds garbage, unless it awaits an operator already. Returns whether that has ended the attempt to delete it.
 pub(in crate::apply) fn hold(state: &mut State, id: Token, doubt: &Doubt) -> bool {
     let Some(mut row) = state.garbage.get(&id).cloned() else { return false };
     // A row with lost writes also has that reason in another field.
-    let replaces_earlier = *doubt == Doubt::InterruptedSwitch;
-    if row.held.is_some() && !replaces_earlier {
+    let replaces_any_hold = *doubt == Doubt::InterruptedSwitch;
+    if row.awaits_operator() && !replaces_any_hold {
         return false;
     }
-    row.held = Some(Hold::of_doubt(doubt, &row, state.meta.clock_ms));
+    row.held = Some(Hold::of_doubt(doubt, &row, state.meta.clock_ms, has_proofs(state)));
     // A held row has no attempt. The count of attempts still shows that a deletion was assigned.
     let was_assigned = row.work.attempt.take().is_some();
     state.put_garbage(row);
     was_assigned
+}
+
+/// Ends a hold for an operator. That order is the proof of garbage about which sdm had a doubt.
+pub(in crate::apply) fn release(row: &mut Garbage) {
+    let lacks_proof = row.doubt().is_some() || matches!(row.proof(), Some(Proof::Missing(_)));
+    if lacks_proof {
+        row.set_proof(Proof::Ordered);
+    }
+    row.held = None;
+    row.lost_writes = None;
 }

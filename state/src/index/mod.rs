@@ -86,6 +86,8 @@ pub(crate) struct Index {
     pub garbage_by_creator: imbl::OrdSet<(Token, Token)>,
     /// The garbage that is held for its leaf's lost writes.
     pub lost_writes: imbl::OrdSet<Token>,
+    /// The garbage that is held because of a restore.
+    pub garbage_in_doubt: imbl::OrdSet<Token>,
     pub extents: ExtentIndex,
     pub unsettled_keys: UnsettledKeys,
     /// Placements with a projection, assigned or not, by domain.

@@ -307,6 +307,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.garbage_in == state.index.garbage_in
         && fresh.index.extents == state.index.extents
         && fresh.index.garbage_by_creator == state.index.garbage_by_creator
+        && fresh.index.garbage_in_doubt == state.index.garbage_in_doubt
         && fresh.index.lost_writes == state.index.lost_writes
         && fresh.index.projecting == state.index.projecting
         && fresh.index.open_by_age == state.index.open_by_age

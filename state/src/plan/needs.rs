@@ -4,6 +4,7 @@ use crate::plan::replicas::anchors::is_read_by_sync;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::gc::garbage::Garbage;
+use crate::tables::gc::proof::Proof;
 use crate::tables::shared_storage::extents::Grant;
 use sdm_proto::failpoint;
 use sdm_proto::ids::PlacementId;
@@ -12,7 +13,7 @@ use strum::VariantArray;
 /// Who or what needs the data of garbage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
 pub(crate) enum Need {
-    /// An operator or sdm holds it.
+    /// An operator or sdm holds it, or it has no proof.
     Hold,
     /// A later transaction than its own has set the hold, as an operator's does.
     LaterHold,
@@ -64,7 +65,7 @@ impl Threat {
 impl Need {
     fn applies_to(self, state: &State, row: &Garbage) -> bool {
         match self {
-            Self::Hold => row.held.is_some(),
+            Self::Hold => row.held.is_some() || matches!(row.proof(), Some(Proof::Missing(_))),
             Self::LaterHold => row.held.as_ref().is_some_and(|hold| hold.txn != row.txn),
             Self::FormerMap => row.former_map.is_some() && row.held.is_some() && !row.is_deletion_assigned(),
             Self::LostWrites => row.lost_writes.as_ref().is_some_and(|lost| lost.point.is_none()),

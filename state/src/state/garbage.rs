@@ -14,6 +14,11 @@ impl State {
         own.filter_map(|(_, id)| self.garbage.get(id))
     }
 
+    /// The garbage that is held because the cluster or its storage was restored, by rising id.
+    pub fn garbage_in_doubt(&self) -> impl Iterator<Item = &Garbage> + '_ {
+        self.index.garbage_in_doubt.iter().filter_map(|id| self.garbage.get(id))
+    }
+
     /// Changes a row, if it exists.
     pub(crate) fn change_garbage(&mut self, id: Token, change: impl FnOnce(&mut Garbage)) {
         if let Some(mut row) = self.garbage.get(&id).cloned() {

@@ -18,6 +18,7 @@ use crate::tables::forgotten_domains::Forgotten;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Kind as GarbageKind;
 use crate::tables::gc::plans::GcPlan;
+use crate::tables::gc::proof::Doubt;
 use crate::tables::jobs::Job;
 use crate::tables::locks::LockSet;
 use crate::tables::locks::Owner as LockOwner;
@@ -380,6 +381,11 @@ impl State {
         if garbage.kind == GarbageKind::ClosedAttempt {
             self.index.attempt_garbage.insert((garbage.txn, garbage.id));
         }
+        if garbage.doubt().is_some_and(Doubt::follows_restore) {
+            self.index.garbage_in_doubt.insert(garbage.id);
+        } else {
+            self.index.garbage_in_doubt.remove(&garbage.id);
+        }
         if garbage.lost_writes.is_some() {
             self.index.lost_writes.insert(garbage.id);
         } else {
@@ -402,6 +408,7 @@ impl State {
         self.index.garbage_in.remove(&(garbage.place.domain, id));
         self.index.garbage_by_creator.remove(&(garbage.creator, id));
         self.index.lost_writes.remove(&id);
+        self.index.garbage_in_doubt.remove(&id);
         self.index.attempt_garbage.remove(&(garbage.txn, id));
         let old = garbage.work.clone();
         self.index_work(Owner::Deletion(id), Some(old), None);

@@ -335,7 +335,7 @@ impl Reconciliation {
         if is_ancestor || owner == state.cluster_id() || state.meta.feature_level < LEVEL_11 {
             return Ok(());
         }
-        let unheld: Vec<_> = state.garbage_in(domain).filter(|row| row.held.is_none()).map(|row| row.id).collect();
+        let unheld: Vec<_> = state.garbage_in(domain).filter(|row| !row.awaits_operator()).map(|row| row.id).collect();
         for garbage in unheld.chunks(MARKED_DISKS_MAX) {
             self.propose(Reconcile::HoldGarbage { garbage: garbage.to_vec() }).await?;
         }

@@ -27,6 +27,7 @@ use crate::request::stale;
 use crate::services::certificate::checks::tls_checks;
 use crate::services::cluster::backup_checks::backup_checks;
 use crate::services::cluster::host_checks::host_checks;
+use crate::services::cluster::restore_checks::restore_notices;
 use crate::services::cluster::space_checks::space_checks;
 use crate::services::cluster::status_checks::mount_notices;
 use crate::services::cluster::status_checks::operator_checks;
@@ -74,6 +75,7 @@ pub(crate) async fn status(core: &Core) -> v1::GetStatusResponse {
     let mut notices = space_checks(&view.state, &domain_totals::recent(core, &view.state), &mut checks);
     notices.extend(draining_notices(&view.state));
     notices.extend(mount_notices(&view.state));
+    notices.extend(restore_notices(&view.state));
     notices.extend(backup_notice(&view.state));
     notices.extend(history::status::checks(core, &pings, &mut checks));
     let meta = &view.state.meta;

@@ -11,6 +11,7 @@ use super::keys;
 use super::luns::change_row;
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock;
+use crate::apply::gc::proofs;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::hold;
 use crate::apply::retirement::retire;
@@ -48,6 +49,7 @@ use sdm_proto::token::Token;
 
 pub(in crate::apply) fn mark_outdated(
     state: &mut State,
+    context: &mut ApplyContext,
     id: DomainId,
     evidence: &Text,
     suspicion: Suspicion,
@@ -57,6 +59,7 @@ pub(in crate::apply) fn mark_outdated(
         block.outdated = Some(evidence.clone());
         block.suspicion = suspicion;
     });
+    proofs::void_moves_into(state, context, id);
     Ok(Reply::Done)
 }
 
@@ -86,6 +89,7 @@ pub(in crate::apply) fn begin(state: &mut State, context: &mut ApplyContext, acc
         block.missing.clear();
     });
     state.remove_domain_reports(id);
+    proofs::void_moves_into(state, context, id);
     for grant in grants::grants_in(state, id) {
         if luns::is_fenced(state, &grant) {
             remove_grant(state, &grant);

@@ -10,6 +10,7 @@ use crate::apply::block::restore::restore_maps;
 use crate::apply::cluster::members::member;
 use crate::apply::disk::pending_merges;
 use crate::apply::domain::sanlock::skip_host_ids;
+use crate::apply::gc::proofs;
 use crate::apply::replicas;
 use crate::apply::retirement::hold;
 use crate::apply::vm::fencing::forget_evidence;
@@ -125,13 +126,9 @@ impl State {
             }
             garbage.deletion_start = None;
             garbage.work = Work { last_error: garbage.work.last_error, ..Work::default() };
-            let (id, is_trash) = (garbage.id, garbage.trash.is_some());
             self.put_garbage(garbage);
-            if is_trash {
-                // The old cluster may have restored the disk after the backup, and it may be in use.
-                hold(&mut self, id, &Doubt::TrashOfBackup);
-            }
         }
+        proofs::void_all(&mut self);
         self.mark_trash_illegal();
         self.forget_hashes();
         self.postpone_expiry();
@@ -252,7 +249,7 @@ impl State {
                 "this cluster was not restored from a backup: there is nothing to reconcile",
             ));
         }
-        match step {
+        let reply = match step {
             Reconcile::RaiseEpoch { epoch } => self.raise_epoch(context, *epoch),
             Reconcile::AddDomain { domain, name, path, local } => self.add_later_domain(*domain, name, path, *local),
             Reconcile::HoldGarbage { garbage } => self.hold_taken_garbage(context, garbage),
@@ -267,7 +264,14 @@ impl State {
             Reconcile::Maps { domain, placements } => restore_maps(self, context, *domain, placements),
             Reconcile::Mapped { domain } => finish_maps(self, *domain),
             Reconcile::Release { without } => self.release_suspension(context, without),
+        }?;
+        if matches!(
+            step,
+            Reconcile::Adopted { .. } | Reconcile::AdoptDisk(_) | Reconcile::Mapped { .. } | Reconcile::Release { .. }
+        ) {
+            proofs::renew(self);
         }
+        Ok(reply)
     }
 
     /// Workers learn the epoch when they open a session, so their sessions are ended.

@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::lifecycle::remove_maps;
+use crate::apply::gc::proofs;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
 use crate::apply::vm;
@@ -65,6 +66,7 @@ impl State {
                 txn: txn.id,
             });
         }
+        proofs::void_moves_into(self, context, id);
         self.begin_leaving(context, txn, domain);
     }
 

@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::grants::RELEASE_WAIT_MS;
+use crate::apply::retirement;
 use crate::plan::domain::block_space;
 use crate::shared_storage::block;
 use crate::state::State;
@@ -53,14 +54,13 @@ impl State {
 
     fn hold_garbage(&mut self, txn: &Txn, id: Token, reason: Option<String>) -> Outcome {
         let Some(mut row) = self.garbage.get(&id).cloned() else { return Outcome::default() };
-        // Repeating a hold with the same reason changes nothing.
-        row.held = match (reason, row.held.take()) {
-            (Some(reason), Some(known)) if known.reason == reason => Some(known),
-            (Some(reason), _) => Some(Hold::of_operator(reason, txn.initiator.clone(), txn.id, self.meta.clock_ms)),
-            (None, _) => None,
-        };
-        if row.held.is_none() {
-            row.lost_writes = None;
+        match reason {
+            // Repeating a hold with the same reason changes nothing.
+            Some(reason) if row.held.as_ref().is_some_and(|known| known.reason == reason) => {}
+            Some(reason) => {
+                row.held = Some(Hold::of_operator(reason, txn.initiator.clone(), txn.id, self.meta.clock_ms))
+            }
+            None => retirement::release(&mut row),
         }
         let domain = if row.place.whole_domain { None } else { Some(row.place.domain) };
         self.put_garbage(row);

@@ -4,6 +4,7 @@
 //! - `audits`: records the results of audits.
 //! - `collect`: assigns deletions.
 //! - `orphans`: turns audit findings into garbage.
+//! - `proofs`: voids and renews the proofs of garbage.
 //! - `trash`: restores and purges deleted disks.
 //! - `unconfirmed`: holds garbage in a backup that was made without a quorum.
 
@@ -11,5 +12,6 @@ pub(crate) mod admin;
 pub(crate) mod audits;
 pub(crate) mod collect;
 pub(crate) mod orphans;
+pub(in crate::apply) mod proofs;
 pub(crate) mod trash;
 mod unconfirmed;

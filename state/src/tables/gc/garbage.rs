@@ -120,7 +120,7 @@ pub struct Garbage {
     /// level 11 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_map: Option<Box<PlacementMap>>,
-    /// Private, so that no other module can build a row.
+    /// Set from level 12 on. It is private, so that no other module can build a row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) proof: Option<Proof>,
 }
@@ -166,7 +166,7 @@ pub struct Hold {
     pub txn: TxnId,
     /// When, on the cluster's clock.
     pub since_ms: u64,
-    /// Private, so that no other module can build a hold.
+    /// Set from level 12 on, unless an operator holds it. It is private, so that no other module can build a hold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     doubt: Option<Doubt>,
 }
@@ -177,10 +177,10 @@ impl Hold {
     }
 
     /// Only `apply::retirement` calls it.
-    pub(crate) fn of_doubt(doubt: &Doubt, row: &Garbage, since_ms: u64) -> Self {
+    pub(crate) fn of_doubt(doubt: &Doubt, row: &Garbage, since_ms: u64, stores_doubt: bool) -> Self {
         let (by, reason) = doubt.holder_and_reason();
         let txn = if let Doubt::Audit { txn, .. } = doubt { *txn } else { row.txn };
-        Self { reason: reason.to_owned(), by: by.to_owned(), txn, since_ms, doubt: None }
+        Self { reason: reason.to_owned(), by: by.to_owned(), txn, since_ms, doubt: stores_doubt.then(|| doubt.clone()) }
     }
 }
 
@@ -228,6 +228,28 @@ impl Garbage {
             former_map: None,
             proof: None,
         }
+    }
+
+    #[must_use]
+    pub fn proof(&self) -> Option<&Proof> {
+        self.proof.as_ref()
+    }
+
+    /// Only `apply::retirement` calls it.
+    pub(crate) fn set_proof(&mut self, proof: Proof) {
+        self.proof = Some(proof);
+    }
+
+    /// Why sdm holds it.
+    #[must_use]
+    pub fn doubt(&self) -> Option<&Doubt> {
+        self.held.as_ref()?.doubt.as_ref()
+    }
+
+    /// Whether it has a hold that only an operator can end.
+    #[must_use]
+    pub fn awaits_operator(&self) -> bool {
+        self.held.is_some() && !self.doubt().is_some_and(Doubt::is_renewable)
     }
 
     /// Whether this is a deleted domain's directory, which is removed in two attempts.

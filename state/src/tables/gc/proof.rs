@@ -25,6 +25,10 @@ pub enum Proof {
 /// Why sdm holds garbage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Doubt {
+    /// Its proof is from before the restore of the cluster.
+    ClusterRestored,
+    /// The placement that replaced it is on LUNs that have changed, or in a domain that was forgotten.
+    SuccessorLost,
     /// It was in the trash at the backup from which the cluster was restored.
     TrashOfBackup,
     /// It was in the trash when its domain accepted LUNs.
@@ -58,10 +62,43 @@ pub enum Doubt {
 }
 
 impl Doubt {
+    /// Whether the garbage has a proof that is void until the storage is read again.
+    #[must_use]
+    pub fn is_renewable(&self) -> bool {
+        matches!(self, Self::ClusterRestored | Self::SuccessorLost)
+    }
+
+    /// Whether a restore of the cluster or of its storage has caused it.
+    #[must_use]
+    pub fn follows_restore(&self) -> bool {
+        match self {
+            Self::ClusterRestored
+            | Self::SuccessorLost
+            | Self::TrashOfBackup
+            | Self::TrashOfAcceptedLuns
+            | Self::OtherCluster
+            | Self::UnconfirmedEntry
+            | Self::NotChosen
+            | Self::OldHost
+            | Self::DamagedRecords
+            | Self::UnclaimedExtents => true,
+            Self::ForeignRecords
+            | Self::LeftByOvirt
+            | Self::DamagedPoints
+            | Self::LostWrites
+            | Self::InterruptedSwitch
+            | Self::Audit { .. } => false,
+        }
+    }
+
     /// Who has set the hold, and why. These are stored values that the state hash covers, so never reword them.
     pub(super) fn holder_and_reason(&self) -> (&'static str, &str) {
         const RECONCILE: &str = "sdm backup reconcile";
         match self {
+            Self::ClusterRestored => {
+                ("the restore from a backup", "no reconcile has confirmed that its disk has other data")
+            }
+            Self::SuccessorLost => ("sdm", "the storage to which its disk has moved was restored or is lost"),
             Self::TrashOfBackup => {
                 ("the restore from a backup", "the backup does not know whether this disk was restored after it")
             }

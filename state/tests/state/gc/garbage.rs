@@ -493,7 +493,7 @@ fn trash_of_restored_cluster_is_held() {
     };
     let state = kept.world.state.clone().restored(restore);
     let row = state.garbage.get(&trash.id).unwrap();
-    assert!(row.held.is_none() && row.trash.is_none() && state.volumes.is_empty());
+    assert!(!row.awaits_operator() && row.trash.is_none() && state.volumes.is_empty());
     assert_eq!(sdm_state::invariants::check(&state), Ok(()));
 }
 
