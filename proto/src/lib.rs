@@ -10,6 +10,7 @@
 //! - `msgpack`, `digest`: the decoder of stored values and orders; the checksum of volumes.
 //! - `failpoint`, `runtime`: fault injection for tests; the clock, the blocking pool and the check after fsync.
 //! - `wire`: the generated messages and services.
+//! - `stamp`: the marks by which the storage shows that a log was rolled back.
 //! - `block`, `location`: the extents of block domains; where a domain is, and so its kind.
 //! - `ownership`, `storage`: the owner, group and mode of a domain's files; mounts, and the features of storage.
 //! - `mount_check`: whether a directory is on mounted storage.
@@ -50,6 +51,7 @@ pub mod refusal;
 pub mod report;
 #[cfg(feature = "grpc")]
 pub mod runtime;
+pub mod stamp;
 pub mod storage;
 pub mod text;
 #[cfg(feature = "grpc")]

@@ -6,6 +6,7 @@ use crate::block::GrantedExtents;
 use crate::ids::ClusterId;
 use crate::ids::DomainId;
 use crate::ids::PoolId;
+use crate::stamp::StampOrder;
 use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
@@ -89,6 +90,9 @@ pub struct DomainRoot {
     pub header_offsets: Vec<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub luns: Option<Box<ExpectedLuns>>,
+    /// Set if the order changes, replaces or deletes a placement here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stamps: Option<Box<StampOrder>>,
 }
 
 impl DomainRoot {
@@ -132,6 +136,7 @@ impl PoolIdentity {
             epoch: self.epoch,
             extents: None,
             header_offsets: Vec::new(),
+            stamps: None,
             luns: None,
         }
     }

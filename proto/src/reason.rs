@@ -790,7 +790,7 @@ pub enum Reason {
     NoWorker,
     /// No live worker may access the path.
     NoWorkerForPath,
-    /// The member was started on an outdated or second copy of its data directory, or a worker has seen entries that the cluster has lost.
+    /// The member was started on an outdated or second copy of its data directory, or a worker or the storage shows entries that the cluster has lost.
     OldCopy,
     /// `--die-with-parent` could not be set up, or the parent process has already exited.
     Orphaned,

@@ -29,6 +29,7 @@ use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -39,6 +40,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::stamp::Stamp;
 use sdm_proto::storage::StorageProbe;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
@@ -154,6 +156,8 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
         suspicion: Suspicion,
     },
+    /// Reports a stamp of a placement that the member's state has not ordered.
+    ReportStamp { placement: PlacementId, stamp: Stamp },
     /// Records the sizes that a worker found for leaves that guests write or have written.
     RecordMeasurements { measurements: Vec<Measurement> },
     /// A member reports that this session's worker cannot pause or limit jobs. The worker's identity cannot say so,
@@ -339,6 +343,7 @@ impl Command {
             Self::OpenSession(OpenSession { owner: SessionOwner::Worker(worker), .. }) if worker.feature_level > 0 => {
                 LEVEL_11
             }
+            Self::ReportStamp { .. } => LEVEL_12,
             Self::AdvanceTask { .. } | Self::BeginUpload { .. } | Self::RenewTask { .. } => LEVEL_11,
             Self::Run { request: RunRequest::Begin(BeginRun { kind: BeginKind::ManagedRestore, .. }), .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportQemu { .. } | RunRequest::ReportDevices { .. }, .. } => LEVEL_11,

@@ -145,7 +145,7 @@ fn put_disk(state: &mut State, number: u64, domain: DomainId, volumes: u64) -> R
         });
         chain.push(volume);
     }
-    state.put_placement(Placement { id: placement, domain, disk: id, token, txn: created_by, cluster: None });
+    state.put_placement(Placement::new(placement, domain, id, token, created_by));
     let name = disk_name(number).parse()?;
     state.put_disk(Disk::new(id, name, placement, chain, created_by, state.meta.clock_ms));
     Ok(())

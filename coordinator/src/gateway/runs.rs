@@ -4,6 +4,7 @@ use super::delivery::deliver;
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
 use crate::request::call::Call;
+use crate::request::stamps;
 use futures_util::future::BoxFuture;
 use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::guests::REPORT_ITEMS_MAX;
@@ -38,6 +39,7 @@ use sdm_state::tables::runs::HOST_RUN_DISKS_MAX;
 use sdm_state::tables::runs::Halt;
 use sdm_state::tables::runs::RunDisk;
 use sdm_state::tables::runs::RunRequest;
+use sdm_state::tables::sessions::Holder;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use uuid::Uuid;
@@ -87,7 +89,10 @@ impl RunQueue {
             let answer = match request {
                 Ok(request) => {
                     let request = at_level(request, core.view().state.meta.feature_level);
-                    deliver(core.clone(), Command::Run { session, sequence, request }).await
+                    match require_current_disks(&core, session, &request).await {
+                        Ok(()) => deliver(core.clone(), Command::Run { session, sequence, request }).await,
+                        Err(refusal) => Err(refusal),
+                    }
                 }
                 Err(refusal) => Err(refusal),
             };
@@ -105,6 +110,18 @@ impl RunQueue {
     pub(super) fn finished(&mut self) {
         self.proposing = None;
     }
+}
+
+/// A guest that runs already has its disks.
+async fn require_current_disks(core: &Core, session: SessionRef, request: &RunRequest) -> Result<(), Refusal> {
+    let RunRequest::Begin(begin) = request else { return Ok(()) };
+    if matches!(begin.kind, BeginKind::Found | BeginKind::Incoming) {
+        return Ok(());
+    }
+    let view = core.view();
+    let Some(Holder::Worker(host)) = view.state.sessions.get(&session.id).map(|row| &row.holder) else { return Ok(()) };
+    let disks: Vec<_> = begin.disks.iter().map(|used| used.disk).collect();
+    Box::pin(stamps::require_current(core, &view.state, *host, &disks)).await
 }
 
 /// Earlier levels have only one kind of restore.

@@ -87,6 +87,9 @@ pub(crate) fn blocked_by(state: &State, garbage: &Garbage) -> String {
     if work.attempt.is_some() || garbage.due_ms > state.meta.clock_ms {
         return String::new();
     }
+    if let Err(refusal) = state.refuse_rolled_back() {
+        return refusal.message.into();
+    }
     if state.is_suspended() {
         return "the cluster was restored from a backup and is suspended (sdm backup reconcile)".to_owned();
     }

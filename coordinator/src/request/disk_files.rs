@@ -7,6 +7,7 @@ use crate::request::call::Call;
 use crate::request::expected_files::check_request;
 use crate::request::expected_files::expected;
 use crate::request::replica_files;
+use crate::request::stamps;
 use crate::request::worker_call;
 use futures_util::future::join_all;
 use sdm_proto::ids::DiskId;
@@ -176,7 +177,9 @@ async fn findings(
     let placements = expected(state, domain, disk).into_iter().collect();
     let request = wire::CheckPlacementsRequest { writers: true, ..check_request(state, domain, placements) };
     let check = async |mut client: worker_call::WorkerClient| client.check_placements(request).await;
-    Ok(worker_call::ask_for(within, core, host, &worker.identity.address, check).await?.findings)
+    let answer = worker_call::ask_for(within, core, host, &worker.identity.address, check).await?;
+    stamps::require_ordered(core, state, &answer.stamps).await?;
+    Ok(answer.findings)
 }
 
 async fn refuse_writer(

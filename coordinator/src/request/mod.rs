@@ -8,6 +8,7 @@
 //! - `stale`: reads without a quorum, on request.
 //! - `measure`, `progress`, `worker_call`: direct calls to workers.
 //! - `disk_files`, `expected_files`: ask a worker whether a disk's files are intact and not in use.
+//! - `stamps`: asks whether the disk has left those files.
 //! - `replica_files`: records what such a check has found in the files of replicas.
 //! - `certificates`, `replicas`: the changes that both clients and background tasks propose.
 
@@ -25,4 +26,5 @@ pub(crate) mod replica_files;
 pub(crate) mod replicas;
 pub(crate) mod resolve;
 pub(crate) mod stale;
+pub(crate) mod stamps;
 pub(crate) mod worker_call;

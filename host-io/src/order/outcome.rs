@@ -5,6 +5,7 @@ use sdm_proto::block::LayoutResult;
 use sdm_proto::block::LunFault;
 use sdm_proto::block::RecordPage;
 use sdm_proto::guests::SealedVolume;
+use sdm_proto::stamp::Stamp;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -102,6 +103,8 @@ pub struct CheckReport {
     /// The volumes that match their recorded checksums, and their digests.
     pub digests: Vec<(Uuid, FileHash)>,
     pub domain_findings: Vec<DomainFinding>,
+    /// The stamps of the placements, if the order has asked for their writers.
+    pub stamps: Vec<(Uuid, Stamp)>,
 }
 
 /// What only the check of a whole domain finds: a wrong owner or mode of a file, or damage to a LUN.
@@ -211,6 +214,8 @@ pub enum FoundKind {
         details: Vec<FoundVolume>,
         /// With the details: whether a guest has switched to it, if it has a switch mark or is the target of a mirror.
         switched: Option<bool>,
+        /// With the details: its stamps.
+        stamps: Vec<Stamp>,
     },
     /// Another program's image directory; reported only in a domain that belongs to no pool.
     Image {

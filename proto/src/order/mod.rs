@@ -56,6 +56,7 @@ static NO_DOMAIN: DomainRoot = DomainRoot {
     epoch: 0,
     extents: None,
     header_offsets: Vec::new(),
+    stamps: None,
     luns: None,
 };
 

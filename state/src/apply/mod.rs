@@ -13,6 +13,7 @@
 //! - `work`: workers and their attempts.
 //! - `removals`: the removal of a disk or a job.
 //! - `retirement`: the end of placements, attempts, maps and restore points, each with its proof.
+//! - `stamps`: the marks on the storage that show a rollback of the log.
 //! - `timers`: deadlines and retention.
 
 mod block;
@@ -25,6 +26,7 @@ pub(crate) mod locks;
 mod removals;
 mod replicas;
 mod retirement;
+mod stamps;
 pub(crate) mod tasks;
 mod timers;
 pub(crate) mod txn;
@@ -195,6 +197,7 @@ impl State {
                 block::acceptance::require_current(self, *domain, *acceptance)
                     .and_then(|()| block::acceptance::mark_outdated(self, context, *domain, evidence, *suspicion))
             }
+            Command::ReportStamp { placement, stamp } => stamps::report(self, *placement, stamp),
             Command::RecordMeasurements { measurements } => record_measurements(self, context, measurements),
             Command::RecordChecks { placement, unix_ms, files } => {
                 replicas::record_checks(self, *placement, *unix_ms, files)

@@ -4,6 +4,7 @@
 #![expect(clippy::disallowed_methods, reason = "this module owns these calls")]
 
 use crate::apply::ApplyContext;
+use crate::apply::stamps;
 use crate::state::State;
 use crate::state::extents::remove_map;
 use crate::tables::catalog::Placement;
@@ -87,6 +88,7 @@ fn retire_placement(
     let mut garbage = Garbage::new(files, state.meta.clock_ms);
     garbage.due_ms = garbage.due_ms.saturating_add(retention_ms);
     garbage.volumes = volumes;
+    garbage.stamps = row.stamps.clone();
     Some(put_garbage(state, garbage, proof))
 }
 
@@ -134,6 +136,8 @@ fn remove_row(state: &mut State, placement: PlacementId) {
 fn put_garbage(state: &mut State, mut row: Garbage, proof: Proof) -> Token {
     if let Proof::Missing(doubt) = &proof {
         row.held = Some(Hold::of_doubt(doubt, &row, state.meta.clock_ms, has_proofs(state)));
+        // The catalog has not followed it, so it may have any earlier stamp.
+        row.stamps = stamps::all_earlier(state);
     }
     if has_proofs(state) {
         row.set_proof(proof);

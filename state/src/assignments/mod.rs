@@ -6,6 +6,7 @@
 //!   a domain, build or send a placement, and change a running VM.
 //! - `upkeep`: metadata rewrites and deletions.
 //! - `extents`: what an order is told about a block domain, and the orders that release it.
+//! - `stamps`: what an order is told about the stamps of its placement.
 //! - `keys`: the orders on SCSI reservations.
 //! - `worker_set`: the assignments, together with the links, runs, volumes and lockspaces that a worker must keep.
 //! - `dependents`, `tracker`: which workers' sets can differ between two states.
@@ -16,6 +17,7 @@ mod domains;
 mod extents;
 mod keys;
 mod live;
+mod stamps;
 mod tracker;
 mod transactions;
 mod upkeep;
@@ -102,6 +104,7 @@ impl State {
         let attempt = work.sent_attempt()?;
         let (txn, (mut order, stream)) = self.order_of(worker, owner, attempt)?;
         extents::add_extents(self, &mut order, attempt.token, worker);
+        stamps::add_stamps(self, &mut order, owner, txn);
         order.set_digest_only(self.meta.feature_level >= LEVEL_8);
         let earlier = work.checkpoint.as_ref().filter(|from| from.token != attempt.token && worker == attempt.worker);
         let initiator = self.txns.get(&txn).and_then(|txn| Principal::of_actor(&txn.initiator));

@@ -110,6 +110,7 @@ fn has_same_configuration(before: &Meta, after: &Meta) -> bool {
         feature_level,
         settings,
         restored,
+        rolled_back,
         clock_ms: _,
         applied_index: _,
         prune_floor: _,
@@ -128,6 +129,7 @@ fn has_same_configuration(before: &Meta, after: &Meta) -> bool {
         && *feature_level == after.feature_level
         && *settings == after.settings
         && *restored == after.restored
+        && *rolled_back == after.rolled_back
 }
 
 /// Whether more has changed in the worker's row than its frequent reports on domains and lockspaces.

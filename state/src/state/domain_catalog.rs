@@ -12,6 +12,7 @@ use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::stamp::Stamps;
 
 /// Approximate size limit of a section in bytes. A section must fit into one command and one frame to an I/O process.
 const SECTION_WEIGHT_MAX: usize = 128 << 10;
@@ -94,6 +95,7 @@ impl State {
             }
             let mut placement = placement.clone();
             placement.cluster = self.creator_of(&placement).or(Some(self.cluster_id()));
+            placement.stamps = Stamps::default();
             contents.placements.push(placement);
             // The details of an illegal volume use this cluster's clock, so they are not exported.
             contents.volumes.extend(

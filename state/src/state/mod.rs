@@ -76,6 +76,7 @@ use sdm_proto::location::DomainRoot;
 use sdm_proto::location::Location;
 use sdm_proto::location::PoolIdentity;
 use sdm_proto::names::Name;
+use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
@@ -111,6 +112,9 @@ pub struct Meta {
     /// Set in a cluster that was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<Restored>,
+    /// The storage's evidence that this log was rolled back. Only a restore ends that. From level 12 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rolled_back: Option<Text>,
     /// Released resources whose waiters have not all been checked yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unsettled: Vec<Unsettled>,

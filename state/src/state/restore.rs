@@ -8,20 +8,30 @@ use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
+use sdm_proto::refusal::ROLLBACK_HINT;
 use sdm_proto::refusal::Refusal;
 
 /// Domains that a refused release names at most.
 const NAMED_MAX: usize = 16;
 
 impl State {
-    /// Whether nothing may touch storage, because the cluster was restored and not released yet.
+    /// Whether nothing may touch storage, because the cluster was rolled back, or was restored and not released yet.
     #[must_use]
     pub fn is_suspended(&self) -> bool {
-        self.meta.restored.as_ref().is_some_and(|restored| restored.suspended)
+        self.meta.rolled_back.is_some() || self.meta.restored.as_ref().is_some_and(|restored| restored.suspended)
     }
 
-    /// Returns `SUSPENDED` while the cluster is suspended.
+    /// Returns `OLD_COPY` if the storage has shown that the log was rolled back.
+    pub fn refuse_rolled_back(&self) -> Result<(), Refusal> {
+        let Some(evidence) = &self.meta.rolled_back else { return Ok(()) };
+        let message =
+            format!("the cluster is suspended, because it runs on old copies of its data directories: {evidence}");
+        Err(Refusal::new(Class::Precondition, Reason::OldCopy, message).hint(ROLLBACK_HINT))
+    }
+
+    /// Returns `OLD_COPY` or `SUSPENDED` while the cluster is suspended.
     pub fn refuse_suspended(&self) -> Result<(), Refusal> {
+        self.refuse_rolled_back()?;
         let Some(restored) = self.meta.restored.as_ref().filter(|restored| restored.suspended) else { return Ok(()) };
         let message = format!(
             "the cluster was restored from a backup of cluster {} (entry {}) and is suspended: the backup \

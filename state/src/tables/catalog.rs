@@ -20,6 +20,7 @@ use sdm_proto::ovirt::DiskType;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::stamp::Stamps;
 use sdm_proto::storage::StorageProbe;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
@@ -534,4 +535,14 @@ pub struct Placement {
     /// The cluster that created it, if it came with an attached domain from an unrelated cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
+    /// Set from level 12 on.
+    #[serde(default, skip_serializing_if = "Stamps::is_empty")]
+    pub stamps: Stamps,
+}
+
+impl Placement {
+    /// One that an attempt of this cluster has created.
+    pub(crate) fn new(id: PlacementId, domain: DomainId, disk: DiskId, token: Token, txn: TxnId) -> Self {
+        Self { id, domain, disk, token, txn, cluster: None, stamps: Stamps::default() }
+    }
 }

@@ -48,6 +48,11 @@ pub(super) async fn check_placements(
         if context.cancel.is_set() || report.findings.len() >= FINDINGS_MAX {
             break;
         }
+        if order.writers {
+            // The check below reports a placement that cannot be read.
+            let stamps = domain.stamps(expected.placement).await.unwrap_or_default();
+            report.stamps.extend(stamps.into_iter().map(|stamp| (expected.placement, stamp)));
+        }
         let mut check = Check { domain, expected, order, context, hashed: &mut hashed, report: &mut report };
         match domain.check_placement(&mut check).await {
             Ok(()) => {}

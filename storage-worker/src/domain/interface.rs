@@ -6,6 +6,7 @@
 use sdm_host_io::driver::ImageUsers;
 use sdm_host_io::driver::StorageErrorKind;
 use sdm_proto::order::ManifestFile;
+use sdm_proto::stamp::Stamp;
 use std::sync::Arc;
 
 use tonic::async_trait;
@@ -64,8 +65,15 @@ pub trait Domain: Send + Sync {
     async fn require_present(&self, placement: Uuid) -> Result<(), DomainError>;
 
     /// Verifies that a published placement was created under `token`. If `token` is empty, the mark must belong to this
-    /// pool and derive the placement's id.
+    /// pool and derive the placement's id. It also checks and adds the stamps that the order has for the placement, so
+    /// that no order can forget them.
     async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError>;
+
+    /// The stamps of a placement. One that does not exist has none.
+    async fn stamps(&self, placement: Uuid) -> Result<Vec<Stamp>, DomainError>;
+
+    /// Durably gives a placement the new stamp instead of the old ones.
+    async fn replace_stamps(&self, placement: Uuid, old: &[Stamp], new: Stamp) -> Result<(), DomainError>;
 
     /// Whether a volume was written, replaced or removed after its placement was published. A LUN cannot tell.
     async fn has_changed(&self, _placement: Uuid, _volume: Uuid) -> Result<bool, DomainError> {

@@ -3,7 +3,7 @@
 //! - `interface`: the traits through which orders work on disks.
 //! - [`file`](mod@file): domains in a directory, in oVirt's layout.
 //! - [`block`]: domains on shared LUNs.
-//! - `placement_mark`, `check`, `measure`, `takeover`, `live_hosts`, `ovirt_image`, `error`: what all kinds share.
+//! - `placement_mark`, `stamps`, `check`, `measure`, `takeover`, `live_hosts`, `ovirt_image`, `error`: what all kinds share.
 
 pub mod block;
 mod check;
@@ -14,6 +14,7 @@ mod live_hosts;
 mod measure;
 mod ovirt_image;
 mod placement_mark;
+mod stamps;
 mod takeover;
 
 pub use error::DomainError;

@@ -47,6 +47,7 @@ use sdm_proto::order::wire::read_lease;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::stamp::Stamp;
 use sdm_proto::wire::internal::v1 as wire;
 use std::path::Path;
 use std::sync::Arc;
@@ -219,6 +220,7 @@ impl Inspector {
                     .chain(report.domain_findings.into_iter().map(domain_finding))
                     .collect(),
                 digests: report.digests.iter().map(|(id, digest)| (id.to_string(), digest.0.to_vec().into())).collect(),
+                stamps: report.stamps.iter().map(placement_stamp).collect(),
                 ..Default::default()
             }),
             other => Err(unexpected(&other)),
@@ -382,6 +384,10 @@ fn domain_finding(finding: DomainFinding) -> wire::PlacementFinding {
     }
 }
 
+fn placement_stamp((placement, stamp): &(Uuid, Stamp)) -> wire::PlacementStamp {
+    wire::PlacementStamp { placement_id: placement.to_string(), name: stamp.to_string() }
+}
+
 fn unexpected(done: &Done) -> Refusal {
     Refusal::new(Class::Internal, Reason::UnexpectedOutcome, format!("unexpected order result: {done:?}"))
 }
@@ -390,7 +396,7 @@ fn image(found: FoundImage) -> wire::FoundImage {
     use wire::found_image::Kind;
     let name = found.name;
     match found.kind {
-        FoundKind::Placement { cluster, token, transaction, volumes, epoch, disk, details, switched } => {
+        FoundKind::Placement { cluster, token, transaction, volumes, epoch, disk, details, switched, stamps } => {
             wire::FoundImage {
                 name,
                 kind: Kind::Placement.into(),
@@ -403,6 +409,7 @@ fn image(found: FoundImage) -> wire::FoundImage {
                 volumes: details.into_iter().map(volume).collect(),
                 epoch,
                 switched,
+                stamps: stamps.iter().map(Stamp::to_string).collect(),
             }
         }
         FoundKind::Image { details } => wire::FoundImage {

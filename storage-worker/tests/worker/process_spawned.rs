@@ -61,6 +61,7 @@ fn probe(path: &Path) -> Order {
     Order::ProbeDomain(DomainRoot {
         extents: None,
         header_offsets: Vec::new(),
+        stamps: None,
         luns: None,
         location: Location::File { path: path.display().to_string(), local: true },
         domain: id,

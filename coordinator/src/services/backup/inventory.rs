@@ -13,6 +13,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::stamp::Stamps;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::found_image::Kind;
@@ -173,7 +174,8 @@ impl DomainInventory {
                     let domain = self.domain;
                     let disk = DiskId::default();
                     let txn = TxnId::default();
-                    self.unknown.push((Placement { id, domain, disk, token, txn, cluster }, 0));
+                    self.unknown
+                        .push((Placement { id, domain, disk, token, txn, cluster, stamps: Stamps::default() }, 0));
                 }
                 self.add_item("other", name, image.words.clone());
             }

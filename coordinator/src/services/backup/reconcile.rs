@@ -80,6 +80,7 @@ struct DomainResult {
 impl Reconciliation {
     pub(crate) async fn begin(core: Core, request: v1::ReconcileRequest) -> Result<Self, Refusal> {
         let mut view = Call::begin(&core).read().await?;
+        view.state.refuse_rolled_back()?;
         let from = takeable_clusters(&view.state, &request.take_from_cluster_ids)?;
         if request.add_domain.is_some() && request.dry_run {
             return Err(Refusal::new(Class::Invalid, Reason::Usage, "a dry run cannot add a domain"));

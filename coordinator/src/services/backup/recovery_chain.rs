@@ -6,6 +6,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
 use sdm_proto::order::LayerName;
 use sdm_proto::order::wire::decoded;
+use sdm_proto::stamp::Stamps;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
 use sdm_state::holding_replica;
@@ -36,6 +37,7 @@ pub(crate) fn placement_row(domain: DomainId, image: &wire::FoundImage) -> Optio
         // A mark that a repair has rebuilt names no transaction.
         txn: image.transaction_id.parse().unwrap_or_default(),
         cluster: Some(image.cluster_id.parse().ok()?),
+        stamps: Stamps::default(),
     })
 }
 

@@ -7,6 +7,7 @@ use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -19,6 +20,10 @@ use sdm_state::tables::gc::garbage::Kind;
 use sdm_state::tables::txn::Spec;
 use sdm_state::tables::txn::gc_spec::GarbageOrder;
 use sdm_state::tables::txn::gc_spec::NAMED_MAX;
+
+/// How long the answer to a restore waits for the stamp, and how often it looks.
+const STAMP_WAIT_MS: u64 = 3_000;
+const STAMP_POLL_MS: u64 = 10;
 
 pub(crate) fn garbage_id(text: &str) -> Result<Token, Refusal> {
     text.parse().map_err(|_| {
@@ -99,7 +104,30 @@ pub(crate) async fn restore_trash(core: &Core, request: v1::RestoreTrashRequest)
         let garbage = trash_id(state, &request.id)?;
         Ok(Spec::Garbage(GarbageOrder::RestoreDisk { garbage, name }))
     };
-    mutation.begin(core, restore).await
+    let result = mutation.begin(core, restore).await?;
+    let outcome = result.transaction.as_ref().and_then(|txn| txn.outcome.as_ref());
+    if let Some(disk) = outcome.and_then(|outcome| outcome.disk_id.parse().ok()) {
+        await_stamp(core, disk).await;
+    }
+    Ok(result)
+}
+
+/// Until the disk's stamp is on the storage, an older copy of the log would delete the disk. The restore itself must also
+/// work while that storage is absent.
+async fn await_stamp(core: &Core, disk: DiskId) {
+    let is_awaited = |state: &State| {
+        let placement = state.disks.get(&disk).and_then(|disk| state.placements.get(&disk.placement));
+        placement.is_some_and(|placement| {
+            !placement.stamps.ordered.is_empty()
+                && state.projections.get(&placement.id).is_some_and(|row| row.work.last_error.is_none())
+                && state.workers_reaching(placement.domain).next().is_some()
+        })
+    };
+    let clock = core.clock();
+    let deadline_ms = clock.now_ms() + STAMP_WAIT_MS;
+    while is_awaited(&core.view().state) && clock.now_ms() < deadline_ms {
+        clock.sleep_until(clock.now_ms() + STAMP_POLL_MS).await;
+    }
 }
 
 pub(crate) async fn purge_trash(

@@ -25,6 +25,7 @@ use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::page::Page;
 use crate::request::resolve;
+use crate::request::stamps;
 use crate::services::disk::description;
 use sdm_proto::ids::DiskId;
 use sdm_proto::limits;
@@ -125,6 +126,7 @@ pub(crate) async fn attach_vm_disk(core: &Core, request: v1::AttachVmDiskRequest
         let disk = resolve::disk(state, &disk)?.id;
         let run = state.runs.get(&vm);
         let read_only = read_only || cdrom;
+        let (device, bus) = (device.clone(), bus.clone());
         if run.is_some() && !persistent {
             return Ok(Spec::Vm(VmChange::Plug { vm, disk, read_only, device, bus, cdrom, persistent }));
         }
@@ -134,6 +136,12 @@ pub(crate) async fn attach_vm_disk(core: &Core, request: v1::AttachVmDiskRequest
         let plug = VmChange::Plug { vm, disk, read_only, device, bus, cdrom, persistent: true };
         Ok(live_or_stored(plug, run.is_some() && plugged.is_none()))
     };
+    let view = core.view();
+    if let Ok(Spec::Vm(VmChange::Plug { vm, disk, .. })) = spec(&view.state)
+        && let Some(run) = view.state.runs.get(&vm)
+    {
+        stamps::require_current(core, &view.state, run.worker(), &[disk]).await?;
+    }
     Mutation::parse(header, hash)?.begin(core, spec).await
 }
 

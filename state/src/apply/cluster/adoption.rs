@@ -5,6 +5,7 @@ use crate::apply::block::acceptance::note_restore;
 use crate::apply::retirement::OldPlacement;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
+use crate::apply::stamps;
 use crate::index::volume_users::VolumeUser;
 use crate::runs;
 use crate::shared_storage::block;
@@ -204,7 +205,7 @@ impl State {
         if *replaces != Some(placement.id) {
             note_restore(self, placement.domain);
         }
-        self.put_placement(placement.clone());
+        self.put_placement(Placement { stamps: stamps::all_earlier(self), ..placement.clone() });
         self.put_adopted_volumes(disk, volumes);
         let old_chain = old.map(|old| old.volumes).unwrap_or_default();
         let dropped: Vec<VolumeId> = old_chain.into_iter().filter(|id| !disk.volumes.contains(id)).collect();

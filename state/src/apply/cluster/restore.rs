@@ -13,6 +13,7 @@ use crate::apply::domain::sanlock::skip_host_ids;
 use crate::apply::gc::proofs;
 use crate::apply::replicas;
 use crate::apply::retirement::hold;
+use crate::apply::stamps;
 use crate::apply::vm::fencing::forget_evidence;
 use crate::command::AddMember;
 use crate::shared_storage::block;
@@ -88,6 +89,7 @@ impl State {
         meta.cluster_id = Some(restore.cluster_id);
         meta.epoch = meta.epoch.saturating_add(1);
         meta.applied_index = meta.applied_index.max(restore.index);
+        meta.rolled_back = None;
         meta.announced_members.clear();
         meta.removed_members.clear();
         // The only member is this build, so no other member limits the level.
@@ -110,6 +112,7 @@ impl State {
             domain.describing = domain.describing.map(|_| Box::default());
             self.put_domain(domain);
         }
+        stamps::forget_open_txns(&mut self);
         for id in self.index.open_txns.clone() {
             self.abort_at_restore(id);
         }
@@ -241,6 +244,7 @@ impl State {
         context: &mut ApplyContext,
         step: &Reconcile,
     ) -> Result<Reply, Refusal> {
+        self.refuse_rolled_back()?;
         let has_accepted_luns = self.domains.values().any(|row| block::acceptance(self, row.id).is_some());
         if self.meta.restored.is_none() && !has_accepted_luns {
             return Err(Refusal::new(

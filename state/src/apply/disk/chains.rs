@@ -7,6 +7,7 @@ use crate::apply::replicas;
 use crate::apply::retirement::OldPlacement;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
+use crate::apply::stamps;
 use crate::apply::vm::foreign_chain;
 use crate::index::volume_users::VolumeUser;
 use crate::plan::chain_plan::ChainPlan;
@@ -272,7 +273,7 @@ impl State {
         let old_files = self.garbage_volumes(known.as_ref());
         let domain = chain_plan.target;
         let disk = chain_plan.disk;
-        self.put_placement(Placement { id: placement, domain, disk, token, txn: txn.id, cluster: None });
+        stamps::commit_placement(self, Placement::new(placement, domain, disk, token, txn.id));
         let row = match known {
             Some(known) => Disk { placement, volumes: volumes.clone(), ..known },
             None => Disk {

@@ -3,9 +3,11 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::domain::sanlock::commit_enable;
+use crate::apply::stamps;
 use crate::state::State;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::DomainState;
+use crate::tables::catalog::Placement;
 use crate::tables::domain_catalog::AdoptionProgress;
 use crate::tables::domain_catalog::Handover;
 use crate::tables::txn::Outcome;
@@ -252,7 +254,7 @@ impl State {
             self.put_volume(volume.for_other_cluster());
         }
         for placement in contents.placements {
-            self.put_placement(placement);
+            self.put_placement(Placement { stamps: stamps::all_earlier(self), ..placement });
         }
         for mut disk in contents.disks {
             if self.is_level_7() {

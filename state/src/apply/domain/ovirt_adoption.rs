@@ -45,6 +45,7 @@ use sdm_proto::ovirt::replacement_id;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::stamp::Stamps;
 use sdm_proto::token::Token;
 use std::collections::BTreeSet;
 
@@ -331,7 +332,15 @@ impl State {
         let contents = DomainContents {
             disks: vec![disk.clone()],
             volumes,
-            placements: vec![Placement { id: placement, domain, disk: id, token, txn, cluster: None }],
+            placements: vec![Placement {
+                id: placement,
+                domain,
+                disk: id,
+                token,
+                txn,
+                cluster: None,
+                stamps: Stamps::default(),
+            }],
             ..DomainContents::default()
         };
         self.find_wrong(domain, &contents)?;

@@ -39,7 +39,7 @@ impl State {
         order: GarbageOrder,
     ) {
         let outcome = match order {
-            GarbageOrder::RestoreDisk { garbage, name } => self.restore_trash(garbage, name),
+            GarbageOrder::RestoreDisk { garbage, name } => self.restore_trash(txn.id, garbage, name),
             GarbageOrder::PurgeTrash { garbage } => self.purge_trash(context, &mut txn, &garbage),
             GarbageOrder::Hold { garbage, reason } => self.hold_garbage(&txn, garbage, Some(reason)),
             GarbageOrder::Unhold { garbage } => self.hold_garbage(&txn, garbage, None),

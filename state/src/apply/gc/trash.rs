@@ -1,12 +1,14 @@
-//! Keeps deleted disks restorable. On storage only the legality in `.meta` changes; the directory stays in place.
+//! Keeps deleted disks restorable. On storage only the legality in `.meta` changes, and a restore adds a stamp; the directory stays in place.
 
 use crate::apply::ApplyContext;
+use crate::apply::stamps;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Trashed;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
+use sdm_proto::ids::TxnId;
 use sdm_proto::names::Name;
 use sdm_proto::token::Token;
 
@@ -22,7 +24,7 @@ impl State {
     }
 
     /// Restores a deleted disk. The plan has validated the request.
-    pub(in crate::apply) fn restore_trash(&mut self, id: Token, name: Option<Name>) -> Outcome {
+    pub(in crate::apply) fn restore_trash(&mut self, txn: TxnId, id: Token, name: Option<Name>) -> Outcome {
         let Some(row) = self.garbage.get(&id).cloned() else { return Outcome::default() };
         self.project_trash(&row);
         let Some(trashed) = row.trash else { return Outcome::default() };
@@ -39,11 +41,12 @@ impl State {
         };
         // The trash keeps the volume rows alive, so add the disk before removing the trash.
         let domain = placement.domain;
-        let disk_id = disk.id;
+        let (disk_id, placement_id) = (disk.id, placement.id);
         let volumes = disk.volumes.clone();
         self.put_placement(placement);
         self.put_disk(disk);
         self.remove_garbage(id);
+        stamps::order_kept(self, placement_id, txn);
         // Its volumes are shared again, so the other placements' metadata needs an update.
         for sharer in self.only_sharers(domain, disk_id, &volumes) {
             self.want_projection(sharer);

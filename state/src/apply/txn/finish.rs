@@ -18,6 +18,7 @@ use crate::apply::replicas;
 use crate::apply::retirement::OldPlacement;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
+use crate::apply::stamps;
 use crate::apply::tasks;
 use crate::apply::txn::outdated_waiters::OutdatedWaiters;
 use crate::apply::vm::definitions;
@@ -424,7 +425,7 @@ impl State {
             parent = Some(result.volume);
         }
         let chain: Vec<_> = volumes.iter().map(|result| result.volume).collect();
-        self.put_placement(Placement { id: placement, domain, disk, token: attempt.token, txn: txn.id, cluster: None });
+        stamps::commit_placement(self, Placement::new(placement, domain, disk, attempt.token, txn.id));
         self.put_disk(Disk {
             created_unix_ms: txn.began_unix_ms,
             labels: txn.labels.clone(),
@@ -462,7 +463,7 @@ impl State {
         }
         disk.placement = placement;
         let chain = disk.volumes.clone();
-        self.put_placement(Placement { id: placement, domain: to, disk: id, token, txn, cluster: None });
+        stamps::commit_placement(self, Placement::new(placement, to, id, token, txn));
         self.put_disk(disk);
         if let Some(old) = old {
             let retired = self.old_placement(&old, txn, "the disk was moved");

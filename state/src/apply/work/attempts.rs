@@ -7,6 +7,7 @@ use crate::apply::block::lifecycle::is_held_back;
 use crate::apply::disk::commits;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
+use crate::apply::stamps;
 use crate::apply::work::job_slots::Slot;
 use crate::plan::job_slots::is_paused;
 use crate::plan::job_slots::needs_slot;
@@ -184,6 +185,9 @@ impl State {
         let attempt = work.attempt.clone();
         self.put_work_and_note(owner, work, text);
         commits::assigned(self, owner);
+        if let Some((place, txn)) = self.place_of(owner) {
+            stamps::order_departure(self, txn, place.domain);
+        }
         if let Some(attempt) = &attempt {
             grants::grant(self, context, owner, attempt);
         }

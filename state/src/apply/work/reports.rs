@@ -11,6 +11,7 @@ use crate::apply::gc::collect::hold_foreign_records;
 use crate::apply::live::interruptions;
 use crate::apply::live::stages;
 use crate::apply::replicas;
+use crate::apply::stamps;
 use crate::apply::work::lease_fencing::wait_for_lease;
 use crate::command::SessionRef;
 use crate::shared_storage::block;
@@ -214,6 +215,9 @@ impl State {
                 self.settle_earlier_attempts(owner);
             }
             self.settle_in_place(owner);
+        }
+        if let Report::Refused(refusal) = report {
+            stamps::attempt_refused(self, owner, &attempt, refusal);
         }
         let acting = self.owning_txn(owner);
         let acting = acting.filter(|txn| txn.live_stage().is_some_and(|stage| stage != Stage::Build)).cloned();

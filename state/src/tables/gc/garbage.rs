@@ -20,6 +20,7 @@ use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::report::LeafDifference;
+use sdm_proto::stamp::Stamps;
 use sdm_proto::text::Text;
 use sdm_proto::token::Token;
 use serde::Deserialize;
@@ -120,6 +121,9 @@ pub struct Garbage {
     /// level 11 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_map: Option<Box<PlacementMap>>,
+    /// Those of its placement. Any other stamp stops the deletion.
+    #[serde(default, skip_serializing_if = "Stamps::is_empty")]
+    pub stamps: Stamps,
     /// Set from level 12 on. It is private, so that no other module can build a row.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) proof: Option<Proof>,
@@ -226,6 +230,7 @@ impl Garbage {
             leaf_of: None,
             lost_writes: None,
             former_map: None,
+            stamps: Stamps::default(),
             proof: None,
         }
     }

@@ -1,8 +1,12 @@
 //! Implements the operations on disks for a file domain, in which a placement is a directory.
 
 use super::formats::names::MARK;
+use super::placement::stamps::read_stamps;
+use super::placement::stamps::replace_stamps;
+use crate::domain::stamps;
 use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::order::ManifestFile;
+use sdm_proto::stamp::Stamp;
 use std::sync::Arc;
 use tonic::async_trait;
 use uuid::Uuid;
@@ -112,7 +116,16 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
         } else {
             require_origin(&directory, &mark, placement, token)?;
         }
+        stamps::follow_order(self, self.root(), placement).await?;
         Ok(mark)
+    }
+
+    async fn stamps(&self, placement: Uuid) -> Result<Vec<Stamp>, DomainError> {
+        read_stamps(self.driver(), &self.placement(placement)?).await
+    }
+
+    async fn replace_stamps(&self, placement: Uuid, old: &[Stamp], new: Stamp) -> Result<(), DomainError> {
+        replace_stamps(self.driver(), &self.placement(placement)?, old, new).await
     }
 
     async fn has_changed(&self, placement: Uuid, volume: Uuid) -> Result<bool, DomainError> {
@@ -230,6 +243,9 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
     }
 
     async fn delete(&self, order: &DeletePlacement) -> Result<DeletionReport, DomainError> {
+        if let Some(placement) = order.placement {
+            stamps::follow_order(self, self.root(), placement).await?;
+        }
         delete_placement(self, order).await
     }
 }

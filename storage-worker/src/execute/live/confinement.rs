@@ -89,6 +89,7 @@ mod tests {
         let domain = DomainRoot {
             extents: None,
             header_offsets: Vec::new(),
+            stamps: None,
             luns: None,
             location: Location::File { path: path.into(), local: true },
             domain: nil,

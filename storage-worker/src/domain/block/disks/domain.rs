@@ -2,16 +2,20 @@
 
 use super::delete::require_successor;
 use super::formats::mark::mark_area;
+use super::formats::stamp::read_stamp;
+use super::formats::stamp::write_stamp;
 use super::guests::devices::ask;
 use super::guests::devices::table_of;
 use super::guests::switch_mark::BlockSwitchMark;
 use super::records::Records;
 use crate::domain::VolumeChange;
+use crate::domain::stamps;
 use sdm_host_io::mapper::Request;
 use sdm_proto::guests::SealedVolume;
 use sdm_proto::guests::device_name;
 use sdm_proto::order::DiscardExtents;
 use sdm_proto::order::SealVolume;
+use sdm_proto::stamp::Stamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -242,11 +246,27 @@ impl Domain for BlockDomain {
     }
 
     async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError> {
-        match MarkSlot::read_own(&self.luns, self.map(placement)?)?.mark {
-            Decoded::Valid(mark) => require_token(&mark.origin, token).map(|()| mark.origin),
-            Decoded::Damaged => Err(VolumeError::Damaged(format!("the mark of placement {placement}")).into()),
-            Decoded::Empty => Err(DomainError::PlacementMissing(placement.to_string())),
-        }
+        let mark = match MarkSlot::read_own(&self.luns, self.map(placement)?)?.mark {
+            Decoded::Valid(mark) => mark.origin,
+            Decoded::Damaged => return Err(VolumeError::Damaged(format!("the mark of placement {placement}")).into()),
+            Decoded::Empty => return Err(DomainError::PlacementMissing(placement.to_string())),
+        };
+        require_token(&mark, token)?;
+        stamps::follow_order(self, &self.root, placement).await?;
+        Ok(mark)
+    }
+
+    async fn stamps(&self, placement: Uuid) -> Result<Vec<Stamp>, DomainError> {
+        let Some(map) = self.map(placement).ok().filter(|map| map.slot.is_some()) else { return Ok(Vec::new()) };
+        Ok(read_stamp(&mark_area(&self.luns, map)?, placement)?.into_iter().collect())
+    }
+
+    /// The slot has room for one stamp.
+    async fn replace_stamps(&self, placement: Uuid, _old: &[Stamp], new: Stamp) -> Result<(), DomainError> {
+        let map = self.map(placement)?;
+        MarkSlot::read_own(&self.luns, map)?;
+        self.luns.verify_owner()?;
+        write_stamp(&mark_area(&self.luns, map)?, placement, new)
     }
 
     async fn open_volume(&self, placement: Uuid, volume: Uuid) -> Result<Arc<dyn DomainFile>, DomainError> {
@@ -309,6 +329,12 @@ impl Domain for BlockDomain {
     }
 
     async fn write_metadata(&self, order: &ProjectPlacement) -> Result<(), DomainError> {
+        let is_published =
+            matches!(MarkSlot::read_own(&self.luns, self.map(order.placement)?)?.mark, Decoded::Valid(_));
+        // A repair rebuilds a lost mark, and must not write anything before it has decided to.
+        if is_published {
+            stamps::follow_order(self, &self.root, order.placement).await?;
+        }
         project_placement(self, order)
     }
 
@@ -360,6 +386,7 @@ impl Domain for BlockDomain {
         {
             mark.origin.require_transaction(transaction)?;
         }
+        stamps::follow_order(self, &self.root, map.placement).await?;
         delete_placement(&self.luns, &self.volume_context, map, order.erases_foreign_records)
     }
 }

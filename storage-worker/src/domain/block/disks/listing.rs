@@ -112,11 +112,13 @@ fn kind_of(scan: &Scan, found: &ScannedPlacement, has_details: bool) -> Result<F
     };
     let mut details = Vec::new();
     let mut switched = None;
+    let mut stamps = Vec::new();
     if has_details {
         for volume in scan.volumes_of(found) {
             details.push(details_of(scan, found, volume)?);
         }
         switched = scan.has_switched(mark.placement)?;
+        stamps.extend(scan.stamp(mark.placement)?);
     }
     Ok(FoundKind::Placement {
         cluster: mark.cluster,
@@ -127,6 +129,7 @@ fn kind_of(scan: &Scan, found: &ScannedPlacement, has_details: bool) -> Result<F
         disk: mark.disk,
         details,
         switched,
+        stamps,
     })
 }
 

@@ -1,5 +1,7 @@
 //! Reads all marks, slots and owner records of a domain, and derives the maps of its placements. Read-only.
 
+use super::formats::stamp::read_stamp;
+use sdm_proto::stamp::Stamp;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -284,6 +286,12 @@ impl Scan {
     /// Base first.
     pub fn volumes_of<'s>(&'s self, placement: &'s ScannedPlacement) -> impl Iterator<Item = &'s ScannedVolume> {
         placement.allocations.iter().filter_map(|id| self.volumes.get(id))
+    }
+
+    pub fn stamp(&self, placement: Uuid) -> Result<Option<Stamp>, DomainError> {
+        let slot = self.placements.get(&placement).and_then(|found| found.slot);
+        let Some(area) = slot.and_then(|slot| self.luns.mark(slot)) else { return Ok(None) };
+        read_stamp(&area, placement)
     }
 
     /// Whether a guest has switched to the placement. `None` if it was not built for a running one.

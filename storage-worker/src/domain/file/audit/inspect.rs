@@ -1,5 +1,6 @@
 //! Reads a domain's owner and lists its contents, page by page: after a restore, before an attach, and for an audit.
 
+use crate::domain::file::placement::stamps::read_stamps;
 use std::path::Path;
 
 use sdm_proto::order::MANIFEST_FILE;
@@ -50,6 +51,9 @@ const PAGE_BYTES: usize = 96 << 10;
 
 /// The estimated size of an entry without its text and volumes.
 const IMAGE_BYTES: usize = 192;
+
+/// The estimated size of a stamp.
+const STAMP_BYTES: usize = 160;
 
 /// The estimated size of a volume id.
 const VOLUME_BYTES: usize = 40;
@@ -142,8 +146,8 @@ async fn only_domain<S: Storage>(storage: &S, path: &Path) -> Result<Uuid, Domai
 
 fn cost(image: &FoundImage) -> usize {
     let texts = match &image.kind {
-        FoundKind::Placement { volumes, details, .. } => {
-            volumes.len() * VOLUME_BYTES + details.iter().map(detail_cost).sum::<usize>()
+        FoundKind::Placement { volumes, details, stamps, .. } => {
+            stamps.len() * STAMP_BYTES + volumes.len() * VOLUME_BYTES + details.iter().map(detail_cost).sum::<usize>()
         }
         FoundKind::Image { details } => details.iter().map(detail_cost).sum(),
         FoundKind::TemporaryName => 0,
@@ -237,6 +241,7 @@ async fn placement<D: DomainDriver>(
         Details::Yes => has_switched(domain.driver(), &directory).await?.or(mark.mirror_target.then_some(false)),
         Details::No => None,
     };
+    let stamps = if details == Details::Yes { read_stamps(domain.driver(), &directory).await? } else { Vec::new() };
     let (volumes, details) = volumes_of(domain, &directory, details).await?;
     Ok(FoundKind::Placement {
         cluster: mark.cluster,
@@ -247,6 +252,7 @@ async fn placement<D: DomainDriver>(
         disk: mark.disk,
         details,
         switched,
+        stamps,
     })
 }
 

@@ -1,5 +1,6 @@
 //! The names of the files and directories that sdm keeps in a domain.
 
+use sdm_proto::stamp::Stamp;
 use std::fmt;
 use std::str::FromStr;
 
@@ -88,7 +89,7 @@ pub(crate) enum PlacementFile {
     NextMetadata,
     /// `<volume>.lease`, of oVirt.
     Lease,
-    /// `.sdm`.
+    /// `.sdm`, or a stamp, which is another name of it.
     Mark,
     /// `replica.json`, or its staging file.
     Manifest,
@@ -101,7 +102,7 @@ pub(crate) enum PlacementFile {
 impl PlacementFile {
     /// Classifies a name; `None` if it is unknown.
     pub fn of(name: &str) -> Option<Self> {
-        if name == MARK {
+        if name == MARK || name.parse::<Stamp>().is_ok() {
             return Some(Self::Mark);
         }
         if name == MANIFEST_FILE || name == NEXT_MANIFEST {

@@ -156,6 +156,7 @@ mod tests {
         DomainRoot {
             extents: None,
             header_offsets: Vec::new(),
+            stamps: None,
             luns: None,
             location: sdm_proto::location::Location::File { path: path.display().to_string(), local: true },
             domain: id(7),

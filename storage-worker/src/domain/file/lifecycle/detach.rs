@@ -200,6 +200,7 @@ mod tests {
         let domain = DomainRoot {
             extents: None,
             header_offsets: Vec::new(),
+            stamps: None,
             luns: None,
             location: sdm_proto::location::Location::File { path: directory.path().display().to_string(), local: true },
             domain: id(7),

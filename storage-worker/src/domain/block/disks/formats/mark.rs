@@ -3,7 +3,7 @@
 //! ```text
 //! 0        the disk's properties, which projections rewrite, in one sector
 //! 512      the mark, which only an acceptance changes
-//! 28 KiB   the switch mark
+//! 28 KiB   the switch mark in one sector, and the stamp in the next one
 //! ```
 
 use sdm_proto::block::PlacementMap;

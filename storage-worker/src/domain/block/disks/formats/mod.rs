@@ -3,7 +3,9 @@
 //! - `owner_record`: the allocation and position of an extent.
 //! - `slot`: a volume's `.meta` and record.
 //! - `mark`: the volumes of a placement.
+//! - `stamp`: whether a placement was left or taken into use.
 
 pub(super) mod mark;
 pub(super) mod owner_record;
 pub(super) mod slot;
+pub(super) mod stamp;
