@@ -262,6 +262,8 @@ pub enum Reason {
     ChainTooLong,
     /// QEMU uses a chain that is neither the catalog's nor the one that the transaction built.
     ChainUnknown,
+    /// The storage or a host shows a change from after the backup of a restored cluster, about which an operator must decide.
+    ChangedSinceBackup,
     /// The catalog changed while the request waited for its locks, and the request no longer applies.
     ChangedWhileWaiting,
     /// The member has just started and is still verifying its identity with the other members.

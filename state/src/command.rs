@@ -343,7 +343,16 @@ impl Command {
             Self::OpenSession(OpenSession { owner: SessionOwner::Worker(worker), .. }) if worker.feature_level > 0 => {
                 LEVEL_11
             }
-            Self::ReportStamp { .. } => LEVEL_12,
+            Self::ReportStamp { .. }
+            | Self::Reconcile(
+                Reconcile::RecordChanges { .. } | Reconcile::DropAttempts { .. } | Reconcile::HoldUnfinished { .. },
+            ) => LEVEL_12,
+            Self::Reconcile(Reconcile::AdoptDisk(adoption))
+            | Self::ReconcileAccepted { step: Reconcile::AdoptDisk(adoption), .. }
+                if !adoption.lost.is_empty() || adoption.disk.later_change.is_some() =>
+            {
+                LEVEL_12
+            }
             Self::AdvanceTask { .. } | Self::BeginUpload { .. } | Self::RenewTask { .. } => LEVEL_11,
             Self::Run { request: RunRequest::Begin(BeginRun { kind: BeginKind::ManagedRestore, .. }), .. } => LEVEL_11,
             Self::Run { request: RunRequest::ReportQemu { .. } | RunRequest::ReportDevices { .. }, .. } => LEVEL_11,

@@ -5,7 +5,10 @@ use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
+use crate::tables::later_changes::LaterChange;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::names::Name;
+use std::collections::BTreeSet;
 
 /// Recorded as the author when an attach finds that a disk differs from its domain's catalog.
 pub const MARKED_BY_ATTACH: &str = "sdm domain attach";
@@ -15,6 +18,12 @@ pub const MARKED_BY_ATTACH: &str = "sdm domain attach";
 pub fn remedies(state: &State, disk: Option<&Disk>, volume: &Volume) -> Vec<(&'static str, String)> {
     let set_legal = format!("sdm volume set-legal {} --reason TEXT", volume.id);
     let illegal_mark = volume.illegal_mark.as_deref().map(|bar| (bar.by.as_str(), &bar.reason));
+    let change = disk.and_then(|disk| Some((disk, disk.later_change.as_deref()?)));
+    if let Some((disk, change)) = change.filter(|(_, change)| change.illegal_reason().is_some())
+        && !matches!(illegal_mark, Some(("", IllegalReason::Superseded)))
+    {
+        return later_change_remedies(state, disk, change);
+    }
     match illegal_mark {
         Some(("", IllegalReason::Superseded)) => vec![
             ("this copy may be stale, so list the disk's placements", "sdm backup reconcile --dry-run".to_owned()),
@@ -43,6 +52,57 @@ pub fn remedies(state: &State, disk: Option<&Disk>, volume: &Volume) -> Vec<(&'s
             });
             let delete = disk.map(|disk| ("delete the disk", format!("sdm disk delete {}", disk.name)));
             reconcile.into_iter().chain([("when the volume is intact", set_legal)]).chain(delete).collect()
+        }
+    }
+}
+
+/// The ways to decide about a change since the backup, in order, each as a purpose and a command.
+#[must_use]
+pub fn later_change_remedies(state: &State, disk: &Disk, change: &LaterChange) -> Vec<(&'static str, String)> {
+    let name = &disk.name;
+    let leaf = disk.volumes.last().copied().unwrap_or_default();
+    let set_legal = format!("sdm volume set-legal {leaf} --reason TEXT");
+    let keep = ("to keep it as it is", format!("sdm volume repair {name}"));
+    match change {
+        LaterChange::Deleted => {
+            vec![("to delete it again", format!("sdm disk delete {name}")), ("to use it", set_legal)]
+        }
+        LaterChange::Moved(domain) => {
+            let add = if state.domains.contains(domain) { "" } else { " --add-domain DIR" };
+            vec![
+                ("when that domain is reachable", format!("sdm backup reconcile{add}")),
+                ("if that domain is lost, or lacks the disk", set_legal),
+            ]
+        }
+        LaterChange::Renamed(found) => match found.parse::<Name>() {
+            Ok(found) if state.disk_named(&found).is_none() => {
+                vec![("to rename it again", format!("sdm disk rename {name} {found}")), keep]
+            }
+            Ok(_) | Err(_) => vec![keep],
+        },
+        LaterChange::Revived => {
+            let id = state.index.trashed_disks.get(&disk.id).copied().unwrap_or_default();
+            vec![
+                ("to bring it back", format!("sdm gc trash restore {id} && sdm backup reconcile")),
+                ("to delete it", format!("sdm gc unhold {id}")),
+            ]
+        }
+        LaterChange::OfReplica { replica, .. } if state.replicas.contains(replica) => {
+            vec![("to continue its points", format!("sdm replica sync {replica}")), keep]
+        }
+        LaterChange::OfReplica { replica, source } => {
+            let mut sources = BTreeSet::from([source.as_str()]);
+            for other in state.disks_with_later_change() {
+                if let Some(LaterChange::OfReplica { replica: of, source }) = other.later_change.as_deref()
+                    && of == replica
+                {
+                    sources.insert(source.as_str());
+                }
+            }
+            let sources = Vec::from_iter(sources).join(",");
+            let domain = state.domain_of(disk).map_or("DOMAIN", |domain| domain.name.as_str());
+            let create = format!("sdm replica create {replica} --disks {sources} --to {domain}");
+            vec![("to bring the replica back, with its former options", create), keep]
         }
     }
 }

@@ -8,6 +8,7 @@
 //! - `leases`: sanlock's lockspaces and leases.
 //! - `storage`: a domain's probe and mounts, and the warnings about them.
 //! - `findings`: what a check has found in a disk's files.
+//! - `later_changes`: what has happened to a disk since the backup of a restored cluster.
 //! - `work`: transactions and their jobs.
 
 mod attachment;
@@ -17,6 +18,7 @@ mod domain;
 mod event;
 pub(crate) mod findings;
 mod garbage;
+pub(crate) mod later_changes;
 pub(crate) mod leases;
 mod lock;
 mod lun_faults;

@@ -5,6 +5,7 @@ use sdm_proto::block::LayoutResult;
 use sdm_proto::block::LunFault;
 use sdm_proto::block::RecordPage;
 use sdm_proto::guests::SealedVolume;
+use sdm_proto::names::Name;
 use sdm_proto::stamp::Stamp;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
@@ -216,7 +217,11 @@ pub enum FoundKind {
         switched: Option<bool>,
         /// With the details: its stamps.
         stamps: Vec<Stamp>,
+        /// With the details: the replica and the source that its manifest names.
+        replica: Option<(Name, Name)>,
     },
+    /// With the details: a `TemporaryName` in a file domain.
+    Unfinished { allocated_bytes: u64 },
     /// Another program's image directory; reported only in a domain that belongs to no pool.
     Image {
         /// The volumes, base first.

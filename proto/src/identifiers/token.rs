@@ -37,6 +37,14 @@ impl Token {
         temporary_name(self, cluster.uuid())
     }
 
+    /// The token from which this cluster has derived a temporary name.
+    #[must_use]
+    pub fn of_temporary_name(cluster: ClusterId, name: &str) -> Option<Self> {
+        let (token, _cluster) = name.strip_prefix(".sdm-")?.rsplit_once('-')?;
+        let token: Self = token.parse().ok()?;
+        (token.temporary_name(cluster) == name).then_some(token)
+    }
+
     /// The placement that an attempt with this token publishes.
     #[must_use]
     pub fn placement(self, cluster: ClusterId) -> PlacementId {

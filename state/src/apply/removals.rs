@@ -15,6 +15,7 @@ impl State {
             self.index.disk_names.remove(&name);
             self.index.unmeasured_disks.remove(&id);
             self.index.foreign_chains.remove(&id);
+            self.index.later_changes.remove(&id);
             self.index.volume_users.change(VolumeUser::Disk(id), &disk.volumes, &[]);
             self.emit_disk_gone_event(&name, id, reason);
             forget_saves(self, id);

@@ -104,6 +104,8 @@ pub(crate) struct Index {
     pub unmeasured_disks: imbl::OrdSet<DiskId>,
     /// Disks that have a foreign chain.
     pub foreign_chains: imbl::OrdSet<DiskId>,
+    /// The disks that have changed since the backup, and await an operator.
+    pub later_changes: imbl::OrdSet<DiskId>,
     /// The defined VMs, by name and by their disks.
     pub definitions_by_name: imbl::OrdMap<String, Uuid>,
     pub definitions_by_disk: imbl::OrdSet<(DiskId, Uuid)>,

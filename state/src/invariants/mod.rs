@@ -319,6 +319,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.illegal_volumes == state.index.illegal_volumes
         && fresh.index.pending_merges == state.index.pending_merges
         && fresh.index.unmeasured_disks == state.index.unmeasured_disks
+        && fresh.index.later_changes == state.index.later_changes
         && fresh.index.foreign_chains == state.index.foreign_chains
         && fresh.index.finished_txns == state.index.finished_txns
         && fresh.index.attachments_by_disk == state.index.attachments_by_disk

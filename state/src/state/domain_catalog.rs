@@ -102,7 +102,7 @@ impl State {
                 volumes.into_iter().map(|volume| Volume { illegal_mark: None, ..volume.clone().for_other_cluster() }),
             );
             // A log index means nothing to another cluster, which may also be at level 7.
-            contents.disks.push(Disk { unmeasured_since: None, ..disk.clone() });
+            contents.disks.push(Disk { unmeasured_since: None, later_change: None, ..disk.clone() });
         }
         (contents, None)
     }

@@ -370,7 +370,7 @@ impl State {
     }
 
     /// The domain of a live or trashed placement.
-    pub(crate) fn domain_of_placement(&self, id: PlacementId) -> Option<DomainId> {
+    pub fn domain_of_placement(&self, id: PlacementId) -> Option<DomainId> {
         if let Some(placement) = self.placements.get(&id) {
             return Some(placement.domain);
         }

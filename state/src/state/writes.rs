@@ -186,6 +186,11 @@ impl State {
         } else {
             self.index.foreign_chains.remove(&disk.id);
         }
+        if disk.later_change.is_some() {
+            self.index.later_changes.insert(disk.id);
+        } else {
+            self.index.later_changes.remove(&disk.id);
+        }
         self.disks.put(disk.id, disk);
     }
 

@@ -1,6 +1,7 @@
 //! The catalog: domains, disks, volumes and placements. It is authoritative; the storage only holds the data.
 
 use crate::tables::gc::audits::LastAudit;
+use crate::tables::later_changes::LaterChange;
 use crate::tables::replicas::CheckResult;
 use crate::tables::replicas::FileCheck;
 use crate::tables::runs::ForeignChain;
@@ -209,6 +210,9 @@ pub struct Disk {
     /// Set for a template whose copy of its volumes is missing or damaged, while clones use another copy. From level 11 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_lost_copy: bool,
+    /// Set from level 12 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub later_change: Option<Box<LaterChange>>,
 }
 
 /// What the `.meta` files of an adopted disk must keep.
@@ -241,6 +245,7 @@ impl Disk {
             unmeasured_since: None,
             foreign_chain: None,
             has_lost_copy: false,
+            later_change: None,
             ovirt: None,
             labels: Default::default(),
         }

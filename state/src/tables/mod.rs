@@ -1,6 +1,6 @@
 //! The row types of the replicated state, and the hashed `table` that stores them.
 //!
-//! - Storage: `catalog`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `shared_storage`.
+//! - Storage: `catalog`, `attachments`, `projections`, `domain_catalog`, `forgotten_domains`, `later_changes`, `shared_storage`.
 //! - VMs: `runs`, `definitions`.
 //! - Operations: `txn`, `tasks`, `jobs`, `throttle`, `work`, `locks`, `sessions`, `events`, and `reply`, which a session's row keeps.
 //! - Backups of disks: `replicas`.
@@ -15,6 +15,7 @@ pub mod events;
 pub mod forgotten_domains;
 pub mod gc;
 pub mod jobs;
+pub mod later_changes;
 pub mod locks;
 pub mod projections;
 pub mod replicas;

@@ -57,6 +57,9 @@ pub struct Run {
     /// reported them, from level 11 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub foreign_devices: Option<Vec<String>>,
+    /// A restored cluster has found it running, and its backup did not have it. From level 12 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_newer_than_backup: bool,
 }
 
 /// One host's part in a run.

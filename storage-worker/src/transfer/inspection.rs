@@ -396,7 +396,20 @@ fn image(found: FoundImage) -> wire::FoundImage {
     use wire::found_image::Kind;
     let name = found.name;
     match found.kind {
-        FoundKind::Placement { cluster, token, transaction, volumes, epoch, disk, details, switched, stamps } => {
+        FoundKind::Placement {
+            cluster,
+            token,
+            transaction,
+            volumes,
+            epoch,
+            disk,
+            details,
+            switched,
+            stamps,
+            replica,
+        } => {
+            let names = replica.map(|(replica, source)| (replica.to_string(), source.to_string()));
+            let (replica, replica_source) = names.unwrap_or_default();
             wire::FoundImage {
                 name,
                 kind: Kind::Placement.into(),
@@ -410,6 +423,9 @@ fn image(found: FoundImage) -> wire::FoundImage {
                 epoch,
                 switched,
                 stamps: stamps.iter().map(Stamp::to_string).collect(),
+                replica,
+                replica_source,
+                allocated_bytes: 0,
             }
         }
         FoundKind::Image { details } => wire::FoundImage {
@@ -419,6 +435,9 @@ fn image(found: FoundImage) -> wire::FoundImage {
             volumes: details.into_iter().map(volume).collect(),
             ..Default::default()
         },
+        FoundKind::Unfinished { allocated_bytes } => {
+            wire::FoundImage { name, kind: Kind::TemporaryName.into(), allocated_bytes, ..Default::default() }
+        }
         FoundKind::TemporaryName => wire::FoundImage { name, kind: Kind::TemporaryName.into(), ..Default::default() },
         FoundKind::Other(words) => wire::FoundImage { name, kind: Kind::Other.into(), words, ..Default::default() },
     }

@@ -1,9 +1,13 @@
 //! Compares a worker's listing of a domain with the catalog: which placements are present, missing or unknown. The
 //! operator gets counts and the first few names, because a domain may hold a hundred thousand.
 
+use crate::present;
+use crate::services::backup::later_changes;
+use crate::services::backup::later_changes::Comparison;
 use crate::services::backup::recovery_chain::allocated_bytes;
 use crate::services::backup::recovery_chain::placement_row;
 use crate::services::domain::records::layout_difference;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -28,7 +32,9 @@ use sdm_state::tables::catalog::Placement;
 use sdm_state::tables::catalog::RAW_BLOCK_BYTES;
 use sdm_state::tables::cluster::restore::GrownVolume;
 use sdm_state::tables::cluster::restore::ReadVolume;
+use sdm_state::tables::cluster::restore::Unfinished;
 use sdm_state::tables::cluster::restore::VolumePresence;
+use sdm_state::tables::later_changes::LaterChange;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use std::collections::BTreeMap;
@@ -72,7 +78,17 @@ pub(crate) struct DomainInventory {
     pub(crate) replaced: Vec<PlacementId>,
     /// What the owner records of a block domain say and the state does not.
     pub(crate) differences: Differences,
-    garbage_names: BTreeSet<String>,
+    /// Whether this is a restored cluster's first reading of the domain. Its own changes hide the old cluster's later.
+    pub(crate) compares_metadata: bool,
+    /// What has happened to the disks since the backup. [`Self::compare_metadata`] completes it.
+    pub(crate) later_changes: Vec<(PlacementId, LaterChange)>,
+    /// The garbage of attempts whose placements were committed.
+    pub(crate) committed: Vec<Token>,
+    pub(crate) unfinished: Vec<Unfinished>,
+    /// The garbage by its names on the storage.
+    garbage_names: BTreeMap<String, Token>,
+    /// The disks that have a placement which the catalog lacks.
+    unknown_disks: BTreeSet<DiskId>,
     /// The disks of the garbage that was found. On accepted LUNs, only the trash is garbage yet.
     garbage_disks: BTreeSet<DiskId>,
     counts: Counts,
@@ -95,7 +111,8 @@ impl DomainInventory {
         let names = garbage.flat_map(|garbage| {
             let cluster = garbage.cluster.unwrap_or_else(|| state.cluster_id());
             let dots = [garbage.creator.temporary_name(cluster), garbage.id.temporary_name(cluster)];
-            dots.into_iter().chain(garbage.placement.map(|placement| placement.to_string()))
+            let names = dots.into_iter().chain(garbage.placement.map(|placement| placement.to_string()));
+            names.map(|name| (name, garbage.id))
         });
         let expected: BTreeMap<_, _> = placements.map(|placement| (placement.id, placement.disk)).collect();
         Self {
@@ -105,6 +122,9 @@ impl DomainInventory {
             looked_for: expected.iter().map(|(placement, disk)| (*placement, *disk)).collect(),
             expected,
             garbage_names: names.collect(),
+            compares_metadata: records_later_changes(state)
+                && !block::is_accepting(state, domain)
+                && state.domains.get(&domain).is_some_and(|domain| domain.adopted_epoch.is_none()),
             ..Self::default()
         }
     }
@@ -128,10 +148,22 @@ impl DomainInventory {
         if let Some(disk) = expected {
             return self.add_expected(state, image, disk);
         }
-        if self.garbage_names.contains(name) {
-            self.counts.garbage += 1;
-            self.garbage_disks.extend(image.disk_id.parse::<DiskId>());
-            return;
+        let clusters = later_changes::later_clusters(state, self.cluster);
+        let garbage = self.garbage_names.get(name).and_then(|id| state.garbage.get(id));
+        let was_committed =
+            self.compares_metadata && garbage.is_some_and(|row| later_changes::was_committed(row, image, &clusters));
+        if let Some(row) = garbage {
+            if !was_committed {
+                self.counts.garbage += 1;
+                self.garbage_disks.extend(image.disk_id.parse::<DiskId>());
+                if let Some(trash) = row.trash.as_ref().filter(|_| self.compares_metadata)
+                    && later_changes::was_revived(state, &trash.placement, image, &clusters)
+                {
+                    self.later_changes.push((trash.placement.id, LaterChange::Revived));
+                }
+                return;
+            }
+            self.committed.push(row.id);
         }
         match image.kind() {
             Kind::Placement => {
@@ -141,7 +173,8 @@ impl DomainInventory {
                 let row = placement_row(self.domain, image)
                     .filter(|row| is_accepted || row.cluster != Some(state.cluster_id()));
                 self.unknown.extend(row.map(|row| (row, allocated_bytes(image))));
-                if is_accepted || may_be_newer(state, image) {
+                if is_accepted || was_committed || may_be_newer(state, image) {
+                    self.unknown_disks.extend(image.disk_id.parse::<DiskId>());
                     self.placements.push(image.clone());
                 }
                 self.add_item(
@@ -156,7 +189,9 @@ impl DomainInventory {
             }
             Kind::TemporaryName => {
                 self.counts.staging_names += 1;
-                let words = if self.is_block {
+                let unfinished = unfinished_work(state, self.cluster, image).filter(|_| !self.is_block);
+                self.unfinished.extend(unfinished);
+                let words = if self.is_block || unfinished.is_some() {
                     "an unfinished creation or deletion; the takeover makes that of an old cluster held garbage (sdm gc list)"
                 } else {
                     "temporary directory of an unfinished creation or deletion"
@@ -258,6 +293,52 @@ impl DomainInventory {
         self
     }
 
+    /// Finds and reports what has happened to the disks since the backup. Call it when all domains are read.
+    pub(crate) fn compare_metadata(&mut self, state: &State, read_domains: &BTreeSet<DomainId>) {
+        if self.compares_metadata {
+            let clusters = later_changes::later_clusters(state, self.cluster);
+            let comparison = Comparison { state, clusters: &clusters, read_domains };
+            for image in &self.placements {
+                let placement = image.name.parse().ok().and_then(|id| state.placements.get(&id));
+                let Some((placement, disk)) = placement.and_then(|row| Some((row, state.disks.get(&row.disk)?))) else {
+                    continue;
+                };
+                self.later_changes
+                    .extend(comparison.change_of(disk, placement, image).map(|change| (placement.id, change)));
+            }
+            // A disk that has left the trash may have got another placement since.
+            for trash in state.garbage.values().filter_map(|row| row.trash.as_ref()) {
+                let revived = (trash.placement.id, LaterChange::Revived);
+                if self.unknown_disks.contains(&trash.disk.id) && !self.later_changes.contains(&revived) {
+                    self.later_changes.push(revived);
+                }
+            }
+        }
+        for (placement, change) in self.open_changes(state) {
+            let trashed =
+                || state.garbage.values().find_map(|row| row.trash.as_ref().filter(|at| at.placement.id == placement));
+            let disk = state.placements.get(&placement).and_then(|row| state.disks.get(&row.disk));
+            let Some(disk) = disk.or_else(|| trashed().map(|trash| &trash.disk)) else { continue };
+            let (message, _) = present::later_changes::describe(state, disk, &change);
+            self.add_item(
+                present::later_changes::kind(&change),
+                &placement.to_string(),
+                format!("{message}; see `sdm status`"),
+            );
+        }
+    }
+
+    /// The changes that this reading has found, or else those that still await the operator.
+    fn open_changes(&self, state: &State) -> Vec<(PlacementId, LaterChange)> {
+        if self.compares_metadata {
+            return self.later_changes.clone();
+        }
+        let disks = state
+            .disks_with_later_change()
+            .filter(|disk| state.domain_of_placement(disk.placement) == Some(self.domain));
+        disks.filter_map(|disk| Some((disk.placement, disk.later_change.as_deref()?.clone()))).collect()
+    }
+
     /// Adds the comparison of a block domain's owner records. A disk with damaged records counts as missing.
     pub(crate) fn add_differences(&mut self, state: &State, domain: &Domain, differences: Differences) {
         let mut damaged = BTreeSet::new();
@@ -347,6 +428,18 @@ impl DomainInventory {
             ..Default::default()
         }
     }
+}
+
+fn records_later_changes(state: &State) -> bool {
+    state.meta.restored.is_some() && state.meta.feature_level >= LEVEL_12
+}
+
+/// The temporary directory, if an ancestor or the domain's last owner has made it.
+fn unfinished_work(state: &State, owner: ClusterId, image: &wire::FoundImage) -> Option<Unfinished> {
+    let restored = state.meta.restored.as_ref().filter(|_| records_later_changes(state))?;
+    let earlier = restored.ancestors.iter().copied().chain([owner]).filter(|cluster| *cluster != state.cluster_id());
+    let mut tokens = earlier.filter_map(|cluster| Some((cluster, Token::of_temporary_name(cluster, &image.name)?)));
+    tokens.next().map(|(cluster, token)| Unfinished { cluster, token, bytes: image.allocated_bytes })
 }
 
 /// Whether an unknown placement may have been committed after the backup. It was not if this cluster is building it, or

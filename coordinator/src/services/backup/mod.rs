@@ -5,6 +5,7 @@
 //! - `accepted_luns`: runs those steps for the task of `domain accept`.
 //! - `later_domain`: adds a domain that is newer than the backup.
 //! - `inventory`: compares a domain's listing with the catalog.
+//! - `later_changes`: compares a placement's metadata and stamps with the catalog.
 //! - `recovery`: adopts disks that are newer than the backup.
 //! - `recovery_chain`: builds catalog rows from a placement on the storage.
 //! - `steps`: proposes the log entries.
@@ -12,6 +13,7 @@
 mod accepted_luns;
 mod api;
 pub(crate) mod inventory;
+mod later_changes;
 mod later_domain;
 pub(crate) mod reconcile;
 pub(crate) mod recovery;

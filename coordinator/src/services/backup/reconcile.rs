@@ -48,6 +48,7 @@ use sdm_state::tables::cluster::restore::MARKED_DISKS_MAX;
 use sdm_state::tables::cluster::restore::Reconcile;
 use sdm_state::tables::shared_storage::extents::Acceptance;
 use sdm_state::tables::shared_storage::extents::AcceptanceStage;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -55,6 +56,9 @@ use tonic::Status;
 
 /// Domains that are read concurrently.
 const CONCURRENT_READS: usize = 4;
+
+/// A change can have two names, so an entry takes fewer changes than volumes.
+const CHANGES_PER_ENTRY: usize = 256;
 
 /// The most clusters that `--take-from` may name.
 const TAKE_FROM_MAX: usize = 64;
@@ -69,6 +73,8 @@ pub(crate) struct Reconciliation {
     from: Vec<ClusterId>,
     choices: Choices,
     domains: Vec<Domain>,
+    /// Those of them that were read, and that this cluster may take.
+    read_domains: BTreeSet<DomainId>,
 }
 
 /// The result of reading one domain.
@@ -108,7 +114,15 @@ impl Reconciliation {
         let mut discard = parse_ids(&request.discard_placement_ids)?;
         // The request may be a repetition.
         discard.retain(|id| view.state.garbage.values().all(|row| row.placement != Some(*id)));
-        Ok(Self { core, view, dry_run: request.dry_run, from, choices: Choices { adopt, discard }, domains })
+        Ok(Self {
+            core,
+            view,
+            dry_run: request.dry_run,
+            from,
+            choices: Choices { adopt, discard },
+            domains,
+            read_domains: BTreeSet::new(),
+        })
     }
 
     /// Runs the reconciliation and streams the result for each domain.
@@ -143,7 +157,7 @@ impl Reconciliation {
         }
         let (hidden, domains): (Vec<Domain>, Vec<Domain>) =
             self.domains.iter().cloned().partition(|domain| domain.state.is_hidden());
-        let read: Vec<DomainResult> = futures_util::stream::iter(domains)
+        let mut read: Vec<DomainResult> = futures_util::stream::iter(domains)
             .map(|domain| async {
                 let state = &self.view.state;
                 let is_final =
@@ -154,6 +168,12 @@ impl Reconciliation {
             .buffer_unordered(CONCURRENT_READS)
             .collect()
             .await;
+        let is_usable =
+            |result: &&DomainResult| result.outcome.as_ref().is_ok_and(|(reading, _)| self.may_take(reading.cluster));
+        self.read_domains = read.iter().filter(is_usable).map(|result| result.domain.id).collect();
+        for (reading, _) in read.iter_mut().filter_map(|result| result.outcome.as_mut().ok()) {
+            reading.compare_metadata(&self.view.state, &self.read_domains);
+        }
         if !self.choices.adopt.is_empty() || !self.choices.discard.is_empty() {
             // A wrong choice must change nothing.
             let mut preview = Recovery::default();
@@ -316,6 +336,7 @@ impl Reconciliation {
             // The report names the owner that was found.
             second.cluster = reading.cluster;
             second.epoch = reading.epoch;
+            second.compare_metadata(&self.view.state, &self.read_domains);
             *reading = second;
             self.record_maps(domain, &reading.differences).await?;
             self.record_volumes(domain.id, reading).await?;
@@ -383,11 +404,20 @@ impl Reconciliation {
     }
 
     async fn record_volumes(&self, domain: DomainId, reading: &DomainInventory) -> Result<(), Refusal> {
+        for garbage in reading.committed.chunks(MARKED_DISKS_MAX) {
+            self.propose(Reconcile::DropAttempts { garbage: garbage.to_vec() }).await?;
+        }
+        for directories in reading.unfinished.chunks(MARKED_DISKS_MAX) {
+            self.propose(Reconcile::HoldUnfinished { domain, directories: directories.to_vec() }).await?;
+        }
         for volumes in reading.changed_volumes(&self.view.state).chunks(MARKED_DISKS_MAX) {
             self.propose_in(domain, Reconcile::MarkVolumes { volumes: volumes.to_vec() }).await?;
         }
         for grown in reading.grown.chunks(MARKED_DISKS_MAX) {
             self.propose_in(domain, Reconcile::GrownVolumes { volumes: grown.to_vec() }).await?;
+        }
+        for changes in reading.later_changes.chunks(CHANGES_PER_ENTRY) {
+            self.propose(Reconcile::RecordChanges { changes: changes.to_vec() }).await?;
         }
         Ok(())
     }

@@ -5,10 +5,15 @@
 //! belongs to a replica. Otherwise the operator chooses.
 
 use crate::consensus::core::Core;
+use crate::present;
 use crate::services::backup::inventory::DomainInventory;
+use crate::services::backup::later_changes;
+use crate::services::backup::later_changes::Comparison;
 use crate::services::backup::recovery_chain;
 use crate::services::backup::steps::propose_step;
 use crate::services::backup::steps::step_in;
+use sdm_proto::feature_level::LEVEL_12;
+use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -25,7 +30,9 @@ use sdm_state::runs;
 use sdm_state::shared_storage::block;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::catalog::IllegalReason;
 use sdm_state::tables::catalog::Placement;
+use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::cluster::restore::DiskAdoption;
 use sdm_state::tables::cluster::restore::Reconcile;
 use std::collections::BTreeMap;
@@ -45,6 +52,8 @@ struct Candidate {
     is_changed: bool,
     /// The placement that the catalog had for the disk when the storage was read.
     recorded: Option<Placement>,
+    /// The clusters whose changes since the backup its metadata may show. Empty if it is not compared.
+    later_clusters: Vec<ClusterId>,
     shown: v1::RecoveryCandidate,
 }
 
@@ -60,6 +69,12 @@ pub(crate) struct Recovery {
     replaced: Vec<PlacementId>,
 }
 
+/// The domains that were read, and the disks that have a placement in one of them.
+struct Found {
+    domains: BTreeSet<DomainId>,
+    disks: BTreeSet<DiskId>,
+}
+
 /// The placements that the operator named.
 pub(crate) struct Choices {
     pub(crate) adopt: Vec<PlacementId>,
@@ -73,6 +88,9 @@ impl Recovery {
         self.replaced.extend(&reading.replaced);
         let is_accepting = block::is_accepting(state, domain.id);
         self.unknown.extend(reading.unknown.iter().map(|unknown| (unknown.0.id, unknown.clone())));
+        let is_compared = state.meta.feature_level >= LEVEL_12 && state.meta.restored.is_some() && !is_accepting;
+        let later_clusters =
+            if is_compared { later_changes::later_clusters(state, reading.cluster) } else { Vec::new() };
         let mut images = reading.placements.clone();
         let token = |image: &wire::FoundImage| image.token.parse::<Token>().ok();
         // The newest placement that has a volume as a lower layer comes last, and stays in `frozen`.
@@ -125,6 +143,7 @@ impl Recovery {
                 is_ruled_out,
                 is_changed,
                 recorded,
+                later_clusters: later_clusters.clone(),
                 shown,
             });
         }
@@ -175,6 +194,7 @@ impl Recovery {
             disks.retain(|_, candidates| candidates.iter().all(|found| found.placement.id != placement.id));
             reports.push(discard(core, read_state, placement, *bytes, dry_run).await?);
         }
+        let found = Found { domains, disks: disks.keys().copied().collect() };
         let differs =
             |candidates: &Vec<Candidate>| candidates.iter().any(|found| !found.shown.in_catalog || found.is_changed);
         let mut pending: Vec<Vec<Candidate>> = disks.into_values().filter(differs).collect();
@@ -201,7 +221,7 @@ impl Recovery {
             let count = pending.len();
             let mut failed = Vec::new();
             for candidates in std::mem::take(&mut pending) {
-                let report = recover(core, read_state, &candidates, &domains, chosen, dry_run).await?;
+                let report = recover(core, read_state, &candidates, &found, chosen, dry_run).await?;
                 if report.state == "failed" {
                     failed.push(report);
                     pending.push(candidates);
@@ -267,9 +287,13 @@ fn rule_out_switched_from(candidates: &mut [Candidate]) {
 /// not commit, and the next sync compares. `candidates` are sorted by age.
 fn rule_out_replaced(state: &State, candidates: &mut [Candidate]) {
     let Some((newest, older)) = candidates.split_last_mut() else { return };
-    let Some(replica) = holding_replica(state, newest.placement.disk) else { return };
+    let home = match holding_replica(state, newest.placement.disk) {
+        Some(replica) => replica.domain,
+        None if !newest.image.replica.is_empty() && newest.recorded.is_none() => newest.placement.domain,
+        None => return,
+    };
     // A disk in another domain was promoted and moved after the backup.
-    let is_at_home = |found: &Candidate| found.placement.domain == replica.domain;
+    let is_at_home = |found: &Candidate| found.placement.domain == home;
     if newest.shown.problem.is_empty() && is_at_home(newest) && older.iter().all(is_at_home) {
         for found in older {
             found.is_ruled_out = true;
@@ -281,7 +305,11 @@ fn rule_out_replaced(state: &State, candidates: &mut [Candidate]) {
 fn predates_backup(state: &State, placement: &Placement) -> bool {
     let Some(restored) = &state.meta.restored else { return true };
     let is_older = (placement.token.epoch, placement.token.index) <= (restored.epoch, restored.index);
-    is_older && !state.txns.contains(&placement.txn)
+    // The backup has every transaction of its own log since the last pruned one. Any other is from before a rollback.
+    let is_forgotten = placement.cluster.as_ref() == restored.ancestors.last()
+        && placement.token.epoch == restored.epoch
+        && placement.token.index > state.meta.prune_floor;
+    is_older && !is_forgotten && !state.txns.contains(&placement.txn)
 }
 
 /// `unread` is the disk's recorded placement if its domain could not be read.
@@ -290,14 +318,15 @@ fn adoption(
     candidates: &[Candidate],
     choice: &Candidate,
     unread: Option<&Placement>,
+    found: &Found,
 ) -> Result<DiskAdoption, Refusal> {
-    let Candidate { placement, image, damaged, recorded, shown, .. } = choice;
+    let Candidate { placement, image, damaged, recorded, shown, later_clusters, .. } = choice;
     let rows = if shown.problem.is_empty() {
         recovery_chain::disk_rows(state, placement, image, damaged)
     } else {
         Err(shown.problem.clone())
     };
-    let (disk, volumes) = rows.map_err(|why| {
+    let (mut disk, volumes) = rows.map_err(|why| {
         let message = format!("placement {} cannot be adopted: {why}", placement.id);
         let other = match block::layout(state, placement.domain) {
             Some(_) if shown.in_catalog => {
@@ -311,15 +340,54 @@ fn adoption(
             .hint(format!("choose another candidate, or {other}"))
     })?;
     refuse_two_contents(state, placement, image)?;
+    // An operator who adopts the catalog's placement has decided about it.
+    if !later_clusters.is_empty() {
+        let comparison = Comparison { state, clusters: later_clusters, read_domains: &found.domains };
+        let change = if shown.in_catalog { None } else { comparison.change_of(&disk, placement, image) };
+        disk.later_change = change.map(Box::new);
+    }
     let others = candidates.iter().filter(|other| other.placement.id != placement.id);
     let others = others.map(|other| (other.placement.clone(), recovery_chain::allocated_bytes(&other.image)));
     Ok(DiskAdoption {
         replaces: recorded.as_ref().map(|recorded| recorded.id),
         rejected: others.chain(unread.map(|unread| (unread.clone(), 0))).collect(),
         placement: placement.clone(),
+        lost: lost_sources(state, &volumes, found),
         disk,
         volumes,
     })
+}
+
+/// The disks that the storage lacks, and whose leaves are in this chain. They were cloned and deleted after the backup.
+fn lost_sources(state: &State, chain: &[Volume], found: &Found) -> Vec<DiskId> {
+    if state.meta.feature_level < LEVEL_12 {
+        return Vec::new();
+    }
+    let mut lost = Vec::new();
+    for leaf in chain.iter().filter_map(|volume| state.volumes.get(&volume.id)) {
+        let is_missing = leaf.illegal_mark.as_ref().is_some_and(|mark| mark.reason == IllegalReason::Missing);
+        for disk in state.users_of(leaf.id).filter_map(|id| state.disks.get(&id)) {
+            let is_writer = !disk.template && disk.volumes.last() == Some(&leaf.id);
+            let is_read = state.domain_of(disk).is_some_and(|domain| found.domains.contains(&domain.id));
+            if is_missing && is_writer && is_read && !found.disks.contains(&disk.id) {
+                lost.push(disk.id);
+            }
+        }
+    }
+    lost
+}
+
+/// The message and the hint for what an adoption leaves to the operator, or does besides.
+fn adoption_note(state: &State, adoption: &DiskAdoption) -> Option<(String, String)> {
+    let disk = &adoption.disk;
+    if let Some(change) = &disk.later_change {
+        let (message, _) = present::later_changes::describe(state, disk, change);
+        return Some((message, "`sdm status` has the ways to decide".to_owned()));
+    }
+    let source = state.disks.get(adoption.lost.first()?)?;
+    let message =
+        format!("it is a clone of disk {}, which was deleted after the backup and leaves the catalog", source.name);
+    Some((message, "repeat the changes of the VMs that had that disk".to_owned()))
 }
 
 /// Refuses a placement whose volume was rewritten, while a disk in another domain still has the former data under that id.
@@ -339,7 +407,7 @@ async fn recover(
     core: &Core,
     read_state: &State,
     candidates: &[Candidate],
-    read_domains: &BTreeSet<DomainId>,
+    found: &Found,
     chosen: &[PlacementId],
     dry_run: bool,
 ) -> Result<v1::DiskRecovery, Refusal> {
@@ -355,7 +423,7 @@ async fn recover(
         ..Default::default()
     };
     // The recorded placement is a candidate too, even if its domain could not be read.
-    let unread = newest.recorded.as_ref().filter(|recorded| !read_domains.contains(&recorded.domain));
+    let unread = newest.recorded.as_ref().filter(|recorded| !found.domains.contains(&recorded.domain));
     let mut possible = candidates.iter().filter(|found| !found.is_ruled_out);
     let only = possible.next().filter(|only| (only.is_automatic || only.shown.in_catalog) && unread.is_none());
     let is_ambiguous = possible.next().is_some();
@@ -372,19 +440,19 @@ async fn recover(
     };
     report.placement_id = choice.placement.id.to_string();
     let adopted = async {
-        let adoption = adoption(&view.state, candidates, choice, unread)?;
+        let adoption = adoption(&view.state, candidates, choice, unread, found)?;
         let name = adoption.disk.name.to_string();
+        let note = adoption_note(&view.state, &adoption);
         if !dry_run {
             propose_step(core, step_in(read_state, choice.placement.domain, Reconcile::AdoptDisk(Box::new(adoption))))
                 .await?;
         }
-        Ok::<_, Refusal>(name)
+        Ok::<_, Refusal>((name, note))
     };
     match adopted.await {
-        Ok(name) => {
-            if known.is_none() {
-                (report.message, report.hint) = namesake_note(&view.state, &report.name).unwrap_or_default();
-            }
+        Ok((name, note)) => {
+            let namesake = if known.is_none() { namesake_note(&view.state, &report.name) } else { None };
+            (report.message, report.hint) = namesake.or(note).unwrap_or_default();
             (report.state, report.name) = (if dry_run { "adoptable" } else { "adopted" }.to_owned(), name);
         }
         Err(refusal) if matches!(refusal.class, Class::Unavailable | Class::Timeout) => return Err(refusal),

@@ -20,6 +20,7 @@ use sdm_state::tables::catalog::RAW_BLOCK_BYTES;
 use sdm_state::tables::catalog::Snapshot;
 use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::cluster::restore::DAMAGED_RECORDS;
+use sdm_state::tables::later_changes::LaterChange;
 
 /// How much of a name is kept when a suffix makes it unique.
 const STEM_CHARS_MAX: usize = 40;
@@ -155,7 +156,7 @@ pub(crate) fn disk_rows(
     if (top.illegal || has_illegal_layer)
         && let Some(leaf) = volumes.last_mut()
     {
-        mark_illegal(leaf, "its metadata says ILLEGAL: the disk was in the trash or out of use");
+        mark_illegal(leaf, LaterChange::Deleted.illegal_reason().unwrap_or_default());
     }
     for row in volumes.iter_mut().filter(|row| damaged.contains(&row.id)) {
         mark_illegal(row, DAMAGED_RECORDS);
@@ -176,6 +177,7 @@ pub(crate) fn disk_rows(
             unmeasured_since: None,
             foreign_chain: None,
             has_lost_copy: false,
+            later_change: None,
             ovirt: None,
             labels: Default::default(),
         },

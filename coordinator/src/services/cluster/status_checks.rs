@@ -8,6 +8,7 @@ use super::vm_checks::vm_checks;
 use crate::present::check;
 use crate::present::plural;
 use crate::present::unsafe_mounts;
+use crate::services::cluster::restore_checks::restore_checks;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
@@ -41,6 +42,7 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
     sanlock_checks(state, &mut checks);
     block_checks(state, &mut checks);
     audits(state, &mut checks);
+    restore_checks(state, &mut checks);
     replica_checks(state, &mut checks);
     failed_merges(state, &mut checks);
     checks

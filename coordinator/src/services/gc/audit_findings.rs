@@ -66,7 +66,7 @@ fn parse(own: ClusterId, image: &wire::FoundImage) -> ListedEntry {
             },
             _ => strange("its mark cannot be parsed"),
         },
-        Kind::TemporaryName => match dot_token(own, &image.name) {
+        Kind::TemporaryName => match Token::of_temporary_name(own, &image.name) {
             Some(token) => ListedEntry::TemporaryName(token),
             None => strange("a temporary directory of another cluster"),
         },
@@ -74,11 +74,9 @@ fn parse(own: ClusterId, image: &wire::FoundImage) -> ListedEntry {
     }
 }
 
-/// The token in the name of one of this cluster's temporary directories.
-fn dot_token(own: ClusterId, name: &str) -> Option<Token> {
-    let (token, _cluster) = name.strip_prefix(".sdm-")?.rsplit_once('-')?;
-    let token: Token = token.parse().ok()?;
-    (token.temporary_name(own) == name).then_some(token)
+fn is_unfinished_work_of_ancestor(state: &State, name: &str) -> bool {
+    let mut ancestors = state.meta.restored.iter().flat_map(|restored| &restored.ancestors);
+    ancestors.any(|cluster| Token::of_temporary_name(*cluster, name).is_some())
 }
 
 #[derive(Debug, Default)]
@@ -209,6 +207,10 @@ impl AuditFindings {
                 let evidence =
                     "an NFS client keeps this deleted file while it is open; it disappears automatically".to_owned();
                 return self.record(v1::AuditFinding { kind: "later".to_owned(), evidence, ..named(name) });
+            }
+            ListedEntry::Other(words) if is_unfinished_work_of_ancestor(state, name) => {
+                let hint = "to make it held garbage: sdm backup reconcile".to_owned();
+                return self.record(v1::AuditFinding { hint, ..unknown(name, words.clone()) });
             }
             ListedEntry::Other(words) => return self.record(unknown(name, words.clone())),
         };

@@ -2,6 +2,8 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::acceptance::note_restore;
+use crate::apply::cluster::later_changes;
+use crate::apply::domain::removal::remove_lost_disk;
 use crate::apply::retirement::OldPlacement;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
@@ -14,6 +16,7 @@ use crate::shared_storage::copies::Barred;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
+use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::cluster::restore::DiskAdoption;
@@ -25,6 +28,7 @@ use crate::tables::shared_storage::extents::Reuse;
 use crate::tables::txn::domain_spec::DomainContents;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
@@ -184,6 +188,18 @@ fn drop_lost_trash(state: &mut State, adoption: &DiskAdoption) {
     }
 }
 
+/// A disk that the storage lacks must not block one that it has.
+fn remove_lost_disks(state: &mut State, lost: &[DiskId]) {
+    for id in lost {
+        let mark = state.chain(*id).last().and_then(|leaf| leaf.illegal_mark.as_deref());
+        let is_missing = mark.is_some_and(|mark| mark.by.is_empty() && mark.reason == IllegalReason::Missing);
+        let is_unlocked = state.index.lock_queues.at(&Resource::Disk(*id)).is_empty();
+        if let Some(disk) = state.disks.get(id).filter(|_| is_missing && is_unlocked).cloned() {
+            remove_lost_disk(state, &disk, "deleted after the backup");
+        }
+    }
+}
+
 impl State {
     pub(in crate::apply) fn adopt_disk(
         &mut self,
@@ -197,6 +213,13 @@ impl State {
             return Ok(Reply::Done);
         }
         drop_lost_trash(self, adoption);
+        // A refused adoption must keep the lost disks, and a clone of the state costs nothing.
+        if !adoption.lost.is_empty() {
+            let mut without_lost = self.clone();
+            remove_lost_disks(&mut without_lost, &adoption.lost);
+            checked_volumes(&without_lost, adoption)?;
+            remove_lost_disks(self, &adoption.lost);
+        }
         let volumes = checked_volumes(self, adoption)?;
         if let Some(replaced) = replaces.filter(|id| *id != placement.id) {
             // If the storage still has it, it is among the rejected placements.
@@ -207,6 +230,7 @@ impl State {
         }
         self.put_placement(Placement { stamps: stamps::all_earlier(self), ..placement.clone() });
         self.put_adopted_volumes(disk, volumes);
+        later_changes::bar(self, disk.id);
         let old_chain = old.map(|old| old.volumes).unwrap_or_default();
         let dropped: Vec<VolumeId> = old_chain.into_iter().filter(|id| !disk.volumes.contains(id)).collect();
         self.drop_volumes(disk.id, &dropped);

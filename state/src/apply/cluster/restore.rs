@@ -7,6 +7,7 @@ use crate::apply::block::lifecycle::forget_extents;
 use crate::apply::block::restore::finish_maps;
 use crate::apply::block::restore::restore_layout;
 use crate::apply::block::restore::restore_maps;
+use crate::apply::cluster::later_changes;
 use crate::apply::cluster::members::member;
 use crate::apply::disk::pending_merges;
 use crate::apply::domain::sanlock::skip_host_ids;
@@ -79,6 +80,49 @@ impl State {
     /// runs on an offline copy, not as a log entry.
     #[must_use]
     pub fn restored(mut self, restore: RestoreAs) -> Self {
+        // Naming each table makes the compiler ask what a restore does to a new one.
+        let Self {
+            meta: _,
+            // Emptied, because they describe the old processes, or may have ended since the backup.
+            members: _,
+            sessions: _,
+            locks: _,
+            jobs: _,
+            hashes: _,
+            join_tokens: _,
+            // Emptied, and read from the LUNs again.
+            allocations: _,
+            extent_maps: _,
+            grants: _,
+            reserves: _,
+            // Kept without their attempts, their evidence and their proofs.
+            workers: _,
+            domains: _,
+            txns: _,
+            garbage: _,
+            projections: _,
+            volumes: _,
+            // Kept, and compared with the storage by the reconcile.
+            disks: _,
+            placements: _,
+            // Kept. The next sync compares all data, and expires no point for a week.
+            replicas: _,
+            // Kept until their hosts register the VMs again, or are fenced.
+            attachments: _,
+            runs: _,
+            // Emptied with the evidence of the runs, because a guest may have written those disks since.
+            saved_disks: _,
+            // Kept. The storage has no record of them, so the operator repeats the later changes.
+            definitions: _,
+            vm_versions: _,
+            forgotten: _,
+            certificates: _,
+            revoked_principals: _,
+            // Kept. A plan refuses the rows that the restore has held.
+            gc_plans: _,
+            events: _,
+            index: _,
+        } = &self;
         let old = self.cluster_id();
         let meta = &mut self.meta;
         let mut ancestors = meta.restored.take().map(|restored| restored.ancestors).unwrap_or_default();
@@ -257,6 +301,22 @@ impl State {
             Reconcile::RaiseEpoch { epoch } => self.raise_epoch(context, *epoch),
             Reconcile::AddDomain { domain, name, path, local } => self.add_later_domain(*domain, name, path, *local),
             Reconcile::HoldGarbage { garbage } => self.hold_taken_garbage(context, garbage),
+            Reconcile::RecordChanges { changes } => {
+                check_volume_count(changes.len())?;
+                for (placement, change) in changes {
+                    later_changes::record(self, *placement, change);
+                }
+                Ok(Reply::Done)
+            }
+            Reconcile::DropAttempts { garbage } => {
+                check_volume_count(garbage.len())?;
+                later_changes::drop_attempts(self, garbage);
+                Ok(Reply::Done)
+            }
+            Reconcile::HoldUnfinished { domain, directories } => {
+                check_volume_count(directories.len())?;
+                later_changes::hold_unfinished(self, context, *domain, directories).map(|()| Reply::Done)
+            }
             Reconcile::Adopted { domain, epoch } => self.adopted(*domain, *epoch),
             Reconcile::MarkDisks { missing, found } => self.mark_disks(missing, found),
             Reconcile::MarkVolumes { volumes } => self.mark_volumes(volumes),

@@ -2,6 +2,7 @@
 //! a worker confirms the write.
 
 use crate::apply::ApplyContext;
+use crate::apply::cluster::later_changes;
 use crate::apply::replicas;
 use crate::apply::vm::foreign_chain;
 use crate::chain_plan_operations;
@@ -39,6 +40,7 @@ impl State {
             Spec::RenameDisk { disk, name } => {
                 let summary = format!("the disk was renamed to {name}");
                 self.change_disk(context, disk, |row| row.rename(name));
+                later_changes::metadata_decided(self, disk);
                 (disk, summary)
             }
             Spec::DescribeDisk { disk, description } => {
@@ -66,6 +68,7 @@ impl State {
                     self.retry_projection(row.placement);
                 }
                 self.change_disk(context, disk, |_| {});
+                later_changes::metadata_decided(self, disk);
                 (disk, "a metadata rewrite was requested".to_owned())
             }
             Spec::DeleteDisk { .. }
@@ -106,6 +109,7 @@ impl State {
         for (disk, placement) in users.map(|disk| (disk.id, disk.placement)).collect::<Vec<_>>() {
             if legal {
                 self.set_lost_copy(disk, false);
+                later_changes::made_legal(self, disk);
             }
             self.project(context, placement);
         }

@@ -141,17 +141,7 @@ impl State {
             let Some(disk) = self.disks_in_from(domain, DiskId::default()).next().cloned() else { break };
             taken = taken.saturating_add(disk.volumes.len()).saturating_add(2);
             disks += 1;
-            let attached: Vec<_> = self.attachments_of(disk.id).map(|row| (row.token, row.vm())).collect();
-            for (token, vm) in attached {
-                match vm {
-                    Some(vm) => vm::runs::remove_disk(self, vm, disk.id),
-                    None => self.remove_attachment(token),
-                }
-            }
-            self.remove_disk(disk.id, "", Proof::Gone);
-            retire(self, Retired::Row(disk.placement), Proof::Gone);
-            // Volumes that are used outside the domain remain.
-            self.forget_unused(&disk.volumes);
+            remove_lost_disk(self, &disk, "");
         }
         disks as u64
     }
@@ -193,6 +183,21 @@ impl State {
         words.push("storage is not modified".to_owned());
         words
     }
+}
+
+/// Removes a disk and its dependent rows from the catalog, without a change of the storage.
+pub(in crate::apply) fn remove_lost_disk(state: &mut State, disk: &Disk, reason: &str) {
+    let attached: Vec<_> = state.attachments_of(disk.id).map(|row| (row.token, row.vm())).collect();
+    for (token, vm) in attached {
+        match vm {
+            Some(vm) => vm::runs::remove_disk(state, vm, disk.id),
+            None => state.remove_attachment(token),
+        }
+    }
+    state.remove_disk(disk.id, reason, Proof::Gone);
+    retire(state, Retired::Row(disk.placement), Proof::Gone);
+    // Volumes that other disks use remain.
+    state.forget_unused(&disk.volumes);
 }
 
 /// Whether a restored cluster has never taken the domain over. Its storage then names another owner or none, so no attach

@@ -6,6 +6,7 @@ use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::garbage::Trashed;
+use crate::tables::later_changes::LaterChange;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::TxnId;
@@ -29,6 +30,7 @@ impl State {
         self.project_trash(&row);
         let Some(trashed) = row.trash else { return Outcome::default() };
         let Trashed { mut disk, placement, .. } = *trashed;
+        disk.later_change.take_if(|change| **change == LaterChange::Revived);
         if let Some(name) = name {
             disk.rename(name);
         }

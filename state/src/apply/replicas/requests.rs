@@ -114,7 +114,10 @@ fn new_task(txn: &Txn, step: Option<TxnId>) -> ReplicaTask {
 
 fn apply_change(state: &mut State, replica: &mut Replica, task: ReplicaTask, txn: &Txn, change: &ReplicaChange) {
     match change {
-        ReplicaChange::Create { policy, local_s, .. } => set_policy(state, replica, policy, *local_s),
+        ReplicaChange::Create { policy, local_s, .. } => {
+            set_policy(state, replica, policy, *local_s);
+            sources::take_recovered_targets(state, replica);
+        }
         ReplicaChange::Set { policy, local_s, prune } => {
             set_policy(state, replica, policy, *local_s);
             if *prune {
@@ -127,6 +130,7 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: ReplicaTask, txn
                 replica.failures = 0;
             }
             sources::resolve(state, replica, &[]);
+            sources::take_recovered_targets(state, replica);
             let mut task = ReplicaTask { is_scheduled, lock_wait_ms, ..task };
             if replica.sources().next().is_some() {
                 task.point = new_point(state, replica, txn, local_s, compare);

@@ -1,8 +1,10 @@
 //! Follows the disks that a replica copies: which they are, and whether their anchors can be trusted.
 
+use crate::apply::cluster::later_changes;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
 use crate::plan::replicas::derived_name;
+use crate::plan::replicas::recovered_target;
 use crate::replicas::coverage::present_source;
 use crate::replicas::coverage::subject_disks;
 use crate::replicas::coverage::vm_disks;
@@ -93,6 +95,17 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
             let description = row.description.clone();
             let labels = row.labels.clone();
             disk.properties = DiskProperties { description, labels, preallocated: base.preallocated };
+        }
+    }
+}
+
+/// Gives the replica the disks that it had in the cluster from whose backup this one was restored.
+pub(super) fn take_recovered_targets(state: &mut State, replica: &mut Replica) {
+    for disk in replica.disks.iter_mut().filter(|disk| disk.target.is_none() && !disk.is_retired()) {
+        disk.target = recovered_target(state, &replica.name, &disk.name, replica.domain);
+        if let Some(target) = disk.target {
+            later_changes::metadata_decided(state, target);
+            replica.must_compare = Some(Comparison::ClusterRestored);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::reserves;
+use crate::apply::cluster::later_changes;
 use crate::apply::disk::pending_merges;
 use crate::apply::live;
 use crate::apply::vm::definitions;
@@ -152,6 +153,7 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
         if begin.kind == BeginKind::Found { "it is registered again" } else { "libvirt has a new instance of it" };
     // Unless the VM migrates here, the check has allowed only a side on this machine, which is replaced.
     let is_incoming = begin.kind == BeginKind::Incoming;
+    let is_newer_than_backup = later_changes::is_later_run(state, begin);
     let replaced = if is_incoming { worker } else { state.runs.get(&begin.vm).map_or(worker, Run::worker) };
     end_side(state, context, begin.vm, replaced, why);
     let is_leased = |used: &&RunDisk| {
@@ -168,6 +170,7 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
         sides: Vec::new(),
         devices,
         foreign_devices: None,
+        is_newer_than_backup,
     };
     let mut run = state.runs.get(&begin.vm).cloned().unwrap_or_else(new);
     run.sides.push(RunSide {

@@ -20,6 +20,7 @@ use crate::runs::GUEST_CHAIN_MAX;
 use crate::runs::has_guest_limit;
 use crate::shared_storage::block;
 use crate::shared_storage::confirmation::refuse_unconfirmed;
+use crate::tables::later_changes::LaterChange;
 use crate::tables::replicas::RETIRED_MAX;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_11;
@@ -80,6 +81,15 @@ pub fn known_replica<'s>(state: &'s State, name: &Name) -> Result<&'s Replica, R
 /// The name of a replica's disk or anchor. `None` if it is too long.
 pub(crate) fn derived_name(replica: &Name, rest: &Name) -> Option<Name> {
     format!("{replica}.{rest}").parse().ok()
+}
+
+/// The disk that a reconcile has found with the points of this source, for a replica that the backup lacks.
+pub(crate) fn recovered_target(state: &State, replica: &Name, source: &Name, domain: DomainId) -> Option<DiskId> {
+    let disk = state.disk_named(&derived_name(replica, source)?)?;
+    let is_recovered =
+        matches!(disk.later_change.as_deref(), Some(LaterChange::OfReplica { replica: of, .. }) if of == replica);
+    let is_unused = state.attachments_of(disk.id).next().is_none() && replicas_of(state, disk.id).next().is_none();
+    (is_recovered && is_unused && state.domain_of_disk(disk.id) == Some(domain)).then_some(disk.id)
 }
 
 /// A free name for a chain beside the disk's present one, such as `web.data.old-1`.

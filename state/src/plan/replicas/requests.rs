@@ -8,6 +8,7 @@ use super::health;
 use super::is_due;
 use super::known_replica;
 use super::locks::has_reader;
+use super::recovered_target;
 use super::refuse_replica;
 use crate::plan::Plan;
 use crate::plan::disk_label;
@@ -203,7 +204,9 @@ fn check_new(
         let disk = check_source(state, *id, domain)?;
         let too_long =
             || invalid(format!("{name}.{} is too long for a disk's name", disk.name), "choose a shorter name");
-        state.check_new_disk(&derived_name(name, &disk.name).ok_or_else(too_long)?)?;
+        if recovered_target(state, name, &disk.name, domain.id).is_none() {
+            state.check_new_disk(&derived_name(name, &disk.name).ok_or_else(too_long)?)?;
+        }
     }
     Ok(())
 }

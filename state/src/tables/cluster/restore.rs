@@ -9,6 +9,7 @@
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
+use crate::tables::later_changes::LaterChange;
 use sdm_proto::block::BlockLayout;
 use sdm_proto::block::RecordedPlacement;
 use sdm_proto::ids::ClusterId;
@@ -95,6 +96,17 @@ pub struct DiskAdoption {
     /// The disk's other placements on the storage. They become held garbage, so nothing deletes them. Each comes with
     /// the bytes that it occupies.
     pub rejected: Vec<(Placement, u64)>,
+    /// The disks that the storage lacks, and whose leaves this chain has frozen. They leave the catalog. From level 12 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<DiskId>,
+}
+
+/// The temporary directory of an earlier cluster's attempt or deletion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unfinished {
+    pub cluster: ClusterId,
+    pub token: Token,
+    pub bytes: u64,
 }
 
 /// A step of the reconciliation of a restored cluster with its storage.
@@ -158,4 +170,11 @@ pub enum Reconcile {
     /// Holds at most `MARKED_DISKS_MAX` rows of a domain that is taken from a cluster which is no ancestor. That
     /// cluster may come from an earlier backup, in which they were disks. From level 11 on.
     HoldGarbage { garbage: Vec<Token> },
+    /// Records the changes of the disks in at most `MARKED_DISKS_MAX` placements. This step and the next two need level 12.
+    RecordChanges { changes: Vec<(PlacementId, LaterChange)> },
+    /// Drops the rows of attempts whose placements were committed after all, in entries that the log has lost. Those
+    /// placements can then be adopted.
+    DropAttempts { garbage: Vec<Token> },
+    /// Makes held garbage of the unfinished work in a file domain.
+    HoldUnfinished { domain: DomainId, directories: Vec<Unfinished> },
 }

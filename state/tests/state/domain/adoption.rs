@@ -67,6 +67,7 @@ impl Original {
         let state = &self.world.state;
         let row = state.disks.get(&disk).unwrap().clone();
         DiskAdoption {
+            lost: Vec::new(),
             placement: self.placement(state, disk),
             volumes: row.volumes.iter().map(|id| state.volumes.get(id).unwrap().clone()).collect(),
             replaces: restored.state.disks.get(&disk).map(|known| known.placement),

@@ -130,6 +130,7 @@ fn kind_of(scan: &Scan, found: &ScannedPlacement, has_details: bool) -> Result<F
         details,
         switched,
         stamps,
+        replica: None,
     })
 }
 

@@ -150,7 +150,7 @@ fn cost(image: &FoundImage) -> usize {
             stamps.len() * STAMP_BYTES + volumes.len() * VOLUME_BYTES + details.iter().map(detail_cost).sum::<usize>()
         }
         FoundKind::Image { details } => details.iter().map(detail_cost).sum(),
-        FoundKind::TemporaryName => 0,
+        FoundKind::TemporaryName | FoundKind::Unfinished { .. } => 0,
         FoundKind::Other(words) => words.len(),
     };
     IMAGE_BYTES + image.name.len() + texts
@@ -201,7 +201,7 @@ async fn kind_of<D: DomainDriver>(
     state: DomainState,
 ) -> Result<FoundKind, DomainError> {
     if entry.kind == EntryKind::Directory && entry.name.parse::<TemporaryName>().is_ok() {
-        return Ok(FoundKind::TemporaryName);
+        return if order.volumes { unfinished(domain, &entry.name).await } else { Ok(FoundKind::TemporaryName) };
     }
     if let Some(what) = not_an_image(entry) {
         return Ok(FoundKind::Other(what));
@@ -225,6 +225,21 @@ async fn kind_of<D: DomainDriver>(
     }
 }
 
+async fn unfinished<D: DomainDriver>(domain: &FileDomain<D>, name: &str) -> Result<FoundKind, DomainError> {
+    let directory = domain.image(name)?;
+    let mut allocated_bytes = 0_u64;
+    // It may be published or deleted meanwhile.
+    for entry in domain.driver().list(&directory).await.optional()?.unwrap_or_default() {
+        if PlacementFile::of(&entry.name) == Some(PlacementFile::Volume)
+            && let Some(file) = domain.driver().stat(&directory.join(&entry.name)?).await?
+            && file.links == 1
+        {
+            allocated_bytes = allocated_bytes.saturating_add(file.allocated_bytes);
+        }
+    }
+    Ok(FoundKind::Unfinished { allocated_bytes })
+}
+
 async fn placement<D: DomainDriver>(
     domain: &FileDomain<D>,
     name: &str,
@@ -243,6 +258,9 @@ async fn placement<D: DomainDriver>(
     };
     let stamps = if details == Details::Yes { read_stamps(domain.driver(), &directory).await? } else { Vec::new() };
     let (volumes, details) = volumes_of(domain, &directory, details).await?;
+    let is_listed = details.iter().any(|volume| volume.manifest_digest.is_some());
+    let manifest =
+        if is_listed { read_manifest(domain.driver(), &directory.join(MANIFEST_FILE)?).await? } else { None };
     Ok(FoundKind::Placement {
         cluster: mark.cluster,
         token: mark.token,
@@ -253,6 +271,7 @@ async fn placement<D: DomainDriver>(
         details,
         switched,
         stamps,
+        replica: manifest.map(|manifest| (manifest.replica, manifest.disk)),
     })
 }
 
