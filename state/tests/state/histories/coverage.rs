@@ -12,6 +12,10 @@ impl Coverage {
         self.0.insert(case.into(), 1);
     }
 
+    pub fn has_reached(&self, case: &str) -> bool {
+        self.0.contains_key(case)
+    }
+
     pub fn merge(&mut self, other: Self) {
         for (case, histories) in other.0 {
             *self.0.entry(case).or_default() += histories;
