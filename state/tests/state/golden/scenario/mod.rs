@@ -13,6 +13,7 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::stamp::Stamp;
 use sdm_proto::values::labels::LabelChange;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -25,6 +26,7 @@ use sdm_state::tables::catalog::Format;
 use sdm_state::tables::cluster::members::AnnouncedMember;
 use sdm_state::tables::cluster::restore::Reconcile;
 use sdm_state::tables::cluster::settings::Settings;
+use sdm_state::tables::later_changes::LaterChange;
 use sdm_state::tables::locks::Mode;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::txn::Phase;
@@ -136,8 +138,9 @@ pub fn scenario() -> World {
     domains::block_domain(&mut world, s1);
     crate::block::relocation::golden_scenario(&mut world, s1, d1);
     crate::tasks::goals::golden_scenario(&mut world, s1);
-    // This comes last because it leaves every kind of unfinished work and a lost worker.
+    // These come last because they leave every kind of unfinished work, a lost worker and a suspended cluster.
     unfinished(&mut world, s1, d1);
+    later_history(&mut world, d1);
     world
 }
 
@@ -181,4 +184,28 @@ fn unfinished(world: &mut World, worker: SessionRef, domain: DomainId) {
     world.apply(Command::ExpireSessions { sessions: vec![worker] });
     world.apply(Command::Abort { txn: resize, reason: "enough".into() });
     assert_eq!(world.state.txns.get(&resize).expect("the resize").phase_name(), "fencing");
+}
+
+/// What the storage says about entries that the log lacks.
+fn later_history(world: &mut World, domain: DomainId) {
+    let placement = world.state.disk_named(&name("first")).expect("the disk").placement;
+    let changes = [
+        LaterChange::Deleted,
+        LaterChange::Moved(domain),
+        LaterChange::Renamed(words()),
+        LaterChange::Revived,
+        LaterChange::OfReplica { replica: name("nightly"), source: name("db") },
+    ];
+    let steps = [
+        Reconcile::RecordChanges { changes: changes.map(|change| (placement, change)).into() },
+        Reconcile::DropAttempts { garbage: Vec::new() },
+        Reconcile::HoldUnfinished { domain, directories: Vec::new() },
+    ];
+    for step in steps {
+        world.apply(Command::Reconcile(step));
+    }
+    let (cluster, index) = (world.state.cluster_id(), world.index);
+    let stamp = Stamp { cluster, index, transaction: request(253), destination: Some(domain) };
+    world.apply(Command::ReportStamp { placement, stamp });
+    assert!(world.state.meta.rolled_back.is_some());
 }
