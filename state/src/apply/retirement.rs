@@ -136,7 +136,9 @@ fn remove_row(state: &mut State, placement: PlacementId) {
 fn put_garbage(state: &mut State, mut row: Garbage, proof: Proof) -> Token {
     if let Proof::Missing(doubt) = &proof {
         row.held = Some(Hold::of_doubt(doubt, &row, state.meta.clock_ms, has_proofs(state)));
-        // The catalog has not followed it, so it may have any earlier stamp.
+    }
+    // The catalog has not followed it, so it may have any earlier stamp.
+    if row.kind == Kind::Orphan || matches!(proof, Proof::Missing(_)) {
         row.stamps = stamps::all_earlier(state);
     }
     if has_proofs(state) {

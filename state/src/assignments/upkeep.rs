@@ -81,7 +81,10 @@ impl State {
             }));
         }
         let temporary_name = garbage.creator.temporary_name(cluster);
-        let deletion_name = id.temporary_name(cluster);
+        // An earlier cluster's temporary directory may be an interrupted deletion, whose mark has another token. This
+        // deletion continues that one.
+        let is_unfinished = garbage.kind == Kind::Orphan && garbage.cluster.is_some() && garbage.placement.is_none();
+        let deletion_name = if is_unfinished { temporary_name.clone() } else { id.temporary_name(cluster) };
         let token = garbage.creator.to_string();
         if place.whole_domain {
             return Some(Order::DeleteDomain(DeleteDomain { domain, temporary_name, token, deletion_name }));

@@ -23,7 +23,7 @@ pub(super) async fn follow_order(domain: &dyn Domain, root: &DomainRoot, placeme
     }
     let Some(new) = order.new.filter(|new| !found.contains(new)) else { return Ok(()) };
     match domain.replace_stamps(placement, &found, new).await {
-        // A disk must be able to leave a domain that is full or read-only.
+        // A disk must be able to leave a domain that is full, read-only or failing.
         Err(DomainError::Storage(error)) if new.destination.is_some() => {
             tracing::warn!(%placement, %error, "cannot stamp a placement that its disk is about to leave");
             Ok(())

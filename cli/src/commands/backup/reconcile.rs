@@ -239,6 +239,13 @@ impl ReconcileCluster {
         let ask = async |link| services::backups(link).release_suspension(request.clone()).await;
         context.in_flight.set(Begun::Change("sdm status".to_owned()));
         let released = context.cluster.call(ask).await?;
+        if !self.without.is_empty() {
+            let message = format!(
+                "a disk that has moved to {} since the backup is illegal, unless release 0.5 or older has moved it",
+                one_line(&self.without.join(" or "))
+            );
+            context.printer.warn(&message, "do not use such a disk until you have reconciled its new domain");
+        }
         context.printer.print(&Released { suspended: false, epoch: released.epoch, revision: released.revision })
     }
 }

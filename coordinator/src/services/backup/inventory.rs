@@ -274,8 +274,8 @@ impl DomainInventory {
         }
         let missing: BTreeSet<DiskId> = self.missing.iter().copied().collect();
         for image in std::mem::take(&mut self.placements) {
-            let row = placement_row(self.domain, &image).filter(|row| !state.placements.contains(&row.id));
-            if let Some(row) = row {
+            let is_in_catalog = recorded_placement(state, self.domain, &image).is_some();
+            if let Some(row) = placement_row(self.domain, &image).filter(|_| !is_in_catalog) {
                 let is_trashed = block::is_accepting(state, self.domain)
                     && self.garbage_disks.contains(&row.disk)
                     && !state.disks.contains(&row.disk);
@@ -284,7 +284,6 @@ impl DomainInventory {
                     continue;
                 }
             }
-            let is_in_catalog = image.name.parse().is_ok_and(|id| state.placements.contains(&id));
             if !is_in_catalog {
                 self.later.extend(image.disk_id.parse::<DiskId>());
             }
@@ -299,7 +298,7 @@ impl DomainInventory {
             let clusters = later_changes::later_clusters(state, self.cluster);
             let comparison = Comparison { state, clusters: &clusters, read_domains };
             for image in &self.placements {
-                let placement = image.name.parse().ok().and_then(|id| state.placements.get(&id));
+                let placement = recorded_placement(state, self.domain, image);
                 let Some((placement, disk)) = placement.and_then(|row| Some((row, state.disks.get(&row.disk)?))) else {
                     continue;
                 };
@@ -443,11 +442,20 @@ fn unfinished_work(state: &State, owner: ClusterId, image: &wire::FoundImage) ->
 }
 
 /// Whether an unknown placement may have been committed after the backup. It was not if this cluster is building it, or
-/// if the backup knows how its transaction ended.
+/// if the backup knows how its transaction ended. Only a committed one has stamps, whatever a rolled-back log says.
 fn may_be_newer(state: &State, image: &wire::FoundImage) -> bool {
     let txn = image.transaction_id.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id));
     let was_open = |txn: &Txn| matches!(&txn.phase, Phase::Aborted(refusal) if refusal.reason == Reason::Restored);
-    image.cluster_id != state.cluster_id().to_string() && txn.is_none_or(was_open)
+    image.cluster_id != state.cluster_id().to_string() && (txn.is_none_or(was_open) || !image.stamps.is_empty())
+}
+
+/// The catalog's row of a placement on the storage. After a rollback, another domain can have a placement with that id.
+pub(super) fn recorded_placement<'s>(
+    state: &'s State,
+    domain: DomainId,
+    image: &wire::FoundImage,
+) -> Option<&'s Placement> {
+    state.placements.get(&image.name.parse().ok()?).filter(|row| row.domain == domain)
 }
 
 /// Whether the catalog is newer than a placement on accepted LUNs, and has another one for its disk.

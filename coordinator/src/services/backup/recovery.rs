@@ -7,6 +7,7 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::services::backup::inventory::DomainInventory;
+use crate::services::backup::inventory::recorded_placement;
 use crate::services::backup::later_changes;
 use crate::services::backup::later_changes::Comparison;
 use crate::services::backup::recovery_chain;
@@ -109,7 +110,7 @@ impl Recovery {
             // An active commit makes a lower layer of the old placement the leaf.
             let above = above.filter(|(other, _)| image.switched != Some(true) || *other > Some(placement.token));
             let is_frozen = above.map(|(_, other)| format!("its top volume is a lower layer of placement {other}"));
-            let in_catalog = state.placements.contains(&placement.id);
+            let in_catalog = recorded_placement(state, domain.id, &image).is_some();
             let is_unswitched = image.switched == Some(false) && !in_catalog;
             let is_ruled_out = is_unswitched || (is_accepting && is_frozen.is_some() && !in_catalog);
             let is_whole = reading.differences.damaged_in(placement.id).next().is_none();

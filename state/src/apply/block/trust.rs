@@ -4,6 +4,7 @@
 use super::former_maps;
 use super::luns::change_row;
 use crate::apply::ApplyContext;
+use crate::apply::gc::proofs;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::state::extents::put_allocation;
@@ -81,4 +82,5 @@ pub(in crate::apply) fn end(state: &mut State, context: &mut ApplyContext, domai
     for disk in barred {
         lift_bars(state, context, disk);
     }
+    proofs::renew(state);
 }

@@ -52,7 +52,11 @@ pub(in crate::apply) fn renew(state: &mut State) {
         return;
     }
     let void = state.garbage_in_doubt().filter(|row| !row.awaits_operator());
-    let is_proven = |row: &&Garbage| successor(row).is_none_or(|disk| has_newer_placement(state, row, disk));
+    let is_proven = |row: &&Garbage| match successor(row) {
+        Some(disk) => has_newer_placement(state, row, disk),
+        // The reading of its domain has dropped the row if the storage contradicted it.
+        None => state.is_adopted(row.place.domain),
+    };
     for id in void.filter(is_proven).map(|row| row.id).collect::<Vec<_>>() {
         state.change_garbage(id, |row| row.held = None);
     }
