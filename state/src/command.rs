@@ -345,7 +345,7 @@ impl Command {
             }
             Self::ReportStamp { .. }
             | Self::Reconcile(
-                Reconcile::RecordChanges { .. } | Reconcile::DropAttempts { .. } | Reconcile::HoldUnfinished { .. },
+                Reconcile::RecordChanges { .. } | Reconcile::DropGarbage { .. } | Reconcile::HoldUnfinished { .. },
             ) => LEVEL_12,
             Self::Reconcile(Reconcile::AdoptDisk(adoption))
             | Self::ReconcileAccepted { step: Reconcile::AdoptDisk(adoption), .. }

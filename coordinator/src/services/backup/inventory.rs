@@ -82,8 +82,8 @@ pub(crate) struct DomainInventory {
     pub(crate) compares_metadata: bool,
     /// What has happened to the disks since the backup. [`Self::compare_metadata`] completes it.
     pub(crate) later_changes: Vec<(PlacementId, LaterChange)>,
-    /// The garbage of attempts whose placements were committed.
-    pub(crate) committed: Vec<Token>,
+    /// The garbage whose placements a lost history has used.
+    pub(crate) used_garbage: Vec<Token>,
     pub(crate) unfinished: Vec<Unfinished>,
     /// The garbage by its names on the storage.
     garbage_names: BTreeMap<String, Token>,
@@ -150,10 +150,10 @@ impl DomainInventory {
         }
         let clusters = later_changes::later_clusters(state, self.cluster);
         let garbage = self.garbage_names.get(name).and_then(|id| state.garbage.get(id));
-        let was_committed =
-            self.compares_metadata && garbage.is_some_and(|row| later_changes::was_committed(row, image, &clusters));
+        let was_used =
+            self.compares_metadata && garbage.is_some_and(|row| later_changes::was_used(row, image, &clusters));
         if let Some(row) = garbage {
-            if !was_committed {
+            if !was_used {
                 self.counts.garbage += 1;
                 self.garbage_disks.extend(image.disk_id.parse::<DiskId>());
                 if let Some(trash) = row.trash.as_ref().filter(|_| self.compares_metadata)
@@ -163,7 +163,7 @@ impl DomainInventory {
                 }
                 return;
             }
-            self.committed.push(row.id);
+            self.used_garbage.push(row.id);
         }
         match image.kind() {
             Kind::Placement => {
@@ -173,7 +173,7 @@ impl DomainInventory {
                 let row = placement_row(self.domain, image)
                     .filter(|row| is_accepted || row.cluster != Some(state.cluster_id()));
                 self.unknown.extend(row.map(|row| (row, allocated_bytes(image))));
-                if is_accepted || was_committed || may_be_newer(state, image) {
+                if is_accepted || was_used || may_be_newer(state, image) {
                     self.unknown_disks.extend(image.disk_id.parse::<DiskId>());
                     self.placements.push(image.clone());
                 }

@@ -30,14 +30,15 @@ fn later_stamp(image: &wire::FoundImage, clusters: &[ClusterId], is_known: impl 
     stamps.filter(|stamp| clusters.contains(&stamp.cluster) && !is_known(stamp)).max_by_key(|stamp| stamp.index)
 }
 
-/// Whether this is the garbage of an attempt, although the storage has a committed placement under its name. That happens
-/// if the backup is of a log that was rolled back.
-pub(super) fn was_committed(row: &Garbage, image: &wire::FoundImage, clusters: &[ClusterId]) -> bool {
+/// Whether the log calls it garbage, although a history that the log has lost has used the placement. That happens if the
+/// backup is of a log that was rolled back. The trash has its own finding.
+pub(super) fn was_used(row: &Garbage, image: &wire::FoundImage, clusters: &[ClusterId]) -> bool {
     let is_published = image.kind() == wire::found_image::Kind::Placement;
-    let is_of_other_txn = image.transaction_id != row.txn.to_string();
-    row.kind == Kind::ClosedAttempt
-        && is_published
-        && (is_of_other_txn || later_stamp(image, clusters, |_| false).is_some())
+    let is_of_other_txn = row.kind == Kind::ClosedAttempt && image.transaction_id != row.txn.to_string();
+    let has_later_stamp = later_stamp(image, clusters, |stamp| row.stamps.contains(stamp)).is_some();
+    // An orphan is held because of such doubts, or an operator has decided about it.
+    let is_decided = row.trash.is_some() || row.kind == Kind::Orphan;
+    is_published && !is_decided && (is_of_other_txn || has_later_stamp)
 }
 
 pub(super) fn was_revived(

@@ -404,8 +404,8 @@ impl Reconciliation {
     }
 
     async fn record_volumes(&self, domain: DomainId, reading: &DomainInventory) -> Result<(), Refusal> {
-        for garbage in reading.committed.chunks(MARKED_DISKS_MAX) {
-            self.propose(Reconcile::DropAttempts { garbage: garbage.to_vec() }).await?;
+        for garbage in reading.used_garbage.chunks(MARKED_DISKS_MAX) {
+            self.propose(Reconcile::DropGarbage { garbage: garbage.to_vec() }).await?;
         }
         for directories in reading.unfinished.chunks(MARKED_DISKS_MAX) {
             self.propose(Reconcile::HoldUnfinished { domain, directories: directories.to_vec() }).await?;

@@ -59,15 +59,20 @@ fn check_storage(state: &State, placement: &Placement) -> Result<(), Refusal> {
 
 /// A log that was rolled back can give the id of a forgotten placement to one in another domain.
 fn refuse_reissued_id(state: &State, placement: &Placement) -> Result<(), Refusal> {
-    let other = state.placements.get(&placement.id).filter(|other| other.domain != placement.domain);
-    let disk = other.and_then(|other| state.disks.get(&other.disk));
-    let Some(disk) = disk.filter(|_| state.meta.feature_level >= LEVEL_12) else { return Ok(()) };
-    let (id, name) = (placement.id, &disk.name);
-    let hint = format!(
-        "release a suspended cluster, and give that disk another id by a snapshot or a move: sdm snapshot create {name} && \
-         sdm gc run && sdm backup reconcile --adopt {id}"
-    );
-    Err(refusal(format!("a rollback has given the id of placement {id} to disk {name} too"), hint))
+    let id = placement.id;
+    let row = state.placements.get(&id).filter(|row| row.domain != placement.domain);
+    let mut garbage = state.garbage.values().filter(|row| row.place.domain != placement.domain);
+    let (user, first) = if let Some(Disk { name, .. }) = row.and_then(|row| state.disks.get(&row.disk)) {
+        (format!("disk {name}"), format!("sdm snapshot create {name} && "))
+    } else if state.has_garbage_of(placement.token)
+        && let Some(row) = garbage.find(|row| row.creator == placement.token)
+    {
+        (format!("garbage {}", row.id), String::new())
+    } else {
+        return Ok(());
+    };
+    let hint = format!("release a suspended cluster; then: {first}sdm gc run && sdm backup reconcile --adopt {id}");
+    Err(refusal(format!("a rollback has given the id of placement {id} to {user} too"), hint))
 }
 
 /// Refuses unless the catalog still is as the adoption expects, and nothing is working on the disk.
@@ -81,7 +86,9 @@ fn check_catalog(state: &State, adoption: &DiskAdoption) -> Result<(), Refusal> 
             format!("release a suspended cluster, restore the disk (sdm gc trash restore {trash}), then {again}");
         return Err(refusal(format!("disk {} is in the trash", disk.name), hint));
     }
-    refuse_reissued_id(state, placement)?;
+    if state.meta.feature_level >= LEVEL_12 {
+        refuse_reissued_id(state, placement)?;
+    }
     let is_kept = adoption.replaces == Some(placement.id);
     let is_taken = state.domain_of_placement(placement.id).is_some() || state.has_garbage_of(placement.token);
     let has_namesake = state.disk_named(&disk.name).is_some_and(|other| other.id != disk.id);

@@ -78,11 +78,9 @@ pub(in crate::apply) fn is_later_run(state: &State, begin: &BeginRun) -> bool {
         && state.runs.get(&begin.vm).is_none_or(|run| run.is_newer_than_backup)
 }
 
-pub(super) fn drop_attempts(state: &mut State, garbage: &[Token]) {
+pub(super) fn drop_garbage(state: &mut State, garbage: &[Token]) {
     for id in garbage {
-        let is_attempt =
-            state.garbage.get(id).is_some_and(|row| row.kind == Kind::ClosedAttempt && row.work.attempt.is_none());
-        if is_attempt {
+        if state.garbage.get(id).is_some_and(|row| row.trash.is_none() && row.work.attempt.is_none()) {
             state.remove_garbage(*id);
         }
     }

@@ -308,9 +308,9 @@ impl State {
                 }
                 Ok(Reply::Done)
             }
-            Reconcile::DropAttempts { garbage } => {
+            Reconcile::DropGarbage { garbage } => {
                 check_volume_count(garbage.len())?;
-                later_changes::drop_attempts(self, garbage);
+                later_changes::drop_garbage(self, garbage);
                 Ok(Reply::Done)
             }
             Reconcile::HoldUnfinished { domain, directories } => {

@@ -172,9 +172,9 @@ pub enum Reconcile {
     HoldGarbage { garbage: Vec<Token> },
     /// Records the changes of the disks in at most `MARKED_DISKS_MAX` placements. This step and the next two need level 12.
     RecordChanges { changes: Vec<(PlacementId, LaterChange)> },
-    /// Drops the rows of attempts whose placements were committed after all, in entries that the log has lost. Those
-    /// placements can then be adopted.
-    DropAttempts { garbage: Vec<Token> },
+    /// Drops the garbage whose placements were used after all, in entries that the log has lost. Those placements can
+    /// then be adopted.
+    DropGarbage { garbage: Vec<Token> },
     /// Makes held garbage of the unfinished work in a file domain.
     HoldUnfinished { domain: DomainId, directories: Vec<Unfinished> },
 }

@@ -198,7 +198,7 @@ fn later_history(world: &mut World, domain: DomainId) {
     ];
     let steps = [
         Reconcile::RecordChanges { changes: changes.map(|change| (placement, change)).into() },
-        Reconcile::DropAttempts { garbage: Vec::new() },
+        Reconcile::DropGarbage { garbage: Vec::new() },
         Reconcile::HoldUnfinished { domain, directories: Vec::new() },
     ];
     for step in steps {
