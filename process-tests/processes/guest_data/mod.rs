@@ -16,6 +16,8 @@
 //! - `pulls`: the connections and the memory of a copy between workers.
 //! - `guest_sizes`: a guest changes a leaf's allocation, and QEMU grows it.
 //! - `restored_clusters`: disks change after the backup from which the cluster is restored.
+//! - `later_changes`: the findings of such a cluster, and their hints.
+//! - `rollbacks`: all hosts return to earlier copies of their data directories.
 //! - `running_guests`: QEMU has a volume open.
 //! - `storage_features`: the storage is small, read-only, or lacks a feature.
 
@@ -30,6 +32,7 @@ mod golden_images;
 mod guest_sizes;
 mod increments;
 mod latency;
+mod later_changes;
 mod nbd;
 mod ovirt_return;
 mod properties;
@@ -39,6 +42,7 @@ mod replica_model;
 mod replica_repairs;
 mod replicas;
 mod restored_clusters;
+mod rollbacks;
 mod running_guests;
 mod storage_features;
 

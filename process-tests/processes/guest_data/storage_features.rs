@@ -101,6 +101,42 @@ fn the_probe_finds_the_features_also_when_full_and_removes_its_leftovers() {
     assert_eq!(probe_files(&directory), [running]);
 }
 
+/// With four disks, `images/` has no room for a longer name, so XFS refuses the collector's rename.
+#[test]
+fn a_purge_frees_space_on_a_full_xfs() {
+    let Some(fixture) = fixture(&Topology::standard(), LOOP) else { return };
+    if !ready("a full XFS", &[Need::Tool("mkfs.xfs")]) {
+        return;
+    }
+    let path = fixture.cluster.path("full");
+    let _mount = Mount::xfs(&path);
+    fixture.cluster.make_domain_at("full", &path);
+    fixture.done("domain set full --retention 7d");
+    for disk in ["d1", "d2", "d3", "d4"] {
+        fixture.done(&format!("disk create {disk} --domain full --size 8MiB --format raw"));
+    }
+    fixture.guest("d1", &["write 0 8M"]);
+    let leaf = fixture.leaf("d1");
+    fixture.done("disk delete d1");
+    until("the metadata says that the disk is in the trash", || {
+        let metadata = std::fs::read_to_string(leaf.with_extension("meta")).unwrap();
+        if metadata.contains("=ILLEGAL") { Ok(()) } else { Err(metadata) }
+    });
+    let filler = File::create(path.join("filler")).expect("a file");
+    let mut filled = 0;
+    for bytes in [16 * MIB, MIB, 4096] {
+        while rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), filled, bytes).is_ok() {
+            filled += bytes;
+        }
+    }
+    let directory = leaf.parent().expect("a directory");
+    let renamed = std::fs::rename(directory, directory.with_file_name(".sdm-1-1-0-00000000"));
+    assert_eq!(renamed.expect_err("the rename needs space").kind(), std::io::ErrorKind::StorageFull);
+    fixture.done("gc trash purge d1 --yes");
+    fixture.done("gc run");
+    assert!(!directory.exists());
+}
+
 #[test]
 fn disks_grow_without_fallocate() {
     let Some(fixture) = fixture(&Topology::standard(), LOOP) else { return };

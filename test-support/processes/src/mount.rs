@@ -62,6 +62,14 @@ impl Mount {
         Self { path: path.to_owned(), daemon: None }
     }
 
+    /// The smallest XFS that its mkfs accepts.
+    pub fn xfs(path: &Path) -> Self {
+        let image = path.with_extension("xfs");
+        format_image(&image, "xfs", 320 << 20, &[]).expect("the file system is made");
+        mount_image(&image, path).expect("the image is mounted");
+        Self { path: path.to_owned(), daemon: None }
+    }
+
     /// Mounts the file system of a block device. Needs root.
     pub fn device(device: &str, path: &Path) -> Self {
         std::fs::create_dir_all(path).expect("the mount point is made");

@@ -1,0 +1,207 @@
+//! All hosts return to earlier copies of their data directories, so only the storage knows what has happened since.
+
+use super::Fixture;
+use super::restored_clusters::back_up;
+use super::restored_clusters::lose_and_restore;
+use super::restored_clusters::release;
+use super::restored_clusters::states;
+use crate::luns::Kind;
+use sdm_test_cluster::list;
+use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
+use sdm_test_processes::text;
+use sdm_test_processes::until;
+use std::path::Path;
+use std::path::PathBuf;
+
+const NODES: [&str; 2] = ["node-a", "host-1"];
+
+impl Fixture {
+    fn while_stopped(&mut self, change: impl Fn(&Path, &Path)) {
+        for node in NODES {
+            self.cluster.kill(node);
+            change(&self.cluster.path(node), &self.cluster.path(&format!("{node}.copy")));
+        }
+        for node in NODES {
+            self.cluster.start_node(node);
+        }
+        self.cluster.await_members(1);
+        // Only a worker with a new session can do this, and it changes nothing.
+        for domain in ["fast", "bulk"] {
+            until("the worker serves", || {
+                let checked = self.sdm.run(&["domain", "check", domain]);
+                let is_over = checked.stderr.is_empty() || self.is_suspended();
+                if is_over { Ok(()) } else { Err(checked.stderr) }
+            });
+        }
+    }
+
+    fn copy_directories(&mut self) {
+        self.while_stopped(|directory, copy| drop(run("cp", &["-a", text(directory), text(copy)])));
+    }
+
+    fn roll_back(&mut self) {
+        self.while_stopped(|directory, copy| {
+            std::fs::remove_dir_all(directory).unwrap();
+            std::fs::rename(copy, directory).unwrap();
+        });
+    }
+
+    fn is_suspended(&self) -> bool {
+        self.sdm.run(&["status"]).stdout.contains("OLD_COPY")
+    }
+
+    /// Follows the hint of the suspended cluster, up to the reconcile.
+    fn restore_suspended_cluster(&mut self) {
+        until("the cluster has suspended itself", || self.is_suspended().then_some(()).ok_or(String::new()));
+        self.refused("disk create any --domain fast --size 1MiB").says(5, "OLD_COPY", &["forgotten"]);
+        self.refused("backup reconcile").says(5, "OLD_COPY", &[]);
+        self.done(&format!("backup create {}", text(&self.cluster.path("state.backup"))));
+        lose_and_restore(self);
+    }
+}
+
+/// Makes the collector refuse the directory, as if it had not come to it yet.
+pub(super) fn delay_collection(leaf: &Path) -> PathBuf {
+    let obstacle = leaf.with_file_name("notes");
+    std::fs::write(&obstacle, "").unwrap();
+    obstacle
+}
+
+#[test]
+fn a_disk_that_has_left_the_trash_is_not_collected() {
+    for domain in ["fast", "san"] {
+        let Some(mut fixture) = Fixture::start() else { return };
+        Kind::Block.make_domain(&fixture.cluster, "san", 16);
+        fixture.cluster.await_reach("san", &["host-1"]);
+        fixture.import("wiki", "compat=1.1");
+        if domain == "san" {
+            fixture.done("disk move wiki --to san");
+        }
+        fixture.done(&format!("domain set {domain} --retention 7d"));
+        fixture.done("disk delete wiki");
+        fixture.done("gc run");
+        fixture.copy_directories();
+        fixture.done("gc trash restore wiki");
+        fixture.roll_back();
+
+        // The projection of the deletion may meet the stamp first.
+        _ = fixture.sdm.run(&["gc", "trash", "purge", "wiki", "--yes"]);
+        fixture.restore_suspended_cluster();
+        fixture.done("backup reconcile");
+        release(&fixture);
+        fixture.done("gc run");
+        if list(&fixture.sdm, "disk").is_empty() {
+            fixture.done("gc trash restore wiki");
+            fixture.done("backup reconcile");
+        }
+        fixture.done("disk copy wiki copy --to bulk");
+        fixture.assert_holds("copy", "1 0 1M");
+    }
+}
+
+#[test]
+fn the_old_directory_of_a_moved_disk_is_neither_attached_nor_changed() {
+    for line in ["disk attach web --host host-1", "snapshot create web again", "disk resize web 128MiB"] {
+        let Some(mut fixture) = Fixture::start() else { return };
+        fixture.import("web", "compat=1.1");
+        let obstacle = delay_collection(&fixture.leaf("web"));
+        fixture.copy_directories();
+        fixture.done("disk move web --to bulk");
+        fixture.guest("web", &["write -P 2 0 1M"]);
+        let current = text_of(&fixture.done("disk show web"), "placement_id").to_owned();
+        fixture.roll_back();
+        std::fs::remove_file(obstacle).unwrap();
+
+        assert_eq!(fixture.refused(line).reason(), "OLD_COPY");
+        fixture.restore_suspended_cluster();
+        assert_eq!(states(&fixture.done("backup reconcile")), ["web undecided"]);
+        // The refused attempt may have got the token of the forgotten move, so its garbage goes first.
+        release(&fixture);
+        fixture.done("gc run");
+        fixture.done(&format!("backup reconcile --adopt {current}"));
+        fixture.assert_holds("web", "2 0 1M");
+    }
+}
+
+#[test]
+fn a_token_that_is_issued_again_deletes_no_disk() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.copy_directories();
+    let later: Vec<String> = (0..12).map(|number| format!("later-{number:02}")).collect();
+    for disk in &later {
+        fixture.done(&format!("disk create {disk} --domain fast --size 1MiB"));
+    }
+    let leaves: Vec<PathBuf> = later.iter().map(|disk| fixture.leaf(disk)).collect();
+    fixture.roll_back();
+    for number in 0..later.len() {
+        _ = fixture.sdm.run(&["disk", "create", &format!("other-{number}"), "--domain", "fast", "--size", "1MiB"]);
+        // It shifts the log by one entry, so that a token repeats although the two logs began differently.
+        _ = fixture.sdm.run(&["domain", "set", "bulk", "--retention", &format!("{}d", number + 1)]);
+    }
+    fixture.restore_suspended_cluster();
+    let adopted: Vec<String> = later.iter().map(|disk| format!("{disk} adopted")).collect();
+    assert_eq!(states(&fixture.done("backup reconcile")), adopted);
+    release(&fixture);
+    fixture.done("gc run");
+    assert!(leaves.iter().all(|leaf| leaf.exists()));
+}
+
+#[test]
+fn a_token_that_is_issued_again_in_another_domain_hides_no_disk() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.copy_directories();
+    let create = |fixture: &Fixture, disk: &str, domain: &str| {
+        fixture.done(&format!("disk create {disk} --domain {domain} --size 1MiB"));
+        text_of(&fixture.done(&format!("disk show {disk}")), "placement_id").to_owned()
+    };
+    let later: Vec<String> = (0..12).map(|number| create(&fixture, &format!("later-{number}"), "fast")).collect();
+    fixture.roll_back();
+    let others = (0..later.len()).find_map(|number| {
+        let id = create(&fixture, &format!("other-{number}"), "bulk");
+        // It shifts the log by one entry, so that a token repeats although the two logs began differently.
+        fixture.done(&format!("domain set bulk --retention {}d", number + 1));
+        later.contains(&id).then_some(number + 1)
+    });
+    back_up(&fixture);
+    lose_and_restore(&mut fixture);
+
+    let report = fixture.done("backup reconcile");
+    let failed: Vec<_> = report["disks"].as_array().unwrap().iter().filter(|disk| disk["state"] == "failed").collect();
+    let [failed] = failed[..] else { panic!("one disk must wait for its id: {report}") };
+    release(&fixture);
+    for line in text_of(failed, "hint").split_once("then: sdm ").unwrap().1.split(" && sdm ") {
+        fixture.done(line);
+    }
+    assert_eq!(list(&fixture.sdm, "disk").len(), later.len() + others.unwrap());
+    assert!(!fixture.sdm.run(&["status"]).stdout.contains("CHANGED_SINCE_BACKUP"));
+}
+
+#[test]
+fn a_move_that_was_open_in_the_copy_keeps_its_result() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.import("web", "compat=1.1");
+    let moving = fixture.done("disk move web --to bulk --limit 64KiB --no-wait");
+    let id = text_of(&moving["transaction"], "id").to_owned();
+    fixture.done("job pause web");
+    // A snapshot of the running hosts.
+    for node in NODES {
+        run("cp", &["-a", text(&fixture.cluster.path(node)), text(&fixture.cluster.path(&format!("{node}.copy")))]);
+    }
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    fixture.done("job limit web none");
+    fixture.done("job resume web");
+    fixture.done(&format!("txn watch {id}"));
+    until("the new directory has its stamp", || {
+        let disk = fixture.done("disk show web");
+        if disk["projection_pending"] == true { Err(disk.to_string()) } else { Ok(()) }
+    });
+    fixture.done("gc run");
+    fixture.roll_back();
+
+    fixture.restore_suspended_cluster();
+    assert_eq!(states(&fixture.done("backup reconcile")), ["web adopted"]);
+    release(&fixture);
+    fixture.done("gc run");
+    fixture.assert_holds("web", "1 0 1M");
+}
