@@ -1,6 +1,6 @@
 //! Stamps, by which the storage remembers what a log may forget (docs/adr/0046).
 //!
-//! A worker stamps a placement before its disk leaves it, and after the cluster has taken it into use. The state lists the
+//! A worker stamps a placement before its disk leaves it, and after a change that an older log must not undo. The state lists the
 //! stamps that it has ordered. A stamp that it does not list is from entries that it has lost.
 
 use crate::ids::ClusterId;
@@ -15,7 +15,7 @@ use uuid::Uuid;
 const PREFIX: &str = ".sdm.at.";
 const KEPT: &str = "kept";
 
-/// A placement gets another stamp only if a transaction is aborted, or if it leaves the trash.
+/// Only the last one or two can still be on the storage.
 const ORDERED_MAX: usize = 4;
 
 /// LUNs store this type, so never rename a field.
@@ -26,7 +26,7 @@ pub struct Stamp {
     pub index: u64,
     /// It is random, so a log that was rolled back does not order the same stamp again.
     pub transaction: TxnId,
-    /// The domain of the disk's next placement. `None` if the transaction has taken this one into use.
+    /// The domain of the disk's next placement. `None` if the transaction has kept this one.
     pub destination: Option<DomainId>,
 }
 
@@ -34,7 +34,7 @@ impl Stamp {
     /// What its transaction has done to the placement, for messages.
     #[must_use]
     pub fn action(&self) -> &'static str {
-        if self.destination.is_some() { "replaced" } else { "taken into use" }
+        if self.destination.is_some() { "replaced" } else { "changed" }
     }
 }
 

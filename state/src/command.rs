@@ -158,6 +158,8 @@ pub enum Command {
     },
     /// Reports a stamp of a placement that the member's state has not ordered.
     ReportStamp { placement: PlacementId, stamp: Stamp },
+    /// Reports the mark of one of this cluster's placements whose transaction the member's state lacks.
+    ReportMark { token: Token, txn: TxnId },
     /// Records the sizes that a worker found for leaves that guests write or have written.
     RecordMeasurements { measurements: Vec<Measurement> },
     /// A member reports that this session's worker cannot pause or limit jobs. The worker's identity cannot say so,
@@ -344,6 +346,7 @@ impl Command {
                 LEVEL_11
             }
             Self::ReportStamp { .. }
+            | Self::ReportMark { .. }
             | Self::Reconcile(
                 Reconcile::RecordChanges { .. } | Reconcile::DropGarbage { .. } | Reconcile::HoldUnfinished { .. },
             ) => LEVEL_12,

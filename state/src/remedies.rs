@@ -48,7 +48,7 @@ pub fn remedies(state: &State, disk: Option<&Disk>, volume: &Volume) -> Vec<(&'s
                 Some(disk) => {
                     ("rewrite its damaged records, if that is possible", format!("sdm volume repair {}", disk.name))
                 }
-                None => ("when its files are back", "sdm backup reconcile".to_owned()),
+                None => ("when its files are back, or to find a newer placement", "sdm backup reconcile".to_owned()),
             });
             let delete = disk.map(|disk| ("delete the disk", format!("sdm disk delete {}", disk.name)));
             reconcile.into_iter().chain([("when the volume is intact", set_legal)]).chain(delete).collect()

@@ -11,6 +11,7 @@ use sdm_test_cluster::text_of;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
 use sdm_test_processes::until;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -38,6 +39,13 @@ impl Fixture {
 
     fn copy_directories(&mut self) {
         self.while_stopped(|directory, copy| drop(run("cp", &["-a", text(directory), text(copy)])));
+    }
+
+    /// Leaves the discovery of a rollback to the orders that meet its traces.
+    fn without_audits() -> Option<Self> {
+        let fixture = Self::start()?;
+        fixture.done("settings set audit_interval 0s");
+        Some(fixture)
     }
 
     fn roll_back(&mut self) {
@@ -71,7 +79,7 @@ pub(super) fn delay_collection(leaf: &Path) -> PathBuf {
 #[test]
 fn a_disk_that_has_left_the_trash_is_not_collected() {
     for domain in ["fast", "san"] {
-        let Some(mut fixture) = Fixture::start() else { return };
+        let Some(mut fixture) = Fixture::without_audits() else { return };
         Kind::Block.make_domain(&fixture.cluster, "san", 16);
         fixture.cluster.await_reach("san", &["host-1"]);
         fixture.import("wiki", "compat=1.1");
@@ -103,7 +111,7 @@ fn a_disk_that_has_left_the_trash_is_not_collected() {
 #[test]
 fn the_old_directory_of_a_moved_disk_is_neither_attached_nor_changed() {
     for line in ["disk attach web --host host-1", "snapshot create web again", "disk resize web 128MiB"] {
-        let Some(mut fixture) = Fixture::start() else { return };
+        let Some(mut fixture) = Fixture::without_audits() else { return };
         fixture.import("web", "compat=1.1");
         let obstacle = delay_collection(&fixture.leaf("web"));
         fixture.copy_directories();
@@ -126,7 +134,7 @@ fn the_old_directory_of_a_moved_disk_is_neither_attached_nor_changed() {
 
 #[test]
 fn a_token_that_is_issued_again_deletes_no_disk() {
-    let Some(mut fixture) = Fixture::start() else { return };
+    let Some(mut fixture) = Fixture::without_audits() else { return };
     fixture.copy_directories();
     let later: Vec<String> = (0..12).map(|number| format!("later-{number:02}")).collect();
     for disk in &later {
@@ -149,7 +157,7 @@ fn a_token_that_is_issued_again_deletes_no_disk() {
 
 #[test]
 fn a_token_that_is_issued_again_in_another_domain_hides_no_disk() {
-    let Some(mut fixture) = Fixture::start() else { return };
+    let Some(mut fixture) = Fixture::without_audits() else { return };
     fixture.copy_directories();
     let create = |fixture: &Fixture, disk: &str, domain: &str| {
         fixture.done(&format!("disk create {disk} --domain {domain} --size 1MiB"));
@@ -179,7 +187,7 @@ fn a_token_that_is_issued_again_in_another_domain_hides_no_disk() {
 
 #[test]
 fn a_move_that_was_open_in_the_copy_keeps_its_result() {
-    let Some(mut fixture) = Fixture::start() else { return };
+    let Some(mut fixture) = Fixture::without_audits() else { return };
     fixture.import("web", "compat=1.1");
     let moving = fixture.done("disk move web --to bulk --limit 64KiB --no-wait");
     let id = text_of(&moving["transaction"], "id").to_owned();
@@ -204,4 +212,73 @@ fn a_move_that_was_open_in_the_copy_keeps_its_result() {
     release(&fixture);
     fixture.done("gc run");
     fixture.assert_holds("web", "1 0 1M");
+}
+
+#[test]
+fn a_cluster_notices_a_forgotten_placement_when_it_starts() {
+    for domain in ["fast", "san"] {
+        let Some(mut fixture) = Fixture::start() else { return };
+        Kind::Block.make_domain(&fixture.cluster, "san", 16);
+        fixture.cluster.await_reach("san", &["host-1"]);
+        fixture.copy_directories();
+        fixture.done(&format!("disk create later --domain {domain} --size 1MiB"));
+        fixture.roll_back();
+
+        fixture.restore_suspended_cluster();
+        assert_eq!(states(&fixture.done("backup reconcile")), ["later adopted"]);
+    }
+}
+
+#[test]
+fn a_disk_that_was_deleted_or_renamed_since_the_copy_is_not_attached() {
+    for line in ["disk delete web", "disk rename web old"] {
+        let Some(mut fixture) = Fixture::without_audits() else { return };
+        fixture.done("domain set fast --retention 7d");
+        fixture.import("web", "compat=1.1");
+        let leaf = fixture.leaf("web");
+        fixture.copy_directories();
+        await_new_stamp(&leaf, || drop(fixture.done(line)));
+        fixture.roll_back();
+        assert_eq!(fixture.refused("disk attach web --host host-1").reason(), "OLD_COPY");
+    }
+}
+
+#[test]
+fn forgotten_holds_keep_the_trash_and_a_restore_point() {
+    for is_trash in [true, false] {
+        let Some(mut fixture) = Fixture::without_audits() else { return };
+        fixture.done("domain set fast --retention 7d");
+        fixture.import("db", "compat=1.1");
+        fixture.done("replica create nightly --disks db --to bulk --keep 1");
+        fixture.done("replica sync nightly");
+        fixture.guest("db", &["write -P 2 0 1M"]);
+        fixture.import("old", "compat=1.1");
+        let leaf = fixture.leaf(if is_trash { "old" } else { "nightly.db" });
+        await_new_stamp(&fixture.leaf("old"), || drop(fixture.done("disk delete old")));
+        fixture.copy_directories();
+        let (hold, end) = if is_trash {
+            let id = text_of(&fixture.done("gc trash list")["items"][0], "id").to_owned();
+            (format!("gc hold {id} --reason audit"), "gc trash purge old --yes")
+        } else {
+            let point = text_of(&fixture.done("replica show nightly")["points"][0], "name").to_owned();
+            (format!("replica hold nightly {point}"), "replica sync nightly --no-wait")
+        };
+        await_new_stamp(&leaf, || drop(fixture.done(&hold)));
+        fixture.roll_back();
+
+        _ = fixture.sdm.run(&end.split(' ').collect::<Vec<_>>());
+        until("the cluster has suspended itself", || fixture.is_suspended().then_some(()).ok_or(String::new()));
+        assert!(leaf.exists());
+    }
+}
+
+fn await_new_stamp(leaf: &Path, change: impl FnOnce()) {
+    let stamps = || -> BTreeSet<String> {
+        let entries = std::fs::read_dir(leaf.parent().unwrap()).unwrap();
+        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        names.filter(|name| name.starts_with(".sdm.at.")).collect()
+    };
+    let before = stamps();
+    change();
+    until("the placement has a new stamp", || if stamps().is_subset(&before) { Err(String::new()) } else { Ok(()) });
 }

@@ -26,7 +26,7 @@ pub(crate) mod locks;
 mod removals;
 mod replicas;
 mod retirement;
-mod stamps;
+pub(crate) mod stamps;
 pub(crate) mod tasks;
 mod timers;
 pub(crate) mod txn;
@@ -198,6 +198,7 @@ impl State {
                     .and_then(|()| block::acceptance::mark_outdated(self, context, *domain, evidence, *suspicion))
             }
             Command::ReportStamp { placement, stamp } => stamps::report(self, *placement, stamp),
+            Command::ReportMark { token, txn } => stamps::report_mark(self, *token, *txn),
             Command::RecordMeasurements { measurements } => record_measurements(self, context, measurements),
             Command::RecordChecks { placement, unix_ms, files } => {
                 replicas::record_checks(self, *placement, *unix_ms, files)

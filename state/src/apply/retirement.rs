@@ -154,7 +154,8 @@ pub(in crate::apply) fn hold(state: &mut State, id: Token, doubt: &Doubt) -> boo
     let Some(mut row) = state.garbage.get(&id).cloned() else { return false };
     // A row with lost writes also has that reason in another field.
     let replaces_any_hold = *doubt == Doubt::InterruptedSwitch;
-    if row.awaits_operator() && !replaces_any_hold {
+    let is_more_exact = *doubt == Doubt::Revived && row.doubt().is_some();
+    if row.awaits_operator() && !replaces_any_hold && !is_more_exact {
         return false;
     }
     row.held = Some(Hold::of_doubt(doubt, &row, state.meta.clock_ms, has_proofs(state)));

@@ -3,6 +3,8 @@
 
 use crate::state::State;
 use crate::tables::catalog::Placement;
+use crate::tables::locks::Resource;
+use crate::tables::replicas::Replica;
 use crate::tables::reply::Reply;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
@@ -14,6 +16,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::stamp::Stamp;
 use sdm_proto::stamp::Stamps;
+use sdm_proto::token::Token;
 
 /// A copy of the log that is taken during a transaction calls its result an attempt that did not commit. A stamp after
 /// the commit contradicts that, but costs an order and an entry, so short transactions get none.
@@ -31,8 +34,9 @@ pub(in crate::apply) fn all_earlier(state: &State) -> Stamps {
     Stamps { since_index, ordered: Vec::new() }
 }
 
+/// The placement may be in the trash.
 fn order(state: &mut State, id: PlacementId, transaction: TxnId, destination: Option<DomainId>) -> bool {
-    let Some(placement) = state.placements.get(&id) else { return false };
+    let Some(placement) = placement_or_trash(state, id) else { return false };
     let last = placement.stamps.ordered.last();
     let is_ordered = last.is_some_and(|last| (last.transaction, last.destination) == (transaction, destination));
     if is_ordered || !are_stamps_ordered(state) {
@@ -41,8 +45,20 @@ fn order(state: &mut State, id: PlacementId, transaction: TxnId, destination: Op
     let mut placement = placement.clone();
     let stamp = Stamp { cluster: state.cluster_id(), index: state.meta.applied_index, transaction, destination };
     placement.stamps.push(stamp);
-    state.put_placement(placement);
+    match state.index.trashed.get(&id).copied() {
+        Some(garbage) => state.change_garbage(garbage, |row| {
+            row.stamps = placement.stamps.clone();
+            if let Some(trash) = &mut row.trash {
+                trash.placement = placement;
+            }
+        }),
+        None => state.put_placement(placement),
+    }
     true
+}
+
+fn placement_or_trash(state: &State, id: PlacementId) -> Option<&Placement> {
+    state.placements.get(&id).or_else(|| state.trash_at(id).map(|trash| &trash.placement))
 }
 
 /// Call when an attempt of the transaction begins to build a placement in this domain. If that is to replace another
@@ -54,10 +70,21 @@ pub(in crate::apply) fn order_departure(state: &mut State, txn: TxnId, destinati
     }
 }
 
-/// Has a projection stamp a placement that earlier entries call garbage.
+/// Has a projection stamp a placement that a copy of the earlier log would delete, or give to the wrong guest.
 pub(in crate::apply) fn order_kept(state: &mut State, placement: PlacementId, txn: TxnId) {
     if order(state, placement, txn, None) {
         state.want_projection(placement);
+    }
+}
+
+/// Call when an operator holds a point of the replica.
+pub(in crate::apply) fn order_held(state: &mut State, replica: &Replica, txn: TxnId) {
+    for id in replica.targets() {
+        // An order that is running does not know the new stamp, and would take it for a forgotten one.
+        let disk = state.disks.get(&id).filter(|_| state.locks_at(&Resource::Disk(id)).is_empty());
+        if let Some(disk) = disk {
+            order_kept(state, disk.placement, txn);
+        }
     }
 }
 
@@ -78,8 +105,7 @@ pub(in crate::apply) fn attempt_refused(state: &mut State, owner: Owner, attempt
     }
     // A projection holds no lock, so it can meet a stamp that was ordered after it had begun.
     if let Owner::Projection(id) = owner {
-        let placement = state.placements.get(&id).or_else(|| state.trash_at(id).map(|trash| &trash.placement));
-        let last = placement.and_then(|placement| placement.stamps.ordered.last());
+        let last = placement_or_trash(state, id).and_then(|placement| placement.stamps.ordered.last());
         if last.is_some_and(|last| last.index > attempt.token.index) {
             return;
         }
@@ -101,6 +127,26 @@ pub(in crate::apply) fn report(state: &mut State, id: PlacementId, stamp: &Stamp
     );
     state.meta.rolled_back.get_or_insert(evidence.into());
     state.refuse_rolled_back().map(|()| Reply::Done)
+}
+
+/// Judges the mark of a placement that the catalog lacks.
+pub(in crate::apply) fn report_mark(state: &mut State, token: Token, txn: TxnId) -> Result<Reply, Refusal> {
+    if has_forgotten_attempt(state, token, txn) {
+        let placement = token.placement(state.cluster_id());
+        let evidence =
+            format!("placement {placement} was created by transaction {txn}, which the cluster has forgotten");
+        state.meta.rolled_back.get_or_insert(evidence.into());
+    }
+    state.refuse_rolled_back().map(|()| Reply::Done)
+}
+
+/// Whether this cluster has given the token to the transaction in entries that it has lost. The log keeps each
+/// transaction that has ended since the last pruned one.
+#[must_use]
+pub fn has_forgotten_attempt(state: &State, token: Token, txn: TxnId) -> bool {
+    let is_in_catalog = state.placements.get(&token.placement(state.cluster_id())).is_some_and(|row| row.txn == txn);
+    let is_retained = token.epoch == state.meta.epoch && token.index > state.meta.prune_floor;
+    is_retained && !is_in_catalog && !state.txns.contains(&txn)
 }
 
 /// A restored cluster does not know how these transactions have ended, so their stamps count as later ones.

@@ -4,7 +4,6 @@ use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
-use crate::tables::later_changes::LaterChange;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
@@ -49,8 +48,8 @@ impl State {
     /// The disks whose change since the backup awaits an operator. Those in the trash come last.
     pub fn disks_with_later_change(&self) -> impl Iterator<Item = &Disk> + '_ {
         let disks = self.index.later_changes.iter().filter_map(|id| self.disks.get(id));
-        let trashed = self.garbage_in_doubt().filter_map(|row| Some(&row.trash.as_ref()?.disk));
-        disks.chain(trashed.filter(|disk| disk.later_change.as_deref() == Some(&LaterChange::Revived)))
+        let revived = self.garbage_in_doubt().filter(|row| row.is_revived());
+        disks.chain(revived.filter_map(|row| Some(&row.trash.as_ref()?.disk)))
     }
 
     /// Whether the domain is known to carry this cluster's id and epoch.

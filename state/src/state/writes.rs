@@ -386,9 +386,8 @@ impl State {
         if garbage.kind == GarbageKind::ClosedAttempt {
             self.index.attempt_garbage.insert((garbage.txn, garbage.id));
         }
-        let has_later_change = garbage.trash.as_ref().is_some_and(|trash| trash.disk.later_change.is_some());
-        // An operator's hold has no doubt, and must not hide that change.
-        if garbage.doubt().is_some_and(Doubt::follows_restore) || (has_later_change && garbage.held.is_some()) {
+        // An operator's hold has no doubt, and must not hide a revived disk.
+        if garbage.doubt().is_some_and(Doubt::follows_restore) || (garbage.is_revived() && garbage.held.is_some()) {
             self.index.garbage_in_doubt.insert(garbage.id);
         } else {
             self.index.garbage_in_doubt.remove(&garbage.id);

@@ -41,9 +41,11 @@ fn undefined_vms(state: &State) -> Vec<(String, String)> {
 }
 
 fn waiting_space(state: &State) -> Option<v1::HealthCheck> {
-    let first = state.garbage_in_doubt().next()?;
-    let count = plural(state.garbage_in_doubt().count(), "garbage item");
-    let bytes = bytes_text(state.garbage_in_doubt().map(|row| row.bytes).fold(0, u64::saturating_add));
+    // A disk that has left the trash since the backup has a warning of its own, and must not be offered here.
+    let waiting = || state.garbage_in_doubt().filter(|row| !row.is_revived());
+    let first = waiting().next()?;
+    let count = plural(waiting().count(), "garbage item");
+    let bytes = bytes_text(waiting().map(|row| row.bytes).fold(0, u64::saturating_add));
     let message = format!("{bytes} in {count} are held since a restore, because nothing proves that they are unneeded");
     let hint =
         format!("`sdm gc list` shows them, and `sdm gc show ID` each reason; to free one: sdm gc unhold {}", first.id);

@@ -120,7 +120,6 @@ async fn await_stamp(core: &Core, disk: DiskId) {
         placement.is_some_and(|placement| {
             !placement.stamps.ordered.is_empty()
                 && state.projections.get(&placement.id).is_some_and(|row| row.work.last_error.is_none())
-                && state.workers_reaching(placement.domain).next().is_some()
         })
     };
     let clock = core.clock();

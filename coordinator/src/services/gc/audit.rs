@@ -15,6 +15,7 @@ use crate::services::gc::audit_findings::AuditFindings;
 use crate::services::gc::audit_findings::ListedEntry;
 use crate::services::gc::audit_findings::parse_page;
 use sdm_proto::batches::batches;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
@@ -27,6 +28,7 @@ use sdm_proto::wire::v1::audit_domain_response::Message;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::has_forgotten_attempt;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::records::ENTRY_WEIGHT_MAX;
 use sdm_state::shared_storage::records::weight;
@@ -117,13 +119,14 @@ impl Audit {
 
 /// Audits a domain without changing anything.
 pub(super) async fn count_findings(core: &Core, domain: DomainId, grace: Duration) -> Result<AuditCounts, Refusal> {
-    let requested = domain.to_string();
-    let before = Call::begin(core).read().await?;
-    let domain = resolve::domain(&before.state, &requested)?.clone();
-    let header = v1::MutationHeader::default();
-    let scan = Scan { core: core.clone(), before, domain, requested, grace, apply: false, header };
+    let scan = Scan::reading(core, domain, grace).await?;
     let (first, _) = scan.list().await?;
     Ok(counts_of(&scan.compare(first).await?.0.summary))
+}
+
+/// Lists a domain once, which suspends a cluster that has forgotten one of its placements.
+pub(super) async fn look_for_rollback(core: &Core, domain: DomainId) -> Result<(), Refusal> {
+    Scan::reading(core, domain, Duration::ZERO).await?.list().await.map(drop)
 }
 
 fn counts_of(summary: &v1::AuditSummary) -> AuditCounts {
@@ -138,6 +141,29 @@ pub(super) async fn record(core: &Core, domain: DomainId, outcome: AuditOutcome)
 }
 
 impl Scan {
+    async fn reading(core: &Core, domain: DomainId, grace: Duration) -> Result<Self, Refusal> {
+        let requested = domain.to_string();
+        let before = Call::begin(core).read().await?;
+        let domain = resolve::domain(&before.state, &requested)?.clone();
+        let header = v1::MutationHeader::default();
+        Ok(Self { core: core.clone(), before, domain, requested, grace, apply: false, header })
+    }
+
+    /// Suspends the cluster if its log lacks the transaction of one of its placements.
+    async fn refuse_forgotten(&self, listing: &Listing) -> Result<(), Refusal> {
+        let view = self.core.view();
+        let state = &view.state;
+        let forgotten = listing.values().find_map(|entry| {
+            let &ListedEntry::Placement { cluster, token, txn: Some(txn), .. } = entry else { return None };
+            (cluster == state.cluster_id() && has_forgotten_attempt(state, token, txn)).then_some((token, txn))
+        });
+        // This state may be older than the placement, so the entry decides.
+        if let Some((token, txn)) = forgotten.filter(|_| state.meta.feature_level >= LEVEL_12) {
+            Call::begin(&self.core).propose(Command::ReportMark { token, txn }).await?;
+        }
+        Ok(())
+    }
+
     /// Lists the domain again after the grace period, and compares both listings with the view that it returns.
     async fn compare(&self, first: Listing) -> Result<(AuditFindings, Arc<StateView>), Refusal> {
         tokio::time::sleep(self.grace).await;
@@ -190,7 +216,7 @@ impl Scan {
         let mut last = None;
         for worker in workers {
             match self.list_through(&worker).await {
-                Ok(listing) => return Ok((listing, worker)),
+                Ok(listing) => return self.refuse_forgotten(&listing).await.map(|()| (listing, worker)),
                 Err(refusal) => {
                     tracing::warn!(worker = %worker.0, domain = %self.domain.name, %refusal, "a listing failed");
                     last = Some(refusal);

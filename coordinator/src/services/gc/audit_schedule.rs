@@ -1,5 +1,7 @@
 //! Runs the audits that are due, on the leader. The state records when each domain was last audited, so a new leader
 //! continues the schedule and repeats only an audit that was interrupted.
+//!
+//! A member also lists each domain when it first leads, because all hosts may have started on old copies.
 
 use crate::consensus::core::Core;
 use crate::services::gc::audit;
@@ -15,6 +17,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Audits that run at the same time. Workers need room for other listings, and two audit 1,000 domains in ten hours.
 const AUDITS_AT_ONCE: usize = 2;
 
+/// Workers and their mounts can start minutes after a member. A domain that is absent for longer waits for its audit.
+const LOOKS_MAX: u32 = 300;
+
 /// Limits the error that the domain's row stores.
 const ERROR_CHARS_MAX: usize = 300;
 
@@ -22,11 +27,12 @@ const ERROR_CHARS_MAX: usize = 300;
 pub(crate) async fn run(core: Core) {
     let mut leadership = core.leadership().clone();
     let rounds = async {
+        let mut has_looked = false;
         loop {
             let own = leadership.borrow_and_update().own;
             let auditing = async {
                 match own {
-                    Some(leader) => lead(&core, leader).await,
+                    Some(leader) => _ = tokio::join!(lead(&core, leader), look_once(&core, &mut has_looked)),
                     None => std::future::pending().await,
                 }
             };
@@ -46,6 +52,28 @@ async fn lead(core: &Core, leader: LeaderId) {
         tokio::time::sleep(PAUSE).await;
         futures_util::future::join_all(due(core, leader).into_iter().map(|domain| audit_domain(core, domain))).await;
     }
+}
+
+async fn look_once(core: &Core, has_looked: &mut bool) {
+    if *has_looked {
+        return;
+    }
+    let mut unread: Vec<DomainId> = core.view().state.domains.values().map(|domain| domain.id).collect();
+    for _ in 0..LOOKS_MAX {
+        tokio::time::sleep(PAUSE).await;
+        for domain in std::mem::take(&mut unread) {
+            let view = core.view();
+            let is_audited =
+                view.state.domains.get(&domain).is_some_and(|row| audit_due_ms(&view.state, row).is_some());
+            if is_audited && audit::look_for_rollback(core, domain).await.is_err() {
+                unread.push(domain);
+            }
+        }
+        if unread.is_empty() {
+            break;
+        }
+    }
+    *has_looked = true;
 }
 
 /// The reachable domains that have waited longest.

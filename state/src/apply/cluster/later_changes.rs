@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::retirement::Retired;
+use crate::apply::retirement::hold;
 use crate::apply::retirement::retire;
 use crate::state::State;
 use crate::tables::catalog::Disk;
@@ -34,6 +35,7 @@ pub(super) fn record(state: &mut State, placement: PlacementId, change: &LaterCh
                     trash.disk.later_change = later_change;
                 }
             });
+            hold(state, id, &Doubt::Revived);
         }
     } else if let Some(disk) = state.placements.get(&placement).and_then(|row| state.disks.get(&row.disk)).cloned() {
         let id = disk.id;

@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::cluster::later_changes;
 use crate::apply::replicas;
+use crate::apply::stamps;
 use crate::apply::vm::foreign_chain;
 use crate::chain_plan_operations;
 use crate::shared_storage::copies::Barred;
@@ -39,6 +40,10 @@ impl State {
         let (disk, summary) = match txn.spec.clone() {
             Spec::RenameDisk { disk, name } => {
                 let summary = format!("the disk was renamed to {name}");
+                // Another disk may get the old name.
+                if let Some(row) = self.disks.get(&disk) {
+                    stamps::order_kept(self, row.placement, txn.id);
+                }
                 self.change_disk(context, disk, |row| row.rename(name));
                 later_changes::metadata_decided(self, disk);
                 (disk, summary)

@@ -3,6 +3,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::grants::RELEASE_WAIT_MS;
 use crate::apply::retirement;
+use crate::apply::stamps;
 use crate::plan::domain::block_space;
 use crate::shared_storage::block;
 use crate::state::State;
@@ -63,7 +64,11 @@ impl State {
             None => retirement::release(&mut row),
         }
         let domain = if row.place.whole_domain { None } else { Some(row.place.domain) };
+        let held_trash = row.placement.filter(|_| row.trash.is_some() && row.held.is_some());
         self.put_garbage(row);
+        if let Some(placement) = held_trash {
+            stamps::order_kept(self, placement, txn.id);
+        }
         Outcome { domain, ..Outcome::default() }
     }
 

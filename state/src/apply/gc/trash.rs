@@ -1,4 +1,4 @@
-//! Keeps deleted disks restorable. On storage only the legality in `.meta` changes, and a restore adds a stamp; the directory stays in place.
+//! Keeps deleted disks restorable. On storage only the legality in `.meta` and the stamp change; the directory stays in place.
 
 use crate::apply::ApplyContext;
 use crate::apply::stamps;

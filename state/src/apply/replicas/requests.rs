@@ -7,6 +7,7 @@ use super::sources;
 use crate::apply::ApplyContext;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
+use crate::apply::stamps;
 use crate::plan::replicas::derived_name;
 use crate::plan::replicas::is_slot_due;
 use crate::state::State;
@@ -120,6 +121,9 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: ReplicaTask, txn
         }
         ReplicaChange::Set { policy, local_s, prune } => {
             set_policy(state, replica, policy, *local_s);
+            if !policy.hold.is_empty() {
+                stamps::order_held(state, replica, txn.id);
+            }
             if *prune {
                 start_prune(state, replica, task);
             }

@@ -526,6 +526,7 @@ impl State {
                     self.put_projection(in_flight);
                 }
                 self.project_trash(&row);
+                stamps::order_kept(self, placement.id, txn.id);
             }
         }
         self.remove_disk(id, &txn.reason, Proof::Ordered);

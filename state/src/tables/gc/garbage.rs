@@ -7,6 +7,7 @@ use crate::tables::catalog::Placement;
 use crate::tables::catalog::Volume;
 use crate::tables::gc::proof::Doubt;
 use crate::tables::gc::proof::Proof;
+use crate::tables::later_changes::LaterChange;
 use crate::tables::work::Work;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::failpoint;
@@ -204,6 +205,12 @@ impl Place {
 }
 
 impl Garbage {
+    /// Whether an earlier cluster has restored this disk from the trash after the backup.
+    #[must_use]
+    pub fn is_revived(&self) -> bool {
+        self.trash.as_ref().is_some_and(|trash| trash.disk.later_change.as_deref() == Some(&LaterChange::Revived))
+    }
+
     /// Garbage that is due at once. Only `apply::retirement` calls it.
     pub(crate) fn new(files: Files, now_ms: u64) -> Self {
         let Files { id, kind, place, placement, creator, cluster, txn, evidence, bytes } = files;

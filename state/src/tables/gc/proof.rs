@@ -31,6 +31,8 @@ pub enum Doubt {
     SuccessorLost,
     /// It was in the trash at the backup from which the cluster was restored.
     TrashOfBackup,
+    /// The storage says that it has left the trash since that backup.
+    Revived,
     /// It was in the trash when its domain accepted LUNs.
     TrashOfAcceptedLuns,
     /// Its domain was taken from a cluster that is no ancestor.
@@ -75,6 +77,7 @@ impl Doubt {
             Self::ClusterRestored
             | Self::SuccessorLost
             | Self::TrashOfBackup
+            | Self::Revived
             | Self::TrashOfAcceptedLuns
             | Self::OtherCluster
             | Self::UnconfirmedEntry
@@ -102,6 +105,7 @@ impl Doubt {
             Self::TrashOfBackup => {
                 ("the restore from a backup", "the backup does not know whether this disk was restored after it")
             }
+            Self::Revived => (RECONCILE, "the disk was restored from the trash after the backup, and may be in use"),
             Self::TrashOfAcceptedLuns => {
                 (RECONCILE, "the domain has accepted LUNs that may be from before this deletion")
             }

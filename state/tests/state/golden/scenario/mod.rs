@@ -14,6 +14,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::stamp::Stamp;
+use sdm_proto::token::Token;
 use sdm_proto::values::labels::LabelChange;
 use sdm_state::Command;
 use sdm_state::Reply;
@@ -208,4 +209,5 @@ fn later_history(world: &mut World, domain: DomainId) {
     let stamp = Stamp { cluster, index, transaction: request(253), destination: Some(domain) };
     world.apply(Command::ReportStamp { placement, stamp });
     assert!(world.state.meta.rolled_back.is_some());
+    world.refused(Command::ReportMark { token: Token { epoch: 1, index, ordinal: 0 }, txn: request(253) });
 }

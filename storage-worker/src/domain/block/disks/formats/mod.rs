@@ -3,7 +3,7 @@
 //! - `owner_record`: the allocation and position of an extent.
 //! - `slot`: a volume's `.meta` and record.
 //! - `mark`: the volumes of a placement.
-//! - `stamp`: whether a placement was left or taken into use.
+//! - `stamp`: whether a placement was left or changed.
 
 pub(super) mod mark;
 pub(super) mod owner_record;
