@@ -9,7 +9,7 @@ from pathlib import Path
 
 from console import Console
 from guest import FSTAB, Guest
-from hosts import ADDRESSES, NODES, STOCK_HOST, Failure, create_network, wait_until
+from hosts import ADDRESSES, NODES, STOCK_HOST, Failure, Host, create_network, wait_until
 
 # The guest writes only to a second disk that has a boot order.
 WRITING_VM = """<domain type='qemu'>
@@ -120,17 +120,39 @@ def fill_storage(site: Site) -> None:
     site.hosts["nas"].run("rm /export/data/filler")
 
 
+def prepare_day(site: Site) -> None:
+    """Creates the disks that `work_for_a_day` changes."""
+    site.kvm1.run("sdm domain set data --retention 7d")
+    for disk in ["archive", "draft", "scratch"]:
+        site.kvm1.run(f"sdm disk create {disk} --domain data --size 100M")
+    site.kvm1.run("sdm disk delete archive --yes")
+
+
+def work_for_a_day(host: Host) -> None:
+    host.run("sdm disk create newer --domain data --size 100M && sdm disk delete scratch --yes")
+    host.run("sdm disk rename draft final && sdm gc trash restore archive")
+    host.await_success("! sdm disk list -o json | grep -E '\"projection_pending\": *true'")
+
+
+def remove_day(site: Site) -> None:
+    site.kvm1.run("sdm domain set data --retention 0s && sdm gc trash purge scratch --yes")
+    for disk in ["archive", "final", "newer"]:
+        site.kvm1.run(f"sdm disk delete {disk} --yes")
+
+
 def lose_cluster(site: Site) -> None:
-    """Restores a scheduled backup, which lacks the newest disk."""
+    """Restores a scheduled backup, which lacks a day of changes."""
     process = site.guest.process()
-    site.kvm1.run("sdm disk create newer --domain data --size 100M")
+    prepare_day(site)
+    site.console.follow("backups")
+    work_for_a_day(site.kvm1)
     site.console.follow("cluster-lost")
-    site.kvm1.run("sdm disk delete newer --yes")
+    remove_day(site)
     require(site.guest.process() == process, "web has restarted")
 
 
 def lose_quorum(site: Site) -> None:
-    """Loses two members for a while, and then for good. The survivor's backup lacks the newest disk."""
+    """Loses two members for a while, and then for good. The survivor's backup lacks a day of changes."""
 
     def stop_members() -> None:
         for name in ["kvm2", "kvm3"]:
@@ -139,16 +161,18 @@ def lose_quorum(site: Site) -> None:
 
     def lose_members() -> None:
         site.kvm1.run("systemctl stop sdm")
-        site.hosts["kvm2"].run("sdm status --wait && sdm disk create newer --domain data --size 100M")
+        site.hosts["kvm2"].run("sdm status --wait")
+        work_for_a_day(site.hosts["kvm2"])
         stop_members()
         site.kvm1.run("systemctl start sdm")
 
     site.move_vm("kvm2")
     process = site.guest.process()
+    prepare_day(site)
     stop_members()
     site.console.follow("quorum-lost", before={"If the members cannot return": lose_members})
     site.console.follow("cluster-lost", skip="Get the newest backup")
-    site.kvm1.run("sdm disk delete newer --yes")
+    remove_day(site)
     require(site.guest.process() == process, "web has restarted")
 
 
@@ -156,7 +180,6 @@ def run_on_nfs(site: Site) -> None:
     for page in ["cluster", "nfs", "ha-vm"]:
         site.console.follow(page)
     site.guest.write()
-    site.console.follow("backups")
     lose_cluster(site)
     restore_vm(site)
     for procedure in [fill_storage, lose_quorum, define_second_vm, maintain_host, lose_host]:
@@ -176,7 +199,6 @@ def run_on_san(site: Site) -> None:
     site.console.follow("array-replaced")
     require(site.guest.process() == process, "web has restarted")
     site.guest.write()
-    site.console.follow("backups")
     lose_cluster(site)
 
 
