@@ -24,7 +24,6 @@ use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
-use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
@@ -145,15 +144,12 @@ impl State {
         let renames = self.owning_txn(owner).is_some_and(
             |txn| matches!(&txn.spec, Spec::Domain(DomainChange::Accept(accept)) if accept.found.renaming.is_some()),
         );
-        let deletes_stamps = matches!(owner, Owner::Deletion(id)
-            if self.garbage.get(&id).is_some_and(|row| !row.stamps.ordered.is_empty()));
         let supports = |id: &WorkerId, level| self.workers.get(id).is_some_and(|worker| worker.supports(level));
         let is_too_old = |id: &WorkerId| {
             (ignores_limits(self, *id) && (is_throttled() || initializes()))
                 || (needs_new && !supports(id, LEVEL_9))
                 || (needs_0_4 && !supports(id, LEVEL_10))
                 || ((writes_seed || renames) && !supports(id, LEVEL_11))
-                || (deletes_stamps && !supports(id, LEVEL_12))
         };
         let suits = |id: &WorkerId| self.may_write(work, *id) && !is_too_old(id) && is_joined(id);
         let prefers_new = self.prefers_stable_names(owner);

@@ -173,7 +173,14 @@ impl Supervisor {
     }
 
     async fn next_event(&mut self) -> Event {
+        let may_remove_links = async {
+            match &self.vms {
+                Some(vms) => vms.paths.guests_become_known().await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::select! {
+            () = may_remove_links => Event::DesiredState,
             changed = self.desired.changed() => if changed.is_ok() { Event::DesiredState } else { Event::GatewayGone },
             message = self.messages.recv() => message.map_or(Event::GatewayGone, Event::AttemptMessage),
         }

@@ -41,10 +41,14 @@ struct Progress {
     due_ms: u64,
     /// The last problem, so that it is logged once.
     problem: Option<String>,
+    has_no_disks: bool,
 }
 
 /// How long to leave the VM alone, and what went wrong.
 type Finding = (u64, Option<String>);
+
+/// The VM has no disk of sdm.
+const NO_DISKS: Finding = (RECHECK_MS, None);
 
 pub(super) async fn run(host: Arc<VmHost>) {
     let mut differences = BTreeMap::<Difference, Progress>::new();
@@ -56,7 +60,9 @@ pub(super) async fn run(host: Arc<VmHost>) {
     loop {
         tokio::select! {
             biased;
-            Some(Ok((difference, (delay_ms, problem)))) = tasks.join_next() => {
+            Some(Ok((difference, finding))) = tasks.join_next() => {
+                let has_no_disks = finding == NO_DISKS;
+                let (delay_ms, problem) = finding;
                 if let Some(progress) = differences.get_mut(&difference) {
                     if problem != progress.problem && let Some(why) = &problem {
                         match difference {
@@ -66,7 +72,7 @@ pub(super) async fn run(host: Arc<VmHost>) {
                     }
                     // The next round must confirm the difference first.
                     let due_ms = round_ms.max(host.clock.now_ms() + delay_ms);
-                    *progress = Progress { is_running: false, due_ms, problem };
+                    *progress = Progress { is_running: false, due_ms, problem, has_no_disks };
                 }
             }
             _ = host.until(round_ms, host.compare.notified()) => {
@@ -89,6 +95,11 @@ pub(super) async fn run(host: Arc<VmHost>) {
                 differences.retain(|difference, progress| progress.is_running || found.contains(difference));
                 for difference in found {
                     differences.entry(difference).or_default();
+                }
+                let is_compared = is_libvirt_up && view.offline_since_ms.is_none();
+                let mut without_run = differences.iter().filter(|((_, token), _)| token.is_none());
+                if is_compared && without_run.all(|(_, progress)| progress.has_no_disks) {
+                    host.are_guests_known.send_if_modified(|is_known| !std::mem::replace(is_known, true));
                 }
             }
         }
@@ -157,7 +168,7 @@ impl VmHost {
     async fn adopt(&self, id: Uuid) -> Result<Finding, HypervisorError> {
         let vm = self.hypervisor.describe(id).await?;
         if vm.disks.is_empty() {
-            return Ok((RECHECK_MS, None));
+            return Ok(NO_DISKS);
         }
         // Another guest may have written the disks of a displaced VM, so only an operator's resume asks again.
         let Some(state) = self.state_without_run(id).await? else { return Ok((0, None)) };

@@ -31,6 +31,7 @@ pub(in crate::supervisor) struct VmHost {
     pub metrics: Arc<WorkerMetrics>,
     pub(super) view: watch::Receiver<View>,
     pub compare: Arc<Notify>,
+    pub(super) are_guests_known: watch::Sender<bool>,
     /// Held while a request waits for its reply.
     pub asking: Mutex<()>,
     /// Held while a note is read and written back.

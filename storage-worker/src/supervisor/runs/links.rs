@@ -28,6 +28,9 @@ use tokio::sync::Notify;
 use tokio::sync::watch;
 use uuid::Uuid;
 
+/// The epoch of a cluster that was never restored.
+const FIRST_EPOCH: u64 = 1;
+
 /// The last assignments whose links were applied. It outlives the session, as the runs do.
 #[derive(Clone, Default)]
 pub(super) struct View {
@@ -58,6 +61,12 @@ pub(in crate::supervisor) struct StablePaths {
     identity: Option<PoolIdentity>,
     pub(super) view: watch::Sender<View>,
     pub(super) compare: Arc<Notify>,
+    /// Whether each VM of libvirt has had a run or no disk of sdm, at some time since the worker's start.
+    pub(super) are_guests_known: watch::Sender<bool>,
+    /// Its value when the last set was applied.
+    were_guests_known: bool,
+    /// Whether the last set has removed the links and devices that it lacks.
+    removes: bool,
 }
 
 impl StablePaths {
@@ -69,7 +78,18 @@ impl StablePaths {
         now_ms: u64,
     ) -> Self {
         let view = watch::Sender::new(View { offline_since_ms: Some(now_ms), ..View::default() });
-        Self { links, run_dir, volumes, reach, identity: None, view, compare: Arc::default() }
+        Self {
+            links,
+            run_dir,
+            volumes,
+            reach,
+            identity: None,
+            view,
+            compare: Arc::default(),
+            are_guests_known: watch::Sender::new(false),
+            were_guests_known: false,
+            removes: false,
+        }
     }
 
     /// Applies a set. `process_of` returns a domain's I/O process.
@@ -83,15 +103,15 @@ impl StablePaths {
         // A change of runs counts too, so that a start restores a link that somebody has removed.
         let is_same = self.identity == Some(identity) && view.set.links == set.links && view.set.runs == set.runs;
         let is_same = is_same && view.set.block_volumes == set.block_volumes;
-        if !is_same
-            || view.set.keep_links != set.keep_links
-            || !view.link_failures.is_empty()
-            || view.offline_since_ms.is_some()
-        {
+        // A restored cluster does not know the VMs that were started after its backup, until this worker registers them.
+        self.were_guests_known = identity.epoch == FIRST_EPOCH || *self.are_guests_known.borrow();
+        let removes = !set.keep_links && self.were_guests_known;
+        if !is_same || self.removes != removes || !view.link_failures.is_empty() || view.offline_since_ms.is_some() {
             self.identity = Some(identity);
+            self.removes = removes;
             let assigned = self.block_volumes(set);
             if let Some(assigned) = &assigned {
-                self.volumes.follow(assigned, !set.keep_links);
+                self.volumes.follow(assigned, removes);
             }
             if let Err(error) = holding::record(&*self.run_dir, &set.runs, assigned.as_deref().unwrap_or_default()) {
                 tracing::error!(%error, "cannot record this host's VMs in /run/sdm/notes");
@@ -120,6 +140,15 @@ impl StablePaths {
             self.compare.notify_one();
         }
         self.view.send_replace(view);
+    }
+
+    /// Returns when the last set must be applied again, because it may remove links now.
+    pub async fn guests_become_known(&self) {
+        if self.were_guests_known || self.view.borrow().offline_since_ms.is_some() {
+            return std::future::pending().await;
+        }
+        // The sender lives in `self`.
+        _ = self.are_guests_known.subscribe().wait_for(|is_known| *is_known).await;
     }
 
     /// `None` if they cannot be read, in which case no device changes.
@@ -191,7 +220,7 @@ impl StablePaths {
                 failures.insert(disk.clone(), link_failure(&name.domain.to_string(), &disk, &error.to_string()));
             }
         }
-        if set.keep_links || assigned.is_none() {
+        if !self.removes || assigned.is_none() {
             return failures;
         }
         for name in present.into_keys() {

@@ -64,6 +64,7 @@ impl HostVms {
             metrics: Arc::clone(&context.metrics),
             view: paths.view.subscribe(),
             compare: Arc::clone(&paths.compare),
+            are_guests_known: paths.are_guests_known.clone(),
             asking: Default::default(),
             noting: Default::default(),
             chains: Default::default(),
