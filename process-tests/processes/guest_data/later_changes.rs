@@ -92,6 +92,8 @@ fn deleted_renamed_and_revived_disks_stay_findings_until_the_operator_decides() 
     fixture.decide("revived", "to bring it back");
     assert_eq!(fixture.findings("checks", "CHANGED_SINCE_BACKUP"), Vec::<Value>::new());
     assert_eq!(names(&list(&fixture.sdm, "disk")), ["other", "revived", "same", "wanted"]);
+    fixture.done("gc trash restore deleted");
+    fixture.guest("deleted", &["read -P 1 0 1M"]);
     fixture.guest("wanted", &["read -P 1 0 1M"]);
     fixture.guest("revived", &["read -P 2 0 1M"]);
     let [waiting] = &fixture.findings("notices", "GARBAGE_HELD")[..] else { panic!("the trash must wait") };

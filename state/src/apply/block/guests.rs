@@ -12,6 +12,7 @@ use super::allocator;
 use super::grants;
 use super::reserves;
 use crate::apply::ApplyContext;
+use crate::apply::cluster::later_changes;
 use crate::plan::shared_storage::block_guests;
 use crate::plan::shared_storage::block_guests::UsedVolume;
 use crate::shared_storage::block;
@@ -76,7 +77,9 @@ fn needed_grants(state: &State, disk: DiskId) -> Vec<NeededGrant> {
             used.chunk_by(|a, b| a.placement == b.placement).filter_map(|chain| grant(host, chain.first()?, None)),
         );
     }
-    if let Some(host) = block_guests::writer(state, disk).map(|attachment| attachment.worker) {
+    // The end of a growth seals the volume, which would take extents from a guest that runs elsewhere.
+    let writer = block_guests::writer(state, disk).filter(|writer| !later_changes::may_run_elsewhere(state, writer));
+    if let Some(host) = writer.map(|attachment| attachment.worker) {
         for used in used.iter().filter(|used| used.grows) {
             let min_extents = used.min_extents(state);
             let growth = Growth { allocation: used.allocation.id, host, min_extents, fence: Fence::NotFenced };

@@ -4,7 +4,9 @@ use crate::apply::ApplyContext;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::hold;
 use crate::apply::retirement::retire;
+use crate::runs::is_from_backup;
 use crate::state::State;
+use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::cluster::restore::Unfinished;
@@ -60,6 +62,19 @@ pub(in crate::apply) fn made_legal(state: &mut State, id: DiskId) {
     }
 }
 
+/// Call before the deletion of a disk. That confirms an earlier deletion, so its trash is ordinary trash.
+pub(in crate::apply) fn deleted_again(state: &mut State, id: DiskId) {
+    let change = state.disks.get(&id).and_then(|disk| disk.later_change.as_deref());
+    let reason = change.filter(|change| **change == LaterChange::Deleted).and_then(LaterChange::illegal_reason);
+    let Some(reason) = reason.map(|reason| IllegalReason::Other(reason.into())) else { return };
+    let leaf =
+        state.chain(id).last().filter(|leaf| leaf.illegal_mark.as_ref().is_some_and(|mark| mark.reason == reason));
+    if let Some(leaf) = leaf.cloned() {
+        state.put_legality(leaf, true, "", reason);
+        made_legal(state, id);
+    }
+}
+
 /// Call when an operator has decided what the disk's metadata says, or when its replica has it again.
 pub(in crate::apply) fn metadata_decided(state: &mut State, id: DiskId) {
     end_if(state, id, |change| change.illegal_reason().is_none());
@@ -78,6 +93,11 @@ pub(in crate::apply) fn is_later_run(state: &State, begin: &BeginRun) -> bool {
         && state.meta.restored.is_some()
         && begin.kind == BeginKind::Found
         && state.runs.get(&begin.vm).is_none_or(|run| run.is_newer_than_backup)
+}
+
+/// Whether the attachment's VM may have moved to another host since the backup.
+pub(in crate::apply) fn may_run_elsewhere(state: &State, attachment: &Attachment) -> bool {
+    state.meta.feature_level >= LEVEL_12 && attachment.vm().is_some() && is_from_backup(state, attachment.token)
 }
 
 pub(super) fn drop_garbage(state: &mut State, garbage: &[Token]) {

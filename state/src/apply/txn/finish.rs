@@ -4,6 +4,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::block::acceptance::confirm;
 use crate::apply::block::discard;
+use crate::apply::cluster::later_changes;
 use crate::apply::disk::acceptance::check_not_shrunk;
 use crate::apply::disk::commits;
 use crate::apply::disk::digests::record_digest;
@@ -500,6 +501,7 @@ impl State {
         id: DiskId,
         retention: u64,
     ) -> Option<Outcome> {
+        later_changes::deleted_again(self, id);
         let disk = self.disks.get(&id).cloned()?;
         let domain = self.domain_of(&disk).map(|domain| domain.id);
         let trash = self.trashed(&disk, retention);

@@ -7,17 +7,24 @@ use crate::live::fixture::failure;
 use crate::vm::fixture::HOSTS;
 use crate::world::block::EXTENT;
 use crate::world::block::wanted;
+use crate::world::member;
 use crate::world::name;
 use crate::world::worker_id;
 use sdm_proto::block::ExtentRange;
+use sdm_proto::block::RecordedPlacement;
 use sdm_proto::guests::MapMode;
 use sdm_proto::guests::SealedVolume;
+use sdm_proto::ids::ClusterId;
 use sdm_proto::order::Order;
 use sdm_proto::order::RecordSample;
 use sdm_proto::reason::Reason;
+use sdm_state::Command;
+use sdm_state::Reply;
+use sdm_state::RestoreAs;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::luns;
 use sdm_state::tables::catalog::Format;
+use sdm_state::tables::cluster::restore::Reconcile;
 use sdm_state::tables::cluster::workers::WorkerChange;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::txn::Spec;
@@ -241,6 +248,37 @@ fn another_worker_seals_for_a_fenced_host() {
     fixture.answer("w3", &seal);
     assert_eq!((fixture.lengths(0), fixture.free()), (vec![3], 59));
     fixture.fixture.start("w3", 0, &[0], BeginKind::Start);
+}
+
+#[test]
+fn a_restored_cluster_seals_nothing_under_a_vm_that_has_moved_since_the_backup() {
+    let mut fixture = extended();
+    let (domain, backup) = (fixture.fixture.domains[0], fixture.fixture.world.state.clone());
+    let recorded = backup.placements.values().map(|row| RecordedPlacement {
+        map: block::placement_map(&backup, row.id).unwrap(),
+        token: row.token,
+        cluster: backup.cluster_id().uuid(),
+        is_published: true,
+        broken: Vec::new(),
+    });
+    let world = &mut fixture.fixture.world;
+    let (cluster_id, index) = (ClusterId::derive("restored", &[]), world.index);
+    world.state = backup.clone().restored(RestoreAs { cluster_id, member: member("r"), member_id: index, index });
+    let steps = [
+        Reconcile::Maps { domain, placements: recorded.collect() },
+        Reconcile::Mapped { domain },
+        Reconcile::Adopted { domain, epoch: 2 },
+        Reconcile::Release { without: vec![fixture.fixture.domains[1]] },
+    ];
+    for step in steps {
+        assert_eq!(world.apply(Command::Reconcile(step)), Reply::Done);
+    }
+    fixture.fixture.connect("w2", "boot");
+    fixture.fixture.connect("w1", "next boot");
+    assert!(HOSTS.iter().all(|host| fixture.seal_of(host).is_none()));
+    fixture.fixture.start("w2", 0, &[0], BeginKind::Found);
+    let growths = fixture.fixture.world.state.grants.values().filter_map(|grant| grant.growth());
+    assert_eq!(growths.map(|growth| growth.host).collect::<Vec<_>>(), [worker_id("w2")]);
 }
 
 #[test]
