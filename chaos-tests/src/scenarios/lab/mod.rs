@@ -5,6 +5,7 @@
 //! - `turns`: two hosts take turns at every operation
 //! - `faults`: the server, a host or a link fails during copies and in-place merges
 //! - `storage`: the probe, locks, space and missing features
+//! - `readers`: the collector sees a reader on another host, despite NFS 4's delegations
 //! - `iscsi`: a block domain on an iSCSI LUN
 //! - `thin_guests`: a running VM whose thin disks grow on that LUN
 //! - `scsi_fencing`: that LUN fences a frozen host by SCSI reservations
@@ -25,6 +26,7 @@ mod leases;
 mod leases_host;
 mod lost_locks;
 mod ownership;
+mod readers;
 mod replicas;
 mod scsi_fencing;
 mod storage;
@@ -79,6 +81,7 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "member-link-lost", group: Group::Nfs, run: faults::member_link_lost },
     Scenario { name: "export-lost", group: Group::Nfs, run: faults::export_lost },
     Scenario { name: "storage", group: Group::Nfs, run: storage::run },
+    Scenario { name: "readers", group: Group::Nfs, run: readers::run },
     Scenario { name: "leases-host-loses-power", group: Group::Leases, run: leases::host_loses_power },
     Scenario { name: "leases-member-link-lost", group: Group::Leases, run: leases::member_link_lost },
     Scenario { name: "leases-mistaken-confirmation", group: Group::Leases, run: leases::mistaken_confirmation },

@@ -8,6 +8,7 @@
 //! A directory is deleted completely or not at all. It stays if a process uses one of its volumes, or if it holds a
 //! volume that the order does not list: that volume may be a newer leaf that needs the other files.
 
+use sdm_host_io::driver::Access;
 use sdm_proto::order::MANIFEST_FILE;
 use std::collections::BTreeSet;
 
@@ -162,13 +163,26 @@ async fn refuse_in_use<D: DomainDriver>(
     order: &DeletePlacement,
 ) -> Result<(), DomainError> {
     for name in names.iter().filter(|name| PlacementFile::of(name) == Some(PlacementFile::Volume)) {
-        let Some(file) = driver.open(&directory.join(name)?, OpenHow::READ).await.optional()? else { continue };
+        let path = directory.join(name)?;
+        let Some(file) = driver.open(&path, OpenHow::READ).await.optional()? else { continue };
         let is_live = order.volumes.is_empty() || volume_of(name).is_some_and(|id| order.live_volumes.contains(&id));
         if !is_live || file.stat()?.links < 2 {
-            file.require_unused(ImageUsers::All)?;
+            open_without_delegations(driver, &path).await?.unwrap_or(file).require_unused(ImageUsers::All)?;
         }
     }
     Ok(())
+}
+
+/// Opens a volume for writing, if that is allowed. An NFS 4 server then recalls all read delegations, under which clients
+/// take and test locks without telling it.
+async fn open_without_delegations<D: DomainDriver>(
+    driver: &D,
+    path: &EntryPath,
+) -> Result<Option<D::File>, DomainError> {
+    match driver.open(path, OpenHow { access: Access::Change, ..OpenHow::READ }).await {
+        Err(error) if error.is(StorageErrorKind::AccessDenied) => Ok(None),
+        opened => Ok(opened.optional()?),
+    }
 }
 
 fn mismatch(directory: &EntryPath, token: &str, found: String) -> DomainError {
