@@ -226,7 +226,8 @@ pub struct Plan {
     pub spares: usize,
     pub workers: usize,
     pub client_hosts: usize,
-    /// How many feature levels older the initial members are. A restarted member is current.
+    /// How many feature levels older the initial members are. A restarted member is current. The clients of VMs and LUNs
+    /// need the features of the previous level.
     pub levels_behind: u32,
     pub timing: RaftTiming,
     /// When members compact their logs.
@@ -343,7 +344,7 @@ impl Plan {
         }
     }
 
-    /// Spends the run on block domains. The other workloads cover large clusters, upgrades and NFS.
+    /// Spends the run on block domains. The other workloads cover large clusters and NFS.
     fn for_blocks(self, random: &mut StdRng) -> Self {
         let (client_hosts, apart) = (self.client_hosts.min(2), self.apart && self.workers > 2);
         Self {
@@ -351,7 +352,7 @@ impl Plan {
             spares: 0,
             client_hosts,
             apart,
-            levels_behind: 0,
+            levels_behind: self.levels_behind % 2,
             nfs: None,
             sanlock: random.random(),
             switches_sanlock: random.random_ratio(1, 4),
@@ -366,14 +367,13 @@ impl Plan {
         }
     }
 
-    /// Spends the run on VMs. The other workloads cover large clusters, upgrades and restores.
+    /// Spends the run on VMs. The other workloads cover large clusters.
     fn for_vms(self, random: &mut StdRng) -> Self {
         Self {
             members: 3,
             spares: 0,
             client_hosts: 1,
-            levels_behind: 0,
-            restores: false,
+            levels_behind: self.levels_behind % 2,
             nfs: *pick(random, &[None, None, Some(NfsVersion::V3), Some(NfsVersion::V4_2)]),
             sanlock: random.random(),
             work_time: self.work_time * 2,
@@ -399,8 +399,15 @@ impl Plan {
 
     /// Whether the LUNs of a spare domain are replaced and accepted.
     pub fn changes_luns(&self) -> bool {
-        let is_spare_unused = !self.reattaches && !self.apart && !self.restores;
+        let is_spare_unused = !self.reattaches && !self.apart;
         self.workload == Workload::Blocks && is_spare_unused && self.planted.is_none()
+    }
+
+    /// When all hosts are copied, in a run that returns to that copy before its restore. An older level has no stamps.
+    pub fn copies_hosts_after(&self) -> Option<Duration> {
+        let is_eligible = self.restores && self.workload.has_disk_clients() && self.levels_behind == 0;
+        let tenths = u32::try_from(self.seed % 10).unwrap_or_default();
+        (is_eligible && !self.seed.is_multiple_of(3)).then(|| self.work_time * tenths / 10)
     }
 
     /// Whether the run ends with a drill. Workers would add nothing to it, and would make it slow.
@@ -476,6 +483,8 @@ impl Plan {
             (self.fences, ", fencing by reservations"),
             (self.reattaches, ", a domain is detached and attached"),
             (self.changes_luns(), ", LUNs are replaced and accepted"),
+            (self.copies_hosts_after().is_some(), ", all hosts are rolled back"),
+            (self.restores, ", a backup is restored"),
         ];
         format!(
             "{} members, {} levels behind, {} spare, {} workers, {} client hosts, election {} ms, \

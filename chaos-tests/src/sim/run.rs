@@ -8,6 +8,7 @@ use super::clients::membership_client;
 use super::clients::operator;
 use super::clients::restore;
 use super::hosts;
+use super::hosts::copies::HostCopies;
 use super::invariants::deletions;
 use super::invariants::log_probe;
 use super::invariants::log_probe::LogProbe;
@@ -243,11 +244,17 @@ fn drive(sim: &mut Sim<'static>, shared: &Arc<Shared>) {
         let phase = *shared.phase.borrow();
         if phase != began.0 {
             began = (phase, sim.elapsed());
+            if phase == Phase::RolledBack {
+                nemesis.roll_back(sim);
+            }
             if phase == Phase::Lost {
                 restore::lose_members(sim, shared);
             }
         }
         let since = sim.elapsed().saturating_sub(began.1);
+        if phase == Phase::Working && shared.plan.copies_hosts_after().is_some_and(|time| since >= time) {
+            shared.host_copies.get_or_init(|| HostCopies::take(shared));
+        }
         match phase {
             Phase::Working if since >= shared.plan.work_time => {
                 nemesis.heal(sim);

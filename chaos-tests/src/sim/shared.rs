@@ -2,6 +2,7 @@
 
 use super::clients::restore::Restoration;
 use super::fault::Fault;
+use super::hosts::copies::HostCopies;
 use super::hosts::network::NetworkCuts;
 use super::hosts::roster::Roster;
 use super::hypervisor::Hypervisors;
@@ -24,6 +25,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
+use std::sync::OnceLock;
 use std::sync::PoisonError;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -42,6 +44,8 @@ pub enum Phase {
     Drilling,
     /// The final checks run.
     Checking,
+    /// All hosts have returned to an earlier copy.
+    RolledBack,
     /// All members are lost, and a backup is restored.
     Lost,
     Over,
@@ -92,6 +96,7 @@ pub struct Shared {
     /// The faults that the drill has ordered from the nemesis.
     pub drill_faults: watch::Sender<Vec<Fault>>,
     pub restoration: Restoration,
+    pub host_copies: OnceLock<HostCopies>,
     pub applied: AppliedStates,
     roster: Mutex<Roster>,
     roster_changes: watch::Sender<u64>,
@@ -127,6 +132,7 @@ impl Shared {
             to_confirm_down: watch::Sender::new(None),
             drill_faults: watch::Sender::default(),
             restoration: Restoration::default(),
+            host_copies: OnceLock::new(),
             applied: AppliedStates::default(),
             roster,
             roster_changes: watch::Sender::new(0),

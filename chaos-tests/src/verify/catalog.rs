@@ -10,6 +10,7 @@ use sdm_host_io::driver::DomainDriver;
 use sdm_host_io::driver::EntryPath;
 use sdm_host_io::driver::Storage;
 use sdm_proto::limits::PAGE_SIZE_MAX;
+use sdm_proto::stamp::Stamp;
 use sdm_proto::wire::v1;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -144,6 +145,7 @@ pub async fn storage_differs<S: Storage>(files: &S, path: &Path, domain: &str, d
                 let mut wanted: BTreeSet<String> = BTreeSet::from([".sdm".to_owned()]);
                 // A power cut can bring back a staging file of the switch mark. It is deleted with its placement.
                 wanted.extend(files.iter().filter(|name| name.starts_with(".sdm.switch")).cloned());
+                wanted.extend(files.iter().filter(|name| name.parse::<Stamp>().is_ok()).cloned());
                 wanted.extend(files.get(sdm_proto::order::MANIFEST_FILE).cloned());
                 for volume in &disk.volumes {
                     wanted.insert(volume.id.clone());

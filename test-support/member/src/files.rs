@@ -47,6 +47,15 @@ impl Directory {
         }
     }
 
+    /// What a power cut would leave, in files of its own.
+    pub(crate) fn durable_copy(&self) -> Self {
+        let mut copy = Self::default();
+        for (name, file) in &self.synced {
+            copy.put(name, &bytes(file).synced);
+        }
+        copy
+    }
+
     pub(crate) fn names(&self) -> Vec<String> {
         self.current.keys().cloned().collect()
     }

@@ -177,6 +177,15 @@ impl SimulatedDisk {
         self.held.send_replace(false);
     }
 
+    /// Replaces the contents with what a power cut would leave of another disk.
+    pub fn copy_from(&self, other: &Self) {
+        self.replace();
+        let (mut contents, other) = (self.lock(), other.lock());
+        contents.log = other.log.durable_copy();
+        contents.root = other.root.durable_copy();
+        contents.snapshots = other.snapshots.durable_copy();
+    }
+
     /// Blocks all pending and future log syncs until [`Self::release_syncs`].
     pub fn hold_syncs(&self) {
         self.held.send_replace(true);

@@ -57,6 +57,11 @@ fn apply(pairs: &mut Pairs, change: &Change) -> Before {
 }
 
 impl LogImage {
+    /// What a power cut would leave.
+    pub(crate) fn durable_copy(&self) -> Self {
+        Self { synced: self.synced.clone(), current: self.synced.clone(), ..Self::default() }
+    }
+
     fn write(&mut self, batch: &Batch) {
         for change in batch.changes() {
             apply(&mut self.current, change);

@@ -52,6 +52,14 @@ impl SimulatedDataDir {
         self.disk.boots.fetch_add(1, Ordering::AcqRel);
     }
 
+    /// Replaces the stored files with those of another directory.
+    pub fn copy_from(&self, other: &Self) {
+        let membership = other.disk.membership.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        *self.disk.membership.lock().unwrap_or_else(PoisonError::into_inner) = membership;
+        let lockspaces = other.disk.lockspaces.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        *self.disk.lockspaces.lock().unwrap_or_else(PoisonError::into_inner) = lockspaces;
+    }
+
     /// Sets the processes of earlier workers that have not exited.
     pub fn set_leftovers(&self, leftovers: LeftoverProcesses) {
         *self.disk.leftovers.lock().unwrap_or_else(PoisonError::into_inner) = leftovers;

@@ -159,6 +159,20 @@ impl DomainClient<'_> {
         Err(format!("the reconcile failed: {answer:?}"))
     }
 
+    /// Brings the spare domain back in a restored cluster, whose backup may have other LUNs or WWIDs.
+    pub(super) async fn accept_after_restore(&mut self, devices: Vec<String>) -> Result<(), String> {
+        if self.spare_domain()?.adopted_epoch.is_none() {
+            self.set_active(false).await?;
+            let accept = |link, header| {
+                let (domain, devices) = (SPARE.to_owned(), devices.clone());
+                let request = v1::AcceptLunsRequest { header, domain, devices, reconcile: true, ..Default::default() };
+                async move { domains(link).accept_luns(request).await }
+            };
+            self.insist("luns-accepted-after-restore", SPARE, accept).await?;
+        }
+        self.set_active(true).await
+    }
+
     pub(super) async fn set_active(&mut self, is_active: bool) -> Result<(), String> {
         let activate = |link, header| {
             let request = v1::ActivateDomainRequest { header, domain: SPARE.to_owned() };

@@ -11,6 +11,7 @@
 //! - `operator`: sets up the cluster and runs the final checks
 //! - `replica_client`: backs up disks, and checks every kept point
 //! - `restore`: restores a backup after all members are lost
+//! - `rollback`: works on a cluster whose hosts have returned to an earlier copy
 //! - `transfers`: the streams of imports and exports
 //! - `vms`: the workload of running VMs, which replaces the clients of `host`
 
@@ -31,6 +32,7 @@ pub(crate) mod operator;
 pub(crate) mod overlay;
 pub(crate) mod replica_client;
 pub(crate) mod restore;
+mod rollback;
 pub(crate) mod transfers;
 pub(crate) mod vms;
 
@@ -148,8 +150,7 @@ pub async fn host(name: String, number: usize, shared: Arc<Shared>, expectations
             let client = DiskClient::new(name, endpoints, shared.clone(), expectations.expected_disks.clone(), random);
             clients.push(Client::Disk(Box::new(client)));
         }
-        // A restored cluster would continue a sync while its disks are compared.
-        if number == 0 && !shared.plan.restores && !shared.plan.apart {
+        if number == 0 && !shared.plan.apart {
             let client = vms::requests::Client::new(&shared, Endpoints::over(&transport, &addresses, number)?);
             clients.push(Client::Replica(Box::new(ReplicaClient::new(client, &expectations.expected_disks))));
         }

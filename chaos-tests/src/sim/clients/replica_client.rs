@@ -1,7 +1,6 @@
 //! Syncs replicas, and checks that a failed sync costs no point. [`ReplicaClient`] does so for a stopped disk, whose
 //! every kept point it compares with what the guests wrote.
 
-use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -144,6 +143,28 @@ pub async fn delete_sharing(client: &mut Client, first_disk: &str) {
     }
 }
 
+async fn compare(client: &mut Client, point: &v1::ReplicaPoint) -> Result<(), String> {
+    let disk = client.disk(&target_name(SOURCE, SOURCE)).await.ok_or("its disk is missing")?;
+    let layers = vm_checks::layers_of(&disk, &point.name).ok_or("its snapshot is missing")?;
+    let (shared, view) = (&client.shared, client.shared.applied.newest());
+    let (files, chain) = extents::files_of(shared, view.as_ref().map(|view| &view.state), &disk).await?;
+    let content = shared.restoration.synced().get(&point.sync_id).cloned();
+    content.ok_or("nobody asked for it")?.compare(&files, &chain[..layers]).await
+}
+
+/// Checks the points that a restored cluster offers, unless it reports damage.
+pub async fn compare_restored(client: &mut Client) {
+    let Some(replica) = idle_replica(client, SOURCE).await else { return };
+    client.shared.coverage().count("replica-restored");
+    let is_sound = !replica.diverged && replica.damage.is_none();
+    for point in replica.points.iter().filter(|_| is_sound) {
+        client.shared.coverage().count("points-compared-after-restore");
+        if let Err(why) = compare(client, point).await {
+            client.shared.violated(Guarantee::Kept, format!("the restored cluster offers {point:?}: {why}"));
+        }
+    }
+}
+
 pub struct ReplicaClient {
     client: Client,
     exists: bool,
@@ -151,8 +172,6 @@ pub struct ReplicaClient {
     content: Option<Content>,
     /// The seeds of its guests.
     seeds: Vec<u64>,
-    /// What it held at each sync, by the sync's id.
-    synced: BTreeMap<String, Content>,
 }
 
 impl ReplicaClient {
@@ -160,13 +179,7 @@ impl ReplicaClient {
         expected_disks
             .disks()
             .extend([SOURCE.to_owned(), target_name(SOURCE, SOURCE)].map(|name| (name, ExpectedState::Anything)));
-        Self {
-            client,
-            exists: false,
-            content: Some(Content::of_zeros(DISK_BYTES)),
-            seeds: Vec::new(),
-            synced: BTreeMap::new(),
-        }
+        Self { client, exists: false, content: Some(Content::of_zeros(DISK_BYTES)), seeds: Vec::new() }
     }
 
     async fn perform(&mut self, op: Op) -> bool {
@@ -175,7 +188,8 @@ impl ReplicaClient {
 
     /// A run has few rounds, so their kinds take turns.
     pub async fn step(&mut self) {
-        self.round(self.synced.len() % 4).await;
+        let syncs = self.client.shared.restoration.synced().len();
+        self.round(syncs % 4).await;
     }
 
     async fn round(&mut self, turn: usize) {
@@ -198,10 +212,10 @@ impl ReplicaClient {
         }
         let Some(content) = self.content.clone() else { return };
         let Some((id, replica)) = sync(&mut self.client, SOURCE, &[SOURCE], to).await else { return };
-        self.synced.insert(id, content);
+        self.client.shared.restoration.synced().insert(id, content);
         for point in &replica.points {
             self.client.shared.coverage().count("points-compared");
-            if let Err(why) = self.compare(point).await {
+            if let Err(why) = compare(&mut self.client, point).await {
                 self.client.shared.violated(Guarantee::Kept, format!("{point:?}: {why}"));
             }
         }
@@ -212,7 +226,9 @@ impl ReplicaClient {
         for turn in 0..3 {
             self.round(turn).await;
         }
-        if !self.synced.is_empty() {
+        let is_synced = !self.client.shared.restoration.synced().is_empty();
+        let stays_for_restore = self.client.shared.plan.restores && rand::random_ratio(3, 4);
+        if is_synced && !stays_for_restore {
             remove(&mut self.client, SOURCE).await;
         }
     }
@@ -262,14 +278,6 @@ impl ReplicaClient {
             has_committed = self.client.finish(what, id) => has_committed,
             never = serve_with(members, id, stream) => match never {},
         }
-    }
-
-    async fn compare(&mut self, point: &v1::ReplicaPoint) -> Result<(), String> {
-        let disk = self.client.disk(&target_name(SOURCE, SOURCE)).await.ok_or("its disk is missing")?;
-        let layers = vm_checks::layers_of(&disk, &point.name).ok_or("its snapshot is missing")?;
-        let (shared, view) = (&self.client.shared, self.client.shared.applied.newest());
-        let (files, chain) = extents::files_of(shared, view.as_ref().map(|view| &view.state), &disk).await?;
-        self.synced.get(&point.sync_id).ok_or("nobody asked for it")?.compare(&files, &chain[..layers]).await
     }
 
     /// Writes as a guest, or erases what an earlier one wrote.

@@ -4,16 +4,22 @@
 
 use super::disk_op::Op;
 use super::domain_client::DomainClient;
+use super::domain_client::SPARE;
 use super::expected_disks::Disk;
 use super::expected_disks::ExpectedDisks;
 use super::expected_disks::ExpectedState;
 use super::guest::Content;
 use super::image;
 use super::operator;
+use super::replica_client;
+use super::rollback;
+use super::vms;
+use super::vms::requests::Client;
 use crate::history::Guarantee;
 use crate::sim::hosts::network::SimTransport;
 use crate::sim::invariants::extents;
 use crate::sim::invariants::final_checks::one_lock;
+use crate::sim::invariants::vm_checks;
 use crate::sim::plan::MEMBER_PORT;
 use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
@@ -27,7 +33,6 @@ use anyhow::Result;
 use sdm_client::Link;
 use sdm_client::services::backups;
 use sdm_client::services::disks;
-use sdm_coordinator::Core;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::reconcile_response::Message;
@@ -42,9 +47,11 @@ use sdm_raft_store::disk::FileWriter;
 use sdm_test_member::SimulatedDisk;
 use serde_json::json;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::Mutex;
+use std::sync::MutexGuard;
 use std::sync::OnceLock;
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -55,6 +62,9 @@ use uuid::Uuid;
 
 /// How long the restored cluster may take to reconcile its storage, or to create a disk.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(120);
+
+/// After this time, a spare domain that cannot be read has LUNs that the backup does not know.
+const WORKERS_RETURN_WITHIN: Duration = Duration::from_secs(20);
 
 /// The maximum number of restored disks that are copied.
 const COPIED: usize = 3;
@@ -68,6 +78,16 @@ pub struct Restoration {
     cluster: OnceLock<ClusterId>,
     /// The fresh disk of the restored cluster's first member.
     disk: SimulatedDisk,
+    /// What the source of the stopped disk's replica held at each sync, by the sync's id.
+    synced: Mutex<BTreeMap<String, Content>>,
+}
+
+/// The old cluster at its end.
+pub struct LostCluster {
+    pub disks: Vec<v1::Disk>,
+    pub view: Arc<StateView>,
+    /// The ids of the disks that a rollback may have changed.
+    at_risk: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -86,7 +106,7 @@ impl FileWriter for Pages {
 
 impl Restoration {
     /// Takes a backup. Called whenever a member starts to serve while the clients are running.
-    pub fn back_up(&self, core: &Core, member: &str) {
+    pub fn back_up(&self, view: &StateView, member: &str) {
         let pages = Pages::default();
         let facts = BackupFacts {
             member: member.to_owned(),
@@ -95,10 +115,14 @@ impl Restoration {
             unconfirmed: None,
         };
         // A member that has not joined yet has nothing to back up.
-        if write_backup(&core.view(), facts, Box::new(pages.clone())).is_ok() {
+        if write_backup(view, facts, Box::new(pages.clone())).is_ok() {
             let whole = std::mem::take(&mut *pages.0.lock().unwrap_or_else(PoisonError::into_inner));
             *self.backup.lock().unwrap_or_else(PoisonError::into_inner) = Some(whole);
         }
+    }
+
+    pub fn synced(&self) -> MutexGuard<'_, BTreeMap<String, Content>> {
+        self.synced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The id of the restored cluster, once the original is lost.
@@ -144,7 +168,7 @@ pub fn lose_members(sim: &mut Sim<'_>, shared: &Shared) {
 }
 
 /// Loses all members, restores the backup if there is one, and checks the new cluster.
-pub async fn check(shared: &Shared, old: &mut Endpoints, expected_disks: &ExpectedDisks) {
+pub async fn check(shared: &Arc<Shared>, old: &mut Endpoints, expected_disks: &ExpectedDisks) {
     if shared.restoration.backup.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
         return;
     }
@@ -153,18 +177,34 @@ pub async fn check(shared: &Shared, old: &mut Endpoints, expected_disks: &Expect
     }
 }
 
-async fn restore(shared: &Shared, old: &mut Endpoints, expected_disks: &ExpectedDisks) -> Result<(), String> {
+async fn restore(shared: &Arc<Shared>, old: &mut Endpoints, expected_disks: &ExpectedDisks) -> Result<(), String> {
     // The backup does not know these LUNs, and the new cluster needs their space.
     DomainClient::new(shared, old).extend_all().await?;
-    let (before, old_view) = (verify::all_disks(old).await?, shared.applied.newest());
+    if shared.plan.workload.has_vms() {
+        vms::start_all(Client::new(shared, old.clone())).await;
+    }
+    let spare_luns = DomainClient::new(shared, old).spare_luns().ok();
+    let disks = verify::all_disks(old).await?;
+    let view = shared.applied.newest().ok_or("there is no state")?;
+    let at_risk = rollback::work(shared, old, &view.state).await?;
+    let lost = LostCluster { disks, view, at_risk };
     // This runs once per simulation, so the cell is empty.
     _ = shared.restoration.cluster.set(ClusterId::from_uuid(Uuid::from_bytes(rand::random())));
     shared.enter(Phase::Lost);
     let transport = SimTransport::of(operator::NAME, &shared.cuts);
     let address = format!("{}:{MEMBER_PORT}", first_machine(shared));
     let mut member = Endpoints::over(&transport, &[address], 0).map_err(|error| error.to_string())?;
-    take_over(shared, &mut member).await?;
+    take_over(shared, &mut member, &lost).await?;
     shared.coverage().count("restored-from-backup");
+    if let Some(luns) = spare_luns {
+        DomainClient::new(shared, &member).accept_after_restore(luns).await?;
+    }
+    await_rest(shared).await?;
+    let mut client = Client::new(shared, member.clone());
+    replica_client::compare_restored(&mut client).await;
+    if shared.plan.workload.has_vms() {
+        vm_checks::finish_restored(&mut client, &lost).await;
+    }
     let newest = shared.history.record().newest_token();
     let token = one_lock(&mut member).await?;
     if token <= newest {
@@ -184,11 +224,26 @@ async fn restore(shared: &Shared, old: &mut Endpoints, expected_disks: &Expected
             tokio::time::sleep(TRY_EVERY).await;
         }
     }
-    let whole = compare(shared, (&before, old_view), &known, expected_disks).await;
+    let whole = compare(shared, &lost, &known, expected_disks).await;
     for (disk, content) in whole.into_iter().take(COPIED) {
         copy(shared, &mut member, &disk, &content).await?;
     }
     Ok(())
+}
+
+/// Waits for the tasks that the backup has caught, such as a sync.
+async fn await_rest(shared: &Shared) -> Result<(), String> {
+    let begun = tokio::time::Instant::now();
+    loop {
+        tokio::time::sleep(TRY_EVERY).await;
+        let view = shared.applied.newest().ok_or("there is no state")?;
+        let open_txn = view.state.txns.values().find(|txn| !txn.phase.is_final()).map(|txn| format!("{txn:?}"));
+        let open_task = view.state.replicas.values().find_map(|replica| replica.task.as_ref());
+        let Some(open) = open_txn.or(open_task.map(|task| format!("{task:?}"))) else { return Ok(()) };
+        if begun.elapsed() >= TAKEN_OVER_WITHIN {
+            return Err(format!("this does not end: {open}"));
+        }
+    }
 }
 
 /// Copies a disk that the new cluster considers legal, which reads every byte and verifies the known hashes.
@@ -219,14 +274,20 @@ async fn read_disk(
 }
 
 /// Reconciles the storage and releases the suspension.
-async fn take_over(shared: &Shared, member: &mut Endpoints) -> Result<(), String> {
+async fn take_over(shared: &Shared, member: &mut Endpoints, lost: &LostCluster) -> Result<(), String> {
     let begun = tokio::time::Instant::now();
     loop {
+        let may_skip_spare = shared.plan.changes_luns() && begun.elapsed() >= WORKERS_RETURN_WITHIN;
         let last_result = match member.call(operator::TIMEOUT, reconciled).await.0 {
-            Answer::Done((summary, adopted)) if summary.failed == 0 => {
+            Answer::Done((summary, adopted)) if summary.failed == 0 || may_skip_spare => {
                 shared.coverage().add("adopted-after-restore", adopted);
-                let call = |channel| async move {
-                    backups(channel).release_suspension(v1::ReleaseSuspensionRequest::default()).await
+                if shared.plan.workload.has_vms() {
+                    adopt_guests_disks(shared, member, lost).await;
+                }
+                let without = if summary.failed == 0 { Vec::new() } else { vec![SPARE.to_owned()] };
+                let call = |channel| {
+                    let request = v1::ReleaseSuspensionRequest { without: without.clone() };
+                    async move { backups(channel).release_suspension(request).await }
                 };
                 match member.call(operator::TIMEOUT, call).await.0 {
                     Answer::Done(_) => return Ok(()),
@@ -242,9 +303,29 @@ async fn take_over(shared: &Shared, member: &mut Endpoints) -> Result<(), String
     }
 }
 
+/// Decides each illegal disk for its last placement, which an operator sees in libvirt.
+async fn adopt_guests_disks(shared: &Shared, member: &mut Endpoints, lost: &LostCluster) {
+    let Some(view) = shared.applied.newest() else { return };
+    for disk in view.state.disks.values().filter(|disk| !view.state.is_legal(disk)) {
+        let Some(last) = lost.view.state.disks.get(&disk.id) else { continue };
+        let request =
+            v1::ReconcileRequest { adopt_placement_ids: vec![last.placement.to_string()], ..Default::default() };
+        if let Answer::Done(_) = member.call(operator::TIMEOUT, |channel| reconcile(channel, request.clone())).await.0 {
+            shared.coverage().count("decided-after-restore");
+        }
+    }
+}
+
 /// Returns the summary and the number of adopted disks.
 pub(super) async fn reconciled(channel: Link) -> Result<Response<(v1::ReconcileSummary, u64)>, Status> {
-    let mut stream = backups(channel).reconcile(v1::ReconcileRequest::default()).await?.into_inner();
+    reconcile(channel, v1::ReconcileRequest::default()).await
+}
+
+async fn reconcile(
+    channel: Link,
+    request: v1::ReconcileRequest,
+) -> Result<Response<(v1::ReconcileSummary, u64)>, Status> {
+    let mut stream = backups(channel).reconcile(request).await?.into_inner();
     let mut adopted = 0;
     while let Some(response) = stream.message().await? {
         match response.message {
@@ -274,18 +355,18 @@ async fn make_disk(shared: &Shared, member: &mut Endpoints, domain: &str) -> Res
 /// it considers legal is readable. Returns the legal, detached disks whose content is known.
 async fn compare(
     shared: &Shared,
-    (before, old_view): (&[v1::Disk], Option<Arc<StateView>>),
+    lost: &LostCluster,
     known: &[v1::Disk],
     expected_disks: &ExpectedDisks,
 ) -> Vec<(v1::Disk, Content)> {
     let mut contents = BTreeMap::new();
-    for disk in before {
+    for disk in lost.disks.iter().filter(|disk| !lost.at_risk.contains(&disk.id)) {
         let Some(ExpectedState::There(Disk { content: Some(content), .. })) =
             expected_disks.disks().get(&disk.name).cloned()
         else {
             continue;
         };
-        if let Err(why) = read_disk(shared, old_view.clone(), disk, Some(&content)).await {
+        if let Err(why) = read_disk(shared, Some(lost.view.clone()), disk, Some(&content)).await {
             let what = format!("the restored cluster changed disk {} of the old cluster: {why}", disk.name);
             shared.violated(Guarantee::Kept, what);
         }

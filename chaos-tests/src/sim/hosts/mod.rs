@@ -1,8 +1,10 @@
 //! Runs the product's members and workers on simulated hosts, which can be crashed and restarted.
 //!
+//! - `copies`: the hosts' data directories at one instant
 //! - `network`, `firewall`: simulated transport and clocks
 //! - `roster`: which machines should run a member
 
+pub(crate) mod copies;
 pub(crate) mod firewall;
 pub(crate) mod network;
 pub(crate) mod roster;
@@ -17,6 +19,7 @@ use super::shared::Phase;
 use super::shared::Shared;
 use super::storage::killed_copy;
 use crate::history::Guarantee;
+use sdm_coordinator::Core;
 use sdm_coordinator::MemberConfig;
 use sdm_coordinator::MemberError;
 use sdm_coordinator::Start;
@@ -116,9 +119,9 @@ async fn run_member(name: &str, shared: &Shared) -> Result<Result<(), MemberErro
     shared.roster().repaired.remove(name);
     shared.history.event("info", name, "start", "", json!(null));
     let process = shared.applied.process(name);
-    let ready = |core| {
+    let ready = |core: Core| {
         if shared.works() {
-            shared.restoration.back_up(&core, name);
+            shared.restoration.back_up(&core.view(), name);
         }
         process.serves(core);
     };

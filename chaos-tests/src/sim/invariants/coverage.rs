@@ -51,7 +51,10 @@ const MUST_COVER: [&str; 40] = [
 ];
 
 /// Coverage points that need workers and disks.
-const DISKS_MUST_COVER: [&str; 70] = [
+const DISKS_MUST_COVER: [&str; 73] = [
+    "rolled-back",
+    "rollback-noticed",
+    "points-compared-after-restore",
     "merged-in-background",
     "points-compared",
     "worker-kill",
@@ -125,7 +128,10 @@ const DISKS_MUST_COVER: [&str; 70] = [
 ];
 
 /// The coverage points of the workload `vms`, which leaves the others to the other workloads.
-const VMS_MUST_COVER: [&str; 61] = [
+const VMS_MUST_COVER: [&str; 64] = [
+    "levels-raised",
+    "guests-ran-through-restore",
+    "guest-disks-legal-after-restore",
     "points-compared",
     "qemu-kill",
     "libvirtd-kill",
@@ -190,7 +196,11 @@ const VMS_MUST_COVER: [&str; 61] = [
 ];
 
 /// The coverage points of the workload `blocks`.
-const BLOCKS_MUST_COVER: [&str; 59] = [
+const BLOCKS_MUST_COVER: [&str; 63] = [
+    "levels-raised",
+    "rolled-back",
+    "rollback-noticed",
+    "luns-accepted-after-restore",
     "points-compared",
     "keys-revoked",
     "writes-stopped-by-reservation",
@@ -253,7 +263,10 @@ const BLOCKS_MUST_COVER: [&str; 59] = [
 ];
 
 /// The coverage points of the workload `block-vms`.
-const BLOCK_VMS_MUST_COVER: [&str; 10] = [
+const BLOCK_VMS_MUST_COVER: [&str; 13] = [
+    "levels-raised",
+    "guests-ran-through-restore",
+    "guest-disks-legal-after-restore",
     "guest-paused-by-error-segment",
     "unreported-extensions-read",
     "thresholds-passed",

@@ -6,9 +6,9 @@ use crate::sim::shared::Phase;
 use crate::sim::shared::Shared;
 use sdm_raft_store::StateView;
 
-/// Checks the deletions of the last step. `restore` checks those of a restored cluster.
+/// Checks the deletions of the last step. `restore` checks what a rollback and a restore have left.
 pub fn check(shared: &Shared) {
-    if *shared.phase.borrow() >= Phase::Lost {
+    if *shared.phase.borrow() >= Phase::RolledBack {
         return;
     }
     for dir in shared.storage.journal.take_deleted() {

@@ -239,6 +239,10 @@ pub async fn files_of(
             let area = luns.extent(extent).ok_or("an extent is beyond the LUNs")?;
             let used = area.bytes.min(file_size - bytes.len() as u64);
             bytes.extend(&area.read().map_err(|error| error.to_string())?[..used as usize]);
+            // A restore keeps the spare extents of a volume that it finds unsealed, with their old bytes (docs/adr/0031).
+            if shared.plan.workload.has_vms() && state.meta.restored.is_some() {
+                continue;
+            }
             find_marker(&bytes).map_err(|why| format!("volume {}: {why}", volume.id))?;
             // An attach gives the extents and the allocations new numbers.
             if disk.domain != SPARE {

@@ -3,6 +3,7 @@
 //! - An attempt writes only under its own temporary name, and publishes once, under its own placement id.
 //! - It takes files only from the attempt that it resumes.
 //! - Only orders meant for it write or unlink anything in a published placement.
+//! - Only an order that carries a new stamp changes the stamps of that placement.
 //! - A missing `.lease` may be added to a published placement, but none is changed, replaced or removed there.
 //! - Nothing is written through a hard link to another placement.
 //! - No attempt writes a volume in place after a later attempt has opened it for that.
@@ -12,6 +13,7 @@ use sdm_host_io::order::NewPlacement;
 use sdm_host_io::order::Order;
 use sdm_proto::block::ExtentSet;
 use sdm_proto::block::PlacementMap;
+use sdm_proto::stamp::Stamp;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -28,6 +30,10 @@ const DELETE: &str = "delete";
 
 /// The kind of orders that change a whole domain. They may change any file but volumes and their leases.
 const DOMAIN: &str = "domain";
+
+const GUEST: &str = "guest";
+
+const MAP: &str = "map";
 
 const READ: &str = "read";
 
@@ -52,6 +58,8 @@ pub struct OrderLabel {
     projects: Option<String>,
     /// The placement in which it may set the switch mark.
     switches: Option<String>,
+    /// The placement that it may stamp.
+    stamps: Option<String>,
     /// The placement and volume that it may write in place.
     in_place: Option<(String, String)>,
     /// The attempt's token. Later attempts have greater tokens.
@@ -73,7 +81,9 @@ impl OrderLabel {
         let granted = order.domain().extents.iter().flat_map(|granted| &granted.maps);
         let is_written = |map: &&PlacementMap| order.new_placement().is_none_or(|new| new.placement == map.placement);
         let maps = granted.filter(is_written).cloned().collect();
-        let base = Self { worker: worker.to_owned(), maps, has_rules: true, ..Self::default() };
+        let mut stamp_orders = order.domains().into_iter().flat_map(|root| &root.stamps);
+        let stamps = stamp_orders.find(|order| order.new.is_some()).map(|order| order.placement.to_string());
+        let base = Self { worker: worker.to_owned(), maps, stamps, has_rules: true, ..Self::default() };
         let building = |kind, placement: &NewPlacement| Self {
             kind,
             dots: vec![placement.temporary_name()],
@@ -150,7 +160,7 @@ impl OrderLabel {
             Order::ReduceDomain(order) => Self { kind: DOMAIN, removed_lun: Some(order.path.clone()), ..base },
             Order::MapVolumes(order) => {
                 let allocations = order.volumes.iter().map(|volume| volume.allocation.id).collect();
-                Self { kind: "map", allocations, ..base }
+                Self { kind: MAP, allocations, ..base }
             }
             Order::SealVolume(order) => Self {
                 kind: "seal",
@@ -172,7 +182,7 @@ impl OrderLabel {
     }
 
     pub fn of_guest(worker: &str, allocation: Token) -> Self {
-        Self { worker: worker.to_owned(), kind: "guest", allocations: vec![allocation], ..Self::default() }
+        Self { worker: worker.to_owned(), kind: GUEST, allocations: vec![allocation], ..Self::default() }
     }
 
     pub fn is_in_place(&self) -> bool {
@@ -184,8 +194,17 @@ impl OrderLabel {
         self.in_place.as_ref().is_some_and(|(_, own)| own == volume)
     }
 
+    pub fn may_stamp(&self, placement: &str) -> bool {
+        self.stamps.as_deref() == Some(placement)
+    }
+
     pub fn changes_domain(&self) -> bool {
         self.kind == DOMAIN
+    }
+
+    /// Whether it is a guest's write, or the growth of its volume.
+    pub fn serves_guest(&self) -> bool {
+        self.kind == GUEST || self.kind == MAP
     }
 
     pub fn is_deletion(&self) -> bool {
@@ -336,6 +355,14 @@ impl Journal {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).broken.push(what);
     }
 
+    /// Call after a rollback, which issues the same tokens and names again.
+    pub fn forget_attempts(&self) {
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.published.clear();
+        entries.linked.clear();
+        entries.writers.clear();
+    }
+
     /// Counts a transfer of a placement between workers.
     pub fn sends(&self) {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).sent += 1;
@@ -445,7 +472,11 @@ fn check_inside(by: &OrderLabel, dir: &str, name: &str) -> Option<&'static str> 
         if may_write { None } else { Some("a published volume was changed by an order that may not write it") }
     } else {
         let is_own_switch = is(&by.switches) && name.contains("sdm.switch");
-        let may_change = is(&by.projects) || is_own_switch || by.kind == DOMAIN;
+        let may_change = if name.parse::<Stamp>().is_ok() {
+            by.may_stamp(dir)
+        } else {
+            is(&by.projects) || is_own_switch || by.kind == DOMAIN
+        };
         if may_change { None } else { Some("a published placement was changed by an order that may not change it") }
     }
 }

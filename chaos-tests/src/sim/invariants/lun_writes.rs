@@ -124,6 +124,12 @@ pub fn check(shared: &Shared) {
 }
 
 impl LunWriters {
+    /// Call when the cluster returns to an earlier state, which has fewer LUNs and may issue tokens again.
+    pub fn forget_attempts(&mut self) {
+        self.places.clear();
+        self.attempts.clear();
+    }
+
     fn check_write(&mut self, shared: &Shared, state: &State, write: &ArrivedWrite) -> Result<(), String> {
         let has_lun = |id: DomainId| {
             let layout = block::layout(state, id)?;
@@ -134,6 +140,10 @@ impl LunWriters {
             let is_stray = self.handed_over.contains(&write.lun) && !write.by.changes_domain();
             return if is_stray { Err("a detached domain was written".to_owned()) } else { Ok(()) };
         };
+        // Guests continue to write before a restored cluster has read the owners.
+        if write.by.serves_guest() && block::is_unmapped(state, domain) {
+            return Ok(());
+        }
         if write.by.removed_lun.as_ref() == Some(&write.lun) {
             return require_drained(state, domain, &write.lun);
         }
@@ -172,7 +182,9 @@ impl LunWriters {
             // An order that finishes an interrupted switch has its map from the host's note.
             let is_own = match switched {
                 Some(_) => *switched == owner,
-                None => by.maps.iter().any(|map| Some(map.placement) == owner),
+                None => owner.is_some_and(|owner| {
+                    by.maps.iter().any(|map| map.placement == owner) || by.may_stamp(&owner.to_string())
+                }),
             };
             return if is_own { Ok(()) } else { Err(format!("{place:?} was written while its owner was {owner:?}")) };
         }

@@ -12,8 +12,8 @@ use serde_json::json;
 
 /// Looks at the states that are new since the last step.
 pub fn look(shared: &Shared) {
-    // From here on the members belong to the restored cluster.
-    if *shared.phase.borrow() >= Phase::Lost {
+    // From here on the members have another history.
+    if *shared.phase.borrow() >= Phase::RolledBack {
         return;
     }
     for (member, view) in shared.applied.take_new() {

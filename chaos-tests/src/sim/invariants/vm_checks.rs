@@ -18,6 +18,7 @@ use crate::sim::clients::image;
 use crate::sim::clients::operator::DOMAINS;
 use crate::sim::clients::operator::POLL_INTERVAL;
 use crate::sim::clients::replica_client;
+use crate::sim::clients::restore::LostCluster;
 use crate::sim::clients::vms::Definition;
 use crate::sim::clients::vms::VMS;
 use crate::sim::clients::vms::requests::Client;
@@ -28,7 +29,9 @@ use sdm_client::services::garbage;
 use sdm_client::services::vms;
 use sdm_host_io::hypervisor::VmState;
 use sdm_proto::wire::v1;
+use sdm_raft_store::StateView;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -38,7 +41,16 @@ const SETTLE_TIME: Duration = Duration::from_secs(90);
 /// Compares the first layers of a disk with the writes that were acknowledged before a time, and returns when their
 /// newest write was issued. It reads only the files, and so sees what a kill of QEMU would leave now.
 async fn compare(shared: &Shared, disk: &v1::Disk, layers: usize, before: Duration) -> Result<Duration, String> {
-    let view = shared.applied.newest();
+    compare_in(shared, shared.applied.newest(), disk, layers, before).await
+}
+
+async fn compare_in(
+    shared: &Shared,
+    view: Option<Arc<StateView>>,
+    disk: &v1::Disk,
+    layers: usize,
+    before: Duration,
+) -> Result<Duration, String> {
     let (files, chain) = extents::files_of(shared, view.as_ref().map(|view| &view.state), disk).await?;
     let seen = image::read_chain(&files, chain.get(..layers).ok_or("its chain is too short")?).await?;
     shared.history.record().counts.compared += 1;
@@ -144,9 +156,7 @@ async fn await_order(client: &mut Client) {
     }
 }
 
-/// Checks the running VMs, stops them, and checks their disks. It then releases the chains that lost without a living
-/// QEMU, so that the final checks can require an empty storage.
-pub async fn finish(client: &mut Client) {
+async fn stop_all(client: &mut Client) {
     await_order(client).await;
     for vm in &VMS {
         if vm.find(&client.shared).is_some() && !client.stop(vm.id, rand::random()).await {
@@ -154,6 +164,32 @@ pub async fn finish(client: &mut Client) {
         }
     }
     await_order(client).await;
+}
+
+/// Checks that a restored cluster has found the guests that ran through the restore, stops them, and checks their disks.
+pub async fn finish_restored(client: &mut Client, lost: &LostCluster) {
+    let shared = client.shared.clone();
+    let running = VMS.iter().filter(|vm| vm.find(&shared).is_some()).count();
+    shared.coverage().add("guests-ran-through-restore", running as u64);
+    stop_all(client).await;
+    for name in VMS.iter().flat_map(Definition::all_disks) {
+        let Some(disk) = client.disk(name).await else { continue };
+        let is_legal = disk.volumes.iter().all(|volume| volume.legal);
+        shared.coverage().add("guest-disks-legal-after-restore", is_legal.into());
+        // An illegal disk waits for an operator, so its data must be where the old cluster had it.
+        let found = if is_legal { Some(&disk) } else { lost.disks.iter().find(|old| old.id == disk.id) };
+        let view = if is_legal { shared.applied.newest() } else { Some(lost.view.clone()) };
+        let Some(found) = found else { continue };
+        if let Err(why) = compare_in(&shared, view, found, found.volumes.len(), Duration::MAX).await {
+            shared.violated(Guarantee::Kept, format!("disk {name} after the restore (legal: {is_legal}): {why}"));
+        }
+    }
+}
+
+/// Checks the running VMs, stops them, and checks their disks. It then releases the chains that lost without a living
+/// QEMU, so that the final checks can require an empty storage.
+pub async fn finish(client: &mut Client) {
+    stop_all(client).await;
     for name in VMS.iter().flat_map(Definition::all_disks) {
         compare_disk(client, name).await;
         if let Some(disk) = client.disk(name).await.filter(|disk| !disk.attachments.is_empty()) {

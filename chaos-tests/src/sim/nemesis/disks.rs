@@ -1,7 +1,8 @@
-//! Disk faults: power cuts of a host or the shared storage, and member disks that fail and are repaired.
+//! Disk faults: power cuts of a host or the shared storage, member disks that fail and are repaired, and rollbacks.
 
 use super::Nemesis;
 use crate::sim::fault::DiskFault;
+use crate::sim::fault::Fault;
 use crate::sim::fault::KILL_OF_ALL;
 use crate::sim::fault::KILL_OF_MAJORITY;
 use crate::sim::fault::WORKER_KILL;
@@ -29,6 +30,18 @@ impl Nemesis {
             self.shared.coverage().count("storage-torn");
             self.shared.storage.files.crash_torn(self.random.random());
         }
+    }
+
+    /// Cuts the power of all members and workers, and boots them from their earlier copies.
+    pub fn roll_back(&mut self, sim: &mut Sim<'_>) {
+        let hosts = [self.plan().member_names(), self.plan().worker_names()].concat();
+        for host in &hosts {
+            self.kill(sim, "power-cut", host);
+        }
+        if let Some(copies) = self.shared.host_copies.get() {
+            copies.put_back(&self.shared);
+        }
+        self.undo(sim, &Fault::Down("power-cut", hosts));
     }
 
     /// Kills a worker's processes. Any other `how` also cuts the power of its host.

@@ -157,7 +157,7 @@ impl Manager {
     }
 
     /// Starts the VM on any host, without asking whether its last host has been fenced.
-    async fn restart(&mut self) {
+    pub async fn restart(&mut self) {
         let Some(current) = self.define().await else { return };
         let definition = self.kept.clone().filter(|_| rand::random_ratio(1, 4)).unwrap_or(current);
         let outcome = self.other_host("").start(definition.clone(), Guest::new(self.vm.is_busy)).await;

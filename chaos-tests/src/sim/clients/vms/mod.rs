@@ -126,6 +126,14 @@ pub async fn create_disks(client: &mut Client, expected_disks: &ExpectedDisks) {
     }
 }
 
+/// Starts the VMs once more, and lets their guests write.
+pub async fn start_all(client: Client) {
+    for vm in &VMS {
+        Manager::new(client.clone(), vm).restart().await;
+    }
+    pause(500..2_000).await;
+}
+
 /// Runs the hypervisors and the clients of all VMs.
 pub async fn host(name: String, shared: Arc<Shared>) -> Ended {
     shared.wait_for(Phase::Working).await;
