@@ -150,7 +150,7 @@ fn cut_command(from: &str) -> &str {
             }
             // Before an option, a dash is an argument: standard input or output.
             ' ' if from.get(at..).is_some_and(|rest| rest.starts_with(" - --")) => continue,
-            ' ' if [" or ", " and ", " - ", " -> "]
+            ' ' if [" or ", " and ", " && ", " - ", " -> "]
                 .iter()
                 .any(|word| from.get(at..).is_some_and(|f| f.starts_with(word))) =>
             {

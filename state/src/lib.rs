@@ -57,6 +57,7 @@ pub use index::deadlines::WaitingGarbage;
 pub use index::volume_users::VolumeUser;
 
 pub use apply::stamps::has_forgotten_attempt;
+pub use apply::stamps::has_pending_metadata;
 pub use plan::certificates;
 pub use plan::domain::handback;
 pub use plan::vm::definitions::check_name as check_vm_name;

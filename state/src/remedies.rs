@@ -68,9 +68,10 @@ pub fn later_change_remedies(state: &State, disk: &Disk, change: &LaterChange) -
             vec![("to delete it again", format!("sdm disk delete {name}")), ("to use it", set_legal)]
         }
         LaterChange::Moved(domain) => {
-            let add = if state.domains.contains(domain) { "" } else { " --add-domain DIR" };
+            let is_known = state.domains.contains(domain);
+            let reconcile = if is_known { "sdm backup reconcile" } else { "sdm backup reconcile --add-domain DIR" };
             vec![
-                ("when that domain is reachable", format!("sdm backup reconcile{add}")),
+                ("when that domain is reachable", reconcile.to_owned()),
                 ("if that domain is lost, or lacks the disk", set_legal),
             ]
         }

@@ -8,6 +8,7 @@ use super::volume::volume_at;
 use crate::present::volume::USERS_SHOWN;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::has_pending_metadata;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
 
@@ -53,7 +54,7 @@ pub(crate) fn disk_with(state: &State, disk: &Disk, users_shown: usize) -> v1::D
         snapshots: snapshots(state, disk, users_shown),
         shares_with: sharers.take(users_shown).map(|id| reference(state, id)).collect(),
         shares_with_count: base.map_or(0, |base| other_users_count(state, *base, disk.id)),
-        projection_pending: state.projections.get(&disk.placement).is_some(),
+        projection_pending: has_pending_metadata(state, disk.placement),
         attachments: state.attachments_of(disk.id).map(|row| super::attachment(state, row)).collect(),
     }
 }

@@ -7,6 +7,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::has_pending_metadata;
 use sdm_state::pending_merges;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
@@ -62,7 +63,7 @@ pub(crate) fn places(state: &State, volume: &Volume) -> Vec<v1::VolumePlace> {
             domain: domain.map(|id| domain_label(state, id)).unwrap_or_default(),
             placement_id: disk.placement.to_string(),
             path: path_in(&directory(state, disk), volume),
-            projection_pending: state.projections.get(&disk.placement).is_some(),
+            projection_pending: has_pending_metadata(state, disk.placement),
         }
     };
     users.take(USERS_SHOWN).map(place).collect()

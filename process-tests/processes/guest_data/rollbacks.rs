@@ -200,10 +200,8 @@ fn a_move_that_was_open_in_the_copy_keeps_its_result() {
     fixture.done("job limit web none");
     fixture.done("job resume web");
     fixture.done(&format!("txn watch {id}"));
-    until("the new directory has its stamp", || {
-        let disk = fixture.done("disk show web");
-        if disk["projection_pending"] == true { Err(disk.to_string()) } else { Ok(()) }
-    });
+    let leaf = fixture.leaf("web");
+    until("the new directory has its stamp", || if stamps(&leaf).is_empty() { Err(String::new()) } else { Ok(()) });
     fixture.done("gc run");
     fixture.roll_back();
 
@@ -272,13 +270,17 @@ fn forgotten_holds_keep_the_trash_and_a_restore_point() {
     }
 }
 
+fn stamps(leaf: &Path) -> BTreeSet<String> {
+    let entries = std::fs::read_dir(leaf.parent().unwrap()).unwrap();
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    names.filter(|name| name.starts_with(".sdm.at.")).collect()
+}
+
 fn await_new_stamp(leaf: &Path, change: impl FnOnce()) {
-    let stamps = || -> BTreeSet<String> {
-        let entries = std::fs::read_dir(leaf.parent().unwrap()).unwrap();
-        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        names.filter(|name| name.starts_with(".sdm.at.")).collect()
-    };
-    let before = stamps();
+    let before = stamps(leaf);
     change();
-    until("the placement has a new stamp", || if stamps().is_subset(&before) { Err(String::new()) } else { Ok(()) });
+    until(
+        "the placement has a new stamp",
+        || if stamps(leaf).is_subset(&before) { Err(String::new()) } else { Ok(()) },
+    );
 }

@@ -124,7 +124,7 @@ fn ends_point(state: &State, replica: &Replica, point: &Point, proof: &Proof) ->
     }
 }
 
-fn has_proofs(state: &State) -> bool {
+pub(in crate::apply) fn has_proofs(state: &State) -> bool {
     state.meta.feature_level >= LEVEL_12
 }
 

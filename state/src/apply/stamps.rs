@@ -4,6 +4,7 @@
 use crate::state::State;
 use crate::tables::catalog::Placement;
 use crate::tables::locks::Resource;
+use crate::tables::projections::Projection;
 use crate::tables::replicas::Replica;
 use crate::tables::reply::Reply;
 use crate::tables::work::Attempt;
@@ -72,9 +73,20 @@ pub(in crate::apply) fn order_departure(state: &mut State, txn: TxnId, destinati
 
 /// Has a projection stamp a placement that a copy of the earlier log would delete, or give to the wrong guest.
 pub(in crate::apply) fn order_kept(state: &mut State, placement: PlacementId, txn: TxnId) {
-    if order(state, placement, txn, None) {
-        state.want_projection(placement);
+    if !order(state, placement, txn, None) {
+        return;
     }
+    let is_only_stamp = !has_pending_metadata(state, placement);
+    state.want_projection(placement);
+    if let Some(projection) = state.projections.get(&placement).cloned() {
+        state.put_projection(Projection { is_only_stamp, ..projection });
+    }
+}
+
+/// Whether the placement's `.meta` files differ from the catalog until a projection has run.
+#[must_use]
+pub fn has_pending_metadata(state: &State, placement: PlacementId) -> bool {
+    state.projections.get(&placement).is_some_and(|projection| !projection.is_only_stamp)
 }
 
 /// Call when an operator holds a point of the replica.

@@ -15,4 +15,7 @@ pub struct Projection {
     /// Since when, on the cluster's clock.
     pub since_ms: u64,
     pub work: Work,
+    /// The metadata is current, and the placement only needs its stamp.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_only_stamp: bool,
 }

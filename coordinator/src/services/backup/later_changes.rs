@@ -7,6 +7,7 @@ use sdm_proto::names::Name;
 use sdm_proto::stamp::Stamp;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::State;
+use sdm_state::has_pending_metadata;
 use sdm_state::holding_replica;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Placement;
@@ -49,7 +50,7 @@ pub(super) fn was_revived(
 ) -> bool {
     let is_legal = recovery_chain::chain(image).is_ok_and(|chain| chain.last().is_some_and(|top| !top.illegal));
     // The backup may be from before the deletion reached the metadata.
-    let was_projected = !state.projections.contains(&placement.id);
+    let was_projected = !has_pending_metadata(state, placement.id);
     is_legal && (was_projected || later_stamp(image, clusters, |stamp| placement.stamps.contains(stamp)).is_some())
 }
 
@@ -93,7 +94,7 @@ impl Comparison<'_> {
             return Some(LaterChange::OfReplica { replica, source });
         }
         // The volumes that oVirt has made can have different names.
-        let is_comparable = placement.token.epoch > 0 && !state.projections.contains(&placement.id);
+        let is_comparable = placement.token.epoch > 0 && !has_pending_metadata(state, placement.id);
         let is_renamed = is_comparable && !is_same_name(disk.stored_name(), &top.disk_name);
         is_renamed.then(|| LaterChange::Renamed(top.disk_name.clone()))
     }

@@ -6,6 +6,7 @@ use crate::apply::cluster::later_changes;
 use crate::apply::domain::removal::remove_lost_disk;
 use crate::apply::retirement::OldPlacement;
 use crate::apply::retirement::Retired;
+use crate::apply::retirement::has_proofs;
 use crate::apply::retirement::retire;
 use crate::apply::stamps;
 use crate::index::volume_users::VolumeUser;
@@ -28,7 +29,6 @@ use crate::tables::shared_storage::extents::Reuse;
 use crate::tables::txn::domain_spec::DomainContents;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
-use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::VolumeId;
@@ -86,7 +86,7 @@ fn check_catalog(state: &State, adoption: &DiskAdoption) -> Result<(), Refusal> 
             format!("release a suspended cluster, restore the disk (sdm gc trash restore {trash}), then {again}");
         return Err(refusal(format!("disk {} is in the trash", disk.name), hint));
     }
-    if state.meta.feature_level >= LEVEL_12 {
+    if has_proofs(state) {
         refuse_reissued_id(state, placement)?;
     }
     let is_kept = adoption.replaces == Some(placement.id);

@@ -177,9 +177,10 @@ impl State {
             wanted_index: self.meta.applied_index,
             since_ms: now,
             work: Work { unassigned_since_ms: now, retry_at_ms: now, ..Work::default() },
+            is_only_stamp: false,
         };
         let projection = match self.projections.get(&placement) {
-            Some(known) => Projection { wanted_index: fresh.wanted_index, ..known.clone() },
+            Some(known) => Projection { wanted_index: fresh.wanted_index, is_only_stamp: false, ..known.clone() },
             None => fresh,
         };
         self.put_projection(projection);

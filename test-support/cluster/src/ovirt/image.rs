@@ -17,6 +17,7 @@ pub struct FoundImage {
 
 /// sdm's marks, the only other files in the directory. vdsm's globs do not match them.
 const MARKS: [&str; 2] = [".sdm", ".sdm.switch"];
+const STAMP_PREFIX: &str = ".sdm.at.";
 
 /// Reads an image directory, and asserts that it contains exactly one chain of volumes.
 #[track_caller]
@@ -25,7 +26,7 @@ pub fn read_image(dir: &Path, domain: &str) -> FoundImage {
     assert!(is_uuid(&image), "{image} is no name of an image");
     let mut volumes = Vec::new();
     for name in all_names(dir) {
-        if MARKS.contains(&name.as_str()) {
+        if MARKS.contains(&name.as_str()) || name.starts_with(STAMP_PREFIX) {
             continue;
         }
         let Some(volume) = name.strip_suffix(".meta") else {
