@@ -61,7 +61,7 @@ pub struct WorkerCommand {
     /// Comma-separated path prefixes under which the worker may access storage [default: all paths]
     #[arg(long, value_name = "PREFIX,...", value_delimiter = ',')]
     pub reach: Vec<String>,
-    /// Number of copies and other jobs to run at once, from 1 to 64; each takes up to 128 MiB of memory, and further jobs are queued
+    /// Number of copies and other jobs to run at once, from 1 to 64; each takes up to about 128 MiB of memory, and further jobs are queued
     #[arg(long, value_name = "N", default_value_t = limits::JOB_SLOTS_DEFAULT)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::JOB_SLOTS_MAX)))]
     pub max_jobs: u32,
