@@ -116,8 +116,9 @@ impl Recovery {
             let is_whole = reading.differences.damaged_in(placement.id).next().is_none();
             let is_other_state = is_accepting
                 && (recovery_chain::has_other_sizes(state, &image) || recovery_chain::is_legal_again(state, &image));
-            let is_changed =
-                in_catalog && is_whole && (is_other_state || recovery_chain::has_overwritten_snapshot(state, &image));
+            let has_commit = recovery_chain::has_overwritten_snapshot(state, &image)
+                || recovery_chain::has_grown_layer(state, &image);
+            let is_changed = in_catalog && is_whole && (is_other_state || has_commit);
             let unswitched = is_unswitched.then(|| "the VM never switched to it, so its leaf is incomplete".to_owned());
             let shown = v1::RecoveryCandidate {
                 placement_id: image.name.clone(),

@@ -92,6 +92,16 @@ pub(crate) fn has_overwritten_snapshot(state: &State, image: &wire::FoundImage) 
     known.any(|row| row.snapshot.is_some())
 }
 
+/// Whether a lower layer is larger than the catalog says. A commit that did not finish has then grown it.
+pub(crate) fn has_grown_layer(state: &State, image: &wire::FoundImage) -> bool {
+    let mut layers = image.volumes.iter().filter(|volume| volume.format == "qcow2");
+    layers.any(|layer| {
+        let is_lower = image.volumes.iter().any(|other| other.parent_id == layer.volume_id);
+        let known = layer.volume_id.parse().ok().and_then(|id| state.volumes.get(&id));
+        is_lower && known.is_some_and(|row| row.virtual_size < layer.image_size)
+    })
+}
+
 /// Whether sdm has made a volume illegal that this storage does not mark so. The damage was then on other LUNs.
 pub(crate) fn is_legal_again(state: &State, image: &wire::FoundImage) -> bool {
     let mut known = image.volumes.iter().filter_map(|volume| state.volumes.get(&volume.volume_id.parse().ok()?));
