@@ -32,6 +32,8 @@ pub struct AbortedMerges {
     /// How often the clients have sent the abort of each transaction.
     abort_requests: BTreeMap<String, u32>,
     unreported: BTreeSet<VolumeId>,
+    /// The snapshots of all aborted merges.
+    snapshots: BTreeSet<VolumeId>,
 }
 
 impl AbortedMerges {
@@ -63,7 +65,15 @@ impl AbortedMerges {
         self.unreported.contains(&volume)
     }
 
+    /// Whether a merge may have left unused extents in the volume (docs/reference/limits.md).
+    pub fn may_have_unused_extents(&self, volume: VolumeId) -> bool {
+        self.snapshots.contains(&volume)
+    }
+
     fn note_abort(&mut self, state: &State, txn: &Txn, journal: &Journal) {
+        if let Spec::DeleteSnapshot { volume, .. } = txn.spec {
+            self.snapshots.insert(volume);
+        }
         let Some(last) = self.last_attempts.remove(&txn.id) else { return };
         let has_failed = !journal.has_merged(last.token) || txn.last_error != last.earlier_error;
         let has_restarted = session_of(state, last.worker) != last.session;

@@ -131,8 +131,10 @@ async fn compare_records(shared: &Shared, state: &State, root: DomainRoot) -> Re
         for recorded in page.placements {
             let mut known = maps.extract_if(.., |map| map.placement == recorded.map.placement).next();
             for (mapped, found) in known.iter_mut().flat_map(|map| &mut map.volumes).zip(&recorded.map.volumes) {
-                if shared.lun_writers().may_keep_spare.contains(&mapped.allocation.id)
-                    && let Some(volume) = state.volumes.get(&VolumeId::from_uuid(mapped.allocation.volume))
+                let id = VolumeId::from_uuid(mapped.allocation.volume);
+                let was_known = shared.lun_writers().may_keep_spare.contains(&mapped.allocation.id);
+                if (was_known || shared.lun_writers().aborted_merges.may_have_unused_extents(id))
+                    && let Some(volume) = state.volumes.get(&id)
                     && let Some(layout) = block::layout(state, DomainId::from_uuid(root.domain))
                 {
                     mapped
