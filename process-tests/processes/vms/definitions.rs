@@ -248,7 +248,7 @@ fn firmware_files_that_are_not_the_vms_own_are_neither_used_nor_removed() {
     variables(host, "shop").write_all_at(&[1], MARK_OFFSET).unwrap();
     done(host, &format!("vm define {} --reset-firmware", vm.write_file("uefi.xml", &xml)));
     done(host, "vm rename web shop");
-    host.sdm.refused(&["vm", "start", "shop"]).says(4, "FIRMWARE_SHARED", &["shop-old"]);
+    host.sdm.refused(&["vm", "start", "shop"]).says(5, "FIRMWARE_SHARED", &["shop-old"]);
     assert_eq!(mark("shop"), 1);
     host.virsh(&["undefine", "shop-old", "--keep-nvram"]);
     done(host, "vm start shop");

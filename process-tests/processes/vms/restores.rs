@@ -102,7 +102,25 @@ fn guests_run_through_a_restore_and_the_switch_mark_decides_between_placements()
         rig.sdm.done(&["vm", "snapshot", vm.name(), "after"]);
         vm.await_writes(3);
     }
+    define_later_vm(&rig, "db");
     rig.verify(&[&web, &db]);
+}
+
+/// Follows the status's hint for a VM that was started after the backup, which must be the only one.
+fn define_later_vm(rig: &Rig, name: &str) {
+    let hints = || -> Vec<String> {
+        let status = rig.sdm.done(&["status"]);
+        let notices = status["notices"].as_array().into_iter().flatten();
+        let later = notices.filter(|notice| notice["code"] == "CHANGED_SINCE_BACKUP");
+        later.map(|notice| text_of(notice, "hint").to_owned()).collect()
+    };
+    let [hint] = &hints()[..] else { panic!("one VM must lack its definition: {:?}", hints()) };
+    let id = hint.split_once("virsh dumpxml ").and_then(|(_, rest)| rest.strip_suffix(" | sdm vm define -"));
+    let file = rig.cluster.path("later.xml");
+    std::fs::write(&file, rig.host(HOST_1).virsh(&["dumpxml", id.expect("the command")])).expect("it is written");
+    rig.sdm.done(&["vm", "define", text(&file)]);
+    assert_eq!(rig.sdm.done(&["vm", "show", name])["state"], "running");
+    assert_eq!(hints(), Vec::<String>::new());
 }
 
 #[test]
