@@ -1,6 +1,7 @@
 //! Syncs replicas, and checks that a failed sync costs no point. [`ReplicaClient`] does so for a stopped disk, whose
 //! every kept point it compares with what the guests wrote.
 
+use crate::sim::clients::restore::LostCluster;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -32,6 +33,9 @@ use crate::sim::invariants::vm_checks;
 /// How long a task may last once the faults have ended.
 const TASK_TIME: Duration = Duration::from_secs(180);
 pub const SOURCE: &str = "source";
+
+/// The key of the source's content at the end of a run, among those of its syncs.
+const LAST_CONTENT: &str = "last";
 
 /// The two replicas of a VM, which share their anchors. They are named after its first disk.
 pub fn replica_names(first_disk: &str) -> [String; 2] {
@@ -152,17 +156,26 @@ async fn compare(client: &mut Client, point: &v1::ReplicaPoint) -> Result<(), St
     content.ok_or("nobody asked for it")?.compare(&files, &chain[..layers]).await
 }
 
-/// Checks the points that a restored cluster offers, unless it reports damage.
-pub async fn compare_restored(client: &mut Client) {
-    let Some(replica) = idle_replica(client, SOURCE).await else { return };
-    client.shared.coverage().count("replica-restored");
-    let is_sound = !replica.diverged && replica.damage.is_none();
-    for point in replica.points.iter().filter(|_| is_sound) {
+/// Syncs the replica of a restored cluster once more, and checks the points that it offers, unless it reports damage.
+pub async fn compare_restored(client: &mut Client, lost: &LostCluster) -> Option<()> {
+    idle_replica(client, SOURCE).await?;
+    let source = lost.disks.iter().find(|disk| disk.name == SOURCE && !lost.at_risk.contains(&disk.id));
+    let content = source.and(client.shared.restoration.synced().get(LAST_CONTENT).cloned())?;
+    let sync = |link, header| {
+        let request = v1::SyncReplicaRequest { header, replica: SOURCE.to_owned(), compare: false };
+        async move { replicas(link).sync_replica(request).await }
+    };
+    let id = client.submit("replica-sync", SOURCE, sync).await?;
+    client.finish("replica-sync", &id).await;
+    client.shared.restoration.synced().insert(id, content);
+    let replica = idle_replica(client, SOURCE).await.filter(|replica| !replica.diverged && replica.damage.is_none())?;
+    for point in &replica.points {
         client.shared.coverage().count("points-compared-after-restore");
         if let Err(why) = compare(client, point).await {
             client.shared.violated(Guarantee::Kept, format!("the restored cluster offers {point:?}: {why}"));
         }
     }
+    Some(())
 }
 
 pub struct ReplicaClient {
@@ -227,6 +240,11 @@ impl ReplicaClient {
             self.round(turn).await;
         }
         let is_synced = !self.client.shared.restoration.synced().is_empty();
+        self.client
+            .shared
+            .restoration
+            .synced()
+            .extend(self.content.clone().map(|last| (LAST_CONTENT.to_owned(), last)));
         let stays_for_restore = self.client.shared.plan.restores && rand::random_ratio(3, 4);
         if is_synced && !stays_for_restore {
             remove(&mut self.client, SOURCE).await;

@@ -87,7 +87,7 @@ pub struct LostCluster {
     pub disks: Vec<v1::Disk>,
     pub view: Arc<StateView>,
     /// The ids of the disks that a rollback may have changed.
-    at_risk: BTreeSet<String>,
+    pub at_risk: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -201,7 +201,7 @@ async fn restore(shared: &Arc<Shared>, old: &mut Endpoints, expected_disks: &Exp
     }
     await_rest(shared).await?;
     let mut client = Client::new(shared, member.clone());
-    replica_client::compare_restored(&mut client).await;
+    replica_client::compare_restored(&mut client, &lost).await;
     if shared.plan.workload.has_vms() {
         vm_checks::finish_restored(&mut client, &lost).await;
     }
