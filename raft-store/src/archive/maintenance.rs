@@ -177,9 +177,12 @@ impl Archive {
 
     fn delete(&self, database: &Database) {
         locked(&self.catalog).databases.remove(&database.name);
-        // Open files would keep their space.
-        locked(&self.process).stop();
-        if let Err(error) = std::fs::remove_dir_all(&database.dir)
+        // Open files would keep their space. The lock keeps out a search, for which sled would write new files.
+        let mut process = locked(&self.process);
+        process.stop();
+        let deleted = std::fs::remove_dir_all(&database.dir);
+        drop(process);
+        if let Err(error) = deleted
             && error.kind() != std::io::ErrorKind::NotFound
         {
             locked(&self.catalog).errors += 1;
