@@ -287,6 +287,7 @@ impl Sample {
             under: None,
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         };
         self.apply(Command::Begin(begin));
         id

@@ -1126,6 +1126,8 @@ pub enum Reason {
     VmsWithoutBackup,
     /// The deleted disk cannot be restored because a volume that it shares has changed.
     VolumeChanged,
+    /// A verification has found a volume damaged, and the operation would replace other data with it.
+    VolumeDamaged,
     /// Another process, such as QEMU, has the volume or file open.
     VolumeInUse,
     /// A volume is missing from storage or from the catalog.

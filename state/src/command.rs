@@ -291,6 +291,9 @@ pub struct Begin {
     /// The labels of the disk that it creates.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
+    /// It goes on although VMs lose their saved memory. From level 12 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discards_saves: bool,
 }
 
 impl Begin {
@@ -309,6 +312,7 @@ impl Begin {
             under: None,
             limit: None,
             labels: Labels::new(),
+            discards_saves: false,
         }
     }
 }
@@ -345,7 +349,9 @@ impl Command {
             Self::OpenSession(OpenSession { owner: SessionOwner::Worker(worker), .. }) if worker.feature_level > 0 => {
                 LEVEL_11
             }
-            Self::ReportStamp { .. }
+            Self::Begin(Begin { discards_saves: true, .. })
+            | Self::BeginUpload { begin: Begin { discards_saves: true, .. }, .. }
+            | Self::ReportStamp { .. }
             | Self::ReportMark { .. }
             | Self::Reconcile(
                 Reconcile::RecordChanges { .. } | Reconcile::DropGarbage { .. } | Reconcile::HoldUnfinished { .. },

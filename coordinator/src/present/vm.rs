@@ -208,7 +208,7 @@ fn pending_changes(state: &State, row: &DefinedVm, run: &Run) -> Vec<String> {
 
 /// The VM's snapshots, joined by name and oldest first.
 fn snapshots(state: &State, vm: Uuid) -> Vec<v1::VmSnapshot> {
-    let disks = runs::writable_disks(state, vm);
+    let disks = runs::VmParts::of(state, vm).written_now();
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for (disk, snapshot) in runs::snapshots_of_vm(state, vm) {
         by_name.entry(&snapshot.name).or_default().push((disk, snapshot));

@@ -29,6 +29,9 @@ use sdm_state::Touched;
 use sdm_state::command::Begin;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
+use sdm_state::dry_run::Terms;
+use sdm_state::dry_run::cautions;
+use sdm_state::plan::conditions::Intent;
 use sdm_state::tables::tasks::Goal;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
@@ -119,6 +122,7 @@ pub(crate) struct Mutation {
     /// The cluster that granted the `under` lock, if the caller named it.
     granted_by: String,
     limit: Option<Rate>,
+    discards_saves: bool,
     labels: Labels,
     /// The task that waits for this import.
     task: Option<TxnId>,
@@ -175,6 +179,7 @@ impl Mutation {
             under,
             granted_by,
             limit,
+            discards_saves: header.discard_saved,
             labels: Labels::new(),
             task: None,
         })
@@ -229,20 +234,26 @@ impl Mutation {
             return Ok(MutationResult::of(ownership::transaction_for_caller(state, open)));
         }
         let spec = resolve(state)?;
+        let intent = Intent { discards_saves: self.discards_saves, ..Intent::default() };
+        let terms = Terms { under: self.under, limit: self.limit, intent };
         let mut preview = None;
         if let Some(goal) = spec.goal() {
             state.check_feature_level(&Command::RenewTask { task: id })?;
-            preview = Some((goal, tasks::preview(state, goal, self.under, self.limit)?));
+            preview = Some((goal, tasks::preview(state, goal, &terms)?));
         }
         if self.dry_run {
             let plan = match &preview {
                 Some((_, preview)) => preview.plan.clone(),
-                None => state.dry_run_limited(&spec, self.under, self.limit)?,
+                None => state.dry_run_with(&spec, &terms)?,
             };
             let preview = preview.map(|(goal, preview)| present::task_preview(state, goal, &preview));
             state.check_feature_level(&Command::Begin(self.command(state, id, spec)))?;
             return Ok(MutationResult { transaction: None, plan: Some(present::dry_run(state, plan)), preview });
         }
+        let warnings = match preview {
+            Some((_, preview)) => preview.plan.cautions,
+            None => cautions(state, &spec, intent),
+        };
         require_no_hidden_writer(core, state, &spec).await?;
         measure::before_transaction(core, state, &spec, self.under).await;
         tracing::info!(txn = %id, kind = spec.kind(), initiator = self.initiator, "proposing a transaction");
@@ -262,7 +273,7 @@ impl Mutation {
         ownership::check_request_id(txn)?;
         match &txn.phase {
             Phase::Refused(refusal) => Err(refusal.clone()),
-            _ => Ok(MutationResult::of(ownership::transaction_for_caller(state, txn))),
+            _ => Ok(MutationResult::of(v1::Transaction { warnings, ..ownership::transaction_for_caller(state, txn) })),
         }
     }
 
@@ -341,6 +352,7 @@ impl Mutation {
             under: self.under,
             limit: self.limit,
             labels: self.labels,
+            discards_saves: self.discards_saves,
         }
     }
 

@@ -1,7 +1,8 @@
 //! Records what a check has found in the files of replicas, so that damage stays reported after the command has ended.
-//! It also confirms the volumes of any disk on accepted LUNs.
+//! Of other disks it records damage and its end, and it confirms volumes on accepted LUNs.
 
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::reason::Reason;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
@@ -74,7 +75,11 @@ pub(crate) async fn record(core: &Core, before: &State, findings: &[v1::DomainFi
         let found = |volume: &Volume| Some((volume.id, at_level(before, result(disk, volume, findings, checks)?)));
         let files: Vec<_> = before.chain(disk.id).filter_map(found).collect();
         let has_unconfirmed = before.chain(disk.id).any(|volume| is_unconfirmed(before, disk, volume));
-        if files.is_empty() || (holding_replica(before, disk.id).is_none() && !has_unconfirmed) {
+        let has_damage = files.iter().any(|(_, result)| matches!(result, CheckResult::Damaged(_)))
+            || before.chain(disk.id).any(Volume::is_found_damaged);
+        let concerns_damage = has_damage && before.meta.feature_level >= LEVEL_12;
+        let is_recorded = holding_replica(before, disk.id).is_some() || has_unconfirmed || concerns_damage;
+        if files.is_empty() || !is_recorded {
             continue;
         }
         // The worker may have read the LUNs that the domain had before.

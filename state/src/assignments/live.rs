@@ -3,6 +3,7 @@
 use super::OrderWithStream;
 use crate::pending_merges::is_background_merge;
 use crate::plan;
+use crate::plan::conditions::Intent;
 use crate::plan::shared_storage::block_guests;
 use crate::plan::vm::live_merge::Merge;
 use crate::shared_storage::block;
@@ -103,8 +104,8 @@ impl State {
                 }
                 (order.device, order.bus) = (device.clone(), bus.clone())
             }
+            LiveForm::Move { .. } => order.refuses_paused = Intent::of(self, txn).is_step_of_drain,
             LiveForm::AddLeaf
-            | LiveForm::Move { .. }
             | LiveForm::Vm(VmChange::Unplug { .. } | VmChange::Resume { .. } | VmChange::Reboot { .. }) => {}
         }
         order.disks = live.disks.iter().map(|disk| self.live_disk(txn, &order, *disk)).collect::<Option<_>>()?;

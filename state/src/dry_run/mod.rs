@@ -1,14 +1,17 @@
 //! Describes what an operation would do now. It runs the same planning and checks as a real start and changes nothing.
 //!
+//! - `cautions`: the warnings that a real request gets too.
 //! - `live`: operations on running VMs.
 //! - `merge_failures`: the advice after a merge in the background has failed.
 //! - `vm_warnings`: the warnings for a change of a VM's definition.
 
+mod cautions;
 pub mod fencing;
 mod live;
 mod merge_failures;
 pub(crate) mod vm_warnings;
 
+pub use cautions::cautions;
 pub use merge_failures::merge_failure;
 
 use crate::apply::commit_stages;
@@ -18,6 +21,8 @@ use crate::immediate_operations;
 use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::LayerSource;
+use crate::plan::conditions;
+use crate::plan::conditions::Intent;
 use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
 use crate::plan::disk::snapshots::defers_merge;
@@ -64,7 +69,18 @@ pub struct PlanShown {
     pub log_entries: u32,
     /// Lock sets that it would wait for now.
     pub waits_for: Vec<u64>,
+    /// What the operation does that the operator may not expect.
     pub warnings: Vec<String>,
+    /// The warnings that the real request gets too, because a condition holds.
+    pub cautions: Vec<String>,
+}
+
+/// What a request has besides its operation.
+#[derive(Clone, Debug, Default)]
+pub struct Terms {
+    pub under: Option<Under>,
+    pub limit: Option<Rate>,
+    pub intent: Intent,
 }
 
 /// A placement that would be created.
@@ -83,29 +99,28 @@ impl State {
     /// # Errors
     /// Returns the refusal that `Begin` would get, except that lock conflicts are reported in the result.
     pub fn dry_run(&self, spec: &Spec, under: Option<Under>) -> Result<PlanShown, Refusal> {
-        self.dry_run_limited(spec, under, None)
+        self.dry_run_with(spec, &Terms { under, ..Terms::default() })
     }
 
-    /// Like [`Self::dry_run`], for an operation that starts with a rate limit.
-    pub fn dry_run_limited(
-        &self,
-        spec: &Spec,
-        under: Option<Under>,
-        limit: Option<Rate>,
-    ) -> Result<PlanShown, Refusal> {
+    /// Like [`Self::dry_run`], with all options of a request.
+    pub fn dry_run_with(&self, spec: &Spec, terms: &Terms) -> Result<PlanShown, Refusal> {
+        let Terms { under, limit, intent, .. } = *terms;
         self.refuse_suspended()?;
         // The lock that the operation would run under does not block it.
         let own_lock = under.and_then(|under| self.lock_of_token(&under).ok()).map(|lock| lock.id);
         let mut plan = self.plan_admitted(spec, own_lock)?;
         let resolved = with_snapshot_volume(self, spec)?;
         let spec = resolved.as_ref().unwrap_or(spec);
+        conditions::check(self, spec, intent)?;
         let is_deferred = if let Spec::DeleteSnapshot { disk, volume, in_place } = *spec {
             defers_merge(self, disk, volume, in_place)
         } else {
             false
         };
         let stages = if is_deferred { 0 } else { self.stages(spec) };
-        let mut drafts: Vec<Txn> = (0..stages).map(|stage| Txn { limit, ..self.draft(spec, stage) }).collect();
+        let mut drafts: Vec<Txn> = (0..stages)
+            .map(|stage| Txn { limit, discards_saves: intent.discards_saves, ..self.draft(spec, stage) })
+            .collect();
         if let Some(stages) = drafts.first().and_then(|draft| commit_stages(self, draft)) {
             drafts = stages.into();
         }
@@ -148,7 +163,8 @@ impl State {
         let summary = plan.summary;
         let objects = plan.objects;
         let locks = plan.locks;
-        Ok(PlanShown { summary, objects, locks, steps, placements, log_entries, waits_for, warnings })
+        let cautions = cautions(self, spec, intent);
+        Ok(PlanShown { summary, objects, locks, steps, placements, log_entries, waits_for, warnings, cautions })
     }
 
     /// Steps, placements and log entries of an operation that is allowed.

@@ -2,6 +2,8 @@
 //!
 //! A base is found only by its snapshot's id. A name can be used again, and a volume can get other data.
 
+use crate::plan::conditions::Use;
+use crate::plan::conditions::usable_disk;
 use crate::state::replicas::replicas_of;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
@@ -132,10 +134,9 @@ pub(super) fn appended_ids(
 
 /// Only a worker can tell whether the leaf is still empty, so it checks that.
 pub(super) fn plan_import(state: &State, disk: DiskId, increment: &Increment) -> Result<Plan, Refusal> {
-    let (disk, domain) = state.changeable_disk(disk, "apply an increment to")?;
+    let (disk, domain) = usable_disk(state, disk, Use::ApplyIncrement)?;
     let name = &disk.name;
     let Increment { base_id, base_name, snapshot_name, .. } = increment;
-    state.refuse_illegal(disk)?;
     refuse_unconfirmed(state, disk, state.chain(disk.id))?;
     state.check_size(increment.virtual_size)?;
     let holds_base = |row: &Volume| {

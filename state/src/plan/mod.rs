@@ -5,6 +5,7 @@
 //! - `replicas`, `increments`: replicas, and the layers that a sync, an export or an import passes between disks.
 //! - `shared_storage`: the leases that work needs, and the volumes that guests use in block domains.
 //! - `tasks`: the locks and the steps of tasks, and the space that they may take.
+//! - `conditions`: which use of a disk may run under which condition.
 //! - `chain_plan`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
@@ -13,6 +14,7 @@
 
 pub mod certificates;
 pub(crate) mod chain_plan;
+pub mod conditions;
 pub(crate) mod disk;
 pub mod domain;
 mod garbage;
@@ -31,10 +33,11 @@ mod workers;
 
 pub use disk::commits::is_commit_target;
 
+use self::conditions::Usage;
+use self::conditions::Use;
 use self::disk::changes as disks;
 use self::disk::clones;
 use self::disk::snapshots;
-use self::domain::ovf_store;
 use self::vm::changes as vms;
 use self::vm::definitions;
 use self::vm::live;
@@ -99,8 +102,7 @@ fn not_yet_word(kind: &str) -> Refusal {
 pub(crate) fn plan_deletion(state: &State, disk: DiskId, deleted_vm: Option<Uuid>) -> Result<Plan, Refusal> {
     let (disk, domain) = state.known_disk(disk)?;
     state.refuse_cloned(disk)?;
-    state.refuse_attached(disk, Access::Write)?;
-    definitions::refuse_defined(state, disk, deleted_vm)?;
+    conditions::check_planned_use(state, &Usage { vm: deleted_vm, ..Usage::new(state, Use::Delete, disk) })?;
     let locks = vec![(Resource::Domain(domain.id), Mode::IntentExclusive), (Resource::Disk(disk.id), Mode::Exclusive)];
     Ok(plan(locks, format!("delete disk {} in {}", disk.name, domain.name), &[disk_label(disk)]))
 }
@@ -121,8 +123,7 @@ impl State {
     }
 
     pub(crate) fn plan(&self, spec: &Spec) -> Result<Plan, Refusal> {
-        ovf_store::refuse_use(self, spec)?;
-        replicas::refuse_change(self, spec)?;
+        conditions::check_request(self, spec)?;
         let mut plan = self.plan_operation(spec)?;
         replicas::locks::weaken(self, spec, &mut plan);
         Ok(plan)
@@ -299,7 +300,7 @@ impl State {
     fn plan_move(&self, disk: DiskId, to: DomainId) -> Result<Plan, Refusal> {
         let (disk, from) = self.known_disk(disk)?;
         self.refuse_illegal(disk)?;
-        live::check_changeable(self, disk)?;
+        conditions::check_planned_use(self, &Usage::new(self, Use::Move, disk))?;
         let to = self.known_domain(to)?;
         if to.id == from.id {
             let message = format!("disk {} is already in {}", disk.name, to.name);

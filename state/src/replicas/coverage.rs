@@ -1,5 +1,6 @@
 //! Resolves the VM or the disks of a replica, and finds what its newest point lacks of them.
 
+use crate::runs::VmParts;
 use crate::runs::vm_label;
 use crate::state::State;
 use crate::tables::replicas::Exclusion;
@@ -13,23 +14,6 @@ use sdm_proto::ovirt::Uuid;
 use sdm_proto::text::shell_word;
 use sdm_vm_xml as xml;
 use std::collections::BTreeSet;
-
-/// The disks that the VM writes now or after its next start. `None` if it neither runs nor is defined.
-#[must_use]
-pub fn vm_disks(state: &State, vm: Uuid) -> Option<Vec<DiskId>> {
-    let run = state.runs.get(&vm);
-    let defined = state.definitions.get(&vm);
-    if run.is_none() && defined.is_none() {
-        return None;
-    }
-    let mut disks: Vec<DiskId> = run.iter().flat_map(|run| run.writable_disks()).collect();
-    for disk in defined.iter().flat_map(|row| row.definition.writable_disks()) {
-        if !disks.contains(&disk) {
-            disks.push(disk);
-        }
-    }
-    Some(disks)
-}
 
 /// The device names of the VM's writable disks that are not in the catalog, now or after its next start.
 #[must_use]
@@ -53,9 +37,10 @@ pub fn present_source(state: &State, disk: &ReplicaDisk) -> DiskId {
 /// The disks that a sync would copy now, with the excluded ones. Without its VM, a replica continues with the last disks.
 pub(crate) fn subject_disks(state: &State, replica: &Replica) -> Vec<DiskId> {
     let wanted = replica.disks.iter().filter(|disk| disk.is_wanted());
-    let Some(mut disks) = replica.vm.and_then(|vm| vm_disks(state, vm)) else {
+    let Some(parts) = replica.vm.map(|vm| VmParts::of(state, vm)).filter(|parts| parts.exists()) else {
         return wanted.map(|disk| present_source(state, disk)).collect();
     };
+    let mut disks = parts.written_now_or_later();
     if state.meta.feature_level < LEVEL_11 {
         return disks;
     }

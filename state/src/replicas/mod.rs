@@ -16,6 +16,7 @@ pub use crate::plan::replicas::expiry;
 pub use crate::plan::replicas::health;
 pub use crate::plan::replicas::is_due;
 pub use crate::plan::replicas::known_replica;
+pub use crate::plan::replicas::locations;
 pub use crate::plan::replicas::locks::readers;
 pub use crate::plan::replicas::lost_writes;
 pub use crate::state::replicas::replicas_of;

@@ -3,8 +3,8 @@
 use super::coverage::foreign_devices;
 use super::coverage::has_source;
 use super::coverage::unexamined_run;
-use super::coverage::vm_disks;
 use crate::plan::replicas::health;
+use crate::runs::VmParts;
 use crate::state::State;
 use crate::state::replicas::replicas_of;
 use crate::tables::replicas::Exclusion;
@@ -31,7 +31,11 @@ pub enum Backup {
 /// A VM's backup is as good as that of its worst disk. `None` if the VM writes no disk.
 #[must_use]
 pub fn vm_backup(state: &State, vm: Uuid) -> Option<Backup> {
-    let disks = vm_disks(state, vm)?;
+    let parts = VmParts::of(state, vm);
+    if !parts.exists() {
+        return None;
+    }
+    let disks = parts.written_now_or_later();
     let replicas = disks.iter().flat_map(|disk| replicas_of(state, *disk));
     let own: Vec<&Replica> = replicas.filter(|replica| !replica.is_removed && replica.vm == Some(vm)).collect();
     let is_excluded = |part: Exclusion| own.iter().any(|replica| replica.policy.excluded.contains(&part));

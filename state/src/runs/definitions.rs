@@ -58,15 +58,6 @@ pub fn find_vm(state: &State, name_or_uuid: &str) -> Result<Uuid, Refusal> {
     }
 }
 
-/// The disks that the VM writes, or would write after a start.
-#[must_use]
-pub fn writable_disks(state: &State, vm: Uuid) -> Vec<DiskId> {
-    match state.runs.get(&vm) {
-        Some(run) => run.writable_disks().collect(),
-        None => state.definitions.get(&vm).iter().flat_map(|row| row.definition.writable_disks()).collect(),
-    }
-}
-
 /// Like `vm_word`, for a definition.
 #[must_use]
 pub fn definition_word(state: &State, definition: &Definition) -> String {
@@ -94,7 +85,7 @@ pub fn snapshots_of_vm(state: &State, vm: Uuid) -> Vec<(&Disk, &Snapshot)> {
             state.disks.get(&id).into_iter().flat_map(|disk| state.snapshots_of(disk).map(move |row| (disk, row)));
         volumes.filter_map(|(disk, volume)| Some((disk, volume.snapshot.as_ref()?)))
     };
-    let current = writable_disks(state, vm);
+    let current = super::VmParts::of(state, vm).written_now();
     let mut found: Vec<_> = current.iter().flat_map(|disk| snapshots_on(*disk)).collect();
     for version in versions_of(state, vm) {
         let detached = version.definition.writable_disks().filter(|disk| !current.contains(disk));

@@ -3,29 +3,28 @@
 //! - `capture`: the definition that a snapshot records.
 //! - `conflicts`: what two definitions must not share.
 //! - `definitions`: VMs that are defined in the cluster.
-//! - `drives`: the present and the absent disks of a definition.
 //! - `fencing`: whether sanlock can prove that a VM on a lost host has stopped, and what an operator can do.
 //! - `guest`: whether a guest is paused or frozen.
 //! - `foreign_chain`: disks whose chain another program has changed under a VM.
 //! - `host`: the stable paths and runs that a worker is told of.
 //! - `parsing`: makes a definition of XML. Only members call it, never `apply`.
+//! - `parts`: the disks of a VM, including absent ones.
 //! - `qemu`: the known faults of the QEMU that runs a VM.
 //! - `restore`: what a cluster that was restored from a backup cannot know about them.
 
 pub mod capture;
 pub mod conflicts;
 mod definitions;
-mod drives;
 pub(crate) mod fencing;
 pub mod foreign_chain;
 mod guest;
 mod host;
 pub mod parsing;
+mod parts;
 pub mod qemu;
 mod restore;
 
 pub use definitions::*;
-pub use drives::*;
 pub use fencing::lost_hint;
 pub use fencing::lost_sides;
 pub use guest::Condition;
@@ -37,6 +36,7 @@ pub use host::Link;
 pub use host::host_runs;
 pub use host::keeps_links;
 pub use host::links;
+pub use parts::*;
 pub(crate) use restore::is_from_backup;
 pub(crate) use restore::is_link_unknown;
 pub(crate) use restore::is_unreconciled;
@@ -193,8 +193,14 @@ pub fn exit_hint(state: &State, txn: &Txn) -> Option<String> {
     })
 }
 
-/// libvirt 11.3 cannot parse QEMU's description of 26 layers, and then ends the guest when its daemon restarts.
-pub(crate) const GUEST_CHAIN_MAX: u64 = 24;
+/// libvirt 11.3 cannot parse QEMU's description of more layers, and then ends the guest when its daemon restarts.
+pub(crate) const GUEST_CHAIN_LIMIT: u64 = 25;
+
+/// The longest chain under a running VM. A move or a merge may add a leaf to it.
+pub(crate) const GUEST_CHAIN_MAX: u64 = GUEST_CHAIN_LIMIT - 1;
+
+/// A running VM's snapshots leave two volumes for the old and the new anchor of a sync.
+pub(crate) const GUEST_SNAPSHOTS_CHAIN_MAX: u64 = GUEST_CHAIN_MAX - 2;
 
 /// Whether [`GUEST_CHAIN_MAX`] applies to the disk.
 pub(crate) fn has_guest_limit(state: &State, disk: &Disk) -> bool {

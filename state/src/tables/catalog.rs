@@ -308,7 +308,7 @@ pub struct Volume {
     /// that snapshot, nor for a later one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overwritten: bool,
-    /// Set for a file of a replica, from level 10 on.
+    /// Set for a file of a replica from level 10 on, and for any damaged file from level 12 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<Box<FileCheck>>,
     /// Whether it is a leaf that nothing could write since sdm created it, so that it reads as its parent does. Set from
@@ -377,6 +377,11 @@ impl Volume {
     #[must_use]
     pub fn has_checksum(&self) -> bool {
         self.blake3.or(self.digest).is_some()
+    }
+
+    #[must_use]
+    pub fn is_found_damaged(&self) -> bool {
+        self.check.as_ref().is_some_and(|check| check.result.is_damage())
     }
 
     /// Whether the row states anything about the file's data that a write would make false.

@@ -342,6 +342,9 @@ pub struct ReplicaTask {
     pub lock_wait_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub progress: TaskProgress,
+    /// Its transactions inherit this from the request. From level 12 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discards_saves: bool,
 }
 
 /// How far a task has come. It derives from the stored fields.

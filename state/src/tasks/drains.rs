@@ -1,6 +1,8 @@
 //! Derives the next step of a drain, and lists what a drain leaves. A disk that cannot move does not stop the others.
 
 use super::Need;
+use crate::plan::conditions;
+use crate::plan::conditions::Intent;
 use crate::plan::tasks::filled_domain;
 use crate::plan::tasks::space::amount_of;
 use crate::shared_storage::block;
@@ -29,8 +31,8 @@ use sdm_proto::refusal::Refusal;
 
 /// How often a disk is tried if its move fails for one of the `TEMPORARY` reasons.
 const TRIES_MAX: u32 = 3;
-const TEMPORARY: [Reason; 4] =
-    [Reason::ChangedWhileWaiting, Reason::VmNotRunning, Reason::VmMigrating, Reason::LockWaitOver];
+const TEMPORARY: [Reason; 5] =
+    [Reason::ChangedWhileWaiting, Reason::VmNotRunning, Reason::VmMigrating, Reason::GuestPaused, Reason::LockWaitOver];
 /// The steps for the mark, for the removal, and for disks that are restored from the trash meanwhile.
 const SPARE_STEPS: u64 = 100;
 /// A deletion that has failed this often is not waited for.
@@ -81,7 +83,12 @@ pub(super) fn could_be_thinner(state: &State, drain: &Drain) -> bool {
 /// The conversion that comes before the disk's move, if any.
 pub(super) fn thinning(state: &State, drain: &Drain, disk: &Disk) -> Option<Spec> {
     let spec = Spec::ConvertDisk { disk: disk.id, format: Format::Qcow2, preallocated: false };
-    (drain.makes_thin && is_sparse_raw(state, disk) && state.plan_admitted(&spec, None).is_ok()).then_some(spec)
+    if !drain.makes_thin || !is_sparse_raw(state, disk) || state.plan_admitted(&spec, None).is_err() {
+        return None;
+    }
+    // A disk that cannot move stays as it is. The conversion gets the same answer about saved memory as the move.
+    let intent = Intent { discards_saves: true, is_step_of_drain: true };
+    conditions::check(state, &Spec::RelocateDisk { disk: disk.id, to: drain.to }, intent).ok().map(|()| spec)
 }
 
 pub(super) fn retention_change(state: &State, drain: &Drain) -> Option<Spec> {

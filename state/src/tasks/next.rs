@@ -8,6 +8,8 @@ use super::repairs;
 use crate::apply::tasks::restarts::LACKS_WORKER;
 use crate::apply::tasks::restarts::may_return;
 use crate::apply::tasks::restarts::may_wait;
+use crate::dry_run::Terms;
+use crate::plan::conditions::Intent;
 use crate::plan::tasks::filled_domain;
 use crate::plan::tasks::space::amount_of;
 use crate::plan::tasks::vms::remaining_steps;
@@ -56,7 +58,7 @@ pub fn next(state: &State, txn: &Txn) -> Option<Next> {
         Ok(Need::Release { domain, .. }) => start_wait(task, Awaited::Garbage(domain), None)?,
         Ok(Need::Step(_) | Need::Reading(_)) if txn.paused => return None,
         Ok(Need::Reading(domain)) => return Some(Next::Read(domain)),
-        Ok(Need::Step(step)) => match obstacle(state, goal, task, &step) {
+        Ok(Need::Step(step)) => match obstacle(state, txn, &step) {
             Some(awaited) => start_wait(task, awaited, Some(step.remaining))?,
             None => Action::Begin(step),
         },
@@ -96,13 +98,15 @@ fn start_wait(task: &Task, awaited: Awaited, remaining: Option<Amount>) -> Optio
 }
 
 /// What the step should wait for, because it would be refused now and may be possible soon.
-fn obstacle(state: &State, goal: &Goal, task: &Task, step: &NextStep) -> Option<Awaited> {
+fn obstacle(state: &State, txn: &Txn, step: &NextStep) -> Option<Awaited> {
+    let (goal, task) = txn.spec.goal().zip(txn.task())?;
+    let terms = Terms { under: task.under, intent: Intent::of_step(goal, txn.discards_saves), ..Terms::default() };
     let check_space = |plan| {
         let mut demand = Demand::default();
         demand.add(state, &step.spec, &plan, 1);
         demand.check(state)
     };
-    let refusal = state.dry_run(&step.spec, task.under).and_then(check_space).err()?;
+    let refusal = state.dry_run_with(&step.spec, &terms).and_then(check_space).err()?;
     if refusal.reason == Reason::NoSpace {
         let domain = filled_domain(state, &step.spec).or_else(|| state.domain_of_disk(step.spec.describe().disk?))?;
         let awaited = Awaited::Garbage(domain);

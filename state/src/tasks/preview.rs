@@ -3,9 +3,10 @@
 use super::builds;
 use super::demand::Demand;
 use super::drains;
-use crate::command::Under;
 use crate::dry_run::PlanShown;
+use crate::dry_run::Terms;
 use crate::dry_run::vm_warnings;
+use crate::plan::conditions::Intent;
 use crate::plan::tasks::builds::creation;
 use crate::plan::tasks::vms::after_power_off;
 use crate::plan::tasks::vms::remaining_steps;
@@ -34,7 +35,6 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
-use sdm_proto::values::Rate;
 use sdm_vm_xml as xml;
 use std::collections::BTreeSet;
 
@@ -54,24 +54,24 @@ pub struct Preview {
 }
 
 struct Previewer {
-    under: Option<Under>,
-    limit: Option<Rate>,
+    terms: Terms,
     demand: Demand,
     preview: Preview,
 }
 
 /// # Errors
 /// The refusal of the task or of one of its steps, or NO_SPACE if the steps do not fit together.
-pub fn preview(state: &State, goal: &Goal, under: Option<Under>, limit: Option<Rate>) -> Result<Preview, Refusal> {
+pub fn preview(state: &State, goal: &Goal, terms: &Terms) -> Result<Preview, Refusal> {
     // A VM that exists has disks of the same names, but is the cause to report.
     if let Some(build) = goal.build() {
         check_open_tasks(state, build)?;
         check_names(state, build)?;
     }
-    let mut plan = state.dry_run_limited(&Spec::Task(Box::new(goal.clone())), under, limit)?;
+    let mut plan = state.dry_run_with(&Spec::Task(Box::new(goal.clone())), terms)?;
     let limit_steps = std::mem::take(&mut plan.steps);
     let preview = Preview { plan, ..Preview::default() };
-    let mut previewer = Previewer { under, limit, demand: Demand::default(), preview };
+    let intent = Intent::of_step(goal, terms.intent.discards_saves);
+    let mut previewer = Previewer { terms: Terms { intent, ..terms.clone() }, demand: Demand::default(), preview };
     match goal {
         Goal::Build(build) => previewer.add_build(state, build)?,
         Goal::Drain(drain) => previewer.add_drain(state, drain)?,
@@ -111,23 +111,19 @@ impl Previewer {
         }
     }
 
-    fn add_warnings(&mut self, warnings: Vec<String>) {
-        let known = &mut self.preview.plan.warnings;
-        for warning in warnings {
-            if !known.contains(&warning) && (known.len() as u64) < STEPS_SHOWN {
-                known.push(warning);
-            }
-        }
+    fn plan_of(&self, state: &State, spec: &Spec) -> Result<PlanShown, Refusal> {
+        let limit = if spec.describe().moves_data { self.terms.limit } else { None };
+        state.dry_run_with(spec, &Terms { limit, ..self.terms.clone() })
     }
 
     /// Checks a step that the task runs `times` times.
     fn add(&mut self, state: &State, spec: &Spec, times: u32) -> Result<(), Refusal> {
-        let limit = if spec.describe().moves_data { self.limit } else { None };
-        let step = state.dry_run_limited(spec, self.under, limit)?;
+        let step = self.plan_of(state, spec)?;
         self.demand.add(state, spec, &step, times);
         self.add_summary(step.summary);
-        self.add_warnings(step.warnings);
         let plan = &mut self.preview.plan;
+        add_new(&mut plan.warnings, step.warnings);
+        add_new(&mut plan.cautions, step.cautions);
         plan.log_entries = plan.log_entries.saturating_add(step.log_entries.saturating_mul(times));
         if self.preview.steps <= STEPS_SHOWN {
             plan.placements.extend(step.placements);
@@ -159,7 +155,8 @@ impl Previewer {
             let definition = builds::definition(state, build, 0, &disks)?;
             check_new_vm(state, &definition, build.replacement().is_none(), |disk| disks.contains(&disk))?;
             let vm = definition.id;
-            self.add_warnings(vm_warnings::of_change(state, vm, &builds::change(build, definition, &disks)));
+            let warnings = vm_warnings::of_change(state, vm, &builds::change(build, definition, &disks));
+            add_new(&mut self.preview.plan.warnings, warnings);
             self.add_summary(format!("define VM {}", runs::vm_label(name)));
         }
         self.preview.steps *= u64::from(rounds);
@@ -168,7 +165,7 @@ impl Previewer {
 
     /// Gives the disk in `state` the size that it has after its conversion. The move frees the space of that copy again.
     fn add_thinning(&mut self, state: &mut State, disk: DiskId, conversion: &Spec) -> Result<(), Refusal> {
-        let step = state.dry_run(conversion, self.under)?;
+        let step = self.plan_of(state, conversion)?;
         let file_size = step.placements.iter().map(|placement| placement.reserved_bytes).sum();
         self.add_summary(step.summary);
         let base = state.chain(disk).next().cloned();
@@ -225,6 +222,14 @@ impl Previewer {
         left.extend(drains::obstacles(state, drain, |row| !drains::is_due(state, row)));
         self.preview.left = drains::shortened(left);
         Ok(())
+    }
+}
+
+fn add_new(known: &mut Vec<String>, warnings: Vec<String>) {
+    for warning in warnings {
+        if !known.contains(&warning) && (known.len() as u64) < STEPS_SHOWN {
+            known.push(warning);
+        }
     }
 }
 

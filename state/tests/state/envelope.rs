@@ -51,6 +51,7 @@ fn unknown_command_or_field_is_named() {
         under: None,
         limit: None,
         labels: Default::default(),
+        discards_saves: false,
     };
     let newer = patched(&entry(Command::Begin(begin)), "DeleteDisk", "PolishDisk");
     assert_eq!(decode_entry(&newer), unknown("PolishDisk"));

@@ -5,6 +5,7 @@
 
 mod block;
 mod cluster;
+mod conditions;
 mod cpu_time;
 mod crafted;
 mod disk;

@@ -31,6 +31,9 @@ pub struct Mutation {
     /// Fail at once and name the holder instead of waiting for a lock
     #[arg(long, help_heading = "Change options")]
     no_wait_lock: bool,
+    /// Go on although a saved VM can then no longer be restored
+    #[arg(long, hide_short_help = true, help_heading = "Change options")]
+    discard_saved: bool,
     /// Print the locks, steps, space and blockers without changing anything
     #[arg(long, help_heading = "Change options")]
     dry_run: bool,
@@ -106,6 +109,7 @@ impl Mutation {
             initiator: initiator(),
             reason,
             dry_run: self.dry_run,
+            discard_saved: self.discard_saved,
             under: under_token()?,
             ..Default::default()
         })

@@ -114,6 +114,9 @@ pub async fn begin<A: MutationResponse>(
         return Err(Failure::new(Class::Internal, Reason::EmptyAnswer, message).of_request(id));
     };
     context.in_flight.set(once_accepted);
+    for warning in &txn.warnings {
+        context.printer.warn(warning, "");
+    }
     Ok(Some(txn))
 }
 
@@ -141,7 +144,9 @@ impl Waiting {
         label: &str,
     ) -> Result<v1::Transaction, Failure> {
         if !self.no_wait {
-            return wait_for_outcome(&context.cluster, txn, label, context.printer.format).await;
+            let warnings = txn.warnings.clone();
+            let ended = wait_for_outcome(&context.cluster, txn, label, context.printer.format).await?;
+            return Ok(v1::Transaction { warnings, ..ended });
         }
         // A repeated request may find the transaction already ended.
         if let Some(outcome) = sdm_client::outcome_of(&txn) {

@@ -20,7 +20,7 @@ pub(crate) fn dry_run(state: &State, plan: PlanShown) -> v1::DryRun {
         placements: plan.placements.into_iter().map(|placement| of_placement(state, placement)).collect(),
         log_entries: plan.log_entries,
         would_wait_for: plan.waits_for.iter().filter_map(|id| state.locks.get(id)).map(|l| holder(state, l)).collect(),
-        warnings: plan.warnings,
+        warnings: [plan.cautions, plan.warnings].concat(),
         revision: state.applied_index(),
     }
 }

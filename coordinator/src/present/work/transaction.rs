@@ -44,6 +44,7 @@ pub(crate) fn without_history(state: &State, txn: &Txn) -> v1::Transaction {
     let has_job = job_work(state, txn).is_some() || (txn.task().is_some() && !txn.phase.is_final());
     let job_id = if has_job { txn.job_id() } else { None };
     v1::Transaction {
+        warnings: Vec::new(),
         id: txn.id.to_string(),
         kind: txn.spec.kind().to_owned(),
         initiator: txn.initiator.clone(),

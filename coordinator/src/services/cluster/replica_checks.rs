@@ -9,6 +9,7 @@ use sdm_state::State;
 use sdm_state::replicas::coverage::omissions;
 use sdm_state::replicas::expiry;
 use sdm_state::replicas::health;
+use sdm_state::replicas::locations;
 use sdm_state::replicas::lost_writes;
 use sdm_state::replicas::readers;
 use sdm_state::replicas::vm_backups::Backup;
@@ -103,7 +104,7 @@ fn beside_source(state: &State, replica: &Replica) -> Warnings {
     }
     let mut warnings = Vec::new();
     for disk in replica.sources().filter_map(|disk| state.disks.get(&disk.source)) {
-        if state.domain_of(disk).is_some_and(|domain| domain.id == replica.domain) {
+        if state.domain_of(disk).is_some_and(|domain| locations::has_backup(state, replica, disk.id, domain.id)) {
             let message = format!("disk {} is in the same domain as its replica {}", disk.name, replica.name);
             warnings.push((message, format!("sdm disk move {} --to DOMAIN", disk.name)));
         }

@@ -19,7 +19,6 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::coverage::foreign_devices;
-use sdm_state::replicas::coverage::vm_disks;
 use sdm_state::replicas::known_replica;
 use sdm_state::replicas::vm_at;
 use sdm_state::runs;
@@ -58,7 +57,7 @@ pub(crate) async fn create_replica(core: &Core, request: v1::CreateReplicaReques
             None => {
                 request.disks.iter().map(|disk| Ok(resolve::disk(state, disk)?.id)).collect::<Result<_, Refusal>>()?
             }
-            Some(vm) => runs::writable_disks(state, vm),
+            Some(vm) => runs::VmParts::of(state, vm).written_now(),
         };
         let exclude = request.exclude.iter().map(|text| excluded(state, vm, &[], text)).collect::<Result<_, _>>()?;
         let policy = PolicyChange { exclude, ..policy };
@@ -196,7 +195,7 @@ fn device(state: &State, vm: Option<Uuid>, text: &str) -> Option<Exclusion> {
 fn excluded(state: &State, vm: Option<Uuid>, disks: &[ReplicaDisk], text: &str) -> Result<Exclusion, Refusal> {
     let found = resolve::disk(state, text);
     if let Ok(disk) = &found {
-        let is_of_vm = vm.and_then(|vm| vm_disks(state, vm)).is_some_and(|ids| ids.contains(&disk.id));
+        let is_of_vm = vm.is_some_and(|vm| runs::VmParts::of(state, vm).written_now_or_later().contains(&disk.id));
         let is_named = |own: &ReplicaDisk| {
             let is_namesake = vm.is_none() && own.name == disk.name && state.disks.contains(&own.source);
             own.source == disk.id || own.successor == Some(disk.id) || is_namesake

@@ -173,7 +173,7 @@ impl<'s> Source<'s> {
         let mut notes = Vec::new();
         if !snapshot.is_empty() {
             // A disk whose domain is detached may have the snapshot.
-            runs::whole_disks(state, id)?;
+            runs::VmParts::of(state, id).whole()?;
             let shown = present::whole_vm(state, id).unwrap_or_default();
             let found = shown.snapshot_named(snapshot)?;
             notes = found.notes(state.meta.feature_level);
@@ -284,7 +284,7 @@ impl<'s> Source<'s> {
 
     /// Whether the VM would write what is cloned.
     fn reads_current_content(&self, state: &State, vm: Uuid) -> bool {
-        let written = runs::writable_disks(state, vm);
+        let written = runs::VmParts::of(state, vm).written_now();
         self.disks.iter().any(|own| own.snapshot.is_none() && written.contains(&own.disk.id))
     }
 }

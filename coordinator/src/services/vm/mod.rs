@@ -273,7 +273,7 @@ pub(crate) async fn snapshot_vm(core: &Core, request: v1::SnapshotVmRequest) -> 
         Ok(if state.runs.contains(&vm) || freeze_options.required {
             Spec::SnapshotVm { vm, name, description, freeze, freeze_options }
         } else {
-            Spec::SnapshotDisks { disks: runs::writable_disks(state, vm), name, description, vm: Some(vm) }
+            Spec::SnapshotDisks { disks: runs::VmParts::of(state, vm).written_now(), name, description, vm: Some(vm) }
         })
     };
     Mutation::parse(request.header, hash)?.begin(core, spec).await

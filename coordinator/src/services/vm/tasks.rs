@@ -81,7 +81,7 @@ pub(crate) async fn move_vm(core: &Core, request: v1::MoveVmRequest) -> Result<M
     let hash = RequestHash::of("vm-move").text("vm", &vm).text("to", &to_domain).flag("keep-sharing", keep_sharing);
     let spec = |state: &State| {
         let vm = runs::find_vm(state, &vm)?;
-        let disks = runs::whole_disks(state, vm)?.iter().map(|disk| disk.id).collect();
+        let disks = runs::VmParts::of(state, vm).whole()?.iter().map(|disk| disk.id).collect();
         let to = resolve::domain(state, &to_domain)?.id;
         Ok(Spec::Task(Box::new(Goal::MoveVm { vm, disks, to, keep_sharing })))
     };
@@ -96,7 +96,7 @@ pub(crate) async fn delete_vm_snapshot(
     let hash = RequestHash::of("vm-delete-snapshot").text("vm", &vm).text("snapshot", &snapshot);
     let spec = |state: &State| {
         let vm = runs::find_vm(state, &vm)?;
-        let mut disks = runs::whole_disks(state, vm)?;
+        let mut disks = runs::VmParts::of(state, vm).whole()?;
         let name =
             resolve::new_name(&present::whole_vm(state, vm).unwrap_or_default().snapshot_named(&snapshot)?.name)?;
         // The snapshot is also on the disks that the VM had at that time. Another VM may rely on it by now.

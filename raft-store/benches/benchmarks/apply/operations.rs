@@ -163,6 +163,7 @@ impl Operations {
             under: None,
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         };
         self.timed(name, Command::Begin(begin));
         id

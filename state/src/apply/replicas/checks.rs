@@ -5,6 +5,7 @@ use crate::plan::increments::current_copy;
 use crate::shared_storage::copies::Barred;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
+use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
 use crate::tables::replicas::CheckResult;
 use crate::tables::replicas::FileCheck;
@@ -14,6 +15,7 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
@@ -64,7 +66,10 @@ pub(in crate::apply) fn record_checks(
     for (volume, _) in files.iter().filter(|(_, result)| matches!(result, CheckResult::Sound | CheckResult::Unnamed)) {
         confirm(state, placement, *volume);
     }
-    let Some(replica) = holding_replica(state, disk.id) else { return Ok(Reply::Done) };
+    let Some(replica) = holding_replica(state, disk.id) else {
+        record_damage(state, &disk, unix_ms, files);
+        return Ok(Reply::Done);
+    };
     let is_merged_in_place = replica.task.as_ref().is_some_and(|task| task.progress.in_place.is_some());
     for (volume, result) in files.iter().filter(|(volume, _)| disk.volumes.contains(volume)) {
         // A file that is merged in place has no digest, and changes while it is read.
@@ -74,6 +79,23 @@ pub(in crate::apply) fn record_checks(
         }
     }
     Ok(Reply::Done)
+}
+
+/// The volumes of other disks have a check only while they are damaged. A volume without a checksum may be in use.
+fn record_damage(state: &mut State, disk: &Disk, unix_ms: u64, files: &[(VolumeId, CheckResult)]) {
+    if state.meta.feature_level < LEVEL_12 {
+        return;
+    }
+    for (volume, result) in files.iter().filter(|(volume, _)| disk.volumes.contains(volume)) {
+        let Some(row) = state.volumes.get(volume).filter(|row| row.has_checksum()).cloned() else { continue };
+        match result {
+            CheckResult::Damaged(_) => record(state, *volume, unix_ms, result.clone()),
+            CheckResult::Sound | CheckResult::Unnamed if row.is_found_damaged() => {
+                state.put_volume(Volume { check: None, ..row });
+            }
+            CheckResult::Sound | CheckResult::Unnamed | CheckResult::Suspect(_) | CheckResult::Absent(_) => {}
+        }
+    }
 }
 
 /// The files of a replica's disk that the transaction may have read.
@@ -92,9 +114,8 @@ pub(super) fn suspect(state: &mut State, txn: &Txn, disk: DiskId, refusal: &Refu
         return Vec::new();
     }
     let read = read_files(state, txn, disk);
-    let is_damaged = |row: &&Volume| row.check.as_ref().is_some_and(|check| check.result.is_damage());
     // A file that is known to be damaged explains the failure.
-    if read.iter().any(is_damaged) {
+    if read.iter().any(|row| row.is_found_damaged()) {
         return Vec::new();
     }
     let files: Vec<VolumeId> = read.iter().filter(|row| row.has_checksum()).map(|row| row.id).collect();
@@ -108,7 +129,7 @@ pub(super) fn suspect(state: &mut State, txn: &Txn, disk: DiskId, refusal: &Refu
 pub(super) fn forget(state: &mut State, replica: &Replica) {
     let files = replica.targets().flat_map(|disk| state.chain(disk));
     for row in files.filter(|row| row.check.is_some()).cloned().collect::<Vec<_>>() {
-        let (id, is_damaged) = (row.id, row.check.as_ref().is_some_and(|check| check.result.is_damage()));
+        let (id, is_damaged) = (row.id, row.is_found_damaged());
         state.put_volume(Volume { check: None, ..row });
         if is_damaged && state.meta.feature_level >= LEVEL_11 {
             state.bar(Barred::Volume(id), "it was damaged or absent when its replica was promoted");

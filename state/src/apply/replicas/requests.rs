@@ -110,6 +110,7 @@ fn new_task(txn: &Txn, step: Option<TxnId>) -> ReplicaTask {
         cleanup_error: None,
         lock_wait_ms: None,
         progress: TaskProgress::default(),
+        discards_saves: txn.discards_saves,
     }
 }
 

@@ -7,7 +7,7 @@ use crate::plan::replicas::derived_name;
 use crate::plan::replicas::recovered_target;
 use crate::replicas::coverage::present_source;
 use crate::replicas::coverage::subject_disks;
-use crate::replicas::coverage::vm_disks;
+use crate::runs::VmParts;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::state::replicas::put_replica;
@@ -67,7 +67,7 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
     }
     record_point_disks(replica);
     let mut wanted = subject_disks(state, replica);
-    if replica.vm.and_then(|vm| vm_disks(state, vm)).is_none() {
+    if !replica.vm.is_some_and(|vm| VmParts::of(state, vm).exists()) {
         for item in included {
             if let Exclusion::Disk(id) = item {
                 wanted.push(*id);

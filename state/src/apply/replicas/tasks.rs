@@ -18,9 +18,9 @@ use crate::plan::replicas::known_replica;
 use crate::plan::replicas::locks::read_disk;
 use crate::plan::replicas::shared_anchors::is_listed_by_other;
 use crate::plan::replicas::shared_anchors::renewed_volume;
-use crate::replicas::coverage::vm_disks;
 use crate::replicas::keeps_anchor;
 use crate::replicas::next_step;
+use crate::runs::VmParts;
 use crate::state::State;
 use crate::state::replicas::put_replica;
 use crate::state::replicas::remove_replica;
@@ -126,6 +126,7 @@ pub(in crate::apply) fn advance(
         initiator: task.initiator.clone(),
         reason: format!("for replica {name}"),
         lock_wait_ms: task.lock_wait_ms.unwrap_or(LOCK_WAIT_MS),
+        discards_saves: task.discards_saves,
         limit: if is_limited { replica.policy.limit } else { None },
         ..Begin::internal(id, spec, unix_ms)
     };
@@ -258,7 +259,7 @@ fn snapshot_failed(task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
 fn record_snapshots(state: &mut State, replica: &mut Replica, task: &ReplicaTask, txn: &Txn) {
     if let Some(vm) = replica.vm {
         // It has the excluded disks too, so that a restore names them.
-        let disks = vm_disks(state, vm).unwrap_or_default();
+        let disks = VmParts::of(state, vm).written_now_or_later();
         definitions::save_version(state, vm, (replica.created_by.uuid(), task.id), &disks);
     }
     for disk in replica.current_disks_mut() {

@@ -110,6 +110,7 @@ fn begin_next(
 fn link_step(state: &mut State, mut txn: Txn, begin: &Begin, open: OpenStep) -> Txn {
     let mut step = state.new_txn(begin);
     step.task_id = Some(txn.id);
+    step.discards_saves = txn.discards_saves;
     step.objects.push(format!("txn/{}", txn.id));
     if step.job_id().is_some() {
         step.limit = txn.limit;

@@ -44,6 +44,7 @@ pub(super) fn passing_refusal(state: &State, txn: &Txn, step: &Spec) -> Option<R
     }
     let (goal, task) = txn.spec.goal().zip(txn.task())?;
     let own_lock = task.under.and_then(|under| state.lock_of_token(&under).ok()).map(|lock| lock.id);
-    let checked = state.plan_admitted(step, own_lock).and_then(|_| state.check_start(&state.draft(step, 0)));
+    let check_start = |_| state.check_start(&Txn { discards_saves: txn.discards_saves, ..state.draft(step, 0) });
+    let checked = state.plan_admitted(step, own_lock).and_then(check_start);
     checked.err().filter(|refusal| may_wait(goal, task, refusal))
 }

@@ -15,6 +15,8 @@ use crate::chain_plan_operations;
 use crate::command::Begin;
 use crate::plan::Plan;
 use crate::plan::chain_plan::inheritance;
+use crate::plan::conditions;
+use crate::plan::conditions::Intent;
 use crate::plan::disk::relocation;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
 use crate::plan::disk::snapshots::defers_merge;
@@ -208,6 +210,7 @@ impl State {
             limit: begin.limit,
             labels: begin.labels.clone(),
             task_id: None,
+            discards_saves: begin.discards_saves,
         }
     }
 
@@ -282,6 +285,9 @@ impl State {
             && defers_merge(self, disk, volume, in_place)
         {
             return pending_merges::remove_name(self, context, txn, disk, volume);
+        }
+        if let Err(refusal) = conditions::check(self, &txn.spec, Intent::of(self, &txn)) {
+            return self.refuse(context, txn, refusal);
         }
         self.freeze_for_old_workers(&txn.spec);
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage());

@@ -245,7 +245,7 @@ pub(in crate::apply) fn txn_ended(state: &mut State, txn: &mut Txn) {
         return;
     }
     if let Spec::SnapshotVm { vm, .. } | Spec::SnapshotDisks { vm: Some(vm), .. } = txn.spec {
-        let disks = txn.live().map_or_else(|| runs::writable_disks(state, vm), |live| live.disks.clone());
+        let disks = txn.live().map_or_else(|| runs::VmParts::of(state, vm).written_now(), |live| live.disks.clone());
         save_version(state, vm, (vm, txn.id), &disks);
         remove_unused_versions(state, vm);
     } else if let Spec::RevertVm { vm, disks, snapshots, .. } = &txn.spec {

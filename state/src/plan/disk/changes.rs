@@ -3,6 +3,8 @@
 use crate::index::volume_users::VolumeUser;
 use crate::plan::Plan;
 use crate::plan::chain_plan::SECTOR_BYTES;
+use crate::plan::conditions::Use;
+use crate::plan::conditions::usable_disk;
 use crate::plan::disk::relocation;
 use crate::plan::disk::snapshots::check_description;
 use crate::plan::disk::snapshots::own_locks;
@@ -70,8 +72,7 @@ impl State {
 
     pub(in crate::plan) fn plan_resize(&self, disk: DiskId, size: u64) -> Result<Plan, Refusal> {
         self.check_size(size)?;
-        let (disk, domain) = self.live_changeable_disk(disk, "resize")?;
-        self.refuse_illegal(disk)?;
+        let (disk, domain) = usable_disk(self, disk, Use::Resize)?;
         let now = self.chain(disk.id).last().map_or(0, |leaf| leaf.virtual_size);
         if !size.is_multiple_of(SECTOR_BYTES) {
             let message = format!("{size} bytes is not a multiple of the sector size ({SECTOR_BYTES} bytes)");

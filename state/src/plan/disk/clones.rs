@@ -2,6 +2,8 @@
 
 use crate::plan::Plan;
 use crate::plan::chain_plan::unwritten_base;
+use crate::plan::conditions::Use;
+use crate::plan::conditions::usable_disk;
 use crate::plan::disk::snapshots::check_description;
 use crate::plan::disk::snapshots::own_locks;
 use crate::plan::disk_label;
@@ -211,8 +213,7 @@ impl State {
         format: Format,
         preallocated: bool,
     ) -> Result<Plan, Refusal> {
-        let (disk, domain) = self.changeable_disk(disk, "convert")?;
-        self.refuse_illegal(disk)?;
+        let (disk, domain) = usable_disk(self, disk, Use::Convert)?;
         check_preallocated(self, format, preallocated)?;
         if disk.volumes.len() > 1 {
             return Err(self.not_one_volume(disk, format));

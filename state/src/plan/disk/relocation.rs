@@ -9,16 +9,17 @@ use crate::plan::chain_plan::ChainPlan;
 use crate::plan::chain_plan::Layer;
 use crate::plan::chain_plan::LayerSource;
 use crate::plan::chain_plan::of_disk;
+use crate::plan::conditions;
+use crate::plan::conditions::Condition;
+use crate::plan::conditions::Usage;
+use crate::plan::conditions::Use;
 use crate::plan::disk_label;
 use crate::plan::domain_word;
 use crate::plan::plan;
-use crate::plan::vm::live;
 use crate::runs;
 use crate::shared_storage::block;
 use crate::shared_storage::copies::user_of_other_copy;
 use crate::state::State;
-use crate::state::replicas::holding_replica;
-use crate::state::replicas::replicas_of;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::cluster::workers::Worker;
@@ -45,7 +46,7 @@ use std::collections::BTreeMap;
 pub(in crate::plan) fn plan_relocation(state: &State, disk: DiskId, to: DomainId) -> Result<Plan, Refusal> {
     let (disk, from) = state.known_disk(disk)?;
     state.refuse_illegal(disk)?;
-    live::check_changeable(state, disk)?;
+    conditions::check_planned_use(state, &Usage::new(state, Use::Relocate, disk))?;
     let to = state.known_domain(to)?;
     let mut locks = vec![
         (Resource::Domain(from.id), Mode::IntentExclusive),
@@ -178,9 +179,12 @@ pub(crate) fn check_start(state: &State, txn: &Txn) -> Result<(), Refusal> {
         check_workers(state, disk, from, to)?;
     }
     if from.id != to.id {
-        refuse_saved(state, disk, "the move")?;
+        let usage = Usage { target: Some(to.id), ..Usage::new(state, Use::Relocate, disk) };
+        if !txn.discards_saves {
+            conditions::require_absent(state, Condition::Saved, &usage)?;
+        }
         refuse_second_file(state, disk, to)?;
-        return refuse_source_beside_replica(state, disk, to);
+        return conditions::require_absent(state, Condition::BesideBackup, &usage);
     }
     let kept = holders(state, disk, to.id).into_values().filter(|holder| holder.id == disk.id);
     if kept.count() < disk.volumes.len() {
@@ -213,36 +217,6 @@ fn check_workers(state: &State, disk: &Disk, from: &Domain, to: &Domain) -> Resu
 pub(crate) fn saves_at(state: &State, disk: DiskId, placement: PlacementId) -> impl Iterator<Item = SavedDisk> + '_ {
     let rows = state.saved_disks.from_key(&(disk, Uuid::nil())).map(|(_, saved)| *saved);
     rows.take_while(move |saved| saved.disk == disk).filter(move |saved| saved.placement == placement)
-}
-
-/// A VM's saved memory has the disk's stable paths, which name its domain and its leaf.
-pub(super) fn refuse_saved(state: &State, disk: &Disk, change: &str) -> Result<(), Refusal> {
-    let Some(SavedDisk { vm, .. }) = saves_at(state, disk.id, disk.placement).next() else { return Ok(()) };
-    let name = &disk.name;
-    let message = format!("VM {vm} was saved with disk {name}, and could not be restored after {change}");
-    Err(Refusal::new(Class::Precondition, Reason::SavedStateStale, message).hint(format!(
-        "restore the VM first; or give up its saved memory by a snapshot: sdm snapshot create {name} NAME"
-    )))
-}
-
-/// Refuses to bring a disk and its backup into one domain.
-fn refuse_source_beside_replica(state: &State, disk: &Disk, to: &Domain) -> Result<(), Refusal> {
-    let is_in_target = |id: DiskId| state.domain_of_disk(id) == Some(to.id);
-    let holding = holding_replica(state, disk.id).map(|replica| &replica.name);
-    for replica in replicas_of(state, disk.id).filter(|replica| !replica.is_removed) {
-        let is_beside = if holding == Some(&replica.name) {
-            replica.sources().any(|own| is_in_target(own.source))
-        } else {
-            let own = replica.sources().find(|own| own.source == disk.id);
-            own.is_some_and(|own| own.target.map_or(replica.domain == to.id, is_in_target))
-        };
-        if is_beside {
-            let message = format!("domain {} would hold both replica {} and its source", to.name, replica.name);
-            let hint = format!("choose another domain: sdm disk move {} --to DOMAIN --keep-sharing", disk.name);
-            return Err(Refusal::new(Class::Precondition, Reason::BadReplica, message).hint(hint));
-        }
-    }
-    Ok(())
 }
 
 const JOIN_HINT: &str =

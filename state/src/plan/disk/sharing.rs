@@ -3,6 +3,8 @@
 
 use crate::index::volume_users::VolumeUser;
 use crate::plan::Plan;
+use crate::plan::conditions::Use;
+use crate::plan::conditions::usable_disk;
 use crate::plan::disk::snapshots::own_locks;
 use crate::plan::disk_label;
 use crate::plan::plan;
@@ -119,8 +121,7 @@ impl State {
     }
 
     pub(in crate::plan) fn plan_flatten(&self, disk: DiskId) -> Result<Plan, Refusal> {
-        let (disk, domain) = self.changeable_disk(disk, "flatten")?;
-        self.refuse_illegal(disk)?;
+        let (disk, domain) = usable_disk(self, disk, Use::Flatten)?;
         let kept = self.kept_volumes(disk).count();
         let what = if self.is_flat(disk) {
             "nothing to do: the disk shares no volume and has no layers other than its own snapshots".to_owned()

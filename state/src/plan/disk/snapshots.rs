@@ -1,13 +1,16 @@
 //! Plans creating, deleting (merging) and reverting to snapshots. Each builds a new placement of the same disk.
 
 use crate::plan::Plan;
-use crate::plan::disk::relocation::refuse_saved;
+use crate::plan::conditions;
+use crate::plan::conditions::Condition;
+use crate::plan::conditions::Usage;
+use crate::plan::conditions::Use;
+use crate::plan::conditions::usable_disk;
 use crate::plan::disk_label;
 use crate::plan::plan;
 use crate::plan::replicas::has_room_for_anchor;
-use crate::plan::replicas::locks::is_anchor;
 use crate::plan::vm::live_merge::Merge;
-use crate::runs::GUEST_CHAIN_MAX;
+use crate::runs::GUEST_SNAPSHOTS_CHAIN_MAX;
 use crate::runs::foreign_chain;
 use crate::runs::has_guest_limit;
 use crate::runs::run_of_disk;
@@ -87,29 +90,7 @@ fn has_room_for_copy(state: &State, disk: &Disk, merge: &Merge<'_>) -> bool {
     }
 }
 
-/// The volumes that a running VM's snapshots leave for the old and the new anchor of a sync.
-const GUEST_ANCHORS: u64 = 2;
-
 impl State {
-    /// A disk whose data may be changed: it exists, is not a template and is not attached.
-    pub(in crate::plan) fn changeable_disk(&self, id: DiskId, verb: &str) -> Result<(&Disk, &Domain), Refusal> {
-        let (disk, domain) = self.live_changeable_disk(id, verb)?;
-        self.refuse_attached(disk, Access::Write)?;
-        Ok((disk, domain))
-    }
-
-    /// Like [`Self::changeable_disk`], but a running VM may write the disk.
-    pub(in crate::plan) fn live_changeable_disk(&self, id: DiskId, verb: &str) -> Result<(&Disk, &Domain), Refusal> {
-        let (disk, domain) = self.known_disk(id)?;
-        if disk.template {
-            let message = format!("cannot {verb} disk {}: it is a template and is permanently read-only", disk.name);
-            return Err(Refusal::new(Class::Precondition, Reason::TemplateReadOnly, message)
-                .hint(format!("clone it: sdm disk clone {} NAME --linked", disk.name)));
-        }
-        crate::plan::vm::live::check_changeable(self, disk)?;
-        Ok((disk, domain))
-    }
-
     /// A volume's position in the disk's chain, counted from the root.
     pub(in crate::plan) fn place_in_chain(&self, disk: &Disk, volume: VolumeId) -> Result<usize, Refusal> {
         disk.volumes.iter().position(|id| *id == volume).ok_or_else(|| {
@@ -146,7 +127,7 @@ impl State {
     pub(crate) fn refuse_long_chain(&self, disk: &Disk, more: usize) -> Result<(), Refusal> {
         let mut most = self.meta.settings.chain_max;
         if has_guest_limit(self, disk) {
-            most = most.min(GUEST_CHAIN_MAX - GUEST_ANCHORS);
+            most = most.min(GUEST_SNAPSHOTS_CHAIN_MAX);
         }
         let length = (disk.volumes.len() + more) as u64;
         if length <= most {
@@ -175,15 +156,16 @@ impl State {
 
     pub(in crate::plan) fn plan_create_snapshot(&self, disk: DiskId, name: &Name, text: &str) -> Result<Plan, Refusal> {
         check_description(text)?;
-        let (disk, domain) = self.live_changeable_disk(disk, "make a snapshot of")?;
-        self.refuse_illegal(disk)?;
+        let kind = conditions::snapshot_use(self, disk, name);
+        let (disk, domain) = usable_disk(self, disk, kind)?;
         if let Some(other) = self.snapshot_named(disk, name) {
             let message = format!("disk {} already has a snapshot {name} (volume {})", disk.name, other.id);
             return Err(Refusal::new(Class::Conflict, Reason::SnapshotExists, message)
                 .hint(format!("choose another name, or see `sdm snapshot list {}`", disk.name)));
         }
-        if self.meta.feature_level >= LEVEL_11 && is_anchor(self, disk.id, name) {
-            refuse_saved(self, disk, "the sync")?;
+        // Later levels check this at the start, where the request can discard the saved memory.
+        if self.meta.feature_level == LEVEL_11 && kind == Use::Anchor {
+            conditions::require_absent(self, Condition::Saved, &Usage::new(self, kind, disk))?;
         }
         if !has_room_for_anchor(self, disk, name) {
             self.check_room_for_leaf(disk)?;
@@ -198,7 +180,7 @@ impl State {
         volume: VolumeId,
         in_place: bool,
     ) -> Result<Plan, Refusal> {
-        let (disk, domain) = self.live_changeable_disk(disk, "merge volumes of")?;
+        let (disk, domain) = usable_disk(self, disk, if in_place { Use::MergeInPlace } else { Use::DeleteSnapshot })?;
         let at = self.frozen_at(disk, volume)?;
         self.refuse_illegal(disk)?;
         let word = self.snapshot_word(disk, volume);
@@ -234,7 +216,7 @@ impl State {
         volume: VolumeId,
         discard_newer: bool,
     ) -> Result<Plan, Refusal> {
-        let (disk, domain) = self.changeable_disk(disk, "revert")?;
+        let (disk, domain) = usable_disk(self, disk, Use::Revert)?;
         let at = self.frozen_at(disk, volume)?;
         let kept: Vec<&Volume> = self.chain(disk.id).take(at + 1).collect();
         // The snapshots above a volume that another program has committed into mix old and new data.

@@ -97,7 +97,9 @@ impl State {
             }
             return Ok(plan);
         }
-        tasks::refuse_draining(self, spec)?;
+        if let Some(domain) = tasks::filled_domain(self, spec) {
+            tasks::refuse_draining(self, domain)?;
+        }
         for (resource, mode) in &plan.locks {
             if let Resource::Domain(id) = resource
                 && matches!(mode, Mode::IntentExclusive | Mode::Exclusive)

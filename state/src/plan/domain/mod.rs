@@ -7,7 +7,6 @@
 //! - `attached_catalog`: checks for the rows of an attached domain.
 //! - `handback`: what a detach and an attach need so that oVirt can use the domain in between.
 //! - `stuck_txns`: the transactions that end when a domain is forgotten.
-//! - `ovf_store`: protects the disks in which oVirt keeps its VM definitions.
 
 pub(crate) mod attached_catalog;
 pub(crate) mod block_domains;
@@ -15,6 +14,5 @@ pub(crate) mod block_space;
 pub(crate) mod changes;
 pub mod handback;
 mod luns;
-pub(crate) mod ovf_store;
 pub(super) mod sanlock;
 mod stuck_txns;

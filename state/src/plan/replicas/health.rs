@@ -23,14 +23,14 @@ fn is_suspect(row: &Volume) -> bool {
     row.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Suspect(_)))
 }
 
-pub(super) fn is_damaged_file(row: &Volume) -> bool {
+pub(in crate::plan) fn is_damaged_file(row: &Volume) -> bool {
     let is_marked = row.illegal_mark.as_ref().is_some_and(|mark| match mark.reason {
         IllegalReason::Missing => true,
         IllegalReason::Superseded => false,
         // An operator marks a file that the storage cannot read. The restore of a cluster marks unchecked ones, without a name.
         IllegalReason::Other(_) => !mark.by.is_empty(),
     });
-    is_marked || row.check.as_ref().is_some_and(|check| check.result.is_damage())
+    is_marked || row.is_found_damaged()
 }
 
 /// Whether sdm has barred the file because its LUN or its records are lost. No verification can read it.

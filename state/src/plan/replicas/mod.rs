@@ -5,17 +5,21 @@
 //! - `shared_anchors`: one anchor for all replicas of a disk, and the old leaves that each of them has yet to copy.
 //! - `health`: damaged files, sound points, and the files that are due for verification.
 //! - `expiry`: the points that the retention drops, and their merges.
+//! - `locations`: the domains that have a replica's points.
 //! - `locks`: lets syncs and readers of snapshots run beside each other.
 //! - `lost_writes`: the sources that differed from their old leaves after an active commit.
 
 pub mod anchors;
 pub mod expiry;
 pub mod health;
+pub mod locations;
 pub(crate) mod locks;
 pub mod lost_writes;
 mod requests;
 pub(crate) mod shared_anchors;
 
+use crate::plan::conditions::Use;
+use crate::plan::conditions::usable_disk;
 use crate::runs::GUEST_CHAIN_MAX;
 use crate::runs::has_guest_limit;
 use crate::shared_storage::block;
@@ -55,9 +59,7 @@ use crate::tables::replicas::Point;
 use crate::tables::replicas::PointCopy;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
-use crate::tables::txn::PartialExport;
 use crate::tables::txn::Spec;
-use crate::tables::txn::description::LeafUse;
 use sdm_proto::feature_level::LEVEL_10;
 
 /// A disk's chain gets two more layers than it has points: the leaf, and the new point before the retention runs.
@@ -153,7 +155,7 @@ pub(super) fn plan_point(
         objects.push(disk_label(source));
         match copy.target {
             Some(target) => {
-                let (target, target_domain) = state.changeable_disk(target, "sync")?;
+                let (target, target_domain) = usable_disk(state, target, Use::AddPoint)?;
                 if copy.sound_layers.is_none() {
                     state.refuse_illegal(target)?;
                     check_room_for_point(state, replica, target)?;
@@ -237,59 +239,19 @@ pub(super) fn plan_verification(state: &State, disk: DiskId, volume: VolumeId) -
     Ok(plan(locks, summary, &[disk_label(disk)]))
 }
 
-/// Refuses to change the data or the points of a replica's disk, or to move or delete it.
-pub(super) fn refuse_change(state: &State, spec: &Spec) -> Result<(), Refusal> {
-    let description = spec.describe();
-    let Some((disk, replica)) = description.disk.and_then(|id| state.disks.get(&id).zip(holding_replica(state, id)))
-    else {
-        return Ok(());
-    };
-    if state.meta.feature_level >= LEVEL_11 {
-        refuse_hiding_damage(state, replica, spec)?;
+/// Whether the operation removes only what the disk's replica no longer needs.
+pub(super) fn is_expiry(state: &State, disk: &Disk, spec: &Spec) -> bool {
+    let Some(replica) = holding_replica(state, disk.id) else { return false };
+    if expiry::permits(state, replica, spec) {
+        return true;
     }
-    let is_allowed = if expiry::permits(state, replica, spec) {
-        true
-    } else if let Spec::DeleteSnapshot { volume, in_place: false, .. } = spec {
+    if let Spec::DeleteSnapshot { volume, in_place: false, .. } = spec {
         // The recovery of a cluster can leave snapshots that are no points.
         let snapshot = state.volumes.get(volume).and_then(|row| row.snapshot.as_ref());
-        snapshot.is_some_and(|snapshot| replica.points.iter().all(|point| point.name != snapshot.name))
-            && disk.volumes.iter().rev().nth(1) != Some(volume)
-    } else if let Spec::DeleteDisk { .. } = spec {
-        replica.is_removed
-    } else {
-        // `check_attachable` refuses a writer.
-        matches!(spec, Spec::FlattenDisk { .. } | Spec::RelocateDisk { .. } | Spec::Attachment(_) | Spec::Vm(_))
-            || (description.leaf_use != Some(LeafUse::Subject) && !description.freezes_leaf)
-    };
-    if is_allowed {
-        return Ok(());
+        let is_no_point = snapshot.is_some_and(|snapshot| replica.point(&snapshot.name).is_none());
+        return is_no_point && disk.volumes.iter().rev().nth(1) != Some(volume);
     }
-    refuse_replica(state, disk).map_err(|refusal| {
-        if !matches!(spec, Spec::MoveDisk { .. }) {
-            return refusal;
-        }
-        refusal.hint(format!("to move it with its points: sdm disk move {} --to DOMAIN --keep-sharing", disk.name))
-    })
-}
-
-/// Refuses to pass on a damaged file without its verification, and to replace the digest that shows its damage.
-fn refuse_hiding_damage(state: &State, replica: &Replica, spec: &Spec) -> Result<(), Refusal> {
-    if let Spec::CloneLinked { disk, snapshot, .. }
-    | Spec::ExportChain { disk, snapshot, form: Some(PartialExport::Ranges { .. }), .. } = *spec
-        && state.seen_chain(disk, snapshot).into_iter().any(health::is_damaged_file)
-    {
-        return Err(health::damage_refusal(state, replica));
-    }
-    if let Spec::AcceptVolume { volume, .. } = spec
-        && state.volumes.get(volume).is_some_and(|row| row.digest.is_some())
-    {
-        let name = &replica.name;
-        let message = format!("volume {volume} is a file of replica {name}, so any change of it is damage");
-        let hint =
-            format!("`sdm replica verify {name}` names the remedies; `sdm replica restore --allow-damaged` reads it");
-        return Err(Refusal::new(Class::Precondition, Reason::ReplicaReadOnly, message).hint(hint));
-    }
-    Ok(())
+    matches!(spec, Spec::DeleteDisk { .. }) && replica.is_removed
 }
 
 pub(super) fn refuse_replica(state: &State, disk: &Disk) -> Result<(), Refusal> {

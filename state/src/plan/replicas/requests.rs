@@ -9,10 +9,11 @@ use super::is_due;
 use super::known_replica;
 use super::locks::has_reader;
 use super::recovered_target;
-use super::refuse_replica;
 use crate::plan::Plan;
+use crate::plan::conditions;
+use crate::plan::conditions::Usage;
+use crate::plan::conditions::Use;
 use crate::plan::disk_label;
-use crate::plan::domain::ovf_store;
 use crate::plan::increments::base_of;
 use crate::plan::plan;
 use crate::plan::tasks::builds::restore_lock;
@@ -33,7 +34,6 @@ use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaChange;
 use crate::tables::replicas::Subject;
 use crate::tables::txn::MergeMethod;
-use crate::tables::txn::Spec;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::human::plural;
@@ -213,8 +213,7 @@ fn check_new(
 
 fn check_source<'s>(state: &'s State, id: DiskId, domain: &Domain) -> Result<&'s Disk, Refusal> {
     let (disk, own) = state.known_disk(id)?;
-    refuse_replica(state, disk)?;
-    ovf_store::refuse_use(state, &Spec::FlattenDisk { disk: id })?;
+    conditions::check_requested_use(state, &Usage::new(state, Use::BackUp, disk))?;
     if disk.template {
         let hint = format!("copy it instead: sdm disk copy {} NAME --to {}", disk.name, domain.name);
         return Err(invalid(format!("disk {} is a template, which never changes", disk.name), hint));
@@ -256,7 +255,7 @@ fn check_subject(state: &State, replica: &Replica, change: &PolicyChange) -> Res
     if !state.runs.contains(&vm) {
         runs::known_definition(state, vm)?;
     }
-    let disks = runs::writable_disks(state, vm);
+    let disks = runs::VmParts::of(state, vm).written_now();
     let policy = replica.policy.with(change);
     for id in disks.into_iter().filter(|id| state.disks.contains(id) && !policy.excludes(*id)) {
         check_source(state, id, state.known_domain(replica.domain)?)?;

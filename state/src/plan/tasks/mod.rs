@@ -127,11 +127,8 @@ pub(crate) fn filled_domain(state: &State, spec: &Spec) -> Option<DomainId> {
 }
 
 /// Keeps new disks out of a domain that a task is emptying.
-pub(super) fn refuse_draining(state: &State, spec: &Spec) -> Result<(), Refusal> {
-    if state.index.open_tasks.is_empty() {
-        return Ok(());
-    }
-    let Some(domain) = filled_domain(state, spec).and_then(|id| state.domains.get(&id)) else { return Ok(()) };
+pub(super) fn refuse_draining(state: &State, domain: DomainId) -> Result<(), Refusal> {
+    let Some(domain) = state.domains.get(&domain) else { return Ok(()) };
     let Some(drain) = drain_of(state, domain.id) else { return Ok(()) };
     let message = format!("domain {} is being emptied, so it gets no new disks", domain.name);
     Err(Refusal::new(Class::Precondition, Reason::DomainDraining, message)

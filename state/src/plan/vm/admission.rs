@@ -1,6 +1,9 @@
 //! Decides whether a run may begin: with all of its disks, or not at all.
 
-use crate::plan::domain::ovf_store;
+use crate::plan::conditions;
+use crate::plan::conditions::Intent;
+use crate::plan::conditions::Usage;
+use crate::plan::conditions::Use;
 use crate::plan::shared_storage::block_guests;
 use crate::runs::disks_lock;
 use crate::runs::is_predecessor;
@@ -16,7 +19,6 @@ use crate::shared_storage::luns::refuse_guest;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
-use crate::tables::attachments::AttachmentChange;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::cluster::workers::Worker;
@@ -34,7 +36,6 @@ use crate::tables::runs::SavedDisk;
 use crate::tables::runs::Uuid;
 use crate::tables::runs::VM_NAME_BYTES_MAX;
 use crate::tables::tasks::Goal;
-use crate::tables::txn::Spec;
 use crate::tables::txn::description::LeafUse;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
@@ -104,7 +105,8 @@ fn check_disks(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
             refuse_outlived_devices(state, begin, disk)?;
         }
         if begin.kind != BeginKind::Found {
-            check_usable(state, host, disk, domain, used.access)?;
+            check_usable(state, begin.vm, host, disk, domain, used.access)?;
+            conditions::check_use(state, &start_usage(state, begin.vm, disk, used.access), Intent::default())?;
         }
         if matches!(begin.kind, BeginKind::Restore | BeginKind::ManagedRestore) {
             check_saved(state, worker, begin, disk)?;
@@ -284,10 +286,21 @@ fn check_chain(state: &State, disk: &Disk, domain: &Domain, used: &RunDisk) -> R
     )))
 }
 
+fn start_usage<'s>(state: &State, vm: Uuid, disk: &'s Disk, access: Access) -> Usage<'s> {
+    let kind = if access == Access::Write { Use::StartWrite } else { Use::StartRead };
+    Usage { vm: Some(vm), ..Usage::new(state, kind, disk) }
+}
+
 /// The checks that an attachment of the disk to this host must pass.
-fn check_usable(state: &State, host: &Worker, disk: &Disk, domain: &Domain, access: Access) -> Result<(), Refusal> {
-    let attach = AttachmentChange::Attach { disk: disk.id, worker: host.identity.id, access, session: None };
-    ovf_store::refuse_use(state, &Spec::Attachment(attach))?;
+fn check_usable(
+    state: &State,
+    vm: Uuid,
+    host: &Worker,
+    disk: &Disk,
+    domain: &Domain,
+    access: Access,
+) -> Result<(), Refusal> {
+    conditions::check_requested_use(state, &start_usage(state, vm, disk, access))?;
     state.check_attach_to(host, disk, domain, access).map_err(|refusal| match refusal.reason.parse() {
         Ok(Reason::TemplateReadOnly) => refusal
             .hint(format!("add <readonly/> to the disk element, or use a clone: sdm disk clone {} NAME", disk.name)),

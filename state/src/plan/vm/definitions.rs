@@ -1,9 +1,9 @@
 //! Plans changes of a VM's definition, and the snapshot and the revert of a stopped VM.
 
 use crate::plan::Plan;
+use crate::plan::conditions;
 use crate::plan::disk::snapshots::own_locks;
 use crate::plan::disk_name;
-use crate::plan::domain::ovf_store;
 use crate::plan::plan;
 use crate::plan::plan_deletion;
 use crate::plan::replicas;
@@ -103,8 +103,7 @@ fn plan_delete(state: &State, definition: &Definition, disks: &[DiskId]) -> Resu
     for &disk in disks {
         // A disk that was detached during the wait for the locks must stay.
         check_detach(state, definition, disk)?;
-        ovf_store::refuse_use(state, &Spec::DeleteDisk { disk })?;
-        replicas::refuse_change(state, &Spec::DeleteDisk { disk })?;
+        conditions::check_request(state, &Spec::DeleteDisk { disk })?;
         let own = plan_deletion(state, disk, Some(definition.id))?;
         locks.extend(own.locks);
         objects.extend(own.objects);
@@ -315,17 +314,12 @@ fn check_drives(state: &State, definition: &Definition, new: &[Drive], total: us
     Ok(())
 }
 
-fn in_definition(state: &State, disk: &Disk, definition: &Definition) -> Refusal {
+pub(in crate::plan) fn in_definition(state: &State, disk: &Disk, definition: &Definition) -> Refusal {
     let name = &disk.name;
     let vm = runs::definition_word(state, definition);
     let message = format!("disk {name} is in the definition of VM {}", vm_label(&definition.name));
     Refusal::new(Class::Precondition, Reason::DiskInDefinition, message)
         .hint(format!("remove it from that VM first: sdm vm detach {vm} {name} --persistent"))
-}
-
-pub(in crate::plan) fn refuse_defined(state: &State, disk: &Disk, except: Option<Uuid>) -> Result<(), Refusal> {
-    let user = runs::definitions_of(state, disk.id).find(|definition| Some(definition.id) != except);
-    user.map_or(Ok(()), |definition| Err(in_definition(state, disk, definition)))
 }
 
 pub(in crate::plan) fn refuse_running(state: &State, vm: Uuid, verb: &str) -> Result<(), Refusal> {

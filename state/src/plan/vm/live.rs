@@ -25,8 +25,6 @@ use crate::plan::work_kind::WorkKind;
 use crate::runs;
 use crate::shared_storage::block;
 use crate::state::State;
-use crate::tables::attachments::Access;
-use crate::tables::catalog::Disk;
 use crate::tables::catalog::PendingMerge;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
@@ -88,14 +86,6 @@ pub(crate) fn live_of(state: &State, spec: &Spec) -> Option<Live> {
     };
     let live = Live::new(run.id, run.name.clone(), run.worker(), operation, disks);
     Some(Live { distrusts_qemu: runs::qemu::has_lost_writes(state), ..live })
-}
-
-/// For an operation that has a live form: refuses an attached disk, unless a VM writes it on one host.
-pub(in crate::plan) fn check_changeable(state: &State, disk: &Disk) -> Result<(), Refusal> {
-    match runs::run_of_disk(state, disk.id) {
-        Some(run) => runs::refuse_migrating(state, run),
-        None => state.refuse_attached(disk, Access::Write),
-    }
 }
 
 pub(in crate::plan) fn plan_snapshot_vm(

@@ -51,8 +51,6 @@ pub struct Description<'s> {
     pub moves_data: bool,
     /// Whether the disk's data changes while its placement stays.
     pub keeps_placement: bool,
-    /// Whether `disk` may hold oVirt's VM definitions.
-    pub allows_ovf_store: bool,
     /// Whether it is planned without measuring the leaves that guests have written.
     pub ignores_sizes: bool,
     /// Why the placement that its chain plan replaces is garbage.
@@ -172,7 +170,7 @@ impl Description<'_> {
     /// An operation that copies the data of a snapshot, or the current data.
     fn reading(kind: &'static str, level: u32, disk: DiskId, snapshot: Option<VolumeId>) -> Self {
         let leaf_use = snapshot.is_none().then_some(LeafUse::Source);
-        Self { snapshot, leaf_use, moves_data: true, allows_ovf_store: true, ..Self::of_disk(kind, level, disk) }
+        Self { snapshot, leaf_use, moves_data: true, ..Self::of_disk(kind, level, disk) }
     }
 
     /// Marks an operation that replaces its disk's placement with one that derives from it.
@@ -187,7 +185,6 @@ impl Spec {
         use Description as D;
         const LEVEL_7: u32 = FEATURE_LEVEL_MIN;
         let level_8_if = |is_new| if is_new { LEVEL_8 } else { LEVEL_7 };
-        let catalog_only = |kind, level, disk| D { allows_ovf_store: true, ..D::of_disk(kind, level, disk) };
         match *self {
             Self::CreateDomain { ref path, ref ownership, .. } => D {
                 creates: Some(Creation::DomainAt(path)),
@@ -275,7 +272,7 @@ impl Spec {
             Self::DeleteDisk { disk } => D { ignores_sizes: true, ..D::of_disk("disk-delete", LEVEL_7, disk) },
             Self::RenameDisk { disk, .. } => D::of_disk("disk-rename", LEVEL_7, disk),
             Self::DescribeDisk { disk, .. } => D::of_disk("disk-describe", LEVEL_7, disk),
-            Self::LabelDisk { disk, .. } => catalog_only("disk-label", LEVEL_8, disk),
+            Self::LabelDisk { disk, .. } => D::of_disk("disk-label", LEVEL_8, disk),
             Self::ResizeDisk { disk, size } => D {
                 in_place: Some(InPlace::Leaf(disk)),
                 live: Some(LiveForm::Growth { disk, size }),
@@ -290,7 +287,6 @@ impl Spec {
                 stages: if snapshot.is_none() { Stages::FreezeThenClone } else { Stages::One },
                 freezes_leaf: snapshot.is_none(),
                 moves_data: false,
-                allows_ovf_store: false,
                 ..D::reading("disk-clone", LEVEL_7, disk, snapshot)
                     .superseding("the disk's contents were frozen for a clone")
             },
@@ -325,27 +321,25 @@ impl Spec {
                 live: Some(LiveForm::Merge { disk, volume, in_place }),
                 stages: if in_place { Stages::MergeThenRelink } else { Stages::One },
                 moves_data: true,
-                allows_ovf_store: true,
                 ..D::changing("snapshot-delete", LEVEL_7, disk).superseding("a snapshot was deleted")
             },
             Self::RevertSnapshot { disk, volume, .. } => D {
                 snapshot: Some(volume),
-                allows_ovf_store: true,
                 ..D::changing("snapshot-revert", LEVEL_7, disk).superseding("the disk was reverted to a snapshot")
             },
-            Self::SetVolumeLegality { disk, .. } => catalog_only("volume-legality", LEVEL_7, disk),
+            Self::SetVolumeLegality { disk, .. } => D::of_disk("volume-legality", LEVEL_7, disk),
             Self::AcceptVolume { disk, .. } => {
-                D { moves_data: true, keeps_placement: true, ..catalog_only("volume-accept", LEVEL_8, disk) }
+                D { moves_data: true, keeps_placement: true, ..D::of_disk("volume-accept", LEVEL_8, disk) }
             }
-            Self::RepairProjection { disk } => catalog_only("projection-repair", LEVEL_7, disk),
-            Self::ResolveDisk { disk, .. } => catalog_only("disk-resolve", LEVEL_9, disk),
+            Self::RepairProjection { disk } => D::of_disk("projection-repair", LEVEL_7, disk),
+            Self::ResolveDisk { disk, .. } => D::of_disk("disk-resolve", LEVEL_9, disk),
             Self::Domain(ref change) => describe_domain_change(change),
             Self::Attachment(ref change) => match *change {
                 AttachmentChange::Attach { disk, .. } => {
                     D { ignores_sizes: true, ..D::changing(change.kind(), LEVEL_7, disk) }
                 }
                 AttachmentChange::Detach { disk, .. } => {
-                    D { ignores_sizes: true, ..catalog_only(change.kind(), LEVEL_7, disk) }
+                    D { ignores_sizes: true, ..D::of_disk(change.kind(), LEVEL_7, disk) }
                 }
             },
             Self::Vm(ref change) => {

@@ -296,6 +296,8 @@ pub struct Txn {
     pub labels: Labels,
     /// The task of which it is a step.
     pub task_id: Option<TxnId>,
+    /// It goes on although VMs lose their saved memory.
+    pub discards_saves: bool,
 }
 
 impl Txn {

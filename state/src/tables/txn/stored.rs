@@ -94,6 +94,8 @@ pub(super) struct StoredTxn<'t> {
     task: Option<Cow<'t, Task>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     task_id: Option<TxnId>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    discards_saves: bool,
 }
 
 impl Serialize for Txn {
@@ -139,6 +141,7 @@ impl Serialize for Txn {
             discard: self.discard(),
             task: self.task().map(Cow::Borrowed),
             task_id: self.task_id,
+            discards_saves: self.discards_saves,
         };
         row.serialize(serializer)
     }
@@ -195,6 +198,7 @@ impl TryFrom<StoredTxn<'_>> for Txn {
             limit: row.limit,
             labels: row.labels.into_owned(),
             task_id: row.task_id,
+            discards_saves: row.discards_saves,
         })
     }
 }

@@ -132,6 +132,7 @@ impl Filled {
             under: None,
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         };
         assert_eq!(self.apply(Command::Begin(begin)), Reply::Txn(id));
         id

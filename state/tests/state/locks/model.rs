@@ -242,6 +242,7 @@ impl LockHistory {
             under: under.map(|(session, token, _)| Under { session, token }),
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         }));
         let refused = matches!(self.world.state.txns.get(&id).map(|txn| &txn.phase), Some(Phase::Refused(_)));
         let wanted = Set::from([(resource(name), Mode::Exclusive)]);

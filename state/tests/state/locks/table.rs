@@ -83,6 +83,7 @@ impl Fixture {
             under,
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         }));
         request(n)
     }

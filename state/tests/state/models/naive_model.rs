@@ -211,6 +211,7 @@ impl NaiveHistory {
             under: None,
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         };
         self.sent.push(begin.clone());
         self.apply(Command::Begin(begin));

@@ -293,6 +293,7 @@ impl Script {
             under: Some(Under { session, token }),
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         }));
     }
 

@@ -223,7 +223,8 @@ fn no_task_takes_the_extents_that_running_guests_need() {
     block.fixture.start("w1", 1, &[0], BeginKind::Start);
     let file_size = (block.free() - 1) << 20;
     let world = &mut block.fixture.world;
-    let refusal = tasks::preview(&world.state, &goals::import("new", domain, file_size), None, None).unwrap_err();
+    let refusal =
+        tasks::preview(&world.state, &goals::import("new", domain, file_size), &Default::default()).unwrap_err();
     assert!(refusal.to_string().contains("running guests"), "{refusal}");
 
     // The client's estimate was too low, so only the step shows the lack.

@@ -186,6 +186,7 @@ fn deliver(world: &mut World, id: TxnId, spec: Spec, looked_up_ms: u64, not_afte
         under: None,
         limit: None,
         labels: Default::default(),
+        discards_saves: false,
     }))
 }
 

@@ -42,6 +42,7 @@ fn again(world: &World, id: TxnId, spec: &Spec, looked_up_ms: u64) -> Entry {
         under: None,
         limit: None,
         labels: Default::default(),
+        discards_saves: false,
     };
     Entry { stamp_ms: world.now_ms, unix_ms: 0, entropy: [1; 16], command: Command::Begin(begin) }
 }

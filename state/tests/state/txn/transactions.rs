@@ -369,6 +369,7 @@ fn late_duplicate_request_is_refused_and_refusal_is_recorded() {
         under: None,
         limit: None,
         labels: Default::default(),
+        discards_saves: false,
     });
     world.pass(1);
     assert_eq!(world.refused(late).reason, "REQUEST_TOO_OLD");
@@ -434,6 +435,7 @@ fn request_with_evicted_result_never_runs_twice() {
             under: None,
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         };
         let entry =
             sdm_state::Entry { stamp_ms: world.now_ms, unix_ms: 0, entropy: [0; 16], command: Command::Begin(begin) };

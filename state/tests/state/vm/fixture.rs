@@ -5,12 +5,14 @@ use crate::live::fixture::result;
 use crate::world;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::TxnId;
 use sdm_proto::order::LiveAction;
 use sdm_proto::order::Order;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::Reply;
+use sdm_state::command::Begin;
 use sdm_state::command::OpenSession;
 use sdm_state::command::SessionOwner;
 use sdm_state::runs;
@@ -158,6 +160,18 @@ impl Fixture {
     #[track_caller]
     pub fn commit(&mut self, spec: Spec) {
         let txn = self.world.begin(spec);
+        self.finish(txn);
+    }
+
+    #[track_caller]
+    pub fn commit_discarding_saves(&mut self, spec: Spec) {
+        let txn = TxnId::derive("discarding", &[&self.world.index.to_be_bytes()]);
+        self.world.apply(Command::Begin(Begin { discards_saves: true, ..self.world.request_for(txn, spec) }));
+        self.finish(txn);
+    }
+
+    #[track_caller]
+    pub fn finish(&mut self, txn: TxnId) {
         while !self.world.phase(txn).is_final() {
             let (worker, assignment) = assignment_of(&self.world, txn).expect("an attempt");
             let report = match &assignment.order {

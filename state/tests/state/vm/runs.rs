@@ -213,8 +213,8 @@ fn a_name_is_text_and_hints_select_one_vm() {
 #[test]
 fn saved_memory_is_restored_only_onto_unchanged_disks() {
     let changes: [fn(&mut Fixture); 4] = [
-        |fixture| fixture.commit(snapshot(fixture, 1, "one")),
-        |fixture| fixture.commit(Spec::ResizeDisk { disk: fixture.disks[1], size: 2 << 20 }),
+        |fixture| fixture.commit_discarding_saves(snapshot(fixture, 1, "one")),
+        |fixture| fixture.commit_discarding_saves(Spec::ResizeDisk { disk: fixture.disks[1], size: 2 << 20 }),
         |fixture| {
             fixture.start("w1", 2, &[1], Start);
             fixture.end("w1", 2, true);

@@ -562,6 +562,7 @@ fn repeated_drain_updates_reason() {
             spec,
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         }));
         world.pass(1_000);
         let row = world.state.workers.get(&worker_id("w1")).unwrap().draining.clone().unwrap();

@@ -268,6 +268,7 @@ impl World {
             under: None,
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         }
     }
 

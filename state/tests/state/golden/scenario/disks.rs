@@ -64,6 +64,7 @@ pub fn locks_and_orders(world: &mut World, worker: SessionRef, domain: DomainId)
         under,
         limit: None,
         labels: Default::default(),
+        discards_saves: false,
     }));
     let attempt = world.assignments("w1")[0].token;
     world.report(worker, attempt, Report::Stopped);

@@ -304,6 +304,7 @@ impl ContentsHistory {
             under: None,
             limit: None,
             labels: Default::default(),
+            discards_saves: false,
         };
         let mut sent = Blocks::new();
         if let Spec::ImportDisk { file_size, .. } = &spec {
