@@ -75,7 +75,6 @@ pub fn clone_definition(
     separate_from_original(&mut edits, root, name, &format!("-{name}"));
     remove_machine_ids(&mut edits, root);
     remove_network_ids(&mut edits, root, kept_macs);
-    remove_listeners(&mut edits, root, name);
     edits.extend(host_devices(root).map(removal));
     let mut new_seed = seed;
     for element in devices(root, "disk") {
@@ -216,22 +215,21 @@ fn remove_machine_ids(edits: &mut Vec<Edit>, root: Node<'_, '_>) {
     }
 }
 
-/// Removes the MAC addresses, and the names of the host's tap devices and switch ports.
+/// Removes the MAC addresses, and the ids of switch ports.
 fn remove_network_ids(edits: &mut Vec<Edit>, root: Node<'_, '_>, kept_macs: &[String]) {
     for interface in emulated_interfaces(root) {
         let address = child_attribute(interface, "mac", "address").unwrap_or_default();
         if !kept_macs.iter().any(|kept| kept.eq_ignore_ascii_case(address)) {
             edits.extend(child(interface, "mac").map(removal));
         }
-        edits.extend(child(interface, "target").map(removal));
         if let Some(parameters) = child(interface, "virtualport").and_then(|port| child(port, "parameters")) {
             edits.extend(unset(parameters, "interfaceid"));
         }
     }
 }
 
-/// Changes the ports and sockets on which only one VM of a host can listen.
-fn remove_listeners(edits: &mut Vec<Edit>, root: Node<'_, '_>, name: &str) {
+/// Changes the ports, sockets and tap devices that only one VM of a host can have.
+fn remove_listeners(edits: &mut Vec<Edit>, root: Node<'_, '_>, suffix: &str) {
     for graphics in devices(root, "graphics") {
         let ports: Vec<Edit> = ["port", "tlsPort"].into_iter().filter_map(|port| unset(graphics, port)).collect();
         if !ports.is_empty() {
@@ -240,13 +238,14 @@ fn remove_listeners(edits: &mut Vec<Edit>, root: Node<'_, '_>, name: &str) {
         }
         for element in graphics.descendants() {
             if let Some(path) = element.attribute("socket") {
-                edits.push(set(element, "socket", &format!("{path}-{name}")));
+                edits.push(set(element, "socket", &format!("{path}{suffix}")));
             }
         }
         if graphics.has_attribute("websocket") {
             edits.push(set(graphics, "websocket", "-1"));
         }
     }
+    edits.extend(emulated_interfaces(root).filter_map(|interface| child(interface, "target")).map(removal));
     for address in devices(root, "vsock").filter_map(|vsock| child(vsock, "cid")) {
         edits.push((address.range(), "<cid auto='yes'/>".to_owned()));
     }
@@ -258,13 +257,13 @@ fn remove_listeners(edits: &mut Vec<Edit>, root: Node<'_, '_>, name: &str) {
         if is(device, "channel") {
             edits.push(removal(source));
         } else if let Some(path) = source.attribute("path") {
-            edits.push(set(source, "path", &format!("{path}-{name}")));
+            edits.push(set(source, "path", &format!("{path}{suffix}")));
         }
     }
 }
 
-/// Renames a copy and its log files, and removes the UUID and the files that the original writes.
-fn separate_from_original(edits: &mut Vec<Edit>, root: Node<'_, '_>, name: &str, log_suffix: &str) {
+/// Renames a copy, its sockets and its log files, and removes the UUID and the ports and files that the original uses.
+fn separate_from_original(edits: &mut Vec<Edit>, root: Node<'_, '_>, name: &str, suffix: &str) {
     edits.extend(identity::set_name(root, name));
     edits.extend(["uuid", "hwuuid"].into_iter().filter_map(|name| child(root, name)).map(removal));
     if let Some(nvram) = child(root, "os").and_then(|os| child(os, "nvram")) {
@@ -273,9 +272,10 @@ fn separate_from_original(edits: &mut Vec<Edit>, root: Node<'_, '_>, name: &str,
     }
     edits.extend(emulated_tpm(root).and_then(|backend| child(backend, "source")).map(removal));
     edits.extend(foreign_elements(root).map(removal));
+    remove_listeners(edits, root, suffix);
     for (element, attribute) in log_files(root) {
         let path = element.attribute(attribute).unwrap_or_default();
-        edits.push(set(element, attribute, &format!("{path}{log_suffix}")));
+        edits.push(set(element, attribute, &format!("{path}{suffix}")));
     }
 }
 

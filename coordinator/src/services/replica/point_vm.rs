@@ -97,6 +97,10 @@ pub(super) fn copy(
     if !suffix.is_empty() && !xml::mac_addresses(text).is_empty() {
         notes.push("the new VM has the MAC addresses of the original; do not run both on one network".to_owned());
     }
+    if !suffix.is_empty() {
+        let shared = xml::shared_endpoints(text).into_iter();
+        notes.extend(shared.map(|part| format!("the new VM shares {part} with the original")));
+    }
     Ok(xml::copy_definition(text, suffix, |source| disks.get(source).cloned())?)
 }
 
