@@ -110,6 +110,8 @@ impl VmHost {
                 .hint("check `sdm status`, and start the VM again");
         while let Some(result) = self.until(deadline_ms, self.try_start(vm, kind, is_managed_save, deadline_ms)).await {
             match result {
+                // A migration holds the VM's job on its source, which the lock's holder may need to resume the guest.
+                Err(refusal) if refusal.reason == Reason::Locked && kind == Kind::Incoming => return Err(refusal),
                 Err(refusal) if refusal.is_any(&[Reason::Locked, Reason::SessionExpired]) => {
                     if obstacle.reason != refusal.reason {
                         tracing::info!(vm = vm.name, why = %refusal.message, "the start of a VM waits");
