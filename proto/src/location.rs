@@ -93,6 +93,17 @@ pub struct DomainRoot {
     /// Set if the order changes, replaces or deletes a placement here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamps: Option<Box<StampOrder>>,
+    /// The setting `space_floor`, unless it is [`FLOOR_PERMILLE`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floor_permille: Option<u64>,
+}
+
+/// The share of a file system that stays free by default.
+pub const FLOOR_PERMILLE: u64 = 10;
+
+#[must_use]
+pub fn floor_bytes(total_bytes: u64, permille: u64) -> u64 {
+    total_bytes / 1000 * permille
 }
 
 impl DomainRoot {
@@ -137,6 +148,7 @@ impl PoolIdentity {
             extents: None,
             header_offsets: Vec::new(),
             stamps: None,
+            floor_permille: None,
             luns: None,
         }
     }

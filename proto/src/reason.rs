@@ -605,6 +605,8 @@ pub enum Reason {
     ReplicaReadOnly,
     /// The status check found held garbage with the points that a repair has dropped before feature level 11.
     ReplicaRepaired,
+    /// The disks of a replica are in several domains, because its move has not finished.
+    ReplicaSplit,
     /// The LUNs of a domain do not accept a SCSI reservation or a host's key.
     ReservationFailed,
     /// The storage has lost a host's SCSI reservation key.
@@ -1106,6 +1108,8 @@ pub enum Reason {
     Usage,
     /// libvirt's own VM must not start, because `sdm vm adopt` has copied it into the cluster.
     VmAdopted,
+    /// A running VM no longer has one of its disks, because its guest has ejected it or libvirt has lost its record of it.
+    VmDiskMissing,
     /// Another VM is defined with this name or UUID.
     VmExists,
     /// A VM died with its host, and has been neither started nor acknowledged since.

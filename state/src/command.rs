@@ -351,6 +351,7 @@ impl Command {
             }
             Self::Begin(Begin { discards_saves: true, .. })
             | Self::BeginUpload { begin: Begin { discards_saves: true, .. }, .. }
+            | Self::Run { request: RunRequest::ReportMissingDisk { .. }, .. }
             | Self::ReportStamp { .. }
             | Self::ReportMark { .. }
             | Self::Reconcile(

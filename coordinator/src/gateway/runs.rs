@@ -15,6 +15,7 @@ use sdm_proto::order::wire::decoded;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::text::quoted;
 use sdm_proto::vm::FIRMWARE_PARTS;
 use sdm_proto::vm::Firmware;
@@ -185,6 +186,9 @@ fn request(request: Option<Request>) -> Result<RunRequest, Refusal> {
         Request::Chain(report) => return chain_report(report).map(RunRequest::ReportChain),
         Request::Qemu(report) => return qemu_report(&report),
         Request::Devices(report) => return devices_report(&report),
+        Request::MissingDisk(token) => {
+            return Ok(RunRequest::ReportMissingDisk { attachment: parse("attachment", &token)?, unix_ms: unix_ms() });
+        }
         Request::Reserve(encoded) => return reserve_report(&encoded).map(RunRequest::ReportReserve),
         Request::ConfirmLeases(token) => return Ok(RunRequest::ConfirmLeases(parse("token", &token)?)),
         Request::ReportGuest(report) => {
@@ -297,7 +301,8 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         read_only: disk.access == Access::Read,
         leased: disk.leased,
         has_foreign_chain: run.foreign_chains.contains(&disk.disk),
-        device: String::new(),
+        device: run.devices.get(&disk.disk).cloned().unwrap_or_default(),
+        attachment: run.expected_disks.get(&disk.disk).map(ToString::to_string).unwrap_or_default(),
     };
     let guest_state = match run.halt {
         None if !run.records_halts => GuestState::Unrecorded,

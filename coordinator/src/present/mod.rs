@@ -46,6 +46,7 @@ pub(crate) use lock::lock;
 pub(crate) use lock::state_name as lock_state;
 pub(crate) use replica::is_overdue;
 pub(crate) use replica::local_seconds;
+pub(crate) use replica::promoted_disks;
 pub(crate) use replica::replica;
 pub(crate) use replica::replica_age_ms;
 pub(crate) use replica::replica_ages;

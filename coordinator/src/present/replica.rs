@@ -1,5 +1,8 @@
 //! Converts a replica to its API message. Its ages and its schedule use this member's wall clock.
 
+use sdm_state::replicas::locations;
+use sdm_state::tables::txn::Phase;
+use sdm_state::tables::txn::Txn;
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
@@ -74,8 +77,14 @@ fn state_word(state: &State, row: &Replica) -> &'static str {
         None if is_overdue(state, row) => "overdue",
         None if row.points.is_empty() => "empty",
         None if !coverage::omissions(state, row).is_empty() => "incomplete",
+        None if locations::split(state, row).is_some() => "split",
         None => "ok",
     }
+}
+
+pub(crate) fn promoted_disks(state: &State, txn: &Txn) -> Vec<v1::ReplicaDisk> {
+    let Phase::Committed(outcome) = &txn.phase else { return Vec::new() };
+    outcome.promoted.iter().map(|own| disk(state, own)).collect()
 }
 
 fn disk(state: &State, disk: &ReplicaDisk) -> v1::ReplicaDisk {
@@ -176,6 +185,7 @@ pub(crate) fn replica(state: &State, row: &Replica) -> v1::Replica {
         allocated_bytes: row.targets().flat_map(|disk| state.chain(disk)).map(|volume| volume.allocated_bytes).sum(),
         damage: health::is_damaged(state, row).then(|| (&health::damage_refusal(state, row)).into()),
         sync_error: replica_error(row).map(Into::into),
+        split: locations::split(state, row).as_ref().map(Into::into),
         omissions: coverage::omissions(state, row).into_iter().map(omission).collect(),
         excluded: policy.excluded.iter().filter_map(|own| exclusion(state, own)).collect(),
         held_garbage: replaced.filter(|garbage| garbage.held.is_some()).map(|garbage| garbage.id.to_string()).collect(),

@@ -6,6 +6,8 @@ use crate::request::call::Call;
 use crate::request::worker_call;
 use futures_util::future::join_all;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::PlacementId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::wire::internal::v1 as wire;
@@ -19,6 +21,7 @@ use sdm_state::measurement::is_worth_recording;
 use sdm_state::measurement::leaf_to_measure;
 use sdm_state::plan::vm::live;
 use sdm_state::shared_storage::block;
+use sdm_state::tables::catalog::Domain;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::locks::Resource;
 use sdm_state::tables::txn::Spec;
@@ -40,9 +43,12 @@ pub(crate) fn worker_for(state: &State, leaf: &Leaf, round: usize) -> Option<Wor
 /// Measures leaves of one domain on one worker, and records what has changed in at most one log entry.
 pub(crate) async fn measure(core: &Core, worker: WorkerId, leaves: &[Leaf]) -> Result<(), Refusal> {
     let before = core.view();
-    let Some((address, request)) = request(&before.state, worker, leaves) else { return Ok(()) };
+    let domain = leaves.first().and_then(|leaf| before.state.domains.get(&leaf.domain));
+    let (Some(domain), Some(row)) = (domain, before.state.workers.get(&worker)) else { return Ok(()) };
+    let files: Vec<_> = leaves.iter().map(|leaf| (leaf.placement, leaf.volume, leaf.format)).collect();
+    let request = request(&before.state, domain, &files);
     let call = async |mut client: worker_call::WorkerClient| client.measure_leaves(request).await;
-    let found = worker_call::ask(core, worker, &address, call).await?.leaves;
+    let found = worker_call::ask(core, worker, &row.identity.address, call).await?.leaves;
     let measurement = |leaf: &Leaf| {
         let id = leaf.volume.to_string();
         let &wire::LeafSizes { virtual_size, file_size, allocated_bytes, .. } =
@@ -63,21 +69,24 @@ pub(crate) async fn measure(core: &Core, worker: WorkerId, leaves: &[Leaf]) -> R
     Ok(())
 }
 
-fn request(state: &State, worker: WorkerId, leaves: &[Leaf]) -> Option<(String, wire::MeasureLeavesRequest)> {
-    let domain = state.domains.get(&leaves.first()?.domain)?;
-    let file = |leaf: &Leaf| wire::LeafFile {
-        placement_id: leaf.placement.to_string(),
-        volume_id: leaf.volume.to_string(),
-        qcow2: leaf.format == Format::Qcow2,
+pub(super) fn request(
+    state: &State,
+    domain: &Domain,
+    files: &[(PlacementId, VolumeId, Format)],
+) -> wire::MeasureLeavesRequest {
+    let file = |(placement, volume, format): &(PlacementId, VolumeId, Format)| wire::LeafFile {
+        placement_id: placement.to_string(),
+        volume_id: volume.to_string(),
+        qcow2: *format == Format::Qcow2,
     };
-    let request = wire::MeasureLeavesRequest {
-        domain: Some(worker_call::target_with_maps(state, domain, leaves.iter().map(|leaf| leaf.placement))),
+    wire::MeasureLeavesRequest {
+        domain: Some(worker_call::target_with_maps(state, domain, files.iter().map(|(placement, ..)| *placement))),
         pool_id: state.meta.pool_id.to_string(),
         cluster_id: state.cluster_id().to_string(),
         epoch: domain.adopted_epoch.unwrap_or(state.meta.epoch),
-        leaves: leaves.iter().map(file).collect(),
-    };
-    Some((state.workers.get(&worker)?.identity.address.clone(), request))
+        leaves: files.iter().map(file).collect(),
+        counts_clusters: false,
+    }
 }
 
 /// Measures the disk if that has not happened since its write attachment ended.

@@ -6,7 +6,7 @@
 //! - `ownership`: what only one principal and admins may use.
 //! - `page`: pagination.
 //! - `stale`: reads without a quorum, on request.
-//! - `measure`, `progress`, `worker_call`: direct calls to workers.
+//! - `measure`, `clusters`, `progress`, `worker_call`: direct calls to workers.
 //! - `disk_files`, `expected_files`: ask a worker whether a disk's files are intact and not in use.
 //! - `stamps`: asks whether the disk has left those files.
 //! - `replica_files`: records what such a check has found in the files of replicas.
@@ -14,6 +14,7 @@
 
 pub(crate) mod call;
 pub(crate) mod certificates;
+pub(crate) mod clusters;
 pub(crate) mod disk_files;
 pub(crate) mod expected_files;
 pub(crate) mod job_lookup;

@@ -1,6 +1,7 @@
 //! Begins the transaction for a mutating request. The request id is looked up before any name is resolved, so that a
 //! retry gets the recorded result even if the names have changed since. `apply` checks the id again.
 
+use super::clusters;
 use crate::consensus::core::Core;
 use crate::present;
 use crate::request::call::Call;
@@ -29,6 +30,7 @@ use sdm_state::Touched;
 use sdm_state::command::Begin;
 use sdm_state::command::SessionRef;
 use sdm_state::command::Under;
+use sdm_state::dry_run;
 use sdm_state::dry_run::Terms;
 use sdm_state::dry_run::cautions;
 use sdm_state::plan::conditions::Intent;
@@ -235,17 +237,21 @@ impl Mutation {
         }
         let spec = resolve(state)?;
         let intent = Intent { discards_saves: self.discards_saves, ..Intent::default() };
-        let terms = Terms { under: self.under, limit: self.limit, intent };
+        if spec.goal().is_some() {
+            state.check_feature_level(&Command::RenewTask { task: id })?;
+        }
+        let mut terms = Terms { under: self.under, limit: self.limit, intent, ..Terms::default() };
+        let uncounted = Box::pin(self.count_clusters(core, state, &spec, &mut terms)).await?;
         let mut preview = None;
         if let Some(goal) = spec.goal() {
-            state.check_feature_level(&Command::RenewTask { task: id })?;
             preview = Some((goal, tasks::preview(state, goal, &terms)?));
         }
         if self.dry_run {
-            let plan = match &preview {
+            let mut plan = match &preview {
                 Some((_, preview)) => preview.plan.clone(),
                 None => state.dry_run_with(&spec, &terms)?,
             };
+            plan.warnings.extend(uncounted);
             let preview = preview.map(|(goal, preview)| present::task_preview(state, goal, &preview));
             state.check_feature_level(&Command::Begin(self.command(state, id, spec)))?;
             return Ok(MutationResult { transaction: None, plan: Some(present::dry_run(state, plan)), preview });
@@ -275,6 +281,45 @@ impl Mutation {
             Phase::Refused(refusal) => Err(refusal.clone()),
             _ => Ok(MutationResult::of(v1::Transaction { warnings, ..ownership::transaction_for_caller(state, txn) })),
         }
+    }
+
+    /// Adds the counts of clusters to the terms, if a dry run shows them or they decide whether the operation fits.
+    /// Returns the warning about those that are missing.
+    async fn count_clusters(
+        &self,
+        core: &Core,
+        state: &State,
+        spec: &Spec,
+        terms: &mut Terms,
+    ) -> Result<Option<String>, Refusal> {
+        let volumes = match spec.goal() {
+            Some(goal) => tasks::volumes_to_count(state, goal),
+            None => dry_run::volumes_to_count(state, spec),
+        };
+        if volumes.is_empty() {
+            return Ok(None);
+        }
+        let lack_of_space = |terms: &Terms| {
+            let causes: Vec<Refusal> = match spec.goal().map(|goal| tasks::preview(state, goal, terms)) {
+                Some(Ok(preview)) => preview.left.into_iter().map(|left| left.cause).collect(),
+                Some(Err(refusal)) => vec![refusal],
+                None => Vec::from_iter(state.dry_run_with(spec, terms).err()),
+            };
+            causes.into_iter().find(|refusal| refusal.reason == Reason::NoSpace)
+        };
+        let worst = Terms { counts: clusters::most(state, &volumes).into(), ..terms.clone() };
+        if !self.dry_run && lack_of_space(&worst).is_none() {
+            return Ok(None);
+        }
+        terms.counts = clusters::count(core, state, &volumes).await.into();
+        // The state machine has no counts, so it would admit the operation. A task is checked by its preview.
+        if spec.goal().is_none()
+            && !terms.counts.is_empty()
+            && let Some(refusal) = lack_of_space(terms)
+        {
+            return Err(refusal);
+        }
+        Ok(clusters::warning(state, &volumes, &terms.counts))
     }
 
     /// The task of an equal request. A second one would only wait for it, so an operator who repeats an interrupted

@@ -125,6 +125,8 @@ pub struct LeafSizes {
     pub virtual_bytes: u64,
     pub file_bytes: u64,
     pub allocated_bytes: u64,
+    /// What the data would take in a new qcow2 file, if that was asked for and can be counted.
+    pub cluster_bytes: Option<u64>,
 }
 
 /// The ownership of an inspected domain.

@@ -7,6 +7,7 @@ use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sdm_test_cluster::names;
+use sdm_test_cluster::request_id;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::Mount;
 use sdm_test_processes::Need;
@@ -305,7 +306,9 @@ fn a_schedule_adds_points_and_a_promoted_replica_is_writable() {
         let shown = fixture.sdm.run_for_people(command);
         assert!(shown.code == 0 && shown.stdout.to_lowercase().contains("point"), "{shown:?}");
     }
-    fixture.done("replica promote r --yes");
+    let promotion = format!("replica promote r --yes --request-id {}", request_id(&fixture.sdm));
+    let disks = fixture.done(&promotion)["disks"].take();
+    assert!(disks[0].is_object() && fixture.done(&promotion)["disks"] == disks, "{disks}");
     until("the replica is gone", || {
         let shown = fixture.sdm.run(&["replica", "show", "r"]);
         if shown.code == 3 { Ok(()) } else { Err(format!("{shown:?}")) }

@@ -179,6 +179,23 @@ fn a_copy_that_cannot_fit_writes_nothing() {
 }
 
 #[test]
+fn scattered_data_is_estimated_by_its_clusters() {
+    let Some(fixture) = fixture(&Topology::standard(), LOOP) else { return };
+    let path = fixture.cluster.path("small");
+    let _mount = Mount::small_ext4(&path, 24 * MIB);
+    let directory = fixture.cluster.make_domain_at("small", &path);
+    fixture.done("disk create scattered --domain fast --size 32MiB --format raw");
+    let writes: Vec<String> = (0..512).map(|cluster| format!("write -P 1 {}k 4k", cluster * 64)).collect();
+    fixture.guest("scattered", &writes.iter().map(String::as_str).collect::<Vec<_>>());
+    for options in [" --dry-run", ""] {
+        let line = format!("disk copy scattered new --to small --format qcow2{options}");
+        fixture.refused(&line).says(7, "NO_SPACE", &["lacks"]);
+    }
+    assert_eq!(dot_names(&directory).len(), 0);
+    fixture.done("disk copy scattered new --to small --format raw");
+}
+
+#[test]
 fn compressed_data_that_cannot_fit_is_refused_with_the_missing_amount() {
     let Some(fixture) = fixture(&Topology::standard(), LOOP) else { return };
     let path = fixture.cluster.path("small");

@@ -15,6 +15,7 @@ mod linux_guest;
 mod lost_writes;
 mod machines;
 mod migration;
+mod missing_disks;
 mod operations;
 mod pacemaker;
 mod pauses;

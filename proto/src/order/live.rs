@@ -26,7 +26,7 @@ pub struct LiveOrder {
     pub recorded: Vec<(Uuid, Checksums)>,
     /// Another disk made `volume`, so its bitmaps and internal snapshots are not this disk's to keep.
     pub foreign_volume: bool,
-    /// A merge does not start under a paused guest, where it would wait until the guest is resumed.
+    /// A merge does not start under a paused guest, and a move ends there, instead of waiting until the guest is resumed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refuses_paused: bool,
     /// The cluster keeps an old leaf that is reported to differ from its anchor. Below level 11 it would ignore that.

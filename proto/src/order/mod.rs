@@ -57,6 +57,7 @@ static NO_DOMAIN: DomainRoot = DomainRoot {
     extents: None,
     header_offsets: Vec::new(),
     stamps: None,
+    floor_permille: None,
     luns: None,
 };
 

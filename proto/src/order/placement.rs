@@ -420,6 +420,8 @@ pub struct RequireNoWriter {
 pub struct MeasureLeaves {
     pub domain: DomainRoot,
     pub leaves: Vec<LeafFile>,
+    #[serde(default)]
+    pub counts_clusters: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

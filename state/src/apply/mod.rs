@@ -13,6 +13,7 @@
 //! - `work`: workers and their attempts.
 //! - `removals`: the removal of a disk or a job.
 //! - `retirement`: the end of placements, attempts, maps and restore points, each with its proof.
+//! - `room`: gives up garbage that is only kept for convenience.
 //! - `stamps`: the marks on the storage that show a rollback of the log.
 //! - `timers`: deadlines and retention.
 
@@ -26,6 +27,7 @@ pub(crate) mod locks;
 mod removals;
 mod replicas;
 mod retirement;
+mod room;
 pub(crate) mod stamps;
 pub(crate) mod tasks;
 mod timers;

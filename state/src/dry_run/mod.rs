@@ -26,16 +26,17 @@ use crate::plan::conditions::Intent;
 use crate::plan::disk::commits::commit_of;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
 use crate::plan::disk::snapshots::defers_merge;
-use crate::plan::domain::block_space;
 use crate::plan::domain::changes::users_warning;
 use crate::plan::domain::handback::ovirt_warnings;
+use crate::plan::estimate;
+use crate::plan::estimate::ClusterCounts;
+use crate::plan::estimate::Estimate;
 use crate::plan::job_slots::may_wait;
 use crate::plan::replicas;
 use crate::plan::vm::definitions;
 use crate::plan::vm::live_merge::Merge;
 use crate::plan::work_kind::WorkKind;
 use crate::remedies::set_legal_warning;
-use crate::shared_storage::block;
 use crate::special_operations;
 use crate::state::State;
 use crate::tables::definitions::DefinitionChange;
@@ -47,11 +48,14 @@ use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::domain_spec::DomainChange;
 use crate::tables::txn::gc_spec::GarbageOrder;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::values::Rate;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The result of a dry run.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -81,6 +85,7 @@ pub struct Terms {
     pub under: Option<Under>,
     pub limit: Option<Rate>,
     pub intent: Intent,
+    pub counts: Arc<ClusterCounts>,
 }
 
 /// A placement that would be created.
@@ -104,6 +109,27 @@ impl State {
 
     /// Like [`Self::dry_run`], with all options of a request.
     pub fn dry_run_with(&self, spec: &Spec, terms: &Terms) -> Result<PlanShown, Refusal> {
+        let counted = spec.describe().disk.and_then(|disk| estimate::with_counts(self, disk, &terms.counts));
+        counted.as_ref().unwrap_or(self).show(spec, terms)
+    }
+
+    /// The transaction at each of its stages. The spec names volumes, not snapshots.
+    pub(crate) fn drafts(&self, spec: &Spec, terms: &Terms) -> Vec<Txn> {
+        if let Spec::DeleteSnapshot { disk, volume, in_place } = *spec
+            && defers_merge(self, disk, volume, in_place)
+        {
+            return Vec::new();
+        }
+        let (limit, discards_saves) = (terms.limit, terms.intent.discards_saves);
+        let drafts: Vec<Txn> =
+            (0..self.stages(spec)).map(|stage| Txn { limit, discards_saves, ..self.draft(spec, stage) }).collect();
+        match drafts.first().and_then(|draft| commit_stages(self, draft)) {
+            Some(stages) => stages.into(),
+            None => drafts,
+        }
+    }
+
+    fn show(&self, spec: &Spec, terms: &Terms) -> Result<PlanShown, Refusal> {
         let Terms { under, limit, intent, .. } = *terms;
         self.refuse_suspended()?;
         // The lock that the operation would run under does not block it.
@@ -112,21 +138,11 @@ impl State {
         let resolved = with_snapshot_volume(self, spec)?;
         let spec = resolved.as_ref().unwrap_or(spec);
         conditions::check(self, spec, intent)?;
-        let is_deferred = if let Spec::DeleteSnapshot { disk, volume, in_place } = *spec {
-            defers_merge(self, disk, volume, in_place)
-        } else {
-            false
-        };
-        let stages = if is_deferred { 0 } else { self.stages(spec) };
-        let mut drafts: Vec<Txn> = (0..stages)
-            .map(|stage| Txn { limit, discards_saves: intent.discards_saves, ..self.draft(spec, stage) })
-            .collect();
-        if let Some(stages) = drafts.first().and_then(|draft| commit_stages(self, draft)) {
-            drafts = stages.into();
-        }
+        let drafts = self.drafts(spec, terms);
         for draft in &drafts {
             self.check_start(draft)?;
         }
+        estimate::check_stages(self, &drafts)?;
         // An operation under a client's lock never waits; it is refused if that lock does not cover it.
         let covered = under.map(|under| self.lock_for(&under, spec, &mut plan.locks)).transpose()?.flatten().is_some();
         let requested = LockSet {
@@ -155,10 +171,9 @@ impl State {
         if drafts.iter().any(|draft| matches!(self.work_kind(draft), WorkKind::Job(job) if may_wait(self, &job))) {
             warnings.push("all job slots are in use, so the job may be queued; see `sdm job list`".to_owned());
         }
-        let built = drafts.iter().filter_map(|draft| block_space::needs(self, draft));
-        for (placement, (domain, needs)) in placements.iter_mut().zip(built) {
-            let extents = block_space::room_for(&needs).extents;
-            placement.reserved_bytes = block::layout(self, domain).map_or(0, |layout| layout.bytes_of(extents));
+        let built = drafts.iter().filter_map(|draft| Estimate::on_luns(self, draft)).filter(|own| own.room.marks > 0);
+        for (placement, estimate) in placements.iter_mut().zip(built) {
+            placement.reserved_bytes = estimate.bytes;
         }
         let summary = plan.summary;
         let objects = plan.objects;
@@ -310,6 +325,18 @@ impl State {
         }
         warnings
     }
+}
+
+/// The volumes whose clusters a worker should count for [`Terms::counts`], each with its disk.
+#[must_use]
+pub fn volumes_to_count(state: &State, spec: &Spec) -> Vec<(DiskId, VolumeId)> {
+    let description = spec.describe();
+    let (Some(disk), true) = (description.disk, description.derives_volumes && description.moves_data) else {
+        return Vec::new();
+    };
+    let Ok(resolved) = with_snapshot_volume(state, spec) else { return Vec::new() };
+    let drafts = state.drafts(resolved.as_ref().unwrap_or(spec), &Terms::default());
+    drafts.iter().flat_map(|draft| estimate::reclustered_volumes(state, draft)).map(|volume| (disk, volume)).collect()
 }
 
 fn build_words(chain_plan: &ChainPlan) -> String {

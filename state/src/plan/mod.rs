@@ -6,6 +6,7 @@
 //! - `shared_storage`: the leases that work needs, and the volumes that guests use in block domains.
 //! - `tasks`: the locks and the steps of tasks, and the space that they may take.
 //! - `conditions`: which use of a disk may run under which condition.
+//! - `estimate`: the space that a stage takes.
 //! - `chain_plan`: the layers that a stage builds.
 //! - `certificates`: checks of changes to certificates and join tokens.
 //! - `work_kind`, `scheduler`: the kind of work in a stage, and the worker that runs it.
@@ -17,6 +18,7 @@ pub(crate) mod chain_plan;
 pub mod conditions;
 pub(crate) mod disk;
 pub mod domain;
+pub mod estimate;
 mod garbage;
 pub(crate) mod increments;
 pub(crate) mod job_slots;

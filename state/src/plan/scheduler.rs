@@ -29,6 +29,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::limits::JOB_SLOTS_DEFAULT;
 use sdm_proto::location::Location;
+use sdm_proto::location::floor_bytes;
 use sdm_proto::ownership::OwnershipRequest;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -399,7 +400,7 @@ impl State {
         let sharing = worker.domains.iter().filter(|(_, other)| other.file_system == probe.file_system);
         let sharing: BTreeSet<DomainId> = sharing.map(|(other, _)| *other).collect();
         let promised = sharing.iter().map(|other| self.promised_bytes(*other)).fold(0, u64::wrapping_add);
-        let floor = probe.total_bytes / 1000 * self.meta.settings.space_floor_permille;
+        let floor = floor_bytes(probe.total_bytes, self.meta.settings.space_floor_permille);
         let usable = probe.free_bytes.saturating_sub(promised).saturating_sub(floor);
         if need <= usable {
             return Ok(());

@@ -9,6 +9,8 @@
 
 use crate::plan::disk::commits::possible_commit;
 use crate::plan::increments::copied_chain;
+use crate::plan::needs::Threat;
+use crate::plan::needs::is_needed;
 use crate::plan::replicas::anchors;
 use crate::plan::replicas::anchors::own_layer;
 use crate::plan::replicas::derived_name;
@@ -64,9 +66,12 @@ pub fn next_step(state: &State, replica: &Replica) -> Option<Spec> {
 #[must_use]
 pub fn awaits_collection(state: &State, replica: &Replica) -> bool {
     let is_short_of_space = replica.task.as_ref().is_some_and(|task| task.progress.is_short_of_space);
-    let mut garbage = replica.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
-    let is_awaited = |row: &Garbage| row.held.is_none() && state.meta.clock_ms < row.due_ms + COLLECTION_WAIT_MS;
-    is_short_of_space && garbage.any(is_awaited)
+    let now_ms = state.meta.clock_ms;
+    let is_awaited =
+        |row: &Garbage| !is_needed(state, row, Threat::Deletion) && now_ms < row.due_ms + COLLECTION_WAIT_MS;
+    let mut replaced = replica.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
+    let is_own_awaited = |row: &Garbage| row.held.is_none() && now_ms < row.due_ms + COLLECTION_WAIT_MS;
+    is_short_of_space && (replaced.any(is_own_awaited) || state.garbage_in(replica.domain).any(is_awaited))
 }
 
 /// Freezes the next disks that have the same writer.

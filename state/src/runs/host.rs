@@ -47,6 +47,9 @@ pub struct HostRun {
     pub disks: Vec<RunDisk>,
     /// Those of them that have a foreign chain.
     pub foreign_chains: BTreeSet<DiskId>,
+    pub devices: BTreeMap<DiskId, String>,
+    /// The disks that libvirt must show, each with its attachment.
+    pub expected_disks: BTreeMap<DiskId, Token>,
     pub migrating: bool,
     pub leases_confirmed: bool,
     /// The side comes from a backup, and the catalog is ready to be compared with the VM.
@@ -102,6 +105,8 @@ pub fn host_runs(state: &State, worker: WorkerId) -> Vec<HostRun> {
             name: run.name.clone(),
             disks: disks.collect(),
             foreign_chains: run.writable_disks().filter(|disk| state.index.foreign_chains.contains(disk)).collect(),
+            devices: run.devices.clone(),
+            expected_disks: super::missing_disks::expected(state, run),
             migrating: run.is_migrating(),
             leases_confirmed: side.leases_confirmed,
             records_halts: state.meta.feature_level >= LEVEL_9,

@@ -7,6 +7,7 @@
 //! - `guest`: whether a guest is paused or frozen.
 //! - `foreign_chain`: disks whose chain another program has changed under a VM.
 //! - `host`: the stable paths and runs that a worker is told of.
+//! - `missing_disks`: the disks of a run that libvirt no longer shows.
 //! - `parsing`: makes a definition of XML. Only members call it, never `apply`.
 //! - `parts`: the disks of a VM, including absent ones.
 //! - `qemu`: the known faults of the QEMU that runs a VM.
@@ -19,6 +20,7 @@ pub(crate) mod fencing;
 pub mod foreign_chain;
 mod guest;
 mod host;
+pub mod missing_disks;
 pub mod parsing;
 mod parts;
 pub mod qemu;

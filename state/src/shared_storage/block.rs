@@ -361,7 +361,16 @@ pub(crate) fn check_room(state: &State, domain: DomainId, needed: Room) -> Resul
         return Ok(());
     }
     let bytes = layout(state, domain).map_or(0, |layout| layout.bytes_of(needed.extents));
-    Err(no_space(state, row, bytes))
+    let refusal = no_space(state, row, bytes);
+    let free = free_room(state, domain);
+    let missing = needed.volumes.saturating_sub(free.volumes);
+    if missing == 0 || refusal.reason != Reason::NoSpace {
+        return Err(refusal);
+    }
+    let slots = plural(missing.into(), "volume slot");
+    let message =
+        format!("{}; it lacks {slots}: {} are needed and {} are free", refusal.message, needed.volumes, free.volumes);
+    Err(Refusal { message: message.into(), ..refusal })
 }
 
 /// Whether new volumes would have too many runs, whichever free extents they got.

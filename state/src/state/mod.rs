@@ -73,6 +73,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::DomainRoot;
+use sdm_proto::location::FLOOR_PERMILLE;
 use sdm_proto::location::Location;
 use sdm_proto::location::PoolIdentity;
 use sdm_proto::names::Name;
@@ -404,7 +405,13 @@ impl State {
     pub fn root(&self, id: DomainId) -> Option<DomainRoot> {
         let domain = self.domains.get(&id)?;
         let luns = domain.block.as_ref().and_then(|block| block.expected_luns(|_| true));
-        Some(DomainRoot { header_offsets: domain.header_offsets(), luns, ..self.root_at(id, domain.location.clone()) })
+        let floor_permille = Some(self.meta.settings.space_floor_permille).filter(|floor| *floor != FLOOR_PERMILLE);
+        Some(DomainRoot {
+            header_offsets: domain.header_offsets(),
+            luns,
+            floor_permille,
+            ..self.root_at(id, domain.location.clone())
+        })
     }
 
     /// The root of a domain that need not be in the catalog.

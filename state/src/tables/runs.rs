@@ -60,6 +60,9 @@ pub struct Run {
     /// A restored cluster has found it running, and its backup did not have it. From level 12 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_newer_than_backup: bool,
+    /// The disks that libvirt has stopped showing without a transaction. From level 12 on.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub missing_disks: BTreeSet<DiskId>,
 }
 
 /// One host's part in a run.
@@ -166,6 +169,11 @@ pub enum RunRequest {
     },
     ReportChain(ChainReport),
     ReportReserve(ReserveReport),
+    /// libvirt does not show the disk of the attachment with this token.
+    ReportMissingDisk {
+        attachment: Token,
+        unix_ms: u64,
+    },
     /// The firmware state on the host of the side with this token.
     ReportFirmware {
         token: Token,

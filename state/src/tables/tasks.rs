@@ -315,6 +315,10 @@ pub struct Task {
     pub notes: Vec<Text>,
     /// The report of an acceptance, as members encode it. No decision reads it.
     pub report: Vec<u8>,
+    /// The domain in which the last step lacked space. That step is repeated once, after its garbage is gone. From
+    /// level 12 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lacks_space: Option<DomainId>,
 }
 
 impl Task {

@@ -24,6 +24,7 @@ pub use next::collectable;
 pub use next::next;
 pub use preview::Preview;
 pub use preview::preview;
+pub use preview::volumes_to_count;
 
 use crate::plan::tasks::space::step_bytes;
 use crate::state::State;

@@ -10,7 +10,7 @@ use crate::apply::tasks::restarts::may_return;
 use crate::apply::tasks::restarts::may_wait;
 use crate::dry_run::Terms;
 use crate::plan::conditions::Intent;
-use crate::plan::tasks::filled_domain;
+use crate::plan::tasks::space;
 use crate::plan::tasks::space::amount_of;
 use crate::plan::tasks::vms::remaining_steps;
 use crate::shared_storage::block;
@@ -101,18 +101,22 @@ fn start_wait(task: &Task, awaited: Awaited, remaining: Option<Amount>) -> Optio
 fn obstacle(state: &State, txn: &Txn, step: &NextStep) -> Option<Awaited> {
     let (goal, task) = txn.spec.goal().zip(txn.task())?;
     let terms = Terms { under: task.under, intent: Intent::of_step(goal, txn.discards_saves), ..Terms::default() };
-    let check_space = |plan| {
+    let check_space = |_| {
         let mut demand = Demand::default();
-        demand.add(state, &step.spec, &plan, 1);
+        demand.add(state, &step.spec, &terms, 1);
         demand.check(state)
     };
-    let refusal = state.dry_run_with(&step.spec, &terms).and_then(check_space).err()?;
-    if refusal.reason == Reason::NoSpace {
-        let domain = filled_domain(state, &step.spec).or_else(|| state.domain_of_disk(step.spec.describe().disk?))?;
+    let refusal = state.dry_run_with(&step.spec, &terms).and_then(check_space).err();
+    let lacks_space = refusal.as_ref().is_some_and(|refusal| refusal.reason == Reason::NoSpace);
+    let full_domain = if lacks_space { space::written_domain(state, &step.spec) } else { task.lacks_space };
+    if let Some(domain) = full_domain {
         let awaited = Awaited::Garbage(domain);
         let is_releasing = drains::is_releasing(state, domain) && !task.has_waited(awaited);
-        return (drains::is_collecting(state, domain) || is_releasing).then_some(awaited);
+        if drains::is_collecting(state, domain) || is_releasing {
+            return Some(awaited);
+        }
     }
+    let refusal = refusal?;
     (may_wait(goal, task, &refusal) && may_return(state)).then_some(Awaited::Worker)
 }
 

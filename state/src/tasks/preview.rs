@@ -3,11 +3,13 @@
 use super::builds;
 use super::demand::Demand;
 use super::drains;
+use crate::dry_run;
 use crate::dry_run::PlanShown;
 use crate::dry_run::Terms;
 use crate::dry_run::vm_warnings;
 use crate::plan::conditions::Intent;
 use crate::plan::tasks::builds::creation;
+use crate::plan::tasks::space;
 use crate::plan::tasks::vms::after_power_off;
 use crate::plan::tasks::vms::remaining_steps;
 use crate::plan::vm::definitions::check_name;
@@ -32,6 +34,7 @@ use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::human::plural;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -103,6 +106,20 @@ pub fn preview(state: &State, goal: &Goal, terms: &Terms) -> Result<Preview, Ref
     Ok(preview)
 }
 
+/// Like [`dry_run::volumes_to_count`], for all steps.
+#[must_use]
+pub fn volumes_to_count(state: &State, goal: &Goal) -> Vec<(DiskId, VolumeId)> {
+    let steps: Vec<Spec> = match goal {
+        Goal::Build(build) => build.disks.iter().filter_map(|disk| creation(build, 0, disk).ok()).collect(),
+        Goal::Drain(drain) => {
+            drains::disks(state, drain).into_iter().filter_map(|disk| drains::thinning(state, drain, disk)).collect()
+        }
+        Goal::MoveVm { .. } | Goal::DeleteVmSnapshot { .. } | Goal::RevertVm { .. } => remaining_steps(state, goal),
+        Goal::Accept(_) | Goal::Repair(_) => Vec::new(),
+    };
+    steps.iter().flat_map(|step| dry_run::volumes_to_count(state, step)).collect()
+}
+
 impl Previewer {
     fn add_summary(&mut self, summary: String) {
         self.preview.steps += 1;
@@ -113,13 +130,16 @@ impl Previewer {
 
     fn plan_of(&self, state: &State, spec: &Spec) -> Result<PlanShown, Refusal> {
         let limit = if spec.describe().moves_data { self.terms.limit } else { None };
-        state.dry_run_with(spec, &Terms { limit, ..self.terms.clone() })
+        // A drain moves the result of a conversion, and not the counted volume.
+        let is_move = matches!(spec, Spec::RelocateDisk { .. });
+        let counts = if is_move { Default::default() } else { self.terms.counts.clone() };
+        state.dry_run_with(spec, &Terms { limit, counts, ..self.terms.clone() })
     }
 
     /// Checks a step that the task runs `times` times.
     fn add(&mut self, state: &State, spec: &Spec, times: u32) -> Result<(), Refusal> {
-        let step = self.plan_of(state, spec)?;
-        self.demand.add(state, spec, &step, times);
+        let step = self.plan_of(state, spec).map_err(|refusal| space::with_holders_of(state, spec, refusal))?;
+        self.demand.add(state, spec, &self.terms, times);
         self.add_summary(step.summary);
         let plan = &mut self.preview.plan;
         add_new(&mut plan.warnings, step.warnings);
@@ -170,7 +190,7 @@ impl Previewer {
         self.add_summary(step.summary);
         let base = state.chain(disk).next().cloned();
         if let Some(row) = base {
-            state.put_volume(Volume { format: Format::Qcow2, file_size, ..row });
+            state.put_volume(Volume { format: Format::Qcow2, file_size, allocated_bytes: file_size, ..row });
         }
         Ok(())
     }
@@ -198,12 +218,13 @@ impl Previewer {
                 left.push(drains::left_disk(disk, refusal));
                 continue;
             }
-            match self.add(&marked, &Spec::RelocateDisk { disk: disk.id, to: drain.to }, 1) {
+            let relocation = Spec::RelocateDisk { disk: disk.id, to: drain.to };
+            match self.add(&marked, &relocation, 1) {
                 Ok(()) => self.preview.moves.push(disk.id),
                 Err(refusal) if refusal.is_any(&FATAL_TO_DRAIN) => return Err(refusal),
                 // The sum decides, because an earlier move can free the space for this one.
                 Err(refusal) if refusal.reason == Reason::NoSpace => {
-                    self.demand.add_move(&marked, disk.id, drain.to);
+                    self.demand.add(&marked, &relocation, &self.terms, 1);
                     self.add_summary(format!("move disk {}", disk.name));
                     self.preview.moves.push(disk.id);
                 }

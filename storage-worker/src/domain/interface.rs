@@ -48,6 +48,11 @@ pub trait DomainKind: Sync {
 pub trait Domain: Send + Sync {
     async fn space(&self) -> Result<Space, StorageError>;
 
+    /// The space that jobs leave free.
+    fn floor_bytes(&self, _total_bytes: u64) -> u64 {
+        0
+    }
+
     async fn report(&self) -> Result<DomainReport, DomainError>;
 
     /// The recorded result, if this attempt has published its placement already. That is then durable.

@@ -15,5 +15,11 @@ pub(super) fn leaf_sizes(leaf: &LeafFile, file: &dyn DomainFile) -> Result<LeafS
         VolumeFormat::Raw => stat.bytes,
         VolumeFormat::Qcow2 => qcow2::read_virtual_bytes(file)?.unwrap_or_default(),
     };
-    Ok(LeafSizes { volume: leaf.volume, virtual_bytes, file_bytes: stat.bytes, allocated_bytes: stat.allocated_bytes })
+    Ok(LeafSizes {
+        volume: leaf.volume,
+        virtual_bytes,
+        file_bytes: stat.bytes,
+        allocated_bytes: stat.allocated_bytes,
+        cluster_bytes: None,
+    })
 }

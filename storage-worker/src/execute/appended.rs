@@ -8,7 +8,6 @@ use sdm_proto::order::Changes;
 use sdm_proto::order::Increment;
 use sdm_proto::reason::Reason;
 use tokio::sync::mpsc;
-use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::build::ProgressTracker;
@@ -19,7 +18,7 @@ use super::classify_error::invalid;
 use super::classify_error::refused;
 use super::classify_error::require_size;
 use super::domains::Domains;
-use super::free_space::keep_free;
+use super::free_space::FloorGuard;
 use super::journal::Journal;
 use super::verify::verify_source;
 use super::volumes::layer_format;
@@ -137,18 +136,13 @@ impl ChainBuild<'_> {
         }
         let target = journal.open(spec, &progress).await?;
         let backing = self.backing(index);
-        let (done, watched) = watch::channel(0);
-        let watched_progress = |bytes, total| {
-            progress(bytes, total);
-            done.send_replace(bytes);
-        };
+        let guard = FloorGuard::new();
+        let watched_progress = guard.watching(&progress);
         let checkpoint = journal.checkpoints(spec, None);
         let context = journal.context(spec, &watched_progress, &checkpoint);
-        let written = tokio::select! {
-            biased;
-            error = keep_free(self.domain, watched) => return Err(error),
-            written = flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), context) => written?,
-        };
+        let written = guard
+            .run(self.domain, flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), context))
+            .await??;
         tracker.add(virtual_bytes);
         let spec = VolumeSpec { virtual_bytes: Some(virtual_bytes), ..spec.clone() };
         report(&spec, target.as_ref(), None, written.checksums, None)
@@ -224,17 +218,15 @@ impl ChainBuild<'_> {
             stamp: &OnceLock::new(),
             hashed: &*self.context.hashed,
         };
-        let (done, watched) = watch::channel(0);
-        let watched_progress = |bytes, total| {
-            progress(bytes, total);
-            done.send_replace(bytes);
-        };
+        let guard = FloorGuard::new();
+        let watched_progress = guard.watching(&progress);
         let target = self.attempt.create_volume(spec.volume).await?;
-        let received = tokio::select! {
-            biased;
-            error = keep_free(self.domain, watched) => return Err(error),
-            received = receive_file(target.clone(), options, &mut incoming, CopyContext::plain(&watched_progress, cancel)) => received?,
-        };
+        let received = guard
+            .run(
+                self.domain,
+                receive_file(target.clone(), options, &mut incoming, CopyContext::plain(&watched_progress, cancel)),
+            )
+            .await??;
         let file = self.attempt.change_volume(spec.volume).await?;
         let header = qcow2::read_foreign_header(&*file)?;
         let mut head = [0; qcow2::INCREMENT_HEAD_BYTES];

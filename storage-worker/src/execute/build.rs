@@ -8,7 +8,7 @@ use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
 use super::classify_error::invalid;
 use super::domains::Domains;
-use super::free_space::keep_free;
+use super::free_space::FloorGuard;
 use super::journal::Journal;
 use super::local_copy::copy_placement;
 use super::properties::reserve_qcow2;
@@ -35,7 +35,6 @@ use sdm_host_io::volume::VOLUME_BYTES_MAX;
 use sdm_host_io::volume::qcow2;
 use sdm_host_io::volume::qcow2::FileImage;
 use sdm_host_io::volume::qcow2::HeadImage;
-use tokio::sync::watch;
 
 /// Progress of an order over all its volumes.
 pub(crate) struct ProgressTracker {
@@ -134,22 +133,12 @@ async fn receive_volumes(
             stamp: &journal.stamp,
             hashed: &*context.hashed,
         };
-        let (written, watched) = watch::channel(0);
-        let watched_progress = |done, bytes| {
-            progress(done, bytes);
-            // A stream that announces no size has no reservation, and that of a pull comes from the catalog.
-            if bytes == 0 || !(is_import || spec.preallocated) {
-                written.send_replace(done);
-            }
-        };
+        let guard = FloorGuard::new();
         let received = {
+            let watched_progress = guard.watching(&progress);
             let checkpoint = journal.checkpoints(spec, (order.source == Source::PullCopy).then_some(&*target));
             let copy_context = journal.context(spec, &watched_progress, &checkpoint);
-            tokio::select! {
-                biased;
-                error = keep_free(domain, watched) => return Err(error),
-                received = receive_file(target.clone(), receiving, &mut incoming, copy_context) => received,
-            }
+            guard.run(domain, receive_file(target.clone(), receiving, &mut incoming, copy_context)).await?
         };
         if let Some(error) = refused_head.into_inner() {
             return Err(error.into());

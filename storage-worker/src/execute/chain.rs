@@ -1,5 +1,7 @@
 //! Builds a placement layer by layer from hard links, new volumes, byte copies and flattened layers.
 
+use super::free_space::FloorGuard;
+use super::free_space::require_room_for_flatten;
 use super::read_back::read_back;
 use sdm_host_io::order::Checksums;
 use std::sync::Arc;
@@ -426,9 +428,10 @@ impl ChainBuild<'_> {
             verification: Verification { recorded: known.recorded, ..spec.verification },
             may_share_blocks: !spec.preallocated,
         };
-        let copied =
-            copy_file(open.file.clone(), target.clone(), options, journal.context(spec, &progress, &checkpoint))
-                .await?;
+        let guard = FloorGuard::new();
+        let watched_progress = guard.watching(&progress);
+        let context = journal.context(spec, &watched_progress, &checkpoint);
+        let copied = guard.run(self.domain, copy_file(open.file.clone(), target.clone(), options, context)).await??;
         tracker.add(copied.bytes);
         reserve_qcow2(target.as_ref(), spec, 0, self.context, |_| progress(copied.bytes, copied.bytes))?;
         let report = report(spec, target.as_ref(), spec.unrounded_bytes, copied.checksums, None)?;
@@ -491,11 +494,8 @@ impl ChainBuild<'_> {
         }
         let is_reserved_qcow2 = spec.preallocated && spec.format == VolumeFormat::Qcow2;
         let reserved = if is_reserved_qcow2 { reserved_file_bytes(virtual_bytes)? } else { 0 };
-        // The cluster has reserved only the size of the files.
-        if journal.done(spec).is_none()
-            && let Some(bytes) = chain.decompressed_bytes(&self.context.cancel)?
-        {
-            require_room(self.domain, bytes).await?;
+        if journal.done(spec).is_none() {
+            require_room_for_flatten(self.domain, &mut chain, spec, virtual_bytes, &self.context.cancel).await?;
         }
         let progress = tracker.progress();
         for volume in volumes {
@@ -507,12 +507,17 @@ impl ChainBuild<'_> {
         }
         let target = journal.open(spec, &progress).await?;
         let checkpoint = journal.checkpoints(spec, None);
-        let context = journal.context(spec, &progress, &checkpoint);
+        let guard = FloorGuard::new();
+        let watched_progress = guard.watching(&progress);
+        let context = journal.context(spec, &watched_progress, &checkpoint);
         let written = match spec.format {
-            VolumeFormat::Raw => flatten_to_raw(chain, target.clone(), virtual_bytes, context).await?,
+            VolumeFormat::Raw => {
+                guard.run(self.domain, flatten_to_raw(chain, target.clone(), virtual_bytes, context)).await??
+            }
             VolumeFormat::Qcow2 => {
                 let backing = self.backing(index);
-                flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), context).await?
+                let writes = flatten_to_qcow2(chain, target.clone(), virtual_bytes, backing.as_ref(), context);
+                guard.run(self.domain, writes).await??
             }
         };
         tracker.add(virtual_bytes);

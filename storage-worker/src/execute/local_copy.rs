@@ -5,6 +5,7 @@ use super::build::report;
 use super::chain::BuiltVolumes;
 use super::classify_error::OrderError;
 use super::domains::Domains;
+use super::free_space::FloorGuard;
 use super::free_space::require_room;
 use super::journal::Journal;
 use super::journal::stamp_of;
@@ -55,8 +56,10 @@ pub(crate) async fn copy_placement(
                     let options = CopyOptions { verification: spec.verification, may_share_blocks: !spec.preallocated };
                     let copied = {
                         let checkpoint = journal.checkpoints(spec, None);
-                        let copy_context = journal.context(spec, &progress, &checkpoint);
-                        copy_file(source.clone(), target.clone(), options, copy_context).await?
+                        let guard = FloorGuard::new();
+                        let watched_progress = guard.watching(&progress);
+                        let copy_context = journal.context(spec, &watched_progress, &checkpoint);
+                        guard.run(domain, copy_file(source.clone(), target.clone(), options, copy_context)).await??
                     };
                     reserve_qcow2(target.as_ref(), spec, 0, context, |_| progress(copied.bytes, copied.bytes))?;
                     journal.finish(report(spec, target.as_ref(), spec.unrounded_bytes, copied.checksums, None)?)

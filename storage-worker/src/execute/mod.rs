@@ -38,6 +38,5 @@ mod run;
 mod verify;
 mod volumes;
 
-pub(crate) use free_space::floor_bytes;
 pub use run::run;
 pub use run::run_on;

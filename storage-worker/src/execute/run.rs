@@ -9,6 +9,7 @@ use super::classify_error::invalid;
 use super::classify_error::require_size;
 use super::commit::commit_layer;
 use super::domains::Domains;
+use super::free_space::require_room;
 use super::init_leases::init_leases;
 use super::journal::stamp_of;
 use super::live::run_live;
@@ -222,6 +223,8 @@ async fn create_disk(
     if let Some(volumes) = domain.published(placement).await? {
         return Ok(volumes);
     }
+    let preallocated = placement.volumes.iter().filter(|spec| spec.preallocated).filter_map(|spec| spec.virtual_bytes);
+    require_room(&*domain, preallocated.fold(0, u64::saturating_add)).await?;
     let attempt = domain.begin(placement).await?;
     let created = create_volumes(&*attempt, order, context).await;
     finish(attempt, created).await

@@ -1,5 +1,7 @@
 //! Opens, locks and measures the volumes of published placements.
 
+use sdm_host_io::order::LeafFile;
+use sdm_host_io::volume::qcow2;
 use sdm_proto::reason::Reason;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -72,11 +74,27 @@ pub(super) async fn measure_leaves(domains: Domains<'_>, order: &MeasureLeaves) 
     let mut found = Vec::new();
     for leaf in &order.leaves {
         match domain.measure(leaf).await {
+            Ok(sizes) if order.counts_clusters => {
+                let cluster_bytes = count_clusters(&*domain, leaf).await.unwrap_or_default();
+                found.push(LeafSizes { cluster_bytes, ..sizes });
+            }
             Ok(sizes) => found.push(sizes),
             Err(error) => tracing::debug!(volume = %leaf.volume, %error, "cannot measure a volume"),
         }
     }
     Ok(found)
+}
+
+async fn count_clusters(domain: &dyn Domain, volume: &LeafFile) -> Result<Option<u64>, OrderError> {
+    let file = open_volume(domain, volume.placement, volume.volume).await?;
+    let backing = match volume.format {
+        VolumeFormat::Raw => None,
+        VolumeFormat::Qcow2 => qcow2::read_foreign_header(&*file)?.backing,
+    };
+    let cancel = CancelFlag::new();
+    let mut builder = ChainBuilder::default();
+    builder.read_only_layer(file, layer_format(volume.format, backing.as_deref()), &cancel)?;
+    Ok(builder.finish(0).target_bytes(VolumeFormat::Qcow2, &cancel)?)
 }
 
 /// A report with only the sizes of a volume.

@@ -1,6 +1,8 @@
 //! Opens the layers of a chain, and maps guest addresses through them.
 
 use super::ClusterKind;
+use super::plan::TARGET_CLUSTER_BYTES;
+use sdm_proto::order::VolumeFormat;
 use std::sync::Arc;
 use std::sync::Mutex;
 
@@ -196,29 +198,38 @@ impl Chain {
         self.look(self.backing_layers, offset, limit)
     }
 
-    /// The data in the flattened layers if some of it is compressed, so that the files' sizes say little about it.
-    pub fn decompressed_bytes(&mut self, cancel: &CancelFlag) -> Result<Option<u64>, FlattenError> {
-        let has_compressed = |layer: &Layer| match &layer.mapping {
-            Mapping::Qcow2(mapping) => mapping.tables.is_some_and(|tables| tables.has_compressed),
-            Mapping::Raw { .. } => false,
-        };
-        if !self.layers[self.backing_layers..].iter().any(has_compressed) {
-            return Ok(None);
-        }
+    /// The space that the data of the flattened layers takes in a new file, without tables. `None` if the map does not
+    /// tell, because the storage hides the holes of a raw file.
+    pub fn target_bytes(&mut self, format: VolumeFormat, cancel: &CancelFlag) -> Result<Option<u64>, FlattenError> {
+        let unit = if format == VolumeFormat::Qcow2 { TARGET_CLUSTER_BYTES as u64 } else { 1 };
         let end = self.virtual_bytes();
-        let mut bytes = 0;
-        let mut at = 0;
+        let (mut data_bytes, mut target_bytes) = (0, 0);
+        let (mut at, mut counted_until) = (0, 0);
         while at < end {
             if cancel.is_set() {
                 return Err(CopyError::Cancelled.into());
             }
             let (kind, run) = self.first_run(at..end)?;
-            if kind == ClusterKind::Data {
-                bytes += run.end - run.start;
-            }
             at = run.end;
+            if kind == ClusterKind::Data {
+                let first = (run.start / unit * unit).max(counted_until);
+                counted_until = run.end.next_multiple_of(unit);
+                data_bytes += run.end - run.start;
+                target_bytes += counted_until.saturating_sub(first);
+            }
         }
-        Ok(Some(bytes))
+        let mut allocated_bytes = 0;
+        for layer in &self.bytes[self.backing_layers..] {
+            allocated_bytes += layer.file.stat().map_err(CopyError::Source)?.allocated_bytes;
+        }
+        Ok((data_bytes <= allocated_bytes || self.has_compressed()).then_some(target_bytes))
+    }
+
+    fn has_compressed(&self) -> bool {
+        self.layers[self.backing_layers..].iter().any(|layer| match &layer.mapping {
+            Mapping::Qcow2(mapping) => mapping.tables.is_some_and(|tables| tables.has_compressed),
+            Mapping::Raw { .. } => false,
+        })
     }
 
     /// The contents of the entire chain at `offset`, and the length of that run.

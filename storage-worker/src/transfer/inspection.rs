@@ -235,7 +235,10 @@ impl Inspector {
         let domain = self.root(request.domain.as_ref(), &request.pool_id, cluster, request.epoch)?;
         check_count(request.leaves.len())?;
         let leaves = request.leaves.iter().map(leaf_file).collect::<Result<_, _>>()?;
-        match self.run(Order::MeasureLeaves(MeasureLeaves { domain, leaves })).await? {
+        match self
+            .run(Order::MeasureLeaves(MeasureLeaves { domain, leaves, counts_clusters: request.counts_clusters }))
+            .await?
+        {
             Done::Measured(found) => Ok(wire::MeasureLeavesResponse { leaves: found.iter().map(leaf_sizes).collect() }),
             other => Err(unexpected(&other)),
         }
@@ -354,6 +357,7 @@ fn leaf_sizes(sizes: &LeafSizes) -> wire::LeafSizes {
         virtual_size: sizes.virtual_bytes,
         file_size: sizes.file_bytes,
         allocated_bytes: sizes.allocated_bytes,
+        cluster_bytes: sizes.cluster_bytes,
     }
 }
 

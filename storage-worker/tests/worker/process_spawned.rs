@@ -62,6 +62,7 @@ fn probe(path: &Path) -> Order {
         extents: None,
         header_offsets: Vec::new(),
         stamps: None,
+        floor_permille: None,
         luns: None,
         location: Location::File { path: path.display().to_string(), local: true },
         domain: id,

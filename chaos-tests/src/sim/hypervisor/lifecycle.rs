@@ -298,6 +298,17 @@ impl Libvirtd {
         self.host().step.take()
     }
 
+    /// The guest gives up this disk. Returns whether the VM has it as a disk, and not as a medium.
+    pub fn eject(&self, vm: Uuid, disk: &str) -> bool {
+        let mut host = self.host();
+        let Some(qemu) = host.qemus.get_mut(&vm) else { return false };
+        let cdroms = &qemu.definition.cdroms;
+        let mut drives = qemu.drives.iter_mut().filter(|drive| !cdroms.contains_key(&drive.device));
+        let Some(drive) = drives.find(|drive| drive.disk().to_string() == disk) else { return false };
+        drive.unplug_at = Some(Duration::ZERO);
+        true
+    }
+
     pub fn kill_qemu(&self, vm: Uuid) {
         let pid = self.host().qemus.get(&vm).map(|qemu| qemu.pid);
         if let Some(pid) = pid {

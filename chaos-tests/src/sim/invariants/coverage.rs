@@ -128,7 +128,7 @@ const DISKS_MUST_COVER: [&str; 73] = [
 ];
 
 /// The coverage points of the workload `vms`, which leaves the others to the other workloads.
-const VMS_MUST_COVER: [&str; 64] = [
+const VMS_MUST_COVER: [&str; 65] = [
     "levels-raised",
     "guests-ran-through-restore",
     "guest-disks-legal-after-restore",
@@ -166,6 +166,7 @@ const VMS_MUST_COVER: [&str; 64] = [
     "did-stop",
     "did-plug",
     "did-unplug",
+    "ejected-disk-detached",
     "did-snapshot",
     "did-vm-snapshot",
     "did-vm-revert",

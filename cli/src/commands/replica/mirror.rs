@@ -388,8 +388,8 @@ async fn sync_file_system(mirror: &str) -> Result<(), Failure> {
 }
 
 fn remedy(replica: &v1::Replica) -> String {
-    match &replica.damage {
-        Some(damage) => damage.hint.clone(),
+    match replica.split.as_ref().or(replica.damage.as_ref()) {
+        Some(cause) => cause.hint.clone(),
         None => format!("run `sdm replica verify {0}`, and then `sdm replica sync {0}`", replica.name),
     }
 }

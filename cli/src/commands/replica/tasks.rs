@@ -185,6 +185,9 @@ fn warn_of_cleanup(context: &Context, replica: &v1::Replica, txn: &v1::Transacti
 }
 
 pub(super) fn warn_of_omissions(context: &Context, replica: &v1::Replica) {
+    if let Some(split) = &replica.split {
+        context.printer.warn(&split.message, &split.hint);
+    }
     for omission in &replica.omissions {
         context.printer.warn(&format!("replica {} leaves out {}", replica.name, omission.text), &omission.hint);
     }
@@ -248,7 +251,7 @@ impl RemoveReplica {
         let header = self.change.mutation.header()?;
         let replica = String::from(parse_name("REPLICA", &self.replica)?);
         // A repeated request finds the replica gone.
-        let v1::Replica { disks, points, .. } = replica_of(context, &replica).await.unwrap_or_default();
+        let v1::Replica { mut disks, points, .. } = replica_of(context, &replica).await.unwrap_or_default();
         let has_vm = points.last().is_some_and(|point| point.has_vm);
         if has_vm {
             task::require_tasks(context, "promotions of VMs").await?;
@@ -261,9 +264,14 @@ impl RemoveReplica {
             notes::warn(context, &definitions::warnings(&header, &send).await);
         }
         self.confirmed.review(&header, &send).await?;
-        let Some(transaction) =
-            self.change.submit_call(context, &header, "promote the replica", send(header.clone())).await?
-        else {
+        let call = async {
+            let response = send(header.clone()).await?;
+            if !response.disks.is_empty() {
+                disks.clone_from(&response.disks);
+            }
+            Ok(response)
+        };
+        let Some(transaction) = self.change.submit_call(context, &header, "promote the replica", call).await? else {
             return Ok(ExitCode::Done);
         };
         let vm = transaction.objects.iter().find_map(|object| object.strip_prefix("vm/")).map(str::to_owned);

@@ -120,9 +120,12 @@ fn problems(replica: &v1::Replica) -> Vec<(&'static str, String)> {
     let last = replica.last_task.clone().unwrap_or_default();
     let sync_error = replica.sync_error.clone().or(last.error);
     let mut fields = Vec::new();
-    for (label, error) in
-        [("damage", &replica.damage), ("last error", &sync_error), ("cleanup error", &last.cleanup_error)]
-    {
+    for (label, error) in [
+        ("damage", &replica.damage),
+        ("split", &replica.split),
+        ("last error", &sync_error),
+        ("cleanup error", &last.cleanup_error),
+    ] {
         let Some(error) = error else { continue };
         fields.push((label, format!("{} [{}]", error.message, error.reason)));
         fields.extend(unless_empty("hint", &error.hint));

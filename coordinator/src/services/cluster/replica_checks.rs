@@ -31,12 +31,13 @@ const NAMED_MAX: usize = 5;
 type Warnings = Vec<(String, String)>;
 type Check = fn(&State, &Replica) -> Warnings;
 
-const CHECKS: [(Reason, Check); 9] = [
+const CHECKS: [(Reason, Check); 10] = [
     (Reason::ReplicaDamaged, damaged),
     (Reason::ReplicaRepaired, repaired),
     (Reason::ReplicaOld, old),
     (Reason::ReplicaIncomplete, incomplete),
     (Reason::ReplicaBesideSource, beside_source),
+    (Reason::ReplicaSplit, split),
     (Reason::ReplicaFailed, failed),
     (Reason::ReplicaDiverged, diverged),
     (Reason::ReplicaCleanupBlocked, blocked),
@@ -110,6 +111,12 @@ fn beside_source(state: &State, replica: &Replica) -> Warnings {
         }
     }
     warnings
+}
+
+fn split(state: &State, replica: &Replica) -> Warnings {
+    Vec::from_iter(
+        locations::split(state, replica).map(|refusal| (refusal.message.to_string(), refusal.hint.to_string())),
+    )
 }
 
 fn failed(_: &State, replica: &Replica) -> Warnings {

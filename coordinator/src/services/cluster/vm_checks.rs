@@ -43,6 +43,8 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         ))
     });
     push_warnings(checks, Reason::ChainUnknown, unknown.collect());
+    let missing = state.runs.values().flat_map(|run| runs::missing_disks::warnings(state, run));
+    push_warnings(checks, Reason::VmDiskMissing, missing.collect());
     push_warnings(checks, Reason::ForeignChain, runs::foreign_chain::warnings(state).collect());
     push_warnings(checks, Reason::QemuFault, runs::qemu::warnings(state));
 }

@@ -103,7 +103,7 @@ pub(crate) async fn sync_replica(core: &Core, request: v1::SyncReplicaRequest) -
 pub(crate) async fn promote_replica(
     core: &Core,
     request: v1::PromoteReplicaRequest,
-) -> Result<MutationResult, Refusal> {
+) -> Result<v1::PromoteReplicaResponse, Refusal> {
     // `define_vm` is not hashed, because the command line of earlier releases repeats the same command without it.
     let hash = RequestHash::of("replica-promote").text("replica", &request.replica);
     let view = core.view();
@@ -116,7 +116,11 @@ pub(crate) async fn promote_replica(
         let vm = if request.define_vm { point_vm::promoted(state, known_replica(state, name)?)? } else { None };
         Ok(vm.map_or(ReplicaChange::Promote, |vm| ReplicaChange::PromoteVm(Box::new(vm))))
     };
-    begin(core, request.header, hash, &request.replica, change).await
+    let MutationResult { transaction, plan, .. } = begin(core, request.header, hash, &request.replica, change).await?;
+    let view = core.view();
+    let txn = transaction.as_ref().and_then(|txn| view.state.txns.get(&txn.id.parse().ok()?));
+    let disks = txn.map(|txn| present::promoted_disks(&view.state, txn)).unwrap_or_default();
+    Ok(v1::PromoteReplicaResponse { transaction, plan, disks })
 }
 
 pub(crate) async fn delete_replica(core: &Core, request: v1::DeleteReplicaRequest) -> Result<MutationResult, Refusal> {

@@ -160,7 +160,10 @@ pub(crate) async fn detach_vm_disk(core: &Core, request: v1::DetachVmDiskRequest
             Some(id) => id,
             None => resolve::disk(state, &disk)?.id,
         };
-        let is_live = state.runs.get(&vm).is_some_and(|run| !persistent || run.disks.contains_key(&disk));
+        let is_live = state
+            .runs
+            .get(&vm)
+            .is_some_and(|run| !persistent || run.disks.contains_key(&disk) || run.missing_disks.contains(&disk));
         let persistent = !is_live || (persistent && runs::known_definition(state, vm)?.drive_of(disk).is_some());
         Ok(live_or_stored(VmChange::Unplug { vm, disk, persistent }, is_live))
     };

@@ -9,6 +9,7 @@ use sdm_test_cluster::rig::DISK_BYTES;
 use sdm_test_cluster::rig::DOMAIN_1;
 use sdm_test_cluster::rig::DOMAIN_2;
 use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::rig::Vm;
@@ -250,6 +251,47 @@ fn a_foreign_block_job_refuses_every_operation_and_is_not_touched() {
     host.virsh(&["blockjob", "web", "vda", "--abort"]);
     rig.sdm.done(&["disk", "move", "root", "--to", DOMAIN_2]);
     vm.await_writes(3);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_suspended_guest_holds_up_neither_an_abort_nor_a_drain() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host) = (rig.running_vm("web", &["root"]), rig.host(HOST_1));
+    rig.sdm.done(&["disk", "create", "spare", "--domain", DOMAIN_1, "--size", "8MiB"]);
+    host.virsh(&["suspend", "web"]);
+    let (command, id) = start_move(&rig, "root", DOMAIN_2, &[]);
+    until("the mirror is ready", || {
+        let xml = host.virsh(&["dumpxml", "web"]);
+        if xml.contains("ready='yes'") { Ok(()) } else { Err(xml) }
+    });
+    rig.sdm.done(&["txn", "abort", &id]);
+    assert_eq!(command.finish().refusal().reason(), "ABORTED");
+
+    let drain = rig.sdm.run(&["domain", "drain", DOMAIN_1, "--to", DOMAIN_2]);
+    assert!(drain.code == 5 && drain.stdout.contains("GUEST_PAUSED"), "{drain:?}");
+    assert_eq!([domain_of(&rig, "root"), domain_of(&rig, "spare")], [DOMAIN_1, DOMAIN_2]);
+    host.virsh(&["resume", "web"]);
+    vm.await_writes(3);
+    rig.verify(&[&vm]);
+}
+
+#[test]
+fn a_migration_does_not_wait_for_a_move_that_needs_its_vm() {
+    let Some(rig) = Rig::start(Layout::two_hosts()) else { return };
+    let (vm, host) = (running_vm_with_data(&rig), rig.host(HOST_1));
+    // While the move copies the snapshot, libvirt has no block job for which it would refuse the migration itself.
+    rig.sdm.done(&["snapshot", "create", "root", "first"]);
+    let (command, id) = start_move(&rig, "root", DOMAIN_2, &["--limit", SLOW]);
+    until(
+        "the move copies",
+        || if rig.sdm.run(&["job", "show", &id]).code == 0 { Ok(()) } else { Err("no job".into()) },
+    );
+    let migration = host.migrate(&vm, rig.host(HOST_2), &[]).finish();
+    assert!(migration.stderr.contains("LOCKED"), "{migration:?}");
+    assert!(!rig.cluster.read_log(HOST_2).contains("the start of a VM waits"));
+    rig.sdm.done(&["job", "limit", &id, "none"]);
+    command.finish().result();
     rig.verify(&[&vm]);
 }
 

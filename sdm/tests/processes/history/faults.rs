@@ -201,7 +201,9 @@ fn retention_deletes_old_history_and_a_new_member_does_not_miss_it() {
     let oldest = await_expiry(&sdm, HISTORY);
     assert!((1..=800).contains(&oldest), "the last 20 days start at transaction 800, but {oldest} is the oldest");
     let oldest_database = archive_dir(&cluster, "node-a").join("transactions-000001");
-    until("the oldest database is deleted", || if oldest_database.exists() { Err("it exists") } else { Ok(()) });
+    until("the oldest database is deleted", || {
+        if oldest_database.exists() { Err("it exists".to_owned()) } else { Ok(()) }
+    });
     sdm.refused(&["events", "--since", "0"]).says(5, "COMPACTED", &[]);
     assert_eq!(sdm.run_for_people(&["txn", "list", "--limit", "0"]).stderr, "");
     assert!(sdm.run_for_people(&["txn", "list", "--since", "2020-01"]).stderr.contains("has expired"));

@@ -29,6 +29,7 @@ pub(in crate::apply) use readers::yield_to_reader;
 pub(in crate::apply) use renewals::leaf_replaced;
 pub(in crate::apply) use replaced::disk_moved;
 pub(in crate::apply) use replaced::placement_replaced;
+pub(in crate::apply) use replaced::release as release_replaced;
 pub(in crate::apply) use requests::commit_change;
 pub(in crate::apply) use sources::disk_removed;
 pub(in crate::apply) use sources::disks_replaced;

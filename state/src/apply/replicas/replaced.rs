@@ -64,7 +64,7 @@ fn make_due(state: &mut State, id: Token) -> bool {
 }
 
 /// Lets the collector delete the replica's old placements. Returns whether that frees any.
-pub(super) fn release(state: &mut State, replica: &Replica) -> bool {
+pub(in crate::apply) fn release(state: &mut State, replica: &Replica) -> bool {
     let mut frees_any = false;
     for id in replica.disks.iter().flat_map(|disk| &disk.replaced) {
         frees_any |= make_due(state, *id);

@@ -32,6 +32,7 @@ use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::human::utc_text;
 use sdm_proto::ids::TxnId;
 use sdm_proto::names::Name;
@@ -51,13 +52,18 @@ pub(in crate::apply) fn commit_change(
         Some(replica) => Some(replica.clone()),
         None => new_replica(state, &txn, name, change),
     };
+    let mut outcome = Outcome::default();
     if let Some(replica) = replica {
+        let is_promotion = matches!(change, ReplicaChange::Promote | ReplicaChange::PromoteVm(_));
+        if is_promotion && state.meta.feature_level >= LEVEL_12 {
+            outcome.promoted.clone_from(&replica.disks);
+        }
         change_replica(state, context, replica, &txn, change);
     }
     if let ReplicaChange::PromoteVm(promoted) = change {
         put_definition(state, DefinedVm::new(promoted.definition.clone(), promoted.firmware.clone()));
     }
-    state.end(context, txn, Phase::Committed(Outcome::default()));
+    state.end(context, txn, Phase::Committed(outcome));
 }
 
 fn change_replica(

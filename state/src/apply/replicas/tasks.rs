@@ -6,6 +6,7 @@ use super::points;
 use super::renewals;
 use super::replaced;
 use crate::apply::ApplyContext;
+use crate::apply::room;
 use crate::apply::tasks::begin_step;
 use crate::apply::vm::definitions;
 use crate::command::Begin;
@@ -18,6 +19,7 @@ use crate::plan::replicas::known_replica;
 use crate::plan::replicas::locks::read_disk;
 use crate::plan::replicas::shared_anchors::is_listed_by_other;
 use crate::plan::replicas::shared_anchors::renewed_volume;
+use crate::plan::tasks::space;
 use crate::replicas::keeps_anchor;
 use crate::replicas::next_step;
 use crate::runs::VmParts;
@@ -318,11 +320,12 @@ pub(super) fn verifies_again(
 
 /// Gives up the files that were kept for mirrors if the domain is full. Returns whether the step is worth repeating.
 pub(super) fn frees_space(state: &mut State, replica: &Replica, task: &mut ReplicaTask, refusal: &Refusal) -> bool {
-    if refusal.reason != Reason::NoSpace || task.progress.is_short_of_space || !replaced::release(state, replica) {
+    if refusal.reason != Reason::NoSpace || task.progress.is_short_of_space {
         return false;
     }
-    task.progress.is_short_of_space = true;
-    true
+    let frees_own = replaced::release(state, replica);
+    task.progress.is_short_of_space = room::release_expendable(state, replica.domain) || frees_own;
+    task.progress.is_short_of_space
 }
 
 fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
@@ -367,7 +370,7 @@ fn with_space_hint(state: &State, replica: &Replica, refusal: Refusal) -> Refusa
     let domain =
         state.domains.get(&replica.domain).map_or_else(|| replica.domain.to_string(), |row| row.name.to_string());
     let more = format!("add space to domain {domain}");
-    refusal.hint(if replica.points.is_empty() {
+    space::with_holders(state, replica.domain, refusal).hint(if replica.points.is_empty() {
         format!("{more}, or create the replica in another domain")
     } else if !health::is_damaged(state, replica) {
         format!("{more}, or keep fewer points: sdm replica set {name} --keep COUNTS --prune")

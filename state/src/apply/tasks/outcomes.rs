@@ -3,6 +3,8 @@
 use super::ending;
 use super::put_task;
 use crate::apply::ApplyContext;
+use crate::apply::room;
+use crate::plan::tasks::space;
 use crate::state::State;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
@@ -30,6 +32,7 @@ pub(in crate::apply) fn step_ended(state: &mut State, context: &mut ApplyContext
     let lock = txn.lock;
     let Some(task) = txn.progress.task_mut() else { return };
     let Some(open) = task.step.take() else { return };
+    let was_repeated = task.lacks_space.take().is_some();
     let mut failure = None;
     match &step.phase {
         Phase::Committed(outcome) => {
@@ -52,9 +55,13 @@ pub(in crate::apply) fn step_ended(state: &mut State, context: &mut ApplyContext
             }
         }
         Phase::Aborted(refusal) | Phase::Refused(refusal) => {
-            match step.spec.describe().disk {
-                Some(disk) if is_drain && !refusal.is_any(&FATAL_TO_DRAIN) => record_failure(task, disk, refusal),
-                Some(_) | None => failure = Some(refusal.clone()),
+            task.lacks_space = if was_repeated { None } else { room::make_for_step(state, &step, refusal) };
+            if task.lacks_space.is_none() {
+                let refusal = space::with_holders_of(state, &step.spec, refusal.clone());
+                match step.spec.describe().disk {
+                    Some(disk) if is_drain && !refusal.is_any(&FATAL_TO_DRAIN) => record_failure(task, disk, &refusal),
+                    Some(_) | None => failure = Some(refusal),
+                }
             }
             state.note(&mut txn, format!("step {id} failed: {}: {}", step.summary, refusal.message));
         }

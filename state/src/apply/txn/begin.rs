@@ -6,10 +6,12 @@ use crate::apply::disk::commits;
 use crate::apply::disk::pending_merges;
 use crate::apply::live::stages;
 use crate::apply::replicas;
+use crate::apply::room;
 use crate::apply::tasks;
 use crate::apply::txn::outdated_waiters::changed_while_waiting;
 use crate::apply::txn::outdated_waiters::deleted_disks;
 use crate::apply::vm::definitions;
+use crate::apply::vm::hotplug;
 use crate::apply::work::preparation::first_preparation;
 use crate::chain_plan_operations;
 use crate::command::Begin;
@@ -20,13 +22,12 @@ use crate::plan::conditions::Intent;
 use crate::plan::disk::relocation;
 use crate::plan::disk::snapshot_ids::with_snapshot_volume;
 use crate::plan::disk::snapshots::defers_merge;
-use crate::plan::domain::block_space;
 use crate::plan::domain::handback::check_worker_release;
+use crate::plan::estimate::Estimate;
 use crate::plan::increments::current_copy;
 use crate::plan::replicas::check_workers;
 use crate::plan::shared_storage::leases;
 use crate::plan::tasks::awaited_locks;
-use crate::plan::tasks::space;
 use crate::plan::throttle::check_limit;
 use crate::plan::vm::live;
 use crate::plan::work_kind::JobPlan;
@@ -289,6 +290,12 @@ impl State {
         if let Err(refusal) = conditions::check(self, &txn.spec, Intent::of(self, &txn)) {
             return self.refuse(context, txn, refusal);
         }
+        if let Spec::Vm(change) = &txn.spec
+            && hotplug::is_acknowledgement(self, change)
+        {
+            let outcome = hotplug::commit(self, &txn, change);
+            return self.end(context, txn, Phase::Committed(outcome));
+        }
         self.freeze_for_old_workers(&txn.spec);
         txn.marker = self.marker(txn.id, &txn.spec, txn.stage());
         txn.progress = live::live_of(self, &txn.spec).map_or(Progress::START, |live| Progress::Live(Box::new(live)));
@@ -333,6 +340,7 @@ impl State {
                     return self.start_domain_change(context, txn, &change);
                 }
                 commits::collect_links(self, context, &txn);
+                room::collect_kept_links(self, context, &txn);
                 txn.progress = first_preparation(self, &txn).map_or(Progress::START, Progress::Preparing);
                 self.start_stage(context, txn);
             }
@@ -377,29 +385,28 @@ impl State {
         }
         commits::check_copy(self, txn)?;
         leases::check_start(self, txn)?;
-        self.check_work(txn)?;
+        let work = self.work_kind(txn);
+        self.check_work(txn, &work)?;
+        self.check_estimate(txn, Estimate::in_files(self, &work))?;
         check_workers(self, &txn.spec)?;
-        // A revert must not fail after its power-off.
-        let spares_guests = txn.task_id.is_some() && !matches!(txn.spec, Spec::RevertVm { .. });
-        let check_room = if spares_guests { space::check_room } else { block::check_room };
-        let room = block_space::demand(self, txn).map(|(domain, needed)| check_room(self, domain, needed));
-        room.unwrap_or(Ok(())).map_err(|refusal| self.suggest_in_place(txn, refusal))
+        self.check_estimate(txn, Estimate::on_luns(self, txn))
     }
 
-    /// Refuses work that no worker can do, or for which a file domain has no space.
-    fn check_work(&self, txn: &Txn) -> Result<(), Refusal> {
-        match (self.work_kind(txn), &txn.spec) {
+    fn check_estimate(&self, txn: &Txn, estimate: Option<Estimate>) -> Result<(), Refusal> {
+        let checked = estimate.map_or(Ok(()), |estimate| estimate.check(self, txn));
+        checked.map_err(|refusal| self.suggest_in_place(txn, refusal))
+    }
+
+    /// Refuses work that no worker can do.
+    fn check_work(&self, txn: &Txn, work: &WorkKind) -> Result<(), Refusal> {
+        match (work.clone(), &txn.spec) {
             (_, Spec::Domain(DomainChange::Activate { domain })) => self.check_reachable(*domain),
             (WorkKind::Instant, _) => Ok(()),
             (WorkKind::Anywhere, _) => self.check_any_worker(),
             (WorkKind::AtPath { location, .. }, _) => {
                 self.check_owner(&location).and_then(|()| check_worker_release(self, txn))
             }
-            (WorkKind::Step { domain, .. }, _) => self.check_reachable(domain),
-            (WorkKind::InPlace { domain, more_bytes, .. }, _) => {
-                self.check_reachable(domain)?;
-                self.check_space(domain, more_bytes).map_err(|refusal| self.suggest_in_place(txn, refusal))
-            }
+            (WorkKind::Step { domain, .. } | WorkKind::InPlace { domain, .. }, _) => self.check_reachable(domain),
             (WorkKind::Job(job), _) => {
                 for domain in [job.source, job.target].into_iter().flatten() {
                     self.check_reachable(domain)?;
@@ -407,8 +414,7 @@ impl State {
                 if let (Some(source), Some(target), false) = (job.source, job.target, job.pull) {
                     self.check_common_worker(source, target)?;
                 }
-                let space = job.target.map_or(Ok(()), |target| self.check_space(target, job.reserved_bytes));
-                space.map_err(|refusal| self.suggest_in_place(txn, refusal))
+                Ok(())
             }
         }
     }

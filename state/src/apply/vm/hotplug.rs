@@ -1,6 +1,7 @@
 //! Changes a run's disks for a hot-plug. A disk is attached before QEMU is asked to open it, and stays attached until a
 //! worker reports that QEMU does not have it.
 
+use super::missing_disks;
 use super::runs::attach;
 use super::runs::remove_disk;
 use crate::apply::ApplyContext;
@@ -18,6 +19,7 @@ use sdm_proto::limits::VM_LEASES_MAX;
 
 pub(in crate::apply) fn begin(state: &mut State, context: &mut ApplyContext, txn: &Txn) {
     let Spec::Vm(VmChange::Plug { vm, disk, read_only, .. }) = txn.spec else { return };
+    missing_disks::acknowledge(state, vm, disk);
     let Some(mut run) = state.runs.get(&vm).cloned() else { return };
     let worker = run.worker();
     let access = if read_only { Access::Read } else { Access::Write };
@@ -42,12 +44,19 @@ pub(in crate::apply) fn commit(state: &mut State, txn: &Txn, change: &VmChange) 
     let attachment = own.map(|attachment| attachment.token);
     let worker = txn.live().map(|live| live.worker);
     if let VmChange::Unplug { disk, .. } = change {
+        missing_disks::acknowledge(state, vm, *disk);
         remove_disk(state, vm, *disk);
     }
     if let Some(change) = change.definition_change() {
         definitions::change(state, vm, change);
     }
     Outcome { disk, attachment, worker, ..Outcome::default() }
+}
+
+/// Whether it is the unplug of a disk that the guest has given up, for which a worker has nothing to do.
+pub(in crate::apply) fn is_acknowledgement(state: &State, change: &VmChange) -> bool {
+    let VmChange::Unplug { vm, disk, .. } = change else { return false };
+    state.runs.get(vm).is_some_and(|run| !run.disks.contains_key(disk))
 }
 
 /// Records the device that the worker has chosen.

@@ -41,6 +41,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 pub(in crate::apply) fn report_vm_host(state: &mut State, session: SessionRef) -> Result<Reply, Refusal> {
     let id = state.worker_of(session)?;
@@ -61,6 +62,9 @@ pub(in crate::apply) fn request(
         // A token is used once, so an end needs no sequence number.
         RunRequest::End(request) => end(state, context, worker, request),
         RunRequest::ReportChain(report) => super::foreign_chain::report(state, worker, report),
+        RunRequest::ReportMissingDisk { attachment, unix_ms } => {
+            super::missing_disks::report(state, context, worker, *attachment, *unix_ms)
+        }
         RunRequest::ReportReserve(report) => {
             reserves::reported(state, worker, report);
             Ok(Reply::Done)
@@ -171,6 +175,7 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
         devices,
         foreign_devices: None,
         is_newer_than_backup,
+        missing_disks: BTreeSet::new(),
     };
     let mut run = state.runs.get(&begin.vm).cloned().unwrap_or_else(new);
     run.sides.push(RunSide {

@@ -22,7 +22,6 @@ use crate::tables::attachments::Attachment;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::runs::Halt;
 use crate::tables::runs::Run;
-use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ovirt::DiskType;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -200,7 +199,7 @@ fn saved(state: &State, usage: &Usage<'_>) -> Option<Refusal> {
     let label = state.definitions.get(&vm).map_or_else(|| vm.to_string(), |row| runs::vm_label(&row.definition.name));
     let name = &disk.name;
     let message = format!("VM {label} was saved with disk {name}, and cannot be restored once that disk changes");
-    let remedy = if state.meta.feature_level >= LEVEL_12 {
+    let remedy = if super::is_enforced(state) {
         "add --discard-saved, which gives up its saved memory".to_owned()
     } else {
         format!("give up its saved memory by a snapshot: sdm snapshot create {name} NAME")

@@ -110,9 +110,13 @@ pub(in crate::plan) fn usable_disk(state: &State, id: DiskId, kind: Use) -> Resu
     Ok((disk, domain))
 }
 
+fn is_enforced(state: &State) -> bool {
+    state.meta.feature_level >= LEVEL_12
+}
+
 /// Checks all cells of a use, so a check that a planner lacks allows nothing.
 pub(crate) fn check_use(state: &State, usage: &Usage<'_>, intent: Intent) -> Result<(), Refusal> {
-    if state.meta.feature_level < LEVEL_12 {
+    if !is_enforced(state) {
         return Ok(());
     }
     check_cells(state, usage, |cell| intent.refuses(cell))

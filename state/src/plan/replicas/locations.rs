@@ -5,11 +5,29 @@ use crate::state::replicas::replicas_of;
 use crate::tables::replicas::Replica;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
-use std::collections::BTreeSet;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 
+/// Says that some of the replica's disks have moved and others have not. No directory has a whole point then.
 #[must_use]
-pub fn domains(state: &State, replica: &Replica) -> BTreeSet<DomainId> {
-    replica.targets().filter_map(|disk| state.domain_of_disk(disk)).collect()
+pub fn split(state: &State, replica: &Replica) -> Option<Refusal> {
+    let mut disks = replica.targets().filter_map(|id| state.disks.get(&id));
+    let behind = disks.find(|disk| state.domain_of_disk(disk.id) != Some(replica.domain))?;
+    let (old, new) = state.domain_of(behind).zip(state.domains.get(&replica.domain))?;
+    if replica.is_removed {
+        return None;
+    }
+    let (old, new) = (&old.name, &new.name);
+    let message = format!(
+        "replica {} is split between domains {old} and {new}, so neither directory has a whole point for a mirror",
+        replica.name
+    );
+    let hint = format!(
+        "finish its move: sdm domain drain {old} --to {new}; or for each disk: sdm disk move {} --to {new} --keep-sharing",
+        behind.name
+    );
+    Some(Refusal::new(Class::Precondition, Reason::ReplicaSplit, message).hint(hint))
 }
 
 /// Whether the domain has the source's backup, or gets it with the next sync.

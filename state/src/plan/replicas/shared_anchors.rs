@@ -24,6 +24,7 @@ use crate::tables::replicas::ReplicaDisk;
 use crate::tables::replicas::SharedAnchor;
 use crate::tables::txn::Spec;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
@@ -122,10 +123,21 @@ fn has_anchor(state: &State, disk: &ReplicaDisk, shared: &SharedAnchor, leaf: &K
     is_unnamed || layers_up_to(state, disk.source, shared.snapshot).is_some()
 }
 
-/// A kept leaf must not hold up the detach of its domain, or a drain.
+/// A kept leaf must not hold up the detach of its domain, or a drain, and its placement must hold no other space.
 fn may_stay(state: &State, disk: &ReplicaDisk, garbage: &Garbage) -> bool {
     let domain = garbage.place.domain;
     let is_active = state.domains.get(&domain).is_some_and(|row| row.state.is_active());
     let is_drained = !block::draining_extents(state, domain).is_empty();
-    is_active && !is_drained && state.domain_of_disk(disk.source) == Some(domain)
+    let is_in_the_way = garbage.is_given_up || pins_other_volumes(state, disk.source, garbage);
+    is_active && !is_drained && !is_in_the_way && state.domain_of_disk(disk.source) == Some(domain)
+}
+
+/// The placement links the whole chain of its time, so it also keeps the volumes that a merge has removed since. The anchor
+/// does not count, because syncs merge it, and each of them would cost another replica a comparison.
+fn pins_other_volumes(state: &State, source: DiskId, garbage: &Garbage) -> bool {
+    let (Some(disk), [below_anchor @ .., _anchor, _leaf]) = (state.disks.get(&source), garbage.volumes.as_slice())
+    else {
+        return false;
+    };
+    state.meta.feature_level >= LEVEL_12 && !disk.volumes.starts_with(below_anchor)
 }

@@ -2,15 +2,18 @@
 
 use crate::index::extents::Room;
 use crate::plan::domain::block_space::data_bytes;
+use crate::plan::replicas::anchors::reading_replica;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::tables::catalog::Volume;
+use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::tasks::Amount;
 use crate::tables::txn::Spec;
 use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use std::collections::BTreeMap;
 
 /// The data that a step goes through, for the progress of its task.
 pub(crate) fn step_bytes(state: &State, spec: &Spec) -> u64 {
@@ -65,4 +68,41 @@ pub(crate) fn check_room(state: &State, domain: DomainId, needed: Room) -> Resul
     );
     Err(Refusal::new(Class::Exhausted, Reason::NoSpace, message)
         .hint(format!("free space (`sdm gc run`), or add a LUN: sdm domain extend {name} --device PATH")))
+}
+
+/// The domain whose space the step takes.
+pub(crate) fn written_domain(state: &State, spec: &Spec) -> Option<DomainId> {
+    super::filled_domain(state, spec).or_else(|| state.domain_of_disk(spec.describe().disk?))
+}
+
+pub(crate) fn with_holders_of(state: &State, spec: &Spec, refusal: Refusal) -> Refusal {
+    match written_domain(state, spec) {
+        Some(domain) => with_holders(state, domain, refusal),
+        None => refusal,
+    }
+}
+
+/// Adds to NO_SPACE what holds space in the domain besides its disks.
+pub(crate) fn with_holders(state: &State, domain: DomainId, refusal: Refusal) -> Refusal {
+    if refusal.reason != Reason::NoSpace {
+        return refusal;
+    }
+    let mut held = BTreeMap::<String, u64>::new();
+    for row in state.garbage_in(domain).filter(|row| row.bytes > 0) {
+        let holder = if row.held.is_some() {
+            "are on hold (sdm gc list)".to_owned()
+        } else if row.trash.is_some() {
+            "are in the trash (sdm gc trash list)".to_owned()
+        } else if let Some(replica) = reading_replica(state, row) {
+            format!("wait for the next sync of replica {}", replica.name)
+        } else if row.due_ms > state.meta.clock_ms {
+            "are replaced files of replicas, kept for mirrors".to_owned()
+        } else {
+            "are garbage that is not deleted yet (sdm gc run)".to_owned()
+        };
+        let bytes = held.entry(holder).or_default();
+        *bytes = bytes.saturating_add(row.bytes);
+    }
+    let parts = held.iter().take(BLOCKERS_SHOWN).map(|(holder, bytes)| format!("; {bytes} bytes {holder}"));
+    Refusal { message: format!("{}{}", refusal.message, parts.collect::<String>()).into(), ..refusal }
 }

@@ -83,7 +83,7 @@ pub(in crate::plan) fn plan_vm_change(state: &State, change: &VmChange) -> Resul
         }
         VmChange::Unplug { disk, .. } => {
             let (disk, _) = state.known_disk(*disk)?;
-            if !run.disks.contains_key(&disk.id) {
+            if !run.disks.contains_key(&disk.id) && !run.missing_disks.contains(&disk.id) {
                 let message = format!("VM {vm} does not have disk {}", disk.name);
                 return Err(Refusal::new(Class::Precondition, Reason::NotAttached, message)
                     .hint(format!("sdm vm show {}", runs::vm_word(state, run))));

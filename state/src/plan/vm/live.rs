@@ -1,5 +1,6 @@
 //! Plans transactions on running VMs: which requests are live, what each stage builds, and where it runs.
 
+use crate::plan::estimate::Estimate;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
@@ -294,14 +295,8 @@ pub(crate) fn check_start(state: &State, txn: &Txn, live: &Live) -> Result<(), R
         block::check_room(state, domain, Room { extents: layout.extents_for(reserved_bytes), ..Room::default() })?;
     }
     for live in [live, &first_action] {
-        match work_kind(state, txn, live) {
-            WorkKind::Job(JobPlan { target: Some(domain), reserved_bytes: bytes, .. })
-            | WorkKind::InPlace { domain, more_bytes: bytes, .. } => state.check_space(domain, bytes)?,
-            WorkKind::Instant
-            | WorkKind::Anywhere
-            | WorkKind::AtPath { .. }
-            | WorkKind::Step { .. }
-            | WorkKind::Job(_) => {}
+        if let Some(estimate) = Estimate::in_files(state, &work_kind(state, txn, live)) {
+            estimate.check(state, txn)?;
         }
     }
     Ok(())

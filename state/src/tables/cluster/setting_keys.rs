@@ -81,7 +81,7 @@ settings! {
     "session_ttl_min": session_ttl_min_ms, Milliseconds, Some(3 * SECOND..=10 * SECOND),
         "Shortest lease of a new session";
     "sessions_max": sessions_max, Count, Some(2_000..=100_000), "Sessions of workers and lock clients";
-    "space_floor": space_floor_permille, Permille, Some(0..=500), "Share of a domain that reservations leave free";
+    "space_floor": space_floor_permille, Permille, Some(0..=500), "Share of a file domain that jobs leave free";
     "step_timeout": step_max_ms, Milliseconds, Some(MINUTE..=DAY), "How long a step or deletion runs before a retry";
     "thin_headroom": thin_headroom, Count, Some(1..=1_024), "Unwritten extents at which a thin disk in a block domain grows";
     "thin_reserve": thin_reserve, Count, Some(2..=8_192), "Extents with which a host grows thin disks without a member";

@@ -234,7 +234,7 @@ impl Default for Settings {
             disks_max: 1_000_000,
             workers_max: 1_000,
             members_max: 64,
-            space_floor_permille: 10,
+            space_floor_permille: sdm_proto::location::FLOOR_PERMILLE,
             work_per_entry: 256,
             retention_ms: 0,
             disk_bytes_max: 16 << 40,

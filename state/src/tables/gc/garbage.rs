@@ -115,6 +115,9 @@ pub struct Garbage {
     /// The disk whose old leaf it has, if other replicas of that disk have yet to copy the leaf. From level 11 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaf_of: Option<DiskId>,
+    /// That leaf is no longer kept, because its space or its links are in the way. From level 12 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_given_up: bool,
     /// Set while it is held because its leaf may have writes that the disk lacks. From level 11 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_writes: Option<Box<LostWrites>>,
@@ -235,6 +238,7 @@ impl Garbage {
             has_foreign_records: false,
             reader: None,
             leaf_of: None,
+            is_given_up: false,
             lost_writes: None,
             former_map: None,
             stamps: Stamps::default(),

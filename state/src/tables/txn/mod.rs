@@ -29,6 +29,7 @@ pub use spec::PartialExport;
 pub use spec::Spec;
 
 use crate::tables::catalog::Format;
+use crate::tables::replicas::ReplicaDisk;
 use crate::tables::work::VolumeResult;
 use crate::tables::work::Work;
 use sdm_proto::ids::DiskId;
@@ -114,6 +115,9 @@ pub struct Outcome {
     /// The format of an exported image, from feature level 8 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<Format>,
+    /// The disks of a promoted replica, as they were before. From level 12 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub promoted: Vec<ReplicaDisk>,
 }
 
 /// What is being made: the marker that a commit converts.

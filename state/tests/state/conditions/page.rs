@@ -34,7 +34,7 @@ fn heading(condition: Condition) -> (&'static str, &'static str) {
         ),
         Condition::Running => (
             "Running VM",
-            "Another VM than the one that starts writes the disk. `sdm vm revert --force` powers the VM off first.",
+            "Another VM than the one that starts writes the disk. `sdm vm revert --stop` powers the VM off first.",
         ),
         Condition::Written => ("Attached for writing", "A host writes the disk without a VM."),
         Condition::Read => ("Attached for reading", "Hosts or VMs read the disk. A template can still be cloned."),

@@ -88,6 +88,14 @@ pub fn report_chain(world: &mut World, disk: DiskId, volumes: &[VolumeId], overl
     world.apply(Command::Run { session, sequence: world.index, request: RunRequest::ReportChain(report) })
 }
 
+/// The host of [`VM`] reports that libvirt does not show the disk.
+pub fn report_missing_disk(world: &mut World, disk: DiskId) -> Reply {
+    let attachment = world.state.attachments_of(disk).next().expect("an attachment").clone();
+    let session = world.session_of(&world.state.worker_label(attachment.worker));
+    let request = RunRequest::ReportMissingDisk { attachment: attachment.token, unix_ms: 0 };
+    world.apply(Command::Run { session, sequence: world.index, request })
+}
+
 /// The transaction's assignment, and its worker.
 pub fn assignment_of(world: &World, txn: TxnId) -> Option<(String, Assignment)> {
     world.state.workers.values().find_map(|row| {

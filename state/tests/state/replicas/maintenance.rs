@@ -7,6 +7,7 @@ use crate::replicas::syncs::replica;
 use crate::replicas::syncs::request;
 use crate::replicas::syncs::run_task;
 use crate::replicas::syncs::sync_at;
+use crate::tasks::leader;
 use crate::world::name;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
@@ -17,6 +18,7 @@ use sdm_proto::values::retention::DAY_S;
 use sdm_state::Command;
 use sdm_state::replicas::coverage;
 use sdm_state::replicas::health;
+use sdm_state::replicas::locations;
 use sdm_state::replicas::next_step;
 use sdm_state::tables::gc::garbage::Garbage;
 use sdm_state::tables::replicas::CheckResult;
@@ -577,4 +579,15 @@ fn a_sync_waits_for_locks_as_long_as_its_request_says() {
     );
     run_task(&mut fixture.world, |_, _| None);
     assert_eq!(replica(&fixture.world).sync_error.as_ref().unwrap().reason, Reason::Locked);
+}
+
+#[test]
+fn a_replica_is_split_until_all_its_disks_have_moved() {
+    let mut fixture = Fixture::with_points(1);
+    let to = fixture.world.add_domain("w1", fixture.world.session_of("w1"), "other");
+    for (number, is_split) in [(0, true), (1, false)] {
+        let disk = fixture.target(number);
+        leader::commit(&mut fixture.world, Spec::RelocateDisk { disk, to });
+        assert_eq!(locations::split(&fixture.world.state, replica(&fixture.world)).is_some(), is_split);
+    }
 }

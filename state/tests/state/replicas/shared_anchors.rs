@@ -256,6 +256,22 @@ fn a_replica_that_is_never_synced_keeps_a_limited_number_of_leaves() {
 }
 
 #[test]
+fn a_kept_leaf_does_not_hold_the_space_of_a_deleted_snapshot() {
+    let mut site = Site::new();
+    for snapshot in ["monday", "tuesday"] {
+        site.run(Spec::CreateSnapshot { disk: site.disk, name: name(snapshot), description: String::new() });
+    }
+    for replica in ["far", "near", "near"] {
+        site.sync(replica, Fault::None);
+    }
+    assert_ne!(site.kept_leaves(), 0);
+    site.run(Spec::DeleteSnapshot { disk: site.disk, volume: site.chain()[0], in_place: false });
+    site.fixture.collect();
+    assert!(site.fixture.world.state.garbage_in(site.fixture.domains[0]).next().is_none());
+    assert!(matches!(site.sync("far", Fault::None), Some(Method::Comparison(_))));
+}
+
+#[test]
 fn a_failed_commit_or_copy_of_one_replica_costs_the_other_no_comparison() {
     for fault in [Fault::FailedCommit, Fault::FailedCopy] {
         let mut site = Site::new();

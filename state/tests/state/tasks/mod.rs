@@ -4,3 +4,4 @@ pub mod goals;
 pub mod histories;
 pub mod leader;
 mod rules;
+mod space;

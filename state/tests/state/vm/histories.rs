@@ -24,6 +24,7 @@ use sdm_proto::order::Order;
 use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
+use sdm_state::runs;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::runs::RunRequest;
 use sdm_state::tables::runs::VmChange;
@@ -54,6 +55,10 @@ enum Action {
     LateRequest,
     Plug,
     Unplug,
+    /// A guest gives up a disk.
+    Eject,
+    /// A host reports the disks that libvirt does not show. It may be wrong, if libvirt has lost its record.
+    ReportMissing,
     Stop,
     Work(Delivery),
 }
@@ -78,6 +83,8 @@ const WEIGHTS: &[(u64, Step<Action>)] = &[
     (8, Own(Action::LateRequest)),
     (9, Own(Action::Plug)),
     (9, Own(Action::Unplug)),
+    (6, Own(Action::Eject)),
+    (12, Own(Action::ReportMissing)),
     (6, Own(Action::Stop)),
     (18, Own(Action::Work(Delivery::Reported))),
     (3, Own(Action::Work(Delivery::IgnoredByGuest))),
@@ -150,6 +157,21 @@ impl RunHistory {
         for n in 0..VMS {
             if self.fixture.side(host, n).is_some() && !self.qemus.contains_key(&(host, n)) {
                 self.fixture.end(host, n, false);
+            }
+        }
+    }
+
+    fn report_missing(&mut self, host: &'static str, hidden: Option<DiskId>) {
+        for run in runs::host_runs(&self.fixture.world.state, worker_id(host)) {
+            let Some(opened) = self.qemus.iter().find(|((at, n), _)| *at == host && vm(*n) == run.vm) else { continue };
+            let opened = opened.1.clone();
+            for (disk, attachment) in run.expected_disks {
+                if opened.contains(&disk) && hidden != Some(disk) {
+                    continue;
+                }
+                if self.fixture.request(host, RunRequest::ReportMissingDisk { attachment, unix_ms: 0 }) == Reply::Done {
+                    self.coverage.reach("ReportMissing");
+                }
             }
         }
     }
@@ -229,6 +251,8 @@ impl History for RunHistory {
                 persistent: false,
             }),
             Action::Unplug => self.change(VmChange::Unplug { vm: vm(n), disk, persistent: false }),
+            Action::Eject => _ = self.qemus.get_mut(&(host, n)).map(BTreeSet::pop_first),
+            Action::ReportMissing if is_live => self.report_missing(host, rng.chance(20).then_some(disk)),
             Action::Stop => self.change(VmChange::Stop { vm: vm(n), force: rng.chance(50) }),
             Action::Work(delivery) if is_live => self.work(host, delivery),
             // Time passes while the host cannot act.
@@ -237,6 +261,7 @@ impl History for RunHistory {
             | Action::EndRuns
             | Action::ConfirmDown
             | Action::Observe
+            | Action::ReportMissing
             | Action::Work(_) => {
                 self.pass(20_000);
             }
@@ -272,7 +297,15 @@ impl History for RunHistory {
 #[test]
 fn no_qemu_ever_has_a_disk_without_its_attachment() {
     let driver = Driver { histories: histories::count(24, 100), steps: 120..160, weights: vec![Weights::of(WEIGHTS)] };
-    driver.run(|_| RunHistory::new()).assert_reached(&["Incoming", "Plug", "Start", "Stop", "Unplug", "WorkerFenced"]);
+    driver.run(|_| RunHistory::new()).assert_reached(&[
+        "Incoming",
+        "Plug",
+        "ReportMissing",
+        "Start",
+        "Stop",
+        "Unplug",
+        "WorkerFenced",
+    ]);
 }
 
 /// Histories for `golden::histories` to record.

@@ -6,4 +6,5 @@ pub mod foreign_chains;
 pub mod guests;
 pub mod histories;
 pub mod machines;
+mod missing_disks;
 pub mod runs;

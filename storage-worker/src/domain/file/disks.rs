@@ -4,6 +4,8 @@ use super::formats::names::MARK;
 use super::placement::stamps::read_stamps;
 use super::placement::stamps::replace_stamps;
 use crate::domain::stamps;
+use sdm_proto::location::FLOOR_PERMILLE;
+use sdm_proto::location::floor_bytes;
 use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::order::ManifestFile;
 use sdm_proto::stamp::Stamp;
@@ -75,6 +77,10 @@ impl<S: Storage> DomainKind for S {
 impl<D: DomainDriver> Domain for FileDomain<D> {
     async fn space(&self) -> Result<Space, StorageError> {
         self.driver().space().await
+    }
+
+    fn floor_bytes(&self, total_bytes: u64) -> u64 {
+        floor_bytes(total_bytes, self.root().floor_permille.unwrap_or(FLOOR_PERMILLE))
     }
 
     async fn report(&self) -> Result<DomainReport, DomainError> {

@@ -13,7 +13,7 @@ use super::Live;
 use super::cause;
 use super::view::View;
 use crate::execute::classify_error::OrderError;
-use crate::execute::free_space::floor_bytes;
+use crate::execute::free_space::FreeSpace;
 use sdm_host_io::hypervisor::Call;
 use sdm_host_io::order::LiveAction;
 use sdm_host_io::order::LiveDisk;
@@ -145,9 +145,9 @@ impl Live<'_> {
     /// A refusal if the domain of the new chain has less free space than must stay free for its guests.
     pub(super) async fn full_target(&self, disk: &LiveDisk) -> Option<Refusal> {
         let root = &disk.new.as_ref()?.domain;
-        let space = self.domains.open(root).await.ok()?.space().await.ok()?;
+        let space = FreeSpace::of(&*self.domains.open(root).await.ok()?).await?;
         let message = format!("the target {} is full: {} bytes are free", root.path().display(), space.free_bytes);
         let hint = "the guest still uses the old chain; free some space on the target, or choose another domain";
-        (space.free_bytes < floor_bytes(space.total_bytes)).then(|| cause(Reason::NoSpace, message, hint))
+        (space.free_bytes < space.floor_bytes).then(|| cause(Reason::NoSpace, message, hint))
     }
 }

@@ -90,6 +90,7 @@ mod tests {
             extents: None,
             header_offsets: Vec::new(),
             stamps: None,
+            floor_permille: None,
             luns: None,
             location: Location::File { path: path.into(), local: true },
             domain: nil,

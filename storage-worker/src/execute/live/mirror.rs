@@ -1,6 +1,7 @@
 //! Has QEMU copy a disk's leaf into the new placement, until the mirror is ready for the switch.
 
 use std::time::Duration;
+use tokio::time::Instant;
 
 use super::Live;
 use super::new_chain;
@@ -39,7 +40,19 @@ impl Live<'_> {
             view = followed;
             refusal = full.or(refusal);
         }
+        // A switch cannot be aborted, so it does not begin while it would have to wait for the guest.
+        let begun = Instant::now();
+        while view.side == Side::Old && view.mirrors_to_new(disk) && !self.can_switch(disk).await? {
+            if self.order.refuses_paused {
+                view = self.cancel_job(disk, view).await?;
+                refusal = Some(self.paused_guest());
+            } else {
+                self.wait_for_guest(begun).await?;
+                view = self.view_again(disk, &view.device).await?;
+            }
+        }
         Ok(match view.side {
+            Side::Unknown if self.is_given_up(disk, &view).await? => LiveOutcome::Unchanged(self.given_up()),
             Side::Unknown => LiveOutcome::Unknown(self.unknown_chain(disk)),
             // Somebody has pivoted by hand. The switch finds that, and writes the mark.
             Side::New => LiveOutcome::Ready,

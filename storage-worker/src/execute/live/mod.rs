@@ -237,7 +237,11 @@ impl<'l> Live<'l> {
             volume: layer.volume,
             format: if layer.qcow2 { VolumeFormat::Qcow2 } else { VolumeFormat::Raw },
         };
-        let order = MeasureLeaves { domain: chain.domain.clone(), leaves: chain.layers.iter().map(file).collect() };
+        let order = MeasureLeaves {
+            domain: chain.domain.clone(),
+            leaves: chain.layers.iter().map(file).collect(),
+            counts_clusters: false,
+        };
         let measured = measure_leaves(self.domains, &order).await.unwrap_or_default();
         let report =
             |sizes: LeafSizes| sizes_report(sizes.volume, sizes.file_bytes, sizes.allocated_bytes, sizes.virtual_bytes);

@@ -25,6 +25,10 @@ impl Live<'_> {
         let disk = self.disk()?;
         self.await_earlier_calls().await?;
         let view = self.view(disk).await?;
+        // libvirtd can die between QEMU's answer and its own record.
+        if view.device.is_empty() && self.order.repeated && !disk.read_only && self.has_writer(&disk.old).await? {
+            return Ok(LiveReport { note: self.hidden_disk().message, ..LiveOutcome::Applied.into() });
+        }
         let mut refusal = None;
         if view.device.is_empty() {
             refusal = if self.order.cancel { Some(self.cancelled()) } else { self.try_plug(&view.vm, disk).await? };

@@ -105,8 +105,13 @@ impl Live<'_> {
         }
     }
 
-    /// Cancels the transaction's job if it may have missed a write. Returns the view after that.
+    /// Cancels the transaction's job if it may have missed a write, or if libvirt could not pivot it. Returns the view
+    /// after that.
     pub(super) async fn cancel_unproven(&self, disk: &LiveDisk, view: View) -> Result<View, OrderError> {
+        if self.is_unrecorded_job(disk, &view).await? {
+            tracing::warn!(vm = self.order.vm_name, disk = %disk.disk, "cancelling a block job that libvirt has forgotten");
+            return self.cancel_job(disk, view).await;
+        }
         let is_ours = view.side == Side::Old && view.mirrors_to_new(disk);
         if !is_ours || self.pivot_obstacle(disk).await?.is_none() {
             return Ok(view);

@@ -9,6 +9,8 @@
 //! A guest that an I/O error has paused can leave its domain in the same way. Its flushed writes are in the old chain,
 //! the pivot flushes all others into the new one, and QEMU repeats the failed ones there when the guest resumes.
 
+use sdm_host_io::hypervisor::JobKind;
+use sdm_proto::text::shell_word;
 use std::time::Duration;
 
 use sdm_proto::failpoint;
@@ -59,14 +61,24 @@ impl Live<'_> {
             if view.side != Side::Old || !view.mirrors_to_new(disk) {
                 break view;
             }
-            if view.is_ready() && (self.is_running().await? || self.leaves_failed_domain(disk).await?) {
+            if view.is_ready() && self.can_switch(disk).await? {
                 refusal = self.switch_running(disk, view).await?;
+                continue;
+            }
+            let is_copy = view.job.is_some_and(|job| job.kind == JobKind::Copy);
+            if view.is_ready() && is_copy && self.order.refuses_paused {
+                self.cancel_job(disk, view).await?;
+                refusal = Some(self.paused_guest());
                 continue;
             }
             drop(lock);
             self.wait_for_guest(begun).await?;
         };
         match view.side {
+            Side::Unknown if self.is_given_up(disk, &view).await? => Ok(match self.decide(disk, Winner::Old).await? {
+                Winner::New => LiveOutcome::Applied,
+                Winner::Old => LiveOutcome::Unchanged(self.given_up()),
+            }),
             Side::Unknown => Ok(LiveOutcome::Unknown(self.unknown_chain(disk))),
             Side::New if self.decide(disk, Winner::New).await? == Winner::Old => {
                 Ok(LiveOutcome::Unknown(self.settled_without_guest()))
@@ -86,6 +98,20 @@ impl Live<'_> {
                 }))
             }
         }
+    }
+
+    pub(super) async fn can_switch(&self, disk: &LiveDisk) -> Result<bool, OrderError> {
+        Ok(self.is_running().await? || self.leaves_failed_domain(disk).await?)
+    }
+
+    pub(super) fn paused_guest(&self) -> Refusal {
+        let name = &self.order.vm_name;
+        let message = format!("VM {name} is paused, and its disk can be switched only while it runs");
+        cause(
+            Reason::GuestPaused,
+            message,
+            format!("resume or stop it, and repeat the command: sdm vm resume {}", shell_word(name)),
+        )
     }
 
     /// Whether the disk moves to another domain while an I/O error keeps the guest paused. A guest that somebody has
@@ -181,7 +207,7 @@ impl Live<'_> {
             Err(error) => return Err(error),
         };
         _ = self.sync_leaf(&disk.old).await;
-        if !self.is_running().await? && !self.leaves_failed_domain(disk).await? {
+        if !self.can_switch(disk).await? {
             // Somebody has paused the guest meanwhile.
             return Ok(None);
         }

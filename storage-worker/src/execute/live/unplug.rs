@@ -58,7 +58,9 @@ impl Live<'_> {
         }
         for _ in 0..polls_within(TIMEOUT) {
             if view.device.is_empty() {
-                self.require_closed(disk).await?;
+                if self.is_still_open(disk).await {
+                    return Ok(LiveOutcome::Unchanged(self.hidden_disk()));
+                }
                 self.settle_leases().await?;
                 step("live.unplug.released")?;
                 return Ok(LiveOutcome::Applied);
@@ -88,12 +90,9 @@ impl Live<'_> {
 
     /// libvirt removes a disk from its XML even if QEMU has failed to close it. Unreachable storage must not prevent an
     /// unplug, so only a lock counts.
-    async fn require_closed(&self, disk: &LiveDisk) -> Result<(), OrderError> {
-        let Ok(domain) = self.domains.open(&disk.old.domain).await else { return Ok(()) };
-        let Ok(leaf) = domain.open_volume(disk.old.placement, disk.old.leaf().volume).await else { return Ok(()) };
-        match leaf.require_unused(ImageUsers::Writers) {
-            Err(error) if error.is(StorageErrorKind::InUse) => Err(error.into()),
-            _ => Ok(()),
-        }
+    async fn is_still_open(&self, disk: &LiveDisk) -> bool {
+        let Ok(domain) = self.domains.open(&disk.old.domain).await else { return false };
+        let Ok(leaf) = domain.open_volume(disk.old.placement, disk.old.leaf().volume).await else { return false };
+        leaf.require_unused(ImageUsers::Writers).is_err_and(|error| error.is(StorageErrorKind::InUse))
     }
 }

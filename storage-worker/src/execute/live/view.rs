@@ -1,5 +1,6 @@
 //! Reads what QEMU uses for a disk, after libvirt has finished all earlier calls.
 
+use super::new_chain;
 use sdm_proto::reason::Reason;
 use sdm_proto::text::shell_word;
 
@@ -99,6 +100,40 @@ impl Live<'_> {
         Ok(self.domains.open(&chain.domain).await?.is_written(chain.placement, chain.leaf().volume).await?)
     }
 
+    /// Whether the guest has ejected the disk. A running block job survives that, and libvirt can then neither pivot nor
+    /// cancel it. QEMU's image lock keeps the collector from its target in a file domain.
+    pub(super) async fn is_given_up(&self, disk: &LiveDisk, view: &View) -> Result<bool, OrderError> {
+        if find(&view.vm, disk).is_some() {
+            return Ok(false);
+        }
+        let new = new_chain(disk)?;
+        Ok(!new.domain.location.is_block() || !self.has_writer(new).await?)
+    }
+
+    pub(super) fn given_up(&self) -> Refusal {
+        let message = format!("the guest of VM {} has given up the disk", self.order.vm_name);
+        cause(Reason::VmDiskMissing, message, "`sdm status` names the remedy within seconds; then repeat the command")
+    }
+
+    /// Whether the job is an earlier attempt's copy or active commit, of which libvirt has lost its record.
+    pub(super) async fn is_unrecorded_job(&self, disk: &LiveDisk, view: &View) -> Result<bool, OrderError> {
+        let is_mirror = view.job.is_some_and(|job| matches!(job.kind, JobKind::Copy | JobKind::ActiveCommit));
+        if !self.order.repeated || view.side != Side::Old || !is_mirror || view.mirror.is_some() {
+            return Ok(false);
+        }
+        self.has_writer(new_chain(disk)?).await
+    }
+
+    /// libvirt has lost its record of a disk that QEMU has.
+    pub(super) fn hidden_disk(&self) -> Refusal {
+        let name = &self.order.vm_name;
+        cause(
+            Reason::VmDiskMissing,
+            format!("QEMU has the disk open, although libvirt does not show it for VM {name}"),
+            format!("libvirtd has probably died during a hot-plug; restart the VM: sdm vm stop {}", shell_word(name)),
+        )
+    }
+
     pub(super) fn outdated_chain(&self, disk: &LiveDisk) -> Refusal {
         let name = &self.order.vm_name;
         cause(
@@ -117,7 +152,11 @@ impl Live<'_> {
         cause(
             Reason::ChainUnknown,
             format!("VM {name} does not use disk {} with a chain that sdm knows", disk.disk),
-            format!("another program changed the VM; see its disks with `virsh dumpxml {}`", shell_word(name)),
+            format!(
+                "another program has changed the VM, or its guest has just ejected the disk; see `sdm status`, and \
+                 `virsh dumpxml {}`",
+                shell_word(name)
+            ),
         )
     }
 

@@ -47,6 +47,7 @@ pub(super) async fn compare(host: Arc<VmHost>) {
             let described = host.until(host.clock.now_ms() + INTERVAL_MS, host.hypervisor.describe(id)).await;
             let Some(Ok(vm)) = described else { continue };
             host.report_devices(run, &vm).await;
+            host.report_missing_disks(run, &vm).await;
             for disk in &run.disks {
                 let Some(report) = host.unreported_chain(run, disk, &vm) else { continue };
                 // The next round repeats a report that fails.

@@ -1,4 +1,4 @@
-//! Reports a VM's layout, and its disks that are not in the catalog.
+//! Reports a VM's layout, its disks that are not in the catalog, and those that it has lost.
 
 use super::VmHost;
 use sdm_host_io::hypervisor::Vm;
@@ -27,4 +27,19 @@ impl VmHost {
             self.known_devices().insert(run.token.clone(), report);
         }
     }
+
+    /// `vm` must be newer than `run`. The next call repeats a report until the run no longer expects the disk.
+    pub(super) async fn report_missing_disks(&self, run: &wire::HostRun, vm: &Vm) {
+        for disk in run.disks.iter().filter(|disk| !disk.attachment.is_empty() && is_missing(disk, vm)) {
+            _ = self.ask(Request::MissingDisk(disk.attachment.clone())).await;
+        }
+    }
+}
+
+/// A device that another program has switched to another file has a foreign chain instead.
+fn is_missing(disk: &wire::RunDisk, vm: &Vm) -> bool {
+    let mut layers = vm.disks.iter().flat_map(|found| &found.chain);
+    let is_shown = layers.any(|layer| layer.disk.to_string() == disk.disk_id);
+    let has_other_file = vm.other_devices.contains(&disk.device) && vm.cdroms.get(&disk.device) != Some(&false);
+    !is_shown && !has_other_file && !disk.has_foreign_chain
 }

@@ -3,7 +3,6 @@
 
 use super::VmHost;
 use super::links::View;
-use crate::execute::floor_bytes;
 use crate::process::OrderEnd;
 use futures_util::StreamExt;
 use futures_util::stream;
@@ -16,6 +15,8 @@ use sdm_host_io::order::Done;
 use sdm_host_io::order::Order;
 use sdm_host_io::order::Outcome;
 use sdm_host_io::runs::NoteKind;
+use sdm_proto::location::FLOOR_PERMILLE;
+use sdm_proto::location::floor_bytes;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::GuestState;
 use sdm_proto::wire::internal::v1::run_request::Request;
@@ -210,7 +211,9 @@ impl Guest<'_> {
     }
 
     async fn has_room(&self, view: &View, domain: Uuid) -> bool {
-        self.probe(view, domain).await.is_some_and(|report| report.free_bytes > floor_bytes(report.total_bytes))
+        self.probe(view, domain)
+            .await
+            .is_some_and(|report| report.free_bytes > floor_bytes(report.total_bytes, FLOOR_PERMILLE))
     }
 
     /// `None` unless the domain answers now.

@@ -190,6 +190,7 @@ pub(super) fn run_disk(vm: &Vm, disk: &VmDisk) -> Option<wire::RunDisk> {
     let leaf = disk.chain.last()?;
     let layers = disk.chain.iter();
     Some(wire::RunDisk {
+        attachment: String::new(),
         domain_id: leaf.domain.to_string(),
         disk_id: leaf.disk.to_string(),
         chain: layers

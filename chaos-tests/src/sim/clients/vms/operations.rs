@@ -175,6 +175,21 @@ impl Operations {
         self.finish("vm-reboot", id).await;
     }
 
+    /// Returns whether the cluster has detached the disk by itself, while the VM still runs.
+    async fn eject(&mut self, disk: &str, id: &str) -> bool {
+        let shared = self.client.shared.clone();
+        if !self.vm.find(&shared).is_some_and(|(host, _)| host.eject(self.vm.id, id)) {
+            return false;
+        }
+        for _ in 0..10 {
+            pause(500..1_000).await;
+            if self.client.disk(disk).await.is_some_and(|found| found.attachments.is_empty()) {
+                return self.vm.find(&shared).is_some();
+            }
+        }
+        false
+    }
+
     async fn plug_or_unplug(&mut self, disk: &str) {
         let (vm, read_only) = (self.vm.name, rand::random_ratio(1, 3));
         let cdrom = read_only && rand::random();
@@ -187,6 +202,8 @@ impl Operations {
             };
             let id = self.client.submit("plug", disk, plug).await;
             self.finish("plug", id).await;
+        } else if rand::random_ratio(1, 3) && self.eject(disk, &found.id).await {
+            self.client.shared.coverage().count("ejected-disk-detached");
         } else {
             let unplug = |link, header| {
                 let request =

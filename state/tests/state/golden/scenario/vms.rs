@@ -11,6 +11,7 @@ use crate::live::fixture::failure;
 use crate::live::fixture::refusal;
 use crate::live::fixture::report_chain;
 use crate::live::fixture::report_guest;
+use crate::live::fixture::report_missing_disk;
 use crate::live::fixture::report_qemu;
 use crate::live::fixture::snapshot_vm;
 use crate::live::fixture::snapshot_vm_with;
@@ -20,6 +21,7 @@ use crate::world::World;
 use crate::world::name;
 use crate::world::worker_id;
 use sdm_proto::block::ExtentSet;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::guests::Extension;
 use sdm_proto::guests::ReserveReport;
 use sdm_proto::guests::SealedVolume;
@@ -29,6 +31,7 @@ use sdm_proto::reason::Reason;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::command::SessionRef;
+use sdm_state::live;
 use sdm_state::plan::shared_storage::block_guests::host_volumes;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::runs::BeginKind;
@@ -76,6 +79,11 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
     operate(world, snapshot_vm_with("live", options), &[Applied], "committed");
     for halt in [Some(Halt::NoSpace), None, Some(Halt::Frozen), Some(Halt::NeedsRestart), None] {
         assert_eq!(report_guest(world, halt), Reply::Done);
+    }
+    if world.state.meta.feature_level >= LEVEL_12 {
+        assert_eq!(report_missing_disk(world, extra), Reply::Done);
+        let unplug = live::txn_of_disk(&world.state, extra).expect("an unplug").id;
+        answer(world, unplug, LiveOutcome::Unchanged(refusal(Reason::VmDiskMissing)));
     }
     operate(world, Spec::Vm(VmChange::Unplug { vm: VM, disk: extra, persistent: false }), &[Applied], "committed");
     operate(world, Spec::ResizeDisk { disk, size: 2 << 20 }, &[Applied], "committed");

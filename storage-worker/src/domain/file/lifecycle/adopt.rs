@@ -157,6 +157,7 @@ mod tests {
             extents: None,
             header_offsets: Vec::new(),
             stamps: None,
+            floor_permille: None,
             luns: None,
             location: sdm_proto::location::Location::File { path: path.display().to_string(), local: true },
             domain: id(7),
