@@ -1,5 +1,6 @@
 //! Converts VMs and their disks to API messages.
 
+use sdm_proto::ids::DiskId;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::storage::stable_path;
 use sdm_proto::vm::Definition;
@@ -208,7 +209,10 @@ fn pending_changes(state: &State, row: &DefinedVm, run: &Run) -> Vec<String> {
 
 /// The VM's snapshots, joined by name and oldest first.
 fn snapshots(state: &State, vm: Uuid) -> Vec<v1::VmSnapshot> {
-    let disks = runs::VmParts::of(state, vm).written_now();
+    let mut disks = runs::VmParts::of(state, vm).written_now();
+    let given_up = state.runs.get(&vm).into_iter().flat_map(|run| runs::missing_disks::given_up(state, run));
+    let is_defined_writable = |disk: &DiskId| runs::VmParts::of(state, vm).written_now_or_later().contains(disk);
+    disks.extend(given_up.map(|disk| disk.id).filter(is_defined_writable));
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for (disk, snapshot) in runs::snapshots_of_vm(state, vm) {
         by_name.entry(&snapshot.name).or_default().push((disk, snapshot));

@@ -7,6 +7,7 @@ use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::rig::Vm;
 use sdm_test_cluster::text_of;
+use sdm_test_processes::text;
 use sdm_test_processes::until;
 use serde_json::Value;
 
@@ -22,7 +23,8 @@ fn missing_disk_check(rig: &Rig) -> Option<Value> {
 fn running_vm_with_spare(rig: &Rig) -> Vm {
     let vm = rig.create_vm("web", &["root"]);
     rig.sdm.done(&["disk", "create", "spare", "--domain", DOMAIN_1, "--size", "8MiB"]);
-    rig.sdm.done(&["vm", "start", &vm.write_file("spare.xml", &vm.xml().replace("</devices>", XML_OF_SPARE))]);
+    rig.sdm.done(&["vm", "define", &vm.write_file("spare.xml", &vm.xml().replace("</devices>", XML_OF_SPARE))]);
+    rig.sdm.done(&["vm", "start", "web"]);
     vm.await_writes(3);
     vm
 }
@@ -54,6 +56,10 @@ fn a_vm_whose_guest_ejects_a_disk_is_still_backed_up() {
     assert!(text_of(&check, "hint").contains("sdm vm detach web spare"), "{check}");
     sdm.done(&["replica", "sync", "nightly"]);
     sdm.done(&["vm", "snapshot", "web", "rest"]);
+    assert!(sdm.run_for_people(&["vm", "snapshots", "web"]).stdout.contains("only root"));
+    let ova = rig.cluster.path("rest.ova");
+    let exported = sdm.done(&["vm", "export", "web", text(&ova), "--snapshot", "rest", "--dry-run"]);
+    assert!(exported["notes"].to_string().contains("left out: disk spare"), "{exported}");
     sdm.done(&["vm", "detach", "web", "spare"]);
     assert_eq!(missing_disk_check(&rig), None);
     sdm.done(&["replica", "delete", "nightly", "--yes"]);

@@ -343,6 +343,7 @@ impl Reader<'_> {
             recorded: order.recorded.iter().map(recorded).collect::<Result<_, Malformed>>()?,
             foreign_volume: order.foreign_volume,
             refuses_paused: false,
+            only_confirms: false,
             size: order.size,
             freeze: order.freeze,
             require_freeze: order.require_freeze,

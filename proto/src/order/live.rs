@@ -29,6 +29,9 @@ pub struct LiveOrder {
     /// A merge does not start under a paused guest, and a move ends there, instead of waiting until the guest is resumed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refuses_paused: bool,
+    /// An unplug only confirms that the VM has lost the disk, and leaves a disk that has returned.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_confirms: bool,
     /// The cluster keeps an old leaf that is reported to differ from its anchor. Below level 11 it would ignore that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub holds_leaves: bool,

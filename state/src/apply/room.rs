@@ -20,7 +20,9 @@ use sdm_proto::token::Token;
 /// Returns the domain if a task's step has lacked space there, and can be repeated. A client sends an import only once.
 pub(super) fn make_for_step(state: &mut State, step: &Txn, refusal: &Refusal) -> Option<DomainId> {
     let is_import = matches!(step.spec, Spec::ImportDisk { .. });
-    if state.meta.feature_level < LEVEL_12 || refusal.reason != Reason::NoSpace || is_import {
+    // The worker judges the repetition, and an older one would write past the floor.
+    let has_old_worker = state.workers.values().any(|worker| worker.is_live() && !worker.supports(LEVEL_12));
+    if state.meta.feature_level < LEVEL_12 || refusal.reason != Reason::NoSpace || is_import || has_old_worker {
         return None;
     }
     let domain = space::written_domain(state, &step.spec)?;
@@ -37,9 +39,12 @@ pub(super) fn release_expendable(state: &mut State, domain: DomainId) -> bool {
     for replica in state.replicas.values().filter(is_here).cloned().collect::<Vec<_>>() {
         release_replaced(state, &replica);
     }
-    let kept: Vec<Token> = state.garbage_in(domain).filter(|row| row.leaf_of.is_some()).map(|row| row.id).collect();
+    let kept: Vec<Token> =
+        state.garbage_in(domain).filter(|row| row.leaf_of.is_some() && !row.is_given_up).map(|row| row.id).collect();
+    let now_ms = state.meta.clock_ms;
     for id in kept {
-        state.change_garbage(id, |row| row.is_given_up = true);
+        // A sync waits only for garbage that has lately become due.
+        state.change_garbage(id, |row| (row.is_given_up, row.due_ms) = (true, row.due_ms.max(now_ms)));
     }
     state.garbage_in(domain).any(|row| !is_needed(state, row, Threat::Deletion))
 }

@@ -105,8 +105,10 @@ impl State {
                 (order.device, order.bus) = (device.clone(), bus.clone())
             }
             LiveForm::Move { .. } => order.refuses_paused = Intent::of(self, txn).is_step_of_drain,
-            LiveForm::AddLeaf
-            | LiveForm::Vm(VmChange::Unplug { .. } | VmChange::Resume { .. } | VmChange::Reboot { .. }) => {}
+            LiveForm::Vm(VmChange::Unplug { vm, disk, .. }) => {
+                order.only_confirms = self.runs.get(vm).is_some_and(|run| run.missing_disks.contains(disk));
+            }
+            LiveForm::AddLeaf | LiveForm::Vm(VmChange::Resume { .. } | VmChange::Reboot { .. }) => {}
         }
         order.disks = live.disks.iter().map(|disk| self.live_disk(txn, &order, *disk)).collect::<Option<_>>()?;
         Some((Order::Live(order), None))

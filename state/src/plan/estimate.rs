@@ -67,7 +67,11 @@ impl Estimate {
     /// NO_SPACE.
     pub fn check(self, state: &State, txn: &Txn) -> Result<(), Refusal> {
         if block::layout(state, self.domain).is_none() {
-            return if is_measured_by_worker(state, txn) { Ok(()) } else { state.check_space(self.domain, self.bytes) };
+            return match state.check_space(self.domain, self.bytes) {
+                // The blockers are the reservations of other jobs, which a worker cannot see.
+                Err(refusal) if refusal.blockers.is_empty() && is_measured_by_worker(state, txn) => Ok(()),
+                checked => checked,
+            };
         }
         // A revert must not fail after its power-off.
         if txn.task_id.is_some() && !matches!(txn.spec, Spec::RevertVm { .. }) {
@@ -113,11 +117,12 @@ pub(crate) fn reclustered_volumes(state: &State, txn: &Txn) -> Vec<VolumeId> {
     volumes
 }
 
-/// A copy of the state in which the disk's volumes have their counted sizes. `None` if none of them was counted.
+/// A copy of the state in which the disk's volumes have their counted sizes. A count never lowers a size, because the
+/// admission has no counts. `None` if nothing changes.
 pub(crate) fn with_counts(state: &State, disk: DiskId, counts: &ClusterCounts) -> Option<State> {
     let mut counted = None;
     for row in state.chain(disk) {
-        if let Some(&bytes) = counts.get(&row.id) {
+        if let Some(&bytes) = counts.get(&row.id).filter(|bytes| **bytes > row.allocated_bytes) {
             let row = Volume { allocated_bytes: bytes, file_size: row.file_size.max(bytes), ..row.clone() };
             counted.get_or_insert_with(|| state.clone()).put_volume(row);
         }

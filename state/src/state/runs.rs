@@ -6,6 +6,7 @@ use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Placement;
 use crate::tables::runs::Run;
 use crate::tables::runs::Uuid;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DiskId;
 
 /// Stores a run, but not its attachments.
@@ -30,6 +31,18 @@ pub(crate) fn remove_run(state: &mut State, id: Uuid) {
 /// Records that the disk changes, so that no saved memory fits it any more.
 pub(crate) fn forget_saves(state: &mut State, disk: DiskId) {
     let own = state.saved_disks.from_key(&(disk, Uuid::nil())).map(|(key, _)| *key).take_while(|(of, _)| *of == disk);
+    for key in own.collect::<Vec<_>>() {
+        state.saved_disks.remove(&key);
+        end_save(state, key.1);
+    }
+}
+
+/// Records that the VM's saved memory cannot be restored, so that it no longer protects any disk. From level 12 on.
+pub(crate) fn end_save(state: &mut State, vm: Uuid) {
+    if state.meta.feature_level < LEVEL_12 {
+        return;
+    }
+    let own = state.saved_disks.values().filter(|saved| saved.vm == vm).map(|saved| (saved.disk, vm));
     for key in own.collect::<Vec<_>>() {
         state.saved_disks.remove(&key);
     }

@@ -7,6 +7,7 @@ use crate::dry_run;
 use crate::dry_run::PlanShown;
 use crate::dry_run::Terms;
 use crate::dry_run::vm_warnings;
+use crate::plan::conditions;
 use crate::plan::conditions::Intent;
 use crate::plan::tasks::builds::creation;
 use crate::plan::tasks::space;
@@ -179,6 +180,8 @@ impl Previewer {
             add_new(&mut self.preview.plan.warnings, warnings);
             self.add_summary(format!("define VM {}", runs::vm_label(name)));
         }
+        let whole = Spec::Task(Box::new(Goal::Build(build.clone())));
+        add_new(&mut self.preview.plan.warnings, conditions::warnings(state, &whole, self.terms.intent));
         self.preview.steps *= u64::from(rounds);
         self.demand.check(state)
     }

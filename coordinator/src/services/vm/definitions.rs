@@ -204,6 +204,12 @@ pub(crate) async fn get_vm_definition(
     for disk in runs::unrecorded_disks(state, definition, &request.snapshot) {
         notes.push(format!("left out: disk {}, which was not in the VM's definition", disk.name));
     }
+    if !request.snapshot.is_empty() {
+        for disk in current.writable_disks().filter(|disk| definition.drive_of(*disk).is_none()) {
+            let name = runs::disk_name_or_id(state, disk);
+            notes.push(format!("left out: disk {name}, which the VM did not have at that snapshot"));
+        }
+    }
     Ok(v1::GetVmDefinitionResponse {
         firmware: if request.with_firmware { firmware.to_wire() } else { Default::default() },
         notes,

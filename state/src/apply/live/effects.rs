@@ -124,7 +124,7 @@ pub(super) fn keep_switched(state: &mut State, context: &mut ApplyContext, txn: 
 
 /// Runs when a transaction is aborted in a stage after its builds.
 pub(super) fn undo(state: &mut State, context: &mut ApplyContext, txn: &Txn, refusal: &Refusal) {
-    hotplug::undo(state, txn);
+    hotplug::undo(state, txn, refusal);
     state.project_after_abort(context, txn, refusal);
 }
 

@@ -8,6 +8,7 @@ use crate::runs::capture::captured_definition;
 use crate::state::State;
 use crate::state::definitions::put_definition;
 use crate::state::definitions::remove_definition;
+use crate::state::runs::end_save;
 use crate::tables::definitions::DELETED_VMS_MAX;
 use crate::tables::definitions::DefinedVm;
 use crate::tables::definitions::DefinitionChange;
@@ -46,6 +47,7 @@ pub(in crate::apply) fn commit(
         }
     }
     if let DefinitionChange::Restore { renames, .. } = &requested {
+        end_save(state, vm);
         replicas::disks_replaced(state, renames);
         for (disk, name) in renames {
             state.change_disk(context, *disk, |row| row.rename(name.clone()));

@@ -16,6 +16,8 @@ use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::ids::DiskId;
 use sdm_proto::limits::VM_LEASES_MAX;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Refusal;
 
 pub(in crate::apply) fn begin(state: &mut State, context: &mut ApplyContext, txn: &Txn) {
     let Spec::Vm(VmChange::Plug { vm, disk, read_only, .. }) = txn.spec else { return };
@@ -70,9 +72,14 @@ pub(in crate::apply) fn record_device(state: &mut State, txn: &Txn, device: Opti
     }
 }
 
-/// Takes back the attachment of a plug that did not take place.
-pub(in crate::apply) fn undo(state: &mut State, txn: &Txn) {
+/// Takes back the attachment of a plug that did not take place, or the record of a missing disk that has returned.
+pub(in crate::apply) fn undo(state: &mut State, txn: &Txn, refusal: &Refusal) {
     if let Spec::Vm(VmChange::Plug { vm, disk, .. }) = txn.spec {
         remove_disk(state, vm, disk);
+    }
+    if let Spec::Vm(VmChange::Unplug { vm, disk, .. }) = txn.spec
+        && refusal.reason == Reason::AlreadyAttached
+    {
+        missing_disks::forget(state, vm, disk);
     }
 }

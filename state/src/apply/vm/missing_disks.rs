@@ -1,4 +1,4 @@
-//! Follows a VM that has lost a disk without a transaction. An ordinary unplug detaches the disk, because that also proves
+//! Follows a VM that has lost a disk without a transaction. An unplug detaches the disk, because that also proves
 //! that QEMU has closed it, and ends its lease.
 
 use crate::apply::ApplyContext;
@@ -55,8 +55,13 @@ pub(super) fn report(
 
 /// Ends the warning about a disk that the guest has given up, because an operator has decided.
 pub(super) fn acknowledge(state: &mut State, vm: Uuid, disk: DiskId) {
-    let run = state.runs.get(&vm).filter(|run| run.missing_disks.contains(&disk) && !run.disks.contains_key(&disk));
-    if let Some(mut run) = run.cloned() {
+    if state.runs.get(&vm).is_some_and(|run| !run.disks.contains_key(&disk)) {
+        forget(state, vm, disk);
+    }
+}
+
+pub(super) fn forget(state: &mut State, vm: Uuid, disk: DiskId) {
+    if let Some(mut run) = state.runs.get(&vm).filter(|run| run.missing_disks.contains(&disk)).cloned() {
         run.missing_disks.remove(&disk);
         put_run(state, run);
     }

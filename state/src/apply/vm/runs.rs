@@ -12,6 +12,7 @@ use crate::runs;
 use crate::runs::Condition;
 use crate::shared_storage::lockspaces;
 use crate::state::State;
+use crate::state::runs::end_save;
 use crate::state::runs::put_run;
 use crate::state::runs::remove_run;
 use crate::tables::attachments::Access;
@@ -202,6 +203,7 @@ fn begin(state: &mut State, context: &mut ApplyContext, worker: WorkerId, begin:
         }
     };
     state.emit_event(kind, runs::vm_object(state, &run), None, text);
+    end_save(state, run.id);
     for used in &begin.disks {
         state.saved_disks.remove(&(used.disk, run.id));
         attach(state, context, (run.id, worker), used.disk, used.access, None);

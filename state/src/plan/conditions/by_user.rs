@@ -102,7 +102,7 @@ pub(super) fn saved(kind: Use) -> Cell {
         | DeleteReplica | DetachDomain => RefuseUnlessDiscarded,
         RevertVm | DeleteVm | ForgetDomain => Warn("the saved memory is discarded"),
         BackUp => Warn("no sync runs until the VM is restored"),
-        StartWrite => Allow("a boot is how libvirt discards saved memory"),
+        StartWrite => Allow("a start has no flag to go on, so it discards the saved memory, also that of another VM"),
         LeaveLun => Allow("the data and its paths stay the same"),
         RestoreTrash => Impossible("the disk is in the trash"),
         ExportCurrent | ExportSnapshot | Serve | CopyCurrent | CopySnapshot | CloneSnapshot | AttachRead

@@ -45,6 +45,7 @@ pub(super) fn find(state: &State, condition: Condition, usage: &Usage<'_>) -> Op
         Condition::Saved => saved(state, usage),
         Condition::LongChain => chain_of(state, usage, GUEST_SNAPSHOTS_CHAIN_MAX..GUEST_CHAIN_LIMIT),
         Condition::FullChain => chain_of(state, usage, GUEST_CHAIN_LIMIT..u64::MAX),
+        Condition::Damaged | Condition::Unconfirmed if reverts_lost_leaf(state, usage) => None,
         Condition::Damaged => damaged(state, usage),
         Condition::Shared => state.refuse_move_of_shared(disk, state.domains.get(&usage.target?)?).err(),
         Condition::BesideBackup => beside_backup(state, usage),
@@ -187,6 +188,12 @@ fn changes_nothing(state: &State, usage: &Usage<'_>) -> bool {
     let disk = usage.disk;
     let needs_no_layer = disk.template || state.chain(disk.id).last().is_some_and(|leaf| leaf.unwritten);
     (usage.kind == Use::CloneCurrent && needs_no_layer) || (usage.kind == Use::Flatten && state.is_flat(disk))
+}
+
+/// Such a revert discards no sound data, and is the way to get the rest back.
+fn reverts_lost_leaf(state: &State, usage: &Usage<'_>) -> bool {
+    matches!(usage.kind, Use::Revert | Use::RevertVm)
+        && state.chain(usage.disk.id).last().is_some_and(|leaf| !leaf.legal)
 }
 
 /// Saved memory has the guest's caches, and the disk's stable paths, which name its domain and its leaf.

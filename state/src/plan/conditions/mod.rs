@@ -27,6 +27,7 @@ use super::disk::snapshot_ids::with_snapshot_volume;
 use crate::state::State;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
+use crate::tables::runs::VmChange;
 use crate::tables::tasks::Goal;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -82,6 +83,12 @@ fn check_cells(state: &State, usage: &Usage<'_>, refuses: impl Fn(Cell) -> bool)
 
 /// Checks the cells that come before the operation's planner.
 pub(in crate::plan) fn check_request(state: &State, spec: &Spec) -> Result<(), Refusal> {
+    // The released levels refuse this unplug too.
+    if let Spec::Vm(VmChange::Unplug { disk, .. }) = spec
+        && let Some(disk) = state.disks.get(disk).filter(|_| !is_enforced(state))
+    {
+        return require_absent(state, Condition::OvfStore, &Usage::new(state, Use::PlugRead, disk));
+    }
     operations::named(state, spec).map_or(Ok(()), |usage| check_requested_use(state, &usage))
 }
 

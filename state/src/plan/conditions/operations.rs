@@ -253,6 +253,13 @@ fn of_garbage<'s>(state: &'s State, order: &GarbageOrder) -> Option<Usage<'s>> {
 
 /// The uses that the steps of a replica make of its sources after this request.
 pub(super) fn later<'s>(state: &'s State, spec: &Spec) -> Vec<Usage<'s>> {
+    // For the VM, a restore over itself is a revert.
+    if let Some(replacement) = spec.goal().and_then(|goal| goal.build()?.replacement()) {
+        let disks = replacement.old_disks.iter().filter_map(|(id, _)| state.disks.get(id));
+        return disks
+            .map(|disk| Usage { vm: Some(replacement.vm), ..Usage::new(state, Use::RevertVm, disk) })
+            .collect();
+    }
     let Spec::Replica { name, change } = spec else { return Vec::new() };
     let Some(replica) = state.replicas.get(name) else { return Vec::new() };
     let mut uses = Vec::new();

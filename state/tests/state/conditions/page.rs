@@ -11,7 +11,7 @@ const INTRODUCTION: &str = "# Operations by conditions
 <!-- Generated from state/src/plan/conditions by the test `conditions::page`. SDM_BLESS=1 rewrites it. -->
 
 This page says what you can do with a disk while a condition holds. If several conditions hold, the strictest answer applies.
-`--dry-run` gives the same answer, and changes nothing. An operation on a whole VM, and each step of a drain, needs the answer for each of its disks.
+`--dry-run` gives the same answer, and changes nothing; only that of a sync does not check its steps. An operation on a whole VM, and each step of a drain, needs the answer for each of its disks.
 
 A warning goes to standard error, and the operation runs. `--discard-saved` goes on although a saved VM can then no longer be restored.
 Below feature level 12, the cluster refuses only what release 0.5 refused.

@@ -140,6 +140,18 @@ fn a_replacement_changes_all_names_and_the_definition_in_one_entry() {
 }
 
 #[test]
+fn a_replacement_warns_of_saved_memory_and_ends_it() {
+    let mut fixture = with_vm();
+    fixture.start("w1", 1, &[0, 1], BeginKind::Start);
+    fixture.end("w1", 1, true);
+    let goal = goals::replacement(&fixture.world.state, 1, fixture.disks[2], fixture.domains[1]);
+    let preview = tasks::preview(&fixture.world.state, &goal, &Default::default()).unwrap();
+    assert!(preview.plan.warnings.concat().contains("the saved memory is discarded"), "{:?}", preview.plan.warnings);
+    leader::commit(&mut fixture.world, spec(goal));
+    fixture.refused("w1", fixture.definition(1, &[0, 1], BeginKind::Restore), "SAVED_STATE_STALE");
+}
+
+#[test]
 fn an_import_whose_client_does_not_return_is_taken_back() {
     let Fixture { mut world, domains, .. } = with_vm();
     let mut goal = goals::import("new", domains[0], 0);

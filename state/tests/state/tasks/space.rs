@@ -9,10 +9,12 @@ use crate::histories::Rng;
 use crate::live::fixture::assignment_of;
 use crate::live::fixture::refusal;
 use crate::vm::fixture::Fixture;
+use crate::vm::fixture::HOSTS;
 use crate::world::World;
 use crate::world::block::EXTENT;
 use crate::world::block::lun;
 use crate::world::name;
+use sdm_proto::feature_level::FEATURE_LEVEL_MAX;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
@@ -160,6 +162,9 @@ fn an_operation_whose_dry_run_passes_has_its_space_and_its_repetition_has_its_re
 /// Moves a VM whose worker refuses so many copies for lack of space.
 fn move_with_refusals(refusals: u32) -> (World, TxnId) {
     let mut fixture = Fixture::new();
+    for host in HOSTS {
+        fixture.connect_with_level(host, "boot", FEATURE_LEVEL_MAX);
+    }
     fixture.commit(goals::define(1, &fixture.disks[..1]));
     let Fixture { mut world, domains, .. } = fixture;
     let id = world.begin(spec(goals::move_vm(&world.state, 1, domains[1])));

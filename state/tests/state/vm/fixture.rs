@@ -68,8 +68,14 @@ impl Fixture {
 
     /// Starts a new process of the worker. Its host's generation in the lockspaces is the length of its boot id, less 3.
     pub fn connect(&mut self, worker: &str, boot_id: &str) {
+        self.connect_with_level(worker, boot_id, 0);
+    }
+
+    /// A worker that reports level 0 counts as one of 0.5.
+    pub fn connect_with_level(&mut self, worker: &str, boot_id: &str, feature_level: u32) {
         let nonce = format!("process {}", self.world.index);
-        let owner = SessionOwner::Worker(WorkerIdentity { boot_id: boot_id.into(), ..world::identity(worker, &nonce) });
+        let identity = WorkerIdentity { boot_id: boot_id.into(), feature_level, ..world::identity(worker, &nonce) };
+        let owner = SessionOwner::Worker(identity);
         self.world.apply(Command::OpenSession(OpenSession { owner, ttl_ms: 10_000, nonce }));
         let session = self.world.session_of(worker);
         self.world.apply(Command::ReportVmHost { session });

@@ -21,6 +21,7 @@ fn with_missing_disk(outcome: LiveOutcome) -> (LiveFixture, DiskId) {
     let disk = fixture.disks[1];
     assert_eq!(report_missing_disk(&mut fixture.world, disk), Reply::Done);
     let unplug = fixture.world.state.open_txns_from(0).next().expect("an unplug").id;
+    assert!(fixture.order(unplug).only_confirms);
     fixture.answer(unplug, outcome);
     (fixture, disk)
 }
@@ -61,6 +62,12 @@ fn a_disk_that_qemu_still_has_stays_attached() {
     let (fixture, disk) = with_missing_disk(LiveOutcome::Unchanged(refusal(Reason::VmDiskMissing)));
     assert_eq!(fixture.world.state.attachments_of(disk).count(), 1);
     assert!(warnings(&fixture).concat().contains("QEMU may still use it"));
+}
+
+#[test]
+fn a_disk_that_has_returned_is_no_longer_missing() {
+    let (fixture, disk) = with_missing_disk(LiveOutcome::Unchanged(refusal(Reason::AlreadyAttached)));
+    assert_eq!((warnings(&fixture), fixture.world.state.attachments_of(disk).count()), (vec![], 1));
 }
 
 #[test]

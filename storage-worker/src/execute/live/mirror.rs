@@ -42,7 +42,7 @@ impl Live<'_> {
         }
         // A switch cannot be aborted, so it does not begin while it would have to wait for the guest.
         let begun = Instant::now();
-        while view.side == Side::Old && view.mirrors_to_new(disk) && !self.can_switch(disk).await? {
+        while view.side == Side::Old && view.mirrors_to_new(disk) && self.is_paused_by_others(disk).await? {
             if self.order.refuses_paused {
                 view = self.cancel_job(disk, view).await?;
                 refusal = Some(self.paused_guest());
@@ -66,6 +66,15 @@ impl Live<'_> {
                 None => self.job_failure(disk).await,
             }),
         })
+    }
+
+    /// Work on another disk of the VM suspends the guest briefly, under the lock.
+    async fn is_paused_by_others(&self, disk: &LiveDisk) -> Result<bool, OrderError> {
+        if self.can_switch(disk).await? {
+            return Ok(false);
+        }
+        let _lock = self.lock_guest().await?;
+        Ok(!self.can_switch(disk).await?)
     }
 
     /// Like `follow_job`, but cancels the job if it is about to fill the target, and then also returns that refusal.

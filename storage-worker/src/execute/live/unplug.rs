@@ -36,6 +36,14 @@ impl Live<'_> {
     async fn ask_to_unplug(&self) -> Result<LiveOutcome, OrderError> {
         let disk = self.disk()?;
         let mut view = self.view(disk).await?;
+        if self.order.only_confirms && !view.device.is_empty() {
+            let message = format!("libvirt shows the disk of VM {} again", self.order.vm_name);
+            return Ok(LiveOutcome::Unchanged(cause(
+                Reason::AlreadyAttached,
+                message,
+                "to detach it, repeat the command",
+            )));
+        }
         if view.job.is_some() {
             return Ok(LiveOutcome::Unchanged(self.foreign_job(&view)));
         }
