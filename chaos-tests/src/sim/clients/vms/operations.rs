@@ -181,6 +181,7 @@ impl Operations {
         if !self.vm.find(&shared).is_some_and(|(host, _)| host.eject(self.vm.id, id)) {
             return false;
         }
+        shared.history.record().ejected.insert(format!("disk/{disk}"));
         for _ in 0..10 {
             pause(500..1_000).await;
             if self.client.disk(disk).await.is_some_and(|found| found.attachments.is_empty()) {
