@@ -254,3 +254,29 @@ fn a_vmdk_that_lacks_a_part_of_its_last_grain_is_refused() {
     fixture.import(&fixture.path("cut"), "cut", &[]).refusal().says(2, "CONVERSION_FAILED", &["truncated"]);
     fixture.import(&fixture.path("padded"), "padded", &[]).result();
 }
+
+#[test]
+fn an_image_is_refused_if_any_of_its_files_ends_within_its_data() {
+    if !ready("an_image_is_refused_if_any_of_its_files_ends_within_its_data", TOOLS) {
+        return;
+    }
+    let fixture = Fixture::new("cut-parts");
+    let raw = noise(fixture.files.path(), "raw", 1);
+    fixture.shell(
+        "qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse raw split.vmdk
+         qemu-img convert -O qcow2 raw base; qemu-img create -f qcow2 -F qcow2 -b base overlay
+         qemu-img convert -O qcow2 -o data_file=data raw external
+         qemu-img create -f qcow2 -o extended_l2=on -F raw -b raw partial; qemu-io -c 'write 0 4k' partial",
+    );
+    fixture.import(&fixture.path("partial"), "partial", &["--with-backing"]).result();
+    for (image, part) in [("split.vmdk", "split-s001.vmdk"), ("overlay", "base"), ("external", "data")] {
+        fixture.import(&fixture.path(image), image, &["--with-backing"]).result();
+        fixture.shell(&format!("truncate -s -30000 {part}"));
+        let refused = fixture.import(&fixture.path(image), "cut", &["--with-backing"]).refusal();
+        refused.says(2, "CONVERSION_FAILED", &["truncated"]);
+    }
+    fixture.assert_holds("split.vmdk", &raw);
+    fixture.shell("truncate -s -30000 raw");
+    let short = fixture.import(&fixture.path("partial"), "short", &["--with-backing"]);
+    assert!(short.code == 0 && short.stderr.contains("shorter than the image"), "{short:?}");
+}

@@ -97,6 +97,7 @@ impl Chain {
         let mut increment = if format == ImageFormat::Qcow2 { increment_of(&file)? } else { None };
         let (mut top, mut parent) = self.layer(name, file, format).await?;
         let mut child = name.to_owned();
+        let top_bytes = if parent.is_some() { top.info().await?["virtual-size"].as_u64().unwrap_or(0) } else { 0 };
         let mut backing = &mut top.options;
         while let Some((name, format)) = parent {
             let file = self.referenced(&child, "backing file", &name)?;
@@ -116,6 +117,14 @@ impl Chain {
                 check_base(&increment, &file, below.as_ref(), self.options.printer).await?;
             }
             increment = below;
+            // A raw file has no header that shows a truncation.
+            if format == ImageFormat::Raw && file.size < top_bytes {
+                let message =
+                    format!("the raw backing file {name} is shorter than the image, so the rest of it reads as zeros");
+                self.options
+                    .printer
+                    .warn(&message, "unless the image was enlarged, check that the copy of that file is complete");
+            }
             child = file.path.display().to_string();
             let (node, next) = self.layer(&child, file, format).await?;
             backing = &mut backing["backing"];
@@ -135,6 +144,7 @@ impl Chain {
         let mut node = Node { name: name.to_owned(), format, options };
         let head = file.bytes_at(0, HEAD_BYTES)?;
         let mut parent = None;
+        let mut data_file_bytes = None;
         if matches!(format, ImageFormat::Qcow2 | ImageFormat::Vmdk) {
             node.options["backing"] = Value::Null;
         }
@@ -144,14 +154,16 @@ impl Chain {
                 node.options["data-file"] = json!({"driver": "null-co"});
                 let info = node.info().await?;
                 let data_file = info["format-specific"]["data"]["data-file"].as_str().unwrap_or_default();
-                node.options["data-file"] = file_options(&self.referenced(name, "data file", data_file)?);
+                let data_file = self.referenced(name, "data file", data_file)?;
+                data_file_bytes = Some(data_file.size);
+                node.options["data-file"] = file_options(&data_file);
             }
             ImageFormat::Vmdk if lacks_descriptor(&head, &file)? => {
                 let message = format!("{name} is only one extent or the delta of a VMDK, not a whole disk");
                 let hint = "import its descriptor, the small .vmdk file that names it, with --with-backing";
                 return Err(Refusal::new(Class::Invalid, Reason::ExternalReference, message).hint(hint).into());
             }
-            ImageFormat::Vmdk if !vmdk::is_sparse_extent(&head) => parent = self.descriptor(&mut node, &file)?,
+            ImageFormat::Vmdk if !vmdk::is_sparse_extent(&head) => parent = self.descriptor(&mut node, &file).await?,
             // qemu-img would ignore the parent and return zeros for its data.
             ImageFormat::Vhd if [&head, &file.tail()?].into_iter().any(|footer| is_differencing_vhd(footer)) => {
                 let message = format!("{name} is a differencing VHD, and qemu-img cannot read its parent");
@@ -172,11 +184,13 @@ impl Chain {
         if format == ImageFormat::Vdi && vdi_bytes(&head) > file.size {
             return Err(node.unreadable("it is truncated"));
         }
-        // The check passes if only a part of the last grain is missing.
-        if format == ImageFormat::Vmdk
-            && vmdk::ends_within_grain(&head, file.size)
-            && node.data_end().await? > file.size
-        {
+        // The check passes if only a part of the last cluster or grain is missing, and it does not read a data file.
+        let may_be_cut = if format == ImageFormat::Qcow2 {
+            data_file_bytes.is_some() || !file.size.is_multiple_of(info["cluster-size"].as_u64().unwrap_or(0))
+        } else {
+            format == ImageFormat::Vmdk && vmdk::may_end_within_grain(&head, file.size)
+        };
+        if may_be_cut && node.data_end().await? > data_file_bytes.unwrap_or(file.size) {
             return Err(node.unreadable("it is truncated"));
         }
         node.check().await?;
@@ -194,20 +208,22 @@ impl Chain {
     }
 
     /// Opens the extents of a VMDK descriptor, and points `node` to a new descriptor that names them.
-    fn descriptor(&mut self, node: &mut Node, file: &LocalFile) -> Result<Parent, Error> {
+    async fn descriptor(&mut self, node: &mut Node, file: &LocalFile) -> Result<Parent, Error> {
         let text = file.bytes_at(0, vmdk::DESCRIPTOR_BYTES_MAX)?;
         let mut descriptor =
             vmdk::Descriptor::parse(&String::from_utf8_lossy(&text)).map_err(|cause| node.unreadable(&cause))?;
         for extent in &mut descriptor.extents {
             let opened = self.referenced(&node.name, "extent", &extent.file)?;
-            if !extent.accepts(&opened.bytes_at(0, HEAD_BYTES)?, opened.size) {
-                return Err(node.unreadable(&format!("the extent {:?} is truncated or of another type", extent.file)));
+            let head = opened.bytes_at(0, HEAD_BYTES)?;
+            let name = std::mem::replace(&mut extent.file, opened.descriptor_path());
+            let may_be_cut = extent.is_sparse() && vmdk::may_end_within_grain(&head, opened.size);
+            if !extent.accepts(&head, opened.size)
+                || (may_be_cut && data_end_of_extent(node, extent).await? > opened.size)
+            {
+                return Err(node.unreadable(&format!("the extent {name:?} is truncated or of another type")));
             }
-            extent.file = opened.descriptor_path();
         }
-        let mut written = temporary_file()?;
-        written.write_all(descriptor.text().as_bytes()).map_err(|error| unwritable(&error))?;
-        let written = LocalFile::unlocked(descriptor_path(&written).as_ref())?;
+        let written = write_descriptor(&descriptor)?;
         node.options["file"] = file_options(&written);
         self.files.push(written);
         Ok(descriptor.parent.filter(|parent| !parent.is_empty()).map(|parent| (parent, ImageFormat::Vmdk)))
@@ -248,6 +264,21 @@ impl Chain {
         self.files.push(file.clone());
         Ok(file)
     }
+}
+
+/// A temporary file with the descriptor.
+fn write_descriptor(descriptor: &vmdk::Descriptor) -> Result<LocalFile, Error> {
+    let mut written = temporary_file()?;
+    written.write_all(descriptor.text().as_bytes()).map_err(|error| unwritable(&error))?;
+    LocalFile::unlocked(descriptor_path(&written).as_ref())
+}
+
+/// Where the data of an extent ends in its file. The map of the whole image does not say which file has a range.
+async fn data_end_of_extent(image: &Node, extent: &vmdk::Extent) -> Result<u64, Error> {
+    let descriptor = write_descriptor(&vmdk::Descriptor::of_extent(extent.clone()))?;
+    let mut options = image.options.clone();
+    options["file"] = file_options(&descriptor);
+    Node { name: image.name.clone(), format: image.format, options }.data_end().await
 }
 
 fn is_differencing_vhd(footer: &[u8]) -> bool {

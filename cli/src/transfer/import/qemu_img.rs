@@ -70,7 +70,9 @@ impl Node {
     pub async fn data_end(&self) -> Result<u64, Error> {
         let map = self.map().await?;
         let end = |range: &Value| Some(range["offset"].as_u64()?.saturating_add(range["length"].as_u64()?));
-        Ok(map.as_array().into_iter().flatten().filter_map(end).max().unwrap_or(0))
+        // The unwritten subclusters of a cluster have an offset too, and may lie beyond the end of the file.
+        let data = map.as_array().into_iter().flatten().filter(|range| range["data"] == true);
+        Ok(data.filter_map(end).max().unwrap_or(0))
     }
 
     /// Converts to qcow2, with zeros for the ranges that cannot be read.

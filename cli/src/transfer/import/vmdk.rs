@@ -12,14 +12,18 @@ pub fn is_sparse_extent(head: &[u8]) -> bool {
     head.starts_with(b"COWD") || (head.starts_with(b"KDMV") && head.get(12..20).is_some_and(|size| size != [0; 8]))
 }
 
-/// Whether a sparse extent without compression ends within a grain, as a truncated one may.
-pub fn ends_within_grain(head: &[u8], file_bytes: u64) -> bool {
+/// Whether a sparse extent without compression may end within a grain, as a truncated one does.
+pub fn may_end_within_grain(head: &[u8], file_bytes: u64) -> bool {
+    // The grains of this older kind are not aligned to their size.
+    if head.starts_with(b"COWD") {
+        return true;
+    }
     let grain_sectors = head.get(20..28).and_then(|field| field.try_into().ok()).map_or(0, u64::from_le_bytes);
-    let is_uncompressed = head.starts_with(b"KDMV") && head.get(77..79) == Some(&[0, 0]);
+    let is_uncompressed = is_sparse_extent(head) && head.get(77..79) == Some(&[0, 0]);
     is_uncompressed && !file_bytes.is_multiple_of(grain_sectors.saturating_mul(512))
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub file: String,
     sectors: u64,
@@ -35,6 +39,11 @@ impl Extent {
         let kind = ["FLAT", "VMFS", "SPARSE", "VMFSSPARSE", "SESPARSE"].into_iter().find(|known| *known == kind)?;
         let offset = after.split_whitespace().next().map_or(Ok(0), str::parse).ok()?;
         Some(Self { file: file.to_owned(), sectors: sectors.parse().ok()?, kind, offset })
+    }
+
+    /// A flat extent has the guest's data, which may look like any header.
+    pub fn is_sparse(&self) -> bool {
+        !matches!(self.kind, "FLAT" | "VMFS")
     }
 
     /// Whether the file can be this extent.
@@ -56,6 +65,10 @@ pub struct Descriptor {
 }
 
 impl Descriptor {
+    pub fn of_extent(extent: Extent) -> Self {
+        Self { extents: vec![extent], parent: None, ids: [u32::MAX; 2] }
+    }
+
     /// The error is a cause for a message.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut descriptor = Self { ids: [u32::MAX; 2], ..Self::default() };
