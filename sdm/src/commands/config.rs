@@ -23,6 +23,7 @@ use sdm_cli::shutdown::Shutdown;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::tls::date_text;
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -91,7 +92,14 @@ async fn check(global: &GlobalOptions, configuration: Configuration) -> Result<C
             .into());
     }
     global.timeout()?;
-    global.context(Shutdown::never())?;
+    let context = global.context(Shutdown::never())?;
+    if let Some(identity) = context.cluster.tls().filter(|identity| identity.certificate().remaining().is_zero()) {
+        let dir = identity.dir().display();
+        let date = date_text(identity.certificate().not_after);
+        let message =
+            format!("the certificate in {dir} expired at {date}, so this host cannot run commands or start VMs");
+        Printer::new(global.output).warn(&message, "sdm cert renew --all");
+    }
     global.warn_of_secret(&Printer::new(global.output));
     let file = configuration.file.clone();
     let sections = configured_sections(&configuration);
