@@ -18,11 +18,11 @@
 //! - `test_state`: sample states for unit tests.
 //! - `local_archive`: this member's history archive.
 //! - `worker_hosts`: the clocks and CAs of the connected workers.
-//! - `query_pool`: the threads that run queries.
+//! - `query_pool`, `read_scope`: the threads that run queries, and what their caller has asked for.
 //! - `consensus`: [`Core`], the handle for proposals, reads and session leases.
 //! - `raft`, `membership`: Raft RPCs and membership changes.
 //! - `deleters`: which garbage the workers can delete.
-//! - `present`: converts state rows to API messages.
+//! - `present`: converts state rows to API messages, and derives their health.
 //! - `history`: searches transactions and events in the state and in the archives.
 //! - `request`: deadlines, idempotency, name lookup, paging and calls to workers.
 //! - `background`: periodic tasks.
@@ -50,6 +50,7 @@ mod metrics;
 mod present;
 mod query_pool;
 mod raft;
+mod read_scope;
 mod request;
 mod server;
 mod services;

@@ -267,6 +267,7 @@ impl Sample {
             mount: None,
             lun_faults: Vec::new(),
             missing_luns: Vec::new(),
+            lacks_inodes: false,
         };
         let items = vec![DomainReport { domain: self.domain(domain).id, probe }];
         self.apply(Command::ReportDomains { session: self.session(label), items });

@@ -134,7 +134,7 @@ tests:
   - name: a host with VMs
     interval: 1m
     input_series:
-      - {series: 'sdm_worker_libvirt_unavailable{instance="a"}', values: '0 1x10'}
+      - {series: 'sdm_health_check_active{instance="a",check="LIBVIRT_UNAVAILABLE",severity="warn"}', values: '_ 1x10'}
       - {series: 'sdm_worker_vms_displaced{instance="b"}', values: '0x5 1x5'}
     promql_expr_test:
       - expr: *firing
@@ -144,6 +144,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="SdmLibvirtUnavailable"}', value: 1}
           - {labels: '{alertname="SdmVmDisplaced"}', value: 1}
+
+  - name: a host has lost a domain, and a volume is damaged
+    interval: 1m
+    input_series:
+      - {series: 'sdm_health_check_active{instance="a",check="DOMAIN_LOST_ON_HOST",severity="warn"}', values: '1x20'}
+      - {series: 'sdm_health_check_active{instance="b",check="DOMAIN_LOST_ON_HOST",severity="warn"}', values: '1x20'}
+      - {series: 'sdm_health_check_active{instance="a",check="VOLUME_DAMAGED",severity="warn"}', values: '1x20'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="SdmDomainLostOnHost"}', value: 1}
+          - {labels: '{alertname="SdmVolumeDamaged"}', value: 1}
 
   - name: a domain fills up
     interval: 1m

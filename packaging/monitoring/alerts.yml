@@ -131,12 +131,25 @@ groups:
           summary: I/O processes keep dying at {{ $labels.instance }}.
           hint: Read the worker's log, and look for the out-of-memory killer in the kernel log.
       - alert: SdmLibvirtUnavailable
-        expr: sdm_worker_libvirt_unavailable == 1
+        expr: max without (instance, severity) (sdm_health_check_active{check="LIBVIRT_UNAVAILABLE"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: libvirt does not answer the worker at {{ $labels.instance }}.
-          hint: The worker's log says why. Guests continue, but operations on their disks wait or fail.
+          summary: libvirt does not answer the worker of a host.
+          hint: "`sdm status` names the host. Guests continue, but operations on their disks wait or fail."
+      - alert: SdmDomainLostOnHost
+        expr: max without (instance, severity) (sdm_health_check_active{check=~"DOMAIN_LOST_ON_HOST|MOUNT_READ_ONLY"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: A host no longer reaches a domain, or cannot write it.
+          hint: "`sdm status` names the host, the domain and the cause."
+      - alert: SdmVolumeDamaged
+        expr: max without (instance, severity) (sdm_health_check_active{check="VOLUME_DAMAGED"})
+        labels: {severity: critical}
+        annotations:
+          summary: A volume of a disk is damaged or missing.
+          hint: "`sdm status` names the disk and the remedy."
       - alert: SdmVmDisplaced
         expr: sdm_worker_vms_displaced > 0
         labels: {severity: critical}
@@ -249,7 +262,8 @@ groups:
       - alert: SdmHealthWarning
         expr: >-
           max without (instance, severity) (sdm_health_check_active{severity="warn",
-          check!~"MEMBER_(UNREACHABLE|LOW_SPACE)|VM_INTERRUPTED|WORKER_LOST|WORKER_DRAINING|SPACE_BLOCKED|RESERVE_LOW|REPLICA_(OLD|DAMAGED)|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)"})
+          check!~"MEMBER_(UNREACHABLE|LOW_SPACE)|VM_INTERRUPTED|WORKER_LOST|WORKER_DRAINING|SPACE_BLOCKED|RESERVE_LOW|REPLICA_(OLD|DAMAGED)|DOMAIN_(UNREACHABLE|LOW_SPACE|MAINTENANCE)",
+          check!~"LIBVIRT_UNAVAILABLE|DOMAIN_LOST_ON_HOST|MOUNT_READ_ONLY|VOLUME_DAMAGED"})
         for: 15m
         labels: {severity: warning}
         annotations: *check

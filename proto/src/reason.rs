@@ -335,6 +335,8 @@ pub enum Reason {
     DomainInUse,
     /// Reconciliation skipped a domain that was being attached or removed when the backup was taken.
     DomainLeftOut,
+    /// A host no longer reaches a domain that it had. See also `DOMAIN_UNREACHABLE`.
+    DomainLostOnHost,
     /// The status check found less than 10 % of a block domain's volume slots free.
     DomainLowSlots,
     /// The status check found less than 10 % of a domain's file system or extents free.
@@ -343,11 +345,13 @@ pub enum Reason {
     DomainMaintenance,
     /// The path exists, but the domain is not there.
     DomainMissing,
+    /// The domain's file system has no free inodes, so no disk or snapshot can be created there.
+    DomainNoInodes,
     /// The domain still belongs to a pool and must be detached first.
     DomainNotDetached,
     /// The domain does not exist.
     DomainNotFound,
-    /// The status check found that guests can write more to a domain's disks than its storage has free.
+    /// A domain is low on space, and guests can write more to its disks than is free.
     DomainOvercommitted,
     /// The path already contains another domain of this pool. See also `DOMAIN_PATH_TAKEN`.
     DomainPathInUse,
@@ -407,6 +411,8 @@ pub enum Reason {
     FileNotWritable,
     /// Generating the benchmark catalog failed.
     FillFailed,
+    /// The cluster lacks a VM's newest UEFI variables or TPM state, because they are too large or unreadable.
+    FirmwareNotStored,
     /// Another VM's definition has the same file for its UEFI variables or its TPM state.
     FirmwareShared,
     /// Offline inspection found corruption in the data directory.
@@ -581,6 +587,8 @@ pub enum Reason {
     PointHeld,
     /// The replica has no such restore point.
     PointNotFound,
+    /// An audit, a probe or a reading of libvirt was due and has not arrived, so the health is unknown.
+    ReadingOverdue,
     /// The status check found a source disk in the domain of its own replica.
     ReplicaBesideSource,
     /// The replica is being synced or removed.
@@ -1130,7 +1138,7 @@ pub enum Reason {
     VmsWithoutBackup,
     /// The deleted disk cannot be restored because a volume that it shares has changed.
     VolumeChanged,
-    /// A verification has found a volume damaged, and the operation would replace other data with it.
+    /// A reading has found a volume damaged or missing, or suspects that. A revert to that volume is refused.
     VolumeDamaged,
     /// Another process, such as QEMU, has the volume or file open.
     VolumeInUse,

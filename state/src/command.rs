@@ -10,6 +10,7 @@ use crate::tables::cluster::restore::Reconcile;
 use crate::tables::cluster::restore::VolumePresence;
 use crate::tables::cluster::settings::Settings;
 use crate::tables::cluster::workers::DomainReport;
+use crate::tables::cluster::workers::LibvirtReading;
 use crate::tables::cluster::workers::WorkerIdentity;
 use crate::tables::gc::audits::AuditOutcome;
 use crate::tables::locks::Mode;
@@ -169,6 +170,8 @@ pub enum Command {
     RecordDigests { disk: DiskId, volumes: Vec<VerifiedVolume> },
     /// A member reports that this session's worker keeps stable paths and drives libvirt.
     ReportVmHost { session: SessionRef },
+    /// A member reports whether libvirt answers this session's worker. `None` withdraws an outdated reading.
+    ReportLibvirt { session: SessionRef, reading: Option<LibvirtReading> },
     /// A worker begins or ends a VM's run on its host. `sequence` rises with each new request of the session.
     #[strum(serialize = "vm-run")]
     Run { session: SessionRef, sequence: u64, request: RunRequest },
@@ -352,6 +355,7 @@ impl Command {
             Self::Begin(Begin { discards_saves: true, .. })
             | Self::BeginUpload { begin: Begin { discards_saves: true, .. }, .. }
             | Self::Run { request: RunRequest::ReportMissingDisk { .. }, .. }
+            | Self::ReportLibvirt { .. }
             | Self::ReportStamp { .. }
             | Self::ReportMark { .. }
             | Self::Reconcile(

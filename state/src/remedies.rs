@@ -1,13 +1,18 @@
-//! What an operator can do about an illegal volume. The advice depends on why the volume is illegal: after a restore or
-//! an attach, making it legal or deleting its disk can lose the newest data.
+//! What an operator can do about an illegal or damaged volume. The advice depends on why the volume is illegal: after a
+//! restore or an attach, making it legal or deleting its disk can lose the newest data.
 
 use crate::state::State;
+use crate::state::damage::is_written;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
 use crate::tables::later_changes::LaterChange;
+use crate::tables::replicas::CheckResult;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::names::Name;
+use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
 
 /// Recorded as the author when an attach finds that a disk differs from its domain's catalog.
@@ -128,4 +133,43 @@ fn revert_past_leaf(state: &State, leaf: &Volume) -> Option<String> {
     let is_usable = state.chain(disk.id).all(|row| row.legal || row.id == leaf.id);
     let is_unshared = state.volume_users(parent.id).nth(1).is_none();
     (is_usable && is_unshared).then(|| format!("sdm snapshot revert {} {snapshot}", disk.name))
+}
+
+/// Says what a reading has found in a volume of the disk, and what ends the finding.
+#[must_use]
+pub fn damage_refusal(state: &State, disk: &Disk, volume: &Volume) -> Option<Refusal> {
+    let check = volume.fault()?;
+    // Only a reading of the same file ends the finding.
+    let mut unread =
+        check.unread.iter().filter_map(|id| state.disks.get(id)).filter(|row| row.volumes.contains(&volume.id));
+    let disk = if check.unread.contains(&disk.id) { disk } else { unread.next().unwrap_or(disk) };
+    let name = &disk.name;
+    let part = match &volume.snapshot {
+        Some(snapshot) => format!("snapshot {} of disk {name}", snapshot.name),
+        None => format!("volume {} of disk {name}", volume.id),
+    };
+    let (file, verify) = match state.domain_of(disk).filter(|_| check.unread.len() > 1) {
+        Some(domain) => ("the shared file in place", format!("sdm domain check {} --hash", domain.name)),
+        None => ("the file", format!("sdm disk verify {name}")),
+    };
+    let accept = format!("sdm volume accept {} --reason TEXT", volume.id);
+    let (message, hint) = match &check.result {
+        CheckResult::Sound | CheckResult::Unnamed => return None,
+        CheckResult::Absent(_) => {
+            (format!("the file of {part} is missing"), format!("put the file back, then: {verify}"))
+        }
+        CheckResult::Suspect(_) | CheckResult::Damaged(_) if check.is_unverifiable => {
+            let has = if check.result.is_damage() { "has" } else { "may have" };
+            let message = format!("{part} {has} damaged data, and has changed since that was found");
+            (message, format!("check the data in the guest, then: {accept}"))
+        }
+        CheckResult::Suspect(_) => (format!("{part} may be damaged, because a read has failed"), verify),
+        CheckResult::Damaged(_) => (
+            format!("{part} is damaged"),
+            format!("restore {file}, then: {verify}; or keep its contents as they are: {accept}"),
+        ),
+    };
+    let needs_detach = is_written(state, disk.id, volume.id) && !matches!(check.result, CheckResult::Absent(_));
+    let hint = if needs_detach { format!("stop its VM or detach the disk first; {hint}") } else { hint };
+    Some(Refusal::new(Class::Precondition, Reason::VolumeDamaged, message).hint(hint))
 }

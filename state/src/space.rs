@@ -1,6 +1,7 @@
 //! Sums up the sizes of each domain's disks, for display. No decision reads these sums.
 
 use crate::state::State;
+use crate::state::replicas::holding_replica;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use std::collections::BTreeMap;
@@ -35,6 +36,9 @@ fn disk_totals(state: &State, domain: DomainId) -> DiskTotals {
         frozen.extend(disk.volumes.iter().filter(|id| disk.template || **id != leaf.id));
         if !disk.template {
             add(&mut totals.allocated_bytes, leaf.allocated_bytes);
+        }
+        // No guest writes the disk of a replica.
+        if !disk.template && holding_replica(state, disk.id).is_none() {
             add(&mut totals.unallocated_bytes, leaf.virtual_size.saturating_sub(leaf.allocated_bytes));
         }
     }

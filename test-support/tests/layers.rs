@@ -285,17 +285,19 @@ fn an_upward_call_is_found_in_each_form() {
 
 /// The files of the state that may name the unreleased level. Each comparison of levels must stay for the replay of old
 /// logs, so new behaviour goes into a few owners of rules instead of their callers.
-const FILES_WITH_NEW_LEVEL: [&str; 11] = [
+const FILES_WITH_NEW_LEVEL: [&str; 13] = [
     "apply/cluster/later_changes.rs",
-    "apply/replicas/checks.rs",
     "apply/replicas/requests.rs",
     "apply/retirement.rs",
     "apply/room.rs",
     "apply/stamps.rs",
     "command.rs",
+    "plan/certificates.rs",
     "plan/conditions/mod.rs",
     "plan/replicas/shared_anchors.rs",
     "runs/missing_disks.rs",
+    "state/damage.rs",
+    "state/hosts.rs",
     "state/runs.rs",
 ];
 

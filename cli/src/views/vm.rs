@@ -1,5 +1,7 @@
 //! The text forms of a VM and of its snapshots.
 
+use super::cells::health_fields;
+use super::cells::health_word;
 use super::list::Fields;
 use super::list::Row;
 use super::list::unless_empty;
@@ -29,7 +31,7 @@ fn backup_text(vm: &v1::Vm) -> String {
 }
 
 impl Row for v1::Vm {
-    const HEADINGS: &'static [&'static str] = &["NAME", "STATE", "HOST", "DISKS", "BACKUP", "UUID"];
+    const HEADINGS: &'static [&'static str] = &["NAME", "STATE", "HOST", "DISKS", "BACKUP", "HEALTH", "UUID"];
     const EMPTY_TEXT: &'static str =
         "No VMs found. To list all: sdm vm list; to create one: sdm vm create NAME --image FILE";
 
@@ -47,6 +49,7 @@ impl Row for v1::Vm {
             hosts(self),
             disks.join(", "),
             backup_text(self),
+            health_word(self.health.as_ref()),
             self.id.clone(),
         ]
     }
@@ -59,6 +62,7 @@ impl Fields for v1::Vm {
         if !self.state_text.is_empty() {
             fields.push(("", format!("the guest {}", self.state_text)));
         }
+        fields.extend(health_fields(self.health.as_ref()));
         fields.push(("host", hosts(self)));
         fields.extend(self.addresses.iter().map(|address| ("address", address.clone())));
         if !self.addresses_note.is_empty() {

@@ -3,6 +3,8 @@
 use super::catalog::block::blocked_fields;
 use super::catalog::sanlock::host_fields;
 use super::catalog::sanlock::lease_fields;
+use super::cells::health_fields;
+use super::cells::health_word;
 use super::cells::limit_text;
 use super::list::Fields;
 use super::list::Row;
@@ -65,6 +67,7 @@ impl Fields for WorkerView {
             ("assignments", worker.assignments.to_string()),
             ("version", or_dash(&worker.version)),
         ];
+        fields.extend(health_fields(worker.health.as_ref()));
         if worker.max_jobs > 0 {
             fields.push(("job slots", format!("{} of {} in use", worker.started_jobs, worker.max_jobs)));
         }
@@ -90,8 +93,18 @@ impl Fields for WorkerView {
 }
 
 impl Row for WorkerView {
-    const HEADINGS: &'static [&'static str] =
-        &["NAME", "STATE", "ADDRESS", ">ASSIGNMENTS", "DOMAINS", "UNREACHABLE", "PREFIXES", "VERSION", "LIMIT"];
+    const HEADINGS: &'static [&'static str] = &[
+        "NAME",
+        "STATE",
+        "HEALTH",
+        "ADDRESS",
+        ">ASSIGNMENTS",
+        "DOMAINS",
+        "UNREACHABLE",
+        "PREFIXES",
+        "VERSION",
+        "LIMIT",
+    ];
     const EMPTY_TEXT: &'static str = "No workers found. Run `sdm worker` on each host that has storage.";
 
     fn cells(&self) -> Vec<String> {
@@ -103,6 +116,7 @@ impl Row for WorkerView {
         vec![
             self.label(),
             worker.state.clone(),
+            health_word(worker.health.as_ref()),
             worker.address.clone(),
             worker.assignments.to_string(),
             names(true),

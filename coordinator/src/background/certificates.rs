@@ -92,7 +92,8 @@ async fn record_seen(core: &Core, tls: &Tls) {
         }
         let mut new: Vec<_> = seen.iter().map(|certificate| facts_of(certificate, level)).collect();
         new.retain(|facts| {
-            state.certificates.get(&key_of(state, facts)).is_none_or(|row| row.facts.issuer != facts.issuer)
+            let known = state.certificates.get(&key_of(state, facts)).map(|row| &row.facts);
+            known.is_none_or(|known| known.issuer != facts.issuer || known.extends.len() < facts.extends.len())
         });
         drop(view);
         for batch in new.chunks(PER_ENTRY) {

@@ -32,6 +32,7 @@ use sdm_proto::status::to_status;
 use sdm_proto::token::Token;
 use sdm_proto::wire::internal::v1::GatewayMessage;
 use sdm_proto::wire::internal::v1::KeepAlivePong;
+use sdm_proto::wire::internal::v1::LibvirtStatus;
 use sdm_proto::wire::internal::v1::Members;
 use sdm_proto::wire::internal::v1::RunReply;
 use sdm_proto::wire::internal::v1::SessionEnded;
@@ -285,6 +286,7 @@ impl Connection {
     fn on_message(&mut self, message: Option<In>) -> Result<(), Closed> {
         match message {
             Some(In::KeepAlive(ping)) => {
+                self.queue_libvirt(ping.host.as_ref().and_then(|host| host.libvirt.as_ref()));
                 self.core.inner.worker_hosts.set(self.worker, ping.host);
                 self.on_ping(ping.sequence);
                 self.verify_set();
@@ -320,6 +322,16 @@ impl Connection {
             None => {}
         }
         Ok(())
+    }
+
+    /// Each keepalive repeats the status, so one that is skipped here is not lost.
+    fn queue_libvirt(&mut self, status: Option<&LibvirtStatus>) {
+        if self.reporting_domains || !self.introduction.is_empty() {
+            return;
+        }
+        if let Some(reading) = reports::changed_libvirt(&self.core.view().state, self.worker, status) {
+            self.introduction.push_back(Command::ReportLibvirt { session: self.session, reading });
+        }
     }
 
     fn on_ping(&mut self, sequence: u64) {

@@ -10,6 +10,7 @@ use sdm_proto::block::LunFault;
 use sdm_proto::block::RANGES_MAX;
 use sdm_proto::block::WantedExtents;
 use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::legacy;
@@ -32,12 +33,14 @@ use sdm_state::State;
 use sdm_state::shared_storage::block;
 use sdm_state::tables::cluster::workers::DomainProbe;
 use sdm_state::tables::cluster::workers::DomainReport;
+use sdm_state::tables::cluster::workers::LibvirtReading;
 use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::work::CatalogSection;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
 use std::collections::BTreeMap;
+use std::mem::discriminant;
 
 /// Longest text that is kept of a report, in bytes: it is written to every member's log.
 const TEXT_BYTES_MAX: usize = 2048;
@@ -219,8 +222,24 @@ pub(super) fn domain(message: v1::DomainReport) -> Result<DomainReport, BadRepor
         mount: if message.reachable { message.mount.map(|mount| Box::new(mount.into())) } else { None },
         lun_faults: lun_faults(&message.lun_faults),
         missing_luns: missing_luns(&message.missing_luns),
+        lacks_inodes: message.lacks_inodes,
     };
     Ok(DomainReport { domain, probe })
+}
+
+/// The reading of libvirt to propose, if the state has another kind. The text of an error may change at each call.
+pub(super) fn changed_libvirt(
+    state: &State,
+    worker: WorkerId,
+    status: Option<&v1::LibvirtStatus>,
+) -> Option<Option<LibvirtReading>> {
+    let known = &state.workers.get(&worker)?.libvirt;
+    let reading = status.map(|status| match status.error.as_str() {
+        "" => LibvirtReading::Answers,
+        error => LibvirtReading::Fails(cut_to(ITEM_BYTES_MAX, error.to_owned()).into()),
+    });
+    let has_changed = known.as_ref().map(discriminant) != reading.as_ref().map(discriminant);
+    (has_changed && state.meta.feature_level >= LEVEL_12).then_some(reading)
 }
 
 /// A list that cannot be read, or is too long for a log entry, leaves the domain unreachable.

@@ -1,6 +1,7 @@
 //! Gauges of the replicated state. They come from indexes and from tables of open work, never from a scan of the disks.
 
 use crate::present;
+use crate::present::health::replicas::replica_age_ms;
 use sdm_proto::wire::v1;
 use sdm_server::metrics::Scrape;
 use sdm_state::State;
@@ -69,7 +70,7 @@ fn replicas(scrape: &mut Scrape, state: &State) {
     each(
         "sdm_replica_age_seconds",
         "The age of its newest sound point, or of the replica if it has none",
-        |state, row| Some(present::replica_age_ms(state, row) / 1000),
+        |state, row| Some(replica_age_ms(state, row) / 1000),
     );
     each("sdm_replica_interval_seconds", "The time between its scheduled syncs", |_, row| {
         Some(row.policy.every_s).filter(|seconds| *seconds > 0)
@@ -124,7 +125,9 @@ fn transactions(scrape: &mut Scrape, state: &State, now_ms: u64) {
     let open = zeros(["waiting", "running", "fencing"]).chain(open);
     scrape.gauges("sdm_transactions_open", "Open transactions", ["state"], open);
     // A job may rightly take hours. The age counts from the grant, because a transaction may wait as long behind one.
-    let short = state.open_txns_from(0).filter(|txn| txn.phase == Phase::Running && txn.job_id().is_none());
+    let short = state
+        .open_txns_from(0)
+        .filter(|txn| txn.phase == Phase::Running && txn.job_id().is_none() && !txn.awaits_replica());
     let granted =
         short.map(|txn| txn.lock.and_then(|id| state.locks.get(&id)?.granted).map_or(txn.began_ms, |at| at.at_ms));
     let help = "How long the oldest transaction without a job has been running";

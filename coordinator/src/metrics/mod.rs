@@ -4,11 +4,13 @@
 //! - `backups`: this member's scheduled backups.
 //! - `history`: this member's history archive.
 //! - `cluster`: gauges of the replicated state.
+//! - `health`: the health of each object.
 //! - `activity`: counters of events and finished transactions.
 
 mod activity;
 mod backups;
 mod cluster;
+mod health;
 mod history;
 mod raft;
 
@@ -75,6 +77,7 @@ impl MemberMetrics {
         if status.has_quorum {
             let state = &self.core.view().state;
             cluster::collect(&mut scrape, state, &domain_totals::recent(&self.core, state), status.clock_ms);
+            health::collect(&mut scrape, &self.core.display_state(state), &status.members);
             self.garbage.collect(&mut scrape, state);
         }
         self.activity.collect(&mut scrape);

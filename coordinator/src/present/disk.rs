@@ -5,7 +5,9 @@ use super::volume::other_users_count;
 use super::volume::reference;
 use super::volume::snapshots;
 use super::volume::volume_at;
+use crate::present::health::volumes::of_disk;
 use crate::present::volume::USERS_SHOWN;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::has_pending_metadata;
@@ -34,7 +36,7 @@ pub(crate) fn disk_with(state: &State, disk: &Disk, users_shown: usize) -> v1::D
         placement_id: disk.placement.to_string(),
         format: leaf.map(|leaf| leaf.format.as_str().to_owned()).unwrap_or_default(),
         virtual_size: leaf.map_or(0, |leaf| leaf.virtual_size),
-        volumes: chain.iter().map(|row| volume_at(state, row, &path, users_shown)).collect(),
+        volumes: chain.iter().map(|row| volume_at(state, Some(disk), row, &path, users_shown)).collect(),
         created_by: disk.created_by.to_string(),
         path,
         description: disk.description.clone(),
@@ -55,6 +57,7 @@ pub(crate) fn disk_with(state: &State, disk: &Disk, users_shown: usize) -> v1::D
         shares_with: sharers.take(users_shown).map(|id| reference(state, id)).collect(),
         shares_with_count: base.map_or(0, |base| other_users_count(state, *base, disk.id)),
         projection_pending: has_pending_metadata(state, disk.placement),
+        health: Some(super::health(of_disk(state, disk, unix_ms()))),
         attachments: state.attachments_of(disk.id).map(|row| super::attachment(state, row)).collect(),
     }
 }

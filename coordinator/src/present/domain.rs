@@ -1,6 +1,8 @@
 //! Converts a storage domain to its API message: state, workers, disk count and space.
 
+use crate::present::health::domains::of_domain;
 use sdm_proto::location::Location;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -45,6 +47,8 @@ pub(crate) fn domain(state: &State, domain: &Domain, totals: &DomainTotals, now_
         projection_pending: domain.describing.is_some(),
         sanlock: lockspaces::enabled(state, domain.id).map(|lockspace| super::leases::lockspace(state, lockspace)),
         storage: None,
+        health: Some(super::health(of_domain(state, domain, unix_ms()))),
+        unallocated_bytes: totals.unallocated_bytes,
         block: super::block::storage(state, domain, now_ms),
     }
 }

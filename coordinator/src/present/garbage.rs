@@ -6,6 +6,7 @@ use super::domain_label;
 use super::domain_type;
 use super::seconds_until;
 use crate::deleters::deleter_exists;
+use crate::present::health::volumes::of_trash;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::reading_replica;
@@ -60,6 +61,7 @@ pub(crate) fn garbage(state: &State, garbage: &Garbage) -> v1::Garbage {
             .map(|deletion_start| state.worker_label(deletion_start.worker))
             .unwrap_or_default(),
         blocked_by: blocked_by(state, garbage),
+        health: of_trash(state, garbage).map(super::health),
         domain_type: domain_type(&garbage.place.location).to_owned(),
     }
 }

@@ -8,6 +8,7 @@
 //! - `leases`: sanlock's lockspaces and leases.
 //! - `storage`: a domain's probe and mounts, and the warnings about them.
 //! - `findings`: what a check has found in a disk's files.
+//! - `health`: what is known about each object, and the findings about it.
 //! - `later_changes`: what has happened to a disk since the backup of a restored cluster.
 //! - `work`: transactions and their jobs.
 
@@ -18,12 +19,13 @@ mod domain;
 mod event;
 pub(crate) mod findings;
 mod garbage;
+pub(crate) mod health;
 pub(crate) mod later_changes;
 pub(crate) mod leases;
 mod lock;
 mod lun_faults;
 mod replica;
-mod space;
+pub(crate) mod space;
 mod storage;
 mod vm;
 mod volume;
@@ -44,14 +46,11 @@ pub(crate) use garbage::state_name as garbage_state;
 pub(crate) use lock::holder;
 pub(crate) use lock::lock;
 pub(crate) use lock::state_name as lock_state;
-pub(crate) use replica::is_overdue;
 pub(crate) use replica::local_seconds;
 pub(crate) use replica::promoted_disks;
 pub(crate) use replica::replica;
-pub(crate) use replica::replica_age_ms;
 pub(crate) use replica::replica_ages;
 pub(crate) use replica::replica_detail;
-pub(crate) use replica::replica_error;
 pub(crate) use space::space;
 pub(crate) use storage::detach_warning;
 pub(crate) use storage::storage;
@@ -80,15 +79,39 @@ pub(crate) use work::transaction::without_history;
 pub(crate) use worker::state_name as worker_state;
 pub(crate) use worker::worker;
 
+use crate::present::health::Finding;
+use crate::present::health::Health;
+use crate::read_scope;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::location::Location;
+use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::HealthCheck;
 use sdm_state::State;
 
 /// A warning or notice of `sdm status`.
 pub(crate) fn check(code: impl Into<String>, severity: &str, message: String, hint: impl Into<String>) -> HealthCheck {
     HealthCheck { code: code.into(), severity: severity.to_owned(), message, hint: hint.into() }
+}
+
+pub(crate) fn warning(finding: Finding) -> HealthCheck {
+    check(finding.code, "warn", finding.message, finding.hint)
+}
+
+/// Nothing is good in a stale read, because later readings may be missing from this member's state.
+pub(crate) fn health(health: Health) -> v1::Health {
+    let state = health.word().to_owned();
+    match health {
+        Health::Good { .. } if read_scope::is_stale() => self::health(Health::Unknown),
+        Health::Good { evidence, at_unix_ms } => {
+            let evidence = evidence.word().to_owned();
+            v1::Health { state, evidence, checked_unix_ms: at_unix_ms.unwrap_or(0), ..Default::default() }
+        }
+        Health::Unknown => v1::Health { state, ..Default::default() },
+        Health::Overdue(Finding { code, message, hint }) | Health::Bad(Finding { code, message, hint }) => {
+            v1::Health { state, code: code.into(), message, hint, ..Default::default() }
+        }
+    }
 }
 
 /// A hash in hex; empty when there is none.

@@ -1,9 +1,14 @@
 //! Converts a replica to its API message. Its ages and its schedule use this member's wall clock.
 
+use crate::present::health::replicas::is_overdue;
+use crate::present::health::replicas::newest_ms;
+use crate::present::health::replicas::of_replica;
+use crate::present::health::replicas::replica_error;
 use sdm_state::replicas::locations;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
 use std::collections::BTreeSet;
+use uuid::Uuid;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -13,7 +18,6 @@ use sdm_proto::names::Name;
 use sdm_proto::order::DiskProperties;
 use sdm_proto::order::STABLE_DIRECTORY;
 use sdm_proto::order::stable_directory_name;
-use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
@@ -34,8 +38,6 @@ use sdm_state::tables::replicas::ReplicaDisk;
 use sdm_state::tables::replicas::ReplicaTask;
 use sdm_state::tables::replicas::SourceStatus;
 
-/// A short interval alone must not make a replica overdue.
-const OVERDUE_MIN_MS: u64 = 60_000;
 const STATUS_REPLICAS_MAX: usize = 100;
 
 /// The present time in the policy's time zone, in seconds since 1970. A member without that zone uses UTC.
@@ -45,27 +47,6 @@ pub(crate) fn local_seconds(policy: &Policy) -> u64 {
     let zone = if policy.time_zone == "UTC" { None } else { TimeZone::get(&policy.time_zone).ok() };
     let (Some(zone), Some(now)) = (zone, now) else { return now_s };
     now_s.saturating_add_signed(zone.to_offset(now).seconds().into())
-}
-
-/// When the newest sound point was made.
-fn newest_ms(state: &State, row: &Replica) -> Option<u64> {
-    health::newest_sound_point(state, row).map(|point| point.unix_ms)
-}
-
-/// The age of the newest sound point, or of the replica if it has none.
-pub(crate) fn replica_age_ms(state: &State, row: &Replica) -> u64 {
-    unix_ms().saturating_sub(newest_ms(state, row).unwrap_or(row.created_unix_ms))
-}
-
-/// Whether a scheduled replica has had no new sound point for two intervals.
-pub(crate) fn is_overdue(state: &State, row: &Replica) -> bool {
-    let limit_ms = (row.policy.every_s * 2_000).max(OVERDUE_MIN_MS);
-    row.policy.every_s > 0 && !row.is_removed && replica_age_ms(state, row) > limit_ms
-}
-
-/// Why the last sync or the removal has failed. Below level 10, only the last task has that.
-pub(crate) fn replica_error(row: &Replica) -> Option<&Refusal> {
-    row.last_task.as_ref().and_then(|task| task.error.as_ref()).or(row.sync_error.as_ref())
 }
 
 fn state_word(state: &State, row: &Replica) -> &'static str {
@@ -98,6 +79,7 @@ fn disk(state: &State, disk: &ReplicaDisk) -> v1::ReplicaDisk {
     };
     v1::ReplicaDisk {
         source: disk.name.to_string(),
+        source_name: state.disks.get(&disk.source).map(|source| source.name.to_string()).unwrap_or_default(),
         source_id: disk.source.to_string(),
         disk: name,
         disk_id: id,
@@ -160,6 +142,11 @@ fn stable_directory(state: &State, row: &Replica) -> Option<String> {
     (state.meta.feature_level >= LEVEL_10).then_some(path)
 }
 
+fn vm_name(state: &State, vm: Uuid) -> Option<String> {
+    let defined = state.definitions.get(&vm).map(|row| &row.definition.name);
+    defined.or_else(|| Some(&state.runs.get(&vm)?.name)).cloned()
+}
+
 /// Converts a replica for a list. `replica_detail` adds the large parts.
 pub(crate) fn replica(state: &State, row: &Replica) -> v1::Replica {
     let policy = &row.policy;
@@ -171,6 +158,8 @@ pub(crate) fn replica(state: &State, row: &Replica) -> v1::Replica {
         name: row.name.to_string(),
         id: row.created_by.to_string(),
         vm_id: row.vm.map(|vm| vm.to_string()).unwrap_or_default(),
+        vm: row.vm.and_then(|vm| vm_name(state, vm)).unwrap_or_default(),
+        health: Some(super::health(of_replica(state, row, unix_ms()))),
         domain: super::domain_label(state, row.domain),
         directory: stable_directory(state, row).unwrap_or_default(),
         state: state_word(state, row).to_owned(),

@@ -8,6 +8,13 @@ use sdm_state::shared_storage::block;
 use sdm_state::tables::cluster::workers::DomainProbe;
 use sdm_state::tables::cluster::workers::Worker;
 
+/// oVirt's default threshold for its low space warning.
+pub(crate) const LOW_PERCENT: u64 = 10;
+
+pub(crate) fn is_low(available_bytes: u64, total_bytes: u64) -> bool {
+    available_bytes < total_bytes / 100 * LOW_PERCENT
+}
+
 /// The size is 0 while it is unknown.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Space<'s> {

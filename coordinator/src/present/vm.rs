@@ -1,5 +1,6 @@
 //! Converts VMs and their disks to API messages.
 
+use crate::present::health::vms::of_vm;
 use sdm_proto::ids::DiskId;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::storage::stable_path;
@@ -107,7 +108,8 @@ pub(crate) fn any_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
         Some(Backup::Empty) => ("empty", None),
         Some(Backup::Complete { unix_ms: point_ms }) => ("complete", Some(unix_ms().saturating_sub(point_ms))),
     };
-    Some(v1::Vm { backup: backup.to_owned(), backup_age_ms, ..running_or_defined(state, id)? })
+    let health = Some(super::health(of_vm(state, id, unix_ms())));
+    Some(v1::Vm { backup: backup.to_owned(), backup_age_ms, health, ..running_or_defined(state, id)? })
 }
 
 fn running_or_defined(state: &State, id: Uuid) -> Option<v1::Vm> {

@@ -3,8 +3,10 @@
 use super::disk::directory;
 use super::domain_label;
 use super::hex;
+use crate::present::health::volumes;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::has_pending_metadata;
@@ -19,12 +21,19 @@ pub(crate) const USERS_SHOWN: usize = 100;
 pub(crate) fn volume(state: &State, volume: &Volume) -> v1::Volume {
     let creator = state.disks.get(&volume.disk).filter(|disk| disk.volumes.contains(&volume.id));
     let user = creator.or_else(|| state.users_of(volume.id).find_map(|id| state.disks.get(&id)));
-    volume_at(state, volume, &user.map(|disk| directory(state, disk)).unwrap_or_default(), USERS_SHOWN)
+    volume_at(state, user, volume, &user.map(|disk| directory(state, disk)).unwrap_or_default(), USERS_SHOWN)
 }
 
-/// The volume, with its path in the given directory.
-pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str, users_shown: usize) -> v1::Volume {
+/// The volume, with the health of the disk's file, and its path in that disk's directory.
+pub(super) fn volume_at(
+    state: &State,
+    disk: Option<&Disk>,
+    volume: &Volume,
+    directory: &str,
+    users_shown: usize,
+) -> v1::Volume {
     let users = state.users_of(volume.id);
+    let health = disk.map(|disk| volumes::of_volume(state, disk, volume, unix_ms()));
     v1::Volume {
         id: volume.id.to_string(),
         format: volume.format.as_str().to_owned(),
@@ -44,6 +53,7 @@ pub(super) fn volume_at(state: &State, volume: &Volume, directory: &str, users_s
         users_count: state.users_count(volume.id),
         pending_merge: pending_merges::status_text(state, volume).unwrap_or_default(),
         illegal_because: state.why_illegal(volume).unwrap_or_default(),
+        health: Some(super::health(health.unwrap_or_default())),
     }
 }
 
@@ -106,6 +116,7 @@ fn snapshot_with(state: &State, disk: &Disk, volume: &Volume, users_shown: usize
         shared_by: sharers.take(users_shown).map(|id| reference(state, id)).collect(),
         shared_by_count: other_users_count(state, volume.id, disk.id),
         path: path_in(&directory(state, disk), volume),
+        health: Some(super::health(volumes::of_snapshot(state, disk, place + 1, unix_ms()))),
     })
 }
 

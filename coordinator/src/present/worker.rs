@@ -2,6 +2,7 @@
 
 use super::attachment;
 use super::domain_label;
+use crate::present::health::hosts;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
@@ -17,7 +18,9 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
         // Only the first workers that reach a domain keep its figures current.
         let first = if worker.reaches(*id) { state.workers_reaching(*id).next() } else { None };
         let space = super::space(state, *id, first.into_iter().chain([worker]));
+        let health = state.domains.get(id).and_then(|domain| hosts::domain_on_host(state, worker, domain));
         v1::WorkerDomain {
+            health: health.map(super::health),
             domain_id: id.to_string(),
             domain: domain_label(state, *id),
             reachable: probe.error.is_none(),
@@ -60,6 +63,7 @@ pub(crate) fn worker(state: &State, worker: &Worker) -> v1::Worker {
         max_jobs: worker.max_jobs,
         started_jobs: u32::try_from(state.started_jobs(identity.id)).unwrap_or(u32::MAX),
         host_id: worker.host_id,
+        health: Some(super::health(hosts::of_host(state, worker))),
         lockspaces: Vec::new(),
         leases: super::leases::leases(state, Some(identity.id)),
         blocked_space: super::block::blocked_by(state, identity.id),

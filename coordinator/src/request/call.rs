@@ -2,6 +2,7 @@
 
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
+use crate::read_scope;
 use crate::request::stale;
 use sdm_proto::limits;
 use sdm_proto::refusal::Refusal;
@@ -37,7 +38,7 @@ impl<'a> Call<'a> {
 
     /// Returns a linearizable view of the state, unless this is a read-only call that asked for a stale read.
     pub(crate) async fn read(&self) -> Result<Arc<StateView>, Refusal> {
-        if stale::is_requested() {
+        if read_scope::is_stale() {
             return Ok(stale::own_view(self.core));
         }
         self.core.read(self.deadline).await.map_err(stale::with_hint)

@@ -3,6 +3,7 @@
 use crate::consensus::core::Core;
 use crate::request::call::Call;
 use sdm_proto::feature_level::LEVEL_9;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls::CertificateInfo;
 use sdm_raft_store::StateView;
@@ -21,6 +22,7 @@ pub(crate) fn facts_of(certificate: &CertificateInfo, feature_level: u32) -> Cer
         expires_unix: certificate.not_after,
         lifetime_ms: seconds.saturating_mul(1000),
         issuer: if feature_level >= LEVEL_9 { certificate.issuer.clone() } else { String::new() },
+        extends: if feature_level >= LEVEL_12 { certificate.extends_serials.clone() } else { Vec::new() },
     }
 }
 

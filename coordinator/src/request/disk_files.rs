@@ -6,7 +6,7 @@ use crate::present::findings::present_finding;
 use crate::request::call::Call;
 use crate::request::expected_files::check_request;
 use crate::request::expected_files::expected;
-use crate::request::replica_files;
+use crate::request::readings;
 use crate::request::stamps;
 use crate::request::worker_call;
 use futures_util::future::join_all;
@@ -222,7 +222,7 @@ async fn refuse_damaged(
     let grave: Vec<_> =
         findings.into_iter().filter_map(|finding| present_finding(before, &after.state, finding)).collect();
     let Some(first) = grave.first() else { return Ok(()) };
-    replica_files::record(core, before, &grave, &[]).await;
+    readings::record(core, before, &grave, &[]).await;
     let name = &first.disk;
     let disk = name.parse().ok().and_then(|name| after.state.disk_named(&name));
     let domain = disk.and_then(|disk| after.state.domain_of(disk)).map_or("DOMAIN", |domain| domain.name.as_str());

@@ -9,7 +9,7 @@
 //! - `measure`, `clusters`, `progress`, `worker_call`: direct calls to workers.
 //! - `disk_files`, `expected_files`: ask a worker whether a disk's files are intact and not in use.
 //! - `stamps`: asks whether the disk has left those files.
-//! - `replica_files`: records what such a check has found in the files of replicas.
+//! - `readings`: records what such a check has found in the files of replicas.
 //! - `certificates`, `replicas`: the changes that both clients and background tasks propose.
 
 pub(crate) mod call;
@@ -23,7 +23,7 @@ pub(crate) mod mutation;
 pub(crate) mod ownership;
 pub(crate) mod page;
 pub(crate) mod progress;
-pub(crate) mod replica_files;
+pub(crate) mod readings;
 pub(crate) mod replicas;
 pub(crate) mod resolve;
 pub(crate) mod stale;

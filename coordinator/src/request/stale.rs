@@ -3,12 +3,14 @@
 
 use crate::consensus::core::Core;
 use crate::query_pool::QueryPool;
+use crate::read_scope;
+use crate::read_scope::ReadScope;
+use crate::read_scope::SCOPE;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::stale::STALE_HEADER;
 use sdm_proto::stale::STALE_HINT;
-use sdm_proto::stale::Staleness;
 use sdm_proto::status::to_status;
 use sdm_proto::tls::with_caller;
 use sdm_raft_store::StateView;
@@ -23,16 +25,6 @@ use tower::Service;
 
 /// The read-only methods whose names do not start with `Get` or `List`.
 const OTHER_READS: [&str; 3] = ["CreateBackup", "Explain", "WatchEvents"];
-
-struct ReadScope {
-    is_stale: bool,
-    /// Set by the handler's read, so a call that fails authentication gets no label.
-    label: Cell<Option<Staleness>>,
-}
-
-tokio::task_local! {
-    static SCOPE: ReadScope;
-}
 
 fn is_read_only(method: &str) -> bool {
     method.starts_with("Get") || method.starts_with("List") || OTHER_READS.contains(&method)
@@ -77,15 +69,10 @@ pub(crate) fn not_allowed(what: &str) -> Refusal {
     Refusal::new(Class::Invalid, Reason::StaleNotAllowed, message).hint(format!("remove the header {STALE_HEADER}"))
 }
 
-/// Whether the current call is a stale read.
-pub(crate) fn is_requested() -> bool {
-    SCOPE.try_with(|scope| scope.is_stale).unwrap_or(false)
-}
-
 /// This member's own state. If the current call is a stale read, its response gets the label of this view.
 pub(crate) fn own_view(core: &Core) -> Arc<StateView> {
     let view = core.view();
-    if is_requested() {
+    if read_scope::is_stale() {
         SCOPE.with(|scope| scope.label.set(Some(core.staleness(&view))));
     }
     view

@@ -4,6 +4,7 @@
 use crate::consensus::core::Core;
 use crate::history::search;
 use crate::history::search::Gaps;
+use crate::read_scope;
 use crate::request::call::Call;
 use crate::request::resolve;
 use crate::request::stale;
@@ -33,7 +34,7 @@ pub(crate) async fn watch_events(
     request: v1::WatchEventsRequest,
 ) -> Result<impl Stream<Item = Result<v1::WatchEventsResponse, Status>> + use<>, Refusal> {
     let kind_prefix = resolve::kind_prefix("event", &request.kind, &Kind::ALL.map(Kind::as_str))?;
-    if stale::is_requested() && !request.once {
+    if read_scope::is_stale() && !request.once {
         return Err(stale::not_allowed("following events"));
     }
     // Subscribe before the read, so that no change is missed.

@@ -48,6 +48,9 @@ use super::ownership;
 use super::ownership::ownership_of;
 use super::shared_sync;
 
+/// A new disk needs a directory, its volume, and that volume's metadata and lease.
+const INODES_OF_DISK: u64 = 4;
+
 /// Confines a lookup to the root: no symbolic links and no other mounts.
 const BENEATH: ResolveFlags = ResolveFlags::BENEATH
     .union(ResolveFlags::NO_SYMLINKS)
@@ -433,6 +436,8 @@ impl DomainDriver for FileDriver {
             free_bytes: found.f_bavail.saturating_mul(unit),
             file_system: format!("{:x}-{:x}", stat.st_dev, found.f_fsid),
             block_bytes: u32::try_from(unit).unwrap_or(u32::MAX),
+            // A file system without a fixed number of inodes reports none at all.
+            lacks_inodes: found.f_files > 0 && found.f_favail < INODES_OF_DISK,
         })
     }
 

@@ -414,4 +414,6 @@ pub struct Space {
     /// Equal for paths on the same file system.
     pub file_system: String,
     pub block_bytes: u32,
+    /// Whether too few inodes are free for the files of a disk.
+    pub lacks_inodes: bool,
 }

@@ -162,6 +162,8 @@ pub struct DomainReport {
     /// Where the host has the first LUN of a block domain.
     #[serde(default)]
     pub first_lun: Option<PathBuf>,
+    #[serde(default)]
+    pub lacks_inodes: bool,
 }
 
 /// A domain's owner, and one page of the entries under its `images/`.

@@ -126,19 +126,18 @@ fn a_running_guest_and_a_disk_from_a_lost_host_are_measured_in_the_background() 
 }
 
 #[test]
-fn status_has_a_notice_and_no_warning_while_guests_can_write_more_than_is_free() {
+fn overcommitment_is_a_figure_of_the_domain_and_a_notice_only_beside_low_space() {
     let Some(fixture) = Fixture::start() else { return };
-    let is_overcommitted = || {
-        let status = fixture.done("status");
-        assert!(!status["checks"].to_string().contains("DOMAIN_OVERCOMMITTED"), "{status}");
-        status["notices"][0]["code"] == "DOMAIN_OVERCOMMITTED" && status["notices"][0]["severity"] == "info"
-    };
-    assert!(!is_overcommitted());
     let size = number(&fixture.done("domain show fast"), "total_bytes").next_multiple_of(MIB);
-    fixture.done(&format!("disk create thin --domain fast --size {}MiB --format qcow2", size / MIB));
-    assert!(is_overcommitted());
+    fixture.done(&format!("disk create thin --domain fast --size {}MiB --format qcow2", 2 * size / MIB));
+    let shown = fixture.sdm.run_for_people(&["domain", "show", "fast"]).stdout;
+    assert!(shown.contains("more than is free"), "{shown}");
+    // The machine's own disk may be nearly full.
+    let status = fixture.done("status");
+    let [checks, notices] = ["checks", "notices"].map(|key| status[key].to_string());
+    assert_eq!(notices.contains("DOMAIN_OVERCOMMITTED"), checks.contains("DOMAIN_LOW_SPACE"), "{status}");
     fixture.done("disk delete thin");
-    assert!(!is_overcommitted());
+    assert_eq!(fixture.done("domain show fast")["unallocated_bytes"], 0);
 }
 
 #[test]

@@ -24,6 +24,7 @@
 mod changed_volumes;
 mod commits;
 mod crashed_guests;
+mod damage;
 mod detached_domains;
 mod digests;
 mod drains;

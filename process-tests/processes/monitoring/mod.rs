@@ -3,8 +3,10 @@
 //! - `listener`: access, limits, startup and shutdown.
 //! - `tls`: access from other hosts, with curl and with Prometheus.
 //! - `values`: metrics and readiness follow what happens in the cluster.
+//! - `health`: the findings about hosts and domains.
 //! - `rules`: promtool accepts the metrics and the rules, and both agree with the manual.
 
+mod health;
 mod listener;
 mod rules;
 mod tls;

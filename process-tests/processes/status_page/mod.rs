@@ -179,8 +179,8 @@ fn the_overview_starts_with_the_totals_and_omits_empty_lists_and_routine_events(
     cluster.make_domain("nfs1");
     assert!(!await_page(&cluster, "/domains", "nfs1").contains("overcommitted"));
     cluster.sdm().done(&["disk", "create", "thin", "--domain", "nfs1", "--size", "16TiB", "--format", "qcow2"]);
-    let overview = await_page(&cluster, "/", "<rect class=\"overcommitted\" width=\"100.0%\"");
-    assert!(overview.contains("% of its size"), "{overview}");
+    let overview = await_page(&cluster, "/", "% of its size");
+    assert_eq!(overview.contains("overcommitted"), overview.contains("low space"), "{overview}");
     let sections: Vec<_> =
         overview.split("<section").skip(1).map(|rest| attributes(rest, " id=\"").remove(0)).collect();
     assert_eq!(sections, ["figures", "health", "workers", "transactions", "domains", "members", "events"]);

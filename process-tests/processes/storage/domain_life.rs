@@ -204,7 +204,12 @@ fn check_reports_catalog_differences_and_changes_nothing() {
     let found = sdm.run(&["domain", "check", "share-1"]);
     assert_eq!(found.code, 8);
     assert!(found.stdout.contains("VOLUME_MISSING"), "{}", found.stdout);
-    assert_eq!(sdm.done(&["disk", "show", "spoilt"]), shown, "a check changes nothing");
+    let mut after = sdm.done(&["disk", "show", "spoilt"]);
+    assert_eq!(after["health"]["code"], "VOLUME_DAMAGED");
+    for health in ["/health", "/volumes/0/health"] {
+        *after.pointer_mut(health).unwrap() = shown.pointer(health).unwrap().clone();
+    }
+    assert_eq!(after, shown, "a check changes nothing else");
     assert!(dir.exists());
 }
 

@@ -177,3 +177,19 @@ fn a_certificate_that_its_host_renews_keeps_the_time_that_revocations_compare() 
     let (by_cluster, _) = authority.renew_at(issued + 1, &second).expect("the cluster's renewal");
     assert_eq!(by_cluster.issued_unix(), issued + 1);
 }
+
+#[test]
+fn a_revocation_by_serial_number_refuses_what_the_host_signs_afterwards() {
+    let cluster = Cluster::start(&Topology::standard().tls());
+    let authority = Authority::open(&cluster.ca_dir()).expect("the CA");
+    let dir = cluster.identity(Role::Viewer, "vic");
+    cluster.sdm_with(dir.clone()).done(&["status"]);
+    let revoked = certificate_in(&dir);
+    cluster.sdm().done(&["cert", "revoke", "--file", text(&dir.join("cert.pem"))]);
+    let (first, first_pem) = authority.renew(&revoked).expect("a successor");
+    let (_, second_pem) = authority.renew(&first).expect("another successor");
+    for pem in [first_pem, second_pem] {
+        fs::write(dir.join("cert.pem"), pem).expect("cert.pem");
+        cluster.sdm_with(dir.clone()).refused(&["status"]).says(6, "CERTIFICATE_REVOKED", &[]);
+    }
+}

@@ -1,5 +1,6 @@
 //! Tests libvirt's hook, the stable paths, and the worker's comparison of its runs with libvirt's VMs.
 
+use crate::membership::scheduled_backups::await_check;
 use sdm_demo_support::guest::data_disk;
 use sdm_test_cluster::Finished;
 use sdm_test_cluster::rig::HOST_1;
@@ -199,8 +200,11 @@ fn a_run_ends_after_libvirtd_or_the_worker_has_missed_the_end() {
     rig.restart_worker(HOST_1);
     await_log(&rig, HOST_1, "libvirt does not answer");
     assert!(rig.run_of(&vm).is_some(), "only libvirt can tell that the VM has stopped");
+    let check = await_check(&rig.sdm, "LIBVIRT_UNAVAILABLE", true);
+    assert_eq!(rig.sdm.done(&["vm", "show", "web"])["health"]["message"], check["message"]);
     rig.host(HOST_1).restart_libvirtd();
     rig.await_run_ended(&vm);
+    await_check(&rig.sdm, "LIBVIRT_UNAVAILABLE", false);
 
     rig.host(HOST_1).start_vm_with_virsh(&vm);
     rig.cluster.kill(HOST_1);
@@ -254,7 +258,7 @@ fn a_restore_works_after_a_failed_one_but_not_after_a_revert_or_another_boot() {
     host.start_vm_with_virsh(&vm);
     host.virsh(&["save", "web", text(&saved)]);
     rig.await_run_ended(&vm);
-    rig.sdm.done(&["snapshot", "revert", "root", "empty", "--yes"]);
+    rig.sdm.done(&["snapshot", "revert", "root", "empty", "--yes", "--discard-saved"]);
     vm.forget_writes_after(0);
     assert_refused(&host.try_virsh(&["restore", text(&saved)]), "STALE_DEFINITION", &["root"]);
     let current = vm.virsh_xml_file(&rig.sdm);

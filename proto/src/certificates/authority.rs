@@ -5,6 +5,8 @@ use super::NewIdentity;
 use super::certificate;
 use super::certificate::BACKDATE_S;
 use super::certificate::EXTENDS_PREFIX;
+use super::certificate::PREDECESSORS_MAX;
+use super::certificate::PREDECESSORS_PREFIX;
 use super::certificate::ROLE_PREFIX;
 use super::directory;
 use super::directory::CA;
@@ -55,6 +57,9 @@ const ROLE_DOMAIN: &str = ".sdm.internal";
 
 /// The attribute `description` of X.520.
 const DESCRIPTION_OID: [u64; 4] = [2, 5, 4, 13];
+
+/// The attribute `name` of X.520.
+const NAME_OID: [u64; 4] = [2, 5, 4, 41];
 
 pub(crate) fn role_host(role: Role) -> String {
     format!("{role}{ROLE_DOMAIN}")
@@ -138,7 +143,7 @@ impl Authority {
 
     fn sign_extending(
         &self,
-        extends_unix: Option<u64>,
+        extended: Option<&CertificateInfo>,
         now_unix: u64,
         public_key: &[u8],
         principal: &Principal,
@@ -152,9 +157,14 @@ impl Authority {
         let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| bad_request("its key type is unsupported"))?;
         let mut params = parameters(&principal.name, now_unix, lifetime)?;
         params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{ROLE_PREFIX}{}", principal.role));
-        if let Some(issued) = extends_unix {
+        if let Some(old) = extended {
+            let issued = old.issued_unix();
             let description = DnType::CustomDnType(DESCRIPTION_OID.to_vec());
             params.distinguished_name.push(description, format!("{EXTENDS_PREFIX}{issued}"));
+            let mut serials = vec![old.serial.clone()];
+            serials.extend(old.extends_serials.iter().take(PREDECESSORS_MAX - 1).cloned());
+            let name = DnType::CustomDnType(NAME_OID.to_vec());
+            params.distinguished_name.push(name, format!("{PREDECESSORS_PREFIX}{}", serials.join(" ")));
         }
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
@@ -173,13 +183,12 @@ impl Authority {
 
     /// Signs a successor with the same key, principal, hosts and lifetime, and returns it with its PEM text.
     ///
-    /// The signer may not know the revocations. So the successor keeps the old time of issue, and a revocation by name
-    /// covers both.
+    /// The signer may not know the revocations. So the successor keeps the old time of issue and names the old
+    /// serial number, and a revocation of either kind covers both.
     pub fn renew(&self, old: &CertificateInfo) -> Result<(CertificateInfo, String), Refusal> {
         let lifetime = old.lifetime().min(LIFETIME_MAX);
-        let extends_unix = Some(old.issued_unix());
         let (new, signed) =
-            self.sign_extending(extends_unix, unix_now(), &old.public_key, &old.principal, &old.hosts, lifetime)?;
+            self.sign_extending(Some(old), unix_now(), &old.public_key, &old.principal, &old.hosts, lifetime)?;
         Ok((new, signed.certificate_pem))
     }
 

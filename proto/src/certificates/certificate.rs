@@ -29,6 +29,12 @@ pub(crate) const OWN_CA_PREFIX: &str = "sdm CA ";
 /// The start of the subject's description in a certificate that was renewed without the cluster. A time follows it.
 pub(crate) const EXTENDS_PREFIX: &str = "extends the certificate of ";
 
+/// The start of the subject's name attribute in such a certificate. The serial numbers of its predecessors follow it.
+pub(crate) const PREDECESSORS_PREFIX: &str = "extends the serial numbers ";
+
+/// The most predecessors that a certificate names. The cluster refuses a successor of a revoked one at its first call.
+pub(crate) const PREDECESSORS_MAX: usize = 8;
+
 /// The limit of RFC 5280. Serial numbers are stored in the replicated state.
 const SERIAL_BYTES_MAX: usize = 20;
 
@@ -53,6 +59,8 @@ pub struct CertificateInfo {
     pub not_after: u64,
     /// If it was renewed without the cluster: when the certificate that it extends was issued.
     pub extends_unix: Option<u64>,
+    /// The serial numbers of the certificates that it extends, newest first. A revocation of one refuses it too.
+    pub extends_serials: Vec<String>,
     /// The subject public key info, in DER.
     pub public_key: Vec<u8>,
 }
@@ -80,10 +88,13 @@ impl CertificateInfo {
         let alternatives = certificate.subject_alternative_name().ok().flatten();
         let alternatives = alternatives.iter().flat_map(|extension| &extension.value.general_names);
         let validity = certificate.validity();
-        let mut texts = subject.iter_attributes().filter_map(|attribute| attribute.as_str().ok());
-        let extends_unix = texts.find_map(|text| text.strip_prefix(EXTENDS_PREFIX)?.parse::<u64>().ok());
+        let texts = || subject.iter_attributes().filter_map(|attribute| attribute.as_str().ok());
+        let extends_unix = texts().find_map(|text| text.strip_prefix(EXTENDS_PREFIX)?.parse::<u64>().ok());
+        let predecessors = texts().find_map(|text| text.strip_prefix(PREDECESSORS_PREFIX)).unwrap_or_default();
+        let predecessors = predecessors.split_whitespace().filter(|serial| serial.len() <= 2 * SERIAL_BYTES_MAX);
         Ok(Self {
             extends_unix,
+            extends_serials: predecessors.take(PREDECESSORS_MAX).map(str::to_owned).collect(),
             serial: hex(&serial),
             issuer: ca_name(certificate.issuer()),
             principal: Principal::new(role, name)?,

@@ -1,6 +1,7 @@
 //! The revocations that a process has learned. None is ever undone, so those of a member that is behind do no harm.
 
 use super::certificate::CertificateInfo;
+use crate::principal::certificate_id;
 use crate::wire::internal::v1::Revocations;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -33,6 +34,9 @@ impl Revoked {
     pub(crate) fn contains(&self, certificate: &CertificateInfo) -> bool {
         let until = self.principals.get(&certificate.principal.to_string());
         let is_earlier = until.is_some_and(|until| certificate.issued_unix() <= *until);
-        is_earlier || self.ids.contains(&certificate.serial) || self.ids.contains(&certificate.id())
+        let is_revoked = |serial: &String| {
+            self.ids.contains(serial) || self.ids.contains(&certificate_id(serial, &certificate.issuer))
+        };
+        is_earlier || is_revoked(&certificate.serial) || certificate.extends_serials.iter().any(is_revoked)
     }
 }

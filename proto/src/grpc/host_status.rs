@@ -9,6 +9,6 @@ impl HostStatus {
     /// The report of the process with this transport.
     #[must_use]
     pub fn now(transport: &dyn Transport) -> Self {
-        Self { unix_ms: unix_ms(), cas: transport.tls().map(Tls::ca_names) }
+        Self { unix_ms: unix_ms(), cas: transport.tls().map(Tls::ca_names), libvirt: None }
     }
 }

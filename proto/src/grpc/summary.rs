@@ -42,6 +42,14 @@ impl v1::volume_check::Status {
     }
 }
 
+impl v1::Health {
+    /// Whether its worst finding is a damaged or missing file.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        self.code == Reason::VolumeDamaged
+    }
+}
+
 impl v1::Disk {
     /// Whether all its volumes are legal.
     #[must_use]

@@ -11,6 +11,7 @@
 //! - `txn`: the transaction lifecycle.
 //! - `vm`: running VMs.
 //! - `work`: workers and their attempts.
+//! - `damage`: what readings find in volumes.
 //! - `removals`: the removal of a disk or a job.
 //! - `retirement`: the end of placements, attempts, maps and restore points, each with its proof.
 //! - `room`: gives up garbage that is only kept for convenience.
@@ -19,6 +20,7 @@
 
 mod block;
 pub(crate) mod cluster;
+mod damage;
 pub(crate) mod disk;
 pub(crate) mod domain;
 pub(crate) mod gc;
@@ -207,6 +209,7 @@ impl State {
             }
             Command::RecordDigests { disk, volumes } => record_digests(self, *disk, volumes),
             Command::ReportVmHost { session } => vm::runs::report_vm_host(self, *session),
+            Command::ReportLibvirt { session, reading } => vm::runs::report_libvirt(self, *session, reading.clone()),
             Command::Run { session, sequence, request } => {
                 vm::runs::request(self, context, (*session, *sequence), request)
             }

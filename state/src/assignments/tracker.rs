@@ -140,8 +140,13 @@ fn concerns_other_workers(before: &State, new: &Worker) -> bool {
     if before.meta.restored.is_some() && probed.any(|domain| old.reaches(*domain) != new.reaches(*domain)) {
         return true;
     }
-    let without_reports =
-        |row: &Worker| Worker { domains: BTreeMap::new(), lockspaces: LockspaceReports::default(), ..row.clone() };
+    let without_reports = |row: &Worker| Worker {
+        domains: BTreeMap::new(),
+        former_domains: BTreeSet::new(),
+        formerly_writable: BTreeSet::new(),
+        lockspaces: LockspaceReports::default(),
+        ..row.clone()
+    };
     without_reports(old) != without_reports(new)
 }
 

@@ -99,6 +99,8 @@ pub(crate) struct Index {
     /// Lock sets that are held.
     pub locks_held: usize,
     pub illegal_volumes: imbl::OrdSet<VolumeId>,
+    /// The volumes with a [fault](crate::tables::catalog::Volume::fault).
+    pub unsound_volumes: imbl::OrdSet<VolumeId>,
     pub pending_merges: PendingMerges,
     /// Disks that have not been measured since a write attachment ended.
     pub unmeasured_disks: imbl::OrdSet<DiskId>,

@@ -27,6 +27,7 @@ use crate::tables::attachments::AttachmentOwner;
 use crate::tables::gc::garbage::Kind as GarbageKind;
 use crate::tables::locks::Owner as LockOwner;
 use crate::tables::locks::Unsettled;
+use crate::tables::replicas::Replica;
 use crate::tables::txn::Phase;
 use crate::tables::work::Owner;
 use std::collections::BTreeMap;
@@ -97,7 +98,7 @@ fn open_txns_hold_their_locks(state: &State, violations: &mut Vec<String>) {
         let owned = lock.is_some_and(|lock| lock.owner == LockOwner::Txn(txn.id) || lock.txn == Some(txn.id));
         let granted = lock.is_some_and(|lock| lock.granted.is_some());
         let fine = match txn.phase {
-            Phase::Running => owned && granted,
+            Phase::Running => (owned && granted) || txn.awaits_replica(),
             Phase::Waiting { .. } => owned && !granted && txn.job.is_none() && txn.marker.is_none(),
             Phase::Committed(_) | Phase::Aborted(_) | Phase::Refused(_) => txn.lock.is_none() && txn.job.is_none(),
         };
@@ -111,7 +112,9 @@ fn open_txns_hold_their_locks(state: &State, violations: &mut Vec<String>) {
             ));
         }
         let works = txn.task().is_some() || txn.step.is_some() || txn.job.is_some() || state.is_leaving_for(txn);
-        if matches!(txn.phase, Phase::Running) && !works {
+        let is_its_task = |replica: &Replica| replica.task.as_ref().is_some_and(|task| task.id == txn.id);
+        let awaits_task = txn.awaits_replica() && state.replicas.values().any(is_its_task);
+        if matches!(txn.phase, Phase::Running) && !works && !awaits_task {
             violations.push(format!("transaction {} is running, but has no work", txn.id));
         }
     }
@@ -317,6 +320,7 @@ fn indexes_match(state: &State, violations: &mut Vec<String>) {
         && fresh.index.attempt_garbage == state.index.attempt_garbage
         && fresh.index.locks_held == state.index.locks_held
         && fresh.index.illegal_volumes == state.index.illegal_volumes
+        && fresh.index.unsound_volumes == state.index.unsound_volumes
         && fresh.index.pending_merges == state.index.pending_merges
         && fresh.index.unmeasured_disks == state.index.unmeasured_disks
         && fresh.index.later_changes == state.index.later_changes

@@ -11,6 +11,7 @@ use crate::tables::cluster::certificates::JoinToken;
 use crate::tables::cluster::certificates::TokenUse;
 use crate::tables::cluster::certificates::token_id;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::principal::Principal;
 use sdm_proto::principal::Role;
 use sdm_proto::reason::Reason;
@@ -108,13 +109,25 @@ pub fn last_certificates(state: &State) -> Vec<&Certificate> {
 
 /// The keys of the rows to prune. From level 11, a principal's last certificate stays until it is replaced or revoked.
 pub(crate) fn obsolete(state: &State) -> Vec<String> {
-    let old = state.certificates.iter().filter(|(_, row)| !row.is_kept(state.meta.clock_ms));
+    let old = state.certificates.iter().filter(|(_, row)| !row.is_kept(state.meta.clock_ms) && !may_return(state, row));
     let mut keys: Vec<String> = old.map(|(key, _)| key.clone()).collect();
     if state.meta.feature_level >= LEVEL_11 && !keys.is_empty() {
         let last: BTreeSet<String> = last_certificates(state).iter().map(|row| row.facts.id()).collect();
         keys.retain(|key| !last.contains(key));
     }
     keys
+}
+
+/// Whether only this row refuses a successor. A host that has the CA's key renews an expired certificate by itself.
+fn may_return(state: &State, row: &Certificate) -> bool {
+    let facts = &row.facts;
+    let issued_unix = facts.expires_unix.saturating_sub(facts.lifetime_ms / 1000);
+    let by_name = state.revoked_principals.get(&facts.principal.to_string());
+    let is_revoked_by_name = by_name.is_some_and(|revoked| issued_unix <= revoked.issued_until_unix);
+    state.meta.feature_level >= LEVEL_12
+        && row.revoked.is_some()
+        && facts.principal.role.is_server()
+        && !is_revoked_by_name
 }
 
 /// The token whose secret has this hash, if it has neither expired nor been revoked.

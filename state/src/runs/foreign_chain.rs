@@ -30,7 +30,8 @@ pub(crate) fn refuse_use(state: &State, disk: &Disk) -> Result<(), Refusal> {
     Err(refusal(state, disk, chain))
 }
 
-pub(crate) fn refusal(state: &State, disk: &Disk, chain: &ForeignChain) -> Refusal {
+#[must_use]
+pub fn refusal(state: &State, disk: &Disk, chain: &ForeignChain) -> Refusal {
     Refusal::new(Class::Precondition, Reason::ForeignChain, message(state, disk, chain)).hint(hint(state, disk, chain))
 }
 

@@ -196,7 +196,7 @@ pub fn exit_hint(state: &State, txn: &Txn) -> Option<String> {
 }
 
 /// libvirt 11.3 cannot parse QEMU's description of more layers, and then ends the guest when its daemon restarts.
-pub(crate) const GUEST_CHAIN_LIMIT: u64 = 25;
+pub const GUEST_CHAIN_LIMIT: u64 = 25;
 
 /// The longest chain under a running VM. A move or a merge may add a leaf to it.
 pub(crate) const GUEST_CHAIN_MAX: u64 = GUEST_CHAIN_LIMIT - 1;

@@ -22,6 +22,10 @@ impl State {
         if let Some(task) = self.txns.get(&id).and_then(|txn| txn.task_id) {
             self.touch(Touched::Txn(task));
         }
+        let replica = self.index.replica_steps.get(&id).and_then(|name| self.replicas.get(name));
+        if let Some(task) = replica.and_then(|replica| replica.task.as_ref()) {
+            self.touch(Touched::Txn(task.id));
+        }
     }
 
     /// Call before a lock set changes. `held` is its new status, or `None` if it is removed.

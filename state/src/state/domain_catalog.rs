@@ -1,6 +1,7 @@
 //! Divides the catalog of a domain into the sections that a detach writes.
 
 use crate::state::State;
+use crate::state::damage::records_all_readings;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
 use crate::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
@@ -27,6 +28,9 @@ const SNAPSHOT_WEIGHT: usize = 150;
 /// The flag of an overwritten volume, and the id of its snapshot.
 const OVERWRITTEN_WEIGHT: usize = 100;
 const PENDING_MERGE_WEIGHT: usize = 200;
+/// A reading with its message. No decision may depend on the real length of that text.
+const FAULT_WEIGHT: usize = 1_500;
+const DISK_ID_WEIGHT: usize = 40;
 const ORIGIN_WEIGHT: usize = 70;
 /// The digest of an export is an array of 32 numbers.
 const EXPORT_WEIGHT: usize = 600;
@@ -89,6 +93,9 @@ impl State {
             weight = weight.saturating_add(weight_of_disk(disk));
             for volume in &volumes {
                 weight = weight.saturating_add(weight_of_volume(volume));
+                if let Some(fault) = volume.fault().filter(|_| records_all_readings(self)) {
+                    weight = weight.saturating_add(FAULT_WEIGHT + fault.unread.len() * DISK_ID_WEIGHT);
+                }
             }
             if !contents.disks.is_empty() && (rows > rows_max || weight > SECTION_WEIGHT_MAX) {
                 return (contents, Some(disk.id));
@@ -97,10 +104,15 @@ impl State {
             placement.cluster = self.creator_of(&placement).or(Some(self.cluster_id()));
             placement.stamps = Stamps::default();
             contents.placements.push(placement);
-            // The details of an illegal volume use this cluster's clock, so they are not exported.
-            contents.volumes.extend(
-                volumes.into_iter().map(|volume| Volume { illegal_mark: None, ..volume.clone().for_other_cluster() }),
-            );
+            for volume in volumes {
+                // The details of an illegal volume use this cluster's clock, so they are not exported.
+                let mut row = Volume { illegal_mark: None, ..volume.clone().for_other_cluster() };
+                // Anything may write a detached domain, so only a bad reading still holds.
+                if volume.fault().is_none() && records_all_readings(self) {
+                    row.check = None;
+                }
+                contents.volumes.push(row);
+            }
             // A log index means nothing to another cluster, which may also be at level 7.
             contents.disks.push(Disk { unmeasured_since: None, later_change: None, ..disk.clone() });
         }

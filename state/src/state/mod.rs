@@ -6,6 +6,7 @@
 mod attachments;
 pub(crate) mod audits;
 mod changed_rows;
+pub(crate) mod damage;
 pub(crate) mod definitions;
 mod domain_catalog;
 mod events;
@@ -13,6 +14,7 @@ pub(crate) mod extents;
 mod feature_level;
 mod forgotten_domains;
 mod garbage;
+pub(crate) mod hosts;
 mod locks;
 pub(crate) mod replicas;
 mod restore;

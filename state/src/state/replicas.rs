@@ -1,5 +1,7 @@
 //! Stores replicas, and finds those of a disk.
 
+use crate::tables::txn::Spec;
+use crate::tables::txn::Txn;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::names::Name;
@@ -47,4 +49,12 @@ pub fn replicas_of(state: &State, disk: DiskId) -> impl Iterator<Item = &Replica
 #[must_use]
 pub fn holding_replica(state: &State, disk: DiskId) -> Option<&Replica> {
     replicas_of(state, disk).find(|replica| replica.disks.iter().any(|own| own.target == Some(disk)))
+}
+
+/// The open step of the replica's task that this transaction waits for.
+#[must_use]
+pub fn step_of_request<'s>(state: &'s State, txn: &Txn) -> Option<&'s Txn> {
+    let Spec::Replica { name, .. } = &txn.spec else { return None };
+    let task = state.replicas.get(name)?.task.as_ref().filter(|task| task.id == txn.id && txn.awaits_replica())?;
+    state.txns.get(&task.step?)
 }

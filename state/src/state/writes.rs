@@ -3,8 +3,10 @@
 use crate::index::deadlines;
 use crate::index::volume_users::VolumeUser;
 use crate::state::State;
+use crate::state::damage;
 use crate::state::extents::index_pools;
 use crate::state::extents::mark_changed;
+use crate::state::hosts;
 use crate::state::runs::follow_placement;
 use crate::state::tasks::index_task;
 use crate::tables::catalog::Disk;
@@ -60,7 +62,8 @@ impl State {
         self.sessions.remove(&id);
     }
 
-    pub(crate) fn put_worker(&mut self, worker: Worker) {
+    pub(crate) fn put_worker(&mut self, mut worker: Worker) {
+        hosts::remember_losses(self, &mut worker);
         self.emit_worker_event(&worker);
         if let Some(old) = self.workers.get(&worker.identity.id) {
             self.index.contents.leave(old);
@@ -218,6 +221,7 @@ impl State {
             // The volume's own id belonged to a snapshot that was deleted.
             snapshot.id.get_or_insert(VolumeId::derive("snapshot", &[snapshot.txn.bytes(), volume.id.bytes()]));
         }
+        damage::carry_over(self, &mut volume);
         let hash = hash_of(&volume.id, &volume);
         self.put_hashed_volume(volume, hash);
     }
@@ -228,12 +232,18 @@ impl State {
         } else {
             self.index.illegal_volumes.insert(volume.id);
         }
+        if volume.fault().is_some() {
+            self.index.unsound_volumes.insert(volume.id);
+        } else {
+            self.index.unsound_volumes.remove(&volume.id);
+        }
         self.index.pending_merges.update(&volume);
         self.volumes.put_hashed(volume.id, volume, hash);
     }
 
     pub(crate) fn remove_volume(&mut self, id: &VolumeId) {
         self.index.illegal_volumes.remove(id);
+        self.index.unsound_volumes.remove(id);
         self.index.pending_merges.remove(id);
         self.volumes.remove(id);
     }

@@ -384,6 +384,12 @@ impl Volume {
         self.check.as_ref().is_some_and(|check| check.result.is_damage())
     }
 
+    /// The last reading, if it has found or suspects damage.
+    #[must_use]
+    pub fn fault(&self) -> Option<&FileCheck> {
+        self.check.as_deref().filter(|check| check.result.fault().is_some())
+    }
+
     /// Whether the row states anything about the file's data that a write would make false.
     pub(crate) fn has_known_data(&self) -> bool {
         self.has_checksum() || self.unwritten || self.has_equal_copies
@@ -412,6 +418,14 @@ impl Volume {
         self.unwritten = false;
         self.has_equal_copies = false;
         self.pending_merge = None;
+    }
+
+    /// Drops the fields of a reading that a member at level 11 does not store. A detached domain's catalog can have them.
+    pub(crate) fn clear_level_12_fields(&mut self) {
+        if let Some(check) = &mut self.check {
+            check.unread.clear();
+            check.is_unverifiable = false;
+        }
     }
 
     /// Whether a worker found a checksum that differs from the recorded one.

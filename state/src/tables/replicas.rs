@@ -17,6 +17,7 @@ use sdm_proto::vm::Definition;
 use sdm_proto::vm::Firmware;
 use serde::Deserialize;
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 use crate::tables::catalog::Format;
 use crate::tables::catalog::Volume;
@@ -241,13 +242,19 @@ pub enum SourceStatus {
     Retired,
 }
 
-/// The last check of a file of a replica.
+/// The last reading of a volume's file. Below level 12, only the files of replicas have one.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FileCheck {
     /// When, on the cluster's clock and on a member's wall clock.
     pub at_ms: u64,
     pub unix_ms: u64,
     pub result: CheckResult,
+    /// The disks that must still read the volume as sound, because each can have its own file of it. From level 12 on.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unread: BTreeSet<DiskId>,
+    /// Set if no checksum shows the damage any more, so that only an operator ends it. From level 12 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unverifiable: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -269,6 +276,15 @@ impl CheckResult {
         match self {
             Self::Damaged(_) | Self::Absent(_) => true,
             Self::Sound | Self::Suspect(_) | Self::Unnamed => false,
+        }
+    }
+
+    /// What was found, unless the file is sound.
+    #[must_use]
+    pub fn fault(&self) -> Option<&Text> {
+        match self {
+            Self::Suspect(cause) | Self::Damaged(cause) | Self::Absent(cause) => Some(cause),
+            Self::Sound | Self::Unnamed => None,
         }
     }
 
@@ -386,6 +402,9 @@ pub struct TaskProgress {
     /// The disks on which a merge has committed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub merged: Vec<DiskId>,
+    /// How many points the replica had when the prune began. From level 12 on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub points_before: usize,
 }
 
 /// Whether a task applies the retention.

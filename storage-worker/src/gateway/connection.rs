@@ -278,7 +278,8 @@ impl Gateway {
         if now_ms >= link.ping_at_ms {
             link.ping_at_ms = now_ms + self.lease.ping_interval_ms();
             let sequence = self.lease.ping(now_ms);
-            let host = Some(HostStatus::now(&*self.settings.transport));
+            let libvirt = self.outbox.libvirt_status(now_ms);
+            let host = Some(HostStatus { libvirt, ..HostStatus::now(&*self.settings.transport) });
             taken = link.send(WorkerMessage { message: Some(Message::KeepAlive(KeepAlivePing { sequence, host })) });
         }
         for message in self.outbox.due(now_ms, link.room(), link.encoded_orders) {

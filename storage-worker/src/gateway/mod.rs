@@ -11,11 +11,13 @@
 //! - `connection`: the main loop, which publishes the `desired_state` for the supervisor.
 //! - `link`, `endpoints`: one gRPC stream, and the choice of the next member.
 //! - `lease`, `outbox`: the lease timer, and the reports to send.
+//! - `libvirt_status`: what the keepalives say about libvirt.
 
 mod connection;
 mod desired_state;
 mod endpoints;
 mod lease;
+mod libvirt_status;
 mod link;
 mod outbox;
 

@@ -1,6 +1,7 @@
 //! The reports, domain states and lockspace states to send to the cluster. Only the newest of each kind is kept. A final report is
 //! repeated until an assignment set no longer names its token, and a request about a run until it has a reply.
 
+use super::libvirt_status::LibvirtReadings;
 use sdm_proto::legacy;
 use sdm_proto::order::wire;
 use sdm_proto::report::Report;
@@ -86,6 +87,7 @@ struct Content {
     lockspaces_are_due: bool,
     /// There is one at a time, because the state remembers only a session's last request.
     question: Option<Question>,
+    libvirt: LibvirtReadings,
 }
 
 impl Content {
@@ -143,6 +145,15 @@ impl Outbox {
         let mut content = self.content();
         content.domains.remove(domain_id);
         content.domains_to_send.remove(domain_id);
+    }
+
+    /// Records the result of a regular call of libvirt. The keepalives carry it.
+    pub(crate) fn libvirt_called(&self, error: Option<String>, now_ms: u64) {
+        self.content().libvirt.observe(error, now_ms);
+    }
+
+    pub(super) fn libvirt_status(&self, now_ms: u64) -> Option<v1::LibvirtStatus> {
+        self.content().libvirt.status(now_ms)
     }
 
     /// Sets the domains whose lockspaces are reported.

@@ -60,6 +60,7 @@ impl Reachability {
                     file_system_id: found.file_system,
                     ownership: found.ownership.map(Into::into),
                     mount: found.mount.map(Into::into),
+                    lacks_inodes: found.lacks_inodes,
                     lun_faults: if found.lun_faults.is_empty() { Bytes::new() } else { encoded(&found.lun_faults) },
                     ..DomainReport::default()
                 };
@@ -114,6 +115,7 @@ impl Reachability {
             || shown.file_system_id != report.file_system_id
             || shown.ownership != report.ownership
             || shown.mount != report.mount
+            || shown.lacks_inodes != report.lacks_inodes
             || shown.lun_faults != report.lun_faults
             || (!report.lun_faults.is_empty() && now_ms >= self.shown_ms + FAULTS_INTERVAL_MS)
     }
@@ -154,6 +156,7 @@ mod tests {
             lun_faults: Vec::new(),
             missing_luns: Vec::new(),
             first_lun: None,
+            lacks_inodes: false,
         })
     }
 

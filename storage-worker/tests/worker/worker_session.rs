@@ -46,6 +46,7 @@ impl OrderRunner for Stuck {
         Box::pin(async move {
             if let WorkOrder::ProbeDomain(_) = order {
                 let report = order::DomainReport {
+                    lacks_inodes: false,
                     total_bytes: 1 << 30,
                     free_bytes: 1 << 29,
                     file_system: "fs".into(),

@@ -476,6 +476,7 @@ impl DomainDriver for SimulatedDriver {
                 free_bytes: state.capacity_bytes.saturating_sub(state.tree.used_bytes()),
                 file_system: "simulated".to_owned(),
                 block_bytes: PAGE_BYTES as u32,
+                lacks_inodes: false,
             })
         })
     }

@@ -86,6 +86,8 @@ impl Report for Trash {
     fn text(&self) -> String {
         let mut table = Table::new(&["TRASH", "DISK", "DOMAIN", ">BYTES", "DELETED", "EXPIRES", "STATE", "EVIDENCE"]);
         for item in &self.list.items {
+            let damage = if item.health.as_ref().is_some_and(v1::Health::is_damaged) { ", damaged" } else { "" };
+            let lateness = if item.restorable { "" } else { ", too late to restore" };
             table.row([
                 item.id.clone(),
                 item.disk.clone(),
@@ -93,7 +95,7 @@ impl Report for Trash {
                 bytes_text(item.bytes),
                 clock_text(item.since_ms, self.clock_ms),
                 clock_text(item.due_ms, self.clock_ms),
-                if item.restorable { item.state.clone() } else { format!("{}, too late to restore", item.state) },
+                format!("{}{damage}{lateness}", item.state),
                 item.evidence.clone(),
             ]);
         }

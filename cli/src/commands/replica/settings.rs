@@ -358,7 +358,7 @@ async fn await_prune(context: &Context, before: &v1::Replica, txn: &v1::Transact
     let Some(after) = follow(context, &before.name, txn).await? else { return Ok(Vec::new()) };
     let gone = lost_points(before, &after);
     let kept: Vec<&str> = after.points.iter().filter(|point| point.expired).map(|point| point.name.as_str()).collect();
-    if let Some(error) = cleanup_error(&after, txn) {
+    if let Some(error) = cleanup_error(&after, &txn.id) {
         if gone.is_empty() {
             return Err(task_failure(error).of_request(&txn.id));
         }
@@ -436,7 +436,7 @@ impl ReplicaResult {
 impl Report for ReplicaResult {
     fn text(&self) -> String {
         let txn = &self.transaction;
-        if let Some(unfinished) = txn.unfinished() {
+        if let Some(unfinished) = txn.unfinished().filter(|_| !self.is_pruning || txn.phase != "running") {
             return unfinished;
         }
         let headline = if self.is_pruning {

@@ -31,10 +31,13 @@ use crate::views::TransactionText;
 /// How soon the replica is read again while its task is between two transactions.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How long a failed sync waits for the error of its cleanup.
+const LAST_LOOK: Duration = Duration::from_secs(2);
+
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The sync continues if this command is interrupted. To cancel it, abort the transaction that `sdm replica \
-    show` names.\n\nExample: sdm replica sync web"
+    after_help = "The sync continues if this command is interrupted. To cancel it, abort its transaction, which `sdm txn \
+    list --open` shows.\n\nExample: sdm replica sync web"
 )]
 pub struct SyncReplica {
     /// Replica name
@@ -70,7 +73,7 @@ impl Report for SyncResult {
     fn text(&self) -> String {
         let Self { replica, .. } = self;
         let Some(v1::ReplicaPoint { name, method, method_reason, allocated_bytes, .. }) = &self.point else {
-            return format!("started a sync of replica {replica}\nnext: sdm replica show {replica}\n");
+            return format!("started a sync of replica {replica}\nnext: sdm txn watch {}\n", self.transaction.id);
         };
         let why = if method_reason.is_empty() { String::new() } else { format!(", because {method_reason}") };
         let expired: String = self.expired.iter().map(|name| format!("point {name} is gone\n")).collect();
@@ -108,7 +111,6 @@ impl Report for RemovalResult {
     }
 }
 
-/// The transaction of a deletion only starts the task that deletes the disks.
 #[derive(Serialize)]
 struct DeletionResult {
     #[serde(flatten)]
@@ -123,7 +125,7 @@ impl Report for DeletionResult {
     fn text(&self) -> String {
         let Self { removal, replica, has_waited } = self;
         let txn = &removal.transaction;
-        if let Some(unfinished) = txn.unfinished() {
+        if let Some(unfinished) = txn.unfinished().filter(|_| txn.phase != "running") {
             return unfinished;
         }
         if *has_waited {
@@ -133,7 +135,8 @@ impl Report for DeletionResult {
     }
 }
 
-/// Waits until the task that `txn` has started ends. Returns the replica, unless it is gone.
+/// Waits until the task that `txn` has started ends; below feature level 12, `txn` commits before that. Returns the
+/// replica, unless it is gone.
 pub(super) async fn follow(
     context: &Context,
     name: &str,
@@ -149,7 +152,7 @@ pub(super) async fn follow(
         let Some(task) = replica.task.as_ref().filter(|task| task.id == txn.id) else {
             let task = replica.last_task.clone().filter(|task| task.id == txn.id).unwrap_or_default();
             let Some(error) = &task.error else { return Ok(Some(replica)) };
-            warn_of_cleanup(context, &replica, txn);
+            warn_of_cleanup(context, &replica, &txn.id);
             return Err(task_failure(error).of_request(&txn.id));
         };
         if task.transaction_id.is_empty() {
@@ -164,6 +167,12 @@ pub(super) async fn follow(
     }
 }
 
+/// The replica, if the task of this request was its last one. A cluster that is unavailable is not asked for long.
+async fn ended_by(context: &Context, name: &str, request_id: &str) -> Option<v1::Replica> {
+    let replica = tokio::time::timeout(LAST_LOOK, replica_of(context, name)).await.ok()?.ok()?;
+    replica.last_task.as_ref().is_some_and(|task| task.id == request_id).then_some(replica)
+}
+
 /// The task has ended, so the exit codes that suggest a retry at another member do not apply.
 pub(super) fn task_failure(error: &v1::Refusal) -> Failure {
     let failure = Failure::from(Refusal::from(error));
@@ -174,12 +183,12 @@ pub(super) fn task_failure(error: &v1::Refusal) -> Failure {
     }
 }
 
-pub(super) fn cleanup_error<'r>(replica: &'r v1::Replica, txn: &v1::Transaction) -> Option<&'r v1::Refusal> {
-    replica.last_task.as_ref().filter(|task| task.id == txn.id)?.cleanup_error.as_ref()
+pub(super) fn cleanup_error<'r>(replica: &'r v1::Replica, txn_id: &str) -> Option<&'r v1::Refusal> {
+    replica.last_task.as_ref().filter(|task| task.id == txn_id)?.cleanup_error.as_ref()
 }
 
-fn warn_of_cleanup(context: &Context, replica: &v1::Replica, txn: &v1::Transaction) {
-    if let Some(error) = cleanup_error(replica, txn) {
+fn warn_of_cleanup(context: &Context, replica: &v1::Replica, txn_id: &str) {
+    if let Some(error) = cleanup_error(replica, txn_id) {
         context.printer.warn(&format!("the cleanup failed: {}", error.message), &error.hint);
     }
 }
@@ -225,14 +234,18 @@ impl SyncReplica {
             v1::SyncReplicaRequest { header: Some(header.clone()), replica: replica.clone(), compare: self.compare };
         let before = replica_of(context, &replica).await?;
         let sync = async |link| services::replicas(link).sync_replica(request.clone()).await;
-        let Some(transaction) = self.change.submit(context, &header, "start the sync", sync).await? else {
-            return Ok(ExitCode::Done);
-        };
+        let submitted = self.change.submit(context, &header, &format!("sync replica {replica}"), sync).await;
+        if submitted.is_err()
+            && let Some(after) = ended_by(context, &replica, &header.request_id).await
+        {
+            warn_of_cleanup(context, &after, &header.request_id);
+        }
+        let Some(transaction) = submitted? else { return Ok(ExitCode::Done) };
         let mut point = None;
         let mut expired = Vec::new();
         if self.change.waits() {
             let after = follow(context, &replica, &transaction).await?.unwrap_or_default();
-            warn_of_cleanup(context, &after, &transaction);
+            warn_of_cleanup(context, &after, &transaction.id);
             warn_of_damage(context, &before, &after);
             warn_of_omissions(context, &after);
             expired = lost_points(&before, &after);

@@ -4,6 +4,8 @@ use crate::output::Report;
 use crate::output::Table;
 use crate::output::bytes_text;
 use crate::output::or_dash;
+use crate::views::cells::health_fields;
+use crate::views::cells::health_word;
 use crate::views::cells::labels_text;
 use crate::views::cells::legality;
 use crate::views::cells::path_text;
@@ -33,7 +35,7 @@ pub fn allocated_bytes(disk: &v1::Disk) -> u64 {
 
 impl Row for v1::Disk {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "KIND", "DOMAIN", "FORMAT", ">SIZE", ">ALLOCATED", ">VOLUMES", "STATE", "CREATED", "ID"];
+        &["NAME", "KIND", "DOMAIN", "FORMAT", ">SIZE", ">ALLOCATED", ">VOLUMES", "STATE", "HEALTH", "CREATED", "ID"];
     const EMPTY_TEXT: &'static str = "No disks or templates found.\nCreate a disk with: sdm disk create NAME \
         --domain DOMAIN --size 40GiB\nCreate a template with: sdm template make DISK NAME";
 
@@ -49,8 +51,9 @@ impl Row for v1::Disk {
             if self.is_legal() && self.foreign_chain.is_some() {
                 "foreign-chain".to_owned()
             } else {
-                legality(self.is_legal())
+                legality(self.is_legal(), self.health.as_ref())
             },
+            health_word(self.health.as_ref()),
             time_text(self.created_unix_ms),
             self.id.clone(),
         ]
@@ -73,7 +76,7 @@ impl Report for v1::Disk {
             ("domain", format!("{} ({})", self.domain, self.domain_id)),
             ("format", self.format.clone()),
             ("size", format!("{} ({} bytes)", bytes_text(self.virtual_size), self.virtual_size)),
-            ("state", legality(self.is_legal())),
+            ("state", legality(self.is_legal(), self.health.as_ref())),
             ("placement", self.placement_id.clone()),
             ("path", path_text(&self.path)),
             ("image file", or_dash(leaf.map_or("", |leaf| &leaf.path))),
@@ -87,6 +90,7 @@ impl Report for v1::Disk {
             ("created", time_text(self.created_unix_ms)),
             ("created by", format!("txn {}", self.created_by)),
         ];
+        fields.extend(health_fields(self.health.as_ref()));
         if let Some(chain) = &self.foreign_chain {
             let layers = [&chain.volumes[..], &chain.overlays].concat().join(", ");
             fields.push(("foreign chain", format!("{} (VM {} on {})", or_dash(&layers), chain.vm, chain.worker)));
@@ -116,7 +120,7 @@ impl Report for v1::Disk {
                 bytes_text(volume.allocated_bytes),
                 volume.role.clone(),
                 or_dash(&volume.snapshot),
-                legality(volume.legal),
+                legality(volume.legal, volume.health.as_ref()),
                 or_dash(&volume.parent_id),
                 or_dash(&volume.digest),
             ]);

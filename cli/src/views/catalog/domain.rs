@@ -7,6 +7,8 @@ use crate::views::catalog::block::blocked_fields;
 use crate::views::catalog::block::layout_fields;
 use crate::views::catalog::sanlock::lockspace_fields;
 use crate::views::catalog::storage::storage_fields;
+use crate::views::cells::health_fields;
+use crate::views::cells::health_word;
 use crate::views::cells::limit_text;
 use crate::views::list::Fields;
 use crate::views::list::Row;
@@ -74,6 +76,7 @@ impl Row for v1::Domain {
         "NAME",
         "TYPE",
         "STATE",
+        "HEALTH",
         ">PROVISIONED",
         ">ALLOCATED",
         ">FREE",
@@ -91,6 +94,7 @@ impl Row for v1::Domain {
             self.name.clone(),
             self.r#type.clone(),
             self.state.clone(),
+            health_word(self.health.as_ref()),
             bytes_text(self.provisioned_bytes),
             bytes_text(self.allocated_bytes),
             free_text(self),
@@ -124,11 +128,18 @@ impl Fields for v1::Domain {
                 ("mode", or_dash(&self.ownership.map(|files| format!("{:04o}", files.mode)).unwrap_or_default())),
             ]),
         }
+        fields.extend(health_fields(self.health.as_ref()));
         fields.extend([
             ("provisioned", bytes_text(self.provisioned_bytes)),
             ("allocated", bytes_text(self.allocated_bytes)),
             free_field(self),
         ]);
+        let available = self.known_free_bytes().map(|free| free.saturating_sub(self.reserved_bytes));
+        if let Some(excess) =
+            available.and_then(|free| self.unallocated_bytes.checked_sub(free)).filter(|bytes| *bytes > 0)
+        {
+            fields.push(("overcommitted", format!("guests can write {} more than is free", bytes_text(excess))));
+        }
         match self.block.as_ref().map(|block| &block.blocked_space[..]) {
             Some([]) => fields.push(("blocked", "none".to_owned())),
             Some(blocked) => fields.extend(blocked.iter().flat_map(blocked_fields)),

@@ -3,6 +3,7 @@
 use crate::output::bytes_text;
 use crate::output::clock_text;
 use crate::output::or_dash;
+use crate::views::cells::health_fields;
 use crate::views::cells::labels_text;
 use crate::views::list::Fields;
 use crate::views::list::Row;
@@ -47,6 +48,7 @@ impl Fields for GarbageDetail {
                 ("labels", labels_text(&garbage.labels)),
                 ("restorable", back),
             ]);
+            fields.extend(health_fields(garbage.health.as_ref()));
         }
         if !garbage.doomed_worker.is_empty() {
             let when = clock_text(garbage.doomed_ms, self.clock_ms);

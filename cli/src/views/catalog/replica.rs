@@ -1,5 +1,7 @@
 //! The text forms of a replica and its points.
 
+use crate::views::cells::health_fields;
+use crate::views::cells::health_word;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
@@ -29,19 +31,24 @@ fn is_copied(disk: &v1::ReplicaDisk) -> bool {
     disk.standing != "dropped" && disk.standing != "retired"
 }
 
+/// The present name of the source, or else the one that it had when the replica got it.
+fn source_name(disk: &v1::ReplicaDisk) -> &str {
+    if disk.source_name.is_empty() { &disk.source } else { &disk.source_name }
+}
+
 impl Row for v1::Replica {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "STATE", "DOMAIN", ">POINTS", ">AGE", ">NEXT", ">ALLOCATED", "DISKS"];
+        &["NAME", "STATE", "HEALTH", "DOMAIN", ">POINTS", ">AGE", ">NEXT", ">ALLOCATED", "DISKS"];
     const EMPTY_TEXT: &'static str =
         "No replicas found. Create one with: sdm replica create NAME --disks DISK --to DOMAIN";
 
     fn cells(&self) -> Vec<String> {
         let [age, next] = [self.age_ms, self.next_sync_in_ms].map(|ms| or_dash(&ms.map(age_text).unwrap_or_default()));
-        let disks: Vec<&str> =
-            self.disks.iter().filter(|disk| is_copied(disk)).map(|disk| disk.source.as_str()).collect();
+        let disks: Vec<&str> = self.disks.iter().filter(|disk| is_copied(disk)).map(source_name).collect();
         vec![
             self.name.clone(),
             self.state.clone(),
+            health_word(self.health.as_ref()),
             self.domain.clone(),
             self.points.len().to_string(),
             age,
@@ -108,7 +115,10 @@ fn disk_text(disk: &v1::ReplicaDisk) -> String {
         "retired" => "; an earlier chain",
         _ => "",
     };
-    format!("{} ({}), stored in {}{note}", disk.source, disk.format, or_dash(&disk.disk))
+    // Points and the options of a restore keep the first name.
+    let first_name =
+        if source_name(disk) == disk.source { String::new() } else { format!(", {} in the points", disk.source) };
+    format!("{} ({}{first_name}), stored in {}{note}", source_name(disk), disk.format, or_dash(&disk.disk))
 }
 
 fn interval_text(seconds: u64, otherwise: &str) -> String {
@@ -161,8 +171,13 @@ impl Report for ReplicaDetail {
         let settings = replica.settings.clone().unwrap_or_default();
         let mut fields =
             vec![("name", replica.name.clone()), ("state", replica.state.clone()), ("domain", replica.domain.clone())];
+        fields.extend(health_fields(replica.health.as_ref()));
         fields.extend(unless_empty("directory", &replica.directory));
-        fields.extend(unless_empty("vm", &replica.vm_id));
+        if replica.vm.is_empty() {
+            fields.extend(unless_empty("vm", &replica.vm_id));
+        } else {
+            fields.push(("vm", format!("{} ({})", replica.vm, replica.vm_id)));
+        }
         fields.extend(replica.disks.iter().map(|disk| ("disk", disk_text(disk))));
         fields.extend(unless_empty("excluded", &replica.excluded.join(", ")));
         fields.extend([

@@ -5,6 +5,8 @@ use crate::output::Table;
 use crate::output::bytes_text;
 use crate::output::one_line;
 use crate::output::or_dash;
+use crate::views::cells::health_fields;
+use crate::views::cells::legality;
 use crate::views::cells::path_text;
 use crate::views::cells::reference_text;
 use crate::views::list::fields_text;
@@ -12,7 +14,7 @@ use sdm_proto::wire::v1;
 
 fn state_text(volume: &v1::Volume) -> String {
     match (volume.legal, volume.illegal_because.as_str()) {
-        (true, _) => "legal".to_owned(),
+        (true, _) => legality(true, volume.health.as_ref()),
         (false, "") => "illegal (cannot be used)".to_owned(),
         (false, why) => format!("illegal (cannot be used): {}", one_line(why)),
     }
@@ -37,6 +39,7 @@ impl Report for v1::GetVolumeResponse {
             ("digest", or_dash(&volume.digest)),
             ("blake3", or_dash(&volume.blake3)),
         ];
+        fields.extend(health_fields(volume.health.as_ref()));
         if !volume.pending_merge.is_empty() {
             fields.push(("deleted snapshot", format!("its merge {}", volume.pending_merge)));
         }

@@ -6,11 +6,13 @@ use super::parts::badge;
 use super::parts::card;
 use super::parts::count;
 use super::parts::date;
+use super::parts::finding;
 use super::parts::named;
 use super::parts::note;
 use super::parts::table;
 use super::report::Context;
 use crate::present;
+use crate::present::health::hosts::of_host;
 use crate::services::certificate;
 use crate::services::cluster::status_checks::attribution;
 use crate::services::settings;
@@ -52,7 +54,9 @@ pub(super) fn workers(context: &Context, window: Window) -> Markup {
         return html! {};
     }
     let mut workers: Vec<_> = state.workers.values().collect();
-    workers.sort_by_key(|worker| (worker.is_live(), worker.takes_work(), &worker.identity.name));
+    let is_quiet = |worker| of_host(state, worker).into_finding().is_none();
+    workers
+        .sort_by_cached_key(|worker| (worker.is_live(), is_quiet(worker), worker.takes_work(), &worker.identity.name));
     let rows = window.of(workers).map(|row| {
         let worker = present::worker(state, row);
         let cells = [
@@ -64,6 +68,7 @@ pub(super) fn workers(context: &Context, window: Window) -> Markup {
                     @if let Some(limit) = row.limit { " · limited to " (limit) }
                 }
                 @if !row.is_live() { small { "lost " (clock_text(worker.since_ms, context.now_ms)) } }
+                @if row.is_live() { (finding(worker.health.as_ref())) }
                 @if let Some(drain) = &worker.draining { small { "drained " (attribution(&drain.by, &drain.reason)) } }
             },
             html! { @if row.is_live() { (worker.domains.iter().filter(|seen| seen.reachable).count()) } @else { "-" } },

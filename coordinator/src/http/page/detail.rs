@@ -11,6 +11,7 @@ use super::parts::command;
 use super::parts::count;
 use super::parts::date;
 use super::parts::encode;
+use super::parts::finding;
 use super::parts::link;
 use super::parts::named;
 use super::parts::note;
@@ -70,6 +71,12 @@ fn one(context: &Context, requested_name: &str, explained: &v1::Explanation) -> 
     let host = if kind == "worker" { explained.id.parse().ok() } else { None };
     let explained_disk = if kind == "disk" { disk.as_ref() } else { None };
     let replica = explained.name.strip_prefix("replica/").and_then(|name| state.replicas.get(&name.parse().ok()?));
+    let health = match kind {
+        "disk" => disk.as_ref().and_then(|disk| disk.health.clone()),
+        "vm" => vm.as_ref().and_then(|vm| vm.health.clone()),
+        "worker" => host.and_then(|id| present::worker(state, state.workers.get(&id)?).health),
+        _ => replica.and_then(|replica| present::replica(state, replica).health),
+    };
     let body = html! {
         section.subject id="subject" aria-labelledby="subject-title" tabindex="-1" {
             p.kind { (kind) }
@@ -80,6 +87,7 @@ fn one(context: &Context, requested_name: &str, explained: &v1::Explanation) -> 
                 (badge(vm.as_ref().map_or(&explained.state, vms::shown_state)))
             }
             p { (humanize_sizes(&explained.title)) }
+            @if let Some(health) = health.filter(|health| !health.message.is_empty()) { p { (finding(Some(&health))) } }
             @if ["disk", "vm", "worker", "domain", "replica"].contains(&kind) {
                 p { a href={ "history?name=" (encode(&explained.name)) } { "Show its history" } }
             }
@@ -174,6 +182,7 @@ fn chain(disk: &v1::Disk, current: &str) -> Markup {
                             @if hidden > 0 { " and " (count(hidden)) " more" }
                         }
                     }
+                    @if volume.legal { (finding(volume.health.as_ref())) }
                     (note(&volume.illegal_because))
                     @if !volume.pending_merge.is_empty() {
                         (note(&format!("A deleted snapshot. Its merge {}", volume.pending_merge)))

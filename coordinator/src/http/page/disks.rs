@@ -11,16 +11,20 @@ use super::parts::count;
 use super::parts::date;
 use super::parts::encode;
 use super::parts::field;
+use super::parts::finding;
 use super::parts::link;
 use super::parts::named;
 use super::parts::note;
 use super::parts::table;
 use super::report::Context;
+use crate::present;
+use crate::present::health::volumes::of_disk;
 use crate::request::resolve;
 use maud::Markup;
 use maud::html;
 use sdm_proto::human::bytes_text;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::values::labels::LabelFilter;
 use sdm_proto::values::labels::labels_text;
 use sdm_state::State;
@@ -136,6 +140,7 @@ fn disk_table<'s>(state: &State, disks: impl Iterator<Item = &'s Disk>) -> Marku
                 @if disk.template { (badge("template")) }
                 @if !state.is_legal(disk) { (badge("illegal")) }
                 @if let Some(attachment) = attachment { (badge(attachment.state.as_str())) }
+                @if state.is_legal(disk) { (finding(Some(&present::health(of_disk(state, disk, unix_ms()))))) }
                 (note(&disk.description))
                 @if !disk.labels.is_empty() {
                     small {

@@ -3,6 +3,7 @@
 use maud::Markup;
 use maud::html;
 use sdm_proto::human;
+use sdm_proto::wire::v1;
 use std::fmt::Write as _;
 
 /// Rows on a list's own page.
@@ -121,7 +122,7 @@ pub(super) fn tone(state: &str) -> &'static str {
         | "unknown" | "blocked" | "unmapped" | "overdue" | "incomplete" | "interrupted" | "overcommitted"
         | "behind" => "warn",
         "error" | "lost" | "unreachable" | "aborted" | "refused" | "fencing" | "illegal" | "unfenced" | "failed"
-        | "damaged" | "stalled" => "error",
+        | "damaged" | "stalled" | "bad" => "error",
         _ if state.starts_with("waiting") => "warn",
         _ => "plain",
     }
@@ -130,6 +131,12 @@ pub(super) fn tone(state: &str) -> &'static str {
 /// A state as a word. The colour only repeats it.
 pub(super) fn badge(state: &str) -> Markup {
     html! { @if !state.is_empty() { span.badge.(tone(state)) { (state) } } }
+}
+
+/// A line in a cell with the finding about an object. An object without one stays quiet.
+pub(super) fn finding(health: Option<&v1::Health>) -> Markup {
+    let health = health.filter(|health| !health.message.is_empty());
+    html! { @if let Some(health) = health { small { (badge(&health.state)) " " (health.message) } } }
 }
 
 /// A second line in a cell. Nothing if the text is empty.

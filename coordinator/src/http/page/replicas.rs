@@ -3,18 +3,20 @@
 use super::parts::Window;
 use super::parts::badge;
 use super::parts::card;
+use super::parts::finding;
 use super::parts::named;
 use super::parts::note;
 use super::parts::table;
 use super::report::Context;
 use crate::present;
+use crate::present::health::replicas::of_replica;
 use maud::Markup;
 use maud::html;
 use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
-use sdm_state::replicas::coverage::omissions;
 use sdm_state::replicas::health;
 use sdm_state::tables::replicas::Replica;
 
@@ -26,8 +28,7 @@ pub(super) fn list(context: &Context, window: Window) -> Markup {
     }
     let mut replicas: Vec<_> = state.replicas.values().collect();
     replicas.sort_by_cached_key(|row| {
-        let has_failed = present::is_overdue(state, row) || present::replica_error(row).is_some();
-        (!health::is_damaged(state, row), !has_failed, omissions(state, row).is_empty())
+        (!health::is_damaged(state, row), of_replica(state, row, unix_ms()).into_finding().is_none())
     });
     let body = html! { (replica_table(state, window.of(replicas))) (window.footer("replicas", state.replicas.len())) };
     card("replicas", "Replicas", html! {}, body)
@@ -42,6 +43,7 @@ pub(super) fn replica_table<'s>(state: &State, replicas: impl Iterator<Item = &'
                 (named("replica", &replica.name))
                 small { (present::plural(replica.points.len(), "point")) " in " (replica.domain) " · " (bytes_text(replica.allocated_bytes)) }
                 (note(error.map_or("", |error| &error.message)))
+                @if error.is_none() && replica.omissions.is_empty() { (finding(replica.health.as_ref())) }
                 @for omission in &replica.omissions { small { "leaves out " (omission.text) } }
             },
             html! { (replica.age_ms.map_or("-".to_owned(), age_text)) },

@@ -6,6 +6,7 @@ use super::parts::bar;
 use super::parts::card;
 use super::parts::count;
 use super::parts::encode;
+use super::parts::finding;
 use super::parts::hint;
 use super::parts::link;
 use super::parts::named;
@@ -13,8 +14,8 @@ use super::parts::note;
 use super::parts::table;
 use super::report::Context;
 use crate::present;
-use crate::services::cluster::space_checks::LOW_PERCENT;
-use crate::services::cluster::space_checks::is_low;
+use crate::present::space::LOW_PERCENT;
+use crate::present::space::is_low;
 use maud::Markup;
 use maud::html;
 use sdm_proto::human::bytes_text;
@@ -54,7 +55,7 @@ pub(super) fn capacity(context: &Context, row: &Domain) -> Markup {
     segments.extend((blocked > 0).then_some(("blocked", blocked)));
     // What guests can still write into their thin disks.
     let promised = context.report.totals.get(&row.id).map_or(0, |totals| totals.unallocated_bytes);
-    let is_overcommitted = free.is_some_and(|free| promised > free.saturating_sub(domain.reserved_bytes));
+    let is_overcommitted = is_low && free.is_some_and(|free| promised > free.saturating_sub(domain.reserved_bytes));
     segments.push((if is_overcommitted { "overcommitted" } else { "promised" }, promised));
     html! {
         li data-key=(domain.id) {
@@ -91,6 +92,7 @@ pub(super) fn capacity(context: &Context, row: &Domain) -> Markup {
             @for space in domain.block.iter().flat_map(|block| &block.blocked_space) {
                 (note(&format!("{} blocked: {}", space.amount_text(), space.cause)))
             }
+            @if domain.state_reason.is_empty() && !is_low && blocked == 0 { (finding(domain.health.as_ref())) }
             (note(&domain.state_reason))
         }
     }
@@ -110,6 +112,7 @@ pub(super) fn garbage(context: &Context, window: Window) -> Markup {
                     (item.kind) @if !item.domain.is_empty() { " in " (item.domain) }
                     @if item.due_ms > context.now_ms { " · due " (clock_text(item.due_ms, context.now_ms)) }
                 }
+                (finding(item.health.as_ref()))
                 (note(&item.blocked_by))
             },
             html! { (bytes_text(item.bytes)) },

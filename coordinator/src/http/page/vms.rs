@@ -10,6 +10,7 @@ use super::parts::count;
 use super::parts::date;
 use super::parts::encode;
 use super::parts::field;
+use super::parts::finding;
 use super::parts::hint;
 use super::parts::link;
 use super::parts::named;
@@ -18,6 +19,7 @@ use super::parts::table;
 use super::replicas::replica_table;
 use super::report::Context;
 use crate::present;
+use crate::present::health::vms::of_vm;
 use maud::Markup;
 use maud::html;
 use sdm_proto::human::bytes_text;
@@ -29,8 +31,6 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::replicas_of;
 use sdm_state::runs;
-use sdm_state::tables::cluster::workers::Worker;
-use sdm_state::tables::runs::RunSide;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use uuid::Uuid;
@@ -76,15 +76,14 @@ pub(super) struct Totals {
 }
 
 fn entries(state: &State) -> impl Iterator<Item = Entry<'_>> {
-    let is_fine = |side: &RunSide| side.halt.is_none() && state.workers.get(&side.worker).is_some_and(Worker::is_live);
-    let running = state.runs.values().map(move |run| {
-        let group = if run.sides.iter().all(is_fine) { Group::Running } else { Group::NeedsAttention };
-        Entry { group, name: &run.name, id: run.id }
-    });
-    let stopped = state.definitions.iter().filter(|(id, _)| !state.runs.contains(id)).map(|(id, row)| {
-        let group = if row.interruption.is_some() { Group::NeedsAttention } else { Group::Stopped };
-        Entry { group, name: &row.definition.name, id: *id }
-    });
+    let now_ms = unix_ms();
+    let entry = move |id, name, usual| {
+        let has_finding = of_vm(state, id, now_ms).into_finding().is_some();
+        Entry { group: if has_finding { Group::NeedsAttention } else { usual }, name, id }
+    };
+    let running = state.runs.values().map(move |run| entry(run.id, run.name.as_str(), Group::Running));
+    let stopped = state.definitions.iter().filter(|(id, _)| !state.runs.contains(id));
+    let stopped = stopped.map(move |(id, row)| entry(*id, row.definition.name.as_str(), Group::Stopped));
     running.chain(stopped)
 }
 
@@ -188,6 +187,8 @@ fn vm_table(state: &State, ids: impl Iterator<Item = Uuid>) -> Markup {
                     small { "went down with host " (vm.interrupted_on) }
                 } @else if !vm.hint.is_empty() {
                     small { (hint(&vm.hint)) }
+                } @else {
+                    (finding(vm.health.as_ref()))
                 }
             },
             html! {

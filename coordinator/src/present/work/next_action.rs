@@ -12,6 +12,7 @@ use sdm_state::plan::shared_storage::leases;
 use sdm_state::shared_storage::forecasts;
 use sdm_state::shared_storage::forecasts::Forecast;
 use sdm_state::shared_storage::lockspaces;
+use sdm_state::step_of_request;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::tasks::Awaited;
 use sdm_state::tables::tasks::Task;
@@ -58,6 +59,9 @@ fn describe(state: &State, txn: &Txn) -> Option<NextAction> {
         && let Some(task) = txn.task()
     {
         return Some(of_task(state, txn, task));
+    }
+    if txn.awaits_replica() {
+        return Some(of_replica_request(state, txn));
     }
     let settings = &state.meta.settings;
     let mut action = match &txn.phase {
@@ -163,6 +167,26 @@ fn of_task(state: &State, txn: &Txn, task: &Task) -> NextAction {
     (status, commands)
 }
 
+/// A sync, a prune or a deletion waits for whatever its step waits for.
+fn of_replica_request(state: &State, txn: &Txn) -> NextAction {
+    let (status, mut commands) =
+        step_of_request(state, txn).and_then(|step| describe(state, step)).unwrap_or_else(|| {
+            let awaits = "the leader to begin the next step".to_owned();
+            (
+                v1::Standing {
+                    state: "running".to_owned(),
+                    owner_kind: "nobody".to_owned(),
+                    awaits,
+                    ..Default::default()
+                },
+                Vec::new(),
+            )
+        });
+    commands.retain(|next| !next.command.starts_with("sdm txn watch"));
+    commands.push(suggest("wait for the transaction to finish", format!("sdm txn watch {}", txn.id)));
+    (status, commands)
+}
+
 fn between_steps(state: &State, txn: &Txn, task: &Task) -> NextAction {
     let mut commands = Vec::new();
     let (word, owner_kind, at_deadline) = match super::task::awaited(task) {
@@ -192,6 +216,9 @@ fn between_steps(state: &State, txn: &Txn, task: &Task) -> NextAction {
 
 /// Explains why an abort would be deferred, and until when. Returns `None` if it would take effect immediately.
 pub(crate) fn abort_deferral(state: &State, txn: &Txn) -> Option<String> {
+    if txn.awaits_replica() {
+        return Some("the sync first deletes what it has made, and commits if it already has its point".to_owned());
+    }
     if let Some(step) = open_step(state, txn) {
         let is_final_stage = !state.may_be_aborted(step);
         return abort_deferral(state, step).or_else(|| is_final_stage.then(|| "its step must finish first".to_owned()));

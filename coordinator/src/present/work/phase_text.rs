@@ -14,6 +14,7 @@ use sdm_state::handback::check_worker_release;
 use sdm_state::immediate_operations;
 use sdm_state::plan::shared_storage::leases;
 use sdm_state::shared_storage::lockspaces;
+use sdm_state::step_of_request;
 use sdm_state::tables::cluster::workers::Worker;
 use sdm_state::tables::jobs::Job;
 use sdm_state::tables::locks::LockSet;
@@ -39,6 +40,10 @@ pub(in crate::present) fn of(state: &State, txn: &Txn) -> String {
         Phase::Waiting { deadline_ms } => waiting(state, txn, *deadline_ms),
         Phase::Running if txn.fencing.is_some() => fencing(state, txn),
         Phase::Running if let Some(task) = txn.task() => of_task(state, txn, task),
+        Phase::Running if txn.awaits_replica() => match step_of_request(state, txn) {
+            Some(step) => format!("{}: {}", step.summary, of(state, step)),
+            None => "waiting for the leader to begin the next step".to_owned(),
+        },
         Phase::Running => match current_work(state, txn) {
             Some(Work { attempt: Some(attempt), .. }) => attempted(state, txn, attempt),
             Some(Work { queued: Some(queued), .. }) => format!("queued until {}; no timeout", free_slot(state, queued)),

@@ -3,6 +3,7 @@
 use prost::Message as _;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::step_of_request;
 use sdm_state::tables::tasks::Awaited;
 use sdm_state::tables::tasks::Build;
 use sdm_state::tables::tasks::DiskSource;
@@ -99,9 +100,9 @@ pub(super) fn awaited(task: &Task) -> Option<Awaited> {
     Some(task.wait.as_ref()?.awaited)
 }
 
-/// The transaction whose work shows what this one does now: a task's step, or else itself.
+/// The transaction whose work shows what this one does now: the step of a task or of a sync, or else itself.
 pub(crate) fn acting<'s>(state: &'s State, txn: &'s Txn) -> &'s Txn {
-    open_step(state, txn).unwrap_or(txn)
+    open_step(state, txn).or_else(|| step_of_request(state, txn)).unwrap_or(txn)
 }
 
 /// Such as "step 2 of 5".

@@ -2,9 +2,9 @@
 //! restored cluster stays suspended until it is reconciled and released.
 
 use crate::consensus::core::Core;
+use crate::read_scope;
 use crate::request::call::Call;
 use crate::request::resolve;
-use crate::request::stale;
 use crate::services::Context;
 use crate::services::backup::reconcile::Reconciliation;
 use bytes::Bytes;
@@ -54,7 +54,7 @@ pub(crate) async fn create_backup(
             .hint("wait for one to finish, or use another member")
     })?;
     let view = Call::begin(core).read().await?;
-    let survivor = if stale::is_requested() {
+    let survivor = if read_scope::is_stale() {
         Some(Survivor::read(StateView::clone(&view), core.inner.log.clone()).await)
     } else {
         None

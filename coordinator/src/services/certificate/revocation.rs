@@ -41,7 +41,7 @@ pub(crate) async fn revoke_certificate(
         let facts = facts_of(&CertificateInfo::from_pem(&request.certificate_pem)?, level);
         (facts.principal.clone(), Some(facts))
     };
-    let is_selected = |facts: &CertificateFacts| only.as_ref().is_none_or(|only| only.is_same(facts));
+    let is_selected = |facts: &CertificateFacts| only.as_ref().is_none_or(|only| facts.ends_with(only));
     if tls::caller().is_some_and(|caller| caller.principal == principal && is_selected(&facts_of(&caller, level))) {
         let message = format!("refusing to revoke the certificate of {principal} that this request uses");
         return Err(Refusal::new(Class::Precondition, Reason::RevokesItself, message).hint(format!(
@@ -134,7 +134,7 @@ fn protect_member(state: &State, principal: &Principal, only: Option<&Certificat
     let newest = certificates_of(state, principal).filter(|row| is_valid(row)).max_by_key(|row| row.recorded_ms);
     let is_member = state.members.values().any(|member| member.name.as_str() == name);
     let is_in_use = match (newest, only) {
-        (Some(newest), Some(only)) => only.is_same(&newest.facts),
+        (Some(newest), Some(only)) => newest.facts.ends_with(only),
         (Some(_), None) => true,
         (None, Some(_)) => false,
         // The member may use a certificate that is not recorded yet.

@@ -6,9 +6,9 @@ use super::member_checks::quorum_check;
 use super::member_checks::voter_count_check;
 use super::members::members;
 use super::replica_checks::backup_notice;
-use super::status_checks::confirmed_down;
+use super::status_checks::push_findings;
 use super::worker_checks::observed_checks;
-use super::worker_checks::replaced;
+use super::worker_checks::worker_checks;
 use crate::background::backups;
 use crate::background::domain_totals;
 use crate::background::version_report;
@@ -22,6 +22,7 @@ use crate::history;
 use crate::membership;
 use crate::present;
 use crate::present::check;
+use crate::present::health;
 use crate::request::page::Page;
 use crate::request::stale;
 use crate::services::certificate::checks::tls_checks;
@@ -42,7 +43,6 @@ use sdm_proto::wire::internal::v1::change_membership_request::Change;
 use sdm_proto::wire::v1;
 use sdm_raft_store::StateView;
 use sdm_state::State;
-use sdm_state::tables::catalog::Domain;
 use tokio::time::Instant;
 
 pub(crate) async fn get_status(core: &Core, _: v1::GetStatusRequest) -> Result<v1::GetStatusResponse, Refusal> {
@@ -62,9 +62,10 @@ pub(crate) async fn status(core: &Core) -> v1::GetStatusResponse {
     let mut checks = Vec::from_iter(quorum_check(core, &survey, is_confirmed));
     member_checks(&survey, has_quorum, &mut checks);
     voter_count_check(&members, &mut checks);
-    worker_checks(&view.state, &mut checks);
-    illegal_check(&view.state, &mut checks);
     let shown = core.display_state(&view.state);
+    worker_checks(&shown, &mut checks);
+    illegal_check(&view.state, &mut checks);
+    push_findings(&mut checks, health::volumes::findings(&view.state));
     state_checks(&view, &shown, &mut checks);
     let others = pings.iter().filter_map(|ping| ping.answer.as_ref().ok()?.backups.clone());
     let backups: Vec<_> = backups::report(core).into_iter().chain(others).collect();
@@ -226,45 +227,6 @@ fn illegal_check(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     }
 }
 
-fn worker_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
-    let live = state.live_workers();
-    if live == 0 && !state.workers.is_empty() {
-        let message =
-            format!("all workers are lost ({} registered): no storage operation can run", state.workers.len());
-        let hint = "start a worker on at least one host: `sdm serve`, or `systemctl start sdm` with the package";
-        checks.push(check(Reason::NoWorker, "error", message, hint));
-    }
-    for worker in state.workers.values().filter(|worker| !worker.is_live()) {
-        if state.fenced(worker.identity.id, worker.last_session().unwrap_or_default()) {
-            checks.push(confirmed_down(state, worker));
-            continue;
-        }
-        if let Some(check) = replaced(state, worker) {
-            checks.push(check);
-            continue;
-        }
-        let message = format!("worker {} is lost: it did not renew its lease", worker.identity.name);
-        // A session's id is the index of the entry that opened it.
-        let last_session = worker.last_session().unwrap_or_default();
-        let is_readmitted = state.meta.restored.as_ref().is_none_or(|restored| last_session > restored.index);
-        let readmit = if is_readmitted {
-            String::new()
-        } else {
-            format!("; it served the cluster before the restore, so add --readmit {}", state.cluster_id())
-        };
-        let hint =
-            format!("start the worker with its data directory (last address: {}){readmit}", worker.identity.address);
-        checks.push(check(Reason::WorkerLost, "warn", message, hint));
-    }
-    let reached = |domain: &Domain| state.workers_reaching(domain.id).next().is_some();
-    let unreached: Vec<&Domain> = state.domains.values().filter(|domain| !reached(domain)).collect();
-    let severity = if unreached.len() == state.domains.len() { "error" } else { "warn" };
-    for domain in unreached {
-        let message = format!("no worker reaches domain {} ({})", domain.name, domain.location);
-        checks.push(check(Reason::DomainUnreachable, severity, message, format!("sdm domain show {}", domain.name)));
-    }
-}
-
 fn counts(state: &State) -> v1::Counts {
     let count = |n: usize| n as u64;
     let held = state.locks_held();
@@ -281,37 +243,5 @@ fn counts(state: &State) -> v1::Counts {
         jobs: count(state.jobs.len()),
         garbage: count(state.garbage.len()),
         sessions: count(state.sessions.len()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::test_state::Sample;
-
-    fn severities(sample: &Sample) -> Vec<(String, String)> {
-        let mut checks = Vec::new();
-        worker_checks(&sample.state, &mut checks);
-        checks.into_iter().map(|check| (check.code, check.severity)).collect()
-    }
-
-    fn found(code: &str, severity: &str) -> (String, String) {
-        (code.to_owned(), severity.to_owned())
-    }
-
-    #[test]
-    fn one_loss_is_a_warning_and_the_loss_of_all_an_error() {
-        let mut sample = Sample::new();
-        assert_eq!(severities(&sample), []);
-        sample.see("a", "nfs1", Some("stale handle"));
-        assert_eq!(severities(&sample), [found("DOMAIN_UNREACHABLE", "warn")]);
-        sample.arrive("b");
-        sample.see("b", "nfs1", None);
-        sample.lose("a");
-        assert_eq!(severities(&sample), [found("WORKER_LOST", "warn"), found("DOMAIN_UNREACHABLE", "warn")]);
-        sample.lose("b");
-        let all = severities(&sample);
-        assert_eq!(all[0], found("NO_WORKER", "error"));
-        assert_eq!(all.iter().filter(|check| **check == found("DOMAIN_UNREACHABLE", "error")).count(), 2);
     }
 }

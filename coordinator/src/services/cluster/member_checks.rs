@@ -4,10 +4,12 @@ use super::members::is_pending;
 use super::status_checks::push_warnings;
 use crate::consensus::core::Core;
 use crate::consensus::health::diagnosis;
-use crate::consensus::health::survey::Condition;
 use crate::consensus::health::survey::Survey;
 use crate::consensus::health::survey::SurveyedMember;
 use crate::present::check;
+use crate::present::health::Health;
+use crate::present::health::members;
+use crate::present::warning;
 use sdm_proto::human::age_text;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
@@ -43,51 +45,14 @@ pub(super) fn quorum_check(core: &Core, survey: &Survey, is_confirmed: bool) -> 
 
 pub(super) fn member_checks(survey: &Survey, has_quorum: bool, checks: &mut Vec<v1::HealthCheck>) {
     for member in &survey.members {
-        let name = member.name();
-        let problem = member.problem();
-        let not_counted = |reason: Reason| {
-            let message = format!("member {name} answers, but does not replicate: {problem}");
-            let warning = if survey.leadership.is_voter(member.ping.id) {
-                ". It does not count towards the quorum, so stop no other member"
-            } else {
-                ""
-            };
-            check(reason, "warn", message, diagnosis::member_remedy(member) + warning)
-        };
-        match member.condition() {
-            Condition::Ok | Condition::Unknown => {}
-            Condition::Unreachable => checks.push(unreachable_check(member, has_quorum)),
-            Condition::Stalled => checks.push(not_counted(Reason::MemberDiskStalled)),
-            Condition::Behind => checks.push(not_counted(Reason::MemberBehind)),
-        }
-        if member.has_slow_disk() {
-            let message = format!(
-                "each sync of member {name} takes {} or more; a change waits for one or two, and an election for five",
-                age_text(member.own.sync_ms)
-            );
-            checks.push(check(Reason::MemberDiskSlow, "warn", message, diagnosis::SLOW_DISK_REMEDY));
-        }
+        let parts = members::parts(survey, member, has_quorum);
+        checks.extend(parts.into_iter().filter_map(Health::into_finding).map(warning));
     }
     let broken = survey.broken_links().into_iter().map(|(from, to)| {
         let message = format!("member {} cannot reach member {}, although both are running", from.name(), to.name());
         (message, diagnosis::link_remedy(to))
     });
     push_warnings(checks, Reason::MembersDisconnected, broken.collect());
-}
-
-fn unreachable_check(member: &SurveyedMember, has_quorum: bool) -> v1::HealthCheck {
-    let name = member.name();
-    let message = format!("member {name} at {} is unreachable: {}", member.ping.node.address, member.problem());
-    let lost = if has_quorum {
-        format!(
-            "`sdm member remove {name}`, or start a member with --learner and run `sdm member replace {name} --with NEW`"
-        )
-    } else {
-        "run `sdm member remove` once a majority is running".to_owned()
-    };
-    let hint =
-        format!("start sdm on its host (`systemctl start sdm`), or fix the network; if it is permanently lost: {lost}");
-    check(Reason::MemberUnreachable, "warn", message, hint)
 }
 
 pub(super) fn voter_count_check(members: &[v1::Member], checks: &mut Vec<v1::HealthCheck>) {

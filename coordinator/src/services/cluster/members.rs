@@ -4,6 +4,9 @@ use crate::consensus::core::Core;
 use crate::consensus::health::own_status::LEADER;
 use crate::consensus::health::survey::Survey;
 use crate::consensus::health::survey::SurveyedMember;
+use crate::present;
+use crate::present::health::Health;
+use crate::present::health::members::of_member;
 use crate::services::member;
 use sdm_proto::human::hex;
 use sdm_proto::wire::internal::v1::PingResponse;
@@ -59,6 +62,7 @@ fn row(survey: &Survey, state: &State, member: &SurveyedMember) -> v1::Member {
         role: role.to_owned(),
         reachable: member.is_reachable(),
         state: member.condition().name().to_owned(),
+        health: Some(present::health(of_member(survey, member))),
         witness: member.own.is_witness,
         error,
         version: known.map(|known| known.version.clone()).unwrap_or_default(),
@@ -84,6 +88,7 @@ fn announced(expected: &AnnouncedMember) -> v1::Member {
         name: expected.name.to_string(),
         address: expected.address.clone(),
         role: ANNOUNCED.to_owned(),
+        health: Some(present::health(Health::Unknown)),
         error: format!("has not joined yet; will be a {role}"),
         ..v1::Member::default()
     }

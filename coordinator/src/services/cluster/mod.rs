@@ -1,6 +1,6 @@
 //! `ClusterService`: status and membership.
 //!
-//! - `api`: the gRPC handlers, and the health checks of workers and domains.
+//! - `api`: the gRPC handlers. The findings about single objects come from `present::health`.
 //! - `backup_checks`: health checks for scheduled backups.
 //! - `block_checks`: health checks for the blocked space, slots and extent maps of block domains.
 //! - `host_checks`: health checks for clocks and CAs that differ among hosts.
@@ -10,11 +10,11 @@
 //! - `space_checks`: health checks for low space and overcommit.
 //! - `status_checks`: health checks for maintenance, draining, fencing and audits.
 //! - `vm_checks`: health checks for the hosts of running VMs.
-//! - `worker_checks`: health checks for replaced, cloned and unreachable workers, and for calls from another cluster.
+//! - `worker_checks`: health checks for hosts and their domains, for cloned and unreachable workers, and for calls from another cluster.
 
 mod api;
 mod backup_checks;
-pub(crate) mod block_checks;
+mod block_checks;
 pub(crate) mod host_checks;
 mod member_checks;
 mod members;

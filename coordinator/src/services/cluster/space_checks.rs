@@ -2,6 +2,7 @@
 
 use super::status_checks::push_warnings;
 use crate::present;
+use crate::present::space::is_low;
 use sdm_proto::human::bytes_text;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -9,9 +10,6 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::space::DomainTotals;
 use std::collections::BTreeMap;
-
-/// oVirt's default threshold for its low space warning.
-pub(crate) const LOW_PERCENT: u64 = 10;
 
 /// A file system with its domains, or one block domain.
 #[derive(Default)]
@@ -65,12 +63,8 @@ fn storages<'a>(state: &'a State, totals: &DomainTotals) -> Vec<Storage<'a>> {
     found.into_values().collect()
 }
 
-pub(crate) fn is_low(available_bytes: u64, total_bytes: u64) -> bool {
-    available_bytes < total_bytes / 100 * LOW_PERCENT
-}
-
-/// Adds the warnings to `checks`, and returns the notices. Thin provisioning is normal, so overcommit is no check: clients
-/// of the first release count every check as a warning, whatever its severity.
+/// Adds the warnings to `checks`, and returns the notices. Thin provisioning is normal, so overcommit is reported only
+/// beside low space, and is no check: clients of the first release count every check as a warning.
 pub(super) fn space_checks(
     state: &State,
     totals: &DomainTotals,
@@ -84,9 +78,10 @@ pub(super) fn space_checks(
         let available = found.free_bytes.saturating_sub(found.reserved_bytes);
         let reserved = if found.reserved_bytes > 0 { " and not reserved for jobs" } else { "" };
         let free = format!("{} of {} are free{reserved}", bytes_text(available), bytes_text(found.total_bytes));
-        if is_low(available, found.total_bytes) {
-            low.push((format!("{subject} is low on space: {free}"), hint.clone()));
+        if !is_low(available, found.total_bytes) {
+            continue;
         }
+        low.push((format!("{subject} is low on space: {free}"), hint.clone()));
         if available < found.unallocated_bytes {
             let more = bytes_text(found.unallocated_bytes);
             let message = format!("{subject} is overcommitted: guests can write {more} more, but {free}");
@@ -131,11 +126,10 @@ mod tests {
 
     #[test]
     fn domains_on_one_file_system_are_assessed_together() {
-        assert_eq!(checks(11, ["one", "two"]), [""; 0]);
-        assert_eq!(checks(12, ["one", "one"]), [""; 0]);
+        assert_eq!(checks(11, ["one", "one"]), [""; 0], "overcommitment alone is ordinary");
         let together = "DOMAIN_OVERCOMMITTED the file system of domains nfs1, nfs2 is overcommitted: guests can write \
-                        12.0 GiB more, but 11.0 GiB of 100.0 GiB are free";
-        assert_eq!(checks(11, ["one", "one"]), [together]);
+                        12.0 GiB more, but 9.0 GiB of 100.0 GiB are free";
+        assert_eq!(checks(9, ["one", "one"])[1..], [together]);
         let low = |name| {
             format!("DOMAIN_LOW_SPACE the file system of domain {name} is low on space: 9.0 GiB of 100.0 GiB are free")
         };

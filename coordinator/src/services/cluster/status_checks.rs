@@ -6,6 +6,9 @@ use super::replica_checks::replica_checks;
 use super::sanlock_checks::sanlock_checks;
 use super::vm_checks::vm_checks;
 use crate::present::check;
+use crate::present::health::Finding;
+use crate::present::health::Health;
+use crate::present::health::domains;
 use crate::present::plural;
 use crate::present::unsafe_mounts;
 use crate::services::cluster::restore_checks::restore_checks;
@@ -17,7 +20,6 @@ use sdm_state::dry_run::merge_failure;
 use sdm_state::pending_merges;
 use sdm_state::shared_storage::forecasts::fencing_prefix;
 use sdm_state::tables::catalog::DomainState;
-use sdm_state::tables::cluster::workers::Worker;
 
 /// The most warnings of one kind that are listed. The rest are counted.
 const LISTED_MAX: usize = 8;
@@ -50,6 +52,20 @@ pub(crate) fn operator_checks(state: &State) -> Vec<v1::HealthCheck> {
 
 pub(crate) fn push_warnings(checks: &mut Vec<v1::HealthCheck>, code: Reason, all: Vec<(String, String)>) {
     push_checks(checks, code, "warn", all);
+}
+
+/// Adds the findings as warnings, with those of one code together.
+pub(super) fn push_findings(checks: &mut Vec<v1::HealthCheck>, findings: impl IntoIterator<Item = Finding>) {
+    let mut groups: Vec<(Reason, Vec<(String, String)>)> = Vec::new();
+    for Finding { code, message, hint } in findings {
+        match groups.iter_mut().find(|(own, _)| *own == code) {
+            Some((_, group)) => group.push((message, hint)),
+            None => groups.push((code, vec![(message, hint)])),
+        }
+    }
+    for (code, group) in groups {
+        push_warnings(checks, code, group);
+    }
 }
 
 pub(super) fn push_checks(checks: &mut Vec<v1::HealthCheck>, code: Reason, severity: &str, all: Vec<(String, String)>) {
@@ -103,18 +119,6 @@ fn drained(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     push_warnings(checks, Reason::WorkerDraining, all.collect());
 }
 
-/// The warning for a lost worker whose host an operator has confirmed down.
-pub(crate) fn confirmed_down(state: &State, worker: &Worker) -> v1::HealthCheck {
-    let name = &worker.identity.name;
-    let attached = state.attachments_at(worker.identity.id).next();
-    let hint = match attached.and_then(|row| Some((row, state.disks.get(&row.disk)?))) {
-        Some((row, disk)) => state.detach_hint(row, disk.name.as_str()),
-        None => format!("if the host will not return: sdm worker remove {}", state.host_to_name(worker.identity.id)),
-    };
-    let message = format!("worker {name} is lost, and its host is confirmed down");
-    check(Reason::WorkerLost, "warn", message, hint)
-}
-
 fn unfenced(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let rows = state.unfenced_attachments().filter_map(|token| state.attachments.get(token));
     let all = rows.map(|row| {
@@ -148,28 +152,16 @@ fn fencing(state: &State, checks: &mut Vec<v1::HealthCheck>) {
 
 fn audits(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     let mut orphans = Vec::new();
-    let mut lost = Vec::new();
-    let mut failed = Vec::new();
     for domain in state.domains.values().filter(|domain| !domain.state.is_hidden()) {
         let (name, Some(last)) = (&domain.name, &domain.last_audit) else { continue };
-        if let Some(error) = &last.error {
-            let message = format!("the last audit of domain {name} failed, so its disks may be missing: {error}");
-            failed.push((message, format!("fix the cause, and repeat it: sdm gc audit {name}")));
-        }
         if last.counts.orphans > 0 {
             let message = format!("the last audit of domain {name} found {}", plural(last.counts.orphans, "orphan"));
             orphans.push((message, format!("sdm gc audit {name} --apply")));
         }
-        if last.counts.lost > 0 {
-            let missing = plural(last.counts.lost, "catalog item");
-            let message = format!("the last audit of domain {name} did not find {missing} on the storage");
-            let hint = format!("`sdm gc audit {name}` names the disks; restore or delete them, then run it again");
-            lost.push((message, hint));
-        }
     }
     push_warnings(checks, Reason::OrphansFound, orphans);
-    push_warnings(checks, Reason::VolumeMissing, lost);
-    push_warnings(checks, Reason::AuditFailed, failed);
+    let faults = state.domains.values().flat_map(|domain| domains::audit_faults(state, domain));
+    push_findings(checks, faults.filter_map(Health::into_finding));
 }
 
 #[cfg(test)]

@@ -2,8 +2,9 @@
 //! drive libvirt, or because QEMU uses an unexpected chain; and about guests that are paused or frozen, or
 //! that died with their host, or whose QEMU has a known fault.
 
+use super::status_checks::push_findings;
 use super::status_checks::push_warnings;
-use sdm_proto::human::clock_text;
+use crate::present::health::vms;
 use sdm_proto::reason::Reason;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -17,16 +18,8 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         (message, runs::lost_hint(state, run).unwrap_or_default())
     });
     push_warnings(checks, Reason::VmUnfenced, unfenced.collect());
-    push_warnings(checks, Reason::VmInterrupted, interruptions(state));
-    for (code, is_frozen) in [(Reason::GuestPaused, false), (Reason::GuestFrozen, true)] {
-        let halted = state.runs.values().filter_map(|run| {
-            let condition = runs::condition(state, run).filter(|condition| condition.is_frozen() == is_frozen)?;
-            let vm = runs::vm_label(&run.name);
-            let host = state.worker_label(run.worker());
-            Some((format!("VM {vm} on host {host} {}", condition.text()), condition.hint(state, run)))
-        });
-        push_warnings(checks, code, halted.collect());
-    }
+    push_findings(checks, state.definitions.values().flat_map(|row| vms::definition_findings(state, row)));
+    push_findings(checks, state.runs.values().flat_map(|run| vms::run_findings(state, run)));
     // A worker that has just connected reports the option before its domains.
     let plain = state.workers.values().filter(|worker| !worker.runs_vms && !worker.domains.is_empty());
     let disabled = plain.filter(|worker| runs::runs_at(state, worker.identity.id).next().is_some()).map(|worker| {
@@ -35,35 +28,7 @@ pub(super) fn vm_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
         (message, "restart that worker with --vms".to_owned())
     });
     push_warnings(checks, Reason::VmsDisabled, disabled.collect());
-    let unknown = state.open_txns_from(0).filter_map(|txn| {
-        let cause = &txn.live()?.unknown.as_ref()?.message;
-        Some((
-            format!("transaction {} ({}) needs an operator: {cause}", txn.id, txn.summary),
-            runs::exit_hint(state, txn)?,
-        ))
-    });
-    push_warnings(checks, Reason::ChainUnknown, unknown.collect());
-    let missing = state.runs.values().flat_map(|run| runs::missing_disks::warnings(state, run));
-    push_warnings(checks, Reason::VmDiskMissing, missing.collect());
+    push_findings(checks, state.open_txns_from(0).filter_map(|txn| vms::unknown_chain(state, txn)));
     push_warnings(checks, Reason::ForeignChain, runs::foreign_chain::warnings(state).collect());
     push_warnings(checks, Reason::QemuFault, runs::qemu::warnings(state));
-}
-
-/// The message and the hint for each VM that died with its host.
-fn interruptions(state: &State) -> Vec<(String, String)> {
-    let mut warnings = Vec::new();
-    for row in state.definitions.values() {
-        let Some(interruption) = &row.interruption else { continue };
-        let message = format!(
-            "VM {} went down with host {} (noticed {}), and has not started since",
-            runs::vm_label(&row.definition.name),
-            interruption.host,
-            clock_text(interruption.at_ms, state.meta.clock_ms)
-        );
-        let vm = runs::definition_word(state, &row.definition);
-        let hint =
-            format!("start it on a host with `sdm vm start {vm}`, or leave it stopped: `sdm vm acknowledge {vm}`");
-        warnings.push((message, hint));
-    }
-    warnings
 }

@@ -12,7 +12,7 @@ use crate::present::findings::present_finding;
 use crate::request::call::Call;
 use crate::request::expected_files::check_request;
 use crate::request::expected_files::expected;
-use crate::request::replica_files;
+use crate::request::readings;
 use crate::request::resolve;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
@@ -153,7 +153,7 @@ impl DomainCheck {
                 checks = volume_checks(&before.state, &after.state, disk, &answer, &findings);
                 self.record_digests(&before.state, disk, &answer).await;
             }
-            replica_files::record(&self.core, &before.state, &findings, &checks).await;
+            readings::record(&self.core, &before.state, &findings, &checks).await;
             for check in checks {
                 self.count(&mut summary, check);
             }

@@ -7,6 +7,7 @@ use crate::present::plural;
 use crate::request::call::Call;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::RequestHash;
+use crate::request::readings;
 use crate::request::resolve;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
@@ -21,6 +22,7 @@ use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::v1;
@@ -29,6 +31,7 @@ use sdm_raft_store::StateView;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::has_forgotten_attempt;
+use sdm_state::records_all_readings;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::records::ENTRY_WEIGHT_MAX;
 use sdm_state::shared_storage::records::weight;
@@ -117,11 +120,11 @@ impl Audit {
     }
 }
 
-/// Audits a domain without changing anything.
+/// Audits a domain without marking any garbage.
 pub(super) async fn count_findings(core: &Core, domain: DomainId, grace: Duration) -> Result<AuditCounts, Refusal> {
     let scan = Scan::reading(core, domain, grace).await?;
     let (first, _) = scan.list().await?;
-    Ok(counts_of(&scan.compare(first).await?.0.summary))
+    Ok(counts_of(core, &scan.compare(first).await?.0.summary))
 }
 
 /// Lists a domain once, which suspends a cluster that has forgotten one of its placements.
@@ -129,8 +132,10 @@ pub(super) async fn look_for_rollback(core: &Core, domain: DomainId) -> Result<(
     Scan::reading(core, domain, Duration::ZERO).await?.list().await.map(drop)
 }
 
-fn counts_of(summary: &v1::AuditSummary) -> AuditCounts {
-    AuditCounts { revision: summary.revision, orphans: summary.orphans, lost: summary.lost, unknown: summary.unknown }
+fn counts_of(core: &Core, summary: &v1::AuditSummary) -> AuditCounts {
+    let v1::AuditSummary { revision, orphans, lost, unknown, .. } = *summary;
+    let unix_ms = if records_all_readings(&core.view().state) { unix_ms() } else { 0 };
+    AuditCounts { revision, orphans, lost, unknown, unix_ms }
 }
 
 /// Stores the result as the domain's last audit. If that fails, the next scheduled audit replaces it.
@@ -178,6 +183,10 @@ impl Scan {
         let compare =
             move || AuditFindings::compare(&before.state, &after.state, &domain, &first, &second, &differences);
         let mut found = records::compute(items, compare).await?;
+        // On a block domain, a lost volume has wrong records, which `sdm domain check` examines.
+        if self.domain.block.is_none() && !self.header.dry_run {
+            readings::record_lost(&self.core, &view.state, &found.findings).await;
+        }
         found.summary.domain = self.domain.name.to_string();
         found.summary.worker = self.before.state.worker_label(worker.0);
         found.summary.grace_ms = u64::try_from(self.grace.as_millis()).unwrap_or(u64::MAX);
@@ -194,16 +203,17 @@ impl Scan {
         for finding in found.findings {
             send(to, Message::Finding(finding)).await?;
         }
-        let mut counts = counts_of(&summary);
+        let mut counts = counts_of(&self.core, &summary);
         if self.apply {
             self.adopt(&view.state, &found.orphans, &mut summary).await?;
             // Each orphan is garbage now, or has turned out not to be one.
             counts = AuditCounts { revision: self.core.view().state.applied_index(), orphans: 0, ..counts };
         }
         // Replace the result of a scheduled audit, so that its warning clears when the operator has acted. A loss is
-        // always recorded, so that the status shows it.
+        // always recorded, so that the status shows it, and so is a clean result, which is evidence of health.
         let has_result = view.state.domains.get(&self.domain.id).is_some_and(|domain| domain.last_audit.is_some());
-        if (has_result || counts.lost > 0) && !self.header.dry_run {
+        let is_evidence = counts.unix_ms > 0 && counts.orphans == 0;
+        if (has_result || counts.lost > 0 || is_evidence) && !self.header.dry_run {
             record(&self.core, self.domain.id, AuditOutcome::Completed(counts)).await;
         }
         Ok(summary)

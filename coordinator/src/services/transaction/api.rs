@@ -216,8 +216,11 @@ pub(crate) async fn retry_transaction(
     request: v1::RetryTransactionRequest,
 ) -> Result<v1::RetryTransactionResponse, Refusal> {
     let txn = resolve::txn_id(&request.id)?;
-    // A task is retried through its step.
-    let txn = core.view().state.txns.get(&txn).and_then(|row| row.task()?.step).map_or(txn, |step| step.id);
+    // A task or a sync is retried through its step.
+    let txn = {
+        let state = &core.view().state;
+        state.txns.get(&txn).map_or(txn, |row| present::acting(state, row).id)
+    };
     let by = attributed(request.initiator.chars().filter(|c| !c.is_control()).take(REASON_BYTES_MAX / 16).collect());
     if !request.unreachable_token.is_empty() {
         return try_another_worker(core, txn, &request).await;
@@ -249,6 +252,9 @@ fn shown(state: &State, id: TxnId) -> Result<v1::Transaction, Refusal> {
 
 /// Describes what an abort would do.
 fn abort_effects(state: &State, txn: &Txn) -> Vec<String> {
+    if txn.awaits_replica() && !state.may_be_aborted(txn) {
+        return vec![format!("transaction {} has begun to delete points: an abort would be refused", txn.id)];
+    }
     if let Some(why) = present::abort_deferral(state, txn) {
         return vec![format!("transaction {} would not be aborted immediately: {why}", txn.id)];
     }

@@ -127,6 +127,7 @@ impl Operations {
             mount: None,
             lun_faults: Vec::new(),
             missing_luns: Vec::new(),
+            lacks_inodes: false,
         };
         let items = self.domains.iter().map(|domain| DomainReport { domain: *domain, probe: probe(domain) }).collect();
         self.timed("domains", Command::ReportDomains { session: self.worker, items });

@@ -41,6 +41,9 @@ pub(in crate::apply) fn change_certificates(state: &mut State, change: &Certific
         CertificateChange::Revoke { certificate, revocation } => {
             record(state, certificate, "");
             revoke(state, &key_of(state, certificate), revocation);
+            for (key, _) in state.certificates.clone().iter().filter(|(_, row)| row.facts.ends_with(certificate)) {
+                revoke(state, key, revocation);
+            }
         }
         CertificateChange::RevokePrincipal { principal, revocation, issued_until_unix } => {
             for (key, _) in state.certificates.clone().iter().filter(|(_, row)| row.facts.principal == *principal) {
@@ -85,6 +88,11 @@ fn record(state: &mut State, facts: &CertificateFacts, by: &str) {
             row.facts.issuer.clone_from(&facts.issuer);
             state.certificates.remove(&key);
             state.certificates.put(row.facts.id(), row);
+        } else if row.facts.extends.is_empty() && !facts.extends.is_empty() {
+            // It was recorded below level 12.
+            let mut row = row.clone();
+            row.facts.extends.clone_from(&facts.extends);
+            state.certificates.put(key, row);
         }
         return;
     }

@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::acceptance::confirm;
+use crate::apply::damage;
 use crate::apply::replicas;
 use crate::measurement::grown_size;
 use crate::state::State;
@@ -60,6 +61,7 @@ impl State {
                 allocated_bytes,
                 blake3,
                 digest,
+                check: damage::acceptance(self, txn),
                 ..row.without_checksums()
             });
             confirm(self, disk.placement, result.volume);

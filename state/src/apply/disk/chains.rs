@@ -3,6 +3,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7::NEXT_STAGE;
+use crate::apply::damage;
 use crate::apply::replicas;
 use crate::apply::retirement::OldPlacement;
 use crate::apply::retirement::Retired;
@@ -248,7 +249,8 @@ impl State {
         };
         let freed = old.as_ref().map_or(0, |old| self.own_bytes(old, linked));
         let leaf = chain_plan.layers.last().map(|layer| layer.volume.id);
-        for (layer, result) in chain_plan.layers.iter().zip(results) {
+        let mut merged_damage = damage::of_merged_volume(self, txn, chain_plan);
+        for (at, (layer, result)) in chain_plan.layers.iter().zip(results).enumerate() {
             let mut row = layer.volume.clone();
             row.file_size = result.file_size;
             row.allocated_bytes = result.allocated_bytes;
@@ -256,6 +258,13 @@ impl State {
                 row.virtual_size = result.virtual_size;
             }
             row.record_checksums(result);
+            let merged = merged_damage.take_if(|(target, _)| *target == at).map(|(_, damage)| damage);
+            if let Some(damage) = merged.or_else(|| damage::inherited(self, txn, &layer.from)) {
+                row.check = Some(damage);
+            }
+            if old.is_none() {
+                damage::link(&mut row, chain_plan.disk);
+            }
             row.unwritten = match layer.from {
                 // The guest of a live transaction has written the new leaf before this commit.
                 LayerSource::Fresh => row.parent.is_some() && txn.live().is_none(),

@@ -11,6 +11,7 @@
 use crate::apply::ApplyContext;
 use crate::apply::cluster::level7;
 use crate::apply::live::interruptions;
+use crate::apply::replicas::request_txns;
 use crate::apply::tasks;
 use crate::plan::disk::commits::merge_marker;
 use crate::state::State;
@@ -39,6 +40,7 @@ impl State {
     /// Refuses to abort a merge that cannot be rolled back, unless its volumes are missing and retries cannot help.
     pub(in crate::apply) fn check_abortable(&self, txn: &Txn) -> Result<(), Refusal> {
         tasks::check_abortable(txn)?;
+        request_txns::check_abortable(txn)?;
         let idle_step = txn.step.as_ref().filter(|step| step.attempt.is_none());
         let volumes_missing = idle_step
             .is_some_and(|step| if self.is_level_7() { level7::volumes_missing(txn) } else { step.volumes_missing });

@@ -204,6 +204,7 @@ impl State {
                 mount: None,
                 lun_faults: Vec::new(),
                 missing_luns: Vec::new(),
+                lacks_inodes: false,
             };
             worker.domains.insert(domain, probe);
             self.put_worker(worker);

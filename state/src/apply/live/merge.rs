@@ -45,8 +45,10 @@ pub(super) fn job_not_started(state: &mut State, txn: &mut Txn) {
         if row.snapshot.is_none() && old.snapshot.is_some() {
             state.note(txn, format!("volume {} is a snapshot again, because the commit has not started", row.id));
         }
+        // With its checksums, a damaged volume can be verified again.
+        let check = if row.fault().is_some() { old.check } else { row.check.clone() };
         let Volume { snapshot, overwritten, blake3, digest, .. } = old;
-        state.put_volume(Volume { snapshot, overwritten, blake3, digest, ..row });
+        state.put_volume(Volume { snapshot, overwritten, blake3, digest, check, ..row });
     }
 }
 

@@ -1,34 +1,24 @@
 //! Records the verifications of a replica's files, and the damage that other transactions meet in them.
 
 use crate::apply::block::acceptance::confirm;
+use crate::apply::damage;
 use crate::plan::increments::current_copy;
 use crate::shared_storage::copies::Barred;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
-use crate::tables::catalog::Disk;
 use crate::tables::catalog::Volume;
 use crate::tables::replicas::CheckResult;
-use crate::tables::replicas::FileCheck;
 use crate::tables::replicas::Replica;
 use crate::tables::reply::Reply;
-use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
-use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::refusal::means_damage;
-
-pub(super) fn record(state: &mut State, volume: VolumeId, unix_ms: u64, result: CheckResult) {
-    if let Some(row) = state.volumes.get(&volume).cloned() {
-        let check = FileCheck { at_ms: state.meta.clock_ms, unix_ms, result };
-        state.put_volume(Volume { check: Some(Box::new(check)), ..row });
-    }
-}
 
 /// What a verification has found that was refused for damage.
 pub(super) fn result_of(state: &State, refusal: &Refusal) -> CheckResult {
@@ -46,9 +36,9 @@ pub(in crate::apply) fn record_loss(state: &mut State, volume: VolumeId, reason:
     if state.meta.feature_level >= LEVEL_10 && holding_replica(state, row.disk).is_some() {
         // The checksum shows whether a repair of the records has brought the data back.
         if state.meta.feature_level < LEVEL_11 {
-            state.put_volume(row.without_checksums());
+            state.put_volume(row.clone().without_checksums());
         }
-        record(state, volume, 0, CheckResult::Damaged(reason.into()));
+        damage::record(state, row.disk, volume, 0, CheckResult::Damaged(reason.into()));
     }
 }
 
@@ -67,7 +57,7 @@ pub(in crate::apply) fn record_checks(
         confirm(state, placement, *volume);
     }
     let Some(replica) = holding_replica(state, disk.id) else {
-        record_damage(state, &disk, unix_ms, files);
+        damage::record_of_disk(state, &disk, unix_ms, files);
         return Ok(Reply::Done);
     };
     let is_merged_in_place = replica.task.as_ref().is_some_and(|task| task.progress.in_place.is_some());
@@ -75,35 +65,15 @@ pub(in crate::apply) fn record_checks(
         // A file that is merged in place has no digest, and changes while it is read.
         let has_digest = state.volumes.get(volume).is_some_and(Volume::has_checksum);
         if has_digest || !is_merged_in_place {
-            record(state, *volume, unix_ms, result.clone());
+            damage::record(state, disk.id, *volume, unix_ms, result.clone());
         }
     }
     Ok(Reply::Done)
 }
 
-/// The volumes of other disks have a check only while they are damaged. A volume without a checksum may be in use.
-fn record_damage(state: &mut State, disk: &Disk, unix_ms: u64, files: &[(VolumeId, CheckResult)]) {
-    if state.meta.feature_level < LEVEL_12 {
-        return;
-    }
-    for (volume, result) in files.iter().filter(|(volume, _)| disk.volumes.contains(volume)) {
-        let Some(row) = state.volumes.get(volume).filter(|row| row.has_checksum()).cloned() else { continue };
-        match result {
-            CheckResult::Damaged(_) => record(state, *volume, unix_ms, result.clone()),
-            CheckResult::Sound | CheckResult::Unnamed if row.is_found_damaged() => {
-                state.put_volume(Volume { check: None, ..row });
-            }
-            CheckResult::Sound | CheckResult::Unnamed | CheckResult::Suspect(_) | CheckResult::Absent(_) => {}
-        }
-    }
-}
-
 /// The files of a replica's disk that the transaction may have read.
 fn read_files<'s>(state: &'s State, txn: &Txn, disk: DiskId) -> Vec<&'s Volume> {
-    if let Spec::DeleteSnapshot { volume, .. } = txn.spec {
-        return state.seen_chain(disk, state.child_in_chain(disk, volume).map(|child| child.id));
-    }
-    let mut files = state.seen_chain(disk, txn.spec.describe().snapshot);
+    let mut files = state.seen_chain(disk, damage::top_of_reading(state, txn, disk));
     files.truncate(current_copy(txn).and_then(|copy| copy.sound_layers).unwrap_or(usize::MAX));
     files
 }
@@ -120,7 +90,7 @@ pub(super) fn suspect(state: &mut State, txn: &Txn, disk: DiskId, refusal: &Refu
     }
     let files: Vec<VolumeId> = read.iter().filter(|row| row.has_checksum()).map(|row| row.id).collect();
     for volume in &files {
-        record(state, *volume, txn.began_unix_ms, CheckResult::Suspect(refusal.message.clone()));
+        damage::record(state, disk, *volume, txn.began_unix_ms, CheckResult::Suspect(refusal.message.clone()));
     }
     files
 }

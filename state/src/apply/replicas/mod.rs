@@ -1,6 +1,7 @@
 //! Changes replicas.
 //!
 //! - `requests`: commits what users and the schedule ask for.
+//! - `request_txns`: gives the transaction of a request the outcome of its task.
 //! - `tasks`: begins the transactions of a task, and records their outcomes.
 //! - `points`: records a new point, and retires the chains that it replaces.
 //! - `merges`: records the merges of expired points.
@@ -18,6 +19,7 @@ mod points;
 mod readers;
 mod renewals;
 mod replaced;
+pub(in crate::apply) mod request_txns;
 mod requests;
 mod sources;
 mod tasks;

@@ -3,6 +3,7 @@
 use super::checks;
 use super::level9;
 use super::replaced;
+use super::request_txns;
 use super::sources;
 use crate::apply::ApplyContext;
 use crate::apply::retirement::Retired;
@@ -53,8 +54,8 @@ pub(in crate::apply) fn commit_change(
         None => new_replica(state, &txn, name, change),
     };
     let mut outcome = Outcome::default();
+    let is_promotion = matches!(change, ReplicaChange::Promote | ReplicaChange::PromoteVm(_));
     if let Some(replica) = replica {
-        let is_promotion = matches!(change, ReplicaChange::Promote | ReplicaChange::PromoteVm(_));
         if is_promotion && state.meta.feature_level >= LEVEL_12 {
             outcome.promoted.clone_from(&replica.disks);
         }
@@ -62,6 +63,11 @@ pub(in crate::apply) fn commit_change(
     }
     if let ReplicaChange::PromoteVm(promoted) = change {
         put_definition(state, DefinedVm::new(promoted.definition.clone(), promoted.firmware.clone()));
+    }
+    let has_task = state.replicas.get(name).is_some_and(|row| row.task.as_ref().is_some_and(|task| task.id == txn.id));
+    // A promotion is complete although its task deletes the anchors, because the source's storage may be lost.
+    if has_task && !is_promotion && state.meta.feature_level >= LEVEL_12 {
+        return request_txns::keep_open(state, context, txn);
     }
     state.end(context, txn, Phase::Committed(outcome));
 }
@@ -154,6 +160,7 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: ReplicaTask, txn
             replica.task = Some(task);
         }
         ReplicaChange::Promote | ReplicaChange::PromoteVm(_) | ReplicaChange::Delete => {
+            request_txns::end_replaced(state, replica, txn.id);
             replaced::release(state, replica);
             if *change != ReplicaChange::Delete {
                 checks::forget(state, replica);
@@ -190,6 +197,9 @@ fn start_prune(state: &mut State, replica: &mut Replica, mut task: ReplicaTask) 
         task.progress = TaskProgress { expiry: Expiry::Prune, is_short_of_space: true, ..TaskProgress::default() };
     } else {
         level9::expire_points(state, replica);
+    }
+    if state.meta.feature_level >= LEVEL_12 {
+        task.progress.points_before = replica.points.len();
     }
     replica.task = Some(task);
 }

@@ -5,7 +5,9 @@ use super::merges;
 use super::points;
 use super::renewals;
 use super::replaced;
+use super::request_txns;
 use crate::apply::ApplyContext;
+use crate::apply::damage;
 use crate::apply::room;
 use crate::apply::tasks::begin_step;
 use crate::apply::vm::definitions;
@@ -24,6 +26,7 @@ use crate::replicas::keeps_anchor;
 use crate::replicas::next_step;
 use crate::runs::VmParts;
 use crate::state::State;
+use crate::state::damage::records_all_readings;
 use crate::state::replicas::put_replica;
 use crate::state::replicas::remove_replica;
 use crate::tables::catalog::Volume;
@@ -111,7 +114,11 @@ pub(in crate::apply) fn advance(
         end_task(state, replica, task);
         return Ok(Reply::Done);
     };
-    state.check_open_txns()?;
+    // An open request has taken the place of its steps. Otherwise requests could keep all their steps from beginning.
+    if request_txns::of_task(state, &task).is_none() {
+        state.check_open_txns()?;
+    }
+    let pending_abort = request_txns::pending_abort(state, &task);
     let is_limited = is_on_target(&replica, &spec) && spec.describe().moves_data;
     if let Spec::DeleteSnapshot { disk, volume, .. } = spec
         && is_on_target(&replica, &spec)
@@ -135,10 +142,11 @@ pub(in crate::apply) fn advance(
     task.step = Some(begin.id);
     put_replica(state, Replica { task: Some(task), ..replica });
     let step = state.new_txn(&begin);
-    Ok(begin_step(state, context, step, &begin, refusal))
+    Ok(begin_step(state, context, step, &begin, pending_abort.as_ref().or(refusal)))
 }
 
 fn end_task(state: &mut State, mut replica: Replica, mut task: ReplicaTask) {
+    request_txns::end(state, &replica, &task);
     let syncs = replica.points.iter().map(|point| point.sync).collect();
     definitions::keep_versions(state, replica.created_by.uuid(), &syncs);
     if replica.is_removed && replica.targets().next().is_none() {
@@ -284,11 +292,12 @@ fn verification_ended(
         return;
     }
     task.progress.verified.push(volume);
+    let Some(disk) = txn.spec.describe().disk else { return };
     match refusal {
-        None => checks::record(state, volume, txn.began_unix_ms, CheckResult::Sound),
+        None => damage::record(state, disk, volume, txn.began_unix_ms, CheckResult::Sound),
         Some(refusal) if means_damage(refusal) => {
             let result = checks::result_of(state, refusal);
-            checks::record(state, volume, txn.began_unix_ms, result);
+            damage::record(state, disk, volume, txn.began_unix_ms, result);
         }
         Some(refusal) if refusal.reason == Reason::Aborted && task.point.is_some() => fail_sync(task, refusal),
         // The file may be unreadable. The sync still adds its point, but nothing expires.
@@ -331,8 +340,11 @@ pub(super) fn frees_space(state: &mut State, replica: &Replica, task: &mut Repli
 fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
     // The same snapshots are copied again, without trust in the anchors.
     if refusal.reason == Reason::ReplicaDiverged && replica.must_compare.is_none() {
-        replica.diverged = true;
-        replica.must_compare = Some(Comparison::Diverged);
+        // Known damage explains the difference, so the replica must not report a write behind sdm's back.
+        let is_damaged = |copy: &PointCopy| state.chain(copy.source).any(|row| row.fault().is_some());
+        let is_explained = records_all_readings(state) && current_copy(txn).is_some_and(is_damaged);
+        replica.diverged |= !is_explained;
+        replica.must_compare = Some(if is_explained { Comparison::ChangedOutside } else { Comparison::Diverged });
         return;
     }
     // The damage may be the source's. The second copy then fails too.
@@ -347,6 +359,9 @@ fn copy_failed(state: &mut State, replica: &mut Replica, task: &mut ReplicaTask,
         // QEMU may still lock what a cancelled commit has left of an anchor. Without its record, the cleanup deletes it.
         for disk in &mut replica.disks {
             disk.committed_leaf = None;
+        }
+        if let Some(copy) = current_copy(txn) {
+            damage::suspect(state, txn, copy.source, Some(copy.snapshot), refusal);
         }
         fail_sync(task, &with_space_hint(state, replica, refusal.clone()));
     }
@@ -403,6 +418,12 @@ fn source_without_space(state: &State, task: &ReplicaTask, txn: &Txn) -> Option<
 
 fn deletion_ended(state: &State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: Option<&Refusal>) {
     let id = txn.spec.describe().disk;
+    // A removal must still delete the disk of the merge or the copy that it has inherited.
+    let is_inherited =
+        replica.is_removed && !matches!(txn.spec, Spec::DeleteDisk { .. }) && is_on_target(replica, &txn.spec);
+    if is_inherited && request_txns::of_task(state, task).is_some() {
+        return;
+    }
     if refusal.is_some() || matches!(txn.spec, Spec::FlattenDisk { .. }) {
         task.skipped.extend(id);
     }

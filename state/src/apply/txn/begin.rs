@@ -36,7 +36,9 @@ use crate::shared_storage::block;
 use crate::shared_storage::luns::refuse_missing_data;
 use crate::special_operations;
 use crate::state::State;
+use crate::state::damage::records_all_readings;
 use crate::state::runs::forget_saves;
+use crate::tables::catalog::Volume;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::jobs::Job;
 use crate::tables::locks::BLOCKERS_SHOWN;
@@ -173,6 +175,11 @@ impl State {
             for volume in &mut attach.contents.volumes {
                 volume.clear_level_10_fields();
             }
+        }
+        if let Spec::Domain(DomainChange::Attach(attach)) = &mut spec
+            && !records_all_readings(self)
+        {
+            attach.contents.volumes.iter_mut().for_each(Volume::clear_level_12_fields);
         }
         let task = || Box::new(Task { lock_wait_ms: begin.lock_wait_ms, under: begin.under, ..Task::default() });
         let progress = if spec.goal().is_some() { Progress::Task(task()) } else { Progress::START };

@@ -5,6 +5,7 @@ use crate::apply::ApplyContext;
 use crate::apply::block::acceptance::confirm;
 use crate::apply::block::discard;
 use crate::apply::cluster::later_changes;
+use crate::apply::damage;
 use crate::apply::disk::acceptance::check_not_shrunk;
 use crate::apply::disk::commits;
 use crate::apply::disk::digests::record_digest;
@@ -81,6 +82,7 @@ impl State {
             txn.progress = Progress::START;
         }
         txn.paused = false;
+        damage::txn_ended(self, &txn);
         replicas::step_ended(self, &txn);
         pending_merges::txn_ended(self, &txn);
         definitions::txn_ended(self, &mut txn);
@@ -126,6 +128,9 @@ impl State {
         }
         if txn.task().is_some() && txn.phase == Phase::Running {
             return tasks::abort(self, context, txn.clone(), refusal);
+        }
+        if txn.awaits_replica() {
+            return replicas::request_txns::abort(self, context, txn.clone(), refusal);
         }
         if txn.needs_result() {
             return interruptions::abort(self, context, txn.clone(), refusal);

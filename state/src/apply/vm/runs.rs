@@ -19,6 +19,7 @@ use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
 use crate::tables::attachments::AttachmentOwner;
 use crate::tables::attachments::AttachmentState;
+use crate::tables::cluster::workers::LibvirtReading;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::events::Kind;
 use crate::tables::reply::Reply;
@@ -48,6 +49,18 @@ pub(in crate::apply) fn report_vm_host(state: &mut State, session: SessionRef) -
     let id = state.worker_of(session)?;
     if let Some(worker) = state.workers.get(&id).cloned() {
         state.put_worker(Worker { runs_vms: true, ..worker });
+    }
+    Ok(Reply::Done)
+}
+
+pub(in crate::apply) fn report_libvirt(
+    state: &mut State,
+    session: SessionRef,
+    libvirt: Option<LibvirtReading>,
+) -> Result<Reply, Refusal> {
+    let id = state.worker_of(session)?;
+    if let Some(worker) = state.workers.get(&id).cloned() {
+        state.put_worker(Worker { libvirt, ..worker });
     }
     Ok(Reply::Done)
 }

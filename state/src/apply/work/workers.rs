@@ -20,6 +20,7 @@ use crate::tables::txn::Phase;
 use crate::tables::txn::Txn;
 use sdm_proto::ids::WorkerId;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 impl State {
     /// Commits in this entry; no worker is involved.
@@ -113,6 +114,9 @@ impl State {
             limit: known.and_then(|worker| worker.limit),
             ignores_limits: false,
             runs_vms: false,
+            former_domains: BTreeSet::new(),
+            formerly_writable: BTreeSet::new(),
+            libvirt: None,
             // The setting is reported after the registration, and jobs may be assigned before that.
             max_jobs: known.map_or(0, |worker| worker.max_jobs),
             // The sanlock daemon of its previous machine may still use the old id.

@@ -108,12 +108,10 @@ pub(super) fn damaged(kind: Use) -> Cell {
         Serve | AttachRead | AttachWrite | PlugRead | PlugWrite | Define => Warn("a reader can get wrong data"),
         CloneCurrent | CloneSnapshot => Warn("the clone shares the damage"),
         RestoreTrash => Warn("the restored disk has the damage"),
-        BackUp => Warn("a sync fails at the damage"),
+        BackUp | CopyPoint => Warn("a sync fails at the damage, or copies it"),
         StartRead | StartWrite => Allow("the guest may not need the damaged range, and libvirt shows no warning"),
         ExportCurrent | ExportSnapshot | CopyCurrent | CopySnapshot | DeleteSnapshot | MergeInPlace | Convert
-        | Flatten | Move | Relocate | LeaveLun | Verify | CopyPoint => {
-            Allow("it verifies what it reads, and fails at the damage")
-        }
+        | Flatten | Move | Relocate | LeaveLun | Verify => Allow("it verifies what it reads, and fails at the damage"),
         Snapshot | Resize | ApplyIncrement | Rename | Annotate | Anchor | DetachDomain => {
             Allow("the damaged volume stays as it is")
         }

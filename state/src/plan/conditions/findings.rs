@@ -9,6 +9,7 @@ use crate::plan::replicas::health;
 use crate::plan::replicas::locations;
 use crate::plan::tasks::refuse_draining;
 use crate::plan::vm::definitions::in_definition;
+use crate::remedies::damage_refusal;
 use crate::runs;
 use crate::runs::GUEST_CHAIN_LIMIT;
 use crate::runs::GUEST_SNAPSHOTS_CHAIN_MAX;
@@ -19,6 +20,7 @@ use crate::state::State;
 use crate::state::replicas::holding_replica;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
+use crate::tables::catalog::Volume;
 use crate::tables::cluster::workers::Worker;
 use crate::tables::runs::Halt;
 use crate::tables::runs::Run;
@@ -233,14 +235,11 @@ fn damaged(state: &State, usage: &Usage<'_>) -> Option<Refusal> {
     if usage.is_expiry {
         return None;
     }
-    let volume = usage.volumes(state).into_iter().find(|row| row.is_found_damaged())?;
-    let name = &usage.disk.name;
-    let message = format!("{} of disk {name} was found damaged", state.snapshot_word(usage.disk, volume.id));
-    let hint = format!(
-        "when the file is intact again: sdm disk verify {name}; to take its contents as they are: sdm volume accept {}",
-        volume.id
-    );
-    finding(Reason::VolumeDamaged, message, hint)
+    // A replica verifies its own suspects, and older levels have only those.
+    let is_of_replica = holding_replica(state, usage.disk.id).is_some();
+    let is_damaged = |row: &&Volume| row.is_found_damaged() || (row.fault().is_some() && !is_of_replica);
+    let volume = usage.volumes(state).into_iter().find(is_damaged)?;
+    damage_refusal(state, usage.disk, volume)
 }
 
 fn beside_backup(state: &State, usage: &Usage<'_>) -> Option<Refusal> {

@@ -11,6 +11,7 @@ use super::health;
 use crate::plan::replicas::locks::has_reader;
 use crate::shared_storage::block;
 use crate::state::State;
+use crate::state::damage::records_all_readings;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::replicas::CHAIN_MAX;
@@ -52,6 +53,13 @@ pub fn expired_points<'r>(state: &State, replica: &'r Replica) -> Vec<&'r Name> 
     for disk in replica.disks.iter().filter(is_deleted).filter_map(|disk| disk.target) {
         let last = replica.points.iter().rfind(|point| health::is_sound_on(state, disk, point));
         protected.extend(last.map(|point| &point.name));
+    }
+    // Later points of a damaged source may have the damage.
+    for disk in replica.sources().filter(|_| records_all_readings(state)) {
+        let Some(found_ms) = state.chain(disk.source).filter_map(|row| Some(row.fault()?.unix_ms)).min() else {
+            continue;
+        };
+        protected.extend(sound.iter().rfind(|point| point.unix_ms < found_ms).map(|point| &point.name));
     }
     let mut expired = Vec::new();
     for (point, is_kept) in sound.into_iter().zip(replica.policy.keep.select(&times)) {

@@ -29,6 +29,9 @@ pub struct CertificateFacts {
     /// The name of the CA that signed it. Empty below feature level 9.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub issuer: String,
+    /// The serial numbers of the certificates that it replaces without the cluster's consent. From level 12 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub extends: Vec<String>,
 }
 
 impl CertificateFacts {
@@ -36,6 +39,12 @@ impl CertificateFacts {
     #[must_use]
     pub fn id(&self) -> String {
         certificate_id(&self.serial, &self.issuer)
+    }
+
+    /// Whether a revocation of `other` refuses this certificate.
+    #[must_use]
+    pub fn ends_with(&self, other: &Self) -> bool {
+        self.is_same(other) || (self.principal == other.principal && self.extends.contains(&other.serial))
     }
 
     /// Whether both describe one certificate. Two CAs can use the same serial number.

@@ -14,10 +14,12 @@ use sdm_proto::location::Location;
 use sdm_proto::names::Name;
 use sdm_proto::ownership::Ownership;
 use sdm_proto::storage::Mount;
+use sdm_proto::text::Text;
 use sdm_proto::values::Rate;
 use serde::Deserialize;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 /// The identity that a worker reports when it registers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -83,6 +85,23 @@ pub struct Worker {
     /// Its keys for the domains that are fenced by SCSI reservations.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keys: BTreeMap<DomainId, HostKey>,
+    /// The domains that it has reached, also in an earlier session, and does not reach now. This field and the
+    /// following ones are set from level 12 on.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_domains: BTreeSet<DomainId>,
+    /// The domains that it could write earlier in this session, and cannot write now.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub formerly_writable: BTreeSet<DomainId>,
+    /// `None` unless its process has a recent reading.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub libvirt: Option<LibvirtReading>,
+}
+
+/// What a worker's regular calls of libvirt have found.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum LibvirtReading {
+    Answers,
+    Fails(Text),
 }
 
 /// Records that a worker gets no new work.
@@ -175,6 +194,9 @@ pub struct DomainProbe {
     /// Set if the host would reach a block domain but for these LUNs. From level 10 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_luns: Vec<LunExtents>,
+    /// Set if the file system cannot take the files of another disk. From level 12 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_inodes: bool,
 }
 
 /// A changed probe result.

@@ -14,6 +14,9 @@ pub struct AuditCounts {
     pub lost: u64,
     /// Names that sdm never touches.
     pub unknown: u64,
+    /// When it ended, on a member's wall clock. From level 12 on.
+    #[serde(default, skip_serializing_if = "crate::tables::is_zero")]
+    pub unix_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -305,6 +305,12 @@ pub struct Txn {
 }
 
 impl Txn {
+    /// Whether it has started a replica's task, and only waits for that task's outcome.
+    #[must_use]
+    pub fn awaits_replica(&self) -> bool {
+        matches!(self.spec, Spec::Replica { .. }) && self.phase == Phase::Running && self.lock.is_none()
+    }
+
     /// The user-visible phase name.
     #[must_use]
     pub fn phase_name(&self) -> &'static str {

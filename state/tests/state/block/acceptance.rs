@@ -17,6 +17,7 @@ use sdm_proto::token::Token;
 use sdm_state::Command;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::luns;
+use sdm_state::tables::catalog::Volume;
 use sdm_state::tables::cluster::restore::ReadVolume;
 use sdm_state::tables::cluster::restore::Reconcile;
 use sdm_state::tables::cluster::restore::VolumePresence;
@@ -128,7 +129,7 @@ fn nothing_builds_on_a_frozen_volume_until_a_reading_confirms_its_checksum() {
     let base = fixture.world.state.chain(db).next().unwrap().clone();
     fixture.accept(fixture.disks.map(|disk| fixture.recorded(disk)).into());
     assert!(fixture.world.state.garbage.is_empty());
-    assert_eq!(fixture.world.state.volumes.get(&base.id), Some(&base));
+    assert_eq!(fixture.world.state.volumes.get(&base.id), Some(&Volume { check: None, ..base.clone() }));
     let placement = fixture.world.state.disks.get(&db).unwrap().placement;
     for result in [CheckResult::Damaged("a byte differs".into()), CheckResult::Sound] {
         assert_eq!(fixture.refused(clone_of(&fixture.world, db, "second")), "VOLUME_UNCONFIRMED");

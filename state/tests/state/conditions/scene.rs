@@ -188,7 +188,7 @@ impl Scene {
     fn commit(&mut self, spec: Spec) -> Option<()> {
         let id = self.begin(spec);
         self.settle();
-        (self.world.phase(id).as_str() == "committed").then_some(())
+        (self.world.phase(id).as_str() == "committed" || self.world.awaits_replica(id)).then_some(())
     }
 
     /// Does all work, and collects all garbage.
@@ -376,8 +376,13 @@ impl Scene {
                 self.commit(Spec::SetVolumeLegality { disk, volume: self.base().id, legal: false })?
             }
             Condition::Damaged | Condition::DamagedReplica => {
-                let check =
-                    FileCheck { at_ms: 0, unix_ms: 0, result: CheckResult::Damaged("a bit has flipped".into()) };
+                let check = FileCheck {
+                    unread: Default::default(),
+                    is_unverifiable: false,
+                    at_ms: 0,
+                    unix_ms: 0,
+                    result: CheckResult::Damaged("a bit has flipped".into()),
+                };
                 self.craft(Row::Volume(Volume { check: Some(Box::new(check)), ..self.base().clone() }));
             }
             Condition::BesideBackup => self.put_backup_beside()?,

@@ -239,7 +239,9 @@ fn a_refused_check_leads_to_a_copy_unless_a_volume_is_damaged() {
             answer(&mut fixture, txn, refused(reason));
             fixture.world.pass(20_000);
         }
-        assert_eq!(chain(&fixture), before);
+        let after = chain(&fixture);
+        assert_eq!(after[0].fault().is_some(), reason == Reason::HashMismatch);
+        assert_eq!(Vec::from_iter(after.into_iter().map(|row| Volume { check: None, ..row })), before);
         if reason == Reason::HashMismatch {
             assert_eq!(fixture.world.refusal_of(txn).reason, reason);
         } else {

@@ -3,6 +3,7 @@
 pub mod attachments;
 pub mod chains;
 pub mod commits;
+pub mod damage;
 pub mod exports;
 pub mod golden_images;
 pub mod guest_data;

@@ -102,6 +102,7 @@ impl Filled {
             mount: None,
             lun_faults: Vec::new(),
             missing_luns: Vec::new(),
+            lacks_inodes: false,
         };
         let (session, domain) = (self.session, self.domain);
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });

@@ -22,6 +22,7 @@ fn report_read_only(fixture: &mut Fixture, session: SessionRef, domain: DomainId
         mount: Some(Box::new(Mount { read_only: true, ..Mount::default() })),
         lun_faults: Vec::new(),
         missing_luns: Vec::new(),
+        lacks_inodes: false,
     };
     fixture.world.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
 }

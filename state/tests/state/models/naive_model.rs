@@ -339,6 +339,7 @@ impl NaiveHistory {
             mount: None,
             lun_faults: Vec::new(),
             missing_luns: Vec::new(),
+            lacks_inodes: false,
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }

@@ -17,6 +17,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::values::retention::DAY_S;
 use sdm_proto::values::retention::Keep;
 use sdm_state::Command;
+use sdm_state::command::Begin;
 use sdm_state::command::SessionRef;
 use sdm_state::replicas::is_due;
 use sdm_state::tables::replicas::CheckResult;
@@ -41,8 +42,12 @@ pub fn replica(world: &World) -> &Replica {
     world.state.replicas.get(&name("r")).expect("the replica")
 }
 
+/// A request that starts a replica's task is left open.
 pub fn commit(world: &mut World, spec: Spec) {
     let txn = world.begin(spec);
+    if world.awaits_replica(txn) {
+        return;
+    }
     while !world.phase(txn).is_final() {
         world.step_of(txn);
     }
@@ -375,5 +380,110 @@ proptest! {
         for day in all.chunk_by(|a, b| a / DAY_S == b / DAY_S).rev().take(days) {
             prop_assert!(kept.contains(day.last().unwrap()));
         }
+    }
+}
+
+#[test]
+fn the_transaction_of_a_sync_has_its_outcome() {
+    let mut world = World::founded();
+    let (session, domain) = world.with_domain("w1", "d1");
+    create(&mut world, session, domain, "3");
+    let sync = world.begin(sync_at(0, false));
+    assert_eq!(world.phase(sync).as_str(), "running");
+    run_task(&mut world, |_, _| None);
+    assert_eq!(world.phase(sync).as_str(), "committed");
+
+    let sync = world.begin(sync_at(1, false));
+    let damage = || Report::Refused(refusal(Reason::Qcow2Corrupt));
+    run_task(&mut world, |spec, _| matches!(spec, Spec::AddPoint { .. }).then(damage));
+    assert_eq!((world.phase(sync).as_str(), world.refusal_of(sync).reason.as_str()), ("aborted", "QCOW2_CORRUPT"));
+    let source = replica(&world).disks[0].source;
+    assert!(world.state.chain(source).any(|volume| volume.fault().is_some()), "the replica's own files were sound");
+
+    let sync = world.begin(sync_at(2, false));
+    let deletion = world.begin(request(ReplicaChange::Delete));
+    assert_eq!([sync, deletion].map(|id| world.phase(id).as_str()), ["aborted", "running"]);
+    assert_eq!(world.refused(Command::Abort { txn: deletion, reason: String::new() }).reason, Reason::TxnGoesForward);
+    run_task(&mut world, |_, _| None);
+    assert_eq!(world.phase(deletion).as_str(), "committed");
+}
+
+#[test]
+fn a_sync_that_is_aborted_at_any_moment_commits_only_with_its_point() {
+    let mut outcomes = std::collections::BTreeSet::new();
+    for moment in 0..10 {
+        let mut world = World::founded();
+        let (session, domain) = world.with_domain("w1", "d1");
+        create(&mut world, session, domain, "3");
+        commit(&mut world, sync_at(0, false));
+        run_task(&mut world, |_, _| None);
+        let sync = world.begin(sync_at(1, false));
+        for _ in 0..moment {
+            advance(&mut world);
+        }
+        let has_point = |world: &World| replica(world).points.iter().any(|point| point.sync == sync);
+        let had_point = has_point(&world);
+        world.apply(Command::Abort { txn: sync, reason: "test".into() });
+        run_task(&mut world, |_, _| None);
+        let outcome = world.phase(sync).as_str();
+        assert_eq!((outcome, has_point(&world)), (if had_point { "committed" } else { "aborted" }, had_point));
+        let anchors = Vec::from_iter(replica(&world).disks.iter().map(|disk| disk.snapshots.len()));
+        assert!(had_point || anchors == [1, 1], "moment {moment} has left the snapshots {anchors:?}");
+        outcomes.insert(outcome);
+    }
+    assert_eq!(outcomes.len(), 2);
+}
+
+#[test]
+fn a_deletion_at_any_moment_of_a_sync_with_merges_removes_the_replica() {
+    for moment in 0..30 {
+        let mut fixture = Fixture::new("1");
+        fixture.sync();
+        let world = &mut fixture.world;
+        world.begin(sync_at(9 * DAY_S, false));
+        for _ in 0..moment {
+            advance(world);
+        }
+        let step = replica(world).task.as_ref().and_then(|task| task.step);
+        let deletion = world.begin(request(ReplicaChange::Delete));
+        if let Some(txn) = step.filter(|step| !world.phase(*step).is_final()) {
+            world.apply(Command::Abort { txn, reason: "test".into() });
+        }
+        while !world.phase(deletion).is_final() {
+            match step.filter(|step| !world.phase(*step).is_final()) {
+                Some(step) => world.step_of(step),
+                None => advance(world),
+            }
+        }
+        assert_eq!((world.phase(deletion).as_str(), world.state.replicas.len()), ("committed", 0), "moment {moment}");
+    }
+}
+
+#[test]
+fn the_last_point_before_the_damage_of_a_source_does_not_expire() {
+    let mut fixture = Fixture::new("1");
+    for day in 1..=4 {
+        let (world, unix_ms) = (&mut fixture.world, day * DAY_S * 1000);
+        let begin = world.request_for(TxnId::derive("sync", &[&unix_ms.to_le_bytes()]), sync_at(day * DAY_S, true));
+        world.apply(Command::Begin(Begin { unix_ms, ..begin }));
+        run_task(world, |_, _| None);
+        if day == 2 {
+            let source = world.state.disks.get(&fixture.disks[0]).unwrap();
+            let files = vec![(source.volumes[0], CheckResult::Damaged("a bit has flipped".into()))];
+            let placement = source.placement;
+            world.apply(Command::RecordChecks { placement, unix_ms: unix_ms + 1, files });
+        }
+    }
+    fixture.set(PolicyChange::default(), true);
+    run_task(&mut fixture.world, |_, _| None);
+    assert_eq!(fixture.points(), [2, 4]);
+}
+
+/// One step of the replica's task.
+fn advance(world: &mut World) {
+    match replica(world).task.as_ref().map(|task| task.step) {
+        Some(Some(step)) => world.step_of(step),
+        Some(None) => _ = world.apply(Command::AdvanceReplica { name: name("r"), unix_ms: 0, refusal: None }),
+        None => {}
     }
 }

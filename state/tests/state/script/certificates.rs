@@ -24,7 +24,14 @@ fn principal(word: &str) -> Principal {
 fn facts(serial: &str, holder: &str) -> CertificateFacts {
     let (serial, issuer) = serial.split_once('@').unwrap_or((serial, ""));
     let (serial, issuer) = (serial.into(), issuer.into());
-    CertificateFacts { serial, issuer, principal: principal(holder), expires_unix: 1, lifetime_ms: 2 * HOUR_MS }
+    CertificateFacts {
+        serial,
+        issuer,
+        extends: Vec::new(),
+        principal: principal(holder),
+        expires_unix: 1,
+        lifetime_ms: 2 * HOUR_MS,
+    }
 }
 
 fn hash(word: &str) -> [u8; 32] {

@@ -226,6 +226,7 @@ impl World {
             mount: None,
             lun_faults: kinds.iter().map(|kind| LunFault { kind: *kind, lun: 0 }).collect(),
             missing_luns: Vec::new(),
+            lacks_inodes: false,
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }
@@ -242,6 +243,7 @@ impl World {
             mount: None,
             lun_faults: Vec::new(),
             missing_luns: Vec::new(),
+            lacks_inodes: false,
         };
         self.apply(Command::ReportDomains { session, items: vec![DomainReport { domain, probe }] });
     }
@@ -293,6 +295,10 @@ impl World {
 
     pub fn phase(&self, id: TxnId) -> &Phase {
         &self.state.txns.get(&id).expect("the transaction").phase
+    }
+
+    pub fn awaits_replica(&self, id: TxnId) -> bool {
+        self.state.txns.get(&id).is_some_and(|txn| txn.awaits_replica())
     }
 
     pub fn refusal_of(&self, id: TxnId) -> &Refusal {

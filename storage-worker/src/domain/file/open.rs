@@ -175,6 +175,7 @@ pub(crate) async fn report<D: DomainDriver>(driver: &D) -> Result<DomainReport, 
         lun_faults: Vec::new(),
         missing_luns: Vec::new(),
         first_lun: None,
+        lacks_inodes: space.lacks_inodes,
         mount: None,
     })
 }

@@ -80,6 +80,7 @@ pub(super) async fn run(host: Arc<VmHost>) {
                 view = host.view.borrow().clone();
                 let answer = host.hypervisor.active_vms().await;
                 round_ms = host.clock.now_ms() + INTERVAL_MS;
+                host.outbox.libvirt_called(answer.as_ref().err().map(ToString::to_string), host.clock.now_ms());
                 if std::mem::replace(&mut is_libvirt_up, answer.is_ok()) != answer.is_ok() {
                     match &answer {
                         Ok(_) => tracing::info!("libvirt answers again"),

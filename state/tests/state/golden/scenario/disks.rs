@@ -194,7 +194,7 @@ pub fn garbage_orders(world: &mut World, worker: SessionRef, domain: DomainId) {
     order(world, GarbageOrder::PlanCollection { domain: Some(domain), kind, trash: true });
     order(world, GarbageOrder::ApplyPlan { plan: world.index, skip_changed: true });
     assert!(world.state.garbage.get(&planned).is_some_and(Garbage::is_deletion_assigned), "the plan names it");
-    let counts = AuditCounts { revision: world.index, orphans: 1, lost: 2, unknown: 3 };
+    let counts = AuditCounts { revision: world.index, orphans: 1, lost: 2, unknown: 3, unix_ms: 0 };
     for outcome in [AuditOutcome::Completed(counts), AuditOutcome::Failed("no answer".into())] {
         assert_eq!(world.apply(Command::RecordAudit { domain, outcome }), Reply::Done);
     }

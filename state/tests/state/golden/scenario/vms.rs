@@ -34,6 +34,7 @@ use sdm_state::command::SessionRef;
 use sdm_state::live;
 use sdm_state::plan::shared_storage::block_guests::host_volumes;
 use sdm_state::tables::attachments::Access;
+use sdm_state::tables::cluster::workers::LibvirtReading;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::runs::BeginRun;
 use sdm_state::tables::runs::EndRun;
@@ -81,6 +82,8 @@ pub fn scenario(world: &mut World, session: SessionRef, domain: DomainId) {
         assert_eq!(report_guest(world, halt), Reply::Done);
     }
     if world.state.meta.feature_level >= LEVEL_12 {
+        let reading = Some(LibvirtReading::Fails("connection refused".into()));
+        assert_eq!(world.apply(Command::ReportLibvirt { session: world.session_of("w1"), reading }), Reply::Done);
         assert_eq!(report_missing_disk(world, extra), Reply::Done);
         let unplug = live::txn_of_disk(&world.state, extra).expect("an unplug").id;
         answer(world, unplug, LiveOutcome::Unchanged(refusal(Reason::VmDiskMissing)));

@@ -189,6 +189,7 @@ impl ContentsHistory {
             mount: None,
             lun_faults: Vec::new(),
             missing_luns: Vec::new(),
+            lacks_inodes: false,
         };
         let items: Vec<DomainReport> = (0..)
             .zip(&domains)

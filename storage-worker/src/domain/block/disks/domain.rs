@@ -190,7 +190,13 @@ impl Domain for BlockDomain {
     /// Unlimited, because the cluster counts the extents and refuses a request for more.
     async fn space(&self) -> Result<Space, StorageError> {
         let file_system = self.root.domain.to_string();
-        Ok(Space { total_bytes: 0, free_bytes: u64::MAX, file_system, block_bytes: BLOCK_BYTES as u32 })
+        Ok(Space {
+            lacks_inodes: false,
+            total_bytes: 0,
+            free_bytes: u64::MAX,
+            file_system,
+            block_bytes: BLOCK_BYTES as u32,
+        })
     }
 
     /// Reaches every LUN, because a release of extents takes that as proof that earlier writes have ended.
@@ -212,6 +218,7 @@ impl Domain for BlockDomain {
         // The cluster prefers other hosts to one that can only read.
         let is_read_only = lun_faults.iter().any(|fault| fault.kind == LunFaultKind::ReadOnly);
         Ok(DomainReport {
+            lacks_inodes: false,
             total_bytes,
             free_bytes: total_bytes,
             file_system,

@@ -1,8 +1,7 @@
-//! Records what a check has found in the files of replicas, so that damage stays reported after the command has ended.
-//! Of other disks it records damage and its end, and it confirms volumes on accepted LUNs.
+//! Records what a check has found in a disk's files, so that damage stays reported after the command has ended. That
+//! also confirms volumes on accepted LUNs.
 
 use sdm_proto::feature_level::LEVEL_10;
-use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::reason::Reason;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
@@ -10,6 +9,7 @@ use sdm_proto::wire::v1::volume_check::Status;
 use sdm_state::Command;
 use sdm_state::State;
 use sdm_state::holding_replica;
+use sdm_state::records_all_readings;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::confirmation::is_unconfirmed;
 use sdm_state::tables::catalog::Disk;
@@ -21,8 +21,12 @@ use crate::consensus::core::Core;
 use crate::present::findings::is_damage;
 use crate::request::call::Call;
 
+/// Each disk takes a log entry, and an audit of an empty mount point misses all of them.
+const LOST_RECORDED_MAX: usize = 256;
+
 /// What the check has found in one volume. An unreadable file is not damaged, because it may be intact.
 fn result(
+    state: &State,
     disk: &Disk,
     volume: &Volume,
     findings: &[v1::DomainFinding],
@@ -32,9 +36,15 @@ fn result(
     let is_leaf = disk.volumes.last() == Some(&volume.id);
     let of_disk =
         |reason: Reason| findings.iter().find(|found| found.reason == reason && found.disk == disk.name.as_str());
-    // No verification reads the empty leaf, so nothing would end its mark when the directory returns.
     if let Some(found) = of_disk(Reason::PlacementMissing) {
-        return (!is_leaf).then(|| CheckResult::Absent(found.message.as_str().into()));
+        let is_concerned = if holding_replica(state, disk.id).is_some() {
+            // No sync verifies the empty leaf, so nothing would end its mark when the directory returns.
+            !is_leaf
+        } else {
+            // The other users of a shared volume have it in their own directories.
+            is_leaf || state.users_count(volume.id) == 1
+        };
+        return is_concerned.then(|| CheckResult::Absent(found.message.as_str().into()));
     }
     let mut own = findings.iter().filter(|found| found.volume_id == id && is_damage(&found.reason)).peekable();
     let has_finding = own.peek().is_some();
@@ -44,9 +54,11 @@ fn result(
         return Some(if is_absent { CheckResult::Absent(message) } else { CheckResult::Damaged(message) });
     }
     let status = checks.iter().find(|check| check.volume_id == id)?.status();
-    let has_returned = volume.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Absent(_)));
     if status != Status::Verified {
-        return (status == Status::NoChecksum && has_returned && !has_finding).then_some(CheckResult::Sound);
+        // Without a checksum, the check that has found a fault also shows its end.
+        let was_absent = volume.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Absent(_)));
+        let can_end = was_absent || (volume.fault().is_some() && holding_replica(state, disk.id).is_none());
+        return (status == Status::NoChecksum && can_end && !has_finding).then_some(CheckResult::Sound);
     }
     // One file is enough to make a sync restore the names, and the newest one is usually small.
     let is_top = disk.volumes.iter().rev().nth(1) == Some(&volume.id);
@@ -72,13 +84,11 @@ pub(crate) async fn record(core: &Core, before: &State, findings: &[v1::DomainFi
         findings.iter().map(|found| &found.disk).chain(checks.iter().map(|check| &check.disk)).collect();
     for name in names {
         let Some(disk) = name.parse().ok().and_then(|name| before.disk_named(&name)) else { continue };
-        let found = |volume: &Volume| Some((volume.id, at_level(before, result(disk, volume, findings, checks)?)));
+        let found =
+            |volume: &Volume| Some((volume.id, at_level(before, result(before, disk, volume, findings, checks)?)));
         let files: Vec<_> = before.chain(disk.id).filter_map(found).collect();
         let has_unconfirmed = before.chain(disk.id).any(|volume| is_unconfirmed(before, disk, volume));
-        let has_damage = files.iter().any(|(_, result)| matches!(result, CheckResult::Damaged(_)))
-            || before.chain(disk.id).any(Volume::is_found_damaged);
-        let concerns_damage = has_damage && before.meta.feature_level >= LEVEL_12;
-        let is_recorded = holding_replica(before, disk.id).is_some() || has_unconfirmed || concerns_damage;
+        let is_recorded = records_all_readings(before) || holding_replica(before, disk.id).is_some() || has_unconfirmed;
         if files.is_empty() || !is_recorded {
             continue;
         }
@@ -93,4 +103,26 @@ pub(crate) async fn record(core: &Core, before: &State, findings: &[v1::DomainFi
             tracing::warn!(disk = %disk.name, %refusal, "could not record the check of a disk's files");
         }
     }
+}
+
+/// Records the files that an audit has missed, so that their disks are bad too.
+pub(crate) async fn record_lost(core: &Core, state: &State, findings: &[v1::AuditFinding]) {
+    if !records_all_readings(state) {
+        return;
+    }
+    let mut missing = Vec::new();
+    for lost in findings.iter().filter(|found| found.kind == "lost").take(LOST_RECORDED_MAX) {
+        // A disk in the trash can have the name of another one.
+        let Some(disk) = lost.disk_id.parse().ok().and_then(|id| state.disks.get(&id)) else { continue };
+        let volume = lost.name.split_once('/').map(|(_, volume)| volume);
+        let reason = if volume.is_some() { Reason::VolumeMissing } else { Reason::PlacementMissing };
+        missing.push(v1::DomainFinding {
+            reason: reason.to_string(),
+            disk: disk.name.to_string(),
+            volume_id: volume.unwrap_or_default().to_owned(),
+            message: lost.evidence.clone(),
+            ..Default::default()
+        });
+    }
+    record(core, state, &missing, &[]).await;
 }
