@@ -63,6 +63,7 @@ mutation_responses! {
     EditVmResponse RenameVmResponse DeleteVmResponse AcknowledgeVmResponse
     LabelDiskResponse LimitDomainResponse LimitJobResponse LimitWorkerResponse PauseJobResponse ResumeJobResponse
     CreateReplicaResponse SetReplicaResponse SyncReplicaResponse PromoteReplicaResponse DeleteReplicaResponse
+    SetBackupPolicyResponse RecordMirrorResponse
     CloneVmResponse ImportVmResponse MoveVmResponse DeleteVmSnapshotResponse RestoreReplicaResponse DrainDomainResponse
     CreateVmResponse SetVmResponse RebootVmResponse
 }

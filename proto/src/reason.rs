@@ -583,6 +583,8 @@ pub enum Reason {
     LunUnsuitable,
     /// The file system of a member's data directory is nearly full. The member stops when it cannot write its log.
     MemberLowSpace,
+    /// The request needs the policy that backs up all VMs, and the cluster has none.
+    NoBackupPolicy,
     /// The replica has a restore point on hold.
     PointHeld,
     /// The replica has no such restore point.
@@ -605,6 +607,8 @@ pub enum Reason {
     ReplicaFailed,
     /// A replica leaves out a part of its VM or disks that is not excluded, or cannot examine its VM.
     ReplicaIncomplete,
+    /// The status check found a replica whose mirror has not run for two of its intervals.
+    ReplicaMirrorOld,
     /// The replica does not exist.
     ReplicaNotFound,
     /// The status check found a replica whose newest point is older than two intervals.
@@ -670,6 +674,8 @@ pub enum Reason {
     MetadataWrong,
     /// rsync or rclone could not be run or has failed, or files of the replica vanished during the transfer.
     MirrorFailed,
+    /// libguestfs is not installed, or could not read a file from the backup of a VM.
+    FileRestoreFailed,
     /// A host has a `hard` NFS mount of a domain with SANLock, so losing the server can reset the host.
     MountHard,
     /// A host mounts the domain with `nolock` or `local_lock`, so other hosts do not see QEMU's image locks.
@@ -1134,6 +1140,8 @@ pub enum Reason {
     VmUnfenced,
     /// The host has no running worker with the option `vms`.
     VmsDisabled,
+    /// The status check found a VM that the policy for all VMs does not back up, although it has not opted out.
+    VmNotBackedUp,
     /// The status check found VMs of which no replica has a complete, sound point. It is a notice, and does not affect health.
     VmsWithoutBackup,
     /// The deleted disk cannot be restored because a volume that it shares has changed.

@@ -92,6 +92,7 @@ pub use settings::NewVm;
 pub use settings::new_definition;
 pub use settings::with_settings;
 pub use stored::cdrom_media;
+pub use stored::disk_of_device;
 pub use stored::foreign_devices;
 pub use stored::parse_definition;
 pub use stored::render;

@@ -188,6 +188,14 @@ pub fn cdrom_media(xml: &str) -> Vec<String> {
     drives.filter_map(|drive| template::named_disk(drive).ok()?).collect()
 }
 
+/// The name or id of the disk in the drive of this device name.
+pub fn disk_of_device(xml: &str, device: &str) -> Option<String> {
+    let document = document::parse(xml).ok()?;
+    let mut drives = sources(document.root_element());
+    let (_, source) = drives.find(|(element, _)| child_attribute(*element, "target", "dev") == Some(device))?;
+    source.attribute("sdm").map(str::to_owned)
+}
+
 /// The device names of all disks, also of those that are not in the catalog.
 pub fn used_devices(definition: &Definition) -> BTreeSet<String> {
     let xml = render(definition, |disk| disk.to_string());

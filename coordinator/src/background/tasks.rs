@@ -1,11 +1,13 @@
-//! On the leader, advances tasks, and starts the syncs of replicas that are due. The state has all progress, so a new
-//! leader continues, and `apply` ignores what two leaders propose twice.
+//! On the leader, advances tasks, starts the syncs of replicas that are due, and gives new VMs their replicas. The state
+//! has all progress, so a new leader continues, and `apply` ignores what two leaders propose twice.
 
 use crate::consensus::core::Core;
 use crate::present::local_seconds;
 use crate::request::call::Call;
 use crate::request::disk_files::require_no_hidden_writer;
 use crate::request::measure;
+use crate::request::mutation::Mutation;
+use crate::request::mutation::RequestHash;
 use crate::request::replicas::start_sync;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -14,7 +16,9 @@ use sdm_proto::failpoint;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::names::Name;
+use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::unix_ms;
 use sdm_proto::token::Token;
@@ -26,6 +30,8 @@ use sdm_state::State;
 use sdm_state::Touched;
 use sdm_state::command::Under;
 use sdm_state::replicas;
+use sdm_state::replicas::backups;
+use sdm_state::tables::backups::BackupChange;
 use sdm_state::tables::replicas::Replica;
 use sdm_state::tables::tasks::Action;
 use sdm_state::tables::tasks::Awaited;
@@ -64,6 +70,8 @@ type Reading<T> = BoxFuture<'static, Result<T, Refusal>>;
 enum Key {
     Txn(TxnId),
     Replica(Name),
+    /// The policy for all VMs.
+    Backups,
 }
 
 /// What the leader has to do for one task.
@@ -127,6 +135,9 @@ fn due_work(core: &Core, view: &Arc<StateView>, busy: &BTreeSet<Key>, readers: L
         if due.len() < room && !busy.contains(&key) {
             due.push((key, Box::pin(advance_replica(core.clone(), view.clone(), replica.name.clone()))));
         }
+    }
+    if !busy.contains(&Key::Backups) && backups::uncovered_vms(state).next().is_some() {
+        due.push((Key::Backups, Box::pin(cover_vms(core.clone(), view.clone()))));
     }
     for txn in tasks::open_tasks(state) {
         let key = Key::Txn(txn.id);
@@ -230,4 +241,29 @@ async fn advance_replica(core: Core, view: Arc<StateView>, name: Name) -> Result
         refusal = inspect_step(&core, &view.state, &spec, None).await;
     }
     Call::begin(&core).propose(Command::AdvanceReplica { name, unix_ms: unix_ms(), refusal }).await.map(drop)
+}
+
+/// Creates the replicas that the policy for all VMs asks for. The status reports the VMs that cannot get one.
+async fn cover_vms(core: Core, view: Arc<StateView>) -> Result<(), Refusal> {
+    let vms: Vec<Uuid> = backups::uncovered_vms(&view.state).collect();
+    let mut result = Ok(());
+    for vm in vms {
+        if backups::obstacle(&core.view().state, vm).is_some() {
+            continue;
+        }
+        let header = v1::MutationHeader { initiator: "the backup policy".to_owned(), ..Default::default() };
+        let spec = |state: &State| {
+            let local_s = local_seconds(&backups::known_policy(state)?.settings);
+            Ok(Spec::Backups(BackupChange::Cover { vm, local_s }))
+        };
+        let begun = Mutation::parse(Some(header), RequestHash::of("replica-create"))?.begin(&core, spec).await;
+        match begun {
+            Err(refusal) if refusal.class == Class::Unavailable => return Err(refusal),
+            // One VM must not keep the others from their replicas.
+            begun => result = result.and(begun.map(drop)),
+        }
+    }
+    // The VMs that are left would otherwise be tried again at once.
+    tokio::time::sleep(PAUSE).await;
+    result
 }

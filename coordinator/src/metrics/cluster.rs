@@ -1,6 +1,8 @@
 //! Gauges of the replicated state. They come from indexes and from tables of open work, never from a scan of the disks.
 
 use crate::present;
+use crate::present::health::replicas::is_scheduled;
+use crate::present::health::replicas::mirror_age_ms;
 use crate::present::health::replicas::replica_age_ms;
 use sdm_proto::wire::v1;
 use sdm_server::metrics::Scrape;
@@ -72,8 +74,11 @@ fn replicas(scrape: &mut Scrape, state: &State) {
         "The age of its newest sound point, or of the replica if it has none",
         |state, row| Some(replica_age_ms(state, row) / 1000),
     );
-    each("sdm_replica_interval_seconds", "The time between its scheduled syncs", |_, row| {
-        Some(row.policy.every_s).filter(|seconds| *seconds > 0)
+    each("sdm_replica_interval_seconds", "The time between its scheduled syncs", |state, row| {
+        is_scheduled(state, row).then_some(row.policy.every_s)
+    });
+    each("sdm_replica_mirror_age_seconds", "The time since a mirror last copied all its points", |_, row| {
+        Some(mirror_age_ms(row)? / 1000)
     });
     each("sdm_replica_points", "Its restore points", |_, row| Some(row.points.len() as u64));
     each("sdm_replica_damaged_files", "Its files that are damaged or suspect", |state, row| {

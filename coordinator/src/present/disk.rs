@@ -11,6 +11,7 @@ use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::has_pending_metadata;
+use sdm_state::holding_replica;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
 
@@ -34,6 +35,7 @@ pub(crate) fn disk_with(state: &State, disk: &Disk, users_shown: usize) -> v1::D
         domain_id: domain.map(|id| id.to_string()).unwrap_or_default(),
         domain: domain.map(|id| domain_label(state, id)).unwrap_or_default(),
         placement_id: disk.placement.to_string(),
+        replica: holding_replica(state, disk.id).map(|replica| replica.name.to_string()).unwrap_or_default(),
         format: leaf.map(|leaf| leaf.format.as_str().to_owned()).unwrap_or_default(),
         virtual_size: leaf.map_or(0, |leaf| leaf.virtual_size),
         volumes: chain.iter().map(|row| volume_at(state, Some(disk), row, &path, users_shown)).collect(),

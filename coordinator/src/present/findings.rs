@@ -8,6 +8,8 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::holding_replica;
 use sdm_state::live::txn_of_disk;
+use sdm_state::replicas::backups::with_restore_hint;
+use sdm_state::replicas::is_archived;
 use sdm_state::shared_storage::block;
 use sdm_state::tables::attachments::Access;
 use sdm_state::tables::catalog::Disk;
@@ -105,6 +107,9 @@ pub(crate) fn present_finding(
             outdated.unwrap_or_default()
         }
         _ if finding.projection_mends => format!("sdm volume repair {name}"),
+        Some(Reason::StableNameMissing) if replica.is_some_and(|replica| is_archived(after, replica)) => {
+            format!("sdm volume repair {name}")
+        }
         Some(Reason::StableNameMissing) => format!(
             "after `sdm replica verify {0}` has found this, the next sync restores the names: sdm replica sync {0}",
             replica.map_or("", |replica| replica.name.as_str())
@@ -168,6 +173,7 @@ pub(crate) fn present_finding(
         }
         _ => format!("sdm disk show {name}"),
     };
+    let hint = if is_damage(&finding.reason) { with_restore_hint(after, disk.id, hint) } else { hint };
     Some(v1::DomainFinding {
         disk: disk.name.to_string(),
         placement_id: finding.placement_id,

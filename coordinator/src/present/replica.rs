@@ -4,6 +4,7 @@ use crate::present::health::replicas::is_overdue;
 use crate::present::health::replicas::newest_ms;
 use crate::present::health::replicas::of_replica;
 use crate::present::health::replicas::replica_error;
+use sdm_state::replicas::is_archived;
 use sdm_state::replicas::locations;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Txn;
@@ -54,9 +55,10 @@ fn state_word(state: &State, row: &Replica) -> &'static str {
         Some(_) if row.is_removed => "removing",
         Some(_) => "syncing",
         None if health::is_damaged(state, row) => "damaged",
+        None if is_archived(state, row) => "archived",
         None if replica_error(row).is_some() => "failed",
         None if is_overdue(state, row) => "overdue",
-        None if row.points.is_empty() => "empty",
+        None if newest_ms(state, row).is_none() => "empty",
         None if !coverage::omissions(state, row).is_empty() => "incomplete",
         None if locations::split(state, row).is_some() => "split",
         None => "ok",
@@ -124,7 +126,20 @@ fn settings(policy: &Policy) -> v1::ReplicaSettings {
         anchor: Some(policy.anchor),
         verify_every_seconds: Some(policy.verify_every_s()),
         keep_replaced_seconds: Some(policy.keep_replaced_s()),
+        mirror_every_seconds: Some(policy.mirror_every_s()),
     }
+}
+
+pub(crate) fn backup_policy(state: &State) -> Option<v1::BackupPolicy> {
+    let backups = &state.meta.backups;
+    let policy = backups.policy.as_ref()?;
+    let now_s = local_seconds(&policy.settings);
+    Some(v1::BackupPolicy {
+        domain: super::domain_label(state, policy.domain),
+        settings: Some(settings(&policy.settings)),
+        next_sync_in_ms: policy.settings.next_after(now_s).map_or(0, |next_s| (next_s - now_s) * 1000),
+        excluded_vms: backups.excluded_vms.iter().filter_map(|vm| vm_name(state, *vm)).collect(),
+    })
 }
 
 /// `None` for a disk that no longer exists.
@@ -142,23 +157,34 @@ fn stable_directory(state: &State, row: &Replica) -> Option<String> {
     (state.meta.feature_level >= LEVEL_10).then_some(path)
 }
 
-fn vm_name(state: &State, vm: Uuid) -> Option<String> {
+pub(crate) fn vm_name(state: &State, vm: Uuid) -> Option<String> {
     let defined = state.definitions.get(&vm).map(|row| &row.definition.name);
     defined.or_else(|| Some(&state.runs.get(&vm)?.name)).cloned()
+}
+
+/// The last name of the replica's VM, and its name at its last point.
+pub(crate) fn earlier_vm_names<'s>(state: &'s State, row: &'s Replica) -> impl Iterator<Item = &'s str> {
+    let mut keys = row.points.iter().rev().map(|point| (row.created_by.uuid(), point.sync));
+    let at_point = keys.find_map(|key| state.vm_versions.get(&key)).map(|version| version.definition.name.as_str());
+    row.last_vm_name.as_deref().into_iter().chain(at_point)
 }
 
 /// Converts a replica for a list. `replica_detail` adds the large parts.
 pub(crate) fn replica(state: &State, row: &Replica) -> v1::Replica {
     let policy = &row.policy;
     let expired = expiry::expired_points(state, row);
-    let next_s = if row.is_removed { None } else { policy.next_after(row.scheduled_until_s) };
+    let next_s =
+        if row.is_removed || is_archived(state, row) { None } else { policy.next_after(row.scheduled_until_s) };
     let omission = |Omission { text, hint }| v1::ReplicaOmission { text, hint };
     let replaced = row.disks.iter().flat_map(|disk| &disk.replaced).filter_map(|id| state.garbage.get(id));
+    let vm = row.vm.and_then(|vm| vm_name(state, vm));
+    let last_vm = earlier_vm_names(state, row).next().filter(|_| row.vm.is_some() && vm.is_none());
     v1::Replica {
         name: row.name.to_string(),
         id: row.created_by.to_string(),
         vm_id: row.vm.map(|vm| vm.to_string()).unwrap_or_default(),
-        vm: row.vm.and_then(|vm| vm_name(state, vm)).unwrap_or_default(),
+        vm: vm.unwrap_or_default(),
+        last_vm: last_vm.unwrap_or_default().to_owned(),
         health: Some(super::health(of_replica(state, row, unix_ms()))),
         domain: super::domain_label(state, row.domain),
         directory: stable_directory(state, row).unwrap_or_default(),
@@ -179,6 +205,9 @@ pub(crate) fn replica(state: &State, row: &Replica) -> v1::Replica {
         excluded: policy.excluded.iter().filter_map(|own| exclusion(state, own)).collect(),
         held_garbage: replaced.filter(|garbage| garbage.held.is_some()).map(|garbage| garbage.id.to_string()).collect(),
         files: Vec::new(),
+        follows_policy: row.follows_policy,
+        mirrored_unix_ms: row.mirrored.as_ref().map(|mirrored| mirrored.unix_ms),
+        mirrored_point: row.mirrored.as_ref().map(|mirrored| mirrored.point.to_string()).unwrap_or_default(),
     }
 }
 
@@ -247,7 +276,7 @@ fn comparison_text(reason: Comparison) -> &'static str {
 
 /// The replicas for the status, those without a point or with the oldest one first.
 pub(crate) fn replica_ages(state: &State) -> Vec<v1::ReplicaAge> {
-    let kept = state.replicas.values().filter(|row| !row.is_removed);
+    let kept = state.replicas.values().filter(|row| !row.is_removed && !is_archived(state, row));
     let newest: BTreeSet<_> = kept.map(|row| (newest_ms(state, row), &row.name)).collect();
     let ages = newest.into_iter().take(STATUS_REPLICAS_MAX);
     ages.map(|(ms, name)| v1::ReplicaAge { name: name.to_string(), age_ms: ms.map(|ms| unix_ms().saturating_sub(ms)) })

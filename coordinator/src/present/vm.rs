@@ -7,6 +7,7 @@ use sdm_proto::storage::stable_path;
 use sdm_proto::vm::Definition;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::replicas::replica_of_anchor;
 use sdm_state::replicas::vm_backups::Backup;
 use sdm_state::replicas::vm_backups::vm_backup;
 use sdm_state::runs;
@@ -100,12 +101,13 @@ fn defined(state: &State, row: &DefinedVm) -> v1::Vm {
 
 /// The VM for a list, whether it runs or is only defined.
 pub(crate) fn any_vm(state: &State, id: Uuid) -> Option<v1::Vm> {
-    let (backup, backup_age_ms) = match vm_backup(state, id) {
+    let (backup, backup_age_ms) = match vm_backup(state, id, unix_ms()) {
         None => ("", None),
         Some(Backup::None) => ("none", None),
         Some(Backup::Partial) => ("partial", None),
         Some(Backup::Damaged) => ("damaged", None),
         Some(Backup::Empty) => ("empty", None),
+        Some(Backup::Old { unix_ms: point_ms }) => ("old", Some(unix_ms().saturating_sub(point_ms))),
         Some(Backup::Complete { unix_ms: point_ms }) => ("complete", Some(unix_ms().saturating_sub(point_ms))),
     };
     let health = Some(super::health(of_vm(state, id, unix_ms())));
@@ -223,7 +225,9 @@ fn snapshots(state: &State, vm: Uuid) -> Vec<v1::VmSnapshot> {
     let current = row.map(|row| render(state, &row.definition)).unwrap_or_default();
     let mut snapshots = Vec::new();
     for (name, parts) in by_name {
-        let (_, first) = parts[0];
+        let (first_disk, first) = parts[0];
+        let volume = state.snapshot_named(first_disk, name);
+        let replica = volume.and_then(|volume| replica_of_anchor(state, first_disk.id, volume));
         let version = parts.iter().find_map(|(_, snapshot)| state.vm_versions.get(&(vm, snapshot.txn)));
         let detached = parts.iter().filter(|(disk, _)| !disks.contains(&disk.id));
         let detached_disks: Vec<String> = detached.map(|(disk, _)| disk.name.to_string()).collect();
@@ -245,6 +249,7 @@ fn snapshots(state: &State, vm: Uuid) -> Vec<v1::VmSnapshot> {
             differences,
             detached_disks,
             unknown_firmware,
+            anchor_of: replica.map(|replica| replica.name.to_string()).unwrap_or_default(),
         });
     }
     snapshots.sort_by_key(|snapshot| snapshot.created_unix_ms);

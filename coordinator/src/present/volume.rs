@@ -11,6 +11,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::has_pending_metadata;
 use sdm_state::pending_merges;
+use sdm_state::replicas::replica_of_anchor;
 use sdm_state::tables::catalog::Disk;
 use sdm_state::tables::catalog::Volume;
 
@@ -106,6 +107,7 @@ fn snapshot_with(state: &State, disk: &Disk, volume: &Volume, users_shown: usize
         disk: disk.name.to_string(),
         created_ms: snapshot.created_ms,
         frozen: snapshot.frozen,
+        anchor_of: replica_of_anchor(state, disk.id, volume).map(|row| row.name.to_string()).unwrap_or_default(),
         created_by: snapshot.txn.to_string(),
         created_unix_ms: super::created_unix_ms(state, snapshot.created_unix_ms, snapshot.txn),
         format: volume.format.as_str().to_owned(),

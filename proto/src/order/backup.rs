@@ -6,6 +6,7 @@ use crate::ids::DiskId;
 use crate::vm::Firmware;
 use serde::Deserialize;
 use serde::Serialize;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
@@ -160,6 +161,25 @@ pub struct ManifestPoint {
     /// The name of the file that has the point's [`ManifestVm`], beside the manifest that has stable names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm_file: Option<String>,
+    /// Grows with each point of the replica. Releases before 0.6 wrote none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
+}
+
+impl Manifest {
+    /// Compares the last points of two manifests of a replica. The clock decides only if nothing else does.
+    pub fn compare_last_point(&self, other: &Self) -> Ordering {
+        let (Some(own), Some(theirs)) = (self.points.last(), other.points.last()) else {
+            return self.points.len().cmp(&other.points.len());
+        };
+        let lists = |manifest: &Self, point: &ManifestPoint| manifest.points.iter().any(|own| own.name == point.name);
+        match (lists(self, theirs), lists(other, own)) {
+            (true, true) => Ordering::Equal,
+            (true, false) => Ordering::Greater,
+            (false, true) => Ordering::Less,
+            (false, false) => (own.sequence, own.created_unix_ms).cmp(&(theirs.sequence, theirs.created_unix_ms)),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -266,13 +266,26 @@ pub struct ProjectPlacement {
     pub records: RecordRepair,
 }
 
-/// Which missing records of a block domain a projection may write.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Which missing records a projection may write.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordRepair {
     /// Even those of a volume of which no record is left, as after an array's restore.
     pub trusts_catalog: bool,
     /// Whether a guest's host extends the leaf. Releases before 0.5 do not say.
     pub is_growing: Option<bool>,
+    /// Set if an operator repairs a replica's disk in a file domain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<Box<ReplicaRecords>>,
+}
+
+/// All that the directory of a replica's disk has, apart from the data of its points.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaRecords {
+    /// The transaction that has created the placement.
+    pub transaction: String,
+    pub manifest: Manifest,
+    /// Whether the files get their stable names. A damaged file must not take the name of a sound one.
+    pub is_sound: bool,
 }
 
 impl RecordRepair {

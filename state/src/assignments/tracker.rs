@@ -122,6 +122,7 @@ fn has_same_configuration(before: &Meta, after: &Meta) -> bool {
         last_host_id: _,
         has_own_vm_ids: _,
         deleted_vms: _,
+        backups: _,
     } = before;
     *cluster_id == after.cluster_id
         && *pool_id == after.pool_id

@@ -107,7 +107,9 @@ impl State {
     }
 
     fn hash_order(&self, txn: &Txn, disk: DiskId, volume: &Volume) -> Option<Order> {
-        let restored_names = health::is_unnamed(volume).then(|| replicas::vm_files_of(self, disk));
+        // A merge in place has withdrawn the name of the file that a replica's task accepts.
+        let is_merged = matches!(txn.spec, Spec::AcceptVolume { .. }) && self.index.replica_steps.contains_key(&txn.id);
+        let restored_names = (is_merged || health::is_unnamed(volume)).then(|| replicas::vm_files_of(self, disk));
         let mut volume = CatalogVolume::from(volume);
         if matches!(txn.spec, Spec::AcceptVolume { .. }) {
             volume.recorded = Default::default();

@@ -2,6 +2,7 @@
 
 use super::volumes::placed_chain;
 use super::volumes::uuids;
+use crate::replicas;
 use crate::shared_storage::block;
 use crate::shared_storage::luns::is_catalog_trusted;
 use crate::state::State;
@@ -46,6 +47,7 @@ impl State {
             attempt: attempt.token.to_string(),
             records: RecordRepair {
                 trusts_catalog: is_catalog_trusted(self, placement.domain),
+                replica: replicas::records(self, placement),
                 is_growing: block::layout(self, placement.domain)
                     .map(|_| block::grants_on(self, id).any(|grant| grant.growth().is_some())),
             },

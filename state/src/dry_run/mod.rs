@@ -246,6 +246,7 @@ impl State {
                 (step("no storage change: the placements of the disks become garbage"), Vec::new(), 1)
             }
             Spec::Definition { .. } => (step("commit immediately; the storage is not changed"), Vec::new(), 1),
+            Spec::Backups(_) => (step("commit immediately; the storage is not changed"), Vec::new(), 1),
             Spec::Replica { change, .. } => (step(replicas::next_steps(change)), Vec::new(), 1),
             Spec::LabelDisk { .. } => (step("commit immediately; the storage is not changed"), Vec::new(), 1),
             Spec::RenameDisk { .. }
@@ -312,6 +313,7 @@ impl State {
                 .flat_map(|(disk, volume)| self.revert_warnings(disk, volume.id))
                 .collect(),
             Spec::Replica { name, change } => replicas::warnings(self, name, change),
+            Spec::Backups(change) => replicas::backups::warnings(self, change),
             Spec::SetVolumeLegality { volume, legal: true, .. } => {
                 set_legal_warning(self, *volume).into_iter().collect()
             }

@@ -48,7 +48,7 @@ use serde::Serialize;
 
 #[derive(Deserialize)]
 enum Row {
-    Meta(Meta),
+    Meta(Box<Meta>),
     Member(Member),
     Session(Session),
     Worker(Worker),
@@ -211,7 +211,7 @@ impl State {
 
     fn take_row(&mut self, row: Row) {
         match row {
-            Row::Meta(meta) => self.meta = meta,
+            Row::Meta(meta) => self.meta = *meta,
             Row::Member(member) => self.put_member(member),
             Row::Session(session) => self.put_session(session),
             Row::Worker(worker) => self.put_worker(worker),

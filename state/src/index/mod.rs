@@ -113,6 +113,8 @@ pub(crate) struct Index {
     pub definitions_by_disk: imbl::OrdSet<(DiskId, Uuid)>,
     /// The replicas, by their source disks and their own disks.
     pub replica_disks: imbl::OrdSet<(DiskId, Option<Name>)>,
+    /// The replicas, by their VMs.
+    pub replica_vms: imbl::OrdSet<(Uuid, Option<Name>)>,
     /// The replicas, by the transactions that their tasks wait for.
     pub replica_steps: imbl::OrdMap<TxnId, Name>,
     /// Rows changed by the current or last entry.

@@ -170,6 +170,7 @@ impl State {
                 replicas::anchors::plan_renewal(self, replica, disks, origins, name, description)
             }
             Spec::Replica { name, change } => replicas::plan_change(self, name, change),
+            Spec::Backups(change) => replicas::backups::plan_change(self, change),
             Spec::AddPoint { replica, domain, point, copies } => {
                 replicas::plan_point(self, replica, *domain, point, copies)
             }

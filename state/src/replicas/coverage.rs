@@ -1,12 +1,16 @@
 //! Resolves the VM or the disks of a replica, and finds what its newest point lacks of them.
 
+use super::backups::with_restore_hint;
 use crate::runs::VmParts;
 use crate::runs::vm_label;
 use crate::state::State;
+use crate::state::replicas::is_vm_deleted;
+pub use crate::state::replicas::present_source;
 use crate::tables::replicas::Exclusion;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
+use crate::tables::replicas::SourceStatus;
 use crate::tables::runs::Run;
 use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
@@ -26,12 +30,6 @@ pub fn foreign_devices(state: &State, vm: Uuid) -> BTreeSet<String> {
 /// The VM's run, if neither a definition nor a worker tells its disks outside the catalog.
 pub(super) fn unexamined_run(state: &State, vm: Uuid) -> Option<&Run> {
     state.runs.get(&vm).filter(|run| run.foreign_devices.is_none() && !state.definitions.contains(&vm))
-}
-
-/// The disk that has taken the place of the source, or else the source.
-#[must_use]
-pub fn present_source(state: &State, disk: &ReplicaDisk) -> DiskId {
-    disk.successor.filter(|id| state.disks.contains(id)).unwrap_or(disk.source)
 }
 
 /// The disks that a sync would copy now, with the excluded ones. Without its VM, a replica continues with the last disks.
@@ -63,14 +61,14 @@ pub struct Omission {
 
 #[must_use]
 pub fn omissions(state: &State, replica: &Replica) -> Vec<Omission> {
-    if replica.is_removed {
+    if replica.is_removed || is_vm_deleted(state, replica) {
         return Vec::new();
     }
     let mut found = replica.vm.map(|vm| vm_omissions(state, replica, vm)).unwrap_or_default();
     let mut disks = subject_disks(state, replica);
     disks.retain(|id| !replica.policy.excludes(*id));
     for id in &disks {
-        let own = replica.current_disks().find(|disk| disk.source == *id);
+        let own = replica.current_disks().find(|disk| disk.source == *id || disk.successor == Some(*id));
         match own.and_then(|own| namesake_omission(state, replica, own, &disks)) {
             Some(omission) => found.push(omission),
             None => found.extend(disk_omission(state, replica, *id, own)),
@@ -161,6 +159,14 @@ fn disk_omission(state: &State, replica: &Replica, id: DiskId, own: Option<&Repl
             hint: format!("if its domain was detached: sdm domain attach PATH; {exclusion}; its backups then expire"),
         });
     };
+    if own.is_some_and(|own| own.source == id && own.source_status == SourceStatus::Missing) {
+        let hint =
+            format!("look for its files: sdm disk verify {}; when they are back: {}", disk.name, sync_hint(replica));
+        return Some(Omission {
+            text: format!("disk {}, which was missing at the last sync; its last point is kept", disk.name),
+            hint: with_restore_hint(state, id, hint),
+        });
+    }
     let newest = replica.points.last()?;
     if own.is_some_and(|own| has_source(replica, newest, own)) {
         return None;

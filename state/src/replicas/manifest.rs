@@ -4,8 +4,12 @@ use crate::plan::chain_plan::ChainPlan;
 use crate::plan::increments::current_copy;
 use crate::plan::replicas::health;
 use crate::state::State;
+use crate::state::replicas::backs_up_vms;
 use crate::state::replicas::holding_replica;
+use crate::tables::catalog::Placement;
 use crate::tables::catalog::Snapshot;
+use crate::tables::catalog::Volume;
+use crate::tables::locks::Resource;
 use crate::tables::replicas::Point;
 use crate::tables::replicas::Replica;
 use crate::tables::replicas::ReplicaDisk;
@@ -15,10 +19,13 @@ use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::names::Name;
+use sdm_proto::order::FileHash;
 use sdm_proto::order::MANIFEST_VERSION;
 use sdm_proto::order::Manifest;
+use sdm_proto::order::ManifestFile;
 use sdm_proto::order::ManifestPoint;
 use sdm_proto::order::ManifestVm;
+use sdm_proto::order::ReplicaRecords;
 use sdm_proto::order::vm_file_name;
 use sdm_vm_xml as xml;
 
@@ -43,14 +50,33 @@ pub(crate) fn manifest(state: &State, txn: &Txn, chain_plan: &ChainPlan) -> Opti
     let source = current_copy(txn).map(|copy| copy.source);
     let stored = replica.disks.iter().find(|disk| disk.target == Some(chain_plan.disk));
     let disk = stored.or_else(|| replica.current_disks().find(|disk| Some(disk.source) == source))?;
+    let layers: Vec<&Volume> = chain_plan.layers.iter().map(|layer| &layer.volume).collect();
+    manifest_of(state, replica, disk, &layers)
+}
+
+/// What a repair of a replica's disk may create again.
+pub(crate) fn records(state: &State, placement: &Placement) -> Option<Box<ReplicaRecords>> {
+    let is_repaired = !state.locks_at(&Resource::Name(format!("repair/{}", placement.disk))).is_empty();
+    let replica = holding_replica(state, placement.disk).filter(|_| is_repaired && backs_up_vms(state))?;
+    let disk = replica.disks.iter().find(|disk| disk.target == Some(placement.disk))?;
+    let layers: Vec<&Volume> = state.chain(placement.disk).collect();
+    let file = |row: &&Volume| ManifestFile {
+        file: row.id.uuid(),
+        digest: row.digest.map(FileHash),
+        bytes: Some(row.file_size),
+        name: None,
+    };
+    let manifest = Manifest { files: layers.iter().map(file).collect(), ..manifest_of(state, replica, disk, &layers)? };
+    let is_sound = !layers.iter().any(|row| health::is_unsound(row));
+    Some(Box::new(ReplicaRecords { transaction: placement.txn.to_string(), manifest, is_sound }))
+}
+
+fn manifest_of(state: &State, replica: &Replica, disk: &ReplicaDisk, layers: &[&Volume]) -> Option<Manifest> {
     let pending = replica.pending_point();
     let point_named = |name: &Name| replica.point(name).or(pending.filter(|point| point.name == *name));
     // The other disks may no longer have an unlisted point, so it would look incomplete.
     let is_level_11 = state.meta.feature_level >= LEVEL_11;
-    let volumes = || {
-        let all = chain_plan.layers.iter().map(|layer| &layer.volume);
-        all.filter(|row| !is_level_11 || !health::is_unlisted(replica, row))
-    };
+    let volumes = || layers.iter().filter(|row| !is_level_11 || !health::is_unlisted(replica, row));
     let last = &volumes().rev().find_map(|row| row.snapshot.as_ref())?.name;
     let disks = source_names(replica, last);
     let mut points = Vec::new();
@@ -63,6 +89,7 @@ pub(crate) fn manifest(state: &State, txn: &Txn, chain_plan: &ChainPlan) -> Opti
         let vm = point_named(&name).and_then(|point| vm_text(state, replica, point));
         points.push(ManifestPoint {
             missing: point_named(&name).map(|point| point.missing.clone()).unwrap_or_default(),
+            sequence: point_named(&name).and_then(|point| point.sequence),
             vm_file: vm.as_ref().map(|text| vm_file_name(text.as_bytes())),
             disks: if own == disks { Vec::new() } else { own },
             name,

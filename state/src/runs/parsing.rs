@@ -2,6 +2,8 @@
 
 use crate::runs::conflicts;
 use crate::state::State;
+use crate::state::replicas::is_vm_deleted;
+use crate::state::replicas::replicas_of_vm;
 use crate::tables::runs::vm_label;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::PoolId;
@@ -26,7 +28,7 @@ pub(crate) fn default_id_of(state: &State, name: &str, only_new: bool) -> Uuid {
     let known = defined.or_else(|| Some(super::find_run(state, name).ok()?.id));
     // A replica that has outlived its VM must not take a clone or an import for that VM, and expire the old points.
     let is_reserved = |id: &Uuid| only_new && state.replicas.values().any(|replica| replica.vm == Some(*id));
-    let is_free = |id: &Uuid| !state.definitions.contains(id) && !is_reserved(id);
+    let is_free = |id: &Uuid| !state.definitions.contains(id) && !is_reserved(id) && !is_of_deleted_vm(state, *id);
     let pool = if only_new { Some(state.meta.pool_id) } else { pool_of_files(state) };
     known.or_else(|| default_ids(pool, name).find(is_free)).unwrap_or_default()
 }
@@ -43,7 +45,14 @@ pub fn id_for_file(state: &State, name: &str) -> Uuid {
         Some(run) => run.name != name,
         None => state.definitions.get(id).is_some_and(|row| row.definition.name != name),
     };
-    default_ids(pool_of_files(state), name).find(|id| !belongs_to_other(id)).unwrap_or_default()
+    default_ids(pool_of_files(state), name)
+        .find(|id| !belongs_to_other(id) && !is_of_deleted_vm(state, *id))
+        .unwrap_or_default()
+}
+
+/// A new VM must not continue the backup of a deleted one.
+fn is_of_deleted_vm(state: &State, id: Uuid) -> bool {
+    replicas_of_vm(state, id).any(|replica| is_vm_deleted(state, replica))
 }
 
 /// In an upgraded cluster, a file may describe a stopped VM that an earlier release has started, which keeps its UUID.

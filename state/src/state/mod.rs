@@ -29,6 +29,7 @@ mod writes;
 use crate::index::Index;
 use crate::index::deadlines;
 use crate::tables::attachments::Attachment;
+use crate::tables::backups::Backups;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Domain;
 use crate::tables::catalog::Placement;
@@ -133,6 +134,9 @@ pub struct Meta {
     /// The VMs with firmware state that were deleted last, oldest first. Hosts remove their TPM state. From level 11 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deleted_vms: Vec<Uuid>,
+    /// From level 12 on.
+    #[serde(default, skip_serializing_if = "Backups::is_empty")]
+    pub backups: Backups,
 }
 
 /// The replicated state. A clone is O(1).

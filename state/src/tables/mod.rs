@@ -7,6 +7,7 @@
 //! - `gc`: garbage collection. `cluster`: members, workers and settings.
 
 pub mod attachments;
+pub mod backups;
 pub mod catalog;
 pub mod cluster;
 pub mod definitions;

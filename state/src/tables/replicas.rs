@@ -1,5 +1,6 @@
 //! Replicas: backups of disks in another domain, with their schedules and restore points (docs/adr/0034).
 
+use crate::tables::backups::BACKUPS_LEVEL;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
@@ -76,6 +77,22 @@ pub struct Replica {
     /// Why the last sync made no point. Only a new point clears it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync_error: Option<Refusal>,
+    /// Set while its settings are those of the policy for all VMs. From level 12 on, as is the next field.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub follows_policy: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirrored: Option<Mirrored>,
+    /// The name that its VM had when it last lost its definition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_vm_name: Option<String>,
+}
+
+/// The last run of a mirror that has copied all points.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Mirrored {
+    pub unix_ms: u64,
+    /// The newest of those points.
+    pub point: Name,
 }
 
 impl Replica {
@@ -175,6 +192,9 @@ pub struct ReplicaDisk {
     /// Set while all its points are those of former sources.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_new_source: bool,
+    /// The source's domain at the last sync, to which a deleted VM is restored. From level 12 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_domain: Option<DomainId>,
 }
 
 impl ReplicaDisk {
@@ -234,7 +254,7 @@ pub enum LeafPlace {
 pub enum SourceStatus {
     #[default]
     Source,
-    /// The source is not in the catalog. Its last point does not expire.
+    /// The source is not in the catalog, or has lost its files. Its last point does not expire.
     Missing,
     /// The source is excluded, or has left the VM.
     Dropped,
@@ -313,6 +333,9 @@ pub struct Point {
     /// The sources that it lacks, because they were missing at the sync or their files were damaged later.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<Name>,
+    /// Orders the points in a directory, whatever the clocks did. From level 12 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -347,7 +370,7 @@ pub struct ReplicaTask {
     pub point: Option<Point>,
     pub is_scheduled: bool,
     pub step: Option<TxnId>,
-    /// Set once a stopped disk was found dirty. Only the snapshot of a single disk repairs that.
+    /// Set once a stopped disk was found dirty or lost. The task then snapshots one stopped disk at a time.
     pub repairs: bool,
     /// The disks that the cleanup has given up on or finished.
     pub skipped: Vec<DiskId>,
@@ -447,6 +470,8 @@ pub struct Policy {
     /// The points that do not expire.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub held: Vec<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror_every_s: Option<u64>,
 }
 
 /// The settings that a request names.
@@ -477,6 +502,8 @@ pub struct PolicyChange {
     /// Damaged points to destroy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drop: Vec<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror_every_s: Option<u64>,
 }
 
 /// What a replica copies.
@@ -501,6 +528,19 @@ impl PolicyChange {
     #[must_use]
     pub fn changes_disks(&self) -> bool {
         !self.exclude.is_empty() || !self.include.is_empty() || self.subject.is_some()
+    }
+
+    #[must_use]
+    pub fn changes_schedule(&self) -> bool {
+        self.every_s.is_some() || self.at_s.is_some() || self.time_zone.is_some()
+    }
+
+    /// Whether it changes a setting that the policy for all VMs has too.
+    #[must_use]
+    pub fn changes_shared_settings(&self) -> bool {
+        let changes_copies = self.limit.is_some() || self.anchor.is_some();
+        let changes_upkeep = self.keep.is_some() || self.verify_every_s.is_some() || self.keep_replaced_s.is_some();
+        self.changes_schedule() || changes_copies || changes_upkeep
     }
 
     fn needs_level_11(&self) -> bool {
@@ -536,6 +576,7 @@ impl Default for Policy {
             keep_replaced_s: None,
             excluded: Vec::new(),
             held: Vec::new(),
+            mirror_every_s: None,
         }
     }
 }
@@ -554,6 +595,7 @@ impl Policy {
             keep_replaced_s: change.keep_replaced_s.or(self.keep_replaced_s),
             excluded: edited(&self.excluded, &change.exclude, &change.include),
             held: edited(&self.held, &change.hold, &change.unhold),
+            mirror_every_s: change.mirror_every_s.or(self.mirror_every_s),
         }
     }
 
@@ -567,6 +609,12 @@ impl Policy {
     #[must_use]
     pub fn keep_replaced_s(&self) -> u64 {
         self.keep_replaced_s.unwrap_or(DAY_S)
+    }
+
+    /// How often a mirror is expected, once there has been one. 0 means never.
+    #[must_use]
+    pub fn mirror_every_s(&self) -> u64 {
+        self.mirror_every_s.unwrap_or(self.every_s.max(DAY_S))
     }
 
     #[must_use]
@@ -623,6 +671,7 @@ impl ReplicaChange {
     #[must_use]
     pub fn level(&self) -> u32 {
         match self {
+            Self::Create { policy, .. } | Self::Set { policy, .. } if policy.mirror_every_s.is_some() => BACKUPS_LEVEL,
             Self::Create { policy, .. } | Self::Set { policy, .. } if policy.needs_level_11() => LEVEL_11,
             Self::Create { policy, .. } | Self::Set { policy, .. } if policy.needs_level_10() => LEVEL_10,
             Self::Sync { lock_wait_ms: Some(_), .. } => LEVEL_10,

@@ -5,6 +5,7 @@ use crate::plan::conditions;
 use crate::plan::conditions::Intent;
 use crate::plan::tasks::filled_domain;
 use crate::plan::tasks::space::amount_of;
+use crate::replicas::backups;
 use crate::shared_storage::block;
 use crate::shared_storage::luns;
 use crate::state::State;
@@ -259,6 +260,9 @@ pub(super) fn obstacles(state: &State, drain: &Drain, counts: impl Fn(&Garbage) 
     {
         let message = format!("has {} that came with accepted LUNs", plural(undecided as u64, "undecided placement"));
         left.push(leftover("domain", &domain.name, &message, "sdm backup reconcile --dry-run"));
+    }
+    if let Some((hint, domain)) = backups::domain_hint(state, drain.domain).zip(state.domains.get(&drain.domain)) {
+        left.push(leftover("domain", &domain.name, "still gets the backups of new VMs", hint));
     }
     // A replica follows its disks, and has none before its first sync.
     for replica in state.replicas.values().filter(|replica| replica.domain == drain.domain && !replica.is_removed) {

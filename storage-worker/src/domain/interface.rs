@@ -121,7 +121,12 @@ pub trait Domain: Send + Sync {
     }
 
     /// Durably adds the stable names that a replica's placement lacks.
-    async fn restore_stable_names(&self, _placement: Uuid, _vms: &[String]) -> Result<(), DomainError> {
+    async fn restore_stable_names(
+        &self,
+        _placement: Uuid,
+        _found: &ManifestFile,
+        _vms: &[String],
+    ) -> Result<(), DomainError> {
         Ok(())
     }
 

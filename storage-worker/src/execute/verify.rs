@@ -1,5 +1,6 @@
 //! Verifies volumes against their recorded hashes, and measures a volume for `sdm volume accept`.
 
+use sdm_proto::order::ManifestFile;
 use std::sync::Arc;
 
 use uuid::Uuid;
@@ -79,7 +80,8 @@ pub(crate) async fn hash_volume(
     let checksums = verify_volume(&file, known, *digest_only, context, progress).await?;
     if let Some(vms) = restored_names {
         // The file is sound also if another one is missing. The next check reports the names again.
-        if let Err(error) = domain.restore_stable_names(at.placement, vms).await {
+        let found = ManifestFile { file: known.volume, digest: checksums.digest, bytes: Some(stat.bytes), name: None };
+        if let Err(error) = domain.restore_stable_names(at.placement, &found, vms).await {
             tracing::warn!(placement = %at.placement, %error, "cannot restore the stable names of a replica's files");
         }
     }

@@ -1,6 +1,5 @@
 //! The health of a replica: the age of its newest sound point, its files, and what its syncs have left undone.
 
-use super::DAY_MS;
 use super::Evidence;
 use super::Finding;
 use super::Health;
@@ -10,25 +9,26 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::runtime::unix_ms;
 use sdm_state::State;
+use sdm_state::replicas::backups;
 use sdm_state::replicas::coverage::omissions;
 use sdm_state::replicas::expiry;
 use sdm_state::replicas::health;
+use sdm_state::replicas::is_archived;
 use sdm_state::replicas::locations;
 use sdm_state::replicas::readers;
+use sdm_state::replicas::vm_backups::UNSCHEDULED_LIFETIME_MS;
+use sdm_state::runs;
 use sdm_state::tables::locks::Owner;
 use sdm_state::tables::replicas::Replica;
 
 /// A short interval alone must not make a replica overdue.
 const OVERDUE_MIN_MS: u64 = 60_000;
 
-/// How long a point counts if the replica has no schedule.
-const UNSCHEDULED_LIFETIME_MS: u64 = 2 * DAY_MS;
-
 /// The messages of one check for one replica, each with its hint.
 type Warnings = Vec<(String, String)>;
 type Check = fn(&State, &Replica) -> Warnings;
 
-const CHECKS: [(Reason, Check); 10] = [
+const CHECKS: [(Reason, Check); 11] = [
     (Reason::ReplicaDamaged, damaged),
     (Reason::ReplicaRepaired, repaired),
     (Reason::ReplicaOld, old),
@@ -39,12 +39,13 @@ const CHECKS: [(Reason, Check); 10] = [
     (Reason::ReplicaDiverged, diverged),
     (Reason::ReplicaCleanupBlocked, blocked),
     (Reason::StableNameMissing, unnamed),
+    (Reason::ReplicaMirrorOld, mirror_old),
 ];
 
 pub(crate) fn of_replica(state: &State, replica: &Replica, now_unix_ms: u64) -> Health {
     let mut parts: Vec<Health> = findings(state, replica).map(Health::Bad).collect();
     parts.extend(
-        failure(replica).map(|(message, hint)| Health::Bad(Finding::new(Reason::ReplicaFailed, message, hint))),
+        failure(state, replica).map(|(message, hint)| Health::Bad(Finding::new(Reason::ReplicaFailed, message, hint))),
     );
     parts.extend(state.domains.get(&replica.domain).map(|domain| domains::reachability(state, domain)));
     let point_ms = newest_ms(state, replica).unwrap_or(0);
@@ -75,9 +76,13 @@ pub(crate) fn replica_age_ms(state: &State, row: &Replica) -> u64 {
     unix_ms().saturating_sub(newest_ms(state, row).unwrap_or(row.created_unix_ms))
 }
 
+pub(crate) fn is_scheduled(state: &State, row: &Replica) -> bool {
+    row.policy.every_s > 0 && !row.is_removed && !is_archived(state, row)
+}
+
 /// Whether a scheduled replica has had no new sound point for two intervals.
 pub(crate) fn is_overdue(state: &State, row: &Replica) -> bool {
-    row.policy.every_s > 0 && !row.is_removed && replica_age_ms(state, row) > point_lifetime_ms(row)
+    is_scheduled(state, row) && replica_age_ms(state, row) > point_lifetime_ms(row)
 }
 
 /// Why the last sync or the removal has failed. Below level 10, only the last task has that.
@@ -152,15 +157,18 @@ fn split(state: &State, replica: &Replica) -> Warnings {
     )
 }
 
-fn failed(_: &State, replica: &Replica) -> Warnings {
+fn failed(state: &State, replica: &Replica) -> Warnings {
     // Without a schedule, a command has started the sync and has already reported its failure.
     if replica.policy.every_s == 0 && !replica.is_removed {
         return Vec::new();
     }
-    Vec::from_iter(failure(replica))
+    Vec::from_iter(failure(state, replica))
 }
 
-fn failure(replica: &Replica) -> Option<(String, String)> {
+fn failure(state: &State, replica: &Replica) -> Option<(String, String)> {
+    if is_archived(state, replica) && !replica.is_removed {
+        return None;
+    }
     let cleanup_error = replica.last_task.as_ref().and_then(|task| task.cleanup_error.as_ref());
     let (what, error) = match (replica_error(replica), cleanup_error) {
         (Some(error), _) => (if replica.is_removed { "deletion" } else { "sync" }, error),
@@ -201,18 +209,20 @@ fn blocked(state: &State, replica: &Replica) -> Warnings {
 }
 
 fn unnamed(state: &State, replica: &Replica) -> Warnings {
-    if !replica.targets().flat_map(|disk| state.chain(disk)).any(health::is_unnamed) {
+    let Some(disk) = replica.targets().find(|disk| state.chain(*disk).any(health::is_unnamed)) else {
         return Vec::new();
-    }
+    };
     let name = &replica.name;
-    vec![(
-        format!("the directory of replica {name} lacks files that a mirror needs"),
-        format!("sdm replica sync {name}"),
-    )]
+    let hint = if is_archived(state, replica) {
+        format!("sdm volume repair {} && sdm replica verify {name}", runs::disk_name_or_id(state, disk))
+    } else {
+        format!("sdm replica sync {name}")
+    };
+    vec![(format!("the directory of replica {name} lacks files that a mirror needs"), hint)]
 }
 
-fn diverged(_: &State, replica: &Replica) -> Warnings {
-    if !replica.diverged {
+fn diverged(state: &State, replica: &Replica) -> Warnings {
+    if !replica.diverged || is_archived(state, replica) {
         return Vec::new();
     }
     let name = &replica.name;
@@ -225,4 +235,46 @@ fn diverged(_: &State, replica: &Replica) -> Warnings {
             "hold the last point before that comparison, and check the guest's data, QEMU and the storage; then: sdm replica sync {name} --compare"
         ),
     )]
+}
+
+/// The time since a mirror last copied all points.
+pub(crate) fn mirror_age_ms(row: &Replica) -> Option<u64> {
+    Some(unix_ms().saturating_sub(row.mirrored.as_ref()?.unix_ms))
+}
+
+fn mirror_old(_: &State, replica: &Replica) -> Warnings {
+    let Some((mirrored, age_ms)) = replica.mirrored.as_ref().zip(mirror_age_ms(replica)) else { return Vec::new() };
+    let interval_ms = replica.policy.mirror_every_s() * 1000;
+    let is_behind = replica.points.last().is_some_and(|newest| newest.name != mirrored.point);
+    if replica.is_removed || !is_behind || interval_ms == 0 || age_ms <= 2 * interval_ms {
+        return Vec::new();
+    }
+    let name = &replica.name;
+    vec![(
+        format!("replica {name} was last mirrored {} ago", age_text(age_ms)),
+        format!(
+            "sdm replica mirror {name} --to PLACE; to expect no mirror: sdm replica set {name} --mirror-every never"
+        ),
+    )]
+}
+
+/// The VMs to which the policy for all VMs cannot give a replica.
+pub(crate) fn policy_findings(state: &State) -> impl Iterator<Item = Finding> {
+    let under_policy = state.meta.backups.policy.iter();
+    let unscheduled = under_policy.flat_map(|_| backups::unscheduled_vms(state)).map(|definition| {
+        let message =
+            format!("VM {} gets no new points: its own backup has no schedule", runs::vm_label(&definition.name));
+        let word = runs::definition_word(state, definition);
+        let hint = format!("sdm vm backup {word} --on; if it needs none: sdm vm backup {word} --off");
+        Finding::new(Reason::VmNotBackedUp, message, hint)
+    });
+    let uncovered = backups::uncovered_vms(state).filter_map(|vm| {
+        let obstacle = backups::obstacle(state, vm)?;
+        let definition = &state.definitions.get(&vm)?.definition;
+        let message = format!("VM {} gets no backup: {}", runs::vm_label(&definition.name), obstacle.message);
+        let word = runs::definition_word(state, definition);
+        let hint = format!("sdm vm backup {word} --to DOMAIN --at 02:00; if it needs none: sdm vm backup {word} --off");
+        Some(Finding::new(Reason::VmNotBackedUp, message, hint))
+    });
+    uncovered.chain(unscheduled)
 }

@@ -12,6 +12,7 @@ use sdm_state::State;
 use sdm_state::VolumeUser;
 use sdm_state::holding_replica;
 use sdm_state::remedies::damage_refusal;
+use sdm_state::replicas::backups::with_restore_hint;
 use sdm_state::runs::foreign_chain;
 use sdm_state::shared_storage::confirmation::is_unconfirmed;
 use sdm_state::tables::catalog::Disk;
@@ -41,9 +42,17 @@ pub(crate) fn of_volume(state: &State, disk: &Disk, volume: &Volume, now_unix_ms
     verified.or_else(created).or_else(|| domains::last_audit(state, domain, now_unix_ms))
 }
 
+fn damage(state: &State, disk: &Disk, volume: &Volume) -> Option<Finding> {
+    let mut finding = Finding::of_refusal(Reason::VolumeDamaged, &damage_refusal(state, disk, volume)?);
+    if volume.fault()?.result.is_damage() {
+        finding.hint = with_restore_hint(state, disk.id, finding.hint);
+    }
+    Some(finding)
+}
+
 fn fault(state: &State, disk: &Disk, volume: &Volume) -> Option<Finding> {
     if volume.legal {
-        return Some(Finding::of_refusal(Reason::VolumeDamaged, &damage_refusal(state, disk, volume)?));
+        return damage(state, disk, volume);
     }
     let message = format!("volume {} of disk {} is illegal", volume.id, disk.name);
     Some(Finding::new(Reason::IllegalVolumes, message, format!("sdm explain disk/{}", disk.name)))
@@ -99,8 +108,7 @@ fn finding(state: &State, volume: &Volume) -> Option<Finding> {
             VolumeUser::Trash(id) => damaged_trash(state.garbage.get(&id)?),
         });
     };
-    let mut finding =
-        Finding::of_refusal(Reason::VolumeDamaged, &damage_refusal(state, state.disks.get(&disk)?, volume)?);
+    let mut finding = damage(state, state.disks.get(&disk)?, volume)?;
     let others = state.users_count(volume.id).saturating_sub(1);
     if others > 0 {
         finding.message += &format!(", and is shared with {}", plural(others, "other disk"));

@@ -7,6 +7,7 @@ use crate::present::check;
 use crate::present::health::replicas;
 use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
+use sdm_proto::runtime::unix_ms;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::lost_writes;
@@ -21,13 +22,17 @@ const NAMED_MAX: usize = 5;
 pub(super) fn replica_checks(state: &State, checks: &mut Vec<v1::HealthCheck>) {
     push_checks(checks, Reason::WritesLost, "error", lost_writes::errors(state));
     push_findings(checks, state.replicas.values().flat_map(|replica| replicas::findings(state, replica)));
+    push_findings(checks, replicas::policy_findings(state));
 }
 
 /// Not every VM needs a backup, so this is a notice.
 pub(super) fn backup_notice(state: &State) -> Option<v1::HealthCheck> {
     let defined = state.definitions.iter().map(|(id, row)| (*id, &row.definition.name));
     let vms: BTreeMap<_, _> = defined.chain(state.runs.values().map(|run| (run.id, &run.name))).collect();
-    let lacks_backup = |id: Uuid| !matches!(vm_backup(state, id), None | Some(Backup::Complete { .. }));
+    let lacks_backup = |id: Uuid| {
+        let is_backed_up = matches!(vm_backup(state, id, unix_ms()), None | Some(Backup::Complete { .. }));
+        !is_backed_up && !state.meta.backups.excluded_vms.contains(&id)
+    };
     let mut names: Vec<String> =
         vms.into_iter().filter(|(id, _)| lacks_backup(*id)).map(|(_, name)| vm_label(name).to_string()).collect();
     if names.is_empty() {
@@ -38,6 +43,9 @@ pub(super) fn backup_notice(state: &State) -> Option<v1::HealthCheck> {
     let more = if names.len() > NAMED_MAX { " and others" } else { "" };
     names.truncate(NAMED_MAX);
     let message = format!("{count} without a complete backup: {}{more}", names.join(", "));
-    let hint = "sdm vm list --no-backup; sdm replica create NAME --vm VM --to DOMAIN".to_owned();
-    Some(check(Reason::VmsWithoutBackup, "info", message, hint))
+    let hint = match state.meta.backups.policy {
+        Some(_) => "sdm vm list --no-backup; for a point now: sdm vm backup VM",
+        None => "sdm vm list --no-backup; for nightly backups: sdm vm backup --all --to DOMAIN --at 02:00",
+    };
+    Some(check(Reason::VmsWithoutBackup, "info", message, hint.to_owned()))
 }

@@ -1,11 +1,19 @@
 //! `ReplicaService`: incremental backups of disks.
 //!
+//! - `backups`: the replicas of a VM, and the policy for all VMs.
 //! - `restore`: starts the task that restores a point.
+//! - `naming`: the names of what a restore creates.
 //! - `point_vm`: the definition that a restored or promoted VM gets.
 
+mod backups;
+mod naming;
 mod point_vm;
 mod restore;
+mod selection;
 
+pub(crate) use backups::get_vm_backups;
+pub(crate) use backups::record_mirror;
+pub(crate) use backups::set_backup_policy;
 pub(crate) use restore::restore_replica;
 
 use crate::request::replicas::begin;
@@ -244,6 +252,7 @@ fn policy_change(settings: v1::ReplicaSettings) -> Result<PolicyChange, Refusal>
         anchor,
         verify_every_seconds,
         keep_replaced_seconds,
+        mirror_every_seconds,
     } = settings;
     if let Some(zone) = time_zone.as_deref().filter(|zone| *zone != "UTC" && TimeZone::get(zone).is_err()) {
         let message = format!("this member does not know the time zone {:?}", resolve::short(zone));
@@ -260,6 +269,7 @@ fn policy_change(settings: v1::ReplicaSettings) -> Result<PolicyChange, Refusal>
         anchor,
         verify_every_s: verify_every_seconds,
         keep_replaced_s: keep_replaced_seconds,
+        mirror_every_s: mirror_every_seconds,
         ..Default::default()
     })
 }

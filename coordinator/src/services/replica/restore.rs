@@ -1,6 +1,8 @@
 //! Starts the task that copies one point of a replica to new disks, and defines their VM.
 
+use super::naming::Naming;
 use super::point_vm;
+use super::selection;
 use crate::consensus::core::Core;
 use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
@@ -9,10 +11,12 @@ use crate::request::ownership;
 use crate::request::resolve;
 use crate::services::disk::description;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::DomainId;
 use sdm_proto::limits::REPLICA_DISKS_MAX;
 use sdm_proto::names::Name;
 use sdm_proto::order::DiskProperties;
 use sdm_proto::order::ManifestVm;
+use sdm_proto::ovirt::Uuid;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -40,9 +44,7 @@ use sdm_state::tables::tasks::Replacement;
 use sdm_state::tables::tasks::Upload;
 use sdm_state::tables::txn::Spec;
 use sdm_vm_xml as xml;
-
-/// The suffix of the new disks of a replacement while they are copied.
-const COPY_SUFFIX: &str = "-restoring";
+use std::collections::BTreeMap;
 
 pub(crate) async fn restore_replica(
     core: &Core,
@@ -80,6 +82,8 @@ struct Point {
     name: Name,
     disks: Vec<PointDisk>,
     vm: Option<ManifestVm>,
+    /// The replica's VM, if only some of its disks are selected.
+    vm_of_disks: Option<Uuid>,
     notes: Vec<String>,
 }
 
@@ -91,6 +95,10 @@ struct PointDisk {
     /// 0 for a disk that the cluster copies.
     size_min: u64,
     properties: DiskProperties,
+    /// The domain of the source, if the cluster knows it.
+    domain: Option<DomainId>,
+    /// Whether the replica still copies the source.
+    is_wanted: bool,
 }
 
 impl Point {
@@ -101,22 +109,19 @@ impl Point {
         may_define: bool,
     ) -> Result<Self, Refusal> {
         let replica = known_replica(state, replica)?;
-        let names: Vec<&str> = replica.points.iter().map(|point| point.name.as_str()).collect();
-        let point = &replica.points[points::find_point(replica.name.as_str(), &request.point, &names)?];
+        let mut notes = Vec::new();
+        let point = selection::point(state, replica, request, &mut notes)?;
         let sources = replica.sources_of(point);
-        points::check_disks(
-            point.name.as_str(),
-            &request.disks,
-            &sources.iter().map(Name::as_str).collect::<Vec<_>>(),
-        )?;
+        let stored_vm = vm_at(state, replica, point);
+        let wanted = selection::sources(state, replica, point, request)?;
+        points::check_disks(point.name.as_str(), &wanted, &sources.iter().map(Name::as_str).collect::<Vec<_>>())?;
         let is_whole = request.disks.is_empty();
         let targets = replica.targets_of(point);
         let is_wanted = |disk: &&ReplicaDisk| {
             let is_in_point = disk.target.is_some_and(|target| targets.contains(&target));
-            is_in_point && (is_whole || request.disks.iter().any(|wanted| wanted == disk.name.as_str()))
+            is_in_point && (is_whole || wanted.iter().any(|name| name == disk.name.as_str()))
         };
         let from_directory = |what: &str| format!("{what}, add --dir with the path of the replica's domain");
-        let mut notes = Vec::new();
         if request.point.is_empty() && health::has_newer_data(state, replica) {
             notes.push(from_directory("the storage has newer points, from after the cluster's backup; to restore one"));
         }
@@ -141,18 +146,28 @@ impl Point {
             };
             let properties = own.properties.clone();
             let current = replica.current_disks().find(|disk| disk.name == own.name).unwrap_or(own);
-            let source_id = Some(present_source(state, current));
-            disks.push(PointDisk { source: own.name.clone(), source_id, data, size_min: 0, properties });
+            let source_id = present_source(state, current);
+            let domain =
+                state.domain_of_disk(source_id).or(current.source_domain.filter(|id| state.domains.contains(id)));
+            disks.push(PointDisk {
+                source: own.name.clone(),
+                source_id: Some(source_id),
+                data,
+                size_min: 0,
+                properties,
+                domain,
+                is_wanted: current.is_wanted(),
+            });
         }
         let mut vm = None;
         if is_whole {
             notes.extend(point.missing.iter().map(|disk| points::missing_disk_note(point.name.as_str(), disk)));
-            vm = vm_at(state, replica, point);
+            vm = stored_vm;
         }
         if !may_define && vm.take().is_some() {
             notes.push("only the disks are restored, because defining their VM needs the role admin".to_owned());
         }
-        Ok(Self { name: point.name.clone(), disks, vm, notes })
+        Ok(Self { name: point.name.clone(), disks, vm, vm_of_disks: replica.vm.filter(|_| !is_whole), notes })
     }
 
     fn uploaded(point: v1::UploadedPoint) -> Result<Self, Refusal> {
@@ -174,44 +189,57 @@ impl Point {
                 data: DiskSource::Upload(upload),
                 size_min: disk.size,
                 properties: DiskProperties { description: description(disk.description)?, labels, preallocated },
+                domain: None,
+                is_wanted: false,
             });
         }
         let firmware = Firmware::new(point.firmware)?;
         let vm = (!point.xml.is_empty()).then_some(ManifestVm { xml: point.xml, firmware });
-        Ok(Self { name: resolve::new_name(&point.name)?, disks, vm, notes: Vec::new() })
+        Ok(Self { name: resolve::new_name(&point.name)?, disks, vm, vm_of_disks: None, notes: Vec::new() })
     }
 
     fn build(mut self, state: &State, replica: Name, request: &v1::RestoreReplicaRequest) -> Result<Build, Refusal> {
         let replaced = if request.replace { Some(self.replaced_vm(state)?) } else { None };
-        let suffix = if request.replace { COPY_SUFFIX } else { &request.suffix };
+        if let Some(other) = replaced.filter(|vm| !request.vm_id.is_empty() && vm.id.to_string() != request.vm_id) {
+            let message = format!("point {} is of another VM, named {}", self.name, runs::vm_label(&other.name));
+            return Err(Refusal::new(Class::Conflict, Reason::VmExists, message)
+                .hint("choose a newer point, or restore this one as a new VM with --as NAME"));
+        }
+        let naming = Naming::of(request, self.vm.as_ref(), self.disks.len())?;
         let to = if request.to_domain.is_empty() { None } else { Some(resolve::domain(state, &request.to_domain)?.id) };
         let mut disks = Vec::new();
         for disk in &self.disks {
             let old = replaced.and_then(|vm| self.old_disk(state, vm, disk));
-            let Some(domain) = to.or_else(|| state.domain_of_disk(old?.id)) else {
-                let message = format!("the VM does not have disk {}, so its domain is unknown", disk.source);
+            let Some(domain) = to.or_else(|| state.domain_of_disk(old?.id)).or(disk.domain) else {
+                let message = format!("the domain that disk {} had is unknown", disk.source);
                 return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("pass --to DOMAIN"));
             };
-            let name = resolve::new_name(&format!("{}{suffix}", disk.source))?.into();
+            let name = resolve::new_name(&naming.disk(&disk.source))?.into();
             let DiskProperties { description, labels, .. } = disk.properties.clone();
             let size_min = disk.size_min;
             disks.push(NewDisk { description, labels, size_min, ..NewDisk::new(name, domain, disk.data.clone()) });
         }
 
-        let names =
+        let names: point_vm::NewDisks =
             self.disks.iter().zip(&disks).map(|(disk, new)| (disk.source.to_string(), new.name.clone())).collect();
         let ManifestVm { xml: stored, mut firmware } =
             self.vm.take().unwrap_or(ManifestVm { xml: String::new(), firmware: Firmware::default() });
         let mut text = String::new();
         let mut replacement = None;
-        if let Some(vm) = replaced {
+        if let Some(vm) = replaced.filter(|_| stored.is_empty()) {
+            text = self.with_new_disks(state, vm, &names)?;
+            firmware = state.definitions.get(&vm.id).map(|row| row.firmware.clone()).unwrap_or_default();
+            replacement = Some(self.replacement(state, vm, &text)?);
+        } else if let Some(vm) = replaced {
             text = point_vm::replacement(state, &stored, &vm.name, names, &mut self.notes)?;
             replacement = Some(self.replacement(state, vm, &text)?);
         } else if !stored.is_empty() {
-            text = point_vm::copy(state, &stored, suffix, names, &mut self.notes)?;
+            text = naming.vm(point_vm::copy(state, &stored, &naming.suffix, names, &mut self.notes)?)?;
         }
-        let is_copy = replaced.is_none() && !suffix.is_empty();
-        point_vm::complete_firmware(&text, &mut firmware, is_copy, &mut self.notes);
+        if !stored.is_empty() {
+            let is_copy = replaced.is_none() && !naming.suffix.is_empty();
+            point_vm::complete_firmware(&text, &mut firmware, is_copy, &mut self.notes);
+        }
         let vms = if text.is_empty() { Vec::new() } else { vec![xml::Template::parse(&text)?.name().to_owned()] };
         Ok(Build {
             origin: Origin::Restore { replica, point: self.name, replacement },
@@ -225,11 +253,28 @@ impl Point {
         })
     }
 
+    /// The VM's present definition, with the new disks in the place of their sources.
+    fn with_new_disks(&self, state: &State, vm: &Definition, names: &point_vm::NewDisks) -> Result<String, Refusal> {
+        let mut new_names = BTreeMap::new();
+        for disk in &self.disks {
+            let Some(old) = self.old_disk(state, vm, disk).filter(|old| vm.disks().any(|id| id == old.id)) else {
+                let message = format!("the VM no longer has disk {}", disk.source);
+                return Err(Refusal::new(Class::NotFound, Reason::DiskNotFound, message).hint(
+                    "restore it as a new disk with --as NAME, and then run `sdm vm attach VM NAME --persistent`",
+                ));
+            };
+            new_names.extend(names.get(disk.source.as_str()).map(|name| (old.id, name.clone())));
+        }
+        Ok(xml::render(vm, |id| new_names.get(&id).cloned().unwrap_or_else(|| id.to_string())))
+    }
+
     /// The point's VM. It may have been renamed since, and another one may have its old name.
     fn replaced_vm<'s>(&self, state: &'s State) -> Result<&'s Definition, Refusal> {
+        if let Some(vm) = self.vm_of_disks {
+            return runs::known_definition(state, vm);
+        }
         let Some(stored) = &self.vm else {
-            let message =
-                format!("point {} has no definition of a VM, or you have selected only some disks", self.name);
+            let message = format!("point {} has no definition of a VM", self.name);
             return Err(Refusal::new(Class::Precondition, Reason::VmNotDefined, message)
                 .hint("omit --replace to restore the disks under other names"));
         };
@@ -247,6 +292,10 @@ impl Point {
         let mut replacement = Replacement { vm: vm.id, old_disks: Vec::new(), new_names: Vec::new() };
         for disk in &self.disks {
             if let Some(old) = self.old_disk(state, vm, disk) {
+                if vm.disks().all(|id| id != old.id) {
+                    self.notes
+                        .push(format!("disk {} is replaced too, although the VM's definition lacks it", old.name));
+                }
                 let name = format!("{}-replaced-{:.8}", old.name, old.id.to_string());
                 replacement.old_disks.push((old.id, resolve::new_name(&name)?));
                 replacement.new_names.push(old.name.clone());
@@ -287,6 +336,12 @@ impl Point {
                 Medium::Present(_) | Medium::Absent(_) => {}
             }
         }
-        namesake
+        // A disk that was only hot-plugged is in no definition. It is replaced unless it has left the VM by now.
+        let is_unused = |disk: &&Disk| {
+            let mut definitions = state.definitions.values();
+            state.attachments_of(disk.id).next().is_none()
+                && !definitions.any(|row| row.definition.disks().any(|id| id == disk.id))
+        };
+        namesake.or_else(|| state.disks.get(&new.source_id.filter(|_| new.is_wanted)?).filter(is_unused))
     }
 }

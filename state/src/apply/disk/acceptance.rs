@@ -6,6 +6,7 @@ use crate::apply::damage;
 use crate::apply::replicas;
 use crate::measurement::grown_size;
 use crate::state::State;
+use crate::state::replicas::backs_up_vms;
 use crate::tables::catalog::Volume;
 use crate::tables::txn::Outcome;
 use crate::tables::txn::Txn;
@@ -44,6 +45,8 @@ impl State {
         results: &[VolumeResult],
     ) -> Outcome {
         let Some(disk) = self.disks.get(&id).cloned() else { return Outcome::default() };
+        // A replica's own merge in place has changed no guest data.
+        let is_after_merge = backs_up_vms(self) && self.index.replica_steps.contains_key(&txn.id);
         for result in results {
             let Some(row) = self.volumes.get(&result.volume).cloned() else { continue };
             let old = hash_text(row.digest.or(row.blake3));
@@ -65,7 +68,9 @@ impl State {
                 ..row.without_checksums()
             });
             confirm(self, disk.placement, result.volume);
-            replicas::require_comparison_of_users(self, result.volume);
+            if !is_after_merge {
+                replicas::require_comparison_of_users(self, result.volume);
+            }
             if has_grown {
                 self.note(txn, format!("the disk has grown to {virtual_size} bytes"));
                 self.project(context, disk.placement);

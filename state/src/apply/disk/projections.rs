@@ -80,6 +80,7 @@ impl State {
             | Spec::Attachment(_)
             | Spec::Worker(_)
             | Spec::ChangeSetting { .. }
+            | Spec::Backups(_)
             | Spec::Garbage(_)
             | Spec::Replica { .. }
             | Spec::Definition { .. }

@@ -13,6 +13,7 @@ use crate::plan::replicas::derived_name;
 use crate::plan::replicas::is_slot_due;
 use crate::state::State;
 use crate::state::definitions::put_definition;
+use crate::state::replicas::backs_up_vms;
 use crate::state::replicas::put_replica;
 use crate::tables::definitions::DefinedVm;
 use crate::tables::gc::proof::Proof;
@@ -82,6 +83,9 @@ fn change_replica(
     let running_step = replica.task.as_ref().and_then(|task| task.step);
     let task = new_task(txn, running_step);
     apply_change(state, &mut replica, task, txn, change);
+    if let Some(vm) = replica.vm.filter(|_| replica.policy.every_s > 0) {
+        state.meta.backups.excluded_vms.remove(&vm);
+    }
     let name = replica.name.clone();
     let is_removed = replica.is_removed;
     put_replica(state, replica);
@@ -178,11 +182,15 @@ fn apply_change(state: &mut State, replica: &mut Replica, task: ReplicaTask, txn
 
 fn set_policy(state: &mut State, replica: &mut Replica, change: &PolicyChange, local_s: u64) {
     replica.policy = replica.policy.with(change);
-    if change.every_s.is_some() || change.at_s.is_some() || change.time_zone.is_some() {
+    if change.changes_shared_settings() || change.subject.is_some() {
+        replica.follows_policy = false;
+    }
+    if change.changes_schedule() {
         replica.scheduled_until_s = local_s;
     }
     if let Some(subject) = change.subject {
         replica.vm = subject.vm();
+        replica.last_vm_name = None;
     }
     retire(state, Retired::Points(replica, &|point| change.drop.contains(&point.name)), Proof::Ordered);
     if change.changes_disks() {
@@ -214,10 +222,17 @@ fn new_point(state: &State, replica: &Replica, txn: &Txn, local_s: u64, compare:
         method: if compare { Method::Comparison(Comparison::Requested) } else { Method::Increment },
         disks: Vec::new(),
         missing: missing.map(|disk| disk.name.clone()).collect(),
+        sequence: backs_up_vms(state).then(|| next_sequence(state)),
     })
 }
 
-fn new_replica(state: &State, txn: &Txn, name: &Name, change: &ReplicaChange) -> Option<Replica> {
+/// The log's index goes back at a restore of the cluster, but the epoch then grows.
+fn next_sequence(state: &State) -> u64 {
+    const ENTRIES_PER_EPOCH: u64 = 1_000_000_000_000;
+    state.meta.epoch.saturating_mul(ENTRIES_PER_EPOCH).saturating_add(state.meta.applied_index)
+}
+
+pub(super) fn new_replica(state: &State, txn: &Txn, name: &Name, change: &ReplicaChange) -> Option<Replica> {
     let ReplicaChange::Create { disks, vm, domain, policy, .. } = change else { return None };
     let disks = disks.iter().filter(|id| !policy.exclude.contains(&Exclusion::Disk(**id)));
     Some(Replica {
@@ -242,6 +257,9 @@ fn new_replica(state: &State, txn: &Txn, name: &Name, change: &ReplicaChange) ->
         diverged: false,
         is_removed: false,
         sync_error: None,
+        follows_policy: false,
+        mirrored: None,
+        last_vm_name: None,
     })
 }
 

@@ -9,9 +9,11 @@ use crate::replicas::coverage::present_source;
 use crate::replicas::coverage::subject_disks;
 use crate::runs::VmParts;
 use crate::state::State;
+use crate::state::replicas::backs_up_vms;
 use crate::state::replicas::holding_replica;
 use crate::state::replicas::put_replica;
 use crate::state::replicas::replicas_of;
+use crate::state::replicas::replicas_of_vm;
 use crate::tables::catalog::Volume;
 use crate::tables::gc::proof::Proof;
 use crate::tables::replicas::CHAIN_MAX;
@@ -27,6 +29,7 @@ use sdm_proto::ids::VolumeId;
 use sdm_proto::limits::REPLICA_DISKS_MAX;
 use sdm_proto::names::Name;
 use sdm_proto::order::DiskProperties;
+use sdm_proto::ovirt::Uuid;
 
 /// The first volume that the disk has made itself. It has the format and the allocation of the disk without snapshots.
 pub(super) fn own_base(state: &State, disk: DiskId) -> Option<&Volume> {
@@ -49,6 +52,7 @@ pub(super) fn new_disk(state: &State, source: DiskId) -> Option<ReplicaDisk> {
         shared_anchor: None,
         successor: None,
         is_new_source: false,
+        source_domain: None,
     })
 }
 
@@ -95,6 +99,7 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
             let description = row.description.clone();
             let labels = row.labels.clone();
             disk.properties = DiskProperties { description, labels, preallocated: base.preallocated };
+            disk.source_domain = state.domain_of_disk(row.id).filter(|_| backs_up_vms(state));
         }
     }
 }
@@ -192,6 +197,24 @@ pub(in crate::apply) fn disks_replaced(state: &mut State, renames: &[(DiskId, Na
     }
 }
 
+/// Call when a VM gets a definition. If a restore has brought it back, its new disks continue their points.
+pub(in crate::apply) fn vm_defined(state: &mut State, vm: Uuid) {
+    if !backs_up_vms(state) {
+        return;
+    }
+    // A new VM can get the UUID of a deleted one that had no replica, and must not get its opt-out too.
+    if replicas_of_vm(state, vm).next().is_none() && !state.runs.contains(&vm) {
+        state.meta.backups.excluded_vms.remove(&vm);
+    }
+    let disks = VmParts::of(state, vm).written_now_or_later();
+    for mut replica in replicas_of_vm(state, vm).cloned().collect::<Vec<_>>() {
+        for own in replica.current_disks_mut().filter(|own| !state.disks.contains(&present_source(state, own))) {
+            own.successor = state.disk_named(&own.name).map(|disk| disk.id).filter(|id| disks.contains(id));
+        }
+        put_replica(state, replica);
+    }
+}
+
 /// Makes the next sync compare, because the data of this disk's snapshots may have changed outside sdm.
 pub(in crate::apply) fn require_comparison(state: &mut State, disk: DiskId) {
     for replica in replicas_of(state, disk).cloned().collect::<Vec<_>>() {
@@ -214,7 +237,10 @@ pub(in crate::apply) fn require_comparison_of_users(state: &mut State, volume: V
 
 /// Call when a disk leaves the catalog. A source can return, from the trash or with its domain.
 pub(in crate::apply) fn disk_removed(state: &mut State, id: DiskId, proof: Proof) {
-    require_comparison(state, id);
+    // The deletion of a replica's own chain changes no anchor.
+    if !backs_up_vms(state) || holding_replica(state, id).is_none() {
+        require_comparison(state, id);
+    }
     let Some(mut replica) = holding_replica(state, id).cloned() else { return };
     retire(state, Retired::PointDisks(&mut replica, &|_, _, disk| disk == id), proof);
     for disk in replica.disks.iter_mut().filter(|disk| disk.target == Some(id)) {

@@ -1,6 +1,7 @@
 //! Begins the transactions of a replica's task, and records their outcomes.
 
 use super::checks;
+use super::lost_sources;
 use super::merges;
 use super::points;
 use super::renewals;
@@ -211,7 +212,7 @@ pub(in crate::apply) fn step_ended(state: &mut State, txn: &Txn) {
     task.step = None;
     match (Step::of(state, &replica, &txn.spec), refusal) {
         (Step::Renewal, Some(refusal)) => renewal_failed(state, &mut replica, &mut task, txn, refusal),
-        (Step::Snapshot, Some(refusal)) => snapshot_failed(&mut task, txn, refusal),
+        (Step::Snapshot, Some(refusal)) => snapshot_failed(state, &mut replica, &mut task, txn, refusal),
         (Step::Snapshot | Step::Renewal, None) => record_snapshots(state, &mut replica, &task, txn),
         (Step::Verification(volume), _) => verification_ended(state, &replica, &mut task, txn, volume, refusal),
         (Step::Copy { .. }, Some(refusal)) => copy_failed(state, &mut replica, &mut task, txn, refusal),
@@ -257,12 +258,16 @@ fn renewal_failed(state: &mut State, replica: &mut Replica, task: &mut ReplicaTa
     }
 }
 
-fn snapshot_failed(task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
-    let is_dirty = matches!(txn.spec, Spec::SnapshotDisks { .. }) && refusal.reason == Reason::Qcow2Dirty;
-    if is_dirty && !task.repairs {
+fn snapshot_failed(state: &State, replica: &mut Replica, task: &mut ReplicaTask, txn: &Txn, refusal: &Refusal) {
+    if lost_sources::leave_out(state, replica, task, txn, refusal) {
+        return;
+    }
+    // The snapshot of a single disk repairs a dirty one, and tells which one is lost.
+    let needs_single_disks = refusal.reason == Reason::Qcow2Dirty || lost_sources::is_loss(state, refusal);
+    if matches!(txn.spec, Spec::SnapshotDisks { .. }) && needs_single_disks && !task.repairs {
         task.repairs = true;
     } else {
-        fail_sync(task, refusal);
+        fail_sync(task, &lost_sources::with_names(state, txn, refusal));
     }
 }
 

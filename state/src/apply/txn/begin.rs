@@ -331,6 +331,7 @@ impl State {
             Spec::Replica { name, change } => replicas::commit_change(self, context, txn, &name, &change),
             Spec::Definition { vm, change } => definitions::commit(self, context, txn, vm, change),
             Spec::Attachment(change) => self.commit_attachment(context, txn, &change),
+            Spec::Backups(change) => replicas::commit_backup_change(self, context, txn, &change),
             Spec::ChangeSetting { key, value } => self.commit_setting(context, txn, &key, value),
             Spec::Worker(change) => self.commit_worker_change(context, txn, &change),
             Spec::Throttle(change) => self.commit_throttle(context, txn, &change),

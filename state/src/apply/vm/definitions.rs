@@ -62,6 +62,7 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
         if let DefinitionChange::Define { definition, firmware, .. } = change {
             state.meta.deleted_vms.retain(|deleted| *deleted != vm);
             put_definition(state, DefinedVm::new(*definition, firmware));
+            replicas::vm_defined(state, vm);
         }
         return;
     };
@@ -100,10 +101,10 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
             row.definition.name = name;
         }
         DefinitionChange::Acknowledge => row.interruption = None,
-        DefinitionChange::Undefine => return remove(state, vm),
+        DefinitionChange::Undefine => return remove(state, &old),
         DefinitionChange::Delete(_) => {
             remember_deletion(state, &row);
-            return remove(state, vm);
+            return remove(state, &old);
         }
     }
     if state.meta.feature_level >= LEVEL_10 {
@@ -112,7 +113,9 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
     put_definition(state, row);
 }
 
-fn remove(state: &mut State, vm: Uuid) {
+fn remove(state: &mut State, definition: &Definition) {
+    let vm = definition.id;
+    replicas::vm_removed(state, vm, &definition.name);
     remove_definition(state, vm);
     keep_versions(state, vm, &BTreeSet::new());
 }

@@ -92,6 +92,7 @@ pub(super) fn named<'s>(state: &'s State, spec: &Spec) -> Option<Usage<'s>> {
         | Spec::Garbage(_)
         | Spec::Worker(_)
         | Spec::ChangeSetting { .. }
+        | Spec::Backups(_)
         | Spec::Throttle(_)
         | Spec::Noop { .. }
         | Spec::Task(_) => return None,
@@ -163,6 +164,7 @@ pub(super) fn all<'s>(state: &'s State, spec: &Spec) -> Vec<Usage<'s>> {
         | Spec::Attachment(_)
         | Spec::Worker(_)
         | Spec::ChangeSetting { .. }
+        | Spec::Backups(_)
         | Spec::Throttle(_)
         | Spec::Noop { .. }
         | Spec::ResolveDisk { .. }

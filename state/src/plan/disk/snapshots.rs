@@ -17,6 +17,8 @@ use crate::runs::run_of_disk;
 use crate::shared_storage::block;
 use crate::shared_storage::confirmation::refuse_unconfirmed;
 use crate::state::State;
+use crate::state::replicas::backs_up_vms;
+use crate::state::replicas::replica_of_anchor;
 use crate::state::replicas::replicas_of;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::Disk;
@@ -241,7 +243,11 @@ impl State {
                 .hint(format!("sdm volume show {}; revert to an older snapshot", bad.id)));
         }
         let word = self.snapshot_word(disk, volume);
-        let newer: Vec<&Volume> = self.newer_snapshots(disk, at).collect();
+        let mut newer: Vec<&Volume> = self.newer_snapshots(disk, at).collect();
+        if backs_up_vms(self) {
+            // Without its anchor, the next sync only reads more.
+            newer.retain(|row| replica_of_anchor(self, disk.id, row).is_none());
+        }
         if !newer.is_empty() && !discard_newer {
             let message = format!(
                 "reverting would discard {} of disk {} created after {word}",

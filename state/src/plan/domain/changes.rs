@@ -9,6 +9,7 @@ use crate::plan::domain::block_domains;
 use crate::plan::domain::sanlock;
 use crate::plan::domain_word;
 use crate::plan::plan;
+use crate::plan::replicas::backups;
 use crate::plan::tasks;
 use crate::shared_storage::block;
 use crate::shared_storage::luns::require_all;
@@ -390,6 +391,9 @@ impl State {
                 replica.name
             );
             found.push(blocker("replica", replica.name.as_str(), &words));
+        }
+        if let Some(hint) = backups::domain_hint(self, id) {
+            found.push(blocker("domain", id.to_string(), &format!("gets the backups of all VMs; {hint}")));
         }
         if !deleting && self.meta.feature_level >= LEVEL_10 {
             // A promoted replica can have such a chain, and an attach would not accept it.

@@ -12,6 +12,7 @@ use crate::plan::replicas::locks::has_reader;
 use crate::shared_storage::block;
 use crate::state::State;
 use crate::state::damage::records_all_readings;
+use crate::state::replicas::backs_up_vms;
 use crate::tables::catalog::Snapshot;
 use crate::tables::catalog::Volume;
 use crate::tables::replicas::CHAIN_MAX;
@@ -48,9 +49,10 @@ pub fn expired_points<'r>(state: &State, replica: &'r Replica) -> Vec<&'r Name> 
     let sound: Vec<&Point> = replica.points.iter().filter(counts).collect();
     let times: Vec<u64> = sound.iter().map(|point| point.local_s).collect();
     let mut protected: Vec<&Name> = replica.policy.held.iter().collect();
-    // The last backup of a deleted disk may be its only copy.
-    let is_deleted = |disk: &&ReplicaDisk| disk.is_wanted() && !state.disks.contains(&disk.source);
-    for disk in replica.disks.iter().filter(is_deleted).filter_map(|disk| disk.target) {
+    // The last backup of a disk may be its only copy. Only a sync finds that a disk has lost its files.
+    let may_be_lost =
+        |disk: &&ReplicaDisk| disk.is_wanted() && (backs_up_vms(state) || !state.disks.contains(&disk.source));
+    for disk in replica.disks.iter().filter(may_be_lost).filter_map(|disk| disk.target) {
         let last = replica.points.iter().rfind(|point| health::is_sound_on(state, disk, point));
         protected.extend(last.map(|point| &point.name));
     }

@@ -51,7 +51,7 @@ pub fn is_unnamed(row: &Volume) -> bool {
     row.check.as_ref().is_some_and(|check| check.result == CheckResult::Unnamed)
 }
 
-pub(super) fn is_unsound(row: &Volume) -> bool {
+pub(crate) fn is_unsound(row: &Volume) -> bool {
     is_suspect(row) || is_damaged_file(row)
 }
 

@@ -1,6 +1,7 @@
 //! Plans the transaction that adds a point, and keeps a replica's disks read-only.
 //!
 //! - `requests`: the checks of what users and the schedule ask for.
+//! - `backups`: the policy that gives each VM a replica.
 //! - `anchors`: the snapshots on the sources, and their renewal by active commits.
 //! - `shared_anchors`: one anchor for all replicas of a disk, and the old leaves that each of them has yet to copy.
 //! - `health`: damaged files, sound points, and the files that are due for verification.
@@ -10,6 +11,7 @@
 //! - `lost_writes`: the sources that differed from their old leaves after an active commit.
 
 pub mod anchors;
+pub mod backups;
 pub mod expiry;
 pub mod health;
 pub mod locations;
@@ -24,6 +26,8 @@ use crate::runs::GUEST_CHAIN_MAX;
 use crate::runs::has_guest_limit;
 use crate::shared_storage::block;
 use crate::shared_storage::confirmation::refuse_unconfirmed;
+use crate::state::replicas::backs_up_vms;
+use crate::state::replicas::is_archived;
 use crate::tables::later_changes::LaterChange;
 use crate::tables::replicas::RETIRED_MAX;
 use sdm_proto::feature_level::LEVEL_9;
@@ -117,7 +121,10 @@ pub fn is_due(state: &State, replica: &Replica, local_s: u64) -> bool {
     let retries =
         replica.policy.every_s > 0 && (1..=RETRIES_MAX).contains(&replica.failures) && retry_ms <= state.meta.clock_ms;
     let is_idle = replica.task.is_none() && !replica.is_removed;
-    is_idle && (is_slot_due(replica, local_s) || retries) && !is_source_busy(state, replica)
+    is_idle
+        && (is_slot_due(replica, local_s) || retries)
+        && !is_source_busy(state, replica)
+        && !is_archived(state, replica)
 }
 
 /// Whether another replica of one of the sources is being synced. Its copy can outlast a step's wait for locks.
@@ -139,6 +146,11 @@ pub(super) fn plan_point(
     copies: &[PointCopy],
 ) -> Result<Plan, Refusal> {
     let replica = present_replica(state, name)?;
+    if backs_up_vms(state) && !state.domains.contains(&domain) {
+        let message = format!("the domain of replica {name} is no longer in the cluster");
+        return Err(Refusal::new(Class::NotFound, Reason::DomainNotFound, message)
+            .hint(format!("run `sdm replica delete {name}`, and then back up to another domain")));
+    }
     let domain = state.known_domain(domain)?;
     let mut locks = vec![(Resource::Domain(domain.id), Mode::IntentExclusive)];
     let mut objects = vec![format!("replica/{name}")];

@@ -48,7 +48,7 @@ use sdm_proto::values::retention::DAY_S;
 use std::collections::BTreeSet;
 
 /// Leaves room in the names of its disks and anchors.
-const NAME_BYTES_MAX: usize = 64;
+pub(super) const NAME_BYTES_MAX: usize = 64;
 
 fn invalid(message: String, hint: impl Into<String>) -> Refusal {
     Refusal::new(Class::Invalid, Reason::BadReplica, message).hint(hint.into())
@@ -302,7 +302,7 @@ fn check_holds(state: &State, replica: &Replica, change: &PolicyChange) -> Resul
     Ok(())
 }
 
-fn check_policy(state: &State, policy: &Policy) -> Result<(), Refusal> {
+pub(super) fn check_policy(state: &State, policy: &Policy) -> Result<(), Refusal> {
     throttle::check_rate(policy.limit)?;
     let most = chain_max(state).saturating_sub(SPARE_LAYERS);
     let kept = policy.keep.total() + policy.held.len() as u64;
@@ -311,8 +311,8 @@ fn check_policy(state: &State, policy: &Policy) -> Result<(), Refusal> {
         let message = format!("the retention {}{holds} can keep {kept} points; the limit is {most}", policy.keep);
         return Err(invalid(message, "keep fewer points, or use a second replica for the older ones"));
     }
-    if policy.verify_every_s().max(policy.keep_replaced_s()) > 366 * DAY_S || policy.excluded.len() > REPLICA_DISKS_MAX
-    {
+    let longest_s = policy.verify_every_s().max(policy.keep_replaced_s()).max(policy.mirror_every_s.unwrap_or(0));
+    if longest_s > 366 * DAY_S || policy.excluded.len() > REPLICA_DISKS_MAX {
         let message =
             format!("a replica's times are at most a year, and it has at most {REPLICA_DISKS_MAX} exclusions");
         return Err(invalid(message, "sdm replica set --help"));
@@ -344,7 +344,9 @@ pub(crate) fn warnings(state: &State, name: &Name, change: &ReplicaChange) -> Ve
         ReplicaChange::Delete => {
             let targets =
                 state.replicas.get(name).into_iter().flat_map(|replica| &replica.disks).filter_map(|disk| disk.target);
-            targets.take(1).flat_map(|disk| state.deletion_warnings(disk)).collect()
+            let mut all: Vec<String> = targets.take(1).flat_map(|disk| state.deletion_warnings(disk)).collect();
+            all.extend(super::backups::deletion_warning(state, name));
+            all
         }
         ReplicaChange::Set { policy, prune: true, .. } => {
             let Some(replica) = state.replicas.get(name) else { return Vec::new() };

@@ -2,6 +2,7 @@
 //! asks [`Spec::describe`] instead of listing them.
 
 use crate::tables::attachments::AttachmentChange;
+use crate::tables::backups::BACKUPS_LEVEL;
 use crate::tables::runs::Uuid;
 use crate::tables::runs::VmChange;
 use crate::tables::shared_storage::leases::Sanlock;
@@ -221,6 +222,7 @@ impl Spec {
                 ..D::changing("disk-import", LEVEL_9, disk).superseding("an increment was applied")
             },
             Self::Replica { ref change, .. } => D::new(change.kind(), change.level()),
+            Self::Backups(ref change) => D::new(change.kind(), BACKUPS_LEVEL),
             Self::Task(ref goal) => D { moves_data: true, ..D::new(goal.kind(), LEVEL_11) },
             Self::VerifyVolume { disk, .. } => {
                 D { moves_data: true, ignores_sizes: true, ..D::of_disk("replica-verify", LEVEL_10, disk) }

@@ -18,6 +18,7 @@ macro_rules! immediate_operations {
             | $crate::tables::txn::Spec::ChangeSetting { .. }
             | $crate::tables::txn::Spec::Garbage(_)
             | $crate::tables::txn::Spec::Replica { .. }
+            | $crate::tables::txn::Spec::Backups(_)
             | $crate::tables::txn::Spec::Definition { .. }
             | $crate::tables::txn::Spec::Throttle(_)
             | $crate::tables::txn::Spec::Task(_)

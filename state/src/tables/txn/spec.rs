@@ -2,6 +2,7 @@
 
 use crate::immediate_operations;
 use crate::tables::attachments::AttachmentChange;
+use crate::tables::backups::BackupChange;
 use crate::tables::catalog::Format;
 use crate::tables::cluster::workers::WorkerChange;
 use crate::tables::definitions::DefinitionChange;
@@ -270,6 +271,8 @@ pub enum Spec {
     },
     /// Runs other transactions until it has reached its goal.
     Task(Box<Goal>),
+    /// Changes the policy that backs up all VMs, or records a mirror.
+    Backups(BackupChange),
 }
 
 /// What an export sends instead of a whole image. `since` is the id of an earlier snapshot.
@@ -283,7 +286,7 @@ pub enum PartialExport {
 
 impl Spec {
     /// All user-visible transaction kinds.
-    pub const KINDS: [&str; 87] = [
+    pub const KINDS: [&str; 89] = [
         "domain-create",
         "domain-maintenance",
         "domain-activate",
@@ -349,6 +352,8 @@ impl Spec {
         "replica-verify",
         "replica-restore",
         "replica-promote",
+        "replica-mirror",
+        "backup-policy",
         "replica-delete",
         "volume-legality",
         "volume-accept",

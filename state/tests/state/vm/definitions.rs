@@ -7,12 +7,15 @@ use crate::world::name;
 use proptest::prelude::*;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+use sdm_proto::values::retention::DAY_S;
 use sdm_proto::vm::Drive;
 use sdm_proto::vm::Firmware;
 use sdm_state::Command;
 use sdm_state::command::SessionRef;
+use sdm_state::tables::backups::BackupChange;
 use sdm_state::tables::definitions::DefinedVm;
 use sdm_state::tables::definitions::DefinitionChange;
+use sdm_state::tables::replicas::PolicyChange;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::runs::RunRequest;
 use sdm_state::tables::runs::VmChange;
@@ -86,6 +89,26 @@ pub fn golden_scenario(world: &mut World, session: SessionRef, domain: DomainId)
         change(8, DefinitionChange::Delete(deleted)),
     ] {
         let txn = world.begin(spec);
+        assert_eq!(world.phase(txn).as_str(), "committed");
+    }
+    golden_backups(world);
+}
+
+/// Covers each request about the backups of all VMs. It leaves a policy, its replica and an excluded VM.
+fn golden_backups(world: &mut World) {
+    let domain = world.state.domain_named(&name("backup")).unwrap().id;
+    let settings = Box::new(PolicyChange { every_s: Some(DAY_S), ..Default::default() });
+    let set_policy = BackupChange::SetPolicy { domain, settings, local_s: 1 };
+    for change in [
+        set_policy.clone(),
+        BackupChange::Cover { vm: vm(9), local_s: 2 },
+        BackupChange::RecordMirror { replica: name("renamed"), point: name("first") },
+        BackupChange::EndPolicy,
+        set_policy,
+        BackupChange::Include { vm: vm(9), local_s: 3 },
+        BackupChange::Exclude(vm(9)),
+    ] {
+        let txn = world.begin(Spec::Backups(change));
         assert_eq!(world.phase(txn).as_str(), "committed");
     }
 }

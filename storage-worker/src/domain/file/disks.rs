@@ -173,9 +173,14 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
         }
     }
 
-    async fn restore_stable_names(&self, placement: Uuid, vms: &[String]) -> Result<(), DomainError> {
+    async fn restore_stable_names(
+        &self,
+        placement: Uuid,
+        found: &ManifestFile,
+        vms: &[String],
+    ) -> Result<(), DomainError> {
         match StableNames::of(self, placement).await? {
-            Some(names) => names.add(vms).await,
+            Some(names) => names.publish(found, vms).await,
             None => Ok(()),
         }
     }

@@ -150,6 +150,7 @@ impl Model {
             | Spec::RepairProjection { .. }
             | Spec::ResolveDisk { .. }
             | Spec::ChangeSetting { .. }
+            | Spec::Backups(_)
             | Spec::Noop { .. }
             | Spec::Vm(_)
             | Spec::Throttle(_) => {}

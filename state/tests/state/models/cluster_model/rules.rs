@@ -159,6 +159,7 @@ impl Model {
             | Spec::VerifyVolume { .. }
             | Spec::Vm(_)
             | Spec::ChangeSetting { .. }
+            | Spec::Backups(_)
             | Spec::Throttle(_)
             | Spec::Noop { .. } => {}
         }

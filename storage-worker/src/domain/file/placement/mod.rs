@@ -3,6 +3,7 @@
 pub(super) mod attempt;
 pub(super) mod delete;
 pub(super) mod empty_volume;
+pub(super) mod recreation;
 pub(super) mod stable_names;
 pub(super) mod stamps;
 pub(super) mod switch_mark;

@@ -8,6 +8,7 @@
 //! A name always refers to the same content, so attempts may add names in any order. A placement's manifest is added
 //! after its files, and is removed when the placement is collected. A file is removed with the last manifest that lists it.
 
+use crate::domain::file::small_files::whole_file::write_new;
 use std::collections::BTreeSet;
 
 use sdm_proto::order::MANIFEST_BYTES_MAX;
@@ -252,19 +253,43 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
     /// Durably removes the name and the digest of a file that is about to change in place.
     pub async fn withdraw(mut self, volume: Uuid) -> Result<(), DomainError> {
         let driver = self.domain.driver();
-        if let Some(path) = self.path_of(volume)?
-            && driver.unlink(&path).await.optional()?.is_some()
-        {
-            driver.sync_directory(self.directory()).await?;
-        }
+        let name = self.path_of(volume)?;
         for file in self.manifest.files.iter_mut().filter(|file| file.file == volume) {
             file.digest = None;
             file.bytes = None;
         }
+        // Only this write needs space, so a full domain fails it while the name still exists.
         let directory = self.domain.placement(self.placement)?;
-        replace(driver, &directory.join(MANIFEST_FILE)?, &directory.join(NEXT_MANIFEST)?, &encode(&self.manifest)?)
-            .await?;
+        let staged = directory.join(NEXT_MANIFEST)?;
+        remove(driver, &staged).await?;
+        write_new(driver, &staged, &encode(&self.manifest)?).await?;
+        if let Some(path) = name
+            && driver.unlink(&path).await.optional()?.is_some()
+        {
+            driver.sync_directory(self.directory()).await?;
+        }
+        driver.rename(&staged, &directory.join(MANIFEST_FILE)?).await?;
         Ok(driver.sync_directory(&directory).await?)
+    }
+
+    /// Gives a file that `withdraw` has left without a digest its new one, and adds the names. Idempotent.
+    pub async fn publish(mut self, found: &ManifestFile, vms: &[String]) -> Result<(), DomainError> {
+        let driver = self.domain.driver();
+        let is_frozen = self.frozen_files().iter().any(|file| file.file == found.file);
+        let interim_name = self.directory().join(&self.name_of(&ManifestFile { digest: None, ..found.clone() }))?;
+        let withdrawn = self.manifest.files.iter_mut().find(|file| file.file == found.file && file.digest.is_none());
+        if let Some(file) = withdrawn.filter(|_| is_frozen) {
+            *file = found.clone();
+            let directory = self.domain.placement(self.placement)?;
+            let text = encode(&self.manifest)?;
+            replace(driver, &directory.join(MANIFEST_FILE)?, &directory.join(NEXT_MANIFEST)?, &text).await?;
+            driver.sync_directory(&directory).await?;
+        }
+        self.add(vms).await?;
+        if is_frozen && found.digest.is_some() {
+            remove(driver, &interim_name).await?;
+        }
+        Ok(())
     }
 
     /// Removes the names that no published placement has, after this one was renamed for its deletion. Idempotent.
@@ -318,8 +343,8 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
 
     /// Whether the other manifest is an earlier one of this chain. A sync adds a point, and a merge removes a file.
     fn succeeds(&self, other: &Manifest) -> bool {
-        let newest = |manifest: &Manifest| manifest.points.last().map(|point| point.created_unix_ms);
-        let is_earlier = (newest(other), self.frozen_files().len()) < (newest(&self.manifest), other.files.len());
+        let by_files = self.frozen_files().len().cmp(&other.files.len());
+        let is_earlier = other.compare_last_point(&self.manifest).then(by_files).is_lt();
         is_earlier && other.files.iter().any(|theirs| self.frozen_files().iter().any(|own| own.file == theirs.file))
     }
 

@@ -1,5 +1,6 @@
 //! Rewrites the `.meta` files of a published placement after a change of name, size or legality.
 
+use super::recreation::recreate;
 use sdm_proto::ovirt::DiskType;
 use uuid::Uuid;
 
@@ -26,6 +27,9 @@ pub async fn project_placement<D: DomainDriver>(
     domain: &FileDomain<D>,
     order: &ProjectPlacement,
 ) -> Result<(), DomainError> {
+    if let Some(records) = &order.records.replica {
+        recreate(domain, order, records).await?;
+    }
     domain.require_placement(order.placement, &order.token).await?;
     let directory = domain.placement(order.placement)?;
     if has_other_chain(domain.driver(), &directory, &order.volumes).await? {
