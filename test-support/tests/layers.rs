@@ -9,11 +9,12 @@ use std::fs;
 use std::path::Path;
 use std::path::PathBuf;
 
-const CRATES: [&str; 11] = [
+const CRATES: [&str; 12] = [
     "proto",
     "vm-xml",
     "server",
     "client",
+    "mirror",
     "state",
     "raft-store",
     "coordinator",
@@ -285,7 +286,7 @@ fn an_upward_call_is_found_in_each_form() {
 
 /// The files of the state that may name the unreleased level. Each comparison of levels must stay for the replay of old
 /// logs, so new behaviour goes into a few owners of rules instead of their callers.
-const FILES_WITH_NEW_LEVEL: [&str; 13] = [
+const FILES_WITH_NEW_LEVEL: [&str; 14] = [
     "apply/cluster/later_changes.rs",
     "apply/replicas/requests.rs",
     "apply/retirement.rs",
@@ -299,6 +300,7 @@ const FILES_WITH_NEW_LEVEL: [&str; 13] = [
     "state/damage.rs",
     "state/hosts.rs",
     "state/runs.rs",
+    "tables/backups.rs",
 ];
 
 #[test]

@@ -1,8 +1,6 @@
 //! Fuzzes a replica's manifest. Each point that is offered must have only files of the manifest's directory.
 
-use sdm_cli::commands::replica::directory::read_replica;
-use sdm_cli::output::Format;
-use sdm_cli::output::Printer;
+use sdm_mirror::directory::read_replica;
 use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::order::Manifest;
 use sdm_test_support::fuzz::block_on;
@@ -26,7 +24,7 @@ pub fn run(input: &[u8]) -> bool {
     let Ok(manifest) = serde_json::from_slice::<Manifest>(input) else { return false };
     let directory = tempfile::tempdir().expect("a directory");
     std::fs::write(directory.path().join(MANIFEST_FILE), input).expect("the manifest is written");
-    let reading = read_replica(directory.path(), manifest.replica.as_str(), "", Printer::new(Format::Json));
+    let reading = read_replica(directory.path(), manifest.replica.as_str(), "");
     let Ok(points) = block_on(reading).map(|replica| replica.points) else { return false };
     for point in &points {
         let mut files = point.disks.iter().flat_map(|disk| &disk.chains).flat_map(|chain| &chain.files);

@@ -6,6 +6,7 @@ use super::replicas::flip_byte;
 use super::restored_clusters::back_up;
 use super::restored_clusters::lose_and_restore;
 use super::restored_clusters::release;
+use crate::membership::scheduled_backups::await_check;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::Need;
 use sdm_test_processes::ready;
@@ -341,4 +342,87 @@ fn a_damaged_manifest_that_still_parses_does_not_reach_the_mirror() {
     fixture.night(2);
     fixture.sdm.done(&mirror);
     fixture.done(&verify);
+}
+
+/// The replica's points 1 and 2 are mirrored, and its storage then loses all directories.
+fn with_lost_directories(fixture: &Fixture) -> (PathBuf, [String; 2]) {
+    let source = fixture.with_mirrored_replica();
+    fixture.done("replica set r --keep 4");
+    let copy = fixture.cluster.scratch().dir("mirror");
+    let points = [fixture.points().remove(0), fixture.night(2)];
+    fixture.done(&format!("replica mirror r --to {}", text(&copy)));
+    std::fs::remove_dir_all(text_of(&fixture.done("disk show r.a"), "path")).unwrap();
+    std::fs::remove_dir_all(source.parent().unwrap()).unwrap();
+    (copy, points)
+}
+
+#[test]
+fn a_repair_brings_back_a_lost_directory_under_the_lock_of_its_disk() {
+    if !ready("the repair of a directory", &[Need::Tool("rsync")]) {
+        return;
+    }
+    for starts_new_chain in [false, true] {
+        let Some(fixture) = Fixture::start() else { return };
+        let (copy, [first, _]) = with_lost_directories(&fixture);
+        if starts_new_chain {
+            fixture.night(3);
+        }
+        fixture.done(&format!("replica repair r --from {}", text(&copy)));
+        assert!(fixture.done("events --kind lock").to_string().contains("repair of replica r"));
+        assert_eq!(fixture.done("replica show r")["state"], "ok");
+        fixture.done("domain check bulk");
+        let second_copy = fixture.cluster.scratch().dir("second");
+        fixture.done(&format!("replica mirror r --to {}", text(&second_copy)));
+        fixture.done(&format!("replica restore r --point {first} --to fast --dir {}", text(&second_copy)));
+        fixture.assert_holds("a-restored", "1 0 16M");
+        fixture.night(4);
+        fixture.done("replica verify r");
+    }
+}
+
+#[test]
+fn a_mirror_keeps_dropped_points_until_the_retention_ends_them() {
+    for (tool, option) in [("rsync", ""), ("rclone", " --rclone")] {
+        if !ready(tool, &[Need::Tool(tool)]) {
+            return;
+        }
+        let Some(fixture) = Fixture::start() else { return };
+        let (copy, points) = with_lost_directories(&fixture);
+        let mirror =
+            || fixture.done(&format!("replica mirror r --to {}{option}", text(&copy)))["only_in_mirror"].clone();
+        fixture.night(3);
+        fixture.done("replica drop r --yes");
+        assert_eq!(mirror(), serde_json::json!(points));
+        fixture.done(&format!("replica restore r --point {} --to fast --dir {}", points[0], text(&copy)));
+        fixture.assert_holds("a-restored", "1 0 16M");
+        fixture.done("replica set r --keep 1");
+        assert_eq!(mirror(), serde_json::json!([]));
+        let verified = fixture.done(&format!("replica verify r --dir {}", text(&copy)));
+        assert_eq!((verified["points"].as_array().unwrap().len(), files(&copy, ".qcow2").len()), (1, 1));
+    }
+}
+
+#[test]
+fn an_overdue_mirror_is_reported_and_an_unreadable_manifest_fails_its_verification() {
+    if !ready("the overdue mirror", &[Need::Tool("rsync")]) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.with_mirrored_replica();
+    let copy = fixture.cluster.scratch().dir("mirror");
+    let mirror = || fixture.done(&format!("replica mirror r --to {}", text(&copy)));
+    fixture.done("replica set r --mirror-every 1s");
+    mirror();
+    let newest = fixture.night(2);
+    await_check(&fixture.sdm, "REPLICA_MIRROR_OLD", true);
+    mirror();
+    await_check(&fixture.sdm, "REPLICA_MIRROR_OLD", false);
+    assert_eq!(fixture.done("replica show r")["mirrored_point"], newest);
+
+    let verify = || fixture.sdm.run(&["replica", "verify", "r", "--dir", text(&copy)]).code;
+    let manifests = files(&copy, ".replica.json");
+    std::fs::write(manifests.iter().find(|path| text(path).contains(&format!("/{newest}."))).unwrap(), "{").unwrap();
+    assert_ne!(verify(), 0);
+    mirror();
+    assert_eq!(verify(), 0);
 }

@@ -143,7 +143,7 @@ impl Site {
                     if self.random.random() { format!(" --dir {}", text(&self.mirror)) } else { String::new() };
                 self.fixture.done(&format!("replica restore whole --replace --yes{mirror}"));
                 self.machine = synced;
-                self.assert_states("incomplete", "incomplete");
+                self.assert_states("ok", "ok");
             }
             Change::Rename => {
                 let renamed = format!("renamed-{step}");

@@ -115,11 +115,11 @@ fn a_prune_frees_a_full_domain_whose_nights_overwrite_and_add_data() {
     assert_eq!(fixture.points().len(), 1);
     fixture.done("replica verify r");
     fixture.done("gc run");
-    // The manifest lacks the digest of the merged file until the next sync.
     let checked = fixture.sdm.run_for_people(&["replica", "verify", "r", "--dir", text(&mount)]);
-    assert!(checked.stdout.contains(" unverified "), "{checked:?}");
-    let mirror = format!("replica mirror r --to {}", text(&fixture.cluster.scratch().dir("mirror")));
-    fixture.refused(&mirror).says(5, "REPLICA_DAMAGED", &["no digest"]);
+    assert!(checked.stdout.contains(" verified "), "{checked:?}");
+    let mirror = fixture.cluster.scratch().dir("mirror");
+    fixture.done(&format!("replica mirror r --to {}", text(&mirror)));
+    fixture.done(&format!("replica verify r --dir {}", text(&mirror)));
     fixture.done("replica sync r");
     for pattern in ["4 0 3M", "1 5M 5M", "2 10M 5M", "3 15M 5M"] {
         fixture.assert_holds("r.a", pattern);

@@ -1,10 +1,8 @@
 //! `sdm replica show` and `verify`, of a replica in the cluster or in a directory.
 
-use super::directory::StoredReplica;
-use super::directory::read_replica;
+use super::file_tests;
+use super::read_directory;
 use super::replica_of;
-use super::stored_files::Depth;
-use super::stored_files::FileTests;
 use crate::commands::disk::VerifyDisk;
 use crate::commands::disk::VerifyResult;
 use crate::context::Context;
@@ -16,6 +14,8 @@ use crate::output::one_line;
 use crate::values::parse_name;
 use crate::views::ReplicaDetail;
 use clap::Args;
+use sdm_mirror::directory::StoredReplica;
+use sdm_mirror::stored_files::Depth;
 use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::text::shell_word;
@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 // Selects a replica that the cluster need not know.
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 pub struct DirectoryArgs {
     /// Read the replica from this directory instead of from the cluster: a file domain's path, or a mirror
     #[arg(long, value_name = "DIR")]
@@ -40,7 +40,7 @@ impl DirectoryArgs {
     /// `None` without `--dir`.
     pub(super) async fn read(&self, context: &Context, replica: &str) -> Result<Option<StoredReplica>, Failure> {
         let Some(directory) = &self.dir else { return Ok(None) };
-        read_replica(directory, replica, self.id.as_deref().unwrap_or_default(), context.printer).await.map(Some)
+        read_directory(context, directory, replica, self.id.as_deref().unwrap_or_default()).await.map(Some)
     }
 }
 
@@ -50,6 +50,15 @@ pub struct InspectReplica {
     replica: String,
     #[command(flatten)]
     directory: DirectoryArgs,
+}
+
+#[derive(Args, Debug)]
+pub struct ShowReplica {
+    #[command(flatten)]
+    replica: InspectReplica,
+    /// Also list the expired points that await their merge
+    #[arg(long)]
+    all: bool,
 }
 
 #[derive(Serialize)]
@@ -83,6 +92,8 @@ struct DirectoryView {
     unverified_files: Vec<PathBuf>,
     /// The files that exist, but are too short or have another digest.
     damaged_files: Vec<PathBuf>,
+    /// The replica's manifests and directories that cannot be read, and may have further points.
+    unreadable_files: Vec<PathBuf>,
 }
 
 #[derive(Serialize)]
@@ -130,6 +141,13 @@ impl Report for DirectoryView {
         for file in &self.unverified_files {
             notes += &format!("{} has no digest in its manifest\n", one_line(&file.to_string_lossy()));
         }
+        for file in &self.unreadable_files {
+            let file = file.to_string_lossy();
+            notes += &format!(
+                "{} cannot be read, so points may be missing; if this is a mirror, mirror again\n",
+                one_line(&file)
+            );
+        }
         for file in &self.damaged_files {
             let [file, aside] = [file.clone(), file.with_added_extension("damaged")]
                 .map(|path| one_line(&shell_word(&path.to_string_lossy())).to_string());
@@ -154,7 +172,7 @@ async fn directory_view(
     stored: &StoredReplica,
     depth: Depth,
 ) -> Result<DirectoryView, Failure> {
-    let mut tests = FileTests::new(context.printer);
+    let mut tests = file_tests(context);
     let mut points = Vec::new();
     for point in &stored.points {
         let defects = tests.defects(&point.disks, depth).await?;
@@ -187,18 +205,24 @@ async fn directory_view(
         points,
         unverified_files: tests.unverified.into_iter().collect(),
         damaged_files: tests.damaged.into_iter().collect(),
+        unreadable_files: stored.skipped.iter().filter(|file| file.is_own).map(|file| file.path.clone()).collect(),
     })
 }
 
-impl InspectReplica {
-    pub(super) async fn show(self, context: &Context) -> Result<ExitCode, Failure> {
-        let name = String::from(parse_name("REPLICA", &self.replica)?);
-        match self.directory.read(context, &name).await? {
+impl ShowReplica {
+    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+        let name = String::from(parse_name("REPLICA", &self.replica.replica)?);
+        match self.replica.directory.read(context, &name).await? {
             Some(stored) => context.printer.print(&directory_view(context, &name, &stored, Depth::Presence).await?),
-            None => context.printer.print(&ReplicaDetail(replica_of(context, &name).await?)),
+            None => {
+                let replica = replica_of(context, &name).await?;
+                context.printer.print(&ReplicaDetail { replica, shows_expired: self.all })
+            }
         }
     }
+}
 
+impl InspectReplica {
     pub(super) async fn verify(self, context: &Context) -> Result<ExitCode, Failure> {
         let name = String::from(parse_name("REPLICA", &self.replica)?);
         let Some(stored) = self.directory.read(context, &name).await? else {
@@ -208,7 +232,7 @@ impl InspectReplica {
         let view = directory_view(context, &name, &stored, Depth::Digest).await?;
         context.printer.print(&view)?;
         let has_defects = view.points.iter().any(|point| !point.defects.is_empty() || point.vm_defect.is_some());
-        Ok(if view.points.is_empty() || has_defects {
+        Ok(if view.points.is_empty() || has_defects || !view.unreadable_files.is_empty() {
             ExitCode::Aborted
         } else if view.unverified_files.is_empty() {
             ExitCode::Done

@@ -3,26 +3,26 @@
 //! - `settings`: `create`, `set`, `hold`, `unhold` and `drop`.
 //! - `tasks`: `sync`, `promote` and `delete`, which wait for the replica's task.
 //! - `inspect`: `show` and `verify`.
-//! - `restore`: `restore`. `points` selects what it reads from a directory, and `salvage` reads a damaged point.
-//! - `mirror`, `repair`: copy files to and from a mirror, with the `tool` that the operator has chosen.
-//! - `directory`, `manifest_copies`, `stored_files`: the manifests and the files of a replica in a directory.
+//! - `restore`: `restore`. `points` prepares what it reads from a directory, and `salvage` reads a damaged point.
+//! - `mirror`, `repair`: copy files to and from a mirror. `tool` has their options for rsync and rclone.
 
-pub mod directory;
 mod inspect;
-mod manifest_copies;
 mod mirror;
 mod points;
 mod repair;
-mod restore;
+pub(super) mod restore;
 mod salvage;
-mod settings;
-mod stored_files;
-mod tasks;
+pub(super) mod settings;
+pub(super) mod tasks;
 mod tool;
 
+use crate::output::Progress;
 use crate::output::one_line;
 use clap::Subcommand;
 use sdm_client::services;
+use sdm_mirror::directory::StoredReplica;
+use sdm_mirror::directory::read_replica;
+use sdm_mirror::stored_files::FileTests;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -46,7 +46,7 @@ pub enum ReplicaCommand {
     /// List replicas with the age of their newest points
     List,
     /// Show a replica with its settings, its points and the checks of its files
-    Show(inspect::InspectReplica),
+    Show(inspect::ShowReplica),
     /// Change a replica's schedule, retention, VM, disks or rate limit
     Set(settings::SetReplica),
     /// Keep a restore point from expiring
@@ -59,8 +59,8 @@ pub enum ReplicaCommand {
     Verify(inspect::InspectReplica),
     /// Copy a replica's points to another site with rsync or rclone
     ///
-    /// The mirror loses its old files only after all points have arrived. The command exits 10 if the replica lacks a
-    /// point's files or has damage; it then copies the other points, and deletes nothing.
+    /// The mirror loses only expired points, and only after all new ones have arrived. The command exits 10 if the
+    /// replica lacks a point's files or has damage; it then copies the other points, and deletes nothing.
     Mirror(mirror::MirrorReplica),
     /// Copy damaged and absent files back from a mirror
     ///
@@ -87,7 +87,7 @@ impl ReplicaCommand {
                 });
                 context.printer.print(&list.await?)
             }
-            Self::Show(inspect) => inspect.show(context).await,
+            Self::Show(show) => show.run(context).await,
             Self::Set(set) => set.run(context).await,
             Self::Hold(hold) => hold.run(context, true).await,
             Self::Unhold(hold) => hold.run(context, false).await,
@@ -102,7 +102,7 @@ impl ReplicaCommand {
     }
 }
 
-async fn replica_of(context: &Context, name: &str) -> Result<v1::Replica, Failure> {
+pub(super) async fn replica_of(context: &Context, name: &str) -> Result<v1::Replica, Failure> {
     let request = v1::GetReplicaRequest { replica: parse_name("REPLICA", name)?.into() };
     let get = async |link| services::replicas(link).get_replica(request.clone()).await;
     Ok(context.cluster.call(get).await?.replica.unwrap_or_default())
@@ -119,6 +119,24 @@ fn directory_of(replica: &v1::Replica) -> Result<&Path, Refusal> {
             .hint("for a copy at another site, create a second replica in a file domain"));
     }
     Ok(Path::new(&replica.directory))
+}
+
+fn file_tests(context: &Context) -> FileTests {
+    let format = context.printer.format;
+    FileTests::new(Box::new(move |volume| {
+        let mut progress = Progress::begin(&format!("verify {volume}"), format);
+        progress.state("reading the file");
+        Box::new(progress)
+    }))
+}
+
+/// Warns of the files that cannot be read.
+async fn read_directory(context: &Context, path: &Path, name: &str, id: &str) -> Result<StoredReplica, Failure> {
+    let stored = read_replica(path, name, id).await?;
+    for file in &stored.skipped {
+        context.printer.warn(&format!("{} is skipped: {}", file.path.display(), file.cause), "");
+    }
+    Ok(stored)
 }
 
 fn not_mounted(path: &Path) -> Refusal {

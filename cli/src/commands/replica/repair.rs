@@ -1,17 +1,16 @@
 //! `sdm replica repair`: copies a replica's damaged and absent files back from a mirror.
 
-use super::directory::StoredFile;
-use super::directory::blocking;
 use super::directory_of;
+use super::file_tests;
 use super::inspect::Verified;
 use super::inspect::verify_in_cluster;
 use super::not_mounted;
 use super::replica_of;
-use super::stored_files::Depth;
-use super::stored_files::FileTests;
-use super::tool::Tool;
-use super::tool::is_remote;
+use super::tool::ToolArgs;
+use crate::commands::common::Mutation;
+use crate::commands::common::wait_for_outcome;
 use crate::commands::disk::disk_of;
+use crate::commands::status_of;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -19,28 +18,30 @@ use crate::output::Report;
 use crate::transfer::import::temporary_directory;
 use crate::transfer::import::unwritable;
 use clap::Args;
-use sdm_proto::order::FileHash;
-use sdm_proto::order::stable_file_name;
+use sdm_client::LockSession;
+use sdm_mirror::repair::copy_back;
+use sdm_mirror::site::Listing;
+use sdm_mirror::site::Site;
+use sdm_mirror::tool::Tool;
+use sdm_mirror::tool::is_remote;
+use sdm_proto::feature_level::LEVEL_12;
+use sdm_proto::limits::SESSION_TTL;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::runtime::BootClock;
 use sdm_proto::wire::v1;
+use sdm_proto::wire::v1::volume_service_client::VolumeServiceClient;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io;
-use std::io::Read;
-use std::os::unix::fs::FileExt;
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
-/// A file is four levels below the path of a domain, and a backup of that path can add some.
-const DEPTH_MAX: u32 = 8;
-const CHUNK_BYTES: u64 = 64 << 10;
-/// The mode that a worker gives a volume.
-const VOLUME_MODE: u32 = 0o660;
+/// As long as other commands wait for their locks.
+const LOCK_WAIT: Duration = Duration::from_secs(5 * 60);
+/// The lock also ends with its lease.
+const CLOSE_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 #[command(
@@ -55,7 +56,7 @@ pub struct RepairReplica {
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]
-    tool: Tool,
+    tool: ToolArgs,
 }
 
 #[derive(Serialize)]
@@ -78,111 +79,101 @@ impl Report for Repaired {
     }
 }
 
-/// Adds the files of these names below the directory. Only an error of the directory itself is returned.
-fn find(directory: &Path, names: &[String], depth: u32, found: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in std::fs::read_dir(directory)?.flatten() {
-        if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            if names.iter().any(|name| entry.file_name() == name.as_str()) {
-                found.push(entry.path());
+struct Repair<'r> {
+    context: &'r Context,
+    tool: Tool,
+    listing: Listing,
+    replica: v1::Replica,
+    /// Whether the workers can create a lost directory again.
+    has_recreation: bool,
+    repaired: Vec<String>,
+    failed: BTreeMap<String, String>,
+}
+
+impl Repair<'_> {
+    fn is_damaged(&self, volume: &v1::Volume) -> bool {
+        self.replica.files.iter().any(|file| file.volume_id == volume.id && file.result == "damaged")
+    }
+
+    /// Has a worker write all that the disk's directory has apart from its points.
+    async fn rewrite_records(&self, disk: &str) -> Result<(), Failure> {
+        let context = self.context;
+        let request =
+            v1::RepairProjectionRequest { header: Some(Mutation::default().header()?), disk: disk.to_owned() };
+        let repair = async |link| VolumeServiceClient::new(link).repair_projection(request.clone()).await;
+        let txn = context.cluster.call(repair).await?.transaction.unwrap_or_default();
+        wait_for_outcome(&context.cluster, txn, "repair the directory", context.printer.format).await.map(drop)
+    }
+
+    /// Holds the disk's lock meanwhile, so that no sync or merge reads or replaces the files.
+    async fn repair_locked(&mut self, disk: &str) -> Result<(), Failure> {
+        let mut session = LockSession::open(&self.context.cluster, SESSION_TTL, Arc::new(BootClock)).await?;
+        let lost = session.lost();
+        let resource = v1::LockedResource { resource: format!("disk/{disk}"), mode: "X".to_owned() };
+        let repair = async {
+            session.acquire(vec![resource], LOCK_WAIT, format!("repair of replica {}", self.replica.name)).await?;
+            self.repair_files(disk).await
+        };
+        let result = tokio::select! {
+            result = repair => result,
+            cause = lost => Err(cause.hint("repeat the command").into()),
+        };
+        _ = session.close(CLOSE_WITHIN).await;
+        result
+    }
+
+    async fn repair_files(&mut self, disk: &str) -> Result<(), Failure> {
+        let printer = self.context.printer;
+        let v1::Disk { name, volumes, .. } = disk_of(self.context, disk).await?;
+        let leaf = volumes.last().map(|volume| volume.id.clone());
+        for volume in &volumes {
+            let has_new_leaf = self.has_recreation && leaf.as_ref() == Some(&volume.id) && volume.digest.is_empty();
+            if !self.is_damaged(volume) || has_new_leaf {
+                continue;
             }
-        } else if depth > 0 {
-            _ = find(&entry.path(), names, depth - 1, found);
+            let scratch = tempfile::tempdir_in(temporary_directory()).map_err(|error| unwritable(&error))?;
+            let mut tests = file_tests(self.context);
+            if let Some(cause) = copy_back(&self.tool, &self.listing, volume, scratch.path(), &mut tests).await? {
+                printer.warn(&format!("volume {} of {name} is not repaired: {cause}", volume.id), "");
+                self.failed.insert(volume.id.clone(), cause);
+                continue;
+            }
+            self.repaired.push(volume.id.clone());
+            if !volume.legal {
+                let hint = format!("sdm volume set-legal {} --reason TEXT", volume.id);
+                printer.warn(&format!("volume {} is still marked illegal", volume.id), &hint);
+            }
         }
+        Ok(())
     }
-    Ok(())
-}
 
-/// Opens the volume's file. One that is absent gets the owner of its directory.
-fn open_target(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    match options.read(true).write(true).open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        opened => return opened,
-    }
-    let directory = File::open(path.parent().unwrap_or(path))?;
-    let owner = directory.metadata()?;
-    let file = options.create_new(true).open(path)?;
-    file.set_permissions(std::fs::Permissions::from_mode(VOLUME_MODE))?;
-    std::os::unix::fs::fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
-    directory.sync_all()?;
-    Ok(file)
-}
-
-/// Writes the chunks that differ. That repairs all hard links of the file, keeps its holes, and can be repeated.
-fn write_back(sound: &Path, target: &Path) -> io::Result<()> {
-    let source = File::open(sound)?;
-    let file = open_target(target)?;
-    file.set_len(source.metadata()?.len())?;
-    let mut wanted = Vec::new();
-    let mut offset = 0;
-    while (&source).take(CHUNK_BYTES).read_to_end(&mut wanted)? > 0 {
-        let mut found = vec![0; wanted.len()];
-        // A write often repairs a sector that cannot be read.
-        if file.read_exact_at(&mut found, offset).is_err() || found != wanted {
-            file.write_all_at(&wanted, offset)?;
+    /// Returns the disks that have damage.
+    async fn repair_disks(&mut self) -> Result<Vec<String>, Failure> {
+        let mut disks = Vec::new();
+        for own in self.replica.disks.clone().into_iter().filter(|own| !own.disk_id.is_empty()) {
+            let volumes = disk_of(self.context, &own.disk_id).await?.volumes;
+            if !volumes.iter().any(|volume| self.is_damaged(volume)) {
+                continue;
+            }
+            if self.has_recreation {
+                self.rewrite_records(&own.disk_id).await?;
+            }
+            self.repair_locked(&own.disk_id).await?;
+            disks.push(own.disk_id);
         }
-        offset += wanted.len() as u64;
-        wanted.clear();
+        Ok(disks)
     }
-    file.sync_all()
 }
 
 impl RepairReplica {
-    fn is_fetched(&self) -> bool {
-        self.tool.rclone || is_remote(&self.from)
-    }
-
-    /// Returns why the volume was not copied back.
-    async fn repair(&self, context: &Context, replica: &str, volume: &v1::Volume) -> Result<Option<String>, Failure> {
-        let Ok(digest) = blake3::Hash::from_hex(&volume.digest).map(|hash| FileHash(*hash.as_bytes())) else {
-            return Ok(Some(format!(
-                "it has no digest; if it is the empty leaf, this replaces it: sdm replica sync {replica}"
-            )));
-        };
-        let target = PathBuf::from(&volume.path);
-        if !target.parent().is_some_and(Path::is_dir) {
-            return Ok(Some(format!(
-                "its whole directory is absent; to restore from the mirror: sdm replica restore {replica} --dir MIRROR --to DOMAIN"
-            )));
-        }
-        let name = stable_file_name(&volume.id, &digest);
-        let fetched = tempfile::tempdir_in(temporary_directory()).map_err(|error| unwritable(&error))?;
-        if self.is_fetched() {
-            self.tool.fetch(&self.from, fetched.path(), &name).await?;
-        }
-        let directory = if self.is_fetched() { fetched.path().to_owned() } else { PathBuf::from(&self.from) };
-        // A copy of a domain of release 0.3 has the files under their volume ids.
-        let names = [name.clone(), volume.id.clone()];
-        let search = move || {
-            let mut found = Vec::new();
-            find(&directory, &names, DEPTH_MAX, &mut found).map(|()| found)
-        };
-        let copies = blocking(search).await?.map_err(|error| self.unreadable(&error))?;
-
-        let mut tests = FileTests::new(context.printer);
-        let mut cause = format!("the mirror has no file {name}");
-        for path in copies {
-            let copy = StoredFile { volume: volume.id.clone(), path, digest: Some(digest), bytes: None };
-            match tests.defect(&copy, Depth::Digest).await? {
-                Some(_) => cause = format!("the mirror's file {name} is damaged too"),
-                None => {
-                    let written = blocking(move || write_back(&copy.path, &target)).await?;
-                    return Ok(written.err().map(|error| format!("{} cannot be written: {error}", volume.path)));
-                }
-            }
-        }
-        Ok(Some(cause))
-    }
-
-    fn unreadable(&self, error: &io::Error) -> Refusal {
-        Refusal::new(Class::NotFound, Reason::FileNotFound, format!("--from: {:?} cannot be read: {error}", self.from))
-            .hint("name the mirror's directory; a remote place has the form HOST:PATH")
-    }
-
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
-        self.tool.check_options()?;
-        if !self.is_fetched() || self.from.is_empty() {
-            std::fs::read_dir(&self.from).map_err(|error| self.unreadable(&error))?;
+        let tool = self.tool.at(&self.from)?;
+        if !is_remote(&self.from)
+            && let Err(error) = std::fs::read_dir(Path::new(&self.from))
+        {
+            let message = format!("--from: {:?} cannot be read: {error}", self.from);
+            let hint = "name the mirror's directory; a remote place has the form HOST:PATH";
+            return Err(Refusal::new(Class::NotFound, Reason::FileNotFound, message).hint(hint).into());
         }
         let replica = replica_of(context, &self.replica).await?;
         let directory = directory_of(&replica)?;
@@ -191,31 +182,22 @@ impl RepairReplica {
         }
         let (mut verification, mut exit_code) = verify_in_cluster(context, &replica.name).await?;
         let replica = replica_of(context, &replica.name).await?;
-        let is_damaged = |volume: &&v1::Volume| {
-            replica.files.iter().any(|file| file.volume_id == volume.id && file.result == "damaged")
-        };
-        let mut repaired = Vec::new();
-        let mut failed = BTreeMap::new();
-        for disk in replica.disks.iter().filter(|disk| !disk.disk_id.is_empty()) {
-            for volume in disk_of(context, &disk.disk_id).await?.volumes.iter().filter(is_damaged) {
-                if let Some(cause) = self.repair(context, &replica.name, volume).await? {
-                    context
-                        .printer
-                        .warn(&format!("volume {} of {} is not repaired: {cause}", volume.id, disk.source), "");
-                    failed.insert(volume.id.clone(), cause);
-                    continue;
-                }
-                repaired.push(volume.id.clone());
-                if !volume.legal {
-                    let hint = format!("sdm volume set-legal {} --reason TEXT", volume.id);
-                    context.printer.warn(&format!("volume {} is still marked illegal", volume.id), &hint);
-                }
+        let listing = if replica.damage.is_some() { tool.list().await? } else { Listing::new() };
+        let has_recreation = status_of(context).await?.feature_level >= LEVEL_12;
+        let mut repair =
+            Repair { context, tool, listing, replica, has_recreation, repaired: Vec::new(), failed: BTreeMap::new() };
+        let disks = repair.repair_disks().await?;
+        if !disks.is_empty() {
+            (verification, exit_code) = verify_in_cluster(context, &repair.replica.name).await?;
+        }
+        // Only files that are verified get the names by which mirrors find them.
+        if has_recreation && !disks.is_empty() && exit_code != ExitCode::Done {
+            for disk in &disks {
+                repair.rewrite_records(disk).await?;
             }
+            (verification, exit_code) = verify_in_cluster(context, &repair.replica.name).await?;
         }
-        if !repaired.is_empty() {
-            (verification, exit_code) = verify_in_cluster(context, &replica.name).await?;
-        }
-        context.printer.print(&Repaired { repaired, failed, verification })?;
+        context.printer.print(&Repaired { repaired: repair.repaired, failed: repair.failed, verification })?;
         Ok(exit_code)
     }
 }

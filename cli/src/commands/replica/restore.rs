@@ -1,15 +1,14 @@
 //! `sdm replica restore`: starts the task that copies a point to new disks and defines their VM. From a directory, the
 //! command sends the data.
 
-use super::directory::StoredReplica;
-use super::directory::read_replica;
 use super::directory_of;
 use super::inspect::DirectoryArgs;
 use super::inspect::verify_in_cluster;
 use super::not_mounted;
 use super::points::ChosenDisk;
 use super::points::ChosenPoint;
-use super::points::Selection;
+use super::points::choose;
+use super::read_directory;
 use super::replica_of;
 use super::salvage::DoubtfulRange;
 use super::salvage::ranges_text;
@@ -34,6 +33,8 @@ use crate::values::parse_name;
 use crate::values::parse_optional_reference;
 use crate::views::DryRunView;
 use clap::Args;
+use sdm_mirror::directory::StoredReplica;
+use sdm_mirror::selection::Selection;
 use sdm_proto::order::DiskProperties;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -59,7 +60,7 @@ pub struct RestoreReplica {
     #[arg(long, value_name = "REPLICA", conflicts_with = "replica")]
     name: Option<String>,
     /// The point, or the start of its name; the newest one that matches is used [default: the newest point]
-    #[arg(long, value_name = "POINT")]
+    #[arg(long, value_name = "POINT", value_parser = parse_point)]
     point: Option<String>,
     /// Name or id of the domain for the new disks [default with --replace: that of each replaced disk]
     #[arg(long, value_name = "DOMAIN", required_unless_present = "replace")]
@@ -82,6 +83,23 @@ pub struct RestoreReplica {
     confirmed: Confirmation,
     #[command(flatten)]
     change: Change<JobMutation>,
+}
+
+/// An empty value, as from an unset variable of a script, must not select the newest point.
+pub fn parse_point(text: &str) -> Result<String, &'static str> {
+    if text.trim().is_empty() {
+        Err("name a point, or omit the option for the newest one")
+    } else {
+        Ok(text.to_owned())
+    }
+}
+
+/// Runs a restore for a command.
+pub struct Restore<'r> {
+    pub confirmed: &'r Confirmation,
+    pub change: &'r Change<JobMutation>,
+    /// What to do if a new name is taken.
+    pub name_hint: &'r str,
 }
 
 #[derive(Serialize)]
@@ -126,28 +144,38 @@ impl RestoreReplica {
             suffix: self.suffix.clone(),
             disks: self.disks.iter().map(|disk| disk.trim().to_owned()).collect(),
             replace: self.replace,
-            uploaded: None,
+            ..Default::default()
         };
         let mut stored = self.directory.read(context, &request.replica).await?;
         if self.allow_damaged && stored.is_none() {
             stored = read_if_damaged(context, &mut request).await?;
         }
         task::require_tasks(context, "restores").await?;
-        let Some(stored) = stored else {
-            return match self.restore(context, &request, &[]).await {
-                Err(failure) => Err(with_sound_point(context, &request.replica, failure).await),
-                restored => restored,
-            };
-        };
+        let restore =
+            Restore { confirmed: &self.confirmed, change: &self.change, name_hint: "choose other names with --suffix" };
+        let Some(stored) = stored else { return restore.in_cluster(context, &request).await };
         let selection = Selection {
             replica: &request.replica,
             point: &request.point,
             disks: &request.disks,
             allows_damage: self.allow_damaged,
         };
-        let point = selection.in_directory(context, &stored).await?;
+        let point = choose(context, &selection, &stored).await?;
         request.uploaded = Some(uploaded_point(context, &point).await?);
-        self.restore(context, &request, &point.disks).await
+        restore.restore(context, &request, &point.disks).await
+    }
+}
+
+impl Restore<'_> {
+    pub async fn in_cluster(
+        &self,
+        context: &Context,
+        request: &v1::RestoreReplicaRequest,
+    ) -> Result<ExitCode, Failure> {
+        match self.restore(context, request, &[]).await {
+            Err(failure) => Err(with_sound_point(context, &request.replica, failure).await),
+            restored => restored,
+        }
     }
 
     /// `stored` has the disks of a point in a directory.
@@ -201,7 +229,7 @@ impl RestoreReplica {
         let dry_run = Some(v1::MutationHeader { dry_run: true, ..header.clone() });
         let dry_run = v1::RestoreReplicaRequest { header: dry_run, ..request.clone() };
         let response = context.cluster.restore_replica(&dry_run).await;
-        let response = response.map_err(|error| self.with_name_hint(error.into()))?;
+        let response = response.map_err(|error| self.with_name_hint(request, error.into()))?;
         let preview = response.preview.clone().unwrap_or_default();
         let plan = plan_of(response)?;
         notes::warn(context, &preview.notes);
@@ -210,11 +238,13 @@ impl RestoreReplica {
             return Ok(plan);
         }
         notes::warn(context, &plan.warnings);
-        if self.replace
+        if request.replace
             && let Some(v1::TaskVm { name, .. }) = preview.vms.first()
         {
-            let action =
-                format!("replace the disks and the definition of VM {name} by those of point {}", preview.point);
+            let action = match &request.disks[..] {
+                [] => format!("replace the disks and the definition of VM {name} by those of point {}", preview.point),
+                disks => format!("replace {} of VM {name} by the data of point {}", disks.join(" and "), preview.point),
+            };
             self.confirmed.require(&action, name).await?;
             let now = context.cluster.restore_replica(&dry_run).await?.preview.unwrap_or_default().point;
             if now != preview.point {
@@ -226,9 +256,9 @@ impl RestoreReplica {
         Ok(plan)
     }
 
-    fn with_name_hint(&self, mut failure: Failure) -> Failure {
-        if !self.replace && failure.refusal.is_any(&[Reason::DiskExists, Reason::VmExists]) {
-            failure.refusal.hint = "choose other names with --suffix".into();
+    fn with_name_hint(&self, request: &v1::RestoreReplicaRequest, mut failure: Failure) -> Failure {
+        if !request.replace && failure.refusal.is_any(&[Reason::DiskExists, Reason::VmExists]) {
+            failure.refusal.hint = self.name_hint.into();
         }
         failure
     }
@@ -249,7 +279,7 @@ async fn read_if_damaged(
     // Each file has a name below `images` too, and either name may be the one that is left.
     let directory = directory_of(&replica)?;
     let domain = directory.ancestors().nth(2).filter(|path| path.is_dir()).ok_or_else(|| not_mounted(directory))?;
-    read_replica(domain, &replica.name, &replica.id, context.printer).await.map(Some)
+    read_directory(context, domain, &replica.name, &replica.id).await.map(Some)
 }
 
 fn import_of(disk: &ChosenDisk) -> ImportDisk {
@@ -305,8 +335,10 @@ async fn with_sound_point(context: &Context, replica: &str, mut failure: Failure
         }
     }
     if let Some(damage) = damage {
-        failure.refusal.hint =
-            format!("{}; {}; for what is left of this point, add --allow-damaged", damage.message, damage.hint).into();
+        let salvage = format!(
+            "for what is left of this point: sdm replica restore {replica} --point POINT --to DOMAIN --allow-damaged"
+        );
+        failure.refusal.hint = format!("{}; {}; {salvage}", damage.message, damage.hint).into();
     }
     failure
 }

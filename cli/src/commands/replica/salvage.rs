@@ -3,11 +3,6 @@
 //! A digest covers a whole file, so every range counts that a damaged file supplies. If a file's tables are damaged or
 //! absent, every range counts that no layer above it supplies.
 
-use super::directory::StoredChain;
-use super::directory::StoredDisk;
-use super::directory::StoredFile;
-use super::stored_files::Depth;
-use super::stored_files::FileTests;
 use crate::context::Context;
 use crate::output::Failure;
 use crate::output::Progress;
@@ -18,6 +13,11 @@ use crate::transfer::import::qemu_img::Node;
 use crate::transfer::import::qemu_img::require_installed;
 use crate::transfer::import::temporary_directory;
 use crate::transfer::import::unwritable;
+use sdm_mirror::directory::StoredChain;
+use sdm_mirror::directory::StoredDisk;
+use sdm_mirror::directory::StoredFile;
+use sdm_mirror::stored_files::Depth;
+use sdm_mirror::stored_files::FileTests;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;

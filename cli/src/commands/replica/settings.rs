@@ -9,6 +9,7 @@ use sdm_client::services;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -40,7 +41,7 @@ use crate::views::schedule_text;
 use sdm_proto::values::points::find_point;
 
 #[derive(Args, Debug)]
-struct Settings {
+pub struct Settings {
     /// Sync at this interval, such as 1d or 6h; "none" ends the schedule
     #[arg(long, value_name = "DURATION")]
     every: Option<String>,
@@ -70,7 +71,7 @@ struct Settings {
     keep_replaced: Option<String>,
     /// Leave out these disks, given by their names or by the VM's device names
     #[arg(long, value_name = "DISKS", value_delimiter = ',')]
-    exclude: Vec<String>,
+    pub exclude: Vec<String>,
 }
 
 #[derive(Args, Debug)]
@@ -121,6 +122,9 @@ pub struct SetReplica {
     /// Copy the present disks from now on, and no VM
     #[arg(long, conflicts_with = "vm")]
     no_vm: bool,
+    /// Warn if no mirror has run for two of these intervals, or "never" [default: 1d, or a longer --every]
+    #[arg(long, value_name = "DURATION")]
+    mirror_every: Option<String>,
     /// Apply the retention now instead of after the next sync, also if the domain is full
     #[arg(long)]
     prune: bool,
@@ -142,7 +146,7 @@ pub struct HoldPoint {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "A point is destroyed on all its disks, and the expired points are merged too. To keep its intact data, \
+    after_help = "A point is destroyed on all its disks, and the expired points are merged too. A mirror keeps it until it expires. To keep its intact data, \
     first run `sdm replica restore` with --allow-damaged.\n\nExample: sdm replica drop web"
 )]
 pub struct DropPoints {
@@ -157,7 +161,7 @@ pub struct DropPoints {
     change: Change,
 }
 
-fn names(typed: &[String]) -> Vec<String> {
+pub fn names(typed: &[String]) -> Vec<String> {
     typed.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect()
 }
 
@@ -194,6 +198,11 @@ fn parse_time_of_day(text: &str) -> Result<u32, Refusal> {
         .ok_or_else(|| invalid(format!("--at: {text:?} is not a time of day"), "examples: 02:00, 14:30"))
 }
 
+/// This host's time zone, unless that is the default.
+pub fn own_zone() -> Option<String> {
+    TimeZone::system().iana_name().filter(|zone| !zone.ends_with("UTC")).map(str::to_owned)
+}
+
 /// Accepts `UTC` in any case.
 fn zone_name(typed: &str) -> String {
     let zone = typed.trim();
@@ -201,7 +210,7 @@ fn zone_name(typed: &str) -> String {
 }
 
 impl Settings {
-    fn parse(&self, has_schedule: bool) -> Result<v1::ReplicaSettings, Refusal> {
+    pub fn parse(&self, has_schedule: bool) -> Result<v1::ReplicaSettings, Refusal> {
         let daily = (self.at.is_some() && !has_schedule).then_some(DAY_S);
         Ok(v1::ReplicaSettings {
             every_seconds: self.every.as_deref().map(|text| parse_interval("--every", text)).transpose()?.or(daily),
@@ -216,7 +225,16 @@ impl Settings {
                 .map(|text| parse_interval("--verify-every", text))
                 .transpose()?,
             keep_replaced_seconds: self.keep_replaced.as_deref().map(parse_keep_replaced).transpose()?,
+            mirror_every_seconds: None,
         })
+    }
+
+    /// `m` counts months in `--keep`, so it is easy to mistake.
+    pub fn warn_of_minutes(&self, context: &Context) {
+        let Some(count) = self.every.as_deref().and_then(|text| text.trim().strip_suffix('m')) else { return };
+        if count.trim().parse::<u8>().is_ok_and(|count| count <= 12) {
+            context.printer.warn(&format!("--every {count}m counts minutes"), "a month is about --every 30d");
+        }
     }
 
     fn needs_level_10(&self) -> bool {
@@ -228,8 +246,8 @@ impl CreateReplica {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let mut settings = self.settings.parse(false)?;
-        let own_zone = TimeZone::system().iana_name().filter(|zone| !zone.ends_with("UTC")).map(str::to_owned);
-        settings.time_zone = settings.time_zone.or(own_zone);
+        settings.time_zone = settings.time_zone.or_else(own_zone);
+        self.settings.warn_of_minutes(context);
         let disks = self
             .disks
             .iter()
@@ -266,7 +284,10 @@ impl SetReplica {
         let include = names(&self.include);
         let changes_subject = self.vm.is_some() || self.no_vm;
         let changes_disks = !exclude.is_empty() || !include.is_empty() || changes_subject;
-        let changes_settings = self.settings.parse(true)? != v1::ReplicaSettings::default();
+        let mirror_every_seconds =
+            self.mirror_every.as_deref().map(|text| parse_interval("--mirror-every", text)).transpose()?;
+        let changes_settings =
+            self.settings.parse(true)? != v1::ReplicaSettings::default() || mirror_every_seconds.is_some();
         if !changes_settings && !self.prune && !changes_disks {
             return Err(invalid("no setting was given".to_owned(), "sdm replica set --help").into());
         }
@@ -276,13 +297,20 @@ impl SetReplica {
         if changes_subject {
             require_level(context, "changes of a replica's VM", LEVEL_11).await?;
         }
+        if mirror_every_seconds.is_some() {
+            require_level(context, "intervals of mirrors", LEVEL_12).await?;
+        }
+        self.settings.warn_of_minutes(context);
         if self.vm.as_deref().is_some_and(|vm| vm.trim().is_empty()) {
             return Err(invalid("--vm is empty".to_owned(), "name a VM, or pass --no-vm").into());
         }
         let before = replica_of(context, &self.replica).await?;
         let request = v1::SetReplicaRequest {
             replica: before.name.clone(),
-            settings: Some(self.settings.parse(before.next_sync_in_ms.is_some())?),
+            settings: Some(v1::ReplicaSettings {
+                mirror_every_seconds,
+                ..self.settings.parse(before.next_sync_in_ms.is_some())?
+            }),
             prune: self.prune,
             exclude,
             include,

@@ -41,12 +41,12 @@ const LAST_LOOK: Duration = Duration::from_secs(2);
 )]
 pub struct SyncReplica {
     /// Replica name
-    replica: String,
+    pub replica: String,
     /// Compare all data instead of trusting the anchor
     #[arg(long)]
-    compare: bool,
+    pub compare: bool,
     #[command(flatten)]
-    change: Change,
+    pub change: Change,
 }
 
 #[derive(Args, Debug)]
@@ -227,7 +227,7 @@ pub(super) fn lost_points(before: &v1::Replica, after: &v1::Replica) -> Vec<Stri
 }
 
 impl SyncReplica {
-    pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
+    pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let replica = String::from(parse_name("REPLICA", &self.replica)?);
         let request =

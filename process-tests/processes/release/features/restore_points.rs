@@ -8,6 +8,9 @@ use sdm_test_cluster::text_of;
 use sdm_test_processes::Need;
 use sdm_test_processes::ready;
 use serde_json::Value;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::path::PathBuf;
 
 /// The points of `mail`, oldest first.
@@ -78,6 +81,29 @@ fn a_new_cluster_restores_from_the_mirror_of_the_command(release: &str) {
     restore_from_mirror(release, "mirrors/site");
 }
 
+/// The inodes of the volumes in a mirror. rsync gives a file that it copies again a new one.
+fn inodes_of_volumes(mirror: &str) -> BTreeMap<PathBuf, u64> {
+    let entries = |path: &Path| std::fs::read_dir(path).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let files = entries(Path::new(mirror)).flat_map(|replica| entries(&replica)).flat_map(|disk| entries(&disk));
+    let volumes = files.filter(|path| path.extension().is_none_or(|extension| extension != "json"));
+    volumes.map(|path| (path.clone(), path.metadata().unwrap().ino())).collect()
+}
+
+fn the_mirror_is_continued_without_a_new_full_copy(release: &str) {
+    if !ready("the continuation of a mirror", &[Need::Tool("rsync")]) {
+        return;
+    }
+    let upgraded = UpgradedCluster::start(release);
+    let mirror = upgraded.path("mirrors/site");
+    let before = inodes_of_volumes(&mirror);
+    upgraded.done("replica sync web");
+    upgraded.done(&format!("replica mirror web --to {mirror}"));
+    let after = inodes_of_volumes(&mirror);
+    assert!(!before.is_empty() && before.iter().all(|(path, inode)| after.get(path) == Some(inode)), "{after:?}");
+    assert_eq!(after.len(), before.len() + 2, "each disk has one more file: {after:?}");
+    upgraded.done(&format!("replica verify web --dir {mirror}"));
+}
+
 fn restore_from_mirror(release: &str, mirror: &str) {
     if !ready("a restore from a mirror", &[Need::Tool("qemu-img")]) {
         return;
@@ -103,4 +129,8 @@ for_each_release!(
     the_held_point_outlasts_a_repair_and_a_prune,
     a_new_cluster_restores_from_the_mirror
 );
-for_each_release!([of_0_5: RELEASE_0_5], a_new_cluster_restores_from_the_mirror_of_the_command);
+for_each_release!(
+    [of_0_5: RELEASE_0_5],
+    a_new_cluster_restores_from_the_mirror_of_the_command,
+    the_mirror_is_continued_without_a_new_full_copy
+);

@@ -3,8 +3,9 @@
 //! The directory may be a copy that was made during a sync, so any file may be missing. Each manifest that lists a point
 //! has one chain for it, and any intact chain can be restored.
 
-use crate::output::Failure;
-use crate::output::Printer;
+use crate::blocking;
+use crate::order::ordered_points;
+use sdm_client::Error;
 use sdm_client::transfer::cannot_read;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::TxnId;
@@ -18,6 +19,7 @@ use sdm_proto::order::MANIFEST_VERSION;
 use sdm_proto::order::Manifest;
 use sdm_proto::order::ManifestPoint;
 use sdm_proto::order::ManifestVm;
+use sdm_proto::order::stable_directory_name;
 use sdm_proto::order::vm_file_name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -32,12 +34,22 @@ use std::path::PathBuf;
 /// How many levels of directories are searched. A manifest is four levels below the path of a domain (the domain's id,
 /// `replicas`, a replica and a disk), and the search may start one level above that path.
 const DEPTH_MAX: u32 = 5;
+const SKIPPED_SHOWN: usize = 10;
 
 /// One of the replicas in a directory.
 pub struct StoredReplica {
     pub id: TxnId,
     /// Oldest first.
     pub points: Vec<StoredPoint>,
+    pub skipped: Vec<SkippedFile>,
+}
+
+/// A manifest or a directory that cannot be read.
+pub struct SkippedFile {
+    pub path: PathBuf,
+    pub cause: String,
+    /// Whether it belongs to this replica, which may therefore lack points.
+    pub is_own: bool,
 }
 
 pub struct StoredPoint {
@@ -90,8 +102,8 @@ struct Found {
 }
 
 impl Found {
-    fn newest_ms(&self) -> u64 {
-        self.manifest.points.last().map_or(0, |point| point.created_unix_ms)
+    fn point(&self, name: &Name) -> Option<&ManifestPoint> {
+        self.manifest.points.iter().find(|point| point.name == *name)
     }
 
     fn chain(&self, point: &Name) -> Option<StoredChain> {
@@ -120,44 +132,65 @@ impl Found {
     }
 }
 
-/// Runs on another thread, so that Ctrl-C ends the command even if the mount hangs.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| Failure::new(Class::Internal, Reason::TransferFailed, error.to_string()))
-}
-
 /// Reads the replica of this name whose id starts with `id`.
-pub async fn read_replica(directory: &Path, name: &str, id: &str, printer: Printer) -> Result<StoredReplica, Failure> {
-    let root = directory.to_owned();
-    let all = blocking(move || {
-        let mut found = Vec::new();
-        find_manifests(&root, DEPTH_MAX, printer, &mut found).map(|()| found)
-    });
-    let mut all = all.await?.map_err(|error| cannot_read(directory, &error))?;
-    // A merge makes a second manifest of the same point, which has fewer files.
-    all.sort_by_key(|found| {
-        (std::cmp::Reverse(found.newest_ms()), found.manifest.files.len(), found.directory.clone())
-    });
-    let id = choose_replica(&all, directory, name, id)?;
-    all.retain(|found| found.manifest.replica_id == id);
-    blocking(move || {
-        let mut points = BTreeMap::new();
-        for found in &all {
-            for point in &found.manifest.points {
-                points.entry((point.created_unix_ms, &point.name)).or_insert_with(|| stored_point(&all, found, point));
-            }
-        }
-        StoredReplica { id, points: points.into_values().collect() }
-    })
-    .await
+pub async fn read_replica(directory: &Path, name: &str, id: &str) -> Result<StoredReplica, Error> {
+    let (directory, name, id) = (directory.to_owned(), name.to_owned(), id.to_owned());
+    blocking(move || read_points(&directory, &name, &id)).await?
 }
 
-/// `all` has the newest manifests first.
-fn choose_replica(all: &[Found], directory: &Path, name: &str, id: &str) -> Result<TxnId, Refusal> {
+fn read_points(directory: &Path, name: &str, id: &str) -> Result<StoredReplica, Error> {
+    let mut all = Vec::new();
+    let mut skipped = Vec::new();
+    find_manifests(directory, DEPTH_MAX, &mut all, &mut skipped).map_err(|error| cannot_read(directory, &error))?;
+    let (id, replica) = choose_replica(&all, directory, name, id).map_err(|refusal| with_skipped(refusal, &skipped))?;
+    all.retain(|found| found.manifest.replica_id == id);
+    let manifests = all.iter().map(|found| &found.manifest);
+    let names: Vec<Name> = ordered_points(manifests).into_iter().map(|point| point.name.clone()).collect();
+    // A merge makes a second manifest of the same point, which has fewer files.
+    all.sort_by_cached_key(|found| {
+        let last = found.manifest.points.last().and_then(|last| names.iter().position(|name| *name == last.name));
+        (std::cmp::Reverse(last), found.manifest.files.len(), found.directory.clone())
+    });
+    let mut points = Vec::new();
+    for name in &names {
+        let Some((newest, listed)) = all.iter().find_map(|found| Some((found, found.point(name)?))) else { continue };
+        let point = stored_point(&all, newest, listed);
+        let lacks_disk = point.disks.iter().any(|disk| disk.chains.is_empty());
+        if !(lacks_disk && is_merged(&all, newest, name)) {
+            points.push(point);
+        }
+    }
+    let own_directory = stable_directory_name(&replica, id);
+    for file in &mut skipped {
+        let is_beside_own = all.iter().any(|found| file.path.parent() == Some(&found.directory));
+        file.is_own = is_beside_own || file.path.iter().any(|part| part == own_directory.as_str());
+    }
+    Ok(StoredReplica { id, points, skipped })
+}
+
+/// Whether a newer manifest continues the chain of `listing` without the point, which has therefore expired.
+fn is_merged(all: &[Found], listing: &Found, point: &Name) -> bool {
+    let mut newer = all.iter().take_while(|found| found.path != listing.path);
+    newer.any(|found| {
+        let continues = found.manifest.points.iter().any(|own| listing.point(&own.name).is_some());
+        found.manifest.disk == listing.manifest.disk && continues && found.point(point).is_none()
+    })
+}
+
+fn with_skipped(refusal: Refusal, skipped: &[SkippedFile]) -> Refusal {
+    let add = |refusal: Refusal, file: &SkippedFile| {
+        refusal.blocker("file", file.path.display().to_string(), format!("it is skipped: {}", file.cause))
+    };
+    skipped.iter().take(SKIPPED_SHOWN).fold(refusal, add)
+}
+
+fn choose_replica(all: &[Found], directory: &Path, name: &str, id: &str) -> Result<(TxnId, Name), Refusal> {
     let mut named: BTreeMap<TxnId, &Found> = BTreeMap::new();
     for found in all.iter().filter(|found| found.manifest.replica.as_str() == name) {
-        named.entry(found.manifest.replica_id).or_insert(found);
+        let newest = named.entry(found.manifest.replica_id).or_insert(found);
+        if found.manifest.compare_last_point(&newest.manifest).is_gt() {
+            *newest = found;
+        }
     }
     let place = directory.display();
     if named.is_empty() {
@@ -172,7 +205,7 @@ fn choose_replica(all: &[Found], directory: &Path, name: &str, id: &str) -> Resu
     let prefix = id.trim().to_lowercase();
     let matching: Vec<TxnId> = named.keys().copied().filter(|own| own.to_string().starts_with(&prefix)).collect();
     let mut refusal = match matching[..] {
-        [only] => return Ok(only),
+        [only] => return Ok((only, named[&only].manifest.replica.clone())),
         [] => Refusal::new(
             Class::NotFound,
             Reason::ReplicaNotFound,
@@ -232,7 +265,7 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Reads and verifies the file of a point's VM. The error names the file.
-pub(super) fn read_vm(path: &Path) -> Result<ManifestVm, String> {
+pub fn read_vm(path: &Path) -> Result<ManifestVm, String> {
     let name = path.display();
     let text = read_limited(path).map_err(|error| format!("{name} cannot be read: {error}"))?;
     if !path.ends_with(vm_file_name(&text)) {
@@ -241,8 +274,13 @@ pub(super) fn read_vm(path: &Path) -> Result<ManifestVm, String> {
     serde_json::from_slice(&text).map_err(|error| format!("{name} cannot be read: {error}"))
 }
 
-/// Only an error of `directory` itself is returned. Anything else that cannot be read gets a warning.
-fn find_manifests(directory: &Path, depth: u32, printer: Printer, found: &mut Vec<Found>) -> io::Result<()> {
+/// Only an error of `directory` itself is returned. Anything else that cannot be read is skipped.
+fn find_manifests(
+    directory: &Path,
+    depth: u32,
+    found: &mut Vec<Found>,
+    skipped: &mut Vec<SkippedFile>,
+) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let path = entry.path();
@@ -253,7 +291,7 @@ fn find_manifests(directory: &Path, depth: u32, printer: Printer, found: &mut Ve
         let read = if name.starts_with('.') {
             Ok(())
         } else if kind.is_dir() && depth > 0 {
-            find_manifests(&path, depth - 1, printer, found)
+            find_manifests(&path, depth - 1, found, skipped)
         } else if kind.is_file() && name.ends_with(MANIFEST_FILE) {
             read_manifest(&path)
                 .map(|manifest| found.push(Found { directory: directory.to_owned(), path: path.clone(), manifest }))
@@ -261,13 +299,13 @@ fn find_manifests(directory: &Path, depth: u32, printer: Printer, found: &mut Ve
             Ok(())
         };
         if let Err(error) = read {
-            printer.warn(&format!("{} is skipped: {error}", path.display()), "");
+            skipped.push(SkippedFile { path, cause: error.to_string(), is_own: false });
         }
     }
     Ok(())
 }
 
-pub(super) fn read_manifest(path: &Path) -> io::Result<Manifest> {
+pub fn read_manifest(path: &Path) -> io::Result<Manifest> {
     let manifest: Manifest = serde_json::from_slice(&read_limited(path)?)?;
     if manifest.version > MANIFEST_VERSION {
         return Err(io::Error::other("a newer release of sdm wrote it"));

@@ -1,6 +1,6 @@
 //! Compares the two copies of a manifest in a replica's domain, because a manifest has no checksum.
 
-use super::directory::read_manifest;
+use crate::directory::read_manifest;
 use sdm_proto::order::MANIFEST_FILE;
 use sdm_proto::order::Manifest;
 use sdm_proto::order::ManifestFile;
@@ -23,7 +23,7 @@ fn is_same(stable: Manifest, mut own: Manifest) -> bool {
 }
 
 /// Why a manifest below `replicas` may be damaged. It has no second copy once its placement is collected.
-pub(super) fn difference(manifest: &Path) -> Option<String> {
+pub fn difference(manifest: &Path) -> Option<String> {
     let copy = placement_copy(manifest)?;
     match read_manifest(manifest).and_then(|stable| Ok(is_same(stable, read_manifest(&copy)?))) {
         Ok(true) => None,

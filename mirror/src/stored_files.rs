@@ -1,12 +1,10 @@
 //! Tests the files of a replica in a directory, each only once, and finds the intact chain of a disk.
 
-use super::directory::StoredChain;
-use super::directory::StoredDisk;
-use super::directory::StoredFile;
-use super::directory::blocking;
-use crate::output::Failure;
-use crate::output::Printer;
-use crate::output::Progress;
+use crate::blocking;
+use crate::directory::StoredChain;
+use crate::directory::StoredDisk;
+use crate::directory::StoredFile;
+use sdm_client::Error;
 use sdm_client::transfer::Hashing;
 use sdm_client::transfer::SourceFile;
 use sdm_proto::names::Name;
@@ -20,7 +18,7 @@ use std::path::PathBuf;
 
 /// How thoroughly a file is tested.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Depth {
+pub enum Depth {
     /// It exists, and has its length.
     Presence,
     Digest,
@@ -28,7 +26,7 @@ pub(super) enum Depth {
 
 /// Why a disk of a point cannot be restored.
 #[derive(Clone)]
-pub(super) struct Defect {
+pub struct Defect {
     pub class: Class,
     pub reason: Reason,
     pub message: String,
@@ -44,8 +42,11 @@ impl Defect {
     }
 }
 
-pub(super) struct FileTests {
-    printer: Printer,
+/// Called with a volume's id before its file is read. The result is dropped afterwards.
+pub type OnReading = Box<dyn Fn(&str) -> Box<dyn Send> + Send + Sync>;
+
+pub struct FileTests {
+    on_reading: OnReading,
     /// The digests that were computed, by device and inode. A domain has many links of one file.
     digests: BTreeMap<(u64, u64), Result<[u8; 32], String>>,
     /// The files that have no digest in their manifest.
@@ -55,8 +56,8 @@ pub(super) struct FileTests {
 }
 
 impl FileTests {
-    pub fn new(printer: Printer) -> Self {
-        Self { printer, digests: BTreeMap::new(), unverified: BTreeSet::new(), damaged: BTreeSet::new() }
+    pub fn new(on_reading: OnReading) -> Self {
+        Self { on_reading, digests: BTreeMap::new(), unverified: BTreeSet::new(), damaged: BTreeSet::new() }
     }
 
     /// The first chain of the disk that passes. Otherwise the defect of the first complete chain, or of the first one.
@@ -64,7 +65,7 @@ impl FileTests {
         &mut self,
         disk: &'d StoredDisk,
         depth: Depth,
-    ) -> Result<Result<&'d StoredChain, Defect>, Failure> {
+    ) -> Result<Result<&'d StoredChain, Defect>, Error> {
         let mut missing = None;
         let mut damaged = None;
         for chain in &disk.chains {
@@ -84,7 +85,7 @@ impl FileTests {
         &mut self,
         disks: impl IntoIterator<Item = &'d StoredDisk>,
         depth: Depth,
-    ) -> Result<Vec<(&'d Name, Defect)>, Failure> {
+    ) -> Result<Vec<(&'d Name, Defect)>, Error> {
         let mut defects = Vec::new();
         for disk in disks {
             if let Err(defect) = self.intact_chain(disk, depth).await? {
@@ -94,7 +95,7 @@ impl FileTests {
         Ok(defects)
     }
 
-    async fn first_defect(&mut self, chain: &StoredChain, depth: Depth) -> Result<Option<Defect>, Failure> {
+    async fn first_defect(&mut self, chain: &StoredChain, depth: Depth) -> Result<Option<Defect>, Error> {
         for file in &chain.files {
             if let Some(defect) = self.defect(file, depth).await? {
                 return Ok(Some(defect));
@@ -103,7 +104,7 @@ impl FileTests {
         Ok(None)
     }
 
-    pub async fn defect(&mut self, file: &StoredFile, depth: Depth) -> Result<Option<Defect>, Failure> {
+    pub async fn defect(&mut self, file: &StoredFile, depth: Depth) -> Result<Option<Defect>, Error> {
         let name = file.path.display();
         let path = file.path.clone();
         let found = match blocking(move || std::fs::metadata(path)).await? {
@@ -138,12 +139,10 @@ impl FileTests {
         Ok(Some(Defect::damaged(message)))
     }
 
-    async fn read_digest(&self, file: &StoredFile) -> Result<Result<[u8; 32], String>, Failure> {
-        let mut progress = Progress::begin(&format!("verify {}", file.volume), self.printer.format);
-        progress.state("reading the file");
+    async fn read_digest(&self, file: &StoredFile) -> Result<Result<[u8; 32], String>, Error> {
+        let _progress = (self.on_reading)(&file.volume);
         let path = file.path.clone();
-        let hashed =
-            blocking(move || Ok::<_, Failure>(SourceFile::open(&path)?.content_hash(Hashing::DigestOnly)?)).await?;
+        let hashed = blocking(move || SourceFile::open(&path)?.content_hash(Hashing::DigestOnly)).await?;
         Ok(hashed.map(|hash| *hash.file.digest.as_bytes()).map_err(|failure| failure.refusal.message.to_string()))
     }
 }
