@@ -10,11 +10,12 @@ use std::path::Path;
 use std::path::PathBuf;
 
 /// Source directories whose messages reach users, relative to the workspace root.
-const SOURCE_DIRS: [&str; 11] = [
+const SOURCE_DIRS: [&str; 12] = [
     "proto/src",
     "server/src",
     "vm-xml/src",
     "client/src",
+    "mirror/src",
     "raft-store/src",
     "state/src",
     "coordinator/src",

@@ -17,7 +17,7 @@ Requires(preun): systemd
 Requires(postun): coreutils
 Requires(posttrans): coreutils
 Recommends: lvm2, e2fsprogs
-Suggests: libvirt-daemon-kvm, libxml2, pacemaker, qemu-img, sanlock
+Suggests: libguestfs, libvirt-daemon-kvm, libxml2, pacemaker, qemu-img, sanlock
 
 %description
 sdm (Storage Domain Manager) creates, copies, moves and snapshots raw and

@@ -27,7 +27,7 @@ mod lock;
 pub(crate) mod mapper;
 mod member;
 mod offline;
-pub mod replica;
+mod replica;
 mod request_id;
 pub mod server;
 mod settings;

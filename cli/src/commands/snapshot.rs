@@ -33,6 +33,9 @@ pub enum SnapshotCommand {
     List {
         /// Disk name or id
         disk: String,
+        /// Also list the anchors, which backups keep for themselves
+        #[arg(long)]
+        all: bool,
     },
     /// Show a snapshot
     Show {
@@ -123,7 +126,7 @@ impl SnapshotCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
             Self::Create(create) => create.run(context).await,
-            Self::List { disk } => list(context, &parse_reference("DISK", &disk)?).await,
+            Self::List { disk, all } => list(context, &parse_reference("DISK", &disk)?, all).await,
             Self::Show { disk, snapshot } => {
                 let disk = parse_reference("DISK", &disk)?;
                 let snapshot = snapshot_of(context, &disk, &parse_reference("SNAPSHOT", &snapshot)?).await?;
@@ -235,12 +238,12 @@ impl RevertSnapshot {
     }
 }
 
-async fn list(context: &Context, disk: &str) -> Result<ExitCode, Failure> {
+async fn list(context: &Context, disk: &str, all: bool) -> Result<ExitCode, Failure> {
     let list = list_all(context, async |link, page| {
         let request = v1::ListSnapshotsRequest { page, disk: disk.to_owned() };
         services::snapshots(link).list_snapshots(request).await
     });
-    context.printer.print(&list.await?)
+    context.printer.print(&list.await?.without("backup anchor", |snapshot| !snapshot.anchor_of.is_empty(), all))
 }
 
 async fn snapshot_of(context: &Context, disk: &str, snapshot: &str) -> Result<v1::Snapshot, Failure> {

@@ -27,6 +27,8 @@ pub enum Begun {
     },
     /// The task of this replica.
     ReplicaTask(String),
+    /// The exports that the restore of a file reads.
+    FileRestore,
     /// Garbage collection.
     Collection,
     /// A repeatable change without a transaction, with the command that shows its result.
@@ -101,6 +103,10 @@ impl InFlight {
             }
             Some(Begun::ReplicaTask(name)) => {
                 ("; the cluster continues".to_owned(), format!("check: sdm replica show {name}"), None)
+            }
+            Some(Begun::FileRestore) => {
+                let hint = "repeat the command; if libguestfs does not start, run libguestfs-test-tool".to_owned();
+                ("; no file was restored, and the exports of the disks abort in a minute".to_owned(), hint, None)
             }
             Some(Begun::Collection) => ("; the deletion continues".to_owned(), "check: sdm gc list".to_owned(), None),
             Some(Begun::Requested(id)) => {

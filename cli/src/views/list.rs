@@ -2,6 +2,7 @@
 
 use crate::output::Report;
 use crate::output::Table;
+use crate::output::plural;
 use serde::Serialize;
 
 /// An item that can be printed as a table row.
@@ -78,4 +79,38 @@ pub fn fields_text(fields: &[(&'static str, String)]) -> String {
         line.trim_end().to_owned() + "\n"
     };
     fields.iter().map(line).collect()
+}
+
+/// A list whose table omits sdm's own objects. JSON has all items.
+#[derive(Serialize)]
+#[serde(transparent)]
+pub struct Abridged<T> {
+    list: List<T>,
+    #[serde(skip)]
+    omission: Option<Omission<T>>,
+}
+
+struct Omission<T> {
+    noun: &'static str,
+    applies: fn(&T) -> bool,
+}
+
+impl<T> List<T> {
+    /// Omits the items to which `applies` applies, unless the user has asked for `all`.
+    pub fn without(self, noun: &'static str, applies: fn(&T) -> bool, all: bool) -> Abridged<T> {
+        Abridged { list: self, omission: (!all).then_some(Omission { noun, applies }) }
+    }
+}
+
+impl<T: Row + Clone> Report for Abridged<T> {
+    fn text(&self) -> String {
+        let Some(Omission { noun, applies }) = &self.omission else { return self.list.text() };
+        let items: Vec<T> = self.list.items.iter().filter(|item| !applies(item)).cloned().collect();
+        let note = omitted_text(self.list.items.len() - items.len(), noun);
+        List { items, revision: self.list.revision }.text() + &note
+    }
+}
+
+pub fn omitted_text(count: usize, noun: &str) -> String {
+    if count == 0 { String::new() } else { format!("--all also lists {}\n", plural(count as u64, noun)) }
 }

@@ -19,6 +19,7 @@ mod status;
 mod transaction;
 mod transaction_detail;
 mod vm;
+mod vm_backups;
 mod worker;
 
 pub use backup::BackupView;
@@ -48,6 +49,9 @@ pub use setting::unit_of;
 pub use status::StatusView;
 pub use transaction::TransactionText;
 pub use transaction_detail::TransactionDetail;
+pub use vm_backups::VmBackups;
+pub use vm_backups::policy_text;
+pub use vm_backups::settings_text as backup_settings_text;
 pub use worker::WorkerView;
 
 #[cfg(test)]

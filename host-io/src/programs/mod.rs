@@ -10,3 +10,4 @@ pub use lvm::LvmAction;
 pub use lvm::LvmCall;
 pub use lvm::LvmCaller;
 pub use lvm::LvmError;
+pub use program::kill_with_thread;

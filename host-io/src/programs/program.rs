@@ -21,6 +21,12 @@ pub(crate) fn find(name: &str) -> Option<PathBuf> {
 pub(crate) fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("LC_ALL", "C");
+    kill_with_thread(&mut command);
+    command
+}
+
+/// Has the program killed when the thread that starts it ends.
+pub fn kill_with_thread(command: &mut Command) {
     let parent = rustix::process::getpid();
     let die_with_parent = move || {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -28,5 +34,4 @@ pub(crate) fn command(program: &Path) -> Command {
     };
     // SAFETY: the closure only makes two system calls, and allocates nothing.
     unsafe { command.pre_exec(die_with_parent) };
-    command
 }

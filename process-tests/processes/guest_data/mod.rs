@@ -46,6 +46,8 @@ mod restored_clusters;
 mod rollbacks;
 mod running_guests;
 mod storage_features;
+mod vm_backups;
+mod vm_files;
 
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Refused;

@@ -20,8 +20,8 @@ use clap::Subcommand;
 pub enum BackupCommand {
     /// Write a backup of the cluster's state to a file
     ///
-    /// The backup contains the catalog, not the data of the disks. Without a quorum, back up a surviving member with
-    /// --stale if it is running, or with --data-dir if it is stopped.
+    /// The backup contains the catalog, and no data of any VM; `sdm vm backup` copies that. Without a quorum, back up a
+    /// surviving member with --stale if it is running, or with --data-dir if it is stopped.
     Create(store::CreateBackup),
     /// List the scheduled backups of all reachable members; needs no quorum
     List,

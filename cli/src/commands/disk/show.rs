@@ -23,13 +23,17 @@ pub struct ListDisks {
     domain: Option<String>,
     #[command(flatten)]
     labels: LabelConditions,
+    /// Also list the disks that hold backups
+    #[arg(long)]
+    all: bool,
 }
 
 impl ListDisks {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let domain = parse_optional_reference("--domain", self.domain.as_deref())?;
         let label_filter = self.labels.resolve(context).await?;
-        context.printer.print(&disks_in(context, &domain, &label_filter).await?)
+        let list = disks_in(context, &domain, &label_filter).await?;
+        context.printer.print(&list.without("backup disk", |disk| !disk.replica.is_empty(), self.all))
     }
 }
 

@@ -166,7 +166,7 @@ async fn remaining_parts(context: &Context, vm: &v1::Vm) -> Result<Vec<String>, 
     });
     for replica in replicas.await?.items.iter().filter(|replica| replica.vm_id == vm.id) {
         notes.push(format!(
-            "not deleted: replica {0}, whose points can expire if a new VM takes this name; to delete its points: sdm replica delete {0}",
+            "not deleted: replica {0}, from which `sdm vm restore` brings the VM back; to delete its points: sdm replica delete {0}",
             replica.name
         ));
     }

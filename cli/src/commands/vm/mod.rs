@@ -9,6 +9,7 @@
 //!   for cloud-init, and `seed_warnings` finds mistakes in those.
 //! - `adopt`: copies a VM of this host's libvirt into the cluster.
 //! - `lifecycle`: renames, deletes and acknowledges a VM.
+//! - `backups`: backs up and restores VMs through their replicas.
 //! - `notes`: what a command leaves out.
 //! - `stop`: stops VMs.
 //! - `changes`: reboots and resumes a VM, and changes its set of disks.
@@ -17,6 +18,7 @@
 //! - `disks`: looks up chains for libvirt's XML, and `sdm disk xml`.
 
 mod adopt;
+mod backups;
 mod build;
 mod chains;
 mod changes;
@@ -100,7 +102,7 @@ pub enum VmCommand {
         /// Leave out stopped VMs
         #[arg(long)]
         running: bool,
-        /// List only the VMs of which the replicas have no complete, sound point
+        /// List only the VMs that have no complete, sound and current backup
         #[arg(long)]
         no_backup: bool,
     },
@@ -125,11 +127,20 @@ pub enum VmCommand {
     Snapshots {
         /// VM name or UUID
         vm: String,
+        /// Also list the anchors, which backups keep for themselves
+        #[arg(long)]
+        all: bool,
     },
     /// Delete a snapshot from all disks of a VM
     DeleteSnapshot(chains::DeleteVmSnapshot),
     /// Revert all disks and the firmware state of a VM to a snapshot
     Revert(chains::RevertVm),
+    /// Back up a VM now, or schedule the backups of one VM or of all
+    Backup(backups::BackUpVm),
+    /// List the restore points of a VM, or the backups of all VMs
+    Backups(backups::ListBackups),
+    /// Restore a VM, one of its disks, or a file from its backup
+    Restore(backups::RestoreVm),
     /// Move all writable disks of a VM to another domain
     Move(chains::MoveVm),
     /// Migrate a running VM, or all VMs of a host, to other hosts
@@ -159,9 +170,10 @@ impl VmCommand {
             Self::Rename(command) => command.run(context).await,
             Self::Delete(command) => command.run(context).await,
             Self::Acknowledge(command) => command.run(context).await,
-            Self::Snapshots { vm } => {
+            Self::Snapshots { vm, all } => {
                 let v1::GetVmResponse { vm, revision } = get(context, &vm, false).await?;
-                context.printer.print(&List { items: vm.unwrap_or_default().snapshots, revision })
+                let list = List { items: vm.unwrap_or_default().snapshots, revision };
+                context.printer.print(&list.without("backup anchor", |snapshot| !snapshot.anchor_of.is_empty(), all))
             }
             Self::Define(command) => command.run(context).await,
             Self::Undefine(command) => command.run(context).await,
@@ -169,6 +181,9 @@ impl VmCommand {
             Self::Import(command) => command.run(context).await,
             Self::DeleteSnapshot(command) => command.run(context).await,
             Self::Revert(command) => command.run(context).await,
+            Self::Backup(command) => command.run(context).await,
+            Self::Backups(command) => command.run(context).await,
+            Self::Restore(command) => Box::pin(command.run(context)).await,
             Self::Move(command) => command.run(context).await,
             Self::Migrate(command) => command.run(context).await,
             Self::Resume(command) => command.run(context).await,
@@ -193,7 +208,7 @@ async fn list(context: &Context, host: Option<String>, running: bool, no_backup:
         services::vms(link).list_vms(request).await
     });
     let mut list = list.await?.sorted_by(|vm| &vm.name);
-    list.items.retain(|vm| !no_backup || (!vm.backup.is_empty() && vm.backup_age_ms.is_none()));
+    list.items.retain(|vm| !no_backup || (!vm.backup.is_empty() && vm.backup != "complete"));
     context.printer.print(&list)
 }
 

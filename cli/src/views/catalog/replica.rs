@@ -2,6 +2,7 @@
 
 use crate::views::cells::health_fields;
 use crate::views::cells::health_word;
+use crate::views::list::omitted_text;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
@@ -17,9 +18,13 @@ use crate::views::list::fields_text;
 use crate::views::list::unless_empty;
 
 pub fn schedule_text(replica: &v1::Replica) -> String {
-    let (Some(settings), Some(next_ms)) = (&replica.settings, replica.next_sync_in_ms) else {
-        return "none".to_owned();
-    };
+    match (&replica.settings, replica.next_sync_in_ms) {
+        (Some(settings), Some(next_ms)) => interval_and_next_text(settings, next_ms),
+        _ => "none".to_owned(),
+    }
+}
+
+pub fn interval_and_next_text(settings: &v1::ReplicaSettings, next_ms: u64) -> String {
     let every = age_text(settings.every_seconds() * 1000);
     let hour = settings.at_seconds() / 3600;
     let minute = settings.at_seconds() / 60 % 60;
@@ -50,7 +55,7 @@ impl Row for v1::Replica {
             self.state.clone(),
             health_word(self.health.as_ref()),
             self.domain.clone(),
-            self.points.len().to_string(),
+            self.points.iter().filter(|point| !point.expired).count().to_string(),
             age,
             next,
             bytes_text(self.allocated_bytes),
@@ -90,9 +95,10 @@ fn point_notes(replica: &v1::Replica, point: &v1::ReplicaPoint) -> String {
     or_dash(&notes.join("; "))
 }
 
-fn points_table(replica: &v1::Replica) -> String {
+fn points_table(replica: &v1::Replica, shows_expired: bool) -> String {
     let mut table = Table::new(&["POINT", "CREATED", ">ALLOCATED", "FROZEN", "VERIFIED", "NOTES", "METHOD"]);
-    for point in &replica.points {
+    let shown: Vec<_> = replica.points.iter().filter(|point| shows_expired || !point.expired).collect();
+    for point in &shown {
         let frozen = point.frozen.map_or("-", |frozen| if frozen { "yes" } else { "no" });
         let why = if point.method_reason.is_empty() { String::new() } else { format!(": {}", point.method_reason) };
         table.row([
@@ -105,7 +111,7 @@ fn points_table(replica: &v1::Replica) -> String {
             format!("{}{why}", point.method),
         ]);
     }
-    table.render()
+    table.render() + &omitted_text(replica.points.len() - shown.len(), "expired point")
 }
 
 fn disk_text(disk: &v1::ReplicaDisk) -> String {
@@ -163,11 +169,15 @@ fn problems(replica: &v1::Replica) -> Vec<(&'static str, String)> {
 
 #[derive(Serialize)]
 #[serde(transparent)]
-pub struct ReplicaDetail(pub v1::Replica);
+pub struct ReplicaDetail {
+    pub replica: v1::Replica,
+    #[serde(skip)]
+    pub shows_expired: bool,
+}
 
 impl Report for ReplicaDetail {
     fn text(&self) -> String {
-        let replica = &self.0;
+        let replica = &self.replica;
         let settings = replica.settings.clone().unwrap_or_default();
         let mut fields =
             vec![("name", replica.name.clone()), ("state", replica.state.clone()), ("domain", replica.domain.clone())];
@@ -190,11 +200,18 @@ impl Report for ReplicaDetail {
             ("newest point", replica.age_ms.map_or("none".to_owned(), |ms| format!("{} old", age_text(ms)))),
             ("allocated", bytes_text(replica.allocated_bytes)),
         ]);
+        if let Some(unix_ms) = replica.mirrored_unix_ms {
+            fields.push(("mirrored", format!("{}, up to point {}", time_text(unix_ms), replica.mirrored_point)));
+        }
         if let Some(task) = &replica.task {
             fields.extend(unless_empty("transaction", &task.transaction_id));
         }
         fields.extend(problems(replica));
-        let points = if replica.points.is_empty() { String::new() } else { format!("\n{}", points_table(replica)) };
+        let points = if replica.points.is_empty() {
+            String::new()
+        } else {
+            format!("\n{}", points_table(replica, self.shows_expired))
+        };
         fields_text(&fields) + &points
     }
 }

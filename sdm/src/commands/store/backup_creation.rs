@@ -53,7 +53,8 @@ struct CreatedBackup {
 impl Report for CreatedBackup {
     fn text(&self) -> String {
         format!(
-            "backup of cluster {} up to entry {} (epoch {}) in {}: {}\nstate {}\nblake3 {}\n",
+            "backup of cluster {} up to entry {} (epoch {}) in {}: {}\nstate {}\nblake3 {}\n\
+             it has the catalog, and no data of any VM; to back up VMs: sdm vm backup --help\n",
             self.cluster_id,
             self.index,
             self.epoch,
