@@ -19,6 +19,7 @@ mod live;
 mod long_link;
 mod merge;
 mod metadata;
+mod policy;
 mod scale;
 mod settings;
 mod statistics;
@@ -48,6 +49,7 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "merge", about: "deleting the snapshot of a large, stopped disk", run: merge::run },
     Benchmark { name: "metadata", about: "locks and disk creation, against etcd", run: metadata::run },
     Benchmark { name: "ovirt-lvm", about: "attaching and detaching an oVirt block domain", run: adoption::run_block },
+    Benchmark { name: "policy", about: "backups of 300 VMs, against qemu-img", run: policy::run },
     Benchmark { name: "scale", about: "a member with a million volumes", run: scale::run },
     Benchmark { name: "thin", about: "thin disks under a guest that writes at full speed", run: thin::run },
 ];

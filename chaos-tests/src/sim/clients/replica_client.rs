@@ -110,7 +110,24 @@ pub async fn sync(client: &mut Client, name: &str, sources: &[&str], to: &str) -
     if after.diverged || after.damage.is_some() || kept_syncs(&after) != expected {
         client.shared.violated(Guarantee::Kept, format!("sync {id} has changed {before:?} to {after:?}"));
     }
+    if compare && let Some(point) = after.points.last() {
+        record_mirror(client, name, &point.name).await;
+    }
     Some((id, after))
+}
+
+/// Below feature level 12, the cluster refuses it.
+async fn record_mirror(client: &mut Client, name: &str, point: &str) {
+    let record = |link, header| {
+        let request = v1::RecordMirrorRequest { header, replica: name.to_owned(), point: point.to_owned() };
+        async move { replicas(link).record_mirror(request).await }
+    };
+    if !client.transact("replica-mirror", name, record).await {
+        return;
+    }
+    if let Some(after) = idle_replica(client, name).await.filter(|after| after.mirrored_point != point) {
+        client.shared.violated(Guarantee::Kept, format!("the mirror of point {point} is not recorded in {after:?}"));
+    }
 }
 
 /// Promotes or deletes a replica.
@@ -125,7 +142,7 @@ async fn remove(client: &mut Client, name: &str) {
     idle_replica(client, name).await;
 }
 
-async fn delete(client: &mut Client, name: &str) -> bool {
+pub async fn delete(client: &mut Client, name: &str) -> bool {
     let delete = |link, header| {
         let request = v1::DeleteReplicaRequest { header, replica: name.to_owned() };
         async move { replicas(link).delete_replica(request).await }

@@ -2,6 +2,7 @@
 
 use super::DISK_BYTES;
 use super::DOMAINS;
+use super::backup_policy;
 use super::operations::Operations;
 use super::requests::Client;
 use super::tasks;
@@ -25,6 +26,7 @@ async fn round(operations: &mut Operations) {
     tasks::run(operations).await;
     let client = &mut operations.client;
     let Ok(first) = definition(client).await else { return };
+    backup_policy::run(client).await;
     let mut expected = first.xml.clone();
     // Both edits have read the same version, so only one can commit.
     for comment in ["<!--first-->", "<!--second-->"] {

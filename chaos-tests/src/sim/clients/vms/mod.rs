@@ -7,8 +7,9 @@
 //! - `operations`: snapshots, growth, merges, moves and hot-plugging
 //! - `requests`: sends a request and follows its transaction
 //! - `definitions`: defines, snapshots and reverts a stopped VM
-//! - `lifecycle`, `tasks`: define, clone, move, change and delete another one.
+//! - `lifecycle`, `tasks`, `backup_policy`: define, clone, move, back up, change and delete another one.
 
+mod backup_policy;
 mod definitions;
 mod lifecycle;
 mod manager;
