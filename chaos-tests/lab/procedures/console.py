@@ -13,6 +13,8 @@ from pages import Command, read_sections
 REPLACEMENTS = {
     "apt install": "apt install --yes -qq --no-install-recommends -o Dpkg::Use-Pty=0",
     "token=10000": "token=30000",
+    # The guest's file system has no operating system.
+    "--file /etc/fstab": "--file /etc/fstab --mount /dev/sda1",
 }
 
 # An operator copies these values from the latest output that has them.

@@ -101,7 +101,12 @@ def lose_host(site: Site, has_power_switch: bool = True) -> None:
 def restore_vm(site: Site) -> None:
     # The model does not get this write, so the final comparison needs the restore.
     site.guest.send("write -q -P 255 1M 1M")
-    site.console.follow("restore")
+
+    def take_from_pacemaker() -> None:
+        site.kvm1.run("pcs resource disable web --wait && pcs resource unmanage web")
+
+    site.console.follow("restore", before={"Restore the whole VM": take_from_pacemaker})
+    site.kvm1.run("sdm vm stop web --force && pcs resource manage web && pcs resource enable web --wait")
     require(site.kvm1.run("cat fstab") == FSTAB, "the restored file is wrong")
 
 
