@@ -30,6 +30,7 @@ use sdm_client::services::vms;
 use sdm_host_io::hypervisor::VmState;
 use sdm_proto::wire::v1;
 use sdm_raft_store::StateView;
+use sdm_state::live::txn_of_disk;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,9 +62,23 @@ pub fn layers_of(disk: &v1::Disk, snapshot: &str) -> Option<usize> {
     disk.snapshots.iter().find(|found| found.name == snapshot).map(|found| found.layers as usize)
 }
 
-/// Checks the chain that the catalog names, and each snapshot. The disk must have no open transaction.
+/// The disk, once no transaction changes its chain. The cluster itself begins the merge that an aborted move has left,
+/// and QEMU changes a header before that merge commits.
+async fn idle_disk(client: &mut Client, name: &str) -> Option<v1::Disk> {
+    loop {
+        let disk = client.disk(name).await?;
+        let (id, view) = (disk.id.parse().ok()?, client.shared.applied.newest()?);
+        let is_current = view.state.disks.get(&id).is_none_or(|row| row.volumes.len() == disk.volumes.len());
+        if is_current && txn_of_disk(&view.state, id).is_none() {
+            return Some(disk);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Checks the chain that the catalog names, and each snapshot.
 pub async fn compare_disk(client: &mut Client, name: &str) {
-    let Some(disk) = client.disk(name).await else { return };
+    let Some(disk) = idle_disk(client, name).await else { return };
     let shared = &client.shared;
     shared.coverage().count("contents-compared");
     if let Err(why) = compare(shared, &disk, disk.volumes.len(), Duration::MAX).await {
