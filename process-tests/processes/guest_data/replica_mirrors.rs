@@ -112,7 +112,7 @@ fn mirror_nights(tool: &'static str, options: &[&str]) {
     .unwrap();
     assert_eq!((mirror(&copy).code, files(&copy, "")), (10, before));
     let repaired = fixture.sdm.run(&[&["replica", "repair", "r", "--from", text(&copy)], options].concat());
-    assert!(repaired.code == 10 && repaired.stdout.contains("STABLE_NAME_MISSING"), "{repaired:?}");
+    assert_eq!(repaired.result()["repaired"].as_array().unwrap().len(), 2);
     assert_eq!(fixture.sync()["method"], "increment");
     fixture.done("replica verify r");
     update();
@@ -356,6 +356,13 @@ fn with_lost_directories(fixture: &Fixture) -> (PathBuf, [String; 2]) {
     (copy, points)
 }
 
+/// A remote shell for rsync that runs its command here. It lets the listing pass, and holds the copies until `shell.go` exists.
+const WAITING_SHELL: &str = r#"shift
+while [ -e "$0.listed" ] && [ ! -e "$0.go" ] && [ -e "$0" ]; do sleep 0.05; done
+touch "$0.listed"
+exec sh -c "$*"
+"#;
+
 #[test]
 fn a_repair_brings_back_a_lost_directory_under_the_lock_of_its_disk() {
     if !ready("the repair of a directory", &[Need::Tool("rsync")]) {
@@ -367,8 +374,16 @@ fn a_repair_brings_back_a_lost_directory_under_the_lock_of_its_disk() {
         if starts_new_chain {
             fixture.night(3);
         }
-        fixture.done(&format!("replica repair r --from {}", text(&copy)));
-        assert!(fixture.done("events --kind lock").to_string().contains("repair of replica r"));
+        let shell = fixture.cluster.path("shell");
+        std::fs::write(&shell, WAITING_SHELL).unwrap();
+        let [from, rsh] = [format!("--from=site:{}", text(&copy)), format!("--rsh=sh {}", text(&shell))];
+        let repair = fixture.sdm.start(&["replica", "repair", "r", &from, "--", &rsh]);
+        until("the repair holds its lock", || {
+            let locks = fixture.done("lock list").to_string();
+            if locks.contains("repair of replica r") { Ok(()) } else { Err(locks) }
+        });
+        std::fs::write(shell.with_extension("go"), "").unwrap();
+        repair.finish().result();
         assert_eq!(fixture.done("replica show r")["state"], "ok");
         fixture.done("domain check bulk");
         let second_copy = fixture.cluster.scratch().dir("second");

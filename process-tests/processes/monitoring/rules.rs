@@ -85,8 +85,9 @@ fn live_metrics_pass_promtool_and_match_the_manual_and_the_rules() {
     assert!(scrapes.iter().all(|scrape| scrape.contains(&commit)), "no {commit}");
 
     let samples = scrapes.iter().flat_map(|scrape| scrape.lines()).filter(|line| !line.starts_with('#'));
-    // This one needs a running VM.
-    let live: BTreeSet<&str> = samples.flat_map(metric_names).chain(["sdm_domain_lowest_reserve_bytes"]).collect();
+    // These need a running VM and a mirror.
+    let absent = ["sdm_domain_lowest_reserve_bytes", "sdm_replica_mirror_age_seconds"];
+    let live: BTreeSet<&str> = samples.flat_map(metric_names).chain(absent).collect();
     let (manual, rules) = (read(MANUAL), read(RULES));
     let (documented, alerting) = (metric_names(&manual), metric_names(&rules));
     assert_eq!(
@@ -103,4 +104,21 @@ fn live_metrics_pass_promtool_and_match_the_manual_and_the_rules() {
             run("sh", &["-c", "promtool check metrics < \"$0\"", text(&file)]);
         }
     }
+}
+
+#[test]
+fn the_age_of_a_mirror_is_a_metric() {
+    if !ready("the age of a mirror", &[Need::Tool("rsync")]) {
+        return;
+    }
+    let cluster = Cluster::start(&Topology::standard().http());
+    for domain in ["one", "two"] {
+        cluster.make_domain(domain);
+    }
+    let sdm = cluster.sdm();
+    sdm.done(&["disk", "create", "web", "--domain", "one", "--size", "1M"]);
+    sdm.done(&["replica", "create", "web", "--disks", "web", "--to", "two"]);
+    sdm.done(&["replica", "sync", "web"]);
+    sdm.done(&["replica", "mirror", "web", "--to", text(&cluster.scratch().dir("mirror"))]);
+    await_value(&cluster, "node-a", r#"sdm_replica_mirror_age_seconds{replica="web"}"#, |seconds| seconds > 0.0);
 }

@@ -123,6 +123,7 @@ fn a_replacement_is_refused_if_a_disk_has_taken_the_name_of_another_one() {
         "replica create r --vm web --to slow",
         "replica sync r",
         "vm detach web data",
+        "replica set r --exclude data",
         "disk rename data other",
         "disk rename root data",
     ] {
