@@ -133,8 +133,11 @@ fn a_clone_takes_over_neither_the_replica_nor_the_seed_of_another_vm() {
     assert_has(&fixture.done("vm delete a-restored").to_string(), &["a-seed-restored, and keep disk iso"]);
     let id = fixture.done("vm show a")["id"].clone();
     assert_has(&fixture.notes("vm delete a"), &["replica r"]);
-    fixture.write("a.xml", "<domain><name>a</name><devices><disk><source sdm='extra'/></disk></devices></domain>");
-    assert_has(&fixture.done("vm define a.xml --dry-run").to_string(), &["replica r continues"]);
+    for (uuid, continues) in [(String::new(), false), (format!("<uuid>{}</uuid>", id.as_str().unwrap()), true)] {
+        let devices = "<devices><disk><source sdm='extra'/></disk></devices>";
+        fixture.write("a.xml", format!("<domain><name>a</name>{uuid}{devices}</domain>"));
+        assert_eq!(fixture.done("vm define a.xml --dry-run").to_string().contains("replica r continues"), continues);
+    }
     fixture.done("vm clone web a");
     assert_ne!(fixture.done("vm show a")["id"], id);
 }
