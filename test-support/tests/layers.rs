@@ -296,6 +296,7 @@ const FILES_WITH_NEW_LEVEL: [&str; 14] = [
     "plan/certificates.rs",
     "plan/conditions/mod.rs",
     "plan/replicas/shared_anchors.rs",
+    "runs/host.rs",
     "runs/missing_disks.rs",
     "state/damage.rs",
     "state/hosts.rs",

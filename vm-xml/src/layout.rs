@@ -1,4 +1,4 @@
-//! Reads the machine type and the PCI addresses that libvirt has chosen, and writes them into a definition.
+//! Reads the machine type, the firmware and the PCI addresses that libvirt has chosen, and writes them into a definition.
 
 use crate::document;
 use crate::document::child;
@@ -8,6 +8,7 @@ use crate::document::is;
 use crate::edits::append;
 use crate::edits::apply;
 use crate::edits::set;
+use crate::loader;
 use quick_xml::escape::escape;
 use roxmltree::Node;
 use sdm_proto::vm::MachineLayout;
@@ -27,7 +28,8 @@ const AUTOMATIC_BRIDGES: [&str; 4] = [ROOT_PORT, "pcie-to-pci-bridge", "pci-brid
 const LAST_SLOT: u8 = 31;
 
 pub(crate) fn read(root: Node<'_, '_>) -> MachineLayout {
-    let mut layout = MachineLayout { machine: machine(root).to_owned(), devices: BTreeMap::new() };
+    let loader = loader::read(root).map(Box::new);
+    let mut layout = MachineLayout { machine: machine(root).to_owned(), devices: BTreeMap::new(), loader };
     for (name, element) in named_devices(root) {
         if let Some(address) = pci_address(element) {
             layout.devices.insert(name, PlacedDevice { address, model: model(element).to_owned() });
@@ -46,7 +48,7 @@ pub(crate) fn with_layout(xml: String, layout: &MachineLayout) -> String {
     if !layout.suits(machine(root)) {
         return xml.clone();
     }
-    let mut edits = Vec::new();
+    let mut edits = layout.loader.as_ref().map(|stored| loader::edits(root, stored)).unwrap_or_default();
     if ALIASES.contains(&machine(root))
         && let Some(element) = child(root, "os").and_then(|os| child(os, "type"))
     {

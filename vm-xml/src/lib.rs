@@ -35,6 +35,7 @@ mod fragments;
 mod hardware;
 mod identity;
 mod layout;
+mod loader;
 mod migration;
 mod omissions;
 mod safety;

@@ -323,6 +323,7 @@ pub(super) fn host_run(run: &runs::HostRun) -> v1::HostRun {
         migrating: run.migrating,
         is_defined: run.is_defined,
         is_level_11: run.is_level_11,
+        records_loader: run.records_loader,
         leases_confirmed: run.leases_confirmed,
         needs_registration: run.needs_registration,
     }

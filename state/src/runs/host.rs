@@ -14,6 +14,7 @@ use crate::tables::runs::RunDisk;
 use crate::tables::runs::Uuid;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -58,6 +59,8 @@ pub struct HostRun {
     pub records_halts: bool,
     /// Whether it also allows reports of the QEMU process, and of a guest that needs a restart.
     pub is_level_11: bool,
+    /// Whether it also allows reports of the firmware.
+    pub records_loader: bool,
     pub halt: Option<Halt>,
     pub is_defined: bool,
 }
@@ -111,6 +114,7 @@ pub fn host_runs(state: &State, worker: WorkerId) -> Vec<HostRun> {
             leases_confirmed: side.leases_confirmed,
             records_halts: state.meta.feature_level >= LEVEL_9,
             is_level_11: state.meta.feature_level >= LEVEL_11,
+            records_loader: state.meta.feature_level >= LEVEL_12,
             halt: side.halt,
             is_defined: state.definitions.contains(&run.id),
             needs_registration: is_from_backup(state, side.token)

@@ -72,6 +72,8 @@ pub(in crate::apply) fn change(state: &mut State, vm: Uuid, change: DefinitionCh
         | DefinitionChange::Restore { definition, firmware, .. } => {
             row.definition = Definition { layout: old.layout.clone(), ..*definition };
             if !firmware.0.is_empty() {
+                // The new variables may be for another firmware.
+                row.definition.layout.loader = None;
                 row.firmware = firmware;
                 row.is_firmware_outdated = false;
                 row.firmware_host = None;
@@ -271,6 +273,9 @@ fn revert_firmware(state: &mut State, vm: Uuid, disks: &[DiskId], snapshots: &[V
     let Some(version) = state.vm_versions.get(&(vm, snapshot.txn)) else { return };
     let Some(mut row) = state.definitions.get(&vm).cloned() else { return };
     row.firmware.0.extend(version.firmware.0.clone());
+    if let Some(loader) = &version.definition.layout.loader {
+        row.definition.layout.loader = Some(loader.clone());
+    }
     put_definition(state, DefinedVm { firmware_host: None, ..row });
 }
 

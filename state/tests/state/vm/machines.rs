@@ -93,6 +93,26 @@ impl Fixture {
 }
 
 #[test]
+fn the_firmware_outlives_the_report_of_an_older_worker_but_not_a_reset() {
+    let mut fixture = Fixture::new();
+    let defined = definition("q35", &disk(fixture.disks[0], "vda"));
+    fixture.define_machine(defined.clone());
+    let token = fixture.start_with_devices(&[(0, "vda")]);
+    let plain = text("pc-q35-10.0", "");
+    let uefi = plain.replace("</os>", "<loader type='pflash'>/CODE.fd</loader><nvram template='/VARS.fd'/></os>");
+    for running in [uefi, plain] {
+        let layout = layout_of(&running);
+        fixture.request("w1", RunRequest::ReportDevices { token, foreign_devices: Vec::new(), layout });
+        assert_eq!(fixture.stored().layout.loader.as_ref().unwrap().path, "/CODE.fd");
+    }
+    fixture.end("w1", 1, false);
+    let change =
+        DefinitionChange::Define { definition: Box::new(defined), firmware: Firmware::reset(), only_new: false };
+    fixture.commit(Spec::Definition { vm: vm(1), change });
+    assert_eq!(fixture.stored().layout.loader, None);
+}
+
+#[test]
 fn the_layout_outlives_a_new_definition_and_yields_to_its_own_values() {
     let mut fixture = Fixture::new();
     let root = disk(fixture.disks[0], "vda");

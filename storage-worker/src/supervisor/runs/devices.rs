@@ -19,7 +19,9 @@ impl VmHost {
 
     /// Sends what has changed. The next call repeats a report that fails.
     pub(super) async fn report_devices(&self, run: &wire::HostRun, vm: &Vm) {
-        let layout = if run.is_defined { encoded(&vm.layout) } else { Default::default() };
+        let mut layout = vm.layout.clone();
+        layout.loader.take_if(|_| !run.records_loader);
+        let layout = if run.is_defined { encoded(&layout) } else { Default::default() };
         let report =
             wire::DevicesReport { token: run.token.clone(), foreign_devices: vm.foreign_devices.clone(), layout };
         let is_known = self.known_devices().get(&run.token) == Some(&report);
