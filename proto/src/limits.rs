@@ -100,3 +100,6 @@ pub const REPLICA_DISKS_MAX: usize = 128;
 /// The longest I/O timeout of SANLock. A host is dead after nine minutes at this timeout, which is still less than the time
 /// that work waits for a lease.
 pub const IO_TIMEOUT_MAX_S: u32 = 60;
+
+/// A raw file is padded to a multiple of this. A layer on top of it, or a copy of it, is as large as the padded file.
+pub const RAW_BLOCK_BYTES: u64 = 4096;

@@ -88,12 +88,24 @@ fn source(drive: Node<'_, '_>) -> HostSource {
     }
 }
 
+/// The file that has both the code and the variables of the VM's UEFI firmware.
+pub fn writable_firmware(xml: &str) -> Option<String> {
+    let document = document::parse(xml).ok()?;
+    let loader = child(child(document.root_element(), "os")?, "loader")?;
+    let is_written = loader.attribute("type") == Some("pflash") && loader.attribute("readonly") != Some("yes");
+    Some(definition::text(loader)).filter(|path| is_written && !path.is_empty())
+}
+
 /// The files and secrets of the host that the VM needs to start, beside its disks and devices.
 pub fn host_files(xml: &str) -> Vec<String> {
     let Ok(document) = document::parse(xml) else { return Vec::new() };
     let root = document.root_element();
     let files = ["kernel", "initrd", "dtb"].into_iter().filter_map(|name| child(child(root, "os")?, name));
     let mut found: Vec<String> = files.map(|file| format!("the file {}", definition::text(file))).collect();
+    let entries = root.descendants().filter(|node| document::is(*node, "entry"));
+    let for_firmware =
+        entries.filter(|entry| entry.parent().is_some_and(|list| list.attribute("type") == Some("fwcfg")));
+    found.extend(for_firmware.filter_map(|entry| entry.attribute("file")).map(|file| format!("the file {file}")));
     if let Some(secret) = emulated_tpm(root).and_then(|backend| child_attribute(backend, "encryption", "secret")) {
         found.push(format!("libvirt's secret {secret}, which encrypts the TPM's state"));
     }

@@ -4,7 +4,7 @@
 //!
 //! - `document`: parses text within limits, and reports errors with their position.
 //! - `edits`: changes parts of a text.
-//! - `layout`: the machine type and the PCI addresses that libvirt has chosen.
+//! - `loader`, `layout`: the firmware, the machine type and the PCI addresses that libvirt has chosen.
 //! - `definition`: reads a VM's definition.
 //! - `elements`: writes disks, leases and the arguments of calls.
 //! - `safety`: refuses disk options that would corrupt an sdm disk.
@@ -16,7 +16,7 @@
 //! - `omissions`: the parts of a VM that sdm does not store.
 //! - `comparison`: the differences between two definitions.
 //! - `copies`: the definition of a restored or cloned VM.
-//! - `settings`: the definition of a new VM, and changes of its memory, CPUs and networks.
+//! - `new_vm`, `settings`: the definition of a new VM, and changes of its memory, CPUs and networks.
 //! - `adoption`: the disks of a libvirt VM, and the definition of its copy.
 //! - `migration`: marks the definition of an incoming migration.
 //! - `fragments`: splits a definition for validation.
@@ -37,6 +37,7 @@ mod identity;
 mod layout;
 mod loader;
 mod migration;
+mod new_vm;
 mod omissions;
 mod safety;
 mod settings;
@@ -48,6 +49,7 @@ pub use adoption::HostSource;
 pub use adoption::adopted_definition;
 pub use adoption::host_disks;
 pub use adoption::host_files;
+pub use adoption::writable_firmware;
 pub use boot::boot_disk;
 pub use boot::boot_order;
 pub use boot::sorted_drives;
@@ -86,11 +88,13 @@ pub use hardware::mac_addresses;
 pub use layout::needs_new_port;
 pub use layout::next_disk_address;
 pub use migration::with_migration_token;
+pub use new_vm::Boot;
+pub use new_vm::NewVm;
+pub use new_vm::clock_element;
+pub use new_vm::new_definition;
 pub use omissions::Omission;
 pub use omissions::omissions;
 pub use safety::check_disks;
-pub use settings::NewVm;
-pub use settings::new_definition;
 pub use settings::with_settings;
 pub use stored::cdrom_media;
 pub use stored::disk_of_device;

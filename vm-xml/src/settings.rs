@@ -1,4 +1,4 @@
-//! Changes the memory, the CPUs and the networks of a definition, and writes the definition of a new VM.
+//! Changes the memory, the CPUs and the networks of a definition.
 
 use crate::document;
 use crate::document::XmlError;
@@ -14,7 +14,6 @@ use crate::edits::removal;
 use crate::edits::set;
 use crate::edits::unset;
 use crate::hardware::memory_bytes;
-use crate::stored::source_element;
 use quick_xml::escape::escape;
 use roxmltree::Node;
 use sdm_proto::wire::v1::VmNetwork;
@@ -33,55 +32,6 @@ const NETWORKS_MAX: usize = 32;
 const BRIDGE_BYTES_MAX: usize = 15;
 
 const EDIT_HINT: &str = "change the definition with `sdm vm edit`";
-
-pub struct NewVm<'v> {
-    pub name: &'v str,
-    /// The names or ids of its disk and of its installer.
-    pub disk: &'v str,
-    pub cdrom: Option<&'v str>,
-    pub is_uefi: bool,
-    pub is_emulated: bool,
-}
-
-/// libvirt's default CPU lacks x86-64-v2. `host-model` has the features of the host that can migrate.
-/// Debian's cloud images do not boot without a video device, and a running VM cannot get libvirt's default SCSI controller.
-pub fn new_definition(vm: &NewVm<'_>) -> String {
-    let name = escape(vm.name);
-    let kind = if vm.is_emulated { "qemu" } else { "kvm" };
-    let os = if vm.is_uefi {
-        "<os firmware='efi'><firmware><feature name='enrolled-keys' enabled='no'/></firmware>"
-    } else {
-        "<os>"
-    };
-    let disk = source_element(vm.disk);
-    let cdrom = vm.cdrom.map(source_element).map(|source| {
-        format!("\n    <disk device='cdrom'>{source}<target dev='sda' bus='sata'/><boot order='2'/></disk>")
-    });
-    let cdrom = cdrom.unwrap_or_default();
-    format!(
-        "<domain type='{kind}'>
-  <name>{name}</name>
-  <memory unit='GiB'>2</memory>
-  <vcpu>2</vcpu>
-  <cpu mode='host-model'/>
-  {os}<type arch='x86_64' machine='q35'>hvm</type></os>
-  <features><acpi/><apic/></features>
-  <pm><suspend-to-mem enabled='no'/><suspend-to-disk enabled='no'/></pm>
-  <devices>
-    <disk>{disk}<target dev='vda' bus='virtio'/><boot order='1'/></disk>{cdrom}
-    <controller type='scsi' model='virtio-scsi'/>
-    <interface type='network'><source network='default'/><model type='virtio'/></interface>
-    <console type='pty'/>
-    <channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>
-    <graphics type='vnc'/>
-    <video><model type='vga'/></video>
-    <input type='tablet' bus='usb'/>
-    <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
-  </devices>
-</domain>
-"
-    )
-}
 
 pub fn with_settings(xml: &str, settings: &VmSettings) -> Result<String, XmlError> {
     let document = document::parse(xml)?;

@@ -9,6 +9,11 @@ use std::io::Write;
 
 const EMPTY_USER_DATA: &[u8] = b"#cloud-config\n{}\n";
 
+/// cloud-init binds its default network to the first MAC address, and would keep that in a copy with another one. A match
+/// by name works only with netplan, so the network is configured again at each boot.
+const DEFAULT_NETWORK_VENDOR_DATA: &[u8] =
+    b"#cloud-config\nupdates:\n  network:\n    when: [boot-new-instance, boot]\n";
+
 /// The bytes of the raw image.
 ///
 /// # Errors
@@ -20,7 +25,9 @@ pub fn seed_image(VmSeed { seed, instance }: &VmSeed) -> io::Result<Vec<u8>> {
     let metadata = metadata.to_string();
     let user_data = if seed.user_data.is_empty() { EMPTY_USER_DATA } else { &seed.user_data };
     let mut files = vec![("meta-data", metadata.as_bytes()), ("user-data", user_data)];
-    if !seed.network_config.is_empty() {
+    if seed.network_config.is_empty() {
+        files.push(("vendor-data", DEFAULT_NETWORK_VENDOR_DATA));
+    } else {
         files.push(("network-config", seed.network_config.as_bytes()));
     }
 

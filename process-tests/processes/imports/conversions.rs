@@ -27,6 +27,23 @@ fn assert_same(fixture: &Fixture, disk: &str, disk_format: &str, image: &str, fo
 }
 
 #[test]
+fn a_sparse_image_becomes_thin() {
+    if !ready("a_sparse_image_becomes_thin", &[Need::Tool("qemu-img")]) {
+        return;
+    }
+    let fixture = Fixture::new("thin");
+    fixture.shell("echo data > raw; truncate -s 100G raw; qemu-img convert -f raw -O vdi raw vdi");
+    fixture.shell("qemu-img convert -f raw -O qcow2 -o preallocation=metadata raw qcow2");
+    for name in ["raw", "vdi", "qcow2"] {
+        let volume = &fixture.import(&fixture.path(name), name, &["--thin"]).result()["disk"]["volumes"][0];
+        assert_eq!((&volume["format"], &volume["virtual_size"]), (&"qcow2".into(), &(100_u64 << 30).into()));
+        assert!(fixture.export(name).metadata().unwrap().len() < 1 << 20);
+        assert_same(&fixture, name, "qcow2", "raw", "raw");
+    }
+    fixture.assert_only_disks(3);
+}
+
+#[test]
 fn other_formats_are_detected_and_converted() {
     if !ready("other_formats_are_detected_and_converted", TOOLS) {
         return;

@@ -71,7 +71,12 @@ fn compressed_file_is_verified_and_decompressed() {
     assert!(said.stderr.contains("found a qcow2 image") && said.stderr.contains("compressed with zstd"), "{said:?}");
     fixture.assert_holds("image", &fixture.files.join("image"));
     assert!(fixture.import(&fixture.path("half"), "half", &[]).refusal().reason().starts_with("QCOW2_"));
-    fixture.assert_only_disks(6);
+
+    fixture.shell("{ cat gzip; echo signature; } > signed");
+    let signed = fixture.import(&fixture.path("signed"), "signed", &[]);
+    assert!(signed.stderr.contains("10 trailing bytes"), "{signed:?}");
+    fixture.assert_holds("signed", &fixture.files.join("raw"));
+    fixture.assert_only_disks(7);
 }
 
 #[test]

@@ -139,3 +139,28 @@ fn an_adopted_disk_lacks_the_internal_snapshots_of_its_original() {
     host.sdm.done(&["disk", "export", "old-disk1", text(&copy), "--format", "raw"]);
     run("qemu-img", &["compare", "-f", "qcow2", "-F", "raw", text(&image), text(&copy)]);
 }
+
+#[test]
+fn an_adoption_keeps_the_size_of_a_disk_and_refuses_firmware_that_it_cannot_store() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let host = rig.host(HOST_1);
+    let [image, definition] = ["old.raw", "old.xml"].map(|name| rig.cluster.path(name));
+    std::fs::write(&image, vec![7; (1 << 20) + 512]).unwrap();
+    let define = |loader: &str| {
+        let xml = format!(
+            "<domain type='qemu'><name>old</name><uuid>{UUID}</uuid><memory unit='MiB'>32</memory><os><type>hvm</type>{loader}</os>
+            <features><acpi/></features><devices><disk type='file'><source file='{}'/><target dev='vda'/></disk></devices></domain>",
+            text(&image)
+        );
+        std::fs::write(&definition, xml).unwrap();
+        host.virsh(&["define", text(&definition)]);
+    };
+    let adopt = ["vm", "adopt", "old", "--domain", DOMAIN_1];
+    define("<loader readonly='no' type='pflash'>/srv/own.fd</loader>");
+    host.sdm.refused(&[&adopt[..], &["--dry-run"]].concat()).says(2, "BAD_VM_DEFINITION", &["/srv/own.fd"]);
+    define("");
+    host.sdm.done(&adopt);
+    host.sdm.done(&["vm", "start", "old"]);
+    let sizes = host.virsh(&["domblkinfo", "old", "vda"]);
+    assert!(sizes.lines().any(|line| line.starts_with("Capacity") && line.ends_with(" 1049088")), "{sizes}");
+}

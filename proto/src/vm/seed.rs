@@ -13,6 +13,9 @@ pub const SEED_BYTES: u64 = 4 << 20;
 /// It follows the VM's name in the name of the seed disk.
 pub const SEED_SUFFIX: &str = "-seed";
 
+/// The same for a new VM's medium with drivers.
+pub const DRIVERS_SUFFIX: &str = "-drivers";
+
 /// In a host name, it stands for the VM's name.
 pub const NAME_PLACEHOLDER: &str = "{name}";
 

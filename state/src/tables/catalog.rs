@@ -31,8 +31,7 @@ use serde::Deserialize;
 use serde::Serialize;
 use std::fmt;
 
-/// A raw file is padded to a multiple of this. A layer on top of it, or a copy of it, is as large as the padded file.
-pub const RAW_BLOCK_BYTES: u64 = 4096;
+pub use sdm_proto::limits::RAW_BLOCK_BYTES;
 
 /// The smallest change of allocation that is worth a log entry while the guest runs.
 pub(crate) const CHANGE_BYTES_MIN: u64 = 16 << 20;

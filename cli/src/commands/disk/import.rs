@@ -38,6 +38,7 @@ use sdm_proto::ovirt::IMPORT_CHAIN_HINT;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::disk_service_client::DiskServiceClient;
 use serde::Serialize;
@@ -97,6 +98,8 @@ pub struct ImportDisk {
     #[arg(skip)]
     drops_history: bool,
     #[arg(skip)]
+    keeps_size: bool,
+    #[arg(skip)]
     step: Option<Box<UploadStep>>,
     /// Name of the new disk
     #[arg(long, value_name = "NAME", required_unless_present = "onto")]
@@ -114,6 +117,10 @@ pub struct ImportDisk {
     /// Decompress gzip, xz and zstd also with --format raw, which otherwise imports FILE unchanged
     #[arg(long)]
     decompress: bool,
+    /// Convert the image to qcow2, so that a block domain stores only its data; this needs qemu-img, and room for that
+    /// data in TMPDIR
+    #[arg(long, conflicts_with = "onto")]
+    thin: bool,
     /// Fail unless FILE has this SHA-256, before any decompression
     #[arg(long, value_name = "sha256:HEX")]
     checksum: Option<String>,
@@ -151,6 +158,10 @@ fn is_lower_layer(file: &Path) -> bool {
     siblings.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|end| end == "meta")).any(is_child)
 }
 
+fn disk_format(format: ImageFormat) -> i32 {
+    if format == ImageFormat::Qcow2 { v1::DiskFormat::Qcow2 } else { v1::DiskFormat::Raw }.into()
+}
+
 /// The checksums of the volume that a committed import stored, for messages.
 fn stored_checksums(txn: &v1::Transaction) -> String {
     let kinds = txn.outcome.iter().flat_map(|outcome| [("digest", &outcome.digest), ("BLAKE3", &outcome.blake3)]);
@@ -172,6 +183,8 @@ impl ImportDisk {
             backing_files: BTreeMap::new(),
             trusts_backing: false,
             drops_history: false,
+            keeps_size: false,
+            thin: false,
             step: None,
             domain,
             format: Some(ImageFormat::Raw),
@@ -210,13 +223,35 @@ impl ImportDisk {
         Self { with_backing: true, trusts_backing: true, drops_history: true, ..Self::file(file, Some(format), false) }
     }
 
+    /// Makes the guest see the size of the image. A medium needs neither that nor to be thin.
+    #[must_use]
+    pub fn for_guest(self, thin: bool) -> Self {
+        Self { keeps_size: true, thin, ..self }
+    }
+
+    #[must_use]
+    pub fn with_checksum(self, checksum: Option<String>) -> Self {
+        Self { checksum, ..self }
+    }
+
     /// Checks a local file, and returns its length and the bytes that it certainly needs. A pipe can be read only once.
     pub async fn estimate(&self, context: &Context) -> Result<(u64, u64), Failure> {
         let metadata = std::fs::metadata(&self.file).ok();
         if metadata.as_ref().is_some_and(|found| found.file_type().is_fifo() || found.file_type().is_char_device()) {
             return Ok((0, 0));
         }
-        self.open_input(context).await?;
+        let input = self.open_input(context).await?;
+        if input.is_dirty() {
+            let file = shell_word(&self.file.to_string_lossy());
+            let message = format!("QEMU has not closed the qcow2 image {file}");
+            let hint = format!("if no VM uses it: qemu-img check -r all {file}");
+            return Err(Refusal::new(Class::Invalid, Reason::Qcow2Dirty, message).hint(hint).into());
+        }
+        // The conversion of another file could have to unpack it first.
+        if self.trusts_backing && input.needs_conversion() {
+            let progress = Progress::begin(&format!("measure {}", self.file_name()), context.printer.format);
+            return Ok(Conversion::open(input, progress).await?.estimate().await?);
+        }
         Ok(metadata.map_or((0, 0), |found| (found.len(), found.len().min(found.blocks() * 512))))
     }
 
@@ -290,12 +325,11 @@ impl ImportDisk {
             source_format: Some(input.format.as_str()),
             source_compression: input.compression.map(Compression::as_str),
         };
-        let format = if input.format == ImageFormat::Qcow2 { v1::DiskFormat::Qcow2 } else { v1::DiskFormat::Raw };
         let mut request = v1::ImportDiskRequest {
             header: Some(header.clone()),
             name,
             domain,
-            format: format.into(),
+            format: disk_format(input.format),
             labels,
             onto,
             increment,
@@ -306,7 +340,9 @@ impl ImportDisk {
             drop(progress);
             Some(input.into_source())
         } else if header.dry_run {
-            (request.file_size, request.allocated_bytes) = Conversion::open(input, progress).await?.estimate().await?;
+            let conversion = Conversion::open(input, progress).await?;
+            request.format = disk_format(conversion.target);
+            (request.file_size, request.allocated_bytes) = conversion.estimate().await?;
             None
         } else {
             match self.earlier(context, &id).await {
@@ -319,7 +355,9 @@ impl ImportDisk {
                     }
                 }
             }
-            Some(Conversion::open(input, progress).await?.run().await?)
+            let conversion = Conversion::open(input, progress).await?;
+            request.format = disk_format(conversion.target);
+            Some(conversion.run().await?)
         };
         if let Some(source) = &source {
             request.file_size = source.size();
@@ -352,6 +390,8 @@ impl ImportDisk {
             backing_files: self.backing_files.clone(),
             trusts_backing: self.trusts_backing,
             drops_history: self.drops_history,
+            thin: self.thin,
+            keeps_size: self.keeps_size,
             force_share: self.force_share,
             max_size: self.max_size.as_deref().map(|text| parse_size("--max-size", text)).transpose()?,
             printer: context.printer,

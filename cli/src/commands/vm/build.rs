@@ -52,7 +52,8 @@ pub(super) fn text_of(vms: &[NewVm], bytes: Option<u64>) -> String {
     let mut text = String::new();
     for new in vms {
         let disks: Vec<&str> = new.disks.iter().chain(&new.seed).map(String::as_str).collect();
-        text += &format!("{verb} VM {} with {}\n", new.vm, disks.join(", "));
+        let parts = if disks.is_empty() { String::new() } else { format!(" with {}", disks.join(", ")) };
+        text += &format!("{verb} VM {}{parts}\n", new.vm);
     }
     if let Some(bytes) = bytes {
         text += &format!("the new disks would take {}\ndry run: nothing was changed\n", bytes_text(bytes));

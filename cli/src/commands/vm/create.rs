@@ -14,6 +14,7 @@ use super::settings::parse_amount;
 use super::start::StartVm;
 use crate::commands::ImportDisk;
 use crate::commands::common::JobMutation;
+use crate::commands::common::feature_level::require_level;
 use crate::commands::common::submit::Change;
 use crate::commands::common::task;
 use crate::commands::common::task::UploadStep;
@@ -31,8 +32,12 @@ use crate::values::parse_reference;
 use clap::ArgGroup;
 use clap::Args;
 use clap::ValueEnum;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::reason::Reason;
+use sdm_proto::refusal::Class;
+use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
+use sdm_proto::vm::DRIVERS_SUFFIX;
 use sdm_proto::vm::SEED_SUFFIX;
 use sdm_proto::vm::Seed;
 use sdm_proto::wire::v1;
@@ -44,20 +49,30 @@ const KVM_DEVICE: &str = "/dev/kvm";
 
 #[derive(Args, Debug)]
 #[command(
-    group(ArgGroup::new("source").required(true).args(["image", "cdrom"])),
-    after_help = "By default, the VM has 2 GiB of memory, 2 CPUs and the libvirt network default.\n\nExample: sdm vm create \
-    web --image debian-13-generic-amd64.qcow2 --disk-size 20G --ssh-key id_ed25519.pub --start"
+    group(ArgGroup::new("source").required(true).multiple(true).args(["image", "cdrom", "disk"])),
+    after_help = "By default, the VM has 2 GiB of memory, 2 CPUs and the libvirt network default.\n\nExamples: sdm vm create \
+    web --image debian-13-generic-amd64.qcow2 --disk-size 20G --ssh-key id_ed25519.pub --start\n          \
+    sdm vm create win --cdrom win11.iso --drivers virtio-win.iso --boot secure --tpm --memory 4G --disk-size 64G"
 )]
 pub struct CreateVm {
-    /// Name of the VM; its disks are named NAME-disk1, NAME-iso and NAME-seed
+    /// Name of the VM; its disks are named NAME-disk1, NAME-iso, NAME-drivers and NAME-seed
     name: String,
     /// A cloud image: a file, an http(s) URL, or the name of a disk or a template
-    #[arg(long, value_name = "SOURCE")]
+    #[arg(long, value_name = "SOURCE", conflicts_with_all = ["cdrom", "disk"])]
     image: Option<PathBuf>,
     /// An installer's ISO image: a file, an http(s) URL, or the name of a disk
     #[arg(long, value_name = "SOURCE")]
     cdrom: Option<PathBuf>,
-    /// Name or id of the domain for the new disks [default: that of the disk in --image, or the only domain]
+    /// Use this disk of the cluster as it is, instead of a new one
+    #[arg(long, value_name = "DISK", conflicts_with = "disk_size")]
+    disk: Option<String>,
+    /// An ISO image for a second CD-ROM drive, such as virtio-win.iso: a file, an http(s) URL, or the name of a disk
+    #[arg(long, value_name = "SOURCE")]
+    drivers: Option<PathBuf>,
+    /// Fail unless the file or URL in --image or --cdrom has this SHA-256, before any decompression
+    #[arg(long, value_name = "sha256:HEX")]
+    checksum: Option<String>,
+    /// Name or id of the domain for the new disks [default: that of the disk in --image or --disk, or the only domain]
     #[arg(long, alias = "to")]
     domain: Option<String>,
     /// Start the VM on this host
@@ -66,7 +81,13 @@ pub struct CreateVm {
     /// The size of the disk; a number without a unit means GiB [default: that of the image, or 20G for an installer]
     #[arg(long, alias = "size", value_name = "SIZE", help_heading = "Hardware")]
     disk_size: Option<String>,
-    /// The firmware
+    /// The bus of the disk; an installer without virtio drivers needs sata [default: virtio]
+    #[arg(long, value_name = "BUS", value_parser = ["virtio", "scsi", "sata"], ignore_case = true, help_heading = "Hardware")]
+    disk_bus: Option<String>,
+    /// Add a TPM 2.0, which needs swtpm on the VM's hosts
+    #[arg(long, help_heading = "Hardware")]
+    tpm: bool,
+    /// The firmware; secure is UEFI with Secure Boot
     #[arg(
         long,
         value_enum,
@@ -92,6 +113,8 @@ enum Firmware {
     Bios,
     #[value(alias = "efi")]
     Uefi,
+    #[value(alias = "secure-boot")]
+    Secure,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -143,7 +166,9 @@ impl CreateVm {
             if step.upload.name.ends_with(SEED_SUFFIX) {
                 seed::upload(context, &seed, step).await
             } else {
-                self.import().upload(context, step).await.map_err(with_import_hint)
+                let drivers = self.drivers.as_ref().filter(|_| step.upload.name.ends_with(DRIVERS_SUFFIX));
+                let import = drivers.map_or_else(|| self.import(), |file| medium(file));
+                import.upload(context, step).await.map_err(with_import_hint)
             }
         };
         let Built { task_id, vms, bytes, notes } =
@@ -165,13 +190,25 @@ impl CreateVm {
         let settings = self.settings.read()?;
         let disk_size = parse_amount("--disk-size", self.disk_size.as_deref(), "G")?;
         task::require_tasks(context, "creations of VMs").await?;
-        let source = self.find_source(context).await?;
-        let domain = if self.image.is_some() && !source.disk.is_empty() {
+        let disk = parse_optional_reference("--disk", self.disk.as_deref())?;
+        let secure_boot = self.boot == Firmware::Secure;
+        if self.tpm || secure_boot || self.disk.is_some() || self.disk_bus.is_some() || self.drivers.is_some() {
+            require_level(context, "these options of a new VM", LEVEL_12).await?;
+        }
+        let source = find_source(context, self.source(), self.import()).await?;
+        let is_uploaded = source.as_ref().is_some_and(|source| source.disk.is_empty());
+        if self.checksum.is_some() && !is_uploaded {
+            let message = "--checksum verifies a file or a URL, and not a disk of the cluster";
+            return Err(Refusal::new(Class::Invalid, Reason::Usage, message).hint("leave it out").into());
+        }
+        let drivers = self.drivers.as_deref();
+        let drivers = find_source(context, drivers, medium(drivers.unwrap_or(Path::new("")))).await?;
+        let domain = if self.disk.is_some() || (self.image.is_some() && !is_uploaded) {
             parse_optional_reference("--domain", self.domain.as_deref())?
         } else {
             target_domain(context, self.domain.as_deref()).await?
         };
-        let (image, cdrom) = if self.image.is_some() { (Some(source), None) } else { (None, Some(source)) };
+        let (image, cdrom) = if self.image.is_some() { (source, None) } else { (None, source) };
         let lacks_kvm = self.start && !Path::new(KVM_DEVICE).exists();
         Ok(v1::CreateVmRequest {
             header: None,
@@ -181,38 +218,25 @@ impl CreateVm {
             cdrom,
             disk_size,
             settings,
-            uefi: self.boot == Firmware::Uefi,
+            uefi: self.boot != Firmware::Bios,
+            secure_boot,
+            tpm: self.tpm,
+            disk,
+            disk_bus: self.disk_bus.clone().unwrap_or_default().to_ascii_lowercase(),
+            drivers,
             emulated: self.virt_type.map_or(lacks_kvm, |kind| kind == VirtType::Qemu),
             seed: self.seed.is_requested().then(|| seed::request(seed)),
         })
     }
 
-    fn source(&self) -> &Path {
-        self.image.as_deref().or(self.cdrom.as_deref()).unwrap_or(Path::new(""))
+    fn source(&self) -> Option<&Path> {
+        self.image.as_deref().or(self.cdrom.as_deref())
     }
 
     fn import(&self) -> ImportDisk {
-        let format = self.cdrom.is_some().then_some(ImageFormat::Raw);
-        ImportDisk::file(self.source().to_owned(), format, true)
-    }
-
-    /// A file comes before a disk of the same name.
-    async fn find_source(&self, context: &Context) -> Result<v1::VmImage, Failure> {
-        let Location::Path(path) = Location::parse(self.source())? else { return Ok(v1::VmImage::default()) };
-        let text = path.to_string_lossy();
-        if !path.exists()
-            && let Ok(reference) = parse_reference("SOURCE", &text)
-        {
-            let disk = disk_of(context, &reference).await.map_err(|mut failure| {
-                if failure.refusal.reason == Reason::DiskNotFound {
-                    failure.refusal.message = format!("{} is neither a file nor a disk", quoted(&text)).into();
-                }
-                failure
-            })?;
-            return Ok(v1::VmImage { disk: disk.id, ..Default::default() });
-        }
-        let (file_size, allocated_bytes) = self.import().estimate(context).await.map_err(with_import_hint)?;
-        Ok(v1::VmImage { disk: String::new(), file_size, allocated_bytes })
+        let file = self.source().unwrap_or(Path::new(""));
+        let import = if self.cdrom.is_some() { medium(file) } else { ImportDisk::file(file.to_owned(), None, true) };
+        import.with_checksum(self.checksum.clone())
     }
 
     fn warn_of_mistakes(&self, context: &Context, seed: &Seed, request: &v1::CreateVmRequest) {
@@ -230,6 +254,36 @@ impl CreateVm {
             context.printer.warn("a cloud image allows no login without an SSH key", "pass --ssh-key or --user-data");
         }
     }
+}
+
+fn medium(file: &Path) -> ImportDisk {
+    ImportDisk::file(file.to_owned(), Some(ImageFormat::Raw), true)
+}
+
+/// A file comes before a disk of the same name.
+async fn find_source(
+    context: &Context,
+    source: Option<&Path>,
+    import: ImportDisk,
+) -> Result<Option<v1::VmImage>, Failure> {
+    let Some(source) = source else { return Ok(None) };
+    // This refuses a mistyped checksum before the task starts.
+    import.input_options(context)?;
+    let Location::Path(path) = Location::parse(source)? else { return Ok(Some(v1::VmImage::default())) };
+    let text = path.to_string_lossy();
+    if !path.exists()
+        && let Ok(reference) = parse_reference("SOURCE", &text)
+    {
+        let disk = disk_of(context, &reference).await.map_err(|mut failure| {
+            if failure.refusal.reason == Reason::DiskNotFound {
+                failure.refusal.message = format!("{} is neither a file nor a disk", quoted(&text)).into();
+            }
+            failure
+        })?;
+        return Ok(Some(v1::VmImage { disk: disk.id, ..Default::default() }));
+    }
+    let (file_size, allocated_bytes) = import.estimate(context).await.map_err(with_import_hint)?;
+    Ok(Some(v1::VmImage { disk: String::new(), file_size, allocated_bytes }))
 }
 
 /// The hints of an import name options that only `sdm disk import` has.

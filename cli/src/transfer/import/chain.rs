@@ -42,6 +42,10 @@ pub fn qcow2_has_data_file(head: &[u8]) -> bool {
     big_endian(head, 4, 4) >= 3 && big_endian(head, 72, 8) & 4 != 0
 }
 
+pub fn qcow2_is_dirty(head: &[u8]) -> bool {
+    big_endian(head, 4, 4) >= 3 && big_endian(head, 72, 8) & 1 != 0
+}
+
 /// Whether a qcow2 header names a backing file or a data file.
 pub fn qcow2_names_files(head: &[u8]) -> bool {
     big_endian(head, 8, 8) != 0 || qcow2_has_data_file(head)

@@ -1,8 +1,10 @@
 //! Recognizes and decompresses gzip, xz and zstd, including files of several members.
 
+use super::gzip;
 use super::io_error;
 use super::is_from_source;
 use super::reader_of;
+use crate::output::Printer;
 use sdm_client::transfer::Reader;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -41,10 +43,11 @@ impl Compression {
     }
 
     /// Returns a reader of the decompressed bytes. It reads `reader` to its end, so a checksum there is verified.
-    pub fn decompress(self, name: &str, reader: Reader) -> io::Result<Reader> {
+    /// With a printer for their warning, other bytes may follow gzip's data.
+    pub fn decompress(self, name: &str, reader: Reader, printer: Option<Printer>) -> io::Result<Reader> {
         let reader = BufReader::with_capacity(BUFFER_BYTES, reader);
         let mut decoder: Reader = match self {
-            Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(reader)),
+            Self::Gzip => gzip::members(name, reader, printer),
             Self::Xz => Box::new(liblzma::bufread::XzDecoder::new_multi_decoder(reader)),
             Self::Zstd => {
                 let mut decoder = zstd::Decoder::with_buffer(reader)?;

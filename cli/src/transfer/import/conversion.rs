@@ -25,8 +25,11 @@ use std::time::Duration;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// An image that is ready to be converted: a qcow2 chain to qcow2, and any other format to raw.
+/// An image that is ready to be converted: a qcow2 chain to qcow2, and by default any other format to raw.
 pub struct Conversion {
+    /// Raw or qcow2.
+    pub target: ImageFormat,
+    virtual_bytes: u64,
     chain: Chain,
     image: Node,
     progress: Progress,
@@ -59,26 +62,26 @@ impl Conversion {
         // The files beside an OVA are not part of its image.
         let is_in_package = member.is_some() || matches!(origin.location, Location::Entry(_));
         let path = if !is_in_package { origin.file.as_ref().map(|file| file.path.as_path()) } else { None };
-        let mut chain = Chain::new(origin.options, path);
+        let mut chain = Chain::new(origin.options.clone(), path);
         let image = chain.open(&origin.name, file, format).await?;
-        Ok(Self { chain, image, progress })
+        let virtual_bytes = image.virtual_bytes().await?;
+        let is_qcow2 = format == ImageFormat::Qcow2 || origin.options.needs_qcow2(virtual_bytes);
+        let target = if is_qcow2 { ImageFormat::Qcow2 } else { ImageFormat::Raw };
+        Ok(Self { target, virtual_bytes, chain, image, progress })
     }
 
     /// Estimates the length and the allocated bytes of the result.
     pub async fn estimate(self) -> Result<(u64, u64), Error> {
         let required = self.image.measure().await?["required"].as_u64().unwrap_or(0);
-        let size = match self.image.format {
-            ImageFormat::Qcow2 => required,
-            _ => self.image.info().await?["virtual-size"].as_u64().unwrap_or(0),
-        };
+        let size = if self.target == ImageFormat::Qcow2 { required } else { self.virtual_bytes };
         Ok((size, required.min(size)))
     }
 
     pub async fn run(mut self) -> Result<Source, Error> {
         let target = temporary_file()?;
         let path = descriptor_path(&target);
-        let format = if self.image.format == ImageFormat::Qcow2 { ImageFormat::Qcow2 } else { ImageFormat::Raw };
-        show_growth(&mut self.progress, "converting with qemu-img", &target, self.image.convert(format, &path)).await?;
+        show_growth(&mut self.progress, "converting with qemu-img", &target, self.image.convert(self.target, &path))
+            .await?;
         self.chain.check_unchanged()?;
         Ok(Arc::new(SourceFile::open(path.as_ref())?).into())
     }

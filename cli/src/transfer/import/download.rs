@@ -126,7 +126,7 @@ impl Client {
         let mut reader: Reader =
             Box::new(Download { client: self, location, body, validator, encoding, size, done: 0 });
         if let Some(coding) = coding {
-            reader = coding.decompress(&name, reader).map_err(|error| read_error(&name, error))?;
+            reader = coding.decompress(&name, reader, None).map_err(|error| read_error(&name, error))?;
         }
         Ok((reader, announced))
     }

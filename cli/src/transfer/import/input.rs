@@ -13,6 +13,7 @@ use super::known_image::Known;
 use super::known_image::TAR_ARCHIVE;
 use super::known_image::TEXT;
 use super::known_image::VHD_MAGIC;
+use super::known_image::VMA_BACKUP;
 use super::known_image::is_document;
 use super::known_image::is_text;
 use super::known_image::known_image;
@@ -32,6 +33,7 @@ use sdm_client::transfer::SourceStream;
 use sdm_client::transfer::read_error;
 use sdm_host_io::volume::VOLUME_BYTES_MAX;
 use sdm_host_io::volume::qcow2;
+use sdm_proto::limits::RAW_BLOCK_BYTES;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -87,12 +89,21 @@ pub struct InputOptions {
     pub trusts_backing: bool,
     /// Internal snapshots and bitmaps are left out.
     pub drops_history: bool,
+    /// The image becomes qcow2.
+    pub thin: bool,
+    /// The image becomes qcow2 if a raw volume would be padded.
+    pub keeps_size: bool,
     pub force_share: bool,
     pub max_size: Option<u64>,
     pub printer: Printer,
 }
 
 impl InputOptions {
+    /// Whether an image of this virtual size must not become a raw volume.
+    pub(super) fn needs_qcow2(&self, bytes: u64) -> bool {
+        self.thin || (self.keeps_size && !bytes.is_multiple_of(RAW_BLOCK_BYTES))
+    }
+
     /// Refuses a length or a virtual size beyond the limit.
     pub(super) fn check_size(&self, name: &str, bytes: u64) -> Result<(), Refusal> {
         let (limit, what) = match self.max_size {
@@ -181,7 +192,9 @@ impl Origin {
 
     fn decompressed(&self, content: Content) -> Result<Content, Error> {
         let Some(kind) = Compression::of(&content.head) else { return Ok(content) };
-        let reader = kind.decompress(&self.name, content.reader).map_err(|error| read_error(&self.name, error))?;
+        let reader = kind
+            .decompress(&self.name, content.reader, Some(self.options.printer))
+            .map_err(|error| read_error(&self.name, error))?;
         let (head, reader) = self.peek(reader, HEAD_BYTES)?;
         Ok(Content { reader, head, compression: Some(kind), size: None, ..content })
     }
@@ -279,6 +292,7 @@ impl Origin {
 /// What to do about a file that is not an image.
 fn next_step(what: &str) -> &'static str {
     match what {
+        VMA_BACKUP => "extract its disks with Proxmox's `vma extract FILE DIR`, and import those",
         HTML_PAGE => "check the URL of the image",
         TEXT => {
             "check the URL or the path: it may give an error message, a Git LFS pointer or an .ovf file instead of the image"
@@ -375,14 +389,21 @@ impl Input {
     /// Whether qemu-img has to turn the input into an image that a worker accepts.
     pub fn needs_conversion(&self) -> bool {
         match self.format {
-            ImageFormat::Raw => false,
+            ImageFormat::Raw => self.origin.options.needs_qcow2(self.size.unwrap_or(0)),
             ImageFormat::Qcow2 => {
                 let options = &self.origin.options;
-                (options.with_backing && super::chain::qcow2_names_files(&self.head))
+                // An image with preallocated metadata is as long as a raw one.
+                options.thin
+                    || (options.with_backing && super::chain::qcow2_names_files(&self.head))
                     || (options.drops_history && super::chain::qcow2_has_history(&self.head))
             }
             _ => true,
         }
+    }
+
+    /// Whether QEMU has not closed the image, so that a worker would refuse it.
+    pub fn is_dirty(&self) -> bool {
+        self.format == ImageFormat::Qcow2 && super::chain::qcow2_is_dirty(&self.head)
     }
 
     /// The local file, if it is the image itself.

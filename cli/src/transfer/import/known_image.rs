@@ -24,6 +24,8 @@ pub const TEXT: &str = "text";
 
 pub const TAR_ARCHIVE: &str = "a tar archive";
 
+pub const VMA_BACKUP: &str = "a VMA backup of Proxmox";
+
 /// A format that can be imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
@@ -93,6 +95,13 @@ pub fn known_image(head: &[u8]) -> Option<Known> {
         (0, b"7z\xbc\xaf\x27\x1c", Known::Other("a 7z archive")),
         (4, b"1AY&SY", Known::Other("a bzip2 file")),
         (0, b"\x04\x22\x4d\x18", Known::Other("an lz4 file")),
+        (0, b"\x89LZO\0\r\n\x1a\n", Known::Other("an lzop file")),
+        (0, b"Rar!\x1a\x07", Known::Other("a RAR archive")),
+        (0, b"VMA\0\0\0\0\x01", Known::Other(VMA_BACKUP)),
+        (0, b"MSWIM\0\0\0", Known::Other("a WIM archive")),
+        (0, b"WithoutFreeSpace", Known::Other("a Parallels image")),
+        (0, b"WithouFreSpacExt", Known::Other("a Parallels image")),
+        (0, b"partclone-image", Known::Other("a Partclone image")),
     ];
     let has = |at: usize, mark: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(mark));
     let text = head.strip_prefix(b"\xef\xbb\xbf").unwrap_or(head).trim_ascii_start().to_ascii_lowercase();
@@ -135,6 +144,7 @@ mod tests {
         vdi[VDI_AT..][..4].copy_from_slice(&0xbeda_107f_u32.to_le_bytes());
         assert_eq!(known_image(&vdi), Some(Known::Image(ImageFormat::Vdi)));
         assert_eq!(known_image(b"QFI\xfb\0\0\0\x03"), Some(Known::Image(ImageFormat::Qcow2)));
+        assert_eq!(known_image(b"VMA\0\0\0\0\x01"), Some(Known::Other(VMA_BACKUP)));
         assert_eq!(known_image(b"LUKS\xba\xbe"), Some(Known::Luks));
         assert_eq!(known_image(b"\xef\xbb\xbf\n<!DOCTYPE HTML>"), Some(Known::Other(HTML_PAGE)));
         for head in [&[][..], b"QFI", &[0; HEAD_BYTES], b"\xeb\x63\x90", b" QFI\xfb"] {

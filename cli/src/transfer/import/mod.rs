@@ -1,7 +1,7 @@
 //! Turns what a user names into the source of an import.
 //!
 //! - `local_file` opens a file or a block device. `download` reads a `url`, through the `proxy` for it.
-//! - `checksum`, `compression`, `ova`: verify, decompress and extract the bytes on the way.
+//! - `checksum`, `compression`, `gzip`, `ova`: verify, decompress and extract the bytes on the way.
 //! - `known_image` recognizes formats, and `input` combines all of these.
 //! - `conversion` turns other formats and chains into one image. `chain` and `vmdk` decide which files it reads, and
 //!   `qemu_img` runs the tool. `temporary` has the files in between.
@@ -12,6 +12,7 @@ mod checksum;
 mod compression;
 mod conversion;
 mod download;
+mod gzip;
 mod increment_base;
 mod input;
 mod inspection;

@@ -41,6 +41,15 @@ impl Node {
         self.query(&["info", "--output=json"]).await
     }
 
+    pub async fn virtual_bytes(&self) -> Result<u64, Error> {
+        // `qemu-img info` refuses the options of a backing file.
+        let mut top = Self { name: self.name.clone(), format: self.format, options: self.options.clone() };
+        if let Some(backing) = top.options.get_mut("backing") {
+            *backing = Value::Null;
+        }
+        Ok(top.info().await?["virtual-size"].as_u64().unwrap_or(0))
+    }
+
     /// Measures the image as qcow2, which counts only its data. For raw, qemu-img would also count the holes.
     pub async fn measure(&self) -> Result<Value, Error> {
         self.query(&["measure", "--output=json", "-O", "qcow2"]).await

@@ -1,4 +1,4 @@
-//! Starts the task that creates a VM from a cloud image or for an installer. It is a clone of a default definition.
+//! Starts the task that creates a VM from a cloud image or a disk, or for an installer. It is a clone of a default definition.
 
 use super::cloning::cloned_disk;
 use super::cloning::given_macs;
@@ -13,9 +13,11 @@ use sdm_proto::ids::DomainId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::vm::DRIVERS_SUFFIX;
 use sdm_proto::vm::Firmware;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::runs;
 use sdm_state::tables::tasks::Build;
 use sdm_state::tables::tasks::DiskSource;
 use sdm_state::tables::tasks::Goal;
@@ -32,35 +34,61 @@ const INSTALLATION_BYTES: u64 = 20 << 30;
 const DISK_SUFFIX: &str = "-disk1";
 const ISO_SUFFIX: &str = "-iso";
 
+const BUSES: [&str; 3] = ["virtio", "scsi", "sata"];
+
 pub(crate) async fn create_vm(core: &Core, mut request: v1::CreateVmRequest) -> Result<MutationResult, Refusal> {
     let header = request.header.take();
     resolve::new_name(&request.name)?;
-    if request.image.is_some() == request.cdrom.is_some() {
-        return Err(Refusal::new(Class::Invalid, Reason::BadRequest, "a new VM needs either an image or an installer")
-            .hint("set one of the fields image and cdrom"));
-    }
+    check(&request)?;
     let spec = |state: &State| Ok(Spec::Task(Box::new(Goal::Build(build(state, &request)?))));
     Mutation::parse(header, RequestHash::of("vm-create").message(&request))?.begin(core, spec).await
 }
 
+fn check(request: &v1::CreateVmRequest) -> Result<(), Refusal> {
+    let (message, hint) = if request.disk.is_empty() && request.image.is_some() == request.cdrom.is_some() {
+        ("a new VM needs an image, an installer or a disk", "set one of the fields image, cdrom and disk")
+    } else if !request.disk.is_empty() && (request.image.is_some() || request.disk_size > 0) {
+        ("a VM uses an existing disk as it is", "leave out the fields image and disk_size")
+    } else if !request.disk_bus.is_empty() && !BUSES.contains(&request.disk_bus.as_str()) {
+        ("the bus of the disk is unknown", "use virtio, scsi or sata")
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::new(Class::Invalid, Reason::BadRequest, message).hint(hint))
+}
+
 fn build(state: &State, request: &v1::CreateVmRequest) -> Result<Build, Refusal> {
-    let system = system_disk(state, request)?;
-    let domain = system.domain;
-    let mut disks = vec![NewDisk { reference: DISK_SUFFIX.to_owned(), ..system }];
-    let mut cdrom = None;
-    if let Some(installer) = &request.cdrom {
-        cdrom = Some(if installer.disk.is_empty() {
-            disks.push(NewDisk { reference: ISO_SUFFIX.to_owned(), ..uploaded(ISO_SUFFIX, domain, installer) });
-            ISO_SUFFIX.to_owned()
-        } else {
-            resolve::disk(state, &installer.disk)?.id.to_string()
-        });
-    }
+    let mut disks = Vec::new();
+    let (disk, domain) = if request.disk.is_empty() {
+        let system = system_disk(state, request)?;
+        let domain = system.domain;
+        disks.push(NewDisk { reference: DISK_SUFFIX.to_owned(), ..system });
+        (DISK_SUFFIX.to_owned(), domain)
+    } else {
+        existing_disk(state, request)?
+    };
+    let mut medium = |suffix: &str, image: &v1::VmImage| {
+        if !image.disk.is_empty() {
+            return resolve::disk(state, &image.disk).map(|disk| disk.id.to_string());
+        }
+        disks.push(NewDisk { reference: suffix.to_owned(), ..uploaded(suffix, domain, image) });
+        Ok(suffix.to_owned())
+    };
+    let installer = request.cdrom.as_ref().map(|image| medium(ISO_SUFFIX, image)).transpose()?;
+    let drivers = request.drivers.as_ref().map(|image| medium(DRIVERS_SUFFIX, image)).transpose()?;
+    let boot = match (request.secure_boot, request.uefi) {
+        (true, _) => xml::Boot::Secure,
+        (false, true) => xml::Boot::Uefi,
+        (false, false) => xml::Boot::Bios,
+    };
     let model = xml::new_definition(&xml::NewVm {
         name: &request.name,
-        disk: DISK_SUFFIX,
-        cdrom: cdrom.as_deref(),
-        is_uefi: request.uefi,
+        disk: &disk,
+        bus: if request.disk_bus.is_empty() { "virtio" } else { &request.disk_bus },
+        installer: installer.as_deref(),
+        drivers: drivers.as_deref(),
+        boot,
+        has_tpm: request.tpm,
         is_emulated: request.emulated,
     });
     new_disks::label_media(state, &model, &mut disks, |disk| &disk.reference)?;
@@ -77,6 +105,25 @@ fn build(state: &State, request: &v1::CreateVmRequest) -> Result<Build, Refusal>
         disks,
         notes: Vec::new(),
     })
+}
+
+/// Its id, and the domain for the VM's new disks.
+fn existing_disk(state: &State, request: &v1::CreateVmRequest) -> Result<(String, DomainId), Refusal> {
+    let disk = resolve::disk(state, &request.disk)?;
+    // The deletion of either VM would have to leave the disk, and only one of them could run.
+    if let Some(other) = runs::definitions_of(state, disk.id).next() {
+        let vm = runs::definition_word(state, other);
+        let message = format!("disk {} belongs to VM {}", disk.name, runs::vm_label(&other.name));
+        let hint =
+            format!("for a copy, pass it with --image; to take it: sdm vm detach {vm} {} --persistent", disk.name);
+        return Err(Refusal::new(Class::Precondition, Reason::DiskInDefinition, message).hint(hint));
+    }
+    let domain = if request.domain.is_empty() {
+        resolve::domain_of(state, disk)
+    } else {
+        resolve::domain(state, &request.domain)
+    };
+    Ok((disk.id.to_string(), domain?.id))
 }
 
 fn system_disk(state: &State, request: &v1::CreateVmRequest) -> Result<NewDisk, Refusal> {

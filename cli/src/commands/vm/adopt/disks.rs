@@ -24,17 +24,21 @@ pub struct AdoptedDisk {
     pub request: v1::ImportedDisk,
     path: PathBuf,
     format: ImageFormat,
+    is_cdrom: bool,
+    thin: bool,
 }
 
 impl AdoptedDisk {
     pub fn import(&self) -> ImportDisk {
-        ImportDisk::of_libvirt(self.path.clone(), self.format)
+        let import = ImportDisk::of_libvirt(self.path.clone(), self.format);
+        if self.is_cdrom { import } else { import.for_guest(self.thin) }
     }
 }
 
 pub async fn find(
     context: &Context,
     original: &Original,
+    thin: bool,
     notes: &mut Vec<String>,
 ) -> Result<Vec<AdoptedDisk>, Failure> {
     let stem = plain_name(&original.name);
@@ -53,10 +57,11 @@ pub async fn find(
         let count = &mut counts[usize::from(disk.is_cdrom)];
         *count += 1;
         let name = format!("{stem}-{}{count}", if disk.is_cdrom { "cd" } else { "disk" });
-        let (file_size, allocated_bytes) =
-            ImportDisk::of_libvirt(path.clone(), format).estimate(context).await.map_err(with_writer_hint)?;
-        let request = v1::ImportedDisk { name, file_size, allocated_bytes, ..Default::default() };
-        disks.push(AdoptedDisk { device: disk.device, request, path, format });
+        let request = v1::ImportedDisk { name, ..Default::default() };
+        let mut adopted = AdoptedDisk { device: disk.device, request, path, format, is_cdrom: disk.is_cdrom, thin };
+        (adopted.request.file_size, adopted.request.allocated_bytes) =
+            adopted.import().estimate(context).await.map_err(with_writer_hint)?;
+        disks.push(adopted);
     }
     if counts[0] == 0 {
         let message = format!("VM {} has no disk that sdm can copy; {}", shell_word(&original.name), notes.join("; "));

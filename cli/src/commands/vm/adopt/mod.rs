@@ -50,6 +50,9 @@ pub struct AdoptVm {
     /// Name or id of the domain for the disks [default: the only domain]
     #[arg(long, alias = "to")]
     domain: Option<String>,
+    /// Convert the disks to qcow2, so that a block domain stores only their data; this needs room for that data in TMPDIR
+    #[arg(long)]
+    thin: bool,
     #[command(flatten)]
     mutation: JobMutation,
 }
@@ -85,7 +88,7 @@ impl AdoptVm {
         let domain = target_domain(context, self.domain.as_deref()).await?;
         let original = Original::read(&self.vm).await?;
         let mut notes = original.notes().await?;
-        let disks = disks::find(context, &original, &mut notes).await?;
+        let disks = disks::find(context, &original, self.thin, &mut notes).await?;
         let names = disks.iter().map(|disk| (disk.device.clone(), disk.request.name.clone())).collect();
         let text = xml::adopted_definition(&original.xml, &names).map_err(Refusal::from)?;
         notes.extend(xml::omissions(&text).iter().map(host_note));

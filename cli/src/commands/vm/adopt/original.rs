@@ -38,6 +38,14 @@ impl Original {
             let message = format!("VM {name} already has disks of sdm");
             return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint));
         }
+        if let Some(file) = xml::writable_firmware(&original.xml) {
+            let message =
+                format!("VM {name} writes its UEFI variables into its firmware {file}, which sdm cannot store");
+            let hint = format!(
+                "give it a read-only <loader> and an <nvram>, which resets its variables, and test it: virsh edit {name}"
+            );
+            return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint));
+        }
         original.require_stopped().await?;
         require_hook()?;
         Ok(original)

@@ -50,7 +50,7 @@ pub fn translate<'a>(system: &'a System<'a>, properties: &'a Properties<'a>) -> 
     head.push(format!("<memory unit='MiB'>{}</memory>", memory_bytes(system)?.div_ceil(1 << 20)));
     head.extend(cpu_elements(system, &mut notes)?);
     head.push(platform.os_element());
-    head.extend(clock(system, platform, &mut notes));
+    head.push(clock(system, platform, &mut notes));
     let head = head.join("\n  ");
     let xml = format!(
         "<domain type='kvm'>
@@ -143,13 +143,13 @@ fn cpu_elements(system: &System<'_>, notes: &mut Vec<String>) -> Result<[String;
     Ok([format!("<vcpu>{count}</vcpu>"), format!("<cpu mode='host-model'>{topology}</cpu>")])
 }
 
-fn clock(system: &System<'_>, platform: Platform, notes: &mut Vec<String>) -> Option<String> {
+fn clock(system: &System<'_>, platform: Platform, notes: &mut Vec<String>) -> String {
     let declared = system.virtualbox_part("RTC").and_then(|clock| clock.attribute("localOrUTC"));
     if declared.is_none() && platform.is_windows {
         notes.push("the clock has the host's local time, as Windows expects".to_owned());
     }
     let is_local = declared.map_or(platform.is_windows, |offset| offset == "local");
-    is_local.then(|| "<clock offset='localtime'/>".to_owned())
+    sdm_vm_xml::clock_element(if is_local { "localtime" } else { "utc" })
 }
 
 fn other_devices(system: &System<'_>, notes: &mut Vec<String>) -> Vec<String> {

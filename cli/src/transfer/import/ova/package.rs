@@ -98,7 +98,8 @@ impl Package {
             return Self::new(&descriptor, vec![descriptor.clone()], store, printer);
         }
         if let Some(compression) = Compression::of(&head) {
-            let reader = compression.decompress(name, file.reader()).map_err(|error| read_error(name, error))?;
+            let reader =
+                compression.decompress(name, file.reader(), Some(printer)).map_err(|error| read_error(name, error))?;
             file = save_copy(name, reader)?;
         }
         let mut entries = list(&file)?;
