@@ -21,7 +21,22 @@ pub fn prepare(steps: &mut Steps, worker: &Service, runs_vms: bool, uses_sanlock
     if !is_enforcing() {
         return;
     }
-    // Otherwise the watchdog resets the host, with all its VMs, when a worker with a lease loses its storage.
+    if uses_sanlock {
+        load_module(steps, worker);
+    }
+    let booleans =
+        [("virt_use_nfs", runs_vms), ("virt_use_sanlock", runs_vms && uses_sanlock), ("sanlock_use_nfs", uses_sanlock)];
+    for (name, _) in booleans.into_iter().filter(|(_, is_needed)| *is_needed) {
+        // The file has the current value and the pending one.
+        let is_on =
+            || system::attribute(format!("{KERNEL}/booleans/{name}")).is_some_and(|values| values.starts_with('1'));
+        let turn_on = || system::run("setsebool", &["-P", name, "on"]).map(drop);
+        steps.ensure("selinux_boolean", &format!("the SELinux boolean {name} is on"), is_on, turn_on);
+    }
+}
+
+/// Otherwise the watchdog resets the host, with all its VMs, when a worker with a lease loses its storage.
+fn load_module(steps: &mut Steps, worker: &Service) {
     let requirement = "SELinux lets sanlock end the worker (the policy module sdm)";
     let context = worker.context().unwrap_or_else(|| SERVICE_CONTEXT.to_owned());
     steps.ensure(
@@ -35,15 +50,6 @@ pub fn prepare(steps: &mut Steps, worker: &Service, runs_vms: bool, uses_sanlock
             system::run("semodule", &["-X", "200", "-i", MODULE]).map(drop)
         },
     );
-    let booleans =
-        [("virt_use_nfs", runs_vms), ("virt_use_sanlock", runs_vms && uses_sanlock), ("sanlock_use_nfs", uses_sanlock)];
-    for (name, _) in booleans.into_iter().filter(|(_, is_needed)| *is_needed) {
-        // The file has the current value and the pending one.
-        let is_on =
-            || system::attribute(format!("{KERNEL}/booleans/{name}")).is_some_and(|values| values.starts_with('1'));
-        let turn_on = || system::run("setsebool", &["-P", name, "on"]).map(drop);
-        steps.ensure("selinux_boolean", &format!("the SELinux boolean {name} is on"), is_on, turn_on);
-    }
 }
 
 fn is_enforcing() -> bool {
