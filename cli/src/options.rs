@@ -176,7 +176,14 @@ impl GlobalOptions {
         if self.endpoints.is_empty() {
             return Ok(vec![DEFAULT_ENDPOINT.to_owned()]);
         }
-        Ok(parse_addresses("--endpoints", &self.endpoints)?)
+        let mut addresses = parse_addresses("--endpoints", &self.endpoints)?;
+        // TLS keeps out another cluster that has got an old address. After a restore, `worker.readmit` does.
+        for known in self.configuration.known_members().into_iter().filter(|_| self.tls_dir.is_some()) {
+            if !addresses.contains(&known) && parse_addresses("--endpoints", std::slice::from_ref(&known)).is_ok() {
+                addresses.push(known);
+            }
+        }
+        Ok(addresses)
     }
 
     /// Builds the context of a client command.
@@ -188,6 +195,7 @@ impl GlobalOptions {
         let printer = Printer::new(self.output);
         let mut context = Context::new(&self.addresses()?, self.secret()?, self.transport()?, printer, shutdown)?;
         context.qemu_backports = self.configuration.qemu_backports();
+        context.own_worker = self.configuration.get("worker.name").map(|name| name.text());
         context.configuration_file.clone_from(&self.configuration.file);
         // After a restore, the file may still list members of the old cluster.
         let readmitted = || Some(("worker.readmit", self.configuration.get("worker.readmit")?.text()));

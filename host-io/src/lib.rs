@@ -4,6 +4,7 @@
 //! A module imports only the modules that are listed before it.
 //!
 //! - `hypervisor`: the client of libvirt's daemon.
+//! - `known_members`: the file with the members' addresses.
 //! - `programs`: runs `lvm` and other programs of the host.
 //! - `mapper`: the privileged service that gives guests the volumes of block domains as devices.
 //! - `runs`: `/run/sdm`, with the links of attached disks and the socket for libvirt's hook.
@@ -13,6 +14,7 @@
 pub mod copy;
 pub mod driver;
 pub mod hypervisor;
+pub mod known_members;
 pub mod lease;
 pub mod mapper;
 pub mod order;

@@ -21,7 +21,6 @@ REPLACEMENTS = {
 PLACEHOLDERS = {
     "FIRST_TOKEN": r"sdm join (\S+)\s+sdm join",
     "SECOND_TOKEN": r"sdm join \S+\s+sdm join (\S+)",
-    "ADMIN_TOKEN": r"sdm cert enroll (sdm1\S+)",
     "CLUSTER_ID": r"of the new cluster (\S+)",
     "POINT": r"\b(\d{4}-\d\d-\d\d-\d{6})\b",
     "OLD_DISK": r"(web-root-replaced-\w+)",

@@ -21,6 +21,7 @@ use crate::output::Failure;
 use crate::values::parse_addresses;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use sdm_host_io::known_members;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -136,6 +137,13 @@ impl Configuration {
     pub fn qemu_backports(&self) -> Vec<Backport> {
         let text = self.get("worker.qemu_backports").map(Value::text).unwrap_or_default();
         text.split(',').filter_map(|entry| entry.parse().ok()).collect()
+    }
+
+    /// The members that this host's worker knows, unless a flag or a variable names the endpoints.
+    pub fn known_members(&self) -> Vec<String> {
+        let is_of_file = self.get("endpoints").is_some_and(|value| matches!(value.origin, Origin::File { .. }));
+        let data_dir = self.get("worker.data_dir").filter(|_| is_of_file);
+        data_dir.map(|directory| known_members::read(directory.text().as_ref())).unwrap_or_default()
     }
 
     fn values_of(&self, section: Section) -> impl Iterator<Item = &Value> {

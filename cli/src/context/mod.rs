@@ -45,6 +45,7 @@ pub struct Context {
     pub shutdown: Shutdown,
     /// What the configuration file declares for this host's worker.
     pub qemu_backports: Vec<Backport>,
+    pub own_worker: Option<String>,
     pub configuration_file: Option<PathBuf>,
     /// The deadline and duration of `--timeout`.
     expires: Option<(Instant, Duration)>,
@@ -69,6 +70,7 @@ impl Context {
             parts,
             shutdown,
             qemu_backports: Vec::new(),
+            own_worker: None,
             configuration_file: None,
             expires: None,
         })

@@ -103,7 +103,8 @@ fn init_and_two_joins_make_a_tls_cluster_that_survives_a_restart() {
     fixture.on("a", &format!("domain create d --local --path {}", text(&fixture.scratch.dir("storage")))).result();
     fixture.on("a", "disk create web --size 1G").result();
     assert_eq!(names(&items(&fixture.on("b", "disk list").result())), ["web"]);
-    fixture.on("b", "disk create other --size 1G").refusal().says(6, "ROLE_DENIED", &[]);
+    fixture.on("b", "disk describe web text").result();
+    assert_eq!(fixture.certificate("b", "admin").principal.to_string(), "admin/b");
     let first = text_of(&fixture.on("c", "status").result()["members"][0], "address").to_owned();
     assert_ne!(Sdm { endpoints: vec![first], ..Sdm::default() }.run(&["status"]).code, 0, "without a certificate");
     for key in ["a/tls/admin/key.pem", "a/tls/member/ca-key.pem", "b/tls/member/key.pem", "c/tls/worker/key.pem"] {
@@ -125,6 +126,34 @@ fn init_and_two_joins_make_a_tls_cluster_that_survives_a_restart() {
     fixture.await_hosts(3, 4);
     fixture.on("d", "disk create second --size 1G").result();
     assert_eq!(names(&items(&fixture.on("c", "disk list").result())), ["second", "web"]);
+}
+
+#[test]
+fn no_host_depends_on_the_first_one_and_a_token_can_decline_the_admin() {
+    let fixture = Fixture::new();
+    let tokens = fixture.init();
+    let first = serve::ready(fixture.start("a"));
+    let token =
+        |options| text_of(&fixture.on("a", &format!("cert token create {options}")).result(), "token").to_owned();
+    // These tokens list only the first host.
+    for (name, token) in [("b", tokens[0].clone()), ("c", token("--no-admin")), ("d", token("--role worker"))] {
+        fixture.set_up(name, &["join", &token]).result();
+    }
+    let _members = ["b", "c"].map(|name| fixture.start(name));
+    let worker = fixture.start("d");
+    fixture.await_hosts(3, 4);
+    fixture.on("c", "settings set retention 1d").refusal().says(6, "ROLE_DENIED", &[]);
+    until("the workers know all members", || {
+        let known = ["a", "d"].map(|name| std::fs::read_to_string(fixture.scratch.join(name).join("worker/members")));
+        let is_complete = known.iter().all(|text| text.as_ref().is_ok_and(|text| text.lines().count() == 3));
+        if is_complete { Ok(()) } else { Err(format!("{known:?}")) }
+    });
+
+    serve::stop(serve::ready(worker));
+    serve::stop(first);
+    let _worker = fixture.start("d");
+    fixture.await_hosts(2, 3);
+    assert_eq!(items(&fixture.on("a", "host list").result()).len(), 4);
 }
 
 /// Follows the steps of docs/procedures/cluster-lost.md for hosts with a configuration file.
@@ -433,6 +462,8 @@ fn the_hints_for_a_new_member_and_for_a_stopped_one_work() {
     let _second = serve::ready(fixture.start("b"));
 
     drop(first);
+    // As on a host without a worker.
+    _ = std::fs::remove_file(fixture.scratch.join("a/worker/members"));
     for line in ["status", "status --wait=60s --timeout 2s"] {
         let refused = fixture.on("a", line).refusal();
         assert!(refused.hint().contains(&format!("to `endpoints` at {}:4", fixture.file("a"))), "{}", refused.hint());

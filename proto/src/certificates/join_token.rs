@@ -1,7 +1,8 @@
 //! A join token: one string with all that a new host or user needs to obtain a certificate.
 //!
 //! After the prefix comes URL-safe base64 of a checksum (4 bytes), the CA's fingerprint (32), the secret (16), and
-//! three lines of text: the roles, the name and the endpoints. A token for a witness has the fourth line `witness`.
+//! three lines of text: the roles, the name and the endpoints. A token for a witness has the fourth line `witness`,
+//! and one whose host is to get no admin identity has the fourth line `no-admin`.
 
 use super::verifier::random;
 use crate::principal::Role;
@@ -16,6 +17,8 @@ const PREFIX: &str = "sdm1.";
 
 const WITNESS_LINE: &str = "witness";
 
+const NO_ADMIN_LINE: &str = "no-admin";
+
 #[derive(Clone)]
 pub struct JoinToken {
     /// The addresses of the members when the token was created.
@@ -26,6 +29,8 @@ pub struct JoinToken {
     pub name: Option<String>,
     /// Whether the token is for a member that prefers not to lead.
     pub is_witness: bool,
+    /// Whether `sdm join` is to issue no admin identity. This cannot bind a host that gets the CA's key.
+    pub declines_admin: bool,
     pub(crate) ca_fingerprint: [u8; 32],
     pub(crate) secret: [u8; 16],
 }
@@ -38,7 +43,7 @@ impl JoinToken {
         roles: Vec<Role>,
         name: Option<String>,
     ) -> Result<Self, Refusal> {
-        Ok(Self { endpoints, roles, name, is_witness: false, ca_fingerprint, secret: random()? })
+        Ok(Self { endpoints, roles, name, is_witness: false, declines_admin: false, ca_fingerprint, secret: random()? })
     }
 
     /// The hash of the secret, which is all that the cluster stores.
@@ -55,6 +60,8 @@ impl JoinToken {
         let mut text = format!("{}\n{name}\n{}", roles.join(","), self.endpoints.join(","));
         if self.is_witness {
             text = format!("{text}\n{WITNESS_LINE}");
+        } else if self.declines_admin {
+            text = format!("{text}\n{NO_ADMIN_LINE}");
         }
         let body = [&self.ca_fingerprint[..], &self.secret[..], text.as_bytes()].concat();
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([&checksum(&body)[..], &body[..]].concat()))
@@ -69,8 +76,17 @@ impl JoinToken {
         let roles = lines.next()?.split(',').map(|role| role.parse().ok()).collect::<Option<_>>()?;
         let name = Some(lines.next()?.to_owned()).filter(|name| !name.is_empty());
         let endpoints = lines.next()?.split(',').map(str::to_owned).collect();
-        let is_witness = lines.next() == Some(WITNESS_LINE);
-        Some(Self { endpoints, roles, name, is_witness, ca_fingerprint: *ca_fingerprint, secret: *secret })
+        let last = lines.next();
+        let (is_witness, declines_admin) = (last == Some(WITNESS_LINE), last == Some(NO_ADMIN_LINE));
+        Some(Self {
+            endpoints,
+            roles,
+            name,
+            is_witness,
+            declines_admin,
+            ca_fingerprint: *ca_fingerprint,
+            secret: *secret,
+        })
     }
 }
 

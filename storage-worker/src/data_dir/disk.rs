@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! <data-dir>/worker.json          identity, membership and lockspaces; replaced atomically, fsynced
+//! <data-dir>/members              the members' addresses; replaced atomically, fsynced
 //! <data-dir>/worker.lock          exclusive: one process per data directory
 //! <data-dir>/processes/<nonce>    shared lock of one process and of children that may touch anything
 //! <data-dir>/processes/<nonce>.N  shared lock of its children that serve the paths listed in the file (JSON)
@@ -17,6 +18,7 @@ use super::LeftoverProcesses;
 use super::Membership;
 use super::host;
 use rustix::fs::FlockOperation;
+use sdm_host_io::known_members;
 use sdm_host_io::lease::Lockspace;
 use sdm_proto::failpoint;
 use sdm_proto::ids::WorkerId;
@@ -288,6 +290,14 @@ impl DataDir for DiskDataDir {
         write_identity(&self.path, &recorded)?;
         *file = recorded;
         Ok(())
+    }
+
+    fn members(&self) -> Vec<String> {
+        known_members::read(&self.path)
+    }
+
+    fn record_members(&self, addresses: &[String]) -> io::Result<()> {
+        known_members::write(&self.path, addresses)
     }
 
     fn children_lock(&self) -> ChildrenLock {

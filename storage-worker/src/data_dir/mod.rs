@@ -107,6 +107,10 @@ pub trait DataDir: Send + Sync + std::fmt::Debug + 'static {
     fn lockspaces(&self) -> Vec<Lockspace>;
     /// Replaces that list, durably. Blocks.
     fn record_lockspaces(&self, lockspaces: &[Lockspace]) -> Result<(), DataDirError>;
+    /// The members' addresses that the cluster has announced last.
+    fn members(&self) -> Vec<String>;
+    /// Replaces that list. Blocks.
+    fn record_members(&self, addresses: &[String]) -> io::Result<()>;
     fn children_lock(&self) -> ChildrenLock;
     /// Finds the surviving children of earlier worker processes. Blocks briefly.
     fn earlier_processes(&self) -> LeftoverProcesses;

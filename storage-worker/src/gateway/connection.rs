@@ -129,11 +129,12 @@ fn is_definite(refusal: &Refusal) -> bool {
 impl Gateway {
     pub(crate) fn new(settings: GatewaySettings, outbox: Outbox) -> (Self, watch::Receiver<DesiredState>) {
         let (desired, desired_receiver) = watch::channel(DesiredState::default());
-        let endpoints = Endpoints::new(settings.coordinators.clone());
+        let known = settings.data_dir.members();
+        let endpoints = Endpoints::new(settings.coordinators.clone()).with_learned(known.clone());
         let gateway = Self {
             settings,
             endpoints,
-            members: watch::Sender::default(),
+            members: watch::Sender::new(known),
             link: None,
             connect_at_ms: 0,
             session: None,
@@ -154,6 +155,20 @@ impl Gateway {
         let announced = self.members.subscribe();
         let members = move || [given.clone(), announced.borrow().clone()].concat();
         Some(self.settings.transport.tls()?.clone().keep_renewed_at(self.settings.address.clone(), members))
+    }
+
+    /// The task that stores the announced addresses, so that the next start needs no configured member.
+    pub(crate) fn recording_of_members(&self) -> impl Future<Output = ()> + use<> {
+        let mut announced = self.members.subscribe();
+        let (data_dir, pool) = (Arc::clone(&self.settings.data_dir), self.settings.pool.clone());
+        async move {
+            while announced.changed().await.is_ok() {
+                let (data_dir, addresses) = (Arc::clone(&data_dir), announced.borrow_and_update().clone());
+                if let Err(error) = pool.run(move || data_dir.record_members(&addresses)).await.flatten() {
+                    tracing::warn!(%error, "cannot store the members' addresses");
+                }
+            }
+        }
     }
 
     /// Runs until the cluster definitely refuses this worker.

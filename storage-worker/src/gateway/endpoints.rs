@@ -21,13 +21,22 @@ pub(super) struct Endpoints {
     failures: u32,
     /// The addresses whose last answer came from another cluster.
     foreign: BTreeSet<String>,
+    /// Whether a member has announced the learned addresses to this process.
+    is_announced: bool,
 }
 
 impl Endpoints {
     /// Starts at a random address, so that workers spread over the members.
     pub(super) fn new(addresses: Vec<String>) -> Self {
         let next = if addresses.is_empty() { 0 } else { rand::rng().random_range(0..addresses.len()) };
-        Self { given: addresses.len(), addresses, next, failures: 0, foreign: BTreeSet::new() }
+        Self { given: addresses.len(), addresses, next, failures: 0, foreign: BTreeSet::new(), is_announced: false }
+    }
+
+    /// Adds the addresses that an earlier process has learned. A configured one is still tried first.
+    pub(super) fn with_learned(mut self, members: Vec<String>) -> Self {
+        let first = self.next;
+        self.learn(members);
+        Self { next: first, is_announced: false, ..self }
     }
 
     /// Adds the members that a member announced, so that a worker with one configured address can fail over.
@@ -35,6 +44,7 @@ impl Endpoints {
         let count = self.addresses.len().max(1);
         let drawn = self.addresses.get((self.next + count - 1) % count).cloned();
         self.addresses.truncate(self.given);
+        self.is_announced = true;
         for member in members.into_iter().take(LEARNED_MAX) {
             if !self.addresses.contains(&member) {
                 self.addresses.push(member);
@@ -56,8 +66,10 @@ impl Endpoints {
         if is_foreign { self.foreign.insert(address.to_owned()) } else { self.foreign.remove(address) }
     }
 
+    /// The addresses of an earlier process do not count, because their members may be gone after a restore.
     pub(super) fn are_all_foreign(&self) -> bool {
-        self.addresses.iter().all(|address| self.foreign.contains(address))
+        let counted = if self.is_announced { &self.addresses[..] } else { &self.addresses[..self.given] };
+        counted.iter().all(|address| self.foreign.contains(address))
     }
 
     pub(super) fn succeeded(&mut self) {
@@ -94,6 +106,14 @@ mod tests {
         }
         endpoints.succeeded();
         assert_eq!(endpoints.failed(), 0);
+    }
+
+    #[test]
+    fn stored_members_are_tried_but_do_not_hide_a_wrong_cluster() {
+        let mut endpoints = Endpoints::new(vec!["a:1".into()]).with_learned(vec!["b:1".into()]);
+        assert_eq!([endpoints.draw(), endpoints.draw()], ["a:1", "b:1"]);
+        endpoints.set_foreign("a:1", true);
+        assert!(endpoints.are_all_foreign());
     }
 
     #[test]

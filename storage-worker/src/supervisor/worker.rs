@@ -389,6 +389,7 @@ impl Parts {
         let supervising = futures_util::future::select(Box::pin(supervisor.run(stop.clone())), heartbeat);
         let mut supervisor = AbortOnDropHandle::new(tokio::spawn(async { _ = supervising.await }));
         let _renewal = gateway.renewal().map(|renewal| AbortOnDropHandle::new(tokio::spawn(renewal)));
+        let _recording = AbortOnDropHandle::new(tokio::spawn(gateway.recording_of_members()));
         let mut server_over = false;
         let ended = tokio::select! {
             () = shutdown => Ok(()),

@@ -21,6 +21,7 @@ use uuid::Uuid;
 struct Disk {
     membership: Mutex<Option<Membership>>,
     lockspaces: Mutex<Vec<Lockspace>>,
+    members: Mutex<Vec<String>>,
     leftovers: Mutex<LeftoverProcesses>,
     open: AtomicBool,
     boots: AtomicU32,
@@ -105,6 +106,15 @@ impl DataDir for OpenDataDir {
 
     fn record_lockspaces(&self, lockspaces: &[Lockspace]) -> Result<(), DataDirError> {
         *self.disk.lockspaces.lock().unwrap_or_else(PoisonError::into_inner) = lockspaces.to_vec();
+        Ok(())
+    }
+
+    fn members(&self) -> Vec<String> {
+        self.disk.members.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn record_members(&self, addresses: &[String]) -> std::io::Result<()> {
+        *self.disk.members.lock().unwrap_or_else(PoisonError::into_inner) = addresses.to_vec();
         Ok(())
     }
 

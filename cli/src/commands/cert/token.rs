@@ -50,6 +50,9 @@ pub struct Create {
     /// For a witness: a host with only a member, which prefers not to lead and does not get the CA's key
     #[arg(long, conflicts_with = "role")]
     witness: bool,
+    /// Give the commands on the new member's host no admin identity, so that they can only read
+    #[arg(long)]
+    no_admin: bool,
     /// The only name that may use the token; required for all roles but member and worker
     #[arg(long)]
     name: Option<String>,
@@ -81,7 +84,7 @@ impl Report for NewToken {
 impl TokenCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
-            Self::Create(Create { role, witness, name, ttl }) => {
+            Self::Create(Create { role, witness, no_admin, name, ttl }) => {
                 let roles = if witness { vec![Role::Member.to_string()] } else { role };
                 // The API reads 0 as the default.
                 let ttl_ms = milliseconds(parse_duration("--ttl", &ttl)?).max(1);
@@ -99,7 +102,9 @@ impl TokenCommand {
                         ))
                         .into());
                 }
-                context.printer.print(&NewToken { token, record })
+                let mut token: JoinToken = token.parse()?;
+                token.declines_admin = no_admin;
+                context.printer.print(&NewToken { token: token.encode(), record })
             }
             Self::List => {
                 let list = list_all(context, async |link, page| {

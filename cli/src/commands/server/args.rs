@@ -13,6 +13,9 @@ pub struct InitCommand {
     /// Number of join tokens to print, one for each further host with a member and a worker
     #[arg(long, value_name = "N", default_value = "2", value_parser = clap::value_parser!(u8).range(..=8))]
     pub tokens: u8,
+    /// Give the commands on those hosts no admin identity, so that they can only read
+    #[arg(long)]
+    pub no_admin_tokens: bool,
     #[command(flatten)]
     pub host: HostOptions,
 }

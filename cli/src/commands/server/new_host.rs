@@ -157,7 +157,7 @@ impl NewHost {
             toml::Value::from(address(Role::Member).into_iter().chain(members.to_vec()).collect::<Vec<_>>());
         let mut text = format!(
             "# After a change, run `sdm config check` and restart sdm. `sdm config show` lists all keys.\n\n\
-             # Commands contact these members, in this order.\nendpoints = {endpoints}\n"
+             # Commands contact these members in this order, and then those that the worker has learned of.\nendpoints = {endpoints}\n"
         );
         if let Some(role) = identity {
             let comment = if role == Role::Admin { "" } else { " A member's identity can only read." };

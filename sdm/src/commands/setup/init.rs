@@ -61,13 +61,13 @@ pub async fn run(command: InitCommand, global: &GlobalOptions) -> Result<ExitCod
             _ = std::fs::remove_file(file);
         }
     };
-    let initialized = create(&host, command.tokens).await.inspect_err(remove_files)?;
+    let initialized = create(&host, command.tokens, command.no_admin_tokens).await.inspect_err(remove_files)?;
     let printer = Printer::new(global.output);
     host.warn_of_standalone(printer);
     printer.print(&initialized)
 }
 
-async fn create(host: &NewHost, tokens: u8) -> Result<Initialized, Failure> {
+async fn create(host: &NewHost, tokens: u8, declines_admin: bool) -> Result<Initialized, Failure> {
     let layout = &host.layout;
     layout.create_directories(&host.roles)?;
     let authority = Authority::create(&layout.identity(Role::Member))?;
@@ -78,7 +78,10 @@ async fn create(host: &NewHost, tokens: u8) -> Result<Initialized, Failure> {
         certificates.push(authority.issue(&layout.identity(role), &principal, hosts, LIFETIME_DEFAULT)?);
     }
     let token = |_| JoinToken::new(authority.fingerprint(), vec![host.address(Role::Member)], host.roles.clone(), None);
-    let tokens = (0..tokens).map(token).collect::<Result<Vec<_>, _>>()?;
+    let mut tokens = (0..tokens).map(token).collect::<Result<Vec<_>, _>>()?;
+    for token in &mut tokens {
+        token.declines_admin = declines_admin;
+    }
     let grant =
         |token: &JoinToken| Grant { hash: token.hash(), roles: token.roles.clone(), name: None, is_witness: false };
     let join_tokens = tokens.iter().map(grant).collect();

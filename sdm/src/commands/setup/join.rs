@@ -5,6 +5,7 @@ use sdm_cli::commands::cert::read_token;
 use sdm_cli::commands::server::address;
 use sdm_cli::commands::server::args::JoinCommand;
 use sdm_cli::commands::server::new_host::HostView;
+use sdm_cli::commands::server::new_host::NewHost;
 use sdm_cli::commands::server::new_host::shell_word;
 use sdm_cli::context::InFlight;
 use sdm_cli::options::GlobalOptions;
@@ -18,6 +19,8 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::tls;
+use sdm_proto::tls::Authority;
+use sdm_proto::tls::Principal;
 use sdm_proto::tls::Role;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -28,28 +31,35 @@ struct Joined {
     host: HostView,
     /// The members that the token lists.
     endpoints: Vec<String>,
+    /// Null if the host has none.
+    admin_identity: Option<PathBuf>,
     #[serde(skip)]
     can_read: bool,
     #[serde(skip)]
-    admin_identity: PathBuf,
+    admin_directory: PathBuf,
 }
 
 impl Report for Joined {
     fn text(&self) -> String {
         let HostView { start, options, .. } = &self.host;
+        let text = format!(
+            "This host has its certificates and its configuration.\n{}\nStart it to complete the join:\n\n  {start}\n",
+            self.host.text()
+        );
+        if self.admin_identity.is_some() {
+            return text;
+        }
         let access = if self.can_read {
             format!("Here, `sdm status{options}` and other commands that only read will work. To make changes too")
         } else {
             "Commands on this host have no identity. To give them one".to_owned()
         };
         format!(
-            "This host has its certificates and its configuration.\n{}\nStart it to complete the join:\n\n  {start}\n\n\
-             {access}:\n  \
+            "{text}\n{access}:\n  \
              1. On a host with an admin identity, run: sdm cert token create --role admin --name NAME\n  \
              2. Here, run: sdm cert enroll TOKEN --dir {}\n  \
              3. In the configuration, before the first section, set: tls_dir = \"tls/admin\"\n",
-            self.host.text(),
-            shell_word(&self.admin_identity)
+            shell_word(&self.admin_directory)
         )
     }
 }
@@ -85,17 +95,37 @@ async fn join(command: JoinCommand, global: &GlobalOptions) -> Result<ExitCode, 
     member_flags.extend(command.learner.then_some("learner"));
     member_flags.extend(token.is_witness.then_some("witness"));
     // The keys are kept, and with the same keys the token can be used again.
-    let completed = host.complete(has_member.then_some(Role::Member), &token.endpoints, &member_flags);
+    let admin_directory = layout.identity(Role::Admin);
+    // An identity that is there already may be of another cluster.
+    let is_free = !admin_directory.join("cert.pem").exists();
+    let gets_admin = has_member && !token.is_witness && !token.declines_admin && is_free;
+    let identity = if gets_admin { Some(Role::Admin) } else { has_member.then_some(Role::Member) };
+    let issued = if gets_admin { issue_admin(&host) } else { Ok(()) };
+    let completed = issued.and_then(|()| host.complete(identity, &token.endpoints, &member_flags));
     let undo = |_: &Failure| {
-        for (_, dir) in &identities {
+        for dir in identities.iter().map(|(_, dir)| dir).chain(gets_admin.then_some(&admin_directory)) {
             _ = std::fs::remove_file(dir.join("cert.pem"));
         }
     };
     let view = completed.inspect_err(undo)?;
     let printer = Printer::new(global.output);
-    let admin_identity = layout.identity(Role::Admin);
+    let admin_identity = gets_admin.then(|| admin_directory.clone());
     host.warn_of_standalone(printer);
-    printer.print(&Joined { host: view, endpoints: token.endpoints, can_read: has_member, admin_identity })
+    printer.print(&Joined {
+        host: view,
+        endpoints: token.endpoints,
+        admin_identity,
+        can_read: has_member,
+        admin_directory,
+    })
+}
+
+/// A member has the CA's key, so it needs no further token. The cluster records the certificate at its first use.
+fn issue_admin(host: &NewHost) -> Result<(), Failure> {
+    let authority = Authority::open(&host.layout.identity(Role::Member))?;
+    let principal = Principal::new(Role::Admin, host.name.as_str())?;
+    authority.issue(&host.layout.identity(Role::Admin), &principal, &[], tls::LIFETIME_DEFAULT)?;
+    Ok(())
 }
 
 fn with_start_hint(refusal: Refusal) -> Refusal {
