@@ -5,6 +5,7 @@
 use super::number::COMMA;
 use super::number::scaled;
 use super::number::split_number;
+use crate::output::Printer;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -12,6 +13,9 @@ use sdm_proto::text::quoted;
 use std::time::Duration;
 
 const DAY_MS: u64 = 86_400_000;
+
+/// A larger number before `m` means minutes beyond doubt.
+const MONTHS_MAX: u8 = 36;
 
 const UNITS: &[(&[&str], u64)] = &[
     (&["ms", "msec", "msecs", "millisecond", "milliseconds"], 1),
@@ -41,6 +45,17 @@ pub fn parse_duration(option: &str, text: &str) -> Result<Duration, Refusal> {
     };
     let message = format!("{option}: {} {problem} (examples: 30s, 5m, 1h30m, 7d)", quoted(text));
     Err(Refusal::new(Class::Invalid, Reason::BadDuration, message).hint("use the units ms, s, m, h, d, w or y"))
+}
+
+/// For an option for which months are plausible. `m` counts months in `--keep`, so it is easy to mistake.
+pub fn warn_of_minutes(printer: Printer, option: &str, text: &str) {
+    let (count, unit) = split_number(text.trim());
+    if unit == "m" && count.parse::<u8>().is_ok_and(|count| (1..=MONTHS_MAX).contains(&count)) {
+        printer.warn(
+            &format!("{option} {count}m counts minutes"),
+            &format!("a month is about 30d; {count}min means minutes without this warning"),
+        );
+    }
 }
 
 /// Converts a duration to milliseconds, saturating.

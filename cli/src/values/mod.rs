@@ -16,6 +16,7 @@ mod time;
 pub use cluster_id::parse_cluster_id;
 pub use duration::milliseconds;
 pub use duration::parse_duration;
+pub use duration::warn_of_minutes;
 pub use endpoint::parse_address;
 pub use endpoint::parse_addresses;
 pub use endpoint::parse_member_address;

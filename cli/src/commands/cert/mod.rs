@@ -13,6 +13,7 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::plural;
 use crate::values::parse_duration;
+use crate::values::warn_of_minutes;
 use crate::views::IdentityView;
 use clap::Args;
 use clap::Subcommand;
@@ -146,6 +147,7 @@ impl Issue {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let principal = Principal::new(self.role.parse()?, &self.name)?;
         let lifetime = parse_duration("--lifetime", &self.lifetime)?;
+        warn_of_minutes(context.printer, "--lifetime", &self.lifetime);
         if lifetime.as_secs() == 0 {
             return Err(Failure::new(Class::Invalid, Reason::BadDuration, "--lifetime must be at least one second"));
         }

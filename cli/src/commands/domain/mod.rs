@@ -44,6 +44,7 @@ use crate::output::Report;
 use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_reference;
+use crate::values::warn_of_minutes;
 use crate::views::List;
 use crate::views::Shown;
 use crate::views::TransactionText;
@@ -220,6 +221,7 @@ impl SetDomain {
     async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let retention = self.retention.as_deref().map(parse_retention).transpose()?;
+        warn_of_minutes(context.printer, "--retention", self.retention.as_deref().unwrap_or_default());
         if self.discard.is_some() || self.erase.is_some() {
             require_level(context, "the options --discard and --erase", LEVEL_10).await?;
         }

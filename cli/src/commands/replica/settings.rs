@@ -36,6 +36,7 @@ use crate::values::parse_duration;
 use crate::values::parse_name;
 use crate::values::parse_rate;
 use crate::values::parse_reference;
+use crate::values::warn_of_minutes;
 use crate::views::TransactionText;
 use crate::views::schedule_text;
 use sdm_proto::values::points::find_point;
@@ -229,11 +230,16 @@ impl Settings {
         })
     }
 
-    /// `m` counts months in `--keep`, so it is easy to mistake.
     pub fn warn_of_minutes(&self, context: &Context) {
-        let Some(count) = self.every.as_deref().and_then(|text| text.trim().strip_suffix('m')) else { return };
-        if count.trim().parse::<u8>().is_ok_and(|count| count <= 12) {
-            context.printer.warn(&format!("--every {count}m counts minutes"), "a month is about --every 30d");
+        // These are common intervals of syncs.
+        let every = self.every.as_ref().filter(|text| !["15m", "20m", "30m"].contains(&text.trim()));
+        let options = [
+            ("--every", every),
+            ("--verify-every", self.verify_every.as_ref()),
+            ("--keep-replaced", self.keep_replaced.as_ref()),
+        ];
+        for (option, text) in options {
+            warn_of_minutes(context.printer, option, text.map_or("", String::as_str));
         }
     }
 
@@ -301,6 +307,7 @@ impl SetReplica {
             require_level(context, "intervals of mirrors", LEVEL_12).await?;
         }
         self.settings.warn_of_minutes(context);
+        warn_of_minutes(context.printer, "--mirror-every", self.mirror_every.as_deref().unwrap_or_default());
         if self.vm.as_deref().is_some_and(|vm| vm.trim().is_empty()) {
             return Err(invalid("--vm is empty".to_owned(), "name a VM, or pass --no-vm").into());
         }
