@@ -3,7 +3,9 @@
 //! Each enum of subcommands has `defer = true`, so clap builds only the options of the command that runs. A doc comment
 //! on a struct of options would then replace that command's description, so those structs have plain comments.
 
+use crate::aliases;
 use crate::command_groups::with_grouped_help;
+use crate::command_groups::with_overview;
 use crate::commands::Command;
 use crate::commands::LockCommand;
 use crate::commands::become_command;
@@ -54,35 +56,47 @@ pub struct Runners {
 
 /// Parses the arguments of this process and runs the command.
 pub fn run(runners: Runners) -> ExitCode {
-    // Only help and errors need the whole tree, and building it takes longer than most commands.
-    let matches = match Cli::command().try_get_matches().or_else(|_| command_line().try_get_matches()) {
+    let mut arguments: Vec<OsString> = std::env::args_os().collect();
+    let format = || requested_format(std::env::args_os());
+    // Only help, aliases and errors need the whole tree, and building it takes longer than most commands.
+    let matches = match Cli::command().try_get_matches_from(&arguments).or_else(|_| parse_fully(&mut arguments)) {
         Ok(matches) => matches,
-        Err(error) => return usage(without_global_options(error), requested_format(std::env::args_os())),
+        Err(error) => return usage(without_global_options(error), format()),
     };
     match Cli::from_arg_matches(&matches) {
-        Ok(cli) => match configure(cli, &matches) {
+        Ok(cli) => match configure(cli, &matches, arguments) {
             Ok(cli) => execute(cli, &StaleUse::of(&matches), runners),
-            Err(failure) => Printer::new(requested_format(std::env::args_os())).fail(&failure),
+            Err(failure) => Printer::new(format()).fail(&failure),
         },
-        Err(error) => usage(without_global_options(error), requested_format(std::env::args_os())),
+        Err(error) => usage(without_global_options(error), format()),
     }
 }
 
+/// Parses with the whole tree, and replaces the aliases in `arguments`.
+pub(crate) fn parse_fully(arguments: &mut Vec<OsString>) -> Result<clap::ArgMatches, clap::Error> {
+    if matches!(&arguments[..], [_, help, all] if (help == "help" || help == "--help") && all == "--all") {
+        return with_grouped_help(with_full_help(Cli::command())).try_get_matches_from(["sdm", "--help"]);
+    }
+    let mut tree = command_line();
+    *arguments = aliases::expand(&tree, std::mem::take(arguments));
+    tree.try_get_matches_from_mut(&*arguments).map_err(|error| aliases::with_guess(&tree, arguments, error))
+}
+
 /// Adds the configuration file's global options, by parsing the command line again with them.
-fn configure(mut cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, Failure> {
+fn configure(mut cli: Cli, matches: &clap::ArgMatches, mut arguments: Vec<OsString>) -> Result<Cli, Failure> {
     let configuration = Configuration::load(matches)?;
     let added = configuration.global_arguments();
     if !added.is_empty() {
-        let arguments = std::env::args_os().take(1).chain(added).chain(std::env::args_os().skip(1));
+        arguments.splice(1..1, added);
         cli = Cli::try_parse_from(arguments).map_err(|error| configuration.rejected(Section::Global, &error))?;
     }
     cli.global.configuration = configuration;
     Ok(cli)
 }
 
-/// The full command tree, with groups, examples and the exit codes in the help.
+/// The full command tree, with the overview and the examples in the help.
 pub fn command_line() -> clap::Command {
-    with_grouped_help(with_full_help(Cli::command()))
+    with_overview(with_full_help(Cli::command()))
 }
 
 /// The tree for completions and manual pages. The `help` subcommands would repeat the whole tree.

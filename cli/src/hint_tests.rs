@@ -2,12 +2,17 @@
 //! literals of the workspace, up to the punctuation that ends them, with sample values for placeholders. In backticks,
 //! in parentheses or alone, a bare command name is also accepted.
 
+use crate::aliases::ALIASES;
+use crate::aliases::expand;
 use crate::cli::Cli;
 use crate::cli::command_line;
 use clap::Parser;
 use clap::error::ErrorKind;
 use std::path::Path;
 use std::path::PathBuf;
+use std::sync::LazyLock;
+
+static TREE: LazyLock<clap::Command> = LazyLock::new(command_line);
 
 /// Source directories whose messages reach users, relative to the workspace root.
 const SOURCE_DIRS: [&str; 12] = [
@@ -223,7 +228,8 @@ fn is_name(arguments: &[String]) -> bool {
 
 /// Returns the parse error of a command line, if any.
 fn parse_error(mention: &Mention) -> Option<String> {
-    let arguments = arguments(&mention.words);
+    let arguments = expand(&TREE, arguments(&mention.words).into_iter().map(Into::into).collect());
+    let arguments: Vec<String> = arguments.into_iter().map(|word| word.into_string().unwrap()).collect();
     if mention.quoted && is_name(&arguments) {
         return None;
     }
@@ -233,8 +239,9 @@ fn parse_error(mention: &Mention) -> Option<String> {
 }
 
 fn nouns() -> Vec<String> {
-    let tree = command_line();
-    tree.get_subcommands().map(|command| command.get_name().to_owned()).filter(|name| name != "help").collect()
+    let commands = TREE.get_subcommands().map(clap::Command::get_name).filter(|name| *name != "help");
+    // "sdm cluster" also begins sentences.
+    commands.chain(ALIASES.iter().map(|(alias, _)| *alias)).map(str::to_owned).collect()
 }
 
 #[test]

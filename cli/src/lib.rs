@@ -12,11 +12,13 @@
 //! - `context`: what a client command runs with.
 //! - `configuration`, `options`: the configuration file and its overrides; the global options.
 //! - `commands`: one module per subcommand.
+//! - `aliases`: the words that operators know from other tools.
 //! - `examples`, `command_groups`, `cli`: the examples and the groups in the help; argument parsing and dispatch.
 //! - `hint_tests`, `reference_tests`, `release_tests`: tests of the whole command tree.
 
 #![forbid(unsafe_code)]
 
+mod aliases;
 pub mod cli;
 mod command_groups;
 pub mod commands;

@@ -3,6 +3,7 @@
 
 use crate::cli::command_line;
 use crate::command_groups::GROUPS;
+use crate::command_groups::alias_lines;
 use crate::output::EXIT_CODES;
 use clap::Arg;
 use clap::Command;
@@ -115,6 +116,8 @@ fn the_cli_reference_is_current() {
         page += &format!("- **{}:** {}\n", group.heading, links.join(", "));
     }
     page += "\nThe [error reference](errors.md) lists the exit codes and reason codes.\n";
+    page += "\n## Aliases\n\n";
+    page.extend(alias_lines().into_iter().map(|(alias, meaning)| format!("- `{alias}`: {meaning}\n")));
     page += "\n## Global options\n\nEvery command accepts these options, before or after its name.\n\n";
     page.extend(root.get_arguments().filter(|arg| arg.is_global_set()).map(argument_line));
     page += "\n## Shared options\n\nMost commands that change something accept these options.\n\n";

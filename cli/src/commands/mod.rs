@@ -64,7 +64,10 @@ pub enum Command {
     #[command(flatten)]
     Server(server::ServerCommand),
     /// Prepare this host for VMs and SANLock, or check it
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "For all hosts: `sdm host list`, `sdm host show`, `sdm host drain`, `sdm host undrain`"
+    )]
     Host(host::HostCommand),
     /// Run a storage worker, or manage workers
     Worker(worker::WorkerCommand),
@@ -97,7 +100,7 @@ pub enum Command {
     /// Start, list, snapshot and stop virtual machines
     #[command(subcommand)]
     Vm(vm::VmCommand),
-    /// Manage disk snapshots
+    /// Manage the snapshots of VMs and disks
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     /// Manage templates (read-only disks shared by linked clones)
@@ -130,7 +133,7 @@ pub enum Command {
     Events(events::EventsCommand),
     /// Explain any object: its state, holders, blockers, recent events and next commands
     Explain(explain::ExplainCommand),
-    /// Back up and restore the cluster's own state; `sdm replica` backs up the data of disks
+    /// Back up and restore the cluster's own state; `sdm vm backup` backs up the data of VMs
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     /// Read a stopped member's data directory or a block domain's LUNs, without a cluster

@@ -1,4 +1,4 @@
-//! `sdm snapshot`: creates, lists, deletes and reverts to snapshots of a disk.
+//! `sdm snapshot`: creates, lists, deletes and reverts to snapshots of a disk. It passes a VM on to `sdm vm`.
 
 use super::common::submit::Change;
 use super::disk::DiskResult;
@@ -6,6 +6,12 @@ use super::disk::Verb;
 use crate::commands::common::JobMutation;
 use crate::commands::common::confirm::Confirmation;
 use crate::commands::common::list_all;
+use crate::commands::disk_of;
+use crate::commands::vm::DeleteVmSnapshot;
+use crate::commands::vm::RevertVm;
+use crate::commands::vm::SnapshotVm;
+use crate::commands::vm::VmCommand;
+use crate::commands::vm::vm_of;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -27,11 +33,11 @@ use serde::Serialize;
 #[derive(Subcommand, Debug)]
 #[command(defer = true)]
 pub enum SnapshotCommand {
-    /// Create a snapshot of a disk, also while a VM runs on it
+    /// Create a snapshot of a disk or of all disks of a VM, also while the VM runs
     Create(CreateSnapshot),
-    /// List a disk's snapshots, oldest first
+    /// List the snapshots of a disk or a VM, oldest first
     List {
-        /// Disk name or id
+        /// Name or id of a disk, or else of a VM
         disk: String,
         /// Also list the anchors, which backups keep for themselves
         #[arg(long)]
@@ -46,14 +52,14 @@ pub enum SnapshotCommand {
     },
     /// Delete a snapshot by merging it with the layer above; the disk's content is unchanged
     Delete(DeleteSnapshot),
-    /// Revert a disk to a snapshot, discarding everything written since
+    /// Revert a disk or a stopped VM to a snapshot, discarding everything written since
     Revert(RevertSnapshot),
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm snapshot create web-01 before-upgrade")]
 pub struct CreateSnapshot {
-    /// Disk name or id
+    /// Name or id of a disk, or else of a VM
     disk: String,
     /// Snapshot name, unique within the disk [default: the current time, such as 20260131-093000-250]
     name: Option<String>,
@@ -67,7 +73,7 @@ pub struct CreateSnapshot {
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm snapshot delete web-01 before-upgrade")]
 pub struct DeleteSnapshot {
-    /// Disk name or id
+    /// Name or id of a disk, or else of a VM
     disk: String,
     /// Snapshot name or id, or the volume id of a deleted snapshot that is not merged yet
     snapshot: String,
@@ -83,7 +89,7 @@ pub struct DeleteSnapshot {
 #[derive(Args, Debug)]
 #[command(after_help = "Example: sdm snapshot revert web-01 before-upgrade")]
 pub struct RevertSnapshot {
-    /// Disk name or id
+    /// Name or id of a disk, or else of a VM
     disk: String,
     /// Snapshot name or id
     snapshot: String,
@@ -125,6 +131,27 @@ impl Report for SnapshotResult {
 impl SnapshotCommand {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         match self {
+            Self::Create(CreateSnapshot { disk, name, description, change }) if is_vm(context, &disk).await? => {
+                run_for_vm(context, VmCommand::Snapshot(SnapshotVm::new(disk, name, description, change))).await
+            }
+            Self::List { disk, all } if is_vm(context, &disk).await? => {
+                run_for_vm(context, VmCommand::Snapshots { vm: disk, all }).await
+            }
+            Self::Delete(DeleteSnapshot { disk, snapshot, in_place: false, confirmed, change })
+                if is_vm(context, &disk).await? =>
+            {
+                run_for_vm(
+                    context,
+                    VmCommand::DeleteSnapshot(DeleteVmSnapshot { vm: disk, snapshot, confirmed, change }),
+                )
+                .await
+            }
+            Self::Revert(RevertSnapshot { disk, snapshot, discard_newer, confirmed, change })
+                if is_vm(context, &disk).await? =>
+            {
+                let revert = RevertVm { vm: disk, snapshot, discard_newer, stop: false, confirmed, change };
+                run_for_vm(context, VmCommand::Revert(revert)).await
+            }
             Self::Create(create) => create.run(context).await,
             Self::List { disk, all } => list(context, &parse_reference("DISK", &disk)?, all).await,
             Self::Show { disk, snapshot } => {
@@ -136,6 +163,22 @@ impl SnapshotCommand {
             Self::Revert(revert) => revert.run(context).await,
         }
     }
+}
+
+/// A disk comes before a VM of the same name.
+async fn is_vm(context: &Context, name: &str) -> Result<bool, Failure> {
+    if let Ok(reference) = parse_reference("DISK", name) {
+        match disk_of(context, &reference).await {
+            Err(failure) if failure.refusal.reason == Reason::DiskNotFound => {}
+            Err(failure) if failure.refusal.class == Class::Unavailable => return Err(failure),
+            Ok(_) | Err(_) => return Ok(false),
+        }
+    }
+    Ok(vm_of(context, name).await.is_ok())
+}
+
+async fn run_for_vm(context: &Context, command: VmCommand) -> Result<ExitCode, Failure> {
+    Box::pin(command.run(context)).await
 }
 
 impl CreateSnapshot {

@@ -249,7 +249,7 @@ fn non_loopback_listening_requires_a_secret() {
 
 #[test]
 fn help_names_the_exit_codes_and_version_is_a_result() {
-    let help = no_cluster().run_for_people(&["--help"]);
+    let help = no_cluster().run_for_people(&["help", "--all"]);
     assert!(help.code == 0 && help.stdout.contains("130") && help.stdout.contains("Exit codes"), "{help:?}");
     let version = no_cluster().run_for_people(&["--version"]);
     assert!(version.stdout.starts_with("sdm "), "{version:?}");

@@ -47,7 +47,12 @@ fn a_created_vm_keeps_its_machine_through_plugs_edits_and_hosts() {
     let before = layout(first, "web");
     done(first, "vm stop web --force");
     assert!(text_of(&done(first, "vm xml web"), "xml").contains(&before.machine));
-    done(second, "vm start web");
+    let refused =
+        first.sdm.refused(&["vm", "start", "web", "--host", HOST_2, "--uri", "qemu+unix:///system?socket=/absent"]);
+    assert!(refused.says(5, "LIBVIRT_REFUSED", &[]).hint().contains("--uri"));
+    let start = format!("vm start web --host {HOST_2} --uri {}", rig.migration_settings().0);
+    done(first, &start);
+    first.sdm.refused(&split_arguments(&start)).says(5, "VM_RUNNING", &[]);
     assert_eq!(layout(second, "web"), before);
     assert_eq!(done(first, "vm show web")["pending"], json!([]));
 
@@ -61,7 +66,7 @@ fn a_created_vm_keeps_its_machine_through_plugs_edits_and_hosts() {
     assert_eq!([layout(first, "web"), layout(first, "copy")], [kept.clone(), kept]);
 
     // The interfaces have left gaps before the disks.
-    done(first, "vm attach web scratch");
+    assert!(done(first, "vm attach web scratch")["notes"].to_string().contains("--persistent"));
     assert_eq!(disks(first, "web"), ["vda", "vdb", "vdc", "vdd"]);
     done(first, "vm snapshot web nightly");
     done(first, "vm attach copy scsi --bus scsi");
@@ -109,4 +114,45 @@ fn a_revert_to_before_the_first_start_resets_the_firmware_and_a_deletion_removes
     assert!(done(host, "vm delete web")["notes"].to_string().contains("TPM") && keys.exists());
     host.start_vm(&other);
     assert!(!keys.exists());
+}
+
+#[test]
+fn a_vm_and_its_clone_keep_their_firmware_when_the_host_prefers_another_one() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let host = rig.host(HOST_1);
+    for disk in ["iso", "drivers"] {
+        done(host, &format!("disk create {disk} --domain {DOMAIN_1} --size 1MiB"));
+    }
+    let create_and_start = |vm: &str| {
+        let options = "--cdrom iso --drivers drivers --boot secure --tpm --disk-bus sata --memory 128 --network none";
+        done(host, &format!("vm create {vm} {options} --domain {DOMAIN_1} --virt-type qemu"));
+        // The hosts of all tests share the ports of this machine.
+        let xml = text_of(&done(host, &format!("vm xml {vm}")), "xml").replace("<graphics type='vnc'/>", "");
+        let file = rig.cluster.path("vm.xml");
+        std::fs::write(&file, xml).unwrap();
+        done(host, &format!("vm define {}", text(&file)));
+        done(host, &format!("vm start {vm}"));
+    };
+    create_and_start("web");
+    let before = layout(host, "web").loader.unwrap();
+    until("the cluster has the firmware", || {
+        let xml = done(host, "vm xml web").to_string();
+        if xml.contains(&before.path) { Ok(()) } else { Err(xml) }
+    });
+    assert_eq!(done(host, "vm show web")["pending"], json!([]));
+    done(host, "vm stop web --force");
+    done(host, "vm clone web copy");
+
+    let descriptors = host.path("/usr/share/qemu/firmware");
+    let texts = std::fs::read_dir(&descriptors).unwrap().map(|entry| std::fs::read_to_string(entry.unwrap().path()));
+    let chosen = texts.flatten().find(|text| text.contains(&before.path) && text.contains(&before.template)).unwrap();
+    let preferred = "/usr/share/OVMF/NEW_CODE.fd";
+    std::fs::copy(host.path(&before.path), host.path(preferred)).unwrap();
+    std::fs::write(descriptors.join("10-new.json"), chosen.replace(&before.path, preferred)).unwrap();
+    done(host, "vm start web copy");
+    for vm in ["web", "copy"] {
+        assert_eq!(layout(host, vm).loader.unwrap(), before);
+    }
+    create_and_start("new");
+    assert_eq!(layout(host, "new").loader.unwrap().path, preferred);
 }

@@ -106,3 +106,42 @@ fn an_added_network_leaves_the_port_group_of_another() {
     fixture.done("vm set web --network ovs --network default");
     assert_has(&fixture.xml("web"), &["portgroup='vlan20'", "trustGuestRxFilters='yes'", "network='default'"]);
 }
+
+#[test]
+fn an_installer_gets_what_windows_needs_and_a_vm_can_use_an_existing_disk() {
+    let fixture = Fixture::start();
+    fixture.write("win.iso", "installer".repeat(4096));
+    fixture.write("virtio.iso", "drivers!".repeat(512));
+    let options = "--cdrom win.iso --drivers virtio.iso --boot secure --tpm --disk-bus SATA --vcpus 4 --domain slow";
+    let wrong = fixture.run(&format!("vm create win {options} --checksum {}", "0".repeat(64)));
+    wrong.refusal().says(8, "CHECKSUM_MISMATCH", &["win.iso"]);
+    let sum = sdm_test_processes::run("sha256sum", &[sdm_test_processes::text(&fixture.directory.join("win.iso"))]);
+    let created = fixture.done(&format!("vm create win {options} --checksum {}", &sum[..64]));
+    assert_eq!(created["disks"], json!(["win-disk1", "win-iso", "win-drivers"]));
+    let parts = ["'secure-boot' enabled='yes'", "<tpm ", "dev='sda' bus='sata'", "dev='sdc'", "cores='4'", "'hpet'"];
+    assert_has(&fixture.xml("win"), &parts);
+    assert_eq!(size(&fixture, "win-drivers"), 4096);
+    fixture.done("vm delete win --yes");
+
+    fixture.run("vm create a --disk root").refusal().says(5, "DISK_IN_DEFINITION", &["VM web"]);
+    fixture.run(&format!("vm create a --image extra --checksum {}", &sum[..64])).refusal().says(2, "USAGE", &[]);
+    fixture.done("vm create a --disk extra");
+    assert_has(&fixture.xml("a"), &["sdm='extra'"]);
+    assert_eq!(fixture.names("disk"), "data extra iso root");
+}
+
+#[test]
+fn the_commands_of_snapshots_take_a_vm_unless_a_disk_has_its_name() {
+    let fixture = Fixture::start();
+    let count = |name: &str| fixture.done(&format!("snapshot ls {name}"))["items"].as_array().unwrap().len();
+    fixture.done("snapshot create web first");
+    fixture.done("snapshot create web second");
+    assert_eq!(["web", "root", "data"].map(count), [2, 2, 2]);
+    fixture.done("snapshot revert web first --discard-newer --yes");
+    fixture.done("snapshot rm web first --yes");
+    assert_eq!(["web", "root", "data"].map(count), [0, 0, 0]);
+    fixture.done("disk rename extra web");
+    fixture.done("snapshot create web third");
+    assert_eq!(["web", "root"].map(count), [1, 0]);
+    fixture.run("snapshot create absent").refusal().says(3, "DISK_NOT_FOUND", &[]);
+}

@@ -28,31 +28,31 @@ use serde::Serialize;
 #[derive(Args, Debug)]
 pub struct DeleteVmSnapshot {
     /// VM name or UUID
-    vm: String,
+    pub vm: String,
     /// Snapshot name
-    snapshot: String,
+    pub snapshot: String,
     #[command(flatten)]
-    confirmed: Confirmation,
+    pub confirmed: Confirmation,
     #[command(flatten)]
-    change: Change<JobMutation>,
+    pub change: Change<JobMutation>,
 }
 
 #[derive(Args, Debug)]
 pub struct RevertVm {
     /// VM name or UUID
-    vm: String,
+    pub vm: String,
     /// Snapshot name
-    snapshot: String,
+    pub snapshot: String,
     /// Allow discarding the snapshots that are newer
     #[arg(long)]
-    discard_newer: bool,
+    pub discard_newer: bool,
     /// Power the VM off first if it runs
     #[arg(long)]
-    stop: bool,
+    pub stop: bool,
     #[command(flatten)]
-    confirmed: Confirmation,
+    pub confirmed: Confirmation,
     #[command(flatten)]
-    change: Change,
+    pub change: Change,
 }
 
 #[derive(Args, Debug)]

@@ -181,7 +181,14 @@ impl AttachVmDisk {
             bus: self.bus.unwrap_or_default().to_ascii_lowercase(),
         };
         let ask = context.cluster.call(async |link| services::vms(link).attach_vm_disk(request.clone()).await);
-        submit_call(context, &self.change, &header, &format!("attach {}", self.disk), ask).await
+        let txn = self.change.submit_call(context, &header, &one_line(&format!("attach {}", self.disk)), ask).await?;
+        print_plug(
+            context,
+            txn,
+            &request.vm,
+            self.persistent || is_in_definition(context, &request.vm, &request.disk).await,
+        )
+        .await
     }
 }
 
@@ -192,11 +199,32 @@ impl DetachVmDisk {
         if self.persistent {
             require_level(context, "definitions", LEVEL_9).await?;
         }
+        let is_lasting = self.persistent || !is_in_definition(context, &self.vm, &disk).await;
         let request =
             v1::DetachVmDiskRequest { header: Some(header.clone()), vm: self.vm, disk, persistent: self.persistent };
         let ask = context.cluster.call(async |link| services::vms(link).detach_vm_disk(request.clone()).await);
-        submit_call(context, &self.change, &header, &format!("detach {}", self.disk), ask).await
+        let txn = self.change.submit_call(context, &header, &one_line(&format!("detach {}", self.disk)), ask).await?;
+        print_plug(context, txn, &request.vm, is_lasting).await
     }
+}
+
+/// Whether the VM has the disk now, and also at its next start.
+async fn is_in_definition(context: &Context, vm: &str, disk: &str) -> bool {
+    let disks = super::vm_of(context, vm).await.map(|vm| vm.disks).unwrap_or_default();
+    disks.iter().any(|own| own.persistent && (own.disk == disk || own.disk_id == disk))
+}
+
+/// `is_lasting` tells whether the VM's definition agrees with the change.
+async fn print_plug(
+    context: &Context,
+    txn: Option<v1::Transaction>,
+    vm: &str,
+    is_lasting: bool,
+) -> Result<ExitCode, Failure> {
+    let is_temporary =
+        !is_lasting && super::vm_of(context, vm).await.is_ok_and(|vm| vm.defined && vm.state != "stopped");
+    let note = "this change lasts only until the VM stops; to keep it, repeat it with the disk's name and --persistent";
+    notes::print(context, txn.map(VmResult::of), Vec::from_iter(is_temporary.then(|| note.to_owned())))
 }
 
 impl ResumeVm {
@@ -239,6 +267,10 @@ impl EjectMedium {
 }
 
 impl SnapshotVm {
+    pub fn new(vm: String, name: Option<String>, description: String, change: Change) -> Self {
+        Self { vm, name, description, no_freeze: false, require_freeze: false, freeze_timeout: None, change }
+    }
+
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
         let name: String = match &self.name {

@@ -214,7 +214,7 @@ impl MigrateVm {
 
     async fn migrate(&self, context: &Context, vm: &v1::Vm, target: &v1::Worker) -> Result<v1::Vm, Failure> {
         if vm.state == "stopped" {
-            let hint = format!("start it on host {}: sdm vm start {}", target.name, shell_word(&vm.name));
+            let hint = format!("start it there: sdm vm start {} --host {}", shell_word(&vm.name), target.name);
             return Err(Refusal::new(
                 Class::NotFound,
                 Reason::VmNotRunning,
@@ -250,8 +250,7 @@ impl MigrateVm {
         }
         let error = String::from_utf8_lossy(&output.stderr);
         Err(refusal_by_hook(&error).unwrap_or_else(|| {
-            let hint =
-                format!("check that `virsh --connect {} list` works, or pass another --uri", shell_word(&uri(target)));
+            let hint = virsh::connection_hint(&uri(target));
             Refusal::new(
                 Class::Precondition,
                 Reason::LibvirtRefused,

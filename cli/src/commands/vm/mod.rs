@@ -1,7 +1,7 @@
 //! `sdm vm`: virtual machines.
 //!
 //! - `several`: runs a command for each of several VMs. `virsh` runs that program.
-//! - `start`: starts a VM through this host's libvirt. `local_host` tells whether this host can.
+//! - `start`: starts a VM through libvirt. `local_host` tells whether this host can.
 //! - `definitions`: stores, prints and removes definitions. `import` makes one from an OVA, with `ovf`,
 //!   and `export` writes an OVA.
 //! - `edit`: changes a definition in an editor. `schema` validates it. `settings` changes one by options.
@@ -44,6 +44,9 @@ mod start;
 mod stop;
 mod virsh;
 
+pub use chains::DeleteVmSnapshot;
+pub use chains::RevertVm;
+pub use changes::SnapshotVm;
 pub use disks::DiskXml;
 
 use crate::commands::common::feature_level::require_level;
@@ -66,7 +69,7 @@ const ADDRESSES_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 #[derive(Subcommand, Debug)]
 #[command(defer = true)]
 pub enum VmCommand {
-    /// Create a VM from a cloud image or for an installer's ISO image
+    /// Create a VM from a cloud image or a disk, or for an installer's ISO image
     Create(create::CreateVm),
     /// Copy a stopped VM of this host's libvirt into the cluster
     Adopt(adopt::AdoptVm),
@@ -92,7 +95,7 @@ pub enum VmCommand {
     Import(import::ImportVm),
     /// Write a stopped VM, or a snapshot of a VM, to an OVA file
     Export(export::ExportVm),
-    /// Start VMs on this host, by their names or from libvirt XML files, with their disks filled in from the catalog
+    /// Start VMs on this host or another one, by their names or from libvirt XML files, with their disks filled in from the catalog
     Start(start::StartVm),
     /// List the VMs that run or are defined
     List {

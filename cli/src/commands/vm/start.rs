@@ -1,4 +1,4 @@
-//! `sdm vm start`: fills in a definition's disks and starts the VM through this host's libvirt. libvirt's hook then
+//! `sdm vm start`: fills in a definition's disks and starts the VM through a host's libvirt. libvirt's hook then
 //! begins the run, as it does for `virsh`.
 
 use super::definitions::stored_xml;
@@ -6,6 +6,8 @@ use super::disks::chain_of;
 use super::disks::lookup;
 use super::local_host;
 use super::several;
+use super::virsh;
+use crate::commands::worker::admin::worker_of;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
@@ -13,6 +15,7 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::one_line;
 use crate::values::parse_duration;
+use crate::values::parse_reference;
 use clap::Args;
 use sdm_client::services;
 use sdm_host_io::hypervisor::Hypervisor;
@@ -54,6 +57,12 @@ pub struct StartVm {
     /// Names or UUIDs of defined VMs; or files with libvirt domain definitions, or - for standard input
     #[arg(required = true, value_name = "VM_OR_FILE")]
     files: Vec<PathBuf>,
+    /// Name or id of the host that is to run the VMs; virsh reaches it [default: this host]
+    #[arg(long, value_name = "HOST", conflicts_with = "libvirt_socket")]
+    host: Option<String>,
+    /// How virsh reaches another host; %n stands for its name [default: qemu+ssh://%n/system]
+    #[arg(long, value_name = "URI", requires = "host")]
+    uri: Option<String>,
     /// Retry this long while the cluster or another host is in the way, and succeed if the VM already runs here
     #[arg(long, value_name = "DURATION")]
     retry: Option<String>,
@@ -150,7 +159,10 @@ impl StartVm {
             None => id_for(context, template.name()).await?,
         };
         let mut xml = fill(context, &template, id).await?;
-        if !self.dry_run {
+        let remote = self.remote_host(context).await?;
+        if let Some(host) = remote.as_ref().filter(|_| !self.dry_run) {
+            self.start_on(context, host, &template, id).await?;
+        } else if !self.dry_run {
             local_host::refuse_start_in_standalone(context, template.name(), is_stored).await?;
             let libvirt = Libvirt::new(self.libvirt_socket.clone()).with_backports(context.qemu_backports.clone());
             // libvirt continues without this command, also while its hook waits for a locked disk.
@@ -183,6 +195,45 @@ impl StartVm {
             );
         }
         Ok(StartResult { id, name: template.name().to_owned(), xml: self.dry_run.then_some(xml) })
+    }
+
+    /// The host in `--host`, unless it is this one.
+    async fn remote_host(&self, context: &Context) -> Result<Option<v1::Worker>, Failure> {
+        let Some(host) = &self.host else { return Ok(None) };
+        let worker = worker_of(context, &parse_reference("--host", host)?).await?.worker;
+        Ok(Some(worker).filter(|worker| context.own_worker.as_ref() != Some(&worker.name)))
+    }
+
+    async fn start_on(
+        &self,
+        context: &Context,
+        host: &v1::Worker,
+        template: &Template,
+        id: Uuid,
+    ) -> Result<(), Failure> {
+        let uri = virsh::uri_of_host(self.uri.as_deref().unwrap_or(virsh::REMOTE_URI), &host.name);
+        context.in_flight.set(Begun::Change(format!("sdm vm show {}", shell_word(template.name()))));
+        for start in 1.. {
+            let Err(message) = virsh::create(&uri, &fill(context, template, id).await?).await? else { break };
+            if message.contains(virsh::NOT_CONNECTED) {
+                let message = format!("virsh cannot reach host {}: {message}", host.name);
+                return Err(Refusal::new(Class::Precondition, Reason::LibvirtRefused, message)
+                    .hint(virsh::connection_hint(&uri))
+                    .into());
+            }
+            let vm = super::vm_of(context, &id.to_string()).await;
+            let is_active =
+                vm.is_ok_and(|vm| vm.worker_id == host.id && !["unknown", "stopped"].contains(&vm.state.as_str()));
+            if is_active && self.retry.is_some() {
+                break;
+            }
+            let mut refusal = refusal_of(HypervisorError::Refused { message }, is_active);
+            refusal.message = format!("on host {}: {}", host.name, refusal.message).into();
+            if refusal.reason != Reason::StaleDefinition || start == STARTS_MAX {
+                return Err(refusal.into());
+            }
+        }
+        Ok(())
     }
 }
 
@@ -290,6 +341,11 @@ fn refusal_of(error: HypervisorError, is_active: bool) -> Refusal {
         (
             Reason::LibvirtRefused,
             "enable KVM on this host, or set <domain type='qemu'> for software emulation with `sdm vm edit VM`",
+        )
+    } else if message.contains("'efi'") {
+        (
+            Reason::LibvirtRefused,
+            "install the UEFI firmware (the package ovmf or edk2-ovmf), and check that the host has KVM",
         )
     } else if !error.hint().is_empty() {
         (Reason::LibvirtRefused, error.hint())

@@ -5,14 +5,18 @@ use sdm_host_io::hypervisor::Libvirt;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use std::io;
+use std::io::Write;
 use tokio::process::Command;
 
 const LOCAL_URI: &str = "qemu:///system";
 
 /// In a URI, `%n` stands for the name of a host's worker.
 pub(super) const REMOTE_URI: &str = "qemu+ssh://%n/system";
+
+pub(super) const NOT_CONNECTED: &str = "failed to connect to the hypervisor";
 
 pub(super) fn uri_of_host(pattern: &str, worker: &str) -> String {
     pattern.replace("%n", worker)
@@ -31,11 +35,35 @@ pub(super) fn missing(what: &str, error: &io::Error) -> Refusal {
         .hint("run the command on the VM's host, or install virsh here (Debian's package libvirt-clients)")
 }
 
+pub(super) fn connection_hint(uri: &str) -> String {
+    format!("check that `virsh --connect {} list` works, or pass another --uri", shell_word(uri))
+}
+
+/// Starts a transient VM. The inner error is virsh's, in English.
+pub(super) async fn create(uri: &str, xml: &str) -> Result<Result<(), String>, Refusal> {
+    let run = async {
+        // Only this user can read the file, which may have passwords.
+        let mut file = tempfile::NamedTempFile::new()?;
+        file.write_all(xml.as_bytes())?;
+        command(uri).args(["create", "--file"]).arg(file.path()).output().await
+    };
+    let output = run.await.map_err(|error| missing("a start on another host", &error))?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    let lines = error.lines().map(|line| line.trim_start_matches("error: "));
+    let cause: Vec<&str> =
+        lines.filter(|line| !line.is_empty() && !line.starts_with("Failed to create domain")).collect();
+    Ok(if output.status.success() { Ok(()) } else { Err(cause.join("\n")) })
+}
+
+fn command(uri: &str) -> Command {
+    let mut virsh = Command::new("virsh");
+    virsh.env("LC_ALL", "C.UTF-8").env_remove("LANGUAGE").args(["--quiet", "--connect", uri]);
+    virsh
+}
+
 /// Asks this host's libvirt, and returns the answer in English.
 pub(super) async fn query(arguments: &[&str]) -> Result<String, Refusal> {
-    let mut virsh = Command::new("virsh");
-    virsh.env("LC_ALL", "C.UTF-8").env_remove("LANGUAGE").args(["--quiet", "--connect", LOCAL_URI]).args(arguments);
-    let output = virsh.output().await.map_err(|error| missing("an adoption", &error))?;
+    let output = command(LOCAL_URI).args(arguments).output().await.map_err(|error| missing("an adoption", &error))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
