@@ -160,7 +160,7 @@ impl Gateway {
     /// The task that stores the announced addresses, so that the next start needs no configured member.
     pub(crate) fn recording_of_members(&self) -> impl Future<Output = ()> + use<> {
         let mut announced = self.members.subscribe();
-        let (data_dir, pool) = (Arc::clone(&self.settings.data_dir), self.settings.pool.clone());
+        let (data_dir, pool) = (Arc::clone(&self.settings.data_dir), self.settings.pool);
         async move {
             while announced.changed().await.is_ok() {
                 let (data_dir, addresses) = (Arc::clone(&data_dir), announced.borrow_and_update().clone());
