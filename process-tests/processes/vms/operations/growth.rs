@@ -60,7 +60,7 @@ fn sparse_and_preallocated_disks_grow_under_a_guest_also_above_a_snapshot() {
 fn a_late_smaller_growth_does_not_shrink_the_disk() {
     let Some(mut rig) = Rig::start(Layout::default()) else { return };
     let (vm, id) = (rig.running_vm("web", &["root"]), request_id(&rig.sdm));
-    let (gate, qemu) = (rig.host(HOST_1).gate("live.grow.reserved"), rig.host(HOST_1).qemu_pid(&vm).expect("it runs"));
+    let (gate, qemu) = (rig.host(HOST_1).gate("live.grow.reserved"), rig.idle_qemu(&vm));
     let smaller = rig.sdm.start(&["disk", "resize", "root", "96M", "--request-id", &id]);
     gate.await_reached();
     send(qemu, Signal::STOP);

@@ -56,8 +56,7 @@ fn a_snapshot_has_the_earlier_writes_and_two_disks_are_frozen_at_one_instant() {
 fn a_late_snapshot_is_committed_although_its_worker_died_and_it_was_aborted() {
     let Some(mut rig) = Rig::start(Layout::default()) else { return };
     let (vm, id) = (rig.running_vm("web", &["root"]), request_id(&rig.sdm));
-    let (gate, qemu) =
-        (rig.host(HOST_1).gate("live.snapshot.checked"), rig.host(HOST_1).qemu_pid(&vm).expect("it runs"));
+    let (gate, qemu) = (rig.host(HOST_1).gate("live.snapshot.checked"), rig.idle_qemu(&vm));
     let create = rig.sdm.start(&["snapshot", "create", "root", "late", "--request-id", &id]);
     gate.await_reached();
     send(qemu, Signal::STOP);

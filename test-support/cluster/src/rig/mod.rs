@@ -257,6 +257,17 @@ impl Rig {
         vm
     }
 
+    /// The process id of the VM's QEMU, for a test that stops it. The worker asks each new QEMU for its version, and that
+    /// call would block the one that the test waits for.
+    #[track_caller]
+    pub fn idle_qemu(&self, vm: &Vm) -> u32 {
+        until("the worker has reported the VM's QEMU", || match self.run_of(vm) {
+            Some(run) if run["qemu"] != "" => Ok(()),
+            run => Err(format!("{run:?}")),
+        });
+        self.host(HOST_1).qemu_pid(vm).expect("it runs")
+    }
+
     /// The VM's row in `sdm vm list`, if it has a run.
     #[track_caller]
     pub fn run_of(&self, vm: &Vm) -> Option<Value> {
