@@ -53,6 +53,9 @@ fn each_reader_records_damage_and_a_verification_of_the_restored_file_ends_it() 
     let Some(fixture) = Fixture::start() else { return };
     let (volume, sound) = damage_snapshot(&fixture);
     let damaged = fs::read(text_of(&volume, "path")).unwrap();
+    // A sync gives the disk a new directory, and the collector then removes this path.
+    let file = fs::OpenOptions::new().write(true).open(text_of(&volume, "path")).unwrap();
+    let write = |bytes: &[u8]| file.write_all_at(bytes, 0).and_then(|()| file.sync_all()).unwrap();
     fixture.done("disk clone vm linked --snapshot first");
     fixture.done("replica create nightly --disks vm --to bulk");
     assert_all_disks(&fixture, "ok", "the clone");
@@ -66,13 +69,13 @@ fn each_reader_records_damage_and_a_verification_of_the_restored_file_ends_it() 
         &format!("disk export vm {} --collapse", text(&fixture.cluster.path("exported"))),
         "replica sync nightly",
     ] {
-        overwrite(&volume, &damaged, 0);
+        write(&damaged);
         let failed = fixture.sdm.run(&line.split(' ').collect::<Vec<_>>());
         assert_ne!(failed.code, 0, "{line}");
         assert_all_disks(&fixture, "bad", &format!("{failed:?}"));
         let refused = fixture.refused("snapshot revert vm first --yes --discard-newer");
         assert!(refused.says(5, CODE, &["first"]).hint().contains("sdm d"), "{refused:?}");
-        overwrite(&volume, &sound, 0);
+        write(&sound);
         follow_hint(&fixture);
         assert_all_disks(&fixture, "ok", line);
     }
