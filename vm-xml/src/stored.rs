@@ -43,7 +43,7 @@ pub fn parse_definition(
 ) -> Result<Definition, Refusal> {
     let template = Template::parse(text)?;
     let document = document::parse(text)?;
-    check_disks(&template.fill_with_placeholders())?;
+    check_disks(&template.fill_with_placeholders(false))?;
     let root = document.root_element();
     check_numbers(root)?;
 

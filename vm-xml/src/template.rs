@@ -88,10 +88,11 @@ impl Template {
         self.disks.clone()
     }
 
-    /// The XML with a placeholder volume in each disk, for checks that do not depend on the catalog.
-    pub fn fill_with_placeholders(&self) -> String {
+    /// The XML with a placeholder volume in each disk, for checks that do not depend on the catalog. `block` tells whether
+    /// the disks are in a block domain.
+    pub fn fill_with_placeholders(&self, block: bool) -> String {
         let id = Uuid::max();
-        let volume = StableVolume { domain: id, disk: id, volume: id, qcow2: false, block: false };
+        let volume = StableVolume { domain: id, disk: id, volume: id, qcow2: false, block };
         let disk = FilledDisk { chain: vec![volume], leased: false, discards: false };
         self.fill(&vec![disk; self.disks.len()], id)
     }

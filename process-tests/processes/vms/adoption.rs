@@ -164,3 +164,23 @@ fn an_adoption_keeps_the_size_of_a_disk_and_refuses_firmware_that_it_cannot_stor
     let sizes = host.virsh(&["domblkinfo", "old", "vda"]);
     assert!(sizes.lines().any(|line| line.starts_with("Capacity") && line.ends_with(" 1049088")), "{sizes}");
 }
+
+#[test]
+fn an_original_whose_copy_could_not_start_in_a_block_domain_is_not_blocked() {
+    let Some(rig) = Rig::start(Layout::block()) else { return };
+    let host = rig.host(HOST_1);
+    let [image, definition] = ["old.raw", "old.xml"].map(|name| rig.cluster.path(name));
+    std::fs::write(&image, vec![7; 1 << 20]).unwrap();
+    let xml = format!(
+        "<domain type='qemu'><name>old</name><memory unit='MiB'>32</memory><os><type>hvm</type></os><devices><disk type='file'>
+        <driver error_policy='enospace'/><source file='{}'/><target dev='vda'/></disk></devices></domain>",
+        text(&image)
+    );
+    std::fs::write(&definition, xml).unwrap();
+    host.virsh(&["define", text(&definition)]);
+    let adopt = ["vm", "adopt", "old", "--domain", DOMAIN_1];
+    for line in [&[&adopt[..], &["--dry-run"]].concat()[..], &adopt] {
+        assert!(host.sdm.refused(line).says(2, "BAD_VM_DEFINITION", &["vda"]).hint().contains("error_policy='stop'"));
+    }
+    host.virsh(&["start", "old"]);
+}

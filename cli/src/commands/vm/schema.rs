@@ -21,7 +21,7 @@ pub(super) enum Validity {
 }
 
 pub(super) async fn validate(text: &str) -> Result<Validity, Refusal> {
-    let filled = xml::Template::parse(text)?.fill_with_placeholders();
+    let filled = xml::Template::parse(text)?.fill_with_placeholders(false);
     Ok(match invalid_parts(&filled).await {
         Ok(parts) if parts.is_empty() => Validity::Valid,
         Ok(parts) => {

@@ -17,6 +17,7 @@ use crate::commands::common::task;
 use crate::commands::common::task::UploadStep;
 use crate::commands::common::wait_for_outcome;
 use crate::commands::disk::target_domain;
+use crate::commands::domain::domain_of;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -91,6 +92,7 @@ impl AdoptVm {
         let disks = disks::find(context, &original, self.thin, &mut notes).await?;
         let names = disks.iter().map(|disk| (disk.device.clone(), disk.request.name.clone())).collect();
         let text = xml::adopted_definition(&original.xml, &names).map_err(Refusal::from)?;
+        require_startable(&text, domain_of(context, &domain).await?.block.is_some())?;
         notes.extend(xml::omissions(&text).iter().map(host_note));
         let files = original.firmware(&mut notes)?;
         let request = v1::ImportVmRequest {
@@ -141,6 +143,15 @@ impl AdoptVm {
         task::upload_disks(context, &self.mutation, &txn, upload).await?;
         wait_for_outcome(&context.cluster, txn, "define the VM", context.printer.format).await
     }
+}
+
+/// Makes the checks of a start on the copy's definition, before anything blocks the original.
+fn require_startable(definition: &str, is_block_domain: bool) -> Result<(), Refusal> {
+    let filled = xml::Template::parse(definition)?.fill_with_placeholders(is_block_domain);
+    xml::check_disks(&filled).map_err(|error| {
+        let hint = format!("change the original with `virsh edit`: {}", error.hint);
+        Refusal::from(error).hint(hint)
+    })
 }
 
 fn host_note(omission: &Omission) -> String {

@@ -106,10 +106,10 @@ impl Original {
         for file in xml::firmware_files(&self.xml) {
             let part = file.part;
             let Some(path) = self.firmware_path(file) else {
-                let message = format!("cannot copy the {part} state, which is not in a file of this host");
-                return Err(
-                    Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint("move it to a file first")
-                );
+                let message = format!("cannot copy the {part} state, which is not where libvirt keeps it by default");
+                let hint = "give <nvram> a local file, or remove the <source> of <tpm> and move its state to \
+                    /var/lib/libvirt/swtpm/UUID";
+                return Err(Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(hint));
             };
             // QEMU's user owns the directory, and must not make root read another file.
             match rustix::fs::open(&path, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty())
