@@ -63,6 +63,14 @@ fn definition_disks_and_media_come_back() {
     fixture.assert_holds("web-disk1", &disk);
     fixture.assert_holds("web-cd1", &iso);
 
+    fixture.import_vm("web.ova", "thin", &["--thin", "--dry-run"]).result();
+    fixture.import_vm("web.ova", "thin", &["--thin"]).result();
+    for (name, format) in [("trip-thin-disk1", "qcow2"), ("trip-thin-cd1", "raw")] {
+        assert_eq!(sdm.done(&["disk", "show", name])["format"], format);
+    }
+    sdm.done(&["disk", "export", "trip-thin-disk1", &fixture.path("thin.qcow2")]);
+    fixture.shell("qemu-img compare -q raw thin.qcow2");
+
     // Other programs read only the standard's sections.
     fixture.shell("rm *.mf; sed -i '/<sdm:DefinitionSection/,/DefinitionSection>/d' trip-web.ovf");
     let standard = fixture.import_vm("trip-web.ovf", "plain", &[]).result();

@@ -37,11 +37,17 @@ pub struct NewDisk {
     image: Image,
     /// `None` for a disk without data from the client.
     entry: Option<Entry>,
+    thin: bool,
 }
 
 impl NewDisk {
     /// Finds the disk's data. Blocks.
-    pub fn open(image: &Image, package: &mut Package, notes: &mut Vec<String>) -> Result<Self, sdm_client::Error> {
+    pub fn open(
+        image: &Image,
+        package: &mut Package,
+        thin: bool,
+        notes: &mut Vec<String>,
+    ) -> Result<Self, sdm_client::Error> {
         let entry = match &image.content {
             Content::Empty | Content::Seed => None,
             Content::Environment(text) => {
@@ -66,7 +72,7 @@ impl NewDisk {
                 Some(entry)
             }
         };
-        Ok(Self { image: image.clone(), entry })
+        Ok(Self { image: image.clone(), entry, thin: thin && !image.is_medium })
     }
 
     fn import_of(&self, entry: &Entry) -> ImportDisk {
@@ -78,6 +84,9 @@ impl NewDisk {
     /// Puts into the request the space that the disk certainly needs. Only a conversion would show more.
     pub async fn estimate(&self, context: &Context, request: &mut v1::ImportedDisk) -> Result<(), Failure> {
         let Some(entry) = &self.entry else { return Ok(()) };
+        if self.thin {
+            return Ok(());
+        }
         if self.import_of(entry).open_input(context).await?.format == ImageFormat::Qcow2 {
             request.file_size = entry.size();
             request.allocated_bytes = entry.size();
@@ -98,7 +107,7 @@ impl NewDisk {
         let options = self.import_of(entry).input_options(context)?;
         let Inspection { is_qcow2, virtual_bytes, allocated_bytes } = Inspection::of(entry.clone(), options).await?;
         notes.extend(self.image.capacity.and_then(|capacity| capacity_note(&self.image.name, virtual_bytes, capacity)));
-        request.file_size = if is_qcow2 { allocated_bytes } else { virtual_bytes.max(request.size) };
+        request.file_size = if is_qcow2 || self.thin { allocated_bytes } else { virtual_bytes.max(request.size) };
         request.allocated_bytes = allocated_bytes;
         Ok(())
     }
@@ -108,6 +117,8 @@ impl NewDisk {
             let message = format!("the cluster asks for the data of the empty disk {}", self.image.name);
             return Err(Failure::new(Class::Internal, Reason::TaskExpectsNoData, message));
         };
-        self.import_of(entry).upload(context, step).await
+        let import = self.import_of(entry);
+        let import = if self.thin { import.for_guest(true) } else { import };
+        import.upload(context, step).await
     }
 }

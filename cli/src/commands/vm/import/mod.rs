@@ -49,6 +49,9 @@ pub struct ImportVm {
     /// Name or id of the domain for the disks [default: the only domain]
     #[arg(long, alias = "to")]
     domain: Option<String>,
+    /// Convert the disks to qcow2, so that a block domain stores only their data; this needs room for that data in TMPDIR
+    #[arg(long)]
+    thin: bool,
     #[command(flatten)]
     options: ovf::Options,
     #[command(flatten)]
@@ -114,7 +117,8 @@ impl ImportVm {
             let plan = check(context, request_of(&vm, &domain), &header).await?;
             notes::warn(context, &plan.warnings);
         }
-        let (mut vm, disks, source_fingerprint) = blocking(move || read_files(vm, package)).await?;
+        let thin = self.thin;
+        let (mut vm, disks, source_fingerprint) = blocking(move || read_files(vm, package, thin)).await?;
         let mut request = v1::ImportVmRequest { source_fingerprint, ..request_of(&vm, &domain) };
         if header.dry_run {
             for (disk, requested) in disks.iter().zip(&mut request.disks) {
@@ -215,10 +219,11 @@ fn suggest_other_name(mut failure: Failure) -> Failure {
 fn read_files(
     mut vm: Translation,
     mut package: Package,
+    thin: bool,
 ) -> Result<(Translation, Vec<NewDisk>, String), sdm_client::Error> {
     let mut disks = Vec::new();
     for image in &vm.images {
-        disks.push(NewDisk::open(image, &mut package, &mut vm.notes)?);
+        disks.push(NewDisk::open(image, &mut package, thin, &mut vm.notes)?);
     }
     firmware::complete(&mut vm, &mut package)?;
     let (fingerprint, notes) = package.verify()?;

@@ -59,6 +59,7 @@ impl<'a> Drives<'a> {
             content: Content::Environment(text),
             capacity: None,
             is_raw: true,
+            is_medium: true,
         });
         if disks.len() + cdroms.len() + environment.iter().len() > RUN_DISKS_MAX {
             return Err(invalid_package(format!("its VM has more than {RUN_DISKS_MAX} disks and CD-ROM drives")));

@@ -19,6 +19,7 @@ pub struct Image {
     pub capacity: Option<u64>,
     /// A raw disk can start with any bytes, so its format must not be detected.
     pub is_raw: bool,
+    pub is_medium: bool,
 }
 
 #[derive(Clone)]
@@ -81,11 +82,11 @@ impl Image {
             if capacity.is_none() {
                 return Err(invalid_package(format!("{} has neither a disk nor a capacity", resource.label())));
             }
-            return Ok(Self { name, content: Content::Empty, capacity, is_raw: false });
+            return Ok(Self { name, content: Content::Empty, capacity, is_raw: false, is_medium: is_cdrom });
         }
         if resource.name() == "File" {
             let content = Content::File(FileReference::read(resource));
-            return Ok(Self { name, content, capacity: None, is_raw: is_cdrom });
+            return Ok(Self { name, content, capacity: None, is_raw: is_cdrom, is_medium: is_cdrom });
         }
         let id = quoted(resource.attribute("diskId").unwrap_or_default());
         if resource.attribute("parentRef").is_some() {
@@ -117,7 +118,7 @@ impl Image {
                 return Err(invalid_package(cause).hint("if that names a property, set it with --property KEY=VALUE"));
             }
         };
-        Ok(Self { name, content, capacity, is_raw: volume_format == Some("RAW") && !is_qcow2 })
+        Ok(Self { name, content, capacity, is_raw: volume_format == Some("RAW") && !is_qcow2, is_medium: is_cdrom })
     }
 
     /// The name and the origin, for a note.
