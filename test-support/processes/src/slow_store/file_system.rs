@@ -120,7 +120,7 @@ impl fuser::Filesystem for Passthrough {
     }
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("lookup", name);
         answer_entry(reply, self.look_up(&self.path(parent, name)));
     }
 
@@ -137,7 +137,7 @@ impl fuser::Filesystem for Passthrough {
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("getattr", "".as_ref());
         self.answer_attributes(reply, ino);
     }
 
@@ -160,7 +160,7 @@ impl fuser::Filesystem for Passthrough {
         _: bool,
         reply: ReplyAttr,
     ) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("setattr", "".as_ref());
         let file = self.file(ino);
         let change = || {
             if let Some(mode) = mode {
@@ -178,19 +178,19 @@ impl fuser::Filesystem for Passthrough {
     }
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: Owner, reply: ReplyEntry) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("mkdir", name);
         let path = self.path(parent, name);
         let created = std::fs::DirBuilder::new().mode(mode).create(&path);
         answer_entry(reply, created.and_then(|()| self.look_up(&path)));
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("unlink", name);
         answer(reply, std::fs::remove_file(self.path(parent, name)));
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("rmdir", name);
         answer(reply, std::fs::remove_dir(self.path(parent, name)));
     }
 
@@ -205,20 +205,20 @@ impl fuser::Filesystem for Passthrough {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("rename", name);
         let flags = rustix::fs::RenameFlags::from_bits_retain(flags.bits());
         let renamed = rustix::fs::renameat_with(self.file(parent), name, self.file(new_parent), new_name, flags);
         answer(reply, renamed.map_err(Into::into));
     }
 
     fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("link", name);
         let linked = rustix::fs::linkat(self.file(ino), "", self.file(parent), name, AtFlags::EMPTY_PATH);
         answer_entry(reply, linked.map_err(Into::into).and_then(|()| self.look_up(&self.path(parent, name))));
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("open", "".as_ref());
         reply.opened(FileHandle(0), OPENED);
     }
 
@@ -234,7 +234,7 @@ impl fuser::Filesystem for Passthrough {
         _: Owner,
         reply: ReplyCreate,
     ) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("create", name);
         let path = self.path(parent, name);
         let created = File::options().write(true).create_new(true).mode(mode).open(&path);
         match created.and_then(|_| self.look_up(&path)) {
@@ -288,18 +288,18 @@ impl fuser::Filesystem for Passthrough {
 
     /// A sync only takes its time, because no test cuts this store's power.
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("fsync", "".as_ref());
         reply.ok();
     }
 
     fn fsyncdir(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("fsyncdir", "".as_ref());
         reply.ok();
     }
 
     /// The position after an entry is its inode, so that a listing continues rightly after a deletion.
     fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, position: u64, mut reply: ReplyDirectory) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("readdir", "".as_ref());
         let mut entries: Vec<_> = match std::fs::read_dir(path_of(&self.file(ino))) {
             Ok(entries) => entries.flatten().filter(|entry| entry.ino() > position).collect(),
             Err(error) => return reply.error(error.into()),
@@ -315,7 +315,7 @@ impl fuser::Filesystem for Passthrough {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("statfs", "".as_ref());
         let Ok(found) = rustix::fs::fstatvfs(self.file(INodeNo::ROOT)) else { return reply.error(Errno::EIO) };
         let block = found.f_frsize as u32;
         reply.statfs(found.f_blocks, found.f_bfree, found.f_bavail, found.f_files, found.f_ffree, block, 255, block);
@@ -336,12 +336,12 @@ impl fuser::Filesystem for Passthrough {
         if mode == rustix::fs::FallocateFlags::KEEP_SIZE {
             return reply.error(Errno::EOPNOTSUPP);
         }
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("fallocate", "".as_ref());
         answer(reply, rustix::fs::fallocate(self.file(ino), mode, offset, length).map_err(Into::into));
     }
 
     fn lseek(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        self.meter.delay_metadata();
+        self.meter.delay_metadata("lseek", "".as_ref());
         let offset = offset as u64;
         let to = if whence == SEEK_DATA { SeekFrom::Data(offset) } else { SeekFrom::Hole(offset) };
         match rustix::fs::seek(self.file(ino), to) {

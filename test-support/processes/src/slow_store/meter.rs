@@ -1,8 +1,10 @@
 //! Delays the calls of a slow store, and counts them.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::path::Path;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::sync::Mutex;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -32,7 +34,19 @@ struct Period {
     threads: BTreeSet<PathBuf>,
 }
 
+/// With `SDM_STORE_TRACE` set, each delayed call is printed with the milliseconds since the first one.
+static TRACE_BEGAN: LazyLock<Option<Instant>> =
+    LazyLock::new(|| std::env::var_os("SDM_STORE_TRACE").map(|_| Instant::now()));
+
 impl Period {
+    fn trace(&self, call: &str, name: &OsStr) {
+        if !self.metadata_delay.is_zero()
+            && let Some(began) = *TRACE_BEGAN
+        {
+            eprintln!("{:9.1} {call} {}", began.elapsed().as_secs_f64() * 1e3, name.display());
+        }
+    }
+
     /// Adds the calling thread's call to the current round.
     fn hold(&mut self) -> mpsc::Receiver<()> {
         if self.held.is_empty() {
@@ -77,8 +91,11 @@ impl Meter {
         self.0.lock().expect("the meter").held.clear();
     }
 
-    pub fn delay_metadata(&self) {
-        let delay = self.0.lock().expect("the meter").metadata_delay;
+    pub fn delay_metadata(&self, call: &str, name: &OsStr) {
+        let period = self.0.lock().expect("the meter");
+        let delay = period.metadata_delay;
+        period.trace(call, name);
+        drop(period);
         std::thread::sleep(delay);
     }
 
@@ -86,6 +103,7 @@ impl Meter {
         let mut period = self.0.lock().expect("the meter");
         let delay = period.data_delay;
         period.counts.read_bytes += read_bytes;
+        period.trace(if read_bytes > 0 { "read" } else { "write" }, "".as_ref());
         if period.is_holding {
             let released = period.hold();
             drop(period);
