@@ -50,10 +50,12 @@ const GUESSES: &[(&[&str], &str)] = &[
     (&["pool-list", "pool", "storage", "storage-pool"], "sdm domain list"),
     (&["vol-list", "resource", "volume list"], "sdm disk list"),
     (&["nodeinfo", "node", "nodes", "hosts"], "sdm host list"),
+    (&["host add", "host join"], "sdm cert token create, and on the new host: sdm join TOKEN"),
+    (&["domain add"], "sdm domain create NAME --path PATH"),
     (&["cluster"], "sdm status, or sdm cluster backup create FILE"),
     (&["log", "error-reports"], "sdm history, or sdm events"),
     (&["snapshots", "stats"], "sdm vm backups VM, or sdm vm snapshots VM"),
-    (&["forget", "prune"], "sdm vm backup VM --keep 7d,4w"),
+    (&["forget", "prune"], "sdm vm backup VM --keep 3,7d,4w"),
     (&["check"], "sdm replica verify BACKUP, or sdm status --check"),
     (&["dump", "mount"], "sdm vm restore VM --file PATH"),
 ];
@@ -68,10 +70,13 @@ fn word_positions(tree: &Command, arguments: &[OsString]) -> Vec<usize> {
             continue;
         }
         let long = text.strip_prefix("--").map(|name| name.split('=').next().unwrap_or(name));
-        let short = text.chars().nth(1).filter(|_| long.is_none());
         let mut global = tree.get_arguments().filter(|option| option.is_global_set());
-        let is_named = |option: &&clap::Arg| long.map_or(option.get_short() == short, |_| option.get_long() == long);
-        let Some(option) = global.find(is_named).filter(|_| text != "-") else { break };
+        let is_named = |option: &&clap::Arg| match (long, option.get_short()) {
+            (Some(_), _) => option.get_long() == long,
+            (None, Some(short)) => text.chars().nth(1) == Some(short),
+            (None, None) => false,
+        };
+        let Some(option) = global.find(is_named) else { break };
         let has_value = if long.is_some() { text.contains('=') } else { text.len() > "-o".len() };
         if option.get_action().takes_values() && !has_value {
             rest.next();
@@ -120,8 +125,10 @@ fn guessed_command(tree: &Command, arguments: &[OsString]) -> Option<String> {
     if first == "backup" {
         return Some("sdm vm backup VM; for the cluster's own records: sdm backup --help".to_owned());
     }
-    let of_vm = tree.find_subcommand("vm")?.find_subcommand(first).filter(|_| tree.find_subcommand(first).is_none())?;
-    of_vm.get_bin_name().map(str::to_owned)
+    if tree.find_subcommand(first).is_some() {
+        return None;
+    }
+    tree.find_subcommand("vm")?.find_subcommand(first)?.get_bin_name().map(str::to_owned)
 }
 
 /// Makes the error about an unknown command name the one that was probably meant.

@@ -35,7 +35,8 @@ pub(crate) fn new_name(text: &str) -> Result<Name, Refusal> {
 pub(crate) fn txn_id(text: &str) -> Result<TxnId, Refusal> {
     text.parse().map_err(|_| {
         let message = format!("{:?} is not a transaction id", short(text));
-        Refusal::new(Class::Invalid, Reason::BadRequestId, message).hint("a transaction id is a UUID; see sdm txn list")
+        Refusal::new(Class::Invalid, Reason::BadRequestId, message)
+            .hint("a transaction id is a UUID; see sdm txn list --verbose")
     })
 }
 
@@ -52,7 +53,7 @@ pub(crate) fn txn_id_or_prefix(state: &State, text: &str) -> Result<TxnId, Refus
         [] => {
             let message = format!("no recent transaction has an id that starts with {prefix}");
             Err(Refusal::new(Class::NotFound, Reason::TxnNotFound, message)
-                .hint("an archived transaction needs its whole id; see sdm txn list"))
+                .hint("an archived transaction needs its whole id; see sdm txn list --verbose"))
         }
         _ => {
             let message = format!("{prefix} matches {} transactions", found.len());

@@ -74,10 +74,9 @@ impl HookHandle {
     }
 }
 
-pub(super) const NO_WORKER_HINT: &str =
-    "run `sdm host prepare` as root, which sets `vms = true` for the worker and starts its service";
+pub(super) const NO_WORKER_HINT: &str = "on that host, start the service `sdm`; on a new host, `sdm host prepare` does that, and sets `vms = true` for the worker";
 
 pub(super) fn no_worker(cause: impl std::fmt::Display) -> Refusal {
-    let message = format!("the VM has sdm disks, but this host's worker for VMs does not answer: {cause}");
+    let message = format!("the VM has sdm disks, but the host's worker for VMs does not answer: {cause}");
     Refusal::new(Class::Unavailable, Reason::VmsDisabled, message).hint(NO_WORKER_HINT)
 }

@@ -71,6 +71,9 @@ pub struct HostView {
     data: PathBuf,
     /// The command that starts this host.
     pub start: String,
+    /// Whether `sdm host prepare` can set the host up for VMs.
+    #[serde(skip)]
+    can_prepare: bool,
     /// What other commands need in order to find the file.
     #[serde(skip)]
     pub options: String,
@@ -198,7 +201,8 @@ impl NewHost {
         let worker = address(Role::Worker);
         let config = layout.file.clone();
         let data = layout.data.clone();
-        Ok(HostView { name: self.name.to_string(), member, worker, config, data, start, options })
+        let can_prepare = layout.service.is_some() && worker.is_some();
+        Ok(HostView { name: self.name.to_string(), member, worker, config, data, start, can_prepare, options })
     }
 
     /// From now on, `sdm serve` and all commands use the new configuration.
@@ -221,6 +225,14 @@ impl NewHost {
 }
 
 impl HostView {
+    /// The indented command that starts this host.
+    pub fn start_text(&self) -> String {
+        if self.can_prepare {
+            return format!("  sdm host prepare    # a host without VMs needs only: {}", self.start);
+        }
+        format!("  {}", self.start)
+    }
+
     pub fn text(&self) -> String {
         let fields = [
             ("name", Some(self.name.clone())),

@@ -249,15 +249,19 @@ impl MigrateVm {
             return Ok(());
         }
         let error = String::from_utf8_lossy(&output.stderr);
-        Err(refusal_by_hook(&error).unwrap_or_else(|| {
-            let hint = virsh::connection_hint(&uri(target));
-            Refusal::new(
-                Class::Precondition,
-                Reason::LibvirtRefused,
-                format!("libvirt did not migrate the VM: {}", error.trim()),
-            )
-            .hint(hint)
-        }))
+        if let Some(mut refusal) = refusal_by_hook(&error) {
+            refusal.message = format!("host {target} refuses the VM: {}", refusal.message).into();
+            return Err(refusal);
+        }
+        let hint = if error.contains("Unsafe migration") {
+            "move its disks to shared storage with `sdm vm move`; if libvirt only fails to recognize that storage, add \
+             `-- --unsafe`"
+                .to_owned()
+        } else {
+            format!("if that names the connection, {}", virsh::connection_hint(&uri(target)))
+        };
+        let message = format!("libvirt did not migrate the VM: {}", error.trim());
+        Err(Refusal::new(Class::Precondition, Reason::LibvirtRefused, message).hint(hint))
     }
 }
 

@@ -64,7 +64,7 @@ async fn read(
     let path = request.domain.as_ref().map(|domain| domain.path.as_str()).unwrap_or_default();
     let mut last =
         Refusal::new(Class::Precondition, Reason::NoWorkerForPath, format!("no live worker owns the path {path}"))
-            .hint("start a worker whose --reach covers the path (sdm worker list)");
+            .hint("start a worker whose --reach covers the path (sdm worker list --verbose)");
     let owners = state.workers.values().filter(|worker| worker.is_live() && worker.owns_path(path));
     for (worker, address) in worker_call::addresses(owners) {
         let request = request.clone();

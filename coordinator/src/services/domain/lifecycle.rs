@@ -280,7 +280,7 @@ pub(super) async fn read_catalog(
             Reason::NoWorkerForPath,
             format!("no live worker owns the path {}", request.path),
         )
-        .hint("start a worker whose --reach covers the path (sdm worker list)")
+        .hint("start a worker whose --reach covers the path (sdm worker list --verbose)")
     };
     let mut last = no_owner();
     for (worker, address) in owners {

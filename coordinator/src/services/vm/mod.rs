@@ -32,6 +32,7 @@ use sdm_proto::limits;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::text::shell_word;
 use sdm_proto::vm::Definition;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -247,6 +248,12 @@ fn missing_snapshot_hint(state: &State, definition: &Definition, disk: &Disk, sn
     let vm = runs::definition_word(state, definition);
     let mut disks = definition.writable_disks().filter_map(|id| state.disks.get(&id));
     if !disks.any(|other| resolve::snapshot(state, other, snapshot).is_ok()) {
+        if runs::version_at(state, definition.id, snapshot).is_some() {
+            let export = format!("sdm vm export {vm} vm.ova --snapshot {}", shell_word(snapshot));
+            return format!(
+                "only disks that the VM no longer has, as after a restore, have that snapshot; to use it: {export}"
+            );
+        }
         return format!("sdm vm snapshots {vm}");
     }
     format!(

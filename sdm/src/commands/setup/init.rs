@@ -32,9 +32,10 @@ struct Initialized {
 
 impl Report for Initialized {
     fn text(&self) -> String {
-        let HostView { start, options, .. } = &self.host;
+        let HostView { options, .. } = &self.host;
+        let start = self.host.start_text();
         let mut text = format!(
-            "Created a CA, an admin identity and the first host of a new cluster.\n{}\nStart this host first:\n\n  {start}\n\n",
+            "Created a CA, an admin identity and the first host of a new cluster.\n{}\nStart this host first:\n\n{start}\n\n",
             self.host.text()
         );
         if !self.tokens.is_empty() {

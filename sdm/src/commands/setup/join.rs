@@ -41,9 +41,10 @@ struct Joined {
 
 impl Report for Joined {
     fn text(&self) -> String {
-        let HostView { start, options, .. } = &self.host;
+        let HostView { options, .. } = &self.host;
+        let start = self.host.start_text();
         let text = format!(
-            "This host has its certificates and its configuration.\n{}\nStart it to complete the join:\n\n  {start}\n",
+            "This host has its certificates and its configuration.\n{}\nStart it to complete the join:\n\n{start}\n",
             self.host.text()
         );
         if self.admin_identity.is_some() {

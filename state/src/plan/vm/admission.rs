@@ -184,7 +184,8 @@ fn check_sides(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
         (Some(run), _) => {
             let other = run.sides.iter().find(|side| side.worker != worker).map_or(worker, |side| side.worker);
             let message = format!("VM {vm} {}", runs_on(state, other, "already runs"));
-            let stop = || format!("migrate it with virsh, or stop it first: sdm vm stop {}", vm_word(state, run));
+            let stop =
+                || format!("migrate it with `sdm vm migrate`, or stop it first: sdm vm stop {}", vm_word(state, run));
             Err(vm_running(state, run, other, message, lost_hint(state, run).unwrap_or_else(stop)))
         }
     }
