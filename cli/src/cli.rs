@@ -114,6 +114,7 @@ fn with_full_help(root: clap::Command) -> clap::Command {
 fn execute(cli: Cli, stale_use: &StaleUse, runners: Runners) -> ExitCode {
     let Cli { global, command } = cli;
     let printer = Printer::new(global.output);
+    crate::output::set_verbose(global.verbose);
     if global.stale
         && let Err(failure) = stale_use.require_allowed()
     {

@@ -82,6 +82,9 @@ pub struct GlobalOptions {
         help_heading = "Global options"
     )]
     pub output: Format,
+    /// Also print ids, digests, all columns of tables, and each step
+    #[arg(short, long, global = true, help_heading = "Global options")]
+    pub verbose: bool,
     /// Directory with the TLS identity to use: ca.pem, cert.pem and key.pem
     #[arg(long, global = true, env = "SDM_TLS_DIR", value_name = "DIR", help_heading = "Global options")]
     pub tls_dir: Option<PathBuf>,

@@ -10,6 +10,7 @@ use crate::values::milliseconds;
 use crate::values::nearest;
 use crate::values::parse_duration;
 use crate::values::parse_size_or_zero;
+use crate::values::warn_of_bytes;
 use crate::values::warn_of_minutes;
 use crate::views::List;
 use crate::views::Shown;
@@ -111,6 +112,9 @@ async fn set(context: &Context, key: &str, text: Option<&str>, change: &Change) 
     let value = text.map(|text| parse_value(&setting.key, unit_of(&setting), text)).transpose()?;
     if setting.key.contains("retention") {
         warn_of_minutes(context.printer, &setting.key, text.unwrap_or_default());
+    }
+    if matches!(unit_of(&setting), Unit::Bytes) {
+        warn_of_bytes(context.printer, &setting.key, text.unwrap_or_default());
     }
     let request = v1::ChangeSettingRequest { header: Some(header.clone()), key: setting.key, value };
     let send = async |link| services::settings(link).change_setting(request.clone()).await;

@@ -17,6 +17,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::bytes_text;
+use crate::output::detail;
 use crate::values::parse_name;
 use crate::values::parse_reference;
 use crate::views::Shown;
@@ -116,11 +117,11 @@ impl Report for SnapshotResult {
         }
         match &self.snapshot {
             Some(snapshot) => format!(
-                "created snapshot {} of disk {} ({})   id {}{}\nnext: sdm snapshot list {1}\n",
+                "created snapshot {} of disk {} ({}){}{}\n",
                 snapshot.name,
                 snapshot.disk,
                 bytes_text(snapshot.virtual_size),
-                snapshot.id,
+                detail(format!("   id {}", snapshot.id)),
                 txn.mark()
             ),
             None => txn.done(),

@@ -220,7 +220,7 @@ async fn resolve_id(context: &Context, text: &str) -> Result<String, Failure> {
     }
     let prefix = id_prefix(bare).ok_or_else(|| {
         let message = format!("{text:?} is not a transaction id: expected a UUID, or at least its first 8 characters");
-        Refusal::new(Class::Invalid, Reason::BadTransactionId, message).hint("`sdm txn list` shows the ids")
+        Refusal::new(Class::Invalid, Reason::BadTransactionId, message).hint("`sdm txn list --verbose` shows the ids")
     })?;
     Ok(transaction_of(context, &prefix).await?.transaction.map_or(prefix, |txn| txn.id))
 }

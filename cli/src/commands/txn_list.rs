@@ -12,6 +12,7 @@ use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_time;
 use crate::views::List;
+use crate::views::OpenTransaction;
 use crate::views::Row;
 use crate::views::TransactionDetail;
 use sdm_client::services;
@@ -116,9 +117,14 @@ pub(super) async fn list(
             break;
         }
     }
-    let result = HistoryList { list, coverage };
-    let printed = if one_by_one { Ok(ExitCode::Done) } else { printer.print(&result) };
-    let mut coverage = result.coverage;
+    let printed = if one_by_one {
+        Ok(ExitCode::Done)
+    } else if open_only {
+        let list = List { items: list.items.into_iter().map(OpenTransaction).collect(), revision: list.revision };
+        printer.print(&HistoryList { list, coverage: coverage.clone() })
+    } else {
+        printer.print(&HistoryList { list, coverage: coverage.clone() })
+    };
     coverage.warn_of_gaps(printer, filter.since.is_some() || is_empty);
     coverage.warn_of_default_limit(printer, &filter.history);
     printed

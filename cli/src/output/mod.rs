@@ -1,6 +1,7 @@
 //! Command output: results go to stdout as a table or JSON, errors and progress to stderr. Colour is never used.
 //!
 //! - `printer`, `table`: print results. `sdm_proto::human` formats their values.
+//! - `verbosity`: the flag `--verbose`.
 //! - `progress`: progress bars and lines.
 //! - `failure`, `exit_code`: errors and the exit codes that they map to.
 
@@ -9,6 +10,7 @@ mod failure;
 mod printer;
 mod progress;
 mod table;
+mod verbosity;
 
 pub use exit_code::EXIT_CODES;
 pub use exit_code::ExitCode;
@@ -27,6 +29,9 @@ pub use sdm_proto::human::percent_text;
 pub use sdm_proto::human::plural;
 pub use sdm_proto::human::utc_text;
 pub use table::Table;
+pub use verbosity::detail;
+pub use verbosity::is_verbose;
+pub use verbosity::set_verbose;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {

@@ -2,6 +2,7 @@
 
 use super::Format;
 use super::bytes_text;
+use super::is_verbose;
 use super::one_line;
 use super::percent_text;
 use indicatif::ProgressBar;
@@ -95,14 +96,15 @@ impl Progress {
         }
     }
 
-    /// Shows a state without byte counts, once per change. An existing bar keeps its position.
+    /// Shows a state without byte counts. An existing bar keeps its position. Only `--verbose` prints a line for each
+    /// change, so a short command prints none.
     pub fn state(&mut self, text: &str) {
         let changed = self.shown != text;
         text.clone_into(&mut self.shown);
         match &self.form {
             Form::Bar(bar) if changed => bar.set_message(one_line(text)),
             Form::Bar(_) | Form::Silent => {}
-            Form::Lines { .. } => self.line(text, changed),
+            Form::Lines { .. } => self.line(text, changed && is_verbose()),
         }
     }
 

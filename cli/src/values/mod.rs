@@ -31,6 +31,7 @@ pub use resource::split as split_resource;
 pub use size::parse_disk_size;
 pub use size::parse_size;
 pub use size::parse_size_or_zero;
+pub use size::warn_of_bytes;
 pub use suggestion::nearest;
 pub use time::parse_long_duration;
 pub use time::parse_time;

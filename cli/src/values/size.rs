@@ -10,15 +10,12 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 
-const UNITS_HINT: &str = "use a number of bytes, or a binary unit: K, M, G, T or P (KiB, MiB and so on mean the same)";
+const UNITS_HINT: &str = "use B for bytes, or a binary unit: K, M, G, T or P (KiB, MiB and so on mean the same)";
 
-const EXAMPLES: &str = "(examples: 40GiB, 40G, 42949672960)";
+const EXAMPLES: &str = "(examples: 40GiB, 40G, 42949672960B)";
 
 /// Largest size, in bytes: file offsets are signed 64-bit numbers.
 const SIZE_BYTES_MAX: u64 = i64::MAX as u64;
-
-/// A smaller disk size without a unit probably means gigabytes or megabytes.
-const UNITLESS_BYTES_MIN: u64 = 1 << 20;
 
 /// Parses a size in bytes, which must be above zero and fit a file offset.
 pub fn parse_size(option: &str, text: &str) -> Result<u64, Refusal> {
@@ -53,7 +50,7 @@ pub fn parse_size_or_zero(option: &str, text: &str) -> Result<u64, Refusal> {
         let binary = format!("{number}{}iB", unit.replace('b', "").to_uppercase());
         let what =
             format!("is ambiguous: it can mean {number} × 10^{} or {number} × 2^{} bytes", 3 * power, 10 * power);
-        return Err(bad(&what).hint(format!("use {binary} for the binary unit, or {bytes} for the decimal one")));
+        return Err(bad(&what).hint(format!("use {binary} for the binary unit, or {bytes}B for the decimal one")));
     }
     Ok(bytes)
 }
@@ -62,14 +59,18 @@ fn bad_size(option: &str, text: &str, what: &str) -> Refusal {
     Refusal::new(Class::Invalid, Reason::BadSize, format!("{option}: {} {what}", quoted(text))).hint(UNITS_HINT)
 }
 
-/// Like [`parse_size`], but warns about a small number without a unit.
+/// Like [`parse_size`], but warns about a number without a unit, which other tools read as gigabytes or megabytes.
 pub fn parse_disk_size(printer: Printer, option: &str, text: &str) -> Result<u64, Refusal> {
     let bytes = parse_size(option, text)?;
-    if bytes < UNITLESS_BYTES_MIN && split_number(text.trim()).1.is_empty() {
-        let message = format!("{option}: {bytes} has no unit, so it means {bytes} bytes");
-        printer.warn(&message, &format!("add a unit, such as {bytes}G or {bytes}M; {bytes}B means bytes"));
-    }
+    warn_of_bytes(printer, option, text);
     Ok(bytes)
+}
+
+pub fn warn_of_bytes(printer: Printer, option: &str, text: &str) {
+    if let Some(bytes) = text.trim().parse::<u64>().ok().filter(|bytes| *bytes > 0) {
+        let message = format!("{option}: {bytes} has no unit, so it means {bytes} bytes");
+        printer.warn(&message, &format!("add a unit, such as M or G; {bytes}B means bytes without this warning"));
+    }
 }
 
 #[cfg(test)]
@@ -95,7 +96,7 @@ mod tests {
         }
         assert_eq!(
             parse_size("--size", "40GG").unwrap_err().message.as_str(),
-            "--size: \"40GG\" is not a size (examples: 40GiB, 40G, 42949672960)"
+            "--size: \"40GG\" is not a size (examples: 40GiB, 40G, 42949672960B)"
         );
     }
 

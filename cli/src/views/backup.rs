@@ -57,9 +57,8 @@ impl BackupView {
 }
 
 impl Row for BackupView {
-    const HEADINGS: &'static [&'static str] = &["MEMBER", "CREATED", ">AGE", ">REVISION", ">SIZE", "FILE"];
-    const EMPTY_TEXT: &'static str =
-        "No scheduled backups. Unless they are disabled, a member takes the first one a minute after it starts.";
+    const HEADINGS: &'static [&'static str] = &["MEMBER", "CREATED", ">AGE", ">REVISION", ">SIZE", "!FILE"];
+    const EMPTY_TEXT: &'static str = "No scheduled backups of the cluster's records; a member takes the first one a minute after it starts. For VMs: sdm vm backups";
 
     fn cells(&self) -> Vec<String> {
         vec![

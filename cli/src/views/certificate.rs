@@ -13,7 +13,7 @@ use serde::Serialize;
 use std::path::Path;
 
 impl Row for v1::Certificate {
-    const HEADINGS: &'static [&'static str] = &["NAME", "ROLE", "STATE", "EXPIRES", "SERIAL", "ISSUED BY", "CA"];
+    const HEADINGS: &'static [&'static str] = &["NAME", "ROLE", "STATE", "EXPIRES", "SERIAL", "+ISSUED BY", "CA"];
     const EMPTY_TEXT: &'static str = "No certificates found.";
 
     fn cells(&self) -> Vec<String> {
@@ -63,7 +63,7 @@ impl Report for IdentityView {
 }
 
 impl Row for v1::JoinToken {
-    const HEADINGS: &'static [&'static str] = &["ID", "ROLES", "NAME", "STATE", "EXPIRES IN", "CREATED BY"];
+    const HEADINGS: &'static [&'static str] = &["ID", "ROLES", "NAME", "STATE", "EXPIRES IN", "~CREATED BY"];
     const EMPTY_TEXT: &'static str = "No join tokens found.";
 
     fn cells(&self) -> Vec<String> {

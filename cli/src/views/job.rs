@@ -42,8 +42,19 @@ fn worker_text(job: &v1::Job) -> String {
 }
 
 impl Row for v1::Job {
-    const HEADINGS: &'static [&'static str] =
-        &["JOB", "STATE", ">DONE", ">TOTAL", ">%", ">RATE", ">LIMIT", ">ATTEMPT", "WORKER", "SUMMARY", "LAST ERROR"];
+    const HEADINGS: &'static [&'static str] = &[
+        "JOB",
+        "STATE",
+        "+>DONE",
+        ">TOTAL",
+        ">%",
+        ">RATE",
+        "!>LIMIT",
+        "+>ATTEMPT",
+        "~WORKER",
+        "!SUMMARY",
+        "!LAST ERROR",
+    ];
     const EMPTY_TEXT: &'static str = "No jobs are running. For finished operations, run: sdm txn list";
 
     fn cells(&self) -> Vec<String> {

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 /// An item that can be printed as a table row.
 pub trait Row: Serialize {
-    /// A leading '>' marks a right-aligned column.
+    /// With the signs of [`Table::new`].
     const HEADINGS: &'static [&'static str];
     /// The text printed for an empty list.
     const EMPTY_TEXT: &'static str = "No items found.";

@@ -8,8 +8,18 @@ use crate::output::or_dash;
 use sdm_proto::wire::v1;
 
 impl Row for v1::Lock {
-    const HEADINGS: &'static [&'static str] =
-        &["LOCK", "STATE", "RESOURCES", "HOLDER", "REASON", ">AGE", "TOKEN", ">POSITION", ">WAITERS", "WAITS FOR"];
+    const HEADINGS: &'static [&'static str] = &[
+        "LOCK",
+        "STATE",
+        "~RESOURCES",
+        "~HOLDER",
+        "!REASON",
+        ">AGE",
+        "TOKEN",
+        "+>POSITION",
+        "+>WAITERS",
+        "!WAITS FOR",
+    ];
     const EMPTY_TEXT: &'static str =
         "No locks found. Run a command under a lock with: sdm lock acquire NAME -- COMMAND";
 

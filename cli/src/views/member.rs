@@ -6,7 +6,7 @@ use sdm_proto::wire::v1;
 
 impl Row for v1::Member {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", ">ID", "ADDRESS", "ROLE", "STATE", ">APPLIED", ">LAG", "VERSION", ">LEVEL", "ERROR"];
+        &["NAME", ">ID", "ADDRESS", "ROLE", "STATE", "+>APPLIED", ">LAG", "VERSION", ">LEVEL", "!ERROR"];
 
     fn cells(&self) -> Vec<String> {
         let number = |value: u64| if self.reachable { value.to_string() } else { "-".to_owned() };

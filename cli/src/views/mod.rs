@@ -47,6 +47,7 @@ pub use list::table_of;
 pub use list::unless_empty;
 pub use setting::unit_of;
 pub use status::StatusView;
+pub use transaction::OpenTransaction;
 pub use transaction::TransactionText;
 pub use transaction_detail::TransactionDetail;
 pub use vm_backups::VmBackups;

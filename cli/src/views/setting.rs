@@ -11,7 +11,7 @@ pub fn unit_of(setting: &v1::Setting) -> Unit {
 }
 
 impl Row for v1::Setting {
-    const HEADINGS: &'static [&'static str] = &["KEY", ">VALUE", ">DEFAULT", "ALLOWED", "MEANING"];
+    const HEADINGS: &'static [&'static str] = &["KEY", ">VALUE", "+>DEFAULT", "+ALLOWED", "~MEANING"];
 
     fn cells(&self) -> Vec<String> {
         self.fields().into_iter().map(|(_, value)| value).collect()

@@ -58,9 +58,11 @@ impl StatusView {
         );
         _ = writeln!(text, "health    {}   {}", self.health.to_ascii_uppercase(), self.status.checks_text());
         for check in self.status.checks.iter().chain(&self.status.notices) {
-            let hint = if check.hint.is_empty() { String::new() } else { format!("  -> {}", check.hint) };
-            let v1::HealthCheck { code, severity, message, .. } = check;
-            _ = writeln!(text, "          {}", one_line(&format!("{severity:<5}  {code}  {message}{hint}")));
+            let v1::HealthCheck { code, severity, message, hint, .. } = check;
+            _ = writeln!(text, "          {}", one_line(&format!("{severity:<5}  {code}  {message}")));
+            if !hint.is_empty() {
+                _ = writeln!(text, "                 -> {}", one_line(hint));
+            }
         }
         text
     }

@@ -188,7 +188,8 @@ fn unreachable_member_is_listed_as_a_normal_row() {
     let status = v1::GetStatusResponse { members: vec![member("a", true), member("b", false)], ..Default::default() };
     let text = StatusView::from(status).text();
     assert!(text.starts_with("NO QUORUM"), "{text}");
-    assert!(text.lines().any(|line| line.contains("b") && line.contains("unreachable") && line.contains("refused")));
+    assert!(text.lines().any(|line| line.contains("b") && line.contains("unreachable")), "{text}");
+    assert!(text.contains("  error: connection refused\n"), "{text}");
 }
 
 #[test]

@@ -2,9 +2,11 @@
 
 use super::cells::time_text;
 use super::list::Row;
+use crate::output::detail;
 use crate::output::one_line;
 use crate::output::or_dash;
 use sdm_proto::wire::v1;
+use serde::Serialize;
 
 /// The state, owner and attempt in one line.
 pub(super) fn standing_text(status: &v1::Standing) -> String {
@@ -28,7 +30,7 @@ pub(super) fn subject(txn: &v1::Transaction) -> String {
 
 /// The lines in which commands report their transaction.
 pub trait TransactionText {
-    /// The suffix that names the transaction in a result line.
+    /// The suffix that names the transaction in a result line, with `--verbose`.
     fn mark(&self) -> String;
     /// The message of a command that did not wait; `None` if the transaction has committed.
     fn unfinished(&self) -> Option<String>;
@@ -38,7 +40,7 @@ pub trait TransactionText {
 
 impl TransactionText for v1::Transaction {
     fn mark(&self) -> String {
-        format!("   txn {}", self.id)
+        detail(format!("   txn {}", self.id))
     }
 
     fn unfinished(&self) -> Option<String> {
@@ -53,12 +55,13 @@ impl TransactionText for v1::Transaction {
 
 impl Row for v1::Transaction {
     const HEADINGS: &'static [&'static str] =
-        &["TXN", "KIND", "STARTED", "PHASE", "SUMMARY", "BY", "REASON", "DETAILS"];
+        &["+TXN", "+KIND", "STARTED", "PHASE", "~SUMMARY", "+BY", "!REASON", "!DETAILS"];
     const EMPTY_TEXT: &'static str = "No transactions found.";
 
     fn cells(&self) -> Vec<String> {
         let why = match &self.refusal {
             Some(refusal) => format!("[{}] {}", refusal.reason, refusal.message),
+            None if self.phase == "committed" => detail(&self.phase_reason),
             None if self.last_error.is_empty() => self.phase_reason.clone(),
             None => format!("{}; last error: {}", self.phase_reason, self.last_error),
         };
@@ -72,6 +75,21 @@ impl Row for v1::Transaction {
             or_dash(&self.reason),
             why,
         ]
+    }
+}
+
+/// The row of an open transaction has its id, which the commands that abort or watch it need.
+#[derive(Serialize)]
+#[serde(transparent)]
+pub struct OpenTransaction(pub v1::Transaction);
+
+impl Row for OpenTransaction {
+    const HEADINGS: &'static [&'static str] =
+        &["TXN", "KIND", "STARTED", "PHASE", "!SUMMARY", "+BY", "!REASON", "!DETAILS"];
+    const EMPTY_TEXT: &'static str = v1::Transaction::EMPTY_TEXT;
+
+    fn cells(&self) -> Vec<String> {
+        self.0.cells()
     }
 }
 

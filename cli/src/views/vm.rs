@@ -31,14 +31,13 @@ fn backup_text(vm: &v1::Vm) -> String {
 }
 
 impl Row for v1::Vm {
-    const HEADINGS: &'static [&'static str] = &["NAME", "STATE", "HOST", "DISKS", "BACKUP", "HEALTH", "UUID"];
-    const EMPTY_TEXT: &'static str =
-        "No VMs found. To list all: sdm vm list; to create one: sdm vm create NAME --image FILE";
+    const HEADINGS: &'static [&'static str] =
+        &["NAME", "~STATE", "HOST", ">MEMORY", "ADDRESS", "+DISKS", "BACKUP", "HEALTH", "+UUID", "!ABSENT DISKS"];
+    const EMPTY_TEXT: &'static str = "No VMs found. To create one: sdm vm create NAME --image FILE";
 
     fn cells(&self) -> Vec<String> {
         let mut disks: Vec<_> = self.disks.iter().map(|disk| disk.disk.clone()).collect();
-        // They come first, so that a long list does not hide them.
-        disks.splice(0..0, self.absent_drives.iter().map(|drive| format!("({} is absent)", drive.device)));
+        let absent: Vec<&str> = self.absent_drives.iter().map(|drive| drive.device.as_str()).collect();
         if disks.len() > LISTED_DISKS_MAX {
             let others = disks.split_off(LISTED_DISKS_MAX - 1);
             disks.push(format!("and {} more", others.len()));
@@ -47,10 +46,13 @@ impl Row for v1::Vm {
             self.name.clone(),
             state_and_reason(self),
             hosts(self),
+            if self.memory_bytes == 0 { or_dash("") } else { bytes_text(self.memory_bytes) },
+            or_dash(self.addresses.first().map_or("", String::as_str)),
             disks.join(", "),
             backup_text(self),
             health_word(self.health.as_ref()),
             self.id.clone(),
+            absent.join(", "),
         ]
     }
 }
@@ -106,7 +108,7 @@ impl Fields for v1::Vm {
 }
 
 impl Row for v1::VmSnapshot {
-    const HEADINGS: &'static [&'static str] = &["NAME", "CREATED", "DISKS", "DESCRIPTION"];
+    const HEADINGS: &'static [&'static str] = &["NAME", "CREATED", "~DISKS", "~DESCRIPTION"];
     const EMPTY_TEXT: &'static str = "No snapshots found. Take one with: sdm vm snapshot VM NAME";
 
     fn cells(&self) -> Vec<String> {

@@ -98,12 +98,12 @@ impl Row for WorkerView {
         "STATE",
         "HEALTH",
         "ADDRESS",
-        ">ASSIGNMENTS",
-        "DOMAINS",
-        "UNREACHABLE",
-        "PREFIXES",
+        "+>ASSIGNMENTS",
+        "~DOMAINS",
+        "!UNREACHABLE",
+        "+PREFIXES",
         "VERSION",
-        "LIMIT",
+        "!LIMIT",
     ];
     const EMPTY_TEXT: &'static str = "No workers found. Run `sdm worker` on each host that has storage.";
 

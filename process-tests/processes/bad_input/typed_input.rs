@@ -23,10 +23,11 @@ fn sizes_and_durations_are_accepted_or_explained() {
     let create = |name: &str, size: &str| sdm.run(&["disk", "create", name, "--domain", "typed", "--size", size]);
     assert_eq!(create("printed", "10.0 GiB").result()["disk"]["virtual_size"], 10_u64 << 30);
     assert_eq!(sdm.done(&["disk", "resize", "printed", "+1.5 g"])["disk"]["virtual_size"], 23_u64 << 29);
+    assert!(create("bare", "10000000").stderr.contains("means 10000000 bytes"));
     create("comma", "1,5G").refusal().says(2, "BAD_SIZE", &["comma"]);
     let decimal = create("decimal", "10GB").refusal();
     decimal.says(2, "BAD_SIZE", &["10 × 10^9", "10 × 2^30"]);
-    for (size, bytes) in [("10GiB", 10_u64 << 30), ("10000000000", 10_000_003_072)] {
+    for (size, bytes) in [("10GiB", 10_u64 << 30), ("10000000000B", 10_000_003_072)] {
         assert!(decimal.hint().contains(size), "{decimal:?}");
         let created = create(size, size);
         assert!(!created.stderr.contains("warning"), "{created:?}");
@@ -186,7 +187,8 @@ fn lists_show_rate_limits() {
     for (noun, name) in [("domain", "limited"), ("worker", "host-1")] {
         sdm.done(&[noun, "limit", name, "1.5 GiB/s"]);
         let listed = sdm.run_for_people(&[noun, "list"]).stdout;
-        assert!(listed.lines().any(|line| line.starts_with(name) && line.contains("1.5 GiB/s")), "{listed}");
+        let below = listed.lines().skip_while(|line| !line.starts_with(name)).nth(1);
+        assert_eq!(below, Some("  limit: 1.5 GiB/s"), "{listed}");
     }
 }
 

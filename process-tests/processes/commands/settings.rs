@@ -35,7 +35,7 @@ fn a_change_takes_effect_once_and_is_recorded() {
 fn every_setting_accepts_both_of_its_listed_bounds() {
     let cluster = Cluster::start(&Topology::standard());
     let sdm = cluster.sdm();
-    let table = sdm.run_for_people(&["settings"]).stdout;
+    let table = sdm.run_for_people(&["settings", "--verbose"]).stdout;
     let settings = items(&sdm.done(&["settings"]));
     assert!(settings.iter().any(|setting| setting["key"] == "commit_size_min" && setting["min"] == 0));
     for setting in settings.iter().filter(|setting| setting["read_only"] == false) {

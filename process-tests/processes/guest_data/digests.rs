@@ -109,7 +109,7 @@ fn verify_reports_each_volume_also_beneath_a_running_guest() {
     let (code, check) = run_json(&["domain", "check", "fast", "--hash"]);
     assert_eq!((code, &check["verified"], &check["unverified"]), (0, &1.into(), &1.into()), "{check}");
     assert_eq!(check["volumes"][0]["volume_id"], leaf["id"]);
-    for line in [&["disk", "verify", "vm"][..], &["domain", "check", "fast", "--hash"]] {
+    for line in [&["disk", "verify", "vm", "-v"][..], &["domain", "check", "fast", "--hash", "-v"]] {
         let shown = fixture.sdm.run_for_people(line).stdout;
         let row = shown.lines().find(|row| row.contains(text_of(&leaf, "id"))).unwrap_or_default();
         assert!(row.contains("no checksum") && row.contains("guest") && shown.contains("1 of 2 volumes"), "{shown}");

@@ -173,7 +173,7 @@ fn follow_the_model(fixture: &Fixture, to: &str, seed: u64, format: &str, option
     let oldest = fixture.points().remove(0);
     fixture.done(&format!("replica restore r --point {oldest} --to fast"));
     fixture.assert_image(&fixture.leaf("web-restored"), format, &points[&oldest]);
-    let deleted = fixture.sdm.run_for_people(&["replica", "delete", "r", "--yes"]).stdout;
+    let deleted = fixture.sdm.run_for_people(&["replica", "delete", "r", "--yes", "-v"]).stdout;
     assert!(deleted.starts_with("done: ") && deleted.contains("until it is collected"), "{deleted}");
     fixture.refused("disk show r.web").says(3, "DISK_NOT_FOUND", &[]);
     assert!(!fixture.done("disk show web")["snapshots"].to_string().contains("\"r."), "an anchor is left");

@@ -66,7 +66,7 @@ fn compressed_file_is_verified_and_decompressed() {
     fixture.assert_holds("asked", &fixture.files.join("raw"));
 
     fixture.shell("qemu-img convert -f raw -O qcow2 raw image; zstd -q image; head -c 500000 image | zstd > half");
-    let line = ["disk", "import", &fixture.path("image.zst"), "--name", "packed-image", "--domain", "packed"];
+    let line = ["disk", "import", &fixture.path("image.zst"), "--name", "packed-image", "--domain", "packed", "-v"];
     let said = fixture.sdm.run_for_people(&line);
     assert!(said.stderr.contains("found a qcow2 image") && said.stderr.contains("compressed with zstd"), "{said:?}");
     fixture.assert_holds("image", &fixture.files.join("image"));

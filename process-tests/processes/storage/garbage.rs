@@ -112,7 +112,7 @@ fn trash_is_selected_by_disk_name_if_unambiguous() {
     let plan = sdm.done(&["disk", "delete", "twice", "--dry-run"]).to_string();
     assert!(plan.contains("deleted permanently and immediately") && plan.contains("--retention"), "{plan}");
     create(&sdm, "once", "share");
-    let deleted = sdm.run_for_people(&["disk", "delete", "once"]).stdout;
+    let deleted = sdm.run_for_people(&["disk", "delete", "once", "-v"]).stdout;
     assert!(deleted.contains("cannot be restored") && deleted.contains("until it is collected"), "{deleted}");
     sdm.done(&["gc", "run"]);
     sdm.done(&["domain", "set", "share", "--retention", "1h"]);

@@ -91,7 +91,7 @@ echo '"$sdm" hook "$@"' >>/etc/libvirt/hooks/qemu.d/sdm
 expect 0 "prepare --local-domain /srv/new/fast/" "changed  libvirtd.service starts at boot" "changed  the user libvirt-qemu is in the group sdm" \
   "changed  /etc/sdm/sdm.toml sets worker.vms" "changed  the domain fast is in /srv/new/fast" \
   "changed  /etc/sdm/tls/worker belongs to the user sdm" "changed  /var/lib/sdm/member belongs to the user sdm"
-[[ $(sdm disk create web --size 1M) == *"<source sdm='web'/>, then: sdm vm start"* ]]
+[[ $(sdm disk create web --size 1M) == *"next: sdm vm attach VM web --persistent"* ]]
 rm /run/restarts
 expect 0 "prepare --local-domain /srv/new/fast" "this host is prepared"
 [[ $output != *changed* && ! -e /run/restarts ]]

@@ -166,7 +166,7 @@ impl State {
         waits_for.retain(|lock| !merge_locks.contains(lock));
         let (mut steps, mut placements, log_entries) = self.shown_work(spec, &drafts);
         steps.extend(limit.map(|rate| format!("limit the job to {rate}")));
-        let mut warnings = self.shown_warnings(spec, &placements);
+        let mut warnings = self.shown_warnings(spec);
         warnings.extend(drafts.first().and_then(|draft| Merge::of(self, draft)?.warning()).map(str::to_owned));
         if drafts.iter().any(|draft| matches!(self.work_kind(draft), WorkKind::Job(job) if may_wait(self, &job))) {
             warnings.push("all job slots are in use, so the job may be queued; see `sdm job list`".to_owned());
@@ -290,8 +290,8 @@ impl State {
         }
     }
 
-    fn shown_warnings(&self, spec: &Spec, placements: &[PlacementShown]) -> Vec<String> {
-        let mut warnings = match spec {
+    fn shown_warnings(&self, spec: &Spec) -> Vec<String> {
+        match spec {
             Spec::DeleteDisk { disk } => {
                 [self.deletion_warnings(*disk), replicas::source_warnings(self, *disk)].concat()
             }
@@ -321,11 +321,7 @@ impl State {
             Spec::CreateSnapshot { disk, .. } => self.leaf_warnings(*disk),
             #[expect(unreachable_patterns, reason = "the groups include the operations above")]
             chain_plan_operations!() | special_operations!() | immediate_operations!() => Vec::new(),
-        };
-        if placements.iter().any(|placement| placement.reserved_bytes > 0) {
-            warnings.push("the space is reserved during the copy; the final usage may be lower".to_owned());
         }
-        warnings
     }
 }
 

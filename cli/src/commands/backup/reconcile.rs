@@ -77,7 +77,7 @@ impl Report for Reconciled {
             ">GARBAGE",
             ">DOT NAMES",
             ">OTHERS",
-            "FOUND OWNER",
+            "!FOUND OWNER",
             ">EPOCH",
         ]);
         for domain in &self.domains {

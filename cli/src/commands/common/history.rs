@@ -68,7 +68,7 @@ impl HistoryFilter {
 }
 
 /// A range of log entries whose records are absent from a result.
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 struct GapView {
     first_index: u64,
     last_index: u64,
@@ -98,7 +98,7 @@ impl GapView {
 }
 
 /// How complete a result is.
-#[derive(Default, Serialize)]
+#[derive(Clone, Default, Serialize)]
 pub struct Coverage {
     gaps: Vec<GapView>,
     /// Whether the limit left out older items.

@@ -43,6 +43,7 @@ pub fn show(progress: &mut Progress, txn: &v1::Transaction, live: Option<&v1::Jo
             progress.bytes(&phase, live.done_bytes, live.total_bytes, live.bytes_per_second);
         }
         None if txn.phase_reason.is_empty() => progress.state(&txn.phase),
+        None if txn.phase_reason.starts_with(&txn.phase) => progress.state(&txn.phase_reason),
         None => progress.state(&format!("{}: {}", txn.phase, txn.phase_reason)),
     }
 }

@@ -16,6 +16,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
 use crate::output::bytes_text;
+use crate::output::detail;
 use crate::transfer::Compression;
 use crate::transfer::ExportTarget;
 use crate::transfer::is_being_written;
@@ -123,7 +124,8 @@ impl Report for ExportResult {
         let compressed = compressed.map(|(method, bytes)| format!(", {} with {}", bytes_text(bytes), method.as_str()));
         let bytes = bytes_text(self.bytes);
         let compressed = compressed.unwrap_or_default();
-        format!("exported to {file}: {format}{bytes} (digest {}){compressed}\n", self.digest)
+        let digest = detail(format!(" (digest {})", self.digest));
+        format!("exported to {file}: {format}{bytes}{digest}{compressed}\n")
     }
 }
 

@@ -16,6 +16,7 @@ use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Progress;
 use crate::output::Report;
+use crate::output::is_verbose;
 use crate::transfer::import::Checksum;
 use crate::transfer::import::Compression;
 use crate::transfer::import::Conversion;
@@ -411,7 +412,8 @@ impl ImportDisk {
             context.printer.warn(&what, &format!("to import the whole disk: {IMPORT_CHAIN_HINT}"));
         }
         let mut progress = Progress::begin(&format!("import {}", self.disk()), context.printer.format);
-        if self.format.is_none() || input.compression.is_some() || input.member.is_some() {
+        let is_detected = self.format.is_none() || input.compression.is_some();
+        if input.member.is_some() || (is_detected && is_verbose()) {
             let member = input.member.as_ref().map(|name| format!("{name:?} of ")).unwrap_or_default();
             let packed =
                 input.compression.map(|kind| format!(", compressed with {}", kind.as_str())).unwrap_or_default();

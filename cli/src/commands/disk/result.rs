@@ -7,9 +7,11 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::age_text;
 use crate::output::bytes_text;
+use crate::output::detail;
 use crate::views::COLLECTION_PENDING;
 use crate::views::TransactionText;
 use sdm_client::transfer::ContentHash;
+use sdm_proto::text::shell_word;
 use sdm_proto::wire::v1;
 use serde::Serialize;
 
@@ -95,11 +97,10 @@ impl DiskResult {
         match (self.file_digest.as_deref(), stored) {
             (Some(file), Some(stored)) if !stored.is_empty() && file != stored => {
                 let bytes = self.file_bytes.unwrap_or_default();
-                let padded = format!(
-                    "the file's {bytes} bytes were padded with zeros to a multiple of 4 KiB; the stored \
-                         volume has digest {stored}\n"
-                );
-                (format!(", verified by digest {file}"), padded)
+                let stored = detail(format!("; the stored volume has digest {stored}"));
+                let padded =
+                    format!("the file's {bytes} bytes were padded with zeros to a multiple of 4 KiB{stored}\n");
+                (verified_by("digest", file), padded)
             }
             _ => (self.verified(), String::new()),
         }
@@ -109,8 +110,8 @@ impl DiskResult {
     fn restore_hint(&self) -> String {
         match self.transaction.outcome.as_ref().filter(|outcome| !outcome.trash_id.is_empty()) {
             None => format!(
-                "the disk cannot be restored: its domain does not retain deleted disks (sdm domain set DOMAIN \
-                 --retention 7d)\n{COLLECTION_PENDING}"
+                "the disk cannot be restored; to keep deleted disks: sdm domain set DOMAIN --retention 7d\n{}",
+                detail(COLLECTION_PENDING)
             ),
             Some(v1::Outcome { trash_id: id, kept_ms, .. }) => {
                 format!("the disk can be restored for {}: sdm gc trash restore {id}\n", age_text(*kept_ms))
@@ -122,10 +123,14 @@ impl DiskResult {
         let Some(outcome) = &self.transaction.outcome else { return String::new() };
         match (outcome.digest.as_str(), outcome.blake3.as_str()) {
             ("", "") => String::new(),
-            ("", hash) => format!(", verified by BLAKE3 {hash}"),
-            (digest, _) => format!(", verified by digest {digest}"),
+            ("", hash) => verified_by("BLAKE3", hash),
+            (digest, _) => verified_by("digest", digest),
         }
     }
+}
+
+fn verified_by(method: &str, hash: &str) -> String {
+    format!(", verified{}", detail(format!(" by {method} {hash}")))
 }
 
 impl Report for DiskResult {
@@ -142,30 +147,24 @@ impl Report for DiskResult {
         let name = &disk.name;
         let domain = &disk.domain;
         let format = &disk.format;
-        let id = &disk.id;
+        let ids = detail(format!("   id {}", disk.id)) + &mark;
         let size = bytes_text(disk.virtual_size);
-        let show = format!("next: sdm disk show {name}\n");
-        // A disk without a path is in a block domain, whose hosts may not be prepared for VMs.
-        let start = if disk.path.is_empty() {
-            show.clone()
-        } else {
-            format!("next: give a VM's definition a disk with <source sdm='{name}'/>, then: sdm vm start FILE\n")
-        };
+        let next = format!("next: sdm vm attach VM {} --persistent\n", shell_word(name));
         match self.verb {
-            Verb::Move => format!("disk {name} is on {domain} ({size}{}){mark}\n{show}", self.verified()),
+            Verb::Move => format!("disk {name} is on {domain} ({size}{}){mark}\n", self.verified()),
             Verb::Import => {
                 let (verified, padded) = self.imported();
-                format!("disk {name} is on {domain} ({format}, {size}{verified})   id {id}{mark}\n{padded}{start}")
+                format!("disk {name} is on {domain} ({format}, {size}{verified}){ids}\n{padded}{next}")
             }
             Verb::Clone => {
                 let kind = self.clone_kind.unwrap_or("new");
-                let why = self.clone_reason.as_deref().unwrap_or_default();
-                format!("disk {name} is on {domain} ({format}, {size}), a {kind} clone: {why}   id {id}{mark}\n{start}")
+                let why = format!(": {}", self.clone_reason.as_deref().unwrap_or_default());
+                // The reason for a linked clone is always that it costs nothing.
+                let why = if kind == "linked" { detail(why) } else { why };
+                format!("disk {name} is on {domain} ({format}, {size}), a {kind} clone{why}{ids}\n{next}")
             }
-            Verb::Change => format!("{}disk {name} is on {domain} ({format}, {size})\n{show}", txn.done()),
-            Verb::Create | Verb::Delete => {
-                format!("disk {name} is on {domain} ({format}, {size})   id {id}{mark}\n{start}")
-            }
+            Verb::Change => format!("{}disk {name} is on {domain} ({format}, {size})\n", txn.done()),
+            Verb::Create | Verb::Delete => format!("disk {name} is on {domain} ({format}, {size}){ids}\n{next}"),
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::output::Failure;
 use crate::output::Progress;
 use crate::output::Report;
 use crate::output::Table;
+use crate::output::detail;
 use crate::output::or_dash;
 use crate::output::plural;
 use crate::values::parse_reference;
@@ -59,10 +60,10 @@ fn differences(findings: &[v1::DomainFinding]) -> usize {
 
 impl Report for VerifyResult {
     fn text(&self) -> String {
-        let mut table = Table::new(&["VOLUME", "SNAPSHOT", "STATUS", "DETAIL"]);
+        let mut table = Table::new(&["VOLUME", "SNAPSHOT", "STATUS", "!DETAIL"]);
         for volume in &self.volumes {
             let detail = match (volume.message.as_str(), volume.digest.as_str()) {
-                ("", digest) if !digest.is_empty() => format!("digest {digest}"),
+                ("", digest) if !digest.is_empty() => detail(format!("digest {digest}")),
                 (message, _) => message.to_owned(),
             };
             table.row([

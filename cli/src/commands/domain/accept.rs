@@ -91,7 +91,7 @@ impl Accepted {
             return text
                 + "an earlier command was interrupted while it rewrote these LUNs, so their disks are not listed\n";
         }
-        let mut table = Table::new(&["DISK", "STATE", "AFTERWARDS", "NOTE"]);
+        let mut table = Table::new(&["DISK", "STATE", "AFTERWARDS", "!NOTE"]);
         for disk in disks {
             let afterwards = if disk.illegal { "illegal" } else { "" };
             table.row(vec![one_line(&disk.name), disk.state.clone(), afterwards.to_owned(), one_line(&disk.note)]);

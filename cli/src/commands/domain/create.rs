@@ -11,6 +11,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::is_verbose;
 use crate::values::parse_absolute_path;
 use crate::values::parse_name;
 use crate::values::parse_size;
@@ -81,13 +82,11 @@ struct Created(DomainResult);
 
 impl Report for Created {
     fn text(&self) -> String {
-        let text = self.0.text();
-        match (&self.0.domain, text.rsplit_once("next: ")) {
-            (Some(domain), Some((done, next))) => {
-                format!("{done}{}next: {next}", fields_text(&new_domain_fields(domain)))
-            }
-            _ => text,
+        let mut fields = self.0.domain.as_ref().map(new_domain_fields).unwrap_or_default();
+        if !is_verbose() {
+            fields.retain(|(label, _)| ["warning", ""].contains(label));
         }
+        self.0.text() + &fields_text(&fields)
     }
 }
 

@@ -41,6 +41,7 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::detail;
 use crate::values::milliseconds;
 use crate::values::parse_duration;
 use crate::values::parse_reference;
@@ -174,7 +175,7 @@ impl Report for DomainResult {
         }
         let done = self.transaction.done();
         let Some(v1::Domain { name, state, path, id, .. }) = &self.domain else { return done };
-        format!("{done}domain {name} is {state}: {path}   id {id}\nnext: sdm domain show {name}\n")
+        format!("{done}domain {name} is {state}: {path}{}\n", detail(format!("   id {id}")))
     }
 }
 

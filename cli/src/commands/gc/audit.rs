@@ -58,7 +58,7 @@ impl Report for Audited {
             let adopted = plural(summary.adopted, "orphan");
             return format!("{}: this request had already completed; it marked {adopted} as garbage\n", summary.domain);
         }
-        let mut table = Table::new(&["FINDING", "NAME", "DISK", "EVIDENCE", "ACTION"]);
+        let mut table = Table::new(&["FINDING", "NAME", "DISK", "!EVIDENCE", "!ACTION"]);
         for finding in &self.findings {
             table.row([
                 finding.kind.clone(),

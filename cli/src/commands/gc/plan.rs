@@ -53,7 +53,7 @@ pub struct ApplyPlan {
 
 impl Report for v1::CollectionPlan {
     fn text(&self) -> String {
-        let mut table = Table::new(&["GARBAGE", "KIND", "DOMAIN", ">BYTES", "NAMES", "EVIDENCE", "CHANGED"]);
+        let mut table = Table::new(&["GARBAGE", "KIND", "DOMAIN", ">BYTES", "!NAMES", "!EVIDENCE", "CHANGED"]);
         for item in &self.items {
             let row = item.garbage.clone().unwrap_or_default();
             let changed = if item.gone { "no longer exists" } else { &item.changed };

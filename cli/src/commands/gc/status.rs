@@ -44,7 +44,7 @@ impl Report for v1::GetGarbageStatusResponse {
             ">HELD",
             "NEXT DUE",
             "RETENTION",
-            "BLOCKED BY",
+            "!BLOCKED BY",
         ];
         let mut table = Table::new(headings);
         for row in &self.domains {
@@ -65,7 +65,7 @@ fn audits_text(status: &v1::GetGarbageStatusResponse) -> String {
     if !status.domains.iter().any(|row| is_audited(&row)) {
         return String::new();
     }
-    let mut table = Table::new(&["DOMAIN", "LAST AUDIT", ">ORPHANS", ">LOST", ">UNKNOWN", "NEXT AUDIT", "ERROR"]);
+    let mut table = Table::new(&["DOMAIN", "LAST AUDIT", ">ORPHANS", ">LOST", ">UNKNOWN", "NEXT AUDIT", "!ERROR"]);
     for row in status.domains.iter().filter(is_audited) {
         let last = row.last_audit.as_ref();
         let count = |of: fn(&v1::LastAudit) -> u64| last.map_or_else(|| "-".to_owned(), |last| of(last).to_string());

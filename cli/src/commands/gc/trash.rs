@@ -84,7 +84,10 @@ struct Trash {
 
 impl Report for Trash {
     fn text(&self) -> String {
-        let mut table = Table::new(&["TRASH", "DISK", "DOMAIN", ">BYTES", "DELETED", "EXPIRES", "STATE", "EVIDENCE"]);
+        if self.list.items.is_empty() {
+            return "The trash is empty. A domain keeps deleted disks only after: sdm domain set DOMAIN --retention 7d\n".to_owned();
+        }
+        let mut table = Table::new(&["TRASH", "DISK", "DOMAIN", ">BYTES", "DELETED", "EXPIRES", "STATE", "+EVIDENCE"]);
         for item in &self.list.items {
             let damage = if item.health.as_ref().is_some_and(v1::Health::is_damaged) { ", damaged" } else { "" };
             let lateness = if item.restorable { "" } else { ", too late to restore" };

@@ -147,6 +147,6 @@ fn not_mounted(path: &Path) -> Refusal {
 }
 
 fn start_hint(vm: Option<&str>) -> String {
-    vm.map(|name| format!("the VM is defined; start it on a host: sdm vm start {}\n", one_line(&shell_word(name))))
+    vm.map(|name| format!("next, on the host that is to run it: sdm vm start {}\n", one_line(&shell_word(name))))
         .unwrap_or_default()
 }

@@ -28,6 +28,7 @@ use crate::output::Failure;
 use crate::output::Progress;
 use crate::output::Report;
 use crate::output::bytes_text;
+use crate::output::detail;
 use crate::transfer::import::Conversion;
 use crate::values::parse_name;
 use crate::values::parse_optional_reference;
@@ -118,13 +119,17 @@ struct Restored {
 
 impl Report for Restored {
     fn text(&self) -> String {
-        let mut text = format!("restored point {} of replica {}\n", self.point, self.replica);
+        let mut text = format!("restored backup {} of {}\n", self.point, self.replica);
         for disk in self.disks.iter().filter_map(|result| result.disk.as_ref()) {
             let size = bytes_text(disk.virtual_size);
-            text += &format!("disk {} is on {} ({}, {size})\n", disk.name, disk.domain, disk.format);
+            let line = format!("disk {} is on {} ({}, {size})\n", disk.name, disk.domain, disk.format);
+            // Without a VM, the disks are the result.
+            text += &if self.vm.is_some() { detail(line) } else { line };
         }
         for disk in &self.replaced_disks {
-            text += &format!("an old disk is kept; when you no longer need it: sdm disk delete {disk}\n");
+            text += &format!(
+                "an old disk is kept with its snapshots; when you no longer need it: sdm disk delete {disk}\n"
+            );
         }
         for (disk, ranges) in &self.doubtful_ranges {
             text += &ranges_text(disk, ranges);

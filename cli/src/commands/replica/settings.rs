@@ -241,6 +241,11 @@ impl Settings {
         for (option, text) in options {
             warn_of_minutes(context.printer, option, text.map_or("", String::as_str));
         }
+        let months = self.keep.as_deref().and_then(|keep| keep.trim().strip_suffix('m')?.parse::<u32>().ok());
+        if let Some(months) = months {
+            let message = format!("--keep {months}m keeps only one point for each of {months} months");
+            context.printer.warn(&message, &format!("to keep recent points too: --keep 3,7d,{months}m"));
+        }
     }
 
     fn needs_level_10(&self) -> bool {

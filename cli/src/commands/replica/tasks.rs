@@ -3,6 +3,7 @@
 use crate::commands::common::task;
 use crate::commands::vm::definitions;
 use crate::commands::vm::notes;
+use crate::output::detail;
 use std::time::Duration;
 
 use clap::Args;
@@ -76,11 +77,8 @@ impl Report for SyncResult {
             return format!("started a sync of replica {replica}\nnext: sdm txn watch {}\n", self.transaction.id);
         };
         let why = if method_reason.is_empty() { String::new() } else { format!(", because {method_reason}") };
-        let expired: String = self.expired.iter().map(|name| format!("point {name} is gone\n")).collect();
-        format!(
-            "replica {replica} has the new point {name}: {}, {method}{why}\n{expired}",
-            bytes_text(*allocated_bytes)
-        )
+        let expired: String = self.expired.iter().map(|name| format!("the retention has dropped {name}\n")).collect();
+        format!("backed up {replica} as {name}: {}, {method}{why}\n{expired}", bytes_text(*allocated_bytes))
     }
 }
 
@@ -129,7 +127,7 @@ impl Report for DeletionResult {
             return unfinished;
         }
         if *has_waited {
-            return txn.done() + COLLECTION_PENDING;
+            return txn.done() + &detail(COLLECTION_PENDING);
         }
         format!("started the deletion of replica {replica}{}\nnext: sdm replica show {replica}\n", txn.mark())
     }

@@ -14,6 +14,8 @@ use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::detail;
+use crate::output::one_line;
 use crate::values::parse_name;
 use crate::values::parse_reference;
 use crate::views::DryRunView;
@@ -73,6 +75,8 @@ pub struct MoveVm {
 struct DiskResults {
     task_id: String,
     transactions: Vec<v1::Transaction>,
+    #[serde(skip)]
+    summary: String,
 }
 
 impl Report for DiskResults {
@@ -80,7 +84,8 @@ impl Report for DiskResults {
         if self.transactions.is_empty() {
             "no disk had to be changed\n".to_owned()
         } else {
-            self.transactions.iter().map(|txn| txn.done()).collect()
+            let steps: String = self.transactions.iter().map(TransactionText::done).collect();
+            format!("{}done: {}\n", detail(steps), one_line(&self.summary))
         }
     }
 }
@@ -106,7 +111,7 @@ async fn change_disks<A: MutationResponse>(
         return task::print_started(context, &txn);
     }
     let transactions = task::steps_of(context, &txn, &[step_kind]).await?;
-    notes::print(context, Some(DiskResults { task_id: txn.id, transactions }), notes)
+    notes::print(context, Some(DiskResults { task_id: txn.id, transactions, summary: txn.summary }), notes)
 }
 
 impl DeleteVmSnapshot {

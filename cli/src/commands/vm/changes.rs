@@ -254,10 +254,12 @@ impl EjectMedium {
             |name: &String| disks.iter().any(|found| !found.read_only && [&found.disk, &found.disk_id].contains(&name));
         let only_medium = if media.len() == 1 { Some(media[0].clone()) } else { None };
         let Some(disk) = disk.or(only_medium).filter(|disk| !is_hard_disk(disk)) else {
-            let message = format!(
-                "cannot tell which medium to eject; `sdm vm show` lists {}",
-                plural(media.len() as u64, "CD-ROM")
-            );
+            let message = match media.len() {
+                0 => "the VM has no medium now; only its definition may still have one".to_owned(),
+                count => {
+                    format!("cannot tell which medium to eject; `sdm vm show` lists {}", plural(count as u64, "CD-ROM"))
+                }
+            };
             return Err(Refusal::new(Class::Precondition, Reason::NotAttached, message)
                 .hint("name the disk: sdm vm eject VM DISK")
                 .into());

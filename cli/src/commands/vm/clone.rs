@@ -97,7 +97,7 @@ impl CloneVm {
         let names = self.new_names()?;
         let seed = self.seed.read(names.len())?;
         notes::warn(context, &seed_warnings::find(&seed, names.len()));
-        let request = self.request(names, &seed).await?;
+        let request = self.request(context, names, &seed).await?;
         task::require_tasks(context, "clones of VMs").await?;
         let send = async |header| {
             context.cluster.clone_vm(&v1::CloneVmRequest { header: Some(header), ..request.clone() }).await
@@ -121,7 +121,7 @@ impl CloneVm {
         failure
     }
 
-    async fn request(&self, names: Vec<String>, seed: &Seed) -> Result<v1::CloneVmRequest, Refusal> {
+    async fn request(&self, context: &Context, names: Vec<String>, seed: &Seed) -> Result<v1::CloneVmRequest, Refusal> {
         let (vm, xml) = match start::vm_name(&self.source) {
             Some(name) => (name.to_owned(), String::new()),
             None => (String::new(), start::read_file(&self.source).await?),
@@ -137,8 +137,8 @@ impl CloneVm {
             to_domain: parse_optional_reference("--to", self.to.as_deref())?,
             keep_tpm: self.keep_tpm,
             seed: self.seed.is_requested().then(|| seed::request(seed)),
-            settings: self.settings.read()?,
-            disk_size: parse_amount("--disk-size", self.disk_size.as_deref(), "G")?,
+            settings: self.settings.read(context.printer)?,
+            disk_size: parse_amount(context.printer, "--disk-size", self.disk_size.as_deref(), "G")?,
         })
     }
 

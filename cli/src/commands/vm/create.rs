@@ -187,8 +187,8 @@ impl CreateVm {
 
     async fn request(&self, context: &Context, seed: &Seed) -> Result<v1::CreateVmRequest, Failure> {
         let name = parse_name("NAME", &self.name)?.into();
-        let settings = self.settings.read()?;
-        let disk_size = parse_amount("--disk-size", self.disk_size.as_deref(), "G")?;
+        let settings = self.settings.read(context.printer)?;
+        let disk_size = parse_amount(context.printer, "--disk-size", self.disk_size.as_deref(), "G")?;
         task::require_tasks(context, "creations of VMs").await?;
         let disk = parse_optional_reference("--disk", self.disk.as_deref())?;
         let secure_boot = self.boot == Firmware::Secure;

@@ -14,10 +14,12 @@ use crate::commands::common::feature_level::require_level;
 use crate::commands::common::list_all;
 use crate::commands::common::submit::Change;
 use crate::commands::common::submit::plan_of;
+use crate::commands::domain::all_domains;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::detail;
 use crate::output::plural;
 use crate::values::parse_reference;
 use crate::views::COLLECTION_PENDING;
@@ -68,7 +70,7 @@ struct DeletionResult(VmResult);
 impl Report for DeletionResult {
     fn text(&self) -> String {
         let txn = &self.0.transaction;
-        txn.unfinished().unwrap_or_else(|| txn.done() + COLLECTION_PENDING)
+        txn.unfinished().unwrap_or_else(|| txn.done() + &detail(COLLECTION_PENDING))
     }
 }
 
@@ -128,7 +130,7 @@ impl DeleteVm {
         let header = self.change.mutation.header()?;
         // A repeated request no longer finds the VM.
         let notes = match vm_of(context, vm).await {
-            Ok(vm) => remaining_parts(context, &vm).await?,
+            Ok(vm) => [remaining_parts(context, &vm).await?, permanence(context, &vm, keep).await?].concat(),
             Err(_) => Vec::new(),
         };
         let ask = send_deletion(context, vm, keep, header.clone());
@@ -150,6 +152,17 @@ async fn send_deletion(
 ) -> Result<v1::DeleteVmResponse, sdm_client::Error> {
     let request = v1::DeleteVmRequest { header: Some(header), vm: vm.to_owned(), keep: keep.to_vec() };
     context.cluster.call(async |link| services::vms(link).delete_vm(request.clone()).await).await
+}
+
+/// A note if a disk will not be in the trash. Without a terminal, no prompt has said that.
+async fn permanence(context: &Context, vm: &v1::Vm, keep: &[String]) -> Result<Vec<String>, Failure> {
+    let is_kept = |disk: &v1::VmDisk| disk.read_only || keep.contains(&disk.disk) || keep.contains(&disk.disk_id);
+    let mut domains = all_domains(context).await?.items;
+    domains.retain(|domain| vm.disks.iter().any(|disk| disk.domain_id == domain.id && !is_kept(disk)));
+    let note = |v1::Domain { name, .. }| {
+        format!("domain {name} has no trash; to keep deleted disks: sdm domain set {name} --retention 7d")
+    };
+    Ok(domains.into_iter().filter(|domain| domain.retention_ms == 0).map(note).collect())
 }
 
 async fn remaining_parts(context: &Context, vm: &v1::Vm) -> Result<Vec<String>, Failure> {

@@ -54,10 +54,12 @@ use crate::commands::common::list_all;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::output::Format;
 use crate::values::parse_optional_reference;
 use crate::views::List;
 use crate::views::Shown;
 use clap::Subcommand;
+use futures_util::StreamExt;
 use sdm_client::services;
 use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::wire::v1;
@@ -65,6 +67,11 @@ use std::time::Duration;
 
 /// With a shorter `--timeout`, a host that does not answer would look like a cluster without a quorum.
 const ADDRESSES_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+
+/// A list does not wait longer for a guest agent or a host that hangs.
+const LISTED_ADDRESSES_WITHIN: Duration = Duration::from_secs(2);
+
+const ADDRESS_CALLS_MAX: usize = 32;
 
 #[derive(Subcommand, Debug)]
 #[command(defer = true)]
@@ -212,12 +219,30 @@ async fn list(context: &Context, host: Option<String>, running: bool, no_backup:
     });
     let mut list = list.await?.sorted_by(|vm| &vm.name);
     list.items.retain(|vm| !no_backup || (!vm.backup.is_empty() && vm.backup != "complete"));
+    // Scripts poll the JSON form, which must not wait for guests.
+    if context.printer.format == Format::Table && has_time_for_addresses(context) {
+        add_addresses(context, &mut list.items).await;
+    }
     context.printer.print(&list)
 }
 
+/// Adds the addresses that the hosts report in time.
+async fn add_addresses(context: &Context, vms: &mut [v1::Vm]) {
+    let running = futures_util::stream::iter(vms.iter_mut().filter(|vm| vm.state == "running"));
+    let asking = running.for_each_concurrent(ADDRESS_CALLS_MAX, async |vm| {
+        if let Ok(answer) = get(context, &vm.id, true).await {
+            vm.addresses = answer.vm.unwrap_or_default().addresses;
+        }
+    });
+    _ = tokio::time::timeout(LISTED_ADDRESSES_WITHIN, asking).await;
+}
+
+fn has_time_for_addresses(context: &Context) -> bool {
+    context.timeout().is_none_or(|timeout| timeout >= ADDRESSES_TIMEOUT_MIN)
+}
+
 async fn show(context: &Context, vm: &str) -> Result<ExitCode, Failure> {
-    let has_time = context.timeout().is_none_or(|timeout| timeout >= ADDRESSES_TIMEOUT_MIN);
-    context.printer.print(&Shown(get(context, vm, has_time).await?.vm.unwrap_or_default()))
+    context.printer.print(&Shown(get(context, vm, has_time_for_addresses(context)).await?.vm.unwrap_or_default()))
 }
 
 async fn get(context: &Context, vm: &str, with_addresses: bool) -> Result<v1::GetVmResponse, Failure> {

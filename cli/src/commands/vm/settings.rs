@@ -8,6 +8,8 @@ use crate::commands::common::submit::Change;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
+use crate::output::Printer;
+use crate::output::bytes_text;
 use crate::values::parse_size;
 use clap::Args;
 use sdm_client::services;
@@ -39,9 +41,9 @@ pub(super) struct SettingOptions {
 
 impl SettingOptions {
     /// `None` if no option is given.
-    pub fn read(&self) -> Result<Option<v1::VmSettings>, Refusal> {
+    pub fn read(&self, printer: Printer) -> Result<Option<v1::VmSettings>, Refusal> {
         let mut settings = v1::VmSettings {
-            memory_bytes: parse_amount("--memory", self.memory.as_deref(), "M")?,
+            memory_bytes: parse_amount(printer, "--memory", self.memory.as_deref(), "M")?,
             cpus: self.vcpus.unwrap_or(0),
             ..Default::default()
         };
@@ -57,11 +59,22 @@ impl SettingOptions {
     }
 }
 
+/// From here on, a number without a unit was probably meant in a smaller one.
+const BARE_BYTES_LIMIT: u64 = 1 << 40;
+
 /// A size in bytes, or 0 without one. A bare number has the unit that it has in virt-install.
-pub(super) fn parse_amount(option: &str, text: Option<&str>, unit: &str) -> Result<u64, Refusal> {
+pub(super) fn parse_amount(printer: Printer, option: &str, text: Option<&str>, unit: &str) -> Result<u64, Refusal> {
     let Some(text) = text.map(str::trim) else { return Ok(0) };
     let is_bare = text.ends_with(|letter: char| letter.is_ascii_digit());
-    parse_size(option, &format!("{text}{}", if is_bare { unit } else { "" }))
+    if !is_bare {
+        return parse_size(option, text);
+    }
+    let bytes = parse_size(option, &format!("{text}{unit}"))?;
+    if bytes >= BARE_BYTES_LIMIT {
+        let message = format!("{option}: {text} has no unit, so it means {text}{unit}, or {}", bytes_text(bytes));
+        printer.warn(&message, "add a unit, such as K, M or G");
+    }
+    Ok(bytes)
 }
 
 fn parse_network(text: &str) -> Result<v1::VmNetwork, Refusal> {
@@ -112,7 +125,7 @@ pub struct SetVm {
 impl SetVm {
     pub(super) async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let header = self.change.mutation.header()?;
-        let Some(settings) = self.settings.read()? else {
+        let Some(settings) = self.settings.read(context.printer)? else {
             let refusal = Refusal::new(Class::Invalid, Reason::Usage, "no setting is given");
             return Err(refusal
                 .hint("pass --memory, --vcpus, --network or --bridge; for others: sdm vm edit VM")
@@ -150,7 +163,7 @@ mod tests {
         for bad in ["a,b", "model=virtio", "bridge=br0,vlan=5"] {
             assert_eq!(shown(bad), None, "{bad}");
         }
-        let size = |text| parse_amount("--memory", Some(text), "M").unwrap();
+        let size = |text| parse_amount(Printer::new(Default::default()), "--memory", Some(text), "M").unwrap();
         assert_eq!([size("4096"), size("4G"), size(" 4 GiB ")], [4 << 30; 3]);
     }
 }

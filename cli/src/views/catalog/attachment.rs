@@ -15,7 +15,7 @@ fn owner(attachment: &v1::Attachment) -> String {
 
 impl Row for v1::Attachment {
     const HEADINGS: &'static [&'static str] =
-        &["DISK", "HOST", "ACCESS", "STATE", "OWNER", "TOKEN", "BY", "REASON", "FORMAT", "PATH"];
+        &["DISK", "HOST", "ACCESS", "STATE", "~OWNER", "TOKEN", "+BY", "!REASON", "+FORMAT", "+PATH"];
     const EMPTY_TEXT: &'static str = "No attachments found. Attach a disk with: sdm disk attach DISK --host WORKER";
 
     fn cells(&self) -> Vec<String> {

@@ -35,7 +35,7 @@ pub fn allocated_bytes(disk: &v1::Disk) -> u64 {
 
 impl Row for v1::Disk {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "KIND", "DOMAIN", "FORMAT", ">SIZE", ">ALLOCATED", ">VOLUMES", "STATE", "HEALTH", "CREATED", "ID"];
+        &["NAME", "KIND", "DOMAIN", "FORMAT", ">SIZE", ">ALLOCATED", "+>VOLUMES", "STATE", "HEALTH", "+CREATED", "+ID"];
     const EMPTY_TEXT: &'static str = "No disks or templates found.\nCreate a disk with: sdm disk create NAME \
         --domain DOMAIN --size 40GiB\nCreate a template with: sdm template make DISK NAME";
 
@@ -103,13 +103,13 @@ impl Report for v1::Disk {
             "VOLUME",
             "FORMAT",
             ">SIZE",
-            ">FILE",
+            "+>FILE",
             ">ALLOCATED",
             "ROLE",
-            "SNAPSHOT",
+            "~SNAPSHOT",
             "STATE",
-            "PARENT",
-            "DIGEST",
+            "+PARENT",
+            "+DIGEST",
         ]);
         for volume in &self.volumes {
             table.row([

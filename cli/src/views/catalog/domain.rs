@@ -77,15 +77,15 @@ impl Row for v1::Domain {
         "TYPE",
         "STATE",
         "HEALTH",
-        ">PROVISIONED",
+        "+>PROVISIONED",
         ">ALLOCATED",
         ">FREE",
         ">TOTAL",
         ">DISKS",
-        "WORKERS",
-        "PATH",
-        "LIMIT",
-        "DETAILS",
+        "+WORKERS",
+        "~PATH",
+        "!LIMIT",
+        "!DETAILS",
     ];
     const EMPTY_TEXT: &'static str = "No storage domains found. Create one with: sdm domain create NAME --path PATH";
 

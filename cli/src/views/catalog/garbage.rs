@@ -70,7 +70,7 @@ impl Fields for GarbageDetail {
 
 impl Row for v1::Garbage {
     const HEADINGS: &'static [&'static str] =
-        &["GARBAGE", "KIND", "STATE", "DOMAIN", ">BYTES", "WORKER", ">ATTEMPTS", "EVIDENCE", "LAST ERROR"];
+        &["GARBAGE", "KIND", "STATE", "DOMAIN", ">BYTES", "+WORKER", "+>ATTEMPTS", "~EVIDENCE", "!LAST ERROR"];
     const EMPTY_TEXT: &'static str = "No garbage found.";
 
     fn cells(&self) -> Vec<String> {

@@ -29,7 +29,7 @@ pub fn interval_and_next_text(settings: &v1::ReplicaSettings, next_ms: u64) -> S
     let hour = settings.at_seconds() / 3600;
     let minute = settings.at_seconds() / 60 % 60;
     let zone = settings.time_zone();
-    format!("every {every} from {hour:02}:{minute:02} {zone}; the next sync is in {}", age_text(next_ms))
+    format!("every {every} from {hour:02}:{minute:02} {zone}; the next one is in {}", age_text(next_ms))
 }
 
 fn is_copied(disk: &v1::ReplicaDisk) -> bool {
@@ -43,7 +43,7 @@ fn source_name(disk: &v1::ReplicaDisk) -> &str {
 
 impl Row for v1::Replica {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "STATE", "HEALTH", "DOMAIN", ">POINTS", ">AGE", ">NEXT", ">ALLOCATED", "DISKS"];
+        &["NAME", "STATE", "HEALTH", "DOMAIN", ">POINTS", ">AGE", ">NEXT", ">ALLOCATED", "~DISKS"];
     const EMPTY_TEXT: &'static str =
         "No replicas found. Create one with: sdm replica create NAME --disks DISK --to DOMAIN";
 
@@ -96,7 +96,7 @@ fn point_notes(replica: &v1::Replica, point: &v1::ReplicaPoint) -> String {
 }
 
 fn points_table(replica: &v1::Replica, shows_expired: bool) -> String {
-    let mut table = Table::new(&["POINT", "CREATED", ">ALLOCATED", "FROZEN", "VERIFIED", "NOTES", "METHOD"]);
+    let mut table = Table::new(&["POINT", "CREATED", ">ALLOCATED", "FROZEN", "VERIFIED", "!NOTES", "~METHOD"]);
     let shown: Vec<_> = replica.points.iter().filter(|point| shows_expired || !point.expired).collect();
     for point in &shown {
         let frozen = point.frozen.map_or("-", |frozen| if frozen { "yes" } else { "no" });

@@ -14,15 +14,15 @@ impl Row for v1::Snapshot {
     const HEADINGS: &'static [&'static str] = &[
         "NAME",
         "CREATED",
-        "FORMAT",
+        "+FORMAT",
         ">SIZE",
         ">ALLOCATED",
-        ">LAYERS",
+        "+>LAYERS",
         "STATE",
         ">SHARED BY",
         "FROZEN",
-        "DESCRIPTION",
-        "ID",
+        "!DESCRIPTION",
+        "+ID",
     ];
     const EMPTY_TEXT: &'static str = "No snapshots found. Create one with: sdm snapshot create DISK NAME";
 

@@ -30,7 +30,7 @@ impl Report for AttachPlanView {
         if self.images.is_empty() {
             return self.plan.text();
         }
-        let mut disks = Table::new(&["NAME", "KIND", "FORMAT", ">SIZE", ">VOLUMES", "STATE", "ID", "NAME IN OVIRT"]);
+        let mut disks = Table::new(&["NAME", "KIND", "FORMAT", ">SIZE", ">VOLUMES", "STATE", "+ID", "!NAME IN OVIRT"]);
         let mut findings = String::new();
         for image in &self.images {
             if !image.name.is_empty() {

@@ -43,7 +43,7 @@ impl Report for v1::GetVolumeResponse {
         if !volume.pending_merge.is_empty() {
             fields.push(("deleted snapshot", format!("its merge {}", volume.pending_merge)));
         }
-        let mut table = Table::new(&["DISK", "DOMAIN", "OVIRT METADATA", "PATH"]);
+        let mut table = Table::new(&["DISK", "DOMAIN", "OVIRT METADATA", "!PATH"]);
         for place in &self.places {
             let disk = place.disk.as_ref().map_or_else(|| "-".to_owned(), reference_text);
             let view = if place.projection_pending { "being written" } else { "up to date" };

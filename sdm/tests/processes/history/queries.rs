@@ -5,6 +5,7 @@ use sdm_proto::runtime::unix_ms;
 use sdm_state::tables::cluster::settings::Settings;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
+use sdm_test_processes::until;
 use serde_json::json;
 
 #[test]
@@ -22,7 +23,10 @@ fn every_member_tells_who_deleted_a_disk_after_the_state_has_pruned_it() {
     ask(&sdm, "snapshot create kept first");
     create("web-01");
     let deleted = sdm.done(&["disk", "delete", "web-01", "--reason", "replaced by web-02"])["transaction"].clone();
-    ask(&sdm, "bench txns --clients 1 --seconds 1");
+    until("a benchmark's transaction has finished in time", || {
+        let finished = sdm.run(&["bench", "txns", "--clients", "1", "--seconds", "1"]);
+        if finished.code == 0 { Ok(()) } else { Err(finished.stderr) }
+    });
 
     // node-c comes back with an archive that is older than its state.
     let (dir, old) = (archive_dir(&cluster, "node-c"), cluster.path("old-archive"));
@@ -44,7 +48,7 @@ fn every_member_tells_who_deleted_a_disk_after_the_state_has_pruned_it() {
     let mut answers = Vec::new();
     for member in cluster.member_names() {
         let sdm = cluster.sdm_at(&[&member]);
-        let line = ["txn", "list", "--object", "web-01", "--kind", "DISK-DELETE", "--since", "yesterday"];
+        let line = ["txn", "list", "--object", "web-01", "--kind", "DISK-DELETE", "--since", "yesterday", "-v"];
         let table = sdm.run_for_people(&line);
         for fact in [id, actor, text_of(&deleted, "began_at"), "replaced by web-02"] {
             assert!(table.stdout.contains(fact) && table.stdout.lines().count() == 2, "{fact}: {table:?}");
@@ -63,7 +67,7 @@ fn every_member_tells_who_deleted_a_disk_after_the_state_has_pruned_it() {
     await_repair(&cluster, "node-c", logged);
 
     assert_eq!(ask(&sdm, "disk show kept")["created_at"], kept["began_at"]);
-    assert!(sdm.run_for_people(&["disk", "list"]).stdout.contains(text_of(&kept, "began_at")));
+    assert!(sdm.run_for_people(&["disk", "list", "-v"]).stdout.contains(text_of(&kept, "began_at")));
     assert!(column(&sdm, "snapshot list kept", "created_at")[0].as_str() >= text_of(&kept, "began_at"));
     cluster.kill("node-c");
     let mut noops =
@@ -110,7 +114,7 @@ fn filters_limits_and_pages_select_the_right_records() {
         assert_eq!(log["truncated"], first > 0, "{limit}");
     }
     assert_eq!([1_199, 1_200].map(|n| ask(&sdm, &format!("txn list --limit {n}"))["truncated"] == true), [true, false]);
-    let table = sdm.run_for_people(&["txn", "list"]);
+    let table = sdm.run_for_people(&["txn", "list", "-v"]);
     assert_eq!(table.stdout.lines().count(), 1 + 100);
     assert!(table.stderr.contains("only the newest 100 matches"), "{}", table.stderr);
 

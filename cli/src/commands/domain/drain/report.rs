@@ -2,6 +2,7 @@
 
 use crate::output::Report;
 use crate::output::bytes_text;
+use crate::output::detail;
 use crate::output::plural;
 use sdm_proto::wire::v1;
 use serde::Serialize;
@@ -103,11 +104,12 @@ impl DrainReport {
         let mut text = if self.dry_run {
             format!("would move {disks} {route}; they need {bytes} of free space\n")
         } else {
-            format!("moved {disks} {route}, and copied {bytes}\n")
+            format!("moved {disks} {route}, whose files have {bytes}\n")
         };
         for disk in &self.moved {
             let copied = disk.bytes.map(|bytes| format!(": {}", bytes_text(bytes))).unwrap_or_default();
-            text.push_str(&format!("  {}{copied}\n", disk.name));
+            let line = format!("  {}{copied}\n", disk.name);
+            text.push_str(&if self.dry_run { line } else { detail(line) });
         }
         text
     }

@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[command(
     after_help = "Without a schedule or another setting, the command makes a point now. A VM with its own settings \
     no longer follows those of all VMs.\n\n\
-    Examples: sdm vm backup --all --to nas --at 02:00 --keep 7d,4w\n          \
+    Examples: sdm vm backup --all --to nas --at 02:00 --keep 3,7d,4w\n          \
     sdm vm backup web\n          \
     sdm vm backup db --every 1h --keep 24h,7d\n          \
     sdm vm backup scratch --off"
@@ -187,7 +187,7 @@ impl BackUpVm {
         let vm = self.vm.as_deref();
         let v1::GetVmBackupsResponse { policy, replicas, .. } = backups_of(context, vm.unwrap_or_default()).await?;
         let target = vm.map_or_else(|| "--all".to_owned(), |vm| shell_word(vm).to_string());
-        let next = if self.off { String::new() } else { format!("for a point now: sdm vm backup {target}\n") };
+        let next = if self.off { String::new() } else { format!("for a backup now: sdm vm backup {target}\n") };
         context.printer.print(&Scheduled { transaction, policy, replicas, next })
     }
 

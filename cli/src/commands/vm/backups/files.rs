@@ -113,7 +113,9 @@ pub(super) async fn restore(
     directory: &Path,
     header: &v1::MutationHeader,
 ) -> Result<ExitCode, Failure> {
-    if let Some(damage) = replica.damage.as_ref().filter(|_| point.damaged) {
+    if point.damaged
+        && let Some(damage) = &replica.damage
+    {
         return Err(Refusal::from(damage).into());
     }
     for disk in &point.missing {

@@ -137,12 +137,12 @@ impl RestoreVm {
             ..Default::default()
         };
         let kept = replica.disks.iter().find(|disk| !exists && disk.source_name == disk.source);
-        let name_hint = &match kept.filter(|_| self.new_name.is_none()) {
-            Some(v1::ReplicaDisk { source, .. }) => format!(
+        let name_hint = &match kept {
+            Some(v1::ReplicaDisk { source, .. }) if self.new_name.is_none() => format!(
                 "to bring the VM back, first rename the disk that it has left: sdm disk rename {source} NAME; for a \
                  copy, add --as NAME"
             ),
-            None => "choose another name with --as NAME".to_owned(),
+            Some(_) | None => "choose another name with --as NAME".to_owned(),
         };
         Restore { confirmed: &self.confirmed, change: &self.change, name_hint }.in_cluster(context, &request).await
     }
