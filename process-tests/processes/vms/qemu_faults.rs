@@ -5,6 +5,7 @@ use rustix::process::Signal;
 use sdm_test_cluster::rig::BYTES_PER_TABLE;
 use sdm_test_cluster::rig::DOMAIN_2;
 use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::Qemu;
 use sdm_test_cluster::rig::Rig;
@@ -71,7 +72,7 @@ fn the_start_and_the_status_name_the_needed_version_only_for_a_faulty_qemu() {
     for (qemu, needed) in [(Qemu::Faulty, &["10.0.11"; 2][..]), (Qemu::Fixed, &[])] {
         let Some(rig) = Rig::start(Layout { qemu, ..Layout::default() }) else { return };
         let vm = rig.create_vm("web", &["root"]);
-        let started = rig.sdm.run_for_people(&["vm", "start", &vm.xml_file()]);
+        let started = rig.sdm.run_for_people(&["vm", "start", &vm.xml_file(), "--verbose"]);
         assert_eq!((started.code, started.stderr.matches("upgrade QEMU").count()), (0, needed.len()), "{started:?}");
         await_faults(&rig, &["mirror-misses-writes", "discard-corrupts-qcow2"][..needed.len()]);
         let warnings = checks(&rig, "QEMU_FAULT");
@@ -81,6 +82,29 @@ fn the_start_and_the_status_name_the_needed_version_only_for_a_faulty_qemu() {
         }
         rig.sdm.done(&["vm", "stop", "web", "--force"]);
         assert_eq!(checks(&rig, "QEMU_FAULT"), [] as [Value; 0]);
+    }
+}
+
+#[test]
+fn discards_are_the_default_only_on_a_qemu_without_their_fault() {
+    for (qemu, expected) in [(Qemu::Faulty, 0), (Qemu::Fixed, 1)] {
+        let Some(rig) = Rig::start(Layout { qemu, ..Layout::two_hosts() }) else { return };
+        let (host, vm) = (rig.host(HOST_1), rig.create_vm("web", &["root"]));
+        let xml = std::fs::read_to_string(vm.xml_file()).unwrap().replace("<driver discard='unmap'/>", "");
+        std::fs::write(vm.xml_file(), xml).unwrap();
+        let discards = |xml: &str| xml.matches("discard='unmap'").count();
+        let started = host.sdm.run_for_people(&["vm", "start", &vm.xml_file()]);
+        assert_eq!((started.code, started.stderr.as_str()), (0, ""));
+        assert_eq!(discards(&host.virsh(&["dumpxml", "web"])), expected);
+
+        rig.sdm.done(&["disk", "create", "data", "--domain", DOMAIN_2, "--size", "1M"]);
+        assert_eq!(discards(&host.sdm.done(&["disk", "xml", "data"]).to_string()), expected);
+        rig.sdm.done(&["vm", "attach", "web", "data"]);
+        assert_eq!(discards(&host.virsh(&["dumpxml", "web"])), 2 * expected);
+
+        rig.sdm.done(&["vm", "stop", "web", "--force"]);
+        host.sdm.done(&["vm", "start", &vm.xml_file(), "--host", HOST_2, "--uri", &rig.migration_settings().0]);
+        assert_eq!(discards(&rig.host(HOST_2).virsh(&["dumpxml", "web"])), expected);
     }
 }
 

@@ -73,7 +73,7 @@ impl QemuFault {
                 first_affected: QemuRelease(0, 0, 0),
                 fixed: &[QemuRelease(10, 0, 11), QemuRelease(10, 2, 4), QemuRelease(11, 0, 2), QemuRelease(11, 1, 0)],
                 effect: "can corrupt a qcow2 volume if a guest discards or zeroes a cluster while it writes that cluster",
-                workaround: "give the VM's disks <driver discard='ignore'/>",
+                workaround: "remove discard='unmap' from the VM's definition (`sdm vm edit`), and restart the VM",
             },
             Self::IdeResetOverwritesSector => Facts {
                 first_affected: QemuRelease(0, 0, 0),
@@ -183,6 +183,12 @@ impl QemuBuild {
     #[must_use]
     pub fn has(&self, fault: QemuFault) -> bool {
         self.faults.contains(&fault)
+    }
+
+    /// Whether sdm may turn discards on for a disk whose definition does not decide that.
+    #[must_use]
+    pub fn discards_safely(&self) -> bool {
+        !self.has(QemuFault::DiscardCorruptsQcow2)
     }
 
     /// Leaves out the faults that cannot damage a VM with these disks.

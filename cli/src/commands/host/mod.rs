@@ -30,6 +30,7 @@ mod system;
 mod vms;
 
 pub(super) use qemu::installed_devices;
+pub(super) use qemu::installed_qemu;
 pub(super) use vms::HOOK;
 pub(super) use vms::is_hook_loaded;
 

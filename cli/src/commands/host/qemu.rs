@@ -3,6 +3,7 @@
 use super::steps::Steps;
 use super::system;
 use crate::configuration::Configuration;
+use sdm_proto::vm::Backport;
 use sdm_proto::vm::QemuBuild;
 use std::collections::BTreeSet;
 
@@ -24,14 +25,17 @@ fn device_names(list: &str) -> BTreeSet<String> {
     names.map(str::to_owned).collect()
 }
 
+/// The QEMU that a VM gets if it starts on this host now. `None` if it has no QEMU.
+pub fn installed_qemu(backports: &[Backport]) -> Option<QemuBuild> {
+    let output = programs().iter().find_map(|program| system::run(program, &["--version"]).ok())?;
+    QemuBuild::from_version_output(&output, backports)
+}
+
 /// `sdm status` reports the QEMU of each running VM, which can be older.
 pub fn check(steps: &mut Steps, configuration: &Configuration) {
-    let programs = programs();
-    let output = programs.iter().find_map(|program| system::run(program, &["--version"]).ok());
-    let qemu = output.and_then(|output| QemuBuild::from_version_output(&output, &configuration.qemu_backports()));
-    let Some(qemu) = qemu else {
+    let Some(qemu) = installed_qemu(&configuration.qemu_backports()) else {
         let requirement =
-            format!("{} tells its version, so that its known faults can be checked", programs.join(" or "));
+            format!("{} tells its version, so that its known faults can be checked", programs().join(" or "));
         steps.require(STEP, &requirement, false, &system::install_hint("qemu-system-x86", "qemu-kvm"));
         return;
     };

@@ -1,5 +1,6 @@
 //! Looks up the chains of disks for libvirt's XML, and implements `sdm disk xml`.
 
+use crate::commands::host::installed_qemu;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -50,6 +51,7 @@ impl Report for Elements {
 impl DiskXml {
     pub async fn run(self, context: &Context) -> Result<ExitCode, Failure> {
         let (device, bus) = target(self.device.as_deref(), self.bus.as_deref())?;
+        let may_discard = installed_qemu(&context.qemu_backports).is_some_and(|qemu| qemu.discards_safely());
         let mut elements = Vec::new();
         for disk in lookup(context, vec![parse_reference("DISK", &self.disk)?]).await? {
             let chain = chain_of(&disk)?;
@@ -58,7 +60,7 @@ impl DiskXml {
             let lease = if needs_lease { chain.last().map(xml::lease_element) } else { None };
             let device = device.clone();
             let bus = bus.clone();
-            let discards = !disk.preallocated && !read_only;
+            let discards = may_discard && !disk.preallocated && !read_only;
             let disk = VmDisk {
                 device,
                 bus,

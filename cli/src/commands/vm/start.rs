@@ -7,12 +7,15 @@ use super::disks::lookup;
 use super::local_host;
 use super::several;
 use super::virsh;
+use crate::commands::host::installed_qemu;
 use crate::commands::worker::admin::worker_of;
 use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
 use crate::output::Report;
+use crate::output::detail;
+use crate::output::is_verbose;
 use crate::output::one_line;
 use crate::values::parse_duration;
 use crate::values::parse_reference;
@@ -30,6 +33,7 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::quoted;
 use sdm_proto::text::shell_word;
+use sdm_proto::vm::QemuFault;
 use sdm_proto::vm::default_ids;
 use sdm_proto::wire::v1;
 use serde::Serialize;
@@ -86,7 +90,7 @@ impl Report for StartResult {
     fn text(&self) -> String {
         match &self.xml {
             Some(xml) => xml.lines().map(|line| format!("{line}\n")).collect(),
-            None => format!("started VM {}   uuid {}\nnext: sdm vm show {1}\n", one_line(&self.name), self.id),
+            None => format!("started VM {}{}\n", one_line(&self.name), detail(format!("   uuid {}", self.id))),
         }
     }
 }
@@ -144,8 +148,9 @@ impl StartVm {
                 if failure.refusal.reason != Reason::VmNotDefined {
                     return failure;
                 }
-                let cause = io::Error::other("there is no such file, and the cluster has no definition of that name");
-                unreadable(name.as_ref(), &cause).hint(failure.refusal.hint).into()
+                let message =
+                    format!("the cluster has no definition of VM {}, and there is no such file", quoted(name));
+                Refusal::new(Class::Invalid, Reason::BadVmDefinition, message).hint(failure.refusal.hint).into()
             })?,
         };
         let template = Template::parse(&text).map_err(Refusal::from)?;
@@ -158,10 +163,17 @@ impl StartVm {
             Some(id) => id,
             None => id_for(context, template.name()).await?,
         };
-        let mut xml = fill(context, &template, id).await?;
         let remote = self.remote_host(context).await?;
-        if let Some(host) = remote.as_ref().filter(|_| !self.dry_run) {
-            self.start_on(context, host, &template, id).await?;
+        let qemu = match &remote {
+            Some(host) => virsh::qemu_at(&self.uri_of(host)).await,
+            None => installed_qemu(&context.qemu_backports),
+        };
+        let may_discard = qemu.is_some_and(|qemu| qemu.discards_safely());
+        let mut xml = fill(context, &template, id, may_discard).await?;
+        if let Some(host) = &remote
+            && !self.dry_run
+        {
+            self.start_on(context, host, &template, id, may_discard).await?;
         } else if !self.dry_run {
             local_host::refuse_start_in_standalone(context, template.name(), is_stored).await?;
             let libvirt = Libvirt::new(self.libvirt_socket.clone()).with_backports(context.qemu_backports.clone());
@@ -183,7 +195,7 @@ impl StartVm {
                     return Err(refusal.into());
                 }
                 id = defined.unwrap_or(id);
-                xml = fill(context, &template, id).await?;
+                xml = fill(context, &template, id, may_discard).await?;
             }
             warn_of_qemu_faults(context, &libvirt, id).await;
         }
@@ -204,17 +216,24 @@ impl StartVm {
         Ok(Some(worker).filter(|worker| context.own_worker.as_ref() != Some(&worker.name)))
     }
 
+    fn uri_of(&self, host: &v1::Worker) -> String {
+        virsh::uri_of_host(self.uri.as_deref().unwrap_or(virsh::REMOTE_URI), &host.name)
+    }
+
     async fn start_on(
         &self,
         context: &Context,
         host: &v1::Worker,
         template: &Template,
         id: Uuid,
+        may_discard: bool,
     ) -> Result<(), Failure> {
-        let uri = virsh::uri_of_host(self.uri.as_deref().unwrap_or(virsh::REMOTE_URI), &host.name);
+        let uri = self.uri_of(host);
         context.in_flight.set(Begun::Change(format!("sdm vm show {}", shell_word(template.name()))));
         for start in 1.. {
-            let Err(message) = virsh::create(&uri, &fill(context, template, id).await?).await? else { break };
+            let Err(message) = virsh::create(&uri, &fill(context, template, id, may_discard).await?).await? else {
+                break;
+            };
             if message.contains(virsh::NOT_CONNECTED) {
                 let message = format!("virsh cannot reach host {}: {message}", host.name);
                 return Err(Refusal::new(Class::Precondition, Reason::LibvirtRefused, message)
@@ -242,7 +261,10 @@ async fn warn_of_qemu_faults(context: &Context, libvirt: &Libvirt, vm: Uuid) {
     let (Ok(qemu), Ok(described)) = (libvirt.qemu(vm).await, libvirt.describe(vm).await) else { return };
     let qemu = qemu.for_disks(&described.disks);
     for fault in &qemu.faults {
-        context.printer.warn(&qemu.warning(*fault), &qemu.hint(*fault));
+        let is_guarded = *fault == QemuFault::MirrorMissesWrites;
+        if !is_guarded || is_verbose() {
+            context.printer.warn(&qemu.warning(*fault), &qemu.hint(*fault));
+        }
     }
 }
 
@@ -304,13 +326,13 @@ fn unreadable(file: &Path, error: &io::Error) -> Refusal {
         .hint("pass a libvirt XML file, whose root is <domain>")
 }
 
-async fn fill(context: &Context, template: &Template, id: Uuid) -> Result<String, Failure> {
+async fn fill(context: &Context, template: &Template, id: Uuid, may_discard: bool) -> Result<String, Failure> {
     let named = template.disks();
     let found = lookup(context, named.iter().map(|disk| disk.disk.clone()).collect()).await?;
     let mut filled = Vec::new();
     for (named, found) in named.iter().zip(&found) {
         let leased = found.sanlock && !named.read_only;
-        let discards = !found.preallocated && !named.read_only;
+        let discards = may_discard && !found.preallocated && !named.read_only;
         filled.push(FilledDisk { chain: chain_of(found)?, leased, discards });
     }
     Ok(template.fill(&filled, id))
@@ -325,7 +347,7 @@ fn refusal_of(error: HypervisorError, is_active: bool) -> Refusal {
     let (reason, hint) = if message.contains(paths::ROOT) && message.contains("No such file") {
         (
             Reason::HookMissing,
-            "run `sdm host prepare` as root, which installs /etc/libvirt/hooks/qemu.d/sdm and restarts libvirtd",
+            "on that host, run `sdm host prepare` as root, which installs /etc/libvirt/hooks/qemu.d/sdm and restarts libvirtd",
         )
     } else if message.contains("nesting too deep") {
         (
@@ -350,7 +372,7 @@ fn refusal_of(error: HypervisorError, is_active: bool) -> Refusal {
     } else if !error.hint().is_empty() {
         (Reason::LibvirtRefused, error.hint())
     } else {
-        (Reason::LibvirtRefused, "add --dry-run to see the definition that libvirt received")
+        (Reason::LibvirtRefused, "`sdm vm start VM --dry-run` shows the definition that libvirt received")
     };
     Refusal::new(Class::Precondition, reason, format!("libvirt did not start the VM: {}", message.trim())).hint(hint)
 }

@@ -6,6 +6,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::text::shell_word;
+use sdm_proto::vm::QemuBuild;
 use sdm_proto::wire::v1;
 use std::io;
 use std::io::Write;
@@ -53,6 +54,14 @@ pub(super) async fn create(uri: &str, xml: &str) -> Result<Result<(), String>, R
     let cause: Vec<&str> =
         lines.filter(|line| !line.is_empty() && !line.starts_with("Failed to create domain")).collect();
     Ok(if output.status.success() { Ok(()) } else { Err(cause.join("\n")) })
+}
+
+/// The QEMU of another host. libvirt does not name the build, so no backport counts.
+pub(super) async fn qemu_at(uri: &str) -> Option<QemuBuild> {
+    let output = command(uri).arg("version").output().await.ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let release = text.lines().find_map(|line| line.strip_prefix("Running hypervisor: QEMU "))?;
+    Some(QemuBuild::new(release.trim().parse().ok()?, "", &[]))
 }
 
 fn command(uri: &str) -> Command {

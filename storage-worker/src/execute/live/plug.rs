@@ -71,6 +71,7 @@ impl Live<'_> {
         if self.order.action == LiveAction::Insert {
             return self.try_insert(vm, disk).await;
         }
+        let qemu = self.hypervisor()?.qemu(self.order.vm).await?;
         let (device, bus) = match choose_device(vm, &self.order.device, &self.order.bus) {
             Ok(chosen) => chosen,
             Err(refusal) => return Ok(Some(refusal)),
@@ -82,7 +83,7 @@ impl Live<'_> {
         step("live.plug.leased")?;
         let chain = disk.old.layers.clone();
         let read_only = disk.read_only;
-        let discards = !disk.preallocated && !disk.read_only;
+        let discards = qemu.discards_safely() && !disk.preallocated && !disk.read_only;
         let element = VmDisk {
             device,
             bus,
