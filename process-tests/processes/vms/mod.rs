@@ -6,6 +6,7 @@ mod adoption;
 mod block_domains;
 mod commands;
 mod definitions;
+mod first_day;
 mod foreign_chains;
 mod guest;
 mod hook;
