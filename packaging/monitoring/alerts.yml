@@ -248,7 +248,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A transaction that copies no data has run for {{ $value | humanizeDuration }}.
-          hint: "`sdm txn list` shows it, and `sdm explain TXN` says who must act."
+          hint: "`sdm txn list --open` shows it, and `sdm explain TXN` says who must act."
       # The next three rules cover the checks of `sdm status` that have no rule above.
       - alert: SdmHealthError
         expr: >-

@@ -31,6 +31,7 @@ pub use catalog::garbage::GarbageDetail;
 pub use catalog::replica::ReplicaDetail;
 pub use catalog::replica::schedule_text;
 pub use catalog::storage::storage_fields;
+pub use catalog::storage::storage_warnings;
 pub use catalog::survey::AttachPlanView;
 pub use certificate::IdentityView;
 pub use dry_run::DryRunView;

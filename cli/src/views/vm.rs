@@ -32,7 +32,7 @@ fn backup_text(vm: &v1::Vm) -> String {
 
 impl Row for v1::Vm {
     const HEADINGS: &'static [&'static str] =
-        &["NAME", "~STATE", "HOST", ">MEMORY", "ADDRESS", "+DISKS", "BACKUP", "HEALTH", "+UUID", "!ABSENT DISKS"];
+        &["NAME", "STATE", "HOST", ">MEMORY", "ADDRESS", "+DISKS", "BACKUP", "HEALTH", "+UUID", "!ABSENT DISKS"];
     const EMPTY_TEXT: &'static str = "No VMs found. To create one: sdm vm create NAME --image FILE";
 
     fn cells(&self) -> Vec<String> {

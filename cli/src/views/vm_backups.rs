@@ -88,7 +88,7 @@ impl VmBackups {
     }
 
     fn overview(&self) -> String {
-        let mut table = Table::new(&["VM", "~BACKUP", "STATE", "DOMAIN", "SCHEDULE", ">POINTS", ">AGE", ">SIZE"]);
+        let mut table = Table::new(&["VM", "BACKUP", "STATE", "DOMAIN", "SCHEDULE", ">POINTS", ">AGE", ">SIZE"]);
         for replica in &self.replicas {
             let schedule = match (replica.next_sync_in_ms, replica.follows_policy) {
                 (None, _) => "none",

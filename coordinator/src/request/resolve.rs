@@ -242,7 +242,7 @@ pub(crate) fn unknown_txn(state: &State, id: TxnId) -> Refusal {
     Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("there is no transaction {id}")).hint(format!(
         "a request that was refused before it began (unknown name, invalid value) is not recorded and \
              changed nothing; a finished transaction is forgotten after {} h, or once {} newer ones have \
-             finished; see sdm txn list",
+             finished; see sdm txn list --verbose",
         settings.request_window_ms / 3_600_000,
         settings.finished_txns_max
     ))

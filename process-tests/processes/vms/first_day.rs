@@ -74,7 +74,8 @@ fn each_command_prints_what_the_page_shows() {
     std::fs::create_dir(&directory).unwrap();
     std::fs::write(directory.join("id_ed25519.pub"), KEY).unwrap();
     let shell = |line: &str| {
-        let line = format!("cd '{}' && TZ=UTC {line}", directory.display());
+        let endpoints = rig.sdm.endpoints.join(",");
+        let line = format!("cd '{}' && export TZ=UTC SDM_ENDPOINTS={endpoints} && {line}", directory.display());
         let finished = host.start_program("sh", &["-c", &line]).finish();
         assert_eq!(finished.code, 0, "{finished:?}");
         finished

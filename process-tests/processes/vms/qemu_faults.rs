@@ -89,13 +89,16 @@ fn the_start_and_the_status_name_the_needed_version_only_for_a_faulty_qemu() {
 fn discards_are_the_default_only_on_a_qemu_without_their_fault() {
     for (qemu, expected) in [(Qemu::Faulty, 0), (Qemu::Fixed, 1)] {
         let Some(rig) = Rig::start(Layout { qemu, ..Layout::two_hosts() }) else { return };
-        let (host, vm) = (rig.host(HOST_1), rig.create_vm("web", &["root"]));
-        let xml = std::fs::read_to_string(vm.xml_file()).unwrap().replace("<driver discard='unmap'/>", "");
-        std::fs::write(vm.xml_file(), xml).unwrap();
+        let (host, mut vm) = (rig.host(HOST_1), rig.create_vm_with_size("web", &["root"], 2 << 30));
+        vm.sparse_disks.clear();
         let discards = |xml: &str| xml.matches("discard='unmap'").count();
         let started = host.sdm.run_for_people(&["vm", "start", &vm.xml_file()]);
         assert_eq!((started.code, started.stderr.as_str()), (0, ""));
         assert_eq!(discards(&host.virsh(&["dumpxml", "web"])), expected);
+
+        rig.idle_qemu(&vm);
+        let plan = rig.sdm.done(&[MOVE, &["--dry-run"]].concat()).to_string();
+        assert_eq!(plan.contains("sdm snapshot create root"), expected == 0, "{plan}");
 
         rig.sdm.done(&["disk", "create", "data", "--domain", DOMAIN_2, "--size", "1M"]);
         assert_eq!(discards(&host.sdm.done(&["disk", "xml", "data"]).to_string()), expected);

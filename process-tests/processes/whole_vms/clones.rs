@@ -90,8 +90,8 @@ fn a_seed_belongs_to_one_clone() {
     assert!(!fixture.xml("c").contains("b-seed"));
     assert_has(&content(&fixture, "c-seed").0, &["\"c\""]);
     for vm in ["a", "b", "c"] {
-        let deleted = fixture.cluster.sdm().run_for_people(&["vm", "delete", vm]).stdout;
-        assert_has(&deleted, &["done: delete VM", "until it is collected"]);
+        let deleted = fixture.cluster.sdm().run_for_people(&["vm", "delete", vm, "-v"]).stdout;
+        assert_has(&deleted, &["done: delete VM", "has no trash", "until it is collected"]);
     }
     assert_eq!(fixture.names("disk"), "data extra iso root");
 }

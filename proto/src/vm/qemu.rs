@@ -73,7 +73,7 @@ impl QemuFault {
                 first_affected: QemuRelease(0, 0, 0),
                 fixed: &[QemuRelease(10, 0, 11), QemuRelease(10, 2, 4), QemuRelease(11, 0, 2), QemuRelease(11, 1, 0)],
                 effect: "can corrupt a qcow2 volume if a guest discards or zeroes a cluster while it writes that cluster",
-                workaround: "remove discard='unmap' from the VM's definition (`sdm vm edit`), and restart the VM",
+                workaround: "restart each VM, after removing any discard='unmap' from its definition",
             },
             Self::IdeResetOverwritesSector => Facts {
                 first_affected: QemuRelease(0, 0, 0),
@@ -189,6 +189,13 @@ impl QemuBuild {
     #[must_use]
     pub fn discards_safely(&self) -> bool {
         !self.has(QemuFault::DiscardCorruptsQcow2)
+    }
+
+    /// Whether the VM of this report probably runs without discards. A backport looks the same.
+    #[must_use]
+    pub fn may_lack_discards(&self) -> bool {
+        let fault = QemuFault::DiscardCorruptsQcow2;
+        self.release.is_none_or(|release| fault.affects(release)) && !self.has(fault)
     }
 
     /// Leaves out the faults that cannot damage a VM with these disks.

@@ -67,12 +67,7 @@ impl Guest {
         let element = |(index, disk): (usize, &&str)| {
             let disk = escape(*disk);
             let device = device(index);
-            data_disk(
-                index,
-                &format!(
-                    "<disk><driver discard='unmap'/><source sdm='{disk}'/><target dev='{device}' bus='virtio'/></disk>"
-                ),
-            )
+            data_disk(index, &format!("<disk><source sdm='{disk}'/><target dev='{device}' bus='virtio'/></disk>"))
         };
         self.xml_with(&disks.iter().enumerate().map(element).collect::<Vec<_>>().join("\n    "))
     }

@@ -5,16 +5,25 @@ use crate::plan::conditions::Intent;
 use crate::runs;
 use crate::shared_storage::block;
 use crate::state::State;
+use crate::tables::catalog::Format;
 use crate::tables::txn::Spec;
 use crate::tables::txn::domain_spec::DomainChange;
 use sdm_proto::block::LunExtents;
+use sdm_proto::human::bytes_text;
+use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
+
+/// Fewer holes are not worth a warning.
+const HOLE_BYTES_MIN: u64 = 1 << 30;
 
 #[must_use]
 pub fn cautions(state: &State, spec: &Spec, intent: Intent) -> Vec<String> {
     let mut warnings = conditions::warnings(state, spec, intent);
     if let Spec::Domain(DomainChange::Drain { domain, lun, is_on: true }) = spec {
         warnings.extend(last_free_space(state, *domain, lun));
+    }
+    if let Spec::MoveDisk { disk, to } | Spec::RelocateDisk { disk, to } = spec {
+        warnings.extend(lost_holes(state, *disk, *to));
     }
     if let Spec::SnapshotVm { vm, .. } = spec
         && let Some(run) = state.runs.get(vm)
@@ -24,6 +33,23 @@ pub fn cautions(state: &State, spec: &Spec, intent: Intent) -> Vec<String> {
         }
     }
     warnings
+}
+
+/// Without discards, QEMU's mirror allocates the holes of a raw leaf. A LUN has no holes in any case.
+fn lost_holes(state: &State, disk: DiskId, to: DomainId) -> Option<String> {
+    let qemu = runs::run_of_disk(state, disk)?.sides.first()?.qemu.as_ref()?;
+    let leaf = state.chain(disk).last()?;
+    let hole_bytes = leaf.virtual_size.saturating_sub(leaf.allocated_bytes);
+    let is_sparse_raw = leaf.format == Format::Raw && hole_bytes >= HOLE_BYTES_MIN;
+    if !is_sparse_raw || !qemu.may_lack_discards() || state.domains.get(&to)?.location.is_block() {
+        return None;
+    }
+    let name = &state.disks.get(&disk)?.name;
+    Some(format!(
+        "sdm leaves discards off on {qemu}, and the move then allocates all {} of disk {name}; to keep it sparse, first \
+         run: sdm snapshot create {name} before-move",
+        bytes_text(leaf.virtual_size)
+    ))
 }
 
 /// Warns if the mark on a LUN leaves its domain without a free extent.

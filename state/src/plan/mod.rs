@@ -209,7 +209,7 @@ impl State {
     pub(crate) fn known_txn(&self, id: TxnId) -> Result<&Txn, Refusal> {
         self.txns.get(&id).ok_or_else(|| {
             Refusal::new(Class::NotFound, Reason::TxnNotFound, format!("transaction {id} does not exist"))
-                .hint("sdm txn list")
+                .hint("sdm txn list --verbose")
         })
     }
 

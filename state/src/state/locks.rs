@@ -130,7 +130,7 @@ impl State {
                          explain {first}"
                 )
             }
-            None => "wait for the lock (--wait-lock 5m), or inspect it: sdm lock list, sdm txn list".to_owned(),
+            None => "wait for the lock (--wait-lock 5m), or inspect it: sdm lock list, sdm txn list --open".to_owned(),
         };
         let mut refusal = Refusal::new(Class::Precondition, Reason::Locked, message).hint(hint);
         for lock in blockers.iter().filter_map(|id| self.locks.get(id)) {

@@ -26,9 +26,9 @@ use crate::transfer::import::Input;
 use crate::transfer::import::InputOptions;
 use crate::transfer::import::Location;
 use crate::transfer::show_transfer;
+use crate::values::parse_disk_size;
 use crate::values::parse_name;
 use crate::values::parse_optional_reference;
-use crate::values::parse_size;
 use clap::Args;
 use sdm_client::transfer::ContentHash;
 use sdm_client::transfer::Source;
@@ -394,7 +394,11 @@ impl ImportDisk {
             thin: self.thin,
             keeps_size: self.keeps_size,
             force_share: self.force_share,
-            max_size: self.max_size.as_deref().map(|text| parse_size("--max-size", text)).transpose()?,
+            max_size: self
+                .max_size
+                .as_deref()
+                .map(|text| parse_disk_size(context.printer, "--max-size", text))
+                .transpose()?,
             printer: context.printer,
         })
     }

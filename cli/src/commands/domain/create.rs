@@ -13,10 +13,11 @@ use crate::output::Failure;
 use crate::output::Report;
 use crate::output::is_verbose;
 use crate::values::parse_absolute_path;
+use crate::values::parse_disk_size;
 use crate::values::parse_name;
-use crate::values::parse_size;
 use crate::views::fields_text;
 use crate::views::new_domain_fields;
+use crate::views::storage_warnings;
 use clap::ArgGroup;
 use clap::Args;
 use sdm_proto::feature_level::LEVEL_8;
@@ -84,7 +85,8 @@ impl Report for Created {
     fn text(&self) -> String {
         let mut fields = self.0.domain.as_ref().map(new_domain_fields).unwrap_or_default();
         if !is_verbose() {
-            fields.retain(|(label, _)| ["warning", ""].contains(label));
+            let storage = self.0.domain.as_ref().and_then(|domain| domain.storage.as_ref());
+            fields = storage.map(storage_warnings).unwrap_or_default();
         }
         self.0.text() + &fields_text(&fields)
     }
@@ -143,7 +145,10 @@ impl CreateDomain {
         let request = v1::CreateBlockDomainRequest {
             header: Some(header.clone()),
             name: parse_name("NAME", &self.name)?.into(),
-            extent_bytes: self.extent_size.as_deref().map_or(Ok(0), |size| parse_size("--extent-size", size))?,
+            extent_bytes: self
+                .extent_size
+                .as_deref()
+                .map_or(Ok(0), |size| parse_disk_size(context.printer, "--extent-size", size))?,
             volumes: self.volumes,
             no_sanlock: self.no_sanlock,
             io_timeout_s: sanlock::parse_io_timeout(self.io_timeout.as_deref())?,

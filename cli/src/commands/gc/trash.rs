@@ -85,7 +85,8 @@ struct Trash {
 impl Report for Trash {
     fn text(&self) -> String {
         if self.list.items.is_empty() {
-            return "The trash is empty. A domain keeps deleted disks only after: sdm domain set DOMAIN --retention 7d\n".to_owned();
+            return "No deleted disks found. A domain keeps them for the retention that `sdm domain show` names.\n"
+                .to_owned();
         }
         let mut table = Table::new(&["TRASH", "DISK", "DOMAIN", ">BYTES", "DELETED", "EXPIRES", "STATE", "+EVIDENCE"]);
         for item in &self.list.items {

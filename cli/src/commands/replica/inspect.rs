@@ -116,7 +116,7 @@ struct PointView {
 
 impl Report for DirectoryView {
     fn text(&self) -> String {
-        let mut table = Table::new(&["POINT", "STATE", "~RESTORABLE DISKS"]);
+        let mut table = Table::new(&["POINT", "STATE", "RESTORABLE DISKS"]);
         let mut notes = String::new();
         for PointView { name, disks, defects, missing, damaged, unverified, vm_defect, .. } in &self.points {
             let whole = match (self.verified, unverified) {

@@ -106,7 +106,7 @@ impl Report for v1::Disk {
             "+>FILE",
             ">ALLOCATED",
             "ROLE",
-            "~SNAPSHOT",
+            "SNAPSHOT",
             "STATE",
             "+PARENT",
             "+DIGEST",

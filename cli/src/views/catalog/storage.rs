@@ -59,6 +59,12 @@ pub fn storage_fields(storage: &v1::DomainStorage, domain: &str) -> Vec<(&'stati
         let mount = host.mount.as_ref().map_or_else(|| "unknown".to_owned(), text);
         fields.push(("mount", format!("{}: {mount}", host.worker)));
     }
+    fields.extend(storage_warnings(storage));
+    fields
+}
+
+pub fn storage_warnings(storage: &v1::DomainStorage) -> Vec<(&'static str, String)> {
+    let mut fields = Vec::new();
     for v1::HealthCheck { code, message, hint, .. } in &storage.warnings {
         fields.extend([("warning", format!("{message} [{code}]")), ("", format!("-> {hint}"))]);
     }

@@ -58,7 +58,7 @@ async fn archived(core: &Core, state: &State, id: TxnId) -> Result<v1::Transacti
         if core.inner.history.is_some() {
             refusal = refusal.hint(
                 "a request that was refused before it began (unknown name, invalid value) is not recorded and \
-                 changed nothing, and no-ops are not archived; see sdm txn list",
+                 changed nothing, and no-ops are not archived; see sdm txn list --verbose",
             );
         }
         let cause = if found.gaps.may_exist() { "unavailable" } else { "no longer retained" };

@@ -101,7 +101,7 @@ impl State {
         }
         let message = format!("the limit on open transactions ({}) is reached", self.open_txns());
         Err(Refusal::new(Class::Exhausted, Reason::TooManyTransactions, message)
-            .hint("wait until some of them end (sdm txn list)"))
+            .hint("wait until some of them end (sdm txn list --open)"))
     }
 
     /// Records a transaction whose id is new, and plans it.
@@ -441,8 +441,9 @@ impl State {
             return Ok(());
         }
         let message = format!("no live worker owns the path {location}");
-        let mut refusal = Refusal::new(Class::Precondition, Reason::NoWorkerForPath, message)
-            .hint("start a worker whose --reach covers it (sdm worker list), then repeat under a new request id");
+        let mut refusal = Refusal::new(Class::Precondition, Reason::NoWorkerForPath, message).hint(
+            "start a worker whose --reach covers it (sdm worker list --verbose), then repeat under a new request id",
+        );
         for worker in self.workers.values().take(BLOCKERS_SHOWN) {
             let state = if worker.is_live() { "live" } else { "lost" };
             let reach =

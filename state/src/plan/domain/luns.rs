@@ -89,7 +89,7 @@ pub(super) fn refuse_lun_in_use(state: &State, id: DomainId, lun: &LunExtents, i
                 blockers.push(state.garbage_blocker(row));
             }
         } else {
-            let words = "is being built (sdm txn list), or is undecided (sdm backup reconcile --dry-run)";
+            let words = "is being built (sdm txn list --open), or is undecided (sdm backup reconcile --dry-run)";
             blockers.push(blocker("placement", map.placement.to_string(), words));
         }
     }

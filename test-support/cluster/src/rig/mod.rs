@@ -230,7 +230,13 @@ impl Rig {
 
     /// Describes a guest that writes to these existing disks, without starting it.
     pub fn vm(&self, name: &str, disks: &[&str]) -> Vm {
-        Vm::create(self.cluster.scratch(), name, disks)
+        let mut vm = Vm::create(self.cluster.scratch(), name, disks);
+        for disk in list(&self.cluster.sdm(), "disk") {
+            if disk["volumes"][0]["preallocated"] == false {
+                vm.sparse_disks.extend(disk["name"].as_str().map(str::to_owned));
+            }
+        }
+        vm
     }
 
     /// Like `vm`, and creates the disks in the first domain, raw and sparse.

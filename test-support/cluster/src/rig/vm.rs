@@ -21,6 +21,8 @@ pub struct Vm {
     pub guest: Guest,
     /// The disks that it writes to: vda, vdb and so on.
     pub disks: Vec<String>,
+    /// The disks for which `xml` turns discards on, also on a QEMU with their fault.
+    pub sparse_disks: Vec<String>,
     directory: PathBuf,
 }
 
@@ -29,7 +31,12 @@ impl Vm {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let directory = scratch.dir(&format!("vm-{}", NUMBER.fetch_add(1, Ordering::Relaxed)));
         let guest = Guest::create(name, &directory).expect("the guest's files are created");
-        Self { guest, disks: disks.iter().map(|disk| (*disk).to_owned()).collect(), directory }
+        Self {
+            guest,
+            disks: disks.iter().map(|disk| (*disk).to_owned()).collect(),
+            sparse_disks: Vec::new(),
+            directory,
+        }
     }
 
     /// Keeps the guest within this many bytes at the start of its disks, so that a test can use the rest.
@@ -51,7 +58,12 @@ impl Vm {
 
     /// The XML for `sdm vm start`.
     pub fn xml(&self) -> String {
-        self.guest.xml(&self.disks.iter().map(String::as_str).collect::<Vec<_>>())
+        let mut xml = self.guest.xml(&self.disks.iter().map(String::as_str).collect::<Vec<_>>());
+        for disk in &self.sparse_disks {
+            let source = format!("<source sdm='{disk}'/>");
+            xml = xml.replace(&source, &format!("<driver discard='unmap'/>{source}"));
+        }
+        xml
     }
 
     /// The path of a file that contains `xml`.

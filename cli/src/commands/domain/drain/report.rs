@@ -20,7 +20,7 @@ pub(super) struct DrainReport {
     pub named_device: String,
     pub dry_run: bool,
     pub moved: Vec<MovedDisk>,
-    /// The bytes that were copied. In a dry run, the most space that the drain takes in its target.
+    /// The length of the moved files. In a dry run, the most space that the drain takes in its target.
     pub bytes: u64,
     pub left: Vec<Left>,
     /// Whether the LUN has left the domain.
