@@ -1,6 +1,7 @@
 //! The real driver: holds a directory open and resolves every path below it with `openat2`. Its futures block.
 //! `file_handle` implements the calls on open files, and `access` chooses the user for each call.
 
+use super::Overlap;
 use sdm_proto::mount_check::Holder;
 use sdm_proto::mount_check::holder_of;
 use std::io;
@@ -81,6 +82,10 @@ impl Storage for FileStorage {
 
     async fn open_lun(&self, path: &Path, access: LunAccess) -> Result<Arc<dyn Lun>, StorageError> {
         Ok(Arc::new(LunHandle::open(path, access)?))
+    }
+
+    fn overlap(&self) -> Overlap {
+        Overlap::Threads
     }
 
     fn find_lun(&self, directory: &Path, wwid: &str) -> Option<PathBuf> {
@@ -454,6 +459,10 @@ impl DomainDriver for FileDriver {
                 .map(|holder| holder == Holder::MountedStorage)
                 .map_err(|error| StorageError::new("stat", &self.display, error))
         })
+    }
+
+    fn overlap(&self) -> Overlap {
+        Overlap::Threads
     }
 
     fn is_at_its_path(&self) -> Result<bool, StorageError> {

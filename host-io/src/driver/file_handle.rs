@@ -1,7 +1,7 @@
 //! Positional reads and writes on an open regular file, with direct I/O where possible.
 //!
 //! A handle has two descriptors. Aligned parts use the O_DIRECT one, and the unaligned tail uses the other. `sync`
-//! syncs both, because only the descriptor that wrote learns of a failed writeback.
+//! syncs each that may have written, because only the descriptor that wrote learns of a failed writeback.
 
 use super::data_runs::next_run;
 use super::file::IO_THREADS;
@@ -47,6 +47,8 @@ pub struct FileHandle {
     is_empty: AtomicBool,
     /// The file system cannot reserve blocks. Asking again could make it wait for the writes in flight.
     cannot_allocate: AtomicBool,
+    /// Whether `direct` has ever written. Otherwise its sync would only repeat that of `buffered`.
+    has_written_directly: AtomicBool,
 }
 
 /// The size limit for one direct read into a temporary buffer.
@@ -62,6 +64,7 @@ impl FileHandle {
             user,
             is_empty: AtomicBool::new(false),
             cannot_allocate: AtomicBool::new(false),
+            has_written_directly: AtomicBool::new(false),
         }
     }
 
@@ -192,6 +195,7 @@ impl DomainFile for FileHandle {
         let direct_part = self.direct_part(bytes.as_ptr(), bytes.len(), offset);
         let mut done = 0;
         if let (Some(direct), true) = (&self.direct, direct_part > 0) {
+            self.has_written_directly.store(true, Ordering::Relaxed);
             match self.write_through(direct, bytes.get(..direct_part).unwrap_or_default(), offset) {
                 Ok(written) => done = written,
                 Err(error) if wants_page_cache(&error) => {}
@@ -306,7 +310,9 @@ impl DomainFile for FileHandle {
 
     fn sync(&self) -> Result<(), StorageError> {
         let _user = self.user.assume();
-        if let Some(direct) = &self.direct {
+        if let Some(direct) = &self.direct
+            && self.has_written_directly.load(Ordering::Relaxed)
+        {
             self.call("storage.fsync", || rustix::fs::fdatasync(direct))?;
         }
         self.call("storage.fsync", || rustix::fs::fdatasync(&self.buffered))?;
@@ -343,6 +349,7 @@ impl DomainFile for FileHandle {
 
     fn probe_block_bytes(&self) -> Result<Option<u32>, StorageError> {
         let Some(direct) = &self.direct else { return Ok(None) };
+        self.has_written_directly.store(true, Ordering::Relaxed);
         // Twice the alignment holds one aligned block wherever it begins.
         let memory = vec![0; 2 * DIRECT_ALIGNMENT];
         let skew = memory.as_ptr().align_offset(DIRECT_ALIGNMENT);

@@ -9,6 +9,7 @@
 //! - `image_lock`, `lock_holders`: QEMU's image locks.
 //! - `lun`, `lun_handle`, `block_device`: the LUNs of block domains; the real ones; their WWIDs and users.
 //! - `lun_search`: finds a LUN whose path has changed.
+//! - `overlap`: runs independent calls at once.
 //! - `throttled`: pauses and limits the I/O of another driver.
 //! - `entry_path`, `error`: shared types.
 //!
@@ -41,6 +42,7 @@ mod lun;
 mod lun_handle;
 mod lun_search;
 mod mount;
+mod overlap;
 mod ownership;
 mod shared_sync;
 mod throttled;
@@ -78,6 +80,7 @@ pub use lun::LunAccess;
 pub use lun::LunProperties;
 pub use lun::check_lun_range;
 pub use lun::has_label;
+pub use overlap::Overlap;
 pub use ownership::DomainOwnership;
 pub use ownership::RepairSite;
 pub use sdm_proto::storage::Mount;
@@ -109,6 +112,11 @@ pub trait Storage: Send + Sync + 'static {
         path: &Path,
         access: LunAccess,
     ) -> impl Future<Output = Result<Arc<dyn Lun>, StorageError>> + Send;
+
+    /// How independent calls run.
+    fn overlap(&self) -> Overlap {
+        Overlap::InTurn
+    }
 
     /// Looks for the LUN with this WWID in a directory.
     fn find_lun(&self, _directory: &Path, _wwid: &str) -> Option<PathBuf> {
@@ -158,6 +166,11 @@ pub trait DomainDriver: Send + Sync + 'static {
 
     /// Whether the root is a mount point, or is below a mount point for storage.
     fn is_mounted(&self) -> impl Future<Output = Result<bool, StorageError>> + Send;
+
+    /// How independent calls run.
+    fn overlap(&self) -> Overlap {
+        Overlap::InTurn
+    }
 
     /// Whether the path at which the root was opened still leads to it. A lazy unmount leaves an open directory usable.
     fn is_at_its_path(&self) -> Result<bool, StorageError> {

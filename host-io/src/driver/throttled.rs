@@ -15,6 +15,7 @@ use super::LunAccess;
 use super::LunProperties;
 use super::Mount;
 use super::OpenHow;
+use super::Overlap;
 use super::Space;
 use super::Storage;
 use super::StorageError;
@@ -102,6 +103,10 @@ impl<S: Storage> Storage for Throttled<S> {
     async fn open_lun(&self, path: &Path, access: LunAccess) -> Result<Arc<dyn Lun>, StorageError> {
         self.gate.settle().await;
         Ok(Arc::new(self.wrap(self.inner.open_lun(path, access).await?)))
+    }
+
+    fn overlap(&self) -> Overlap {
+        self.inner.overlap()
     }
 
     fn find_lun(&self, directory: &Path, wwid: &str) -> Option<PathBuf> {
@@ -242,6 +247,10 @@ impl<D: DomainDriver> DomainDriver for Throttled<D> {
 
     async fn is_mounted(&self) -> Result<bool, StorageError> {
         self.inner.is_mounted().await
+    }
+
+    fn overlap(&self) -> Overlap {
+        self.inner.overlap()
     }
 
     fn is_at_its_path(&self) -> Result<bool, StorageError> {

@@ -4,6 +4,7 @@ use super::Domain;
 use super::DomainError;
 use sdm_proto::ids::ClusterId;
 use sdm_proto::location::DomainRoot;
+use sdm_proto::stamp::Stamp;
 use uuid::Uuid;
 
 /// Does what the order says about the stamps of this placement, if it says anything. Idempotent.
@@ -11,9 +12,28 @@ use uuid::Uuid;
 /// # Errors
 /// The placement has a stamp that the cluster has forgotten. Nothing is changed then.
 pub(super) async fn follow_order(domain: &dyn Domain, root: &DomainRoot, placement: Uuid) -> Result<(), DomainError> {
+    follow_order_with(domain, root, placement, read_for_order(domain, root, placement).await?).await
+}
+
+/// The stamps that [`follow_order_with`] needs.
+pub(super) async fn read_for_order(
+    domain: &dyn Domain,
+    root: &DomainRoot,
+    placement: Uuid,
+) -> Result<Vec<Stamp>, DomainError> {
+    let is_ordered = root.stamps.as_ref().is_some_and(|order| order.placement == placement);
+    if is_ordered { domain.stamps(placement).await } else { Ok(Vec::new()) }
+}
+
+/// Like [`follow_order`], for a caller that has read the stamps.
+pub(super) async fn follow_order_with(
+    domain: &dyn Domain,
+    root: &DomainRoot,
+    placement: Uuid,
+    found: Vec<Stamp>,
+) -> Result<(), DomainError> {
     let Some(order) = root.stamps.as_ref().filter(|order| order.placement == placement) else { return Ok(()) };
     let cluster = ClusterId::from_uuid(root.cluster);
-    let found = domain.stamps(placement).await?;
     if let Some(stamp) = found.iter().find(|stamp| order.known.has_forgotten(cluster, stamp)) {
         return Err(DomainError::OldCopy {
             placement,

@@ -1,6 +1,8 @@
 //! Builds the layer that a sync or an imported increment appends to a disk.
 
 use super::volumes::add_layer;
+use crate::domain::Domain;
+use sdm_host_io::driver::Overlap;
 use std::sync::Arc;
 use std::sync::OnceLock;
 
@@ -17,7 +19,6 @@ use super::classify_error::OrderError;
 use super::classify_error::invalid;
 use super::classify_error::refused;
 use super::classify_error::require_size;
-use super::domains::Domains;
 use super::free_space::FloorGuard;
 use super::journal::Journal;
 use super::verify::verify_source;
@@ -47,18 +48,17 @@ use sdm_host_io::volume::qcow2::Mapped;
 
 /// Opens the volumes of the other disk, and after them its old leaves, and locks out writers.
 pub(super) async fn open_changed(
-    domains: Domains<'_>,
+    domain: &dyn Domain,
+    overlap: Overlap,
     changes: &Changes,
 ) -> Result<Vec<Arc<dyn DomainFile>>, OrderError> {
     let SourceChain { at, volumes, .. } = &changes.source;
-    let domain = domains.open_with(&at.domain, at.placement, &at.token).await?;
-    let mut files = Vec::new();
-    for known in volumes {
-        files.push(open_volume(&*domain, at.placement, known.volume).await?);
-    }
+    domain.require_placement(at.placement, &at.token).await?;
+    let opens = volumes.iter().map(|known| open_volume(domain, at.placement, known.volume)).collect();
+    let mut files: Vec<_> = overlap.all(opens).await.into_iter().collect::<Result<_, _>>()?;
     for (placement, known) in changes.earlier.iter().flat_map(|earlier| &earlier.leaves) {
         domain.require_placement(*placement, "").await?;
-        files.push(open_volume(&*domain, *placement, known.volume).await?);
+        files.push(open_volume(domain, *placement, known.volume).await?);
     }
     Ok(files)
 }

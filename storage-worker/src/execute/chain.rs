@@ -100,19 +100,29 @@ async fn build(
 ) -> Result<Vec<VolumeReport>, OrderError> {
     validate_placement(&order.placement)?;
     require_chain(order)?;
-    let domain = domains.open(&order.placement.domain).await?;
-    if let Some(volumes) = domain.published(&order.placement).await? {
+    let source_root = order.source.as_ref().map(|source| &source.at.domain);
+    let changed_root = order.changes().map(|changes| &changes.source.at.domain);
+    let overlap = domains.overlap([Some(&order.placement.domain), source_root, changed_root].into_iter().flatten());
+    let open_target = async {
+        let domain = domains.open(&order.placement.domain).await?;
+        let published = domain.published(&order.placement).await?;
+        Ok::<_, OrderError>((domain, published))
+    };
+    let open_others = overlap.both(domains.open_any(source_root), domains.open_any(changed_root));
+    let (target, (source_domain, changed_domain)) = overlap.both(open_target, open_others).await;
+    let (domain, published) = target?;
+    if let Some(volumes) = published {
         return Ok(volumes);
     }
     if let (Some(volume), Some(source)) = (order.repair, &order.source) {
         repair_source(&*domain, source, volume, context).await?;
     }
-    let sources = match &order.source {
-        Some(source) => Some(Sources::open(domains, source, order, context).await?),
+    let sources = match source_domain?.zip(order.source.as_ref()) {
+        Some((domain, source)) => Some(Sources::open(&*domain, overlap, source, order, context).await?),
         None => None,
     };
-    let changed = match order.changes() {
-        Some(changes) => open_changed(domains, changes).await?,
+    let changed = match changed_domain?.zip(order.changes()) {
+        Some((domain, changes)) => open_changed(&*domain, overlap, changes).await?,
         None => Vec::new(),
     };
     let attempt = domain.begin(&order.placement).await?;

@@ -1,5 +1,7 @@
 //! Opens and locks the volumes that a chain is built from.
 
+use crate::domain::Domain;
+use sdm_host_io::driver::Overlap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -7,7 +9,6 @@ use uuid::Uuid;
 
 use super::classify_error::OrderError;
 use super::classify_error::invalid;
-use super::domains::Domains;
 use super::properties::merged_bitmaps;
 use super::volumes::open_unlocked;
 use super::volumes::open_volume;
@@ -51,37 +52,35 @@ pub(super) struct Sources<'o> {
 
 impl<'o> Sources<'o> {
     pub async fn open(
-        domains: Domains<'_>,
+        domain: &dyn Domain,
+        overlap: Overlap,
         chain: &'o SourceChain,
         order: &BuildChain,
         context: &OrderContext,
     ) -> Result<Self, OrderError> {
-        let domain = domains.open(&chain.at.domain).await?;
         let mark = domain.require_placement(chain.at.placement, &chain.at.token).await?;
         let is_superseded = mark.disk.is_some() && mark.disk == order.placement.disk;
-        let mut files = Vec::new();
-        for (volume, is_needed) in chain.volumes.iter().zip(needed(chain, order)?) {
+        let open = |(volume, is_needed): (Uuid, bool)| async move {
             if !is_needed && !is_superseded && !order.under_guest {
-                files.push(None);
-                continue;
+                return Ok(None);
             }
-            let is_locked = !order.under_guest || is_copied(chain, order, volume.volume);
+            let is_locked = !order.under_guest || is_copied(chain, order, volume);
             let opened = if is_locked {
-                open_volume(&*domain, chain.at.placement, volume.volume).await
+                open_volume(domain, chain.at.placement, volume).await
             } else {
-                open_unlocked(&*domain, chain.at.placement, volume.volume).await
+                open_unlocked(domain, chain.at.placement, volume).await
             };
             match opened {
                 // A revert is how an operator recovers from a lost leaf.
-                Err(OrderError::Refused(refusal)) if !is_needed && refusal.code == Reason::VolumeMissing => {
-                    files.push(None);
-                }
+                Err(OrderError::Refused(refusal)) if !is_needed && refusal.code == Reason::VolumeMissing => Ok(None),
                 opened => {
                     let file = opened?;
-                    files.push(Some(OpenVolume { stat: file.stat()?, file, is_locked }));
+                    Ok(Some(OpenVolume { stat: file.stat()?, file, is_locked }))
                 }
             }
-        }
+        };
+        let opens = chain.volumes.iter().map(|known| known.volume).zip(needed(chain, order)?).map(open).collect();
+        let files = overlap.all(opens).await.into_iter().collect::<Result<_, OrderError>>()?;
         let sources = Self { chain, files, is_superseded, may_be_superseded: is_superseded || mark.disk.is_none() };
         // QEMU leaves a layer clean when it freezes it.
         if is_superseded && !order.under_guest {

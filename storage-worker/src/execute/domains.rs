@@ -1,5 +1,6 @@
 //! Opens the domains that an order names. This is the only place that chooses a kind of domain.
 
+use sdm_host_io::driver::Overlap;
 use sdm_proto::location::Location;
 use uuid::Uuid;
 
@@ -14,11 +15,17 @@ use sdm_proto::location::DomainRoot;
 pub(super) struct Domains<'s> {
     files: &'s dyn DomainKind,
     blocks: &'s dyn DomainKind,
+    file_overlap: Overlap,
 }
 
 impl<'s> Domains<'s> {
-    pub fn new(files: &'s dyn DomainKind, blocks: &'s dyn DomainKind) -> Self {
-        Self { files, blocks }
+    pub fn new(files: &'s dyn DomainKind, blocks: &'s dyn DomainKind, file_overlap: Overlap) -> Self {
+        Self { files, blocks, file_overlap }
+    }
+
+    /// How independent calls to these domains run. The block domains of an order share their state.
+    pub fn overlap<'r>(self, roots: impl IntoIterator<Item = &'r DomainRoot>) -> Overlap {
+        if roots.into_iter().any(|root| root.location.is_block()) { Overlap::InTurn } else { self.file_overlap }
     }
 
     fn kind_of(self, root: &DomainRoot) -> &'s dyn DomainKind {
@@ -30,6 +37,14 @@ impl<'s> Domains<'s> {
 
     pub async fn open(self, root: &DomainRoot) -> Result<Box<dyn Domain>, DomainError> {
         self.kind_of(root).open(root).await
+    }
+
+    /// Opens a domain that an order may name.
+    pub async fn open_any(self, root: Option<&DomainRoot>) -> Result<Option<Box<dyn Domain>>, DomainError> {
+        match root {
+            Some(root) => self.open(root).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     pub async fn list(self, order: &InspectDomain) -> Result<InspectionPage, DomainError> {

@@ -84,7 +84,7 @@ pub async fn run_on<S: Storage>(storage: &S, order: Order, mut context: OrderCon
 
 async fn dispatch<S: Storage>(storage: &S, order: &Order, context: &mut OrderContext) -> Result<Done, OrderError> {
     let blocks = block::BlockDomains::new(storage, context);
-    let domains = Domains::new(storage, &blocks);
+    let domains = Domains::new(storage, &blocks, storage.overlap());
     let is_block = order.domain().location.is_block();
     Ok(match order {
         // Orders for a domain of any kind.

@@ -115,14 +115,15 @@ impl<D: DomainDriver> Domain for FileDomain<D> {
 
     async fn require_placement(&self, placement: Uuid, token: &str) -> Result<PlacementMark, DomainError> {
         let directory = self.placement(placement)?;
-        let mark = read_mark(self, &directory).await?;
-        let mark = mark.ok_or_else(|| DomainError::PlacementMissing(directory.to_string()))?;
+        let read_stamps = stamps::read_for_order(self, self.root(), placement);
+        let (mark, found) = self.driver().overlap().both(read_mark(self, &directory), read_stamps).await;
+        let mark = mark?.ok_or_else(|| DomainError::PlacementMissing(directory.to_string()))?;
         if token.is_empty() {
             self.require_derived(&directory, &mark, placement)?;
         } else {
             require_origin(&directory, &mark, placement, token)?;
         }
-        stamps::follow_order(self, self.root(), placement).await?;
+        stamps::follow_order_with(self, self.root(), placement, found?).await?;
         Ok(mark)
     }
 

@@ -217,14 +217,14 @@ pub(crate) async fn read_owner<D: DomainDriver>(
 ) -> Result<Option<Owner>, DomainError> {
     let dom_md = directory.join("dom_md")?;
     let file = dom_md.join("metadata")?;
-    let text = match read_text(driver, &file).await {
+    let mark = dom_md.join(MARK)?;
+    let (text, identity) = driver.overlap().both(read_text(driver, &file), read_text(driver, &mark)).await;
+    let text = match text {
         Err(error) if is_absent(&error) => return Ok(None),
         answer => answer?,
     };
-
     let metadata = DomainMetadata::decode(&text).map_err(|error| DomainError::corrupt(&file, error))?;
-    let mark = dom_md.join(MARK)?;
-    let identity = match read_text(driver, &mark).await {
+    let identity = match identity {
         Ok(text) => Some(serde_json::from_str(&text).map_err(|error| DomainError::corrupt(&mark, error))?),
         Err(error) if is_absent(&error) => None,
         Err(error) => return Err(error),

@@ -103,6 +103,12 @@ impl Passthrough {
         Ok(attributes)
     }
 
+    /// A server does not apply its own umask.
+    fn look_up_new(&self, path: &Path, mode: u32) -> io::Result<FileAttr> {
+        std::fs::set_permissions(path, Permissions::from_mode(mode))?;
+        self.look_up(path)
+    }
+
     fn answer_attributes(&self, reply: ReplyAttr, ino: INodeNo) {
         match self.file(ino).metadata().and_then(|metadata| FileAttr::try_from(&metadata)) {
             Ok(attributes) => reply.attr(&CACHED, &FileAttr { ino, ..attributes }),
@@ -181,7 +187,7 @@ impl fuser::Filesystem for Passthrough {
         self.meter.delay_metadata("mkdir", name);
         let path = self.path(parent, name);
         let created = std::fs::DirBuilder::new().mode(mode).create(&path);
-        answer_entry(reply, created.and_then(|()| self.look_up(&path)));
+        answer_entry(reply, created.and_then(|()| self.look_up_new(&path, mode)));
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -237,7 +243,7 @@ impl fuser::Filesystem for Passthrough {
         self.meter.delay_metadata("create", name);
         let path = self.path(parent, name);
         let created = File::options().write(true).create_new(true).mode(mode).open(&path);
-        match created.and_then(|_| self.look_up(&path)) {
+        match created.and_then(|_| self.look_up_new(&path, mode)) {
             Ok(attributes) => reply.created(&CACHED, &attributes, Generation(0), FileHandle(0), OPENED),
             Err(error) => reply.error(error.into()),
         }

@@ -190,20 +190,33 @@ impl<'d, D: DomainDriver> FileAttempt<'d, D> {
         Ok(())
     }
 
-    async fn write_metadata(
-        &self,
-        reports: &[VolumeReport],
-        unsynced: &mut Vec<Arc<dyn DomainFile>>,
-    ) -> Result<(), DomainError> {
+    /// The metadata that the source has for a volume.
+    async fn known_metadata(&self, volume: Uuid) -> Result<Option<VolumeMetadata>, DomainError> {
+        match self.source.get() {
+            Some(source) => known_metadata(self.domain.driver(), source, volume).await,
+            None => Ok(None),
+        }
+    }
+
+    /// `None` for a linked volume, which has its lease already.
+    async fn write_lease(&self, volume: Uuid) -> Result<Option<D::File>, DomainError> {
+        match self.domain.volume_lease(&self.directory, volume)?.write_unsynced(self.domain.driver()).await {
+            Err(error) if error.is_storage(StorageErrorKind::AlreadyExists) => Ok(None),
+            written => written.map(Some),
+        }
+    }
+
+    /// Links the `.meta` file of a template, and returns the paths and contents of the others.
+    async fn metadata_files(&self, reports: &[VolumeReport]) -> Result<Vec<(EntryPath, Vec<u8>)>, DomainError> {
         let driver = self.domain.driver();
+        let reads = self.order.volumes.iter().map(|spec| self.known_metadata(spec.volume)).collect();
+        let known = driver.overlap().all(reads).await;
+        let mut files = Vec::new();
         let mut disk_type = self.order.disk_type.code().to_owned();
-        for (spec, report) in self.order.volumes.iter().zip(reports) {
+        for ((spec, report), known) in self.order.volumes.iter().zip(reports).zip(known) {
             let name = format!("{}.meta", spec.volume);
             let path = self.directory.join(&name)?;
-            let known = match self.source.get() {
-                Some(source) => known_metadata(driver, source, spec.volume).await?,
-                None => None,
-            };
+            let known = known?;
             // A new volume has the type of the volume below it.
             disk_type = known.as_ref().map_or(disk_type, |known| known.disk_type.clone());
             let mut metadata = VolumeMetadata {
@@ -228,9 +241,9 @@ impl<'d, D: DomainDriver> FileAttempt<'d, D> {
                 }
                 metadata = VolumeMetadata { legality: metadata.legality, ..template };
             }
-            unsynced.push(Arc::new(write_unsynced(driver, &path, metadata.encode().as_bytes()).await?));
+            files.push((path, metadata.encode().into_bytes()));
         }
-        Ok(())
+        Ok(files)
     }
 }
 
@@ -306,14 +319,17 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
         mut unsynced: Vec<Arc<dyn DomainFile>>,
     ) -> Result<(), DomainError> {
         let driver = self.domain.driver();
-        self.write_metadata(volumes, &mut unsynced).await?;
-        if self.domain.has_leases().await? {
-            for spec in &self.order.volumes {
-                match self.domain.volume_lease(&self.directory, spec.volume)?.write_unsynced(driver).await {
-                    // A linked volume has its lease already.
-                    Err(error) if error.is_storage(StorageErrorKind::AlreadyExists) => {}
-                    written => unsynced.push(Arc::new(written?)),
-                }
+        let overlap = driver.overlap();
+        // On NFS, this keeps the volumes' times before that of the mark.
+        for file in &unsynced {
+            file.begin_sync();
+        }
+        let (files, has_leases) = overlap.both(self.metadata_files(volumes), self.domain.has_leases()).await;
+        let mut files = files?;
+        if has_leases? {
+            let writes = self.order.volumes.iter().map(|spec| self.write_lease(spec.volume)).collect();
+            for written in overlap.all(writes).await {
+                unsynced.extend(written?.map(|file| Arc::new(file) as Arc<dyn DomainFile>));
             }
         }
         if let Some(manifest) = self.order.manifest.as_deref() {
@@ -323,23 +339,29 @@ impl<D: DomainDriver> Attempt for FileAttempt<'_, D> {
                 bytes: Some(report.file_bytes),
                 name: None,
             };
-            let files = volumes.iter().map(file).collect();
-            let text = encode(&Manifest { files, vm_files: Vec::new(), ..manifest.clone() })?;
-            unsynced.push(Arc::new(write_unsynced(driver, &self.directory.join(MANIFEST_FILE)?, &text).await?));
+            let manifest =
+                Manifest { files: volumes.iter().map(file).collect(), vm_files: Vec::new(), ..manifest.clone() };
+            files.push((self.directory.join(MANIFEST_FILE)?, encode(&manifest)?));
         }
         let mark = PlacementMark {
             mirror_target: self.mirror_target.get().is_some(),
             ..PlacementMark::new(self.order, volumes)
         };
         let mark = serde_json::to_vec(&mark).map_err(|error| DomainError::corrupt(MARK, error))?;
-        unsynced.push(Arc::new(write_unsynced(driver, &self.directory.join(MARK)?, &mark).await?));
+        files.push((self.directory.join(MARK)?, mark));
         // Write all files before the first sync, so that one journal commit covers them all.
-        for file in unsynced {
-            file.sync()?;
+        let writes = files.iter().map(|(path, bytes)| write_unsynced(driver, path, bytes)).collect();
+        for written in overlap.all(writes).await {
+            unsynced.push(Arc::new(written?));
         }
-        driver.sync_directory(&self.directory).await?;
-        // This comes last, because the opening of each file above waits while the job is paused.
-        self.require_volumes(volumes).await
+        let syncs = unsynced.into_iter().map(|file| async move { file.sync() }).collect();
+        let syncs = overlap.both(overlap.all(syncs), driver.sync_directory(&self.directory));
+        // The volumes are checked only now, because the opening of each file above waits while the job is paused.
+        let ((files_synced, directory_synced), present) = overlap.both(syncs, self.require_volumes(volumes)).await;
+        for synced in files_synced.into_iter().chain([directory_synced]) {
+            synced?;
+        }
+        present
     }
 
     async fn publish(self: Box<Self>) -> Result<(), DomainError> {

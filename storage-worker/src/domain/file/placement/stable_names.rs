@@ -144,20 +144,26 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         let driver = self.domain.driver();
         let Some(name) = self.manifest_name() else { return Ok(()) };
         let path = self.directory().join(&name)?;
-        let mut parent = EntryPath::root();
         for directory in &self.directories {
             match driver.create_directory(directory, DIRECTORY_MODE).await {
                 Err(error) if error.is(StorageErrorKind::AlreadyExists) => {}
                 created => created?,
             }
-            // An earlier attempt may have created it without a sync.
-            driver.sync_directory(&parent).await?;
-            parent = directory.clone();
+        }
+        let overlap = driver.overlap();
+        // An earlier attempt may have created them without a sync.
+        let root = EntryPath::root();
+        let syncs = [&root, &self.directories[0], &self.directories[1]].map(|parent| driver.sync_directory(parent));
+        let checks = self.frozen_files().iter().map(|file| self.is_linked(file)).collect();
+        let (synced, are_linked) = overlap.both(overlap.all(syncs.into()), overlap.all(checks)).await;
+        for synced in synced {
+            synced?;
         }
         let mut files = Vec::new();
-        for file in self.frozen_files() {
+        for (file, is_linked) in self.frozen_files().iter().zip(are_linked) {
             let name = self.name_of(file);
-            match self.link(file.file, &name).await {
+            let linked = if is_linked? { Ok(()) } else { self.link(file.file, &name).await };
+            match linked {
                 Err(error)
                     if error.is_storage(StorageErrorKind::OtherFileSystem)
                         || error.is_storage(StorageErrorKind::TooManyLinks) =>
@@ -211,9 +217,6 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         let path = self.directory().join(name)?;
         let staged = self.staged_link()?;
         let own = self.domain.placement(self.placement)?.join(&volume.to_string())?;
-        if self.is_same_file(&own, &path).await? {
-            return Ok(());
-        }
         remove(driver, &staged).await?;
         match driver.link(&own, &staged).await {
             // A retransmitted link can report EEXIST although it succeeded.
@@ -225,9 +228,12 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         Ok(remove(driver, &staged).await?)
     }
 
-    async fn is_same_file(&self, first: &EntryPath, second: &EntryPath) -> Result<bool, DomainError> {
+    /// Whether the file's name leads to the placement's own file.
+    async fn is_linked(&self, file: &ManifestFile) -> Result<bool, DomainError> {
         let driver = self.domain.driver();
-        let (Some(first), Some(second)) = (driver.stat(first).await?, driver.stat(second).await?) else {
+        let own = self.domain.placement(self.placement)?.join(&file.file.to_string())?;
+        let named = self.directory().join(&self.name_of(file))?;
+        let (Some(first), Some(second)) = (driver.stat(&own).await?, driver.stat(&named).await?) else {
             return Ok(false);
         };
         Ok(first.links > 1
