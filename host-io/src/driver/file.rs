@@ -104,6 +104,7 @@ pub struct FileDriver {
     pub(super) ownership: Option<DomainOwnership>,
     /// False while `ownership` is for a domain that does not exist yet.
     pub(super) is_in_domain: bool,
+    overlap: Overlap,
 }
 
 /// Runs one system call after its failpoint, and classifies its error. `point` is `storage.<call>`; messages show
@@ -148,7 +149,17 @@ pub(super) fn entry_stat(stat: &Stat) -> EntryStat {
 
 impl FileDriver {
     fn new(root: OwnedFd, stat: &Stat, display: String) -> Self {
-        Self { root: Arc::new(root), display, root_ownership: ownership_of(stat), ownership: None, is_in_domain: false }
+        // A network file system has no device. On a local disk, threads halved the rate at which disks are created.
+        let has_device = rustix::fs::major(stat.st_dev) != 0;
+        let overlap = if has_device { Overlap::InTurn } else { Overlap::Threads };
+        Self {
+            root: Arc::new(root),
+            display,
+            root_ownership: ownership_of(stat),
+            ownership: None,
+            is_in_domain: false,
+            overlap,
+        }
     }
 
     /// Returns what is known of an entry, without opening it for I/O.
@@ -462,7 +473,7 @@ impl DomainDriver for FileDriver {
     }
 
     fn overlap(&self) -> Overlap {
-        Overlap::Threads
+        self.overlap
     }
 
     fn is_at_its_path(&self) -> Result<bool, StorageError> {

@@ -11,7 +11,7 @@ use std::task::Waker;
 /// How independent calls run. All of them run to their end, also if one fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overlap {
-    /// One after the other, as a simulation needs it.
+    /// One after the other, for a simulation or a local disk.
     InTurn,
     /// Each on a thread, because the futures of a real driver block.
     Threads,
