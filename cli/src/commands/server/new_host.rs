@@ -228,7 +228,7 @@ impl HostView {
     /// The indented command that starts this host.
     pub fn start_text(&self) -> String {
         if self.can_prepare {
-            return format!("  sdm host prepare    # a host without VMs needs only: {}", self.start);
+            return format!("  sdm host prepare\n\nA host without VMs needs only: {}", self.start);
         }
         format!("  {}", self.start)
     }
