@@ -29,7 +29,7 @@ fn invalid_size_shows_examples_and_exits_with_2() {
     assert_eq!(answer.code, 2);
     assert_eq!(answer.stdout, "");
     let lines: Vec<&str> = answer.stderr.lines().collect();
-    assert_eq!(lines[0], "error: --size: \"40GG\" is not a size (examples: 40GiB, 40G, 42949672960)   [BAD_SIZE]");
+    assert_eq!(lines[0], "error: --size: \"40GG\" is not a size (examples: 40GiB, 40G, 42949672960B)   [BAD_SIZE]");
     assert!(lines[1].starts_with("hint: "), "{answer:?}");
 }
 
