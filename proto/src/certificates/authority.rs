@@ -78,7 +78,7 @@ impl Authority {
     pub fn create(dir: &Path) -> Result<Self, Refusal> {
         directory::refuse_existing(dir, CA)?;
         directory::refuse_existing(dir, CA_KEY)?;
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key()?;
         let mut params =
             parameters(&format!("{}{}", certificate::OWN_CA_PREFIX, hex(&random::<4>()?)), unix_now(), LIFETIME_MAX)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -272,6 +272,11 @@ pub fn requested_key(request: &str) -> Result<Vec<u8>, Refusal> {
 
 fn bad_request(why: &str) -> Refusal {
     Refusal::new(Class::Invalid, Reason::BadCertificate, format!("the certificate request is not usable: {why}"))
+}
+
+/// P-256 is as strong as the key exchange. With rcgen's default, P-384, each handshake takes several milliseconds.
+pub(super) fn new_key() -> Result<KeyPair, Refusal> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
 
 pub(crate) fn failed(error: impl std::fmt::Display) -> Refusal {

@@ -2,6 +2,7 @@
 
 use super::CertificateInfo;
 use super::authority::failed;
+use super::authority::new_key;
 use crate::reason::Reason;
 use crate::refusal::Class;
 use crate::refusal::Refusal;
@@ -112,7 +113,7 @@ impl NewIdentity {
     /// Like `begin`, but an existing certificate will be replaced.
     pub(crate) fn resume(dir: &Path) -> Result<Self, Refusal> {
         if !dir.join(KEY).exists() {
-            write(dir, KEY, &KeyPair::generate().map_err(failed)?.serialize_pem())?;
+            write(dir, KEY, &new_key()?.serialize_pem())?;
         }
         let key = KeyPair::from_pem(&read(dir, KEY)?).map_err(|error| unusable(dir, KEY, error))?;
         let request = CertificateParams::default().serialize_request(&key).and_then(|request| request.pem());
