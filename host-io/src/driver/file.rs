@@ -135,6 +135,28 @@ fn kind_of_type(file_type: FileType) -> EntryKind {
     }
 }
 
+/// What never changes about an open entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Identity {
+    kind: EntryKind,
+    device: u64,
+    inode: u64,
+}
+
+impl Identity {
+    /// Asks no server. After a change of the entry, `fstat` would fetch its times again.
+    fn of(entry: BorrowedFd<'_>, name: &str) -> Result<Self, StorageError> {
+        let how = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        let found =
+            call("storage.stat", name, || rustix::fs::statx(entry, "", how, StatxFlags::TYPE | StatxFlags::INO))?;
+        Ok(Self {
+            kind: kind_of_type(FileType::from_raw_mode(found.stx_mode.into())),
+            device: rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor),
+            inode: found.stx_ino,
+        })
+    }
+}
+
 pub(super) fn entry_stat(stat: &Stat) -> EntryStat {
     EntryStat {
         kind: kind_of(stat),
@@ -149,7 +171,7 @@ pub(super) fn entry_stat(stat: &Stat) -> EntryStat {
 
 impl FileDriver {
     fn new(root: OwnedFd, stat: &Stat, display: String) -> Self {
-        // A network file system has no device. On a local disk, threads halved the rate at which disks are created.
+        // A network file system has no device. A local one has no server to wait for, so threads would only cost CPU time.
         let has_device = rustix::fs::major(stat.st_dev) != 0;
         let overlap = if has_device { Overlap::InTurn } else { Overlap::Threads };
         Self {
@@ -254,16 +276,16 @@ impl FileDriver {
     }
 
     /// Checks through an `O_PATH` descriptor that the entry is a regular file.
-    fn require_regular_file(&self, path: &EntryPath) -> Result<Stat, StorageError> {
+    fn require_regular_file(&self, path: &EntryPath) -> Result<Identity, StorageError> {
         let probe = self.open_beneath(path, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?;
-        self.stat_regular(probe.as_fd(), path)
+        self.identify_regular(probe.as_fd(), path)
     }
 
-    fn stat_regular(&self, file: BorrowedFd<'_>, path: &EntryPath) -> Result<Stat, StorageError> {
+    fn identify_regular(&self, file: BorrowedFd<'_>, path: &EntryPath) -> Result<Identity, StorageError> {
         let name = self.name(path);
-        let stat = call("storage.stat", &name, || rustix::fs::fstat(file))?;
-        match kind_of(&stat) {
-            EntryKind::File => Ok(stat),
+        let identity = Identity::of(file, &name)?;
+        match identity.kind {
+            EntryKind::File => Ok(identity),
             kind => Err(StorageError::of_kind("open", name, StorageErrorKind::UnexpectedEntry(kind))),
         }
     }
@@ -276,7 +298,7 @@ impl FileDriver {
                 let expected = self.require_regular_file(path)?;
                 let direction = if access == Access::Read { OFlags::RDONLY } else { OFlags::RDWR };
                 let file = self.open_beneath(path, common | direction, Mode::empty())?;
-                self.require_same(&expected, file.as_fd(), path)?;
+                self.require_same(expected, file.as_fd(), path)?;
                 Ok(file)
             }
             Access::Create { mode } => {
@@ -296,7 +318,7 @@ impl FileDriver {
         access: Access,
         first: BorrowedFd<'_>,
     ) -> Result<Option<OwnedFd>, StorageError> {
-        let expected = self.stat_regular(first, path)?;
+        let expected = self.identify_regular(first, path)?;
         let mode = if matches!(access, Access::Read) { OFlags::RDONLY } else { OFlags::RDWR };
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::DIRECT | mode;
         let direct = match self.open_beneath(path, flags, Mode::empty()) {
@@ -304,14 +326,13 @@ impl FileDriver {
             Err(error) if error.source.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => return Ok(None),
             Err(error) => return Err(error),
         };
-        self.require_same(&expected, direct.as_fd(), path)?;
+        self.require_same(expected, direct.as_fd(), path)?;
         Ok(Some(direct))
     }
 
     /// Fails if the entry was replaced between two opens, so that one handle never refers to two files.
-    fn require_same(&self, expected: &Stat, file: BorrowedFd<'_>, path: &EntryPath) -> Result<(), StorageError> {
-        let found = self.stat_regular(file, path)?;
-        if (found.st_dev, found.st_ino) == (expected.st_dev, expected.st_ino) {
+    fn require_same(&self, expected: Identity, file: BorrowedFd<'_>, path: &EntryPath) -> Result<(), StorageError> {
+        if self.identify_regular(file, path)? == expected {
             return Ok(());
         }
         let source = io::Error::other("the file was replaced while it was being opened");
@@ -436,9 +457,9 @@ impl DomainDriver for FileDriver {
         let (directory, user) = self.look_up(path, |user| Ok((self.open_directory(path)?, user)))?;
         let _user = user.assume();
         let name = self.name(path);
-        let stat = call("storage.stat", &name, || rustix::fs::fstat(&directory))?;
+        let identity = Identity::of(directory.as_fd(), &name)?;
         let sync = || call("storage.fsync", &name, || rustix::fs::fsync(&directory));
-        shared_sync::sync((stat.st_dev, stat.st_ino), &name, sync)?;
+        shared_sync::sync((identity.device, identity.inode), &name, sync)?;
         check_directory_file_system(&directory).map_err(|error| StorageError::new("fsync", &name, error))
     }
 

@@ -4,8 +4,10 @@
 //! is lost. XFS even reports success for later directory syncs. It does refuse all modifications from then on, so these
 //! functions request one that changes nothing. That takes a few microseconds.
 
+use rustix::fs::AtFlags;
+use rustix::fs::StatxFlags;
 use rustix::fs::fremovexattr;
-use rustix::fs::fstat;
+use rustix::fs::statx;
 use rustix::io::Errno;
 use rustix::io::pwrite;
 use std::io;
@@ -14,10 +16,11 @@ use std::os::fd::AsFd;
 /// An attribute that is never set.
 const ATTRIBUTE: &str = "user.sdm.served";
 
-/// Fails if the file system of `file`, which must be open for writing, has shut down. XFS then fails `fstat`, and ext4
+/// Fails if the file system of `file`, which must be open for writing, has shut down. XFS then fails `statx`, and ext4
 /// fails an empty write.
 pub fn check_file_system(file: impl AsFd) -> io::Result<()> {
-    fstat(&file)?;
+    // An NFS client would otherwise ask its server.
+    statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
     pwrite(&file, &[], 0)?;
     Ok(())
 }
