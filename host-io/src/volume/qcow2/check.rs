@@ -5,6 +5,7 @@ use super::Header;
 use super::Qcow2Error;
 use super::bitmaps::directory::each_structure;
 use super::cluster_usage::ClusterUsage;
+use super::image::CachedHead;
 use super::image::Image;
 use super::refcounts::RefcountBlock;
 use super::refcounts::claim_refcounts;
@@ -39,6 +40,7 @@ pub fn check_layer_for_reading<I: Image + ?Sized>(
     backing: Backing<'_>,
     cancel: &CancelFlag,
 ) -> Result<(Header, Qcow2Facts), Qcow2Error> {
+    let image = &CachedHead::of_first_tables(image)?;
     let header = Header::read_layer(image, backing)?;
     if !header.dirty {
         return check_layer(image, backing, cancel);
@@ -53,6 +55,7 @@ pub(super) fn count_layer<I: Image + ?Sized>(
     backing: Backing<'_>,
     cancel: &CancelFlag,
 ) -> Result<(Header, Qcow2Facts, ClusterUsage), Qcow2Error> {
+    let image = &CachedHead::of_first_tables(image)?;
     let header = Header::read_layer(image, backing)?.require_clean()?;
     let References { usage, blocks, data_clusters, has_shared } = count_references(image, &header, cancel)?;
     let leaked_clusters = compare(image, &header, &blocks, &usage, cancel)?;

@@ -151,7 +151,7 @@ impl Header {
         if file_bytes == 0 {
             return Err(Qcow2Error::Empty);
         }
-        let image = &CachedHead::new(image)?;
+        let image = &CachedHead::of_header(image)?;
         let raw = read_bytes(image, 0, 512)?;
         if u32_at(&raw, 0) != Some(MAGIC) {
             return Err(Qcow2Error::NotQcow2);

@@ -100,7 +100,7 @@ impl Image for HeadImage<'_> {
     }
 }
 
-/// An image whose first bytes were read in one call. The parts of a header then need no further waits.
+/// An image whose first bytes were read in one call. What they hold then needs no further waits.
 pub(super) struct CachedHead<'i, I: ?Sized> {
     image: &'i I,
     head: Vec<u8>,
@@ -108,10 +108,21 @@ pub(super) struct CachedHead<'i, I: ?Sized> {
 
 impl<'i, I: Image + ?Sized> CachedHead<'i, I> {
     /// The default size of a cluster. A header is within the first cluster.
-    const BYTES: usize = 64 << 10;
+    const HEADER_BYTES: usize = 64 << 10;
 
-    pub fn new(image: &'i I) -> Result<Self, Qcow2Error> {
-        Ok(Self { image, head: read_bytes(image, 0, Self::BYTES)? })
+    /// `qemu-img create` and sdm put the refcount table, its first block and the L1 table right after the header.
+    const FIRST_TABLES_BYTES: usize = 4 * Self::HEADER_BYTES;
+
+    pub fn of_header(image: &'i I) -> Result<Self, Qcow2Error> {
+        Ok(Self { image, head: read_bytes(image, 0, Self::HEADER_BYTES)? })
+    }
+
+    pub fn of_first_tables(image: &'i I) -> Result<Self, Qcow2Error> {
+        Ok(Self { image, head: read_bytes(image, 0, Self::FIRST_TABLES_BYTES)? })
+    }
+
+    fn holds(&self, offset: u64, length: usize) -> bool {
+        offset.saturating_add(length as u64) <= self.head.bytes()
     }
 }
 
@@ -121,8 +132,14 @@ impl<I: Image + ?Sized> Image for CachedHead<'_, I> {
     }
 
     fn read(&self, buffer: &mut [u8], offset: u64) -> Result<(), StorageError> {
-        let is_cached = offset.saturating_add(buffer.len() as u64) <= self.head.bytes();
-        if is_cached { self.head.read(buffer, offset) } else { self.image.read(buffer, offset) }
+        if self.holds(offset, buffer.len()) { self.head.read(buffer, offset) } else { self.image.read(buffer, offset) }
+    }
+
+    fn read_tables(&self, offsets: &[u64], length: usize, take: &mut TakeTable<'_>) -> Result<(), Qcow2Error> {
+        if offsets.iter().all(|offset| self.holds(*offset, length)) {
+            return self.head.read_tables(offsets, length, take);
+        }
+        self.image.read_tables(offsets, length, take)
     }
 }
 
