@@ -12,7 +12,7 @@
 //! - `hash`: verifies a file without copying it.
 //! - `checksum`, `tree_hash`: the block digest and BLAKE3, computed in parallel.
 //! - `pipeline`, `thread_pool`, `queue_depth`: overlap the waits for the storage, here and in every other loop over data.
-//! - `units`, `buffers`, `checkpoint`, `error`: the other parts that these share.
+//! - `units`, `runs_ahead`, `buffers`, `checkpoint`, `error`: the other parts that these share.
 
 mod buffers;
 mod checkpoint;
@@ -23,6 +23,7 @@ mod local;
 mod pipeline;
 mod queue_depth;
 mod receive;
+mod runs_ahead;
 mod send;
 mod thread_pool;
 mod tree_hash;

@@ -3,12 +3,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
-use crate::driver::StorageError;
 
 use super::CopyError;
 use super::UNIT_BYTES;
+use super::runs_ahead::RunsAhead;
 use super::tree_hash::unit_count;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,12 +21,9 @@ pub(super) struct Unit {
 }
 
 /// Walks a file unit by unit. Sync the file first: some file systems do not map what is still in the cache.
-#[derive(Debug)]
 pub(super) struct Units {
-    file: Arc<dyn DomainFile>,
+    runs: RunsAhead,
     bytes: u64,
-    /// Data at and after this offset is ignored.
-    end: u64,
     next: u64,
     visits_holes: bool,
     /// The current or next run of data; `None` after the last one.
@@ -52,20 +48,9 @@ impl Units {
         range: Range<u64>,
         visits_holes: bool,
     ) -> Result<Self, CopyError> {
-        let end = range.end.min(bytes);
-        let next = range.start / UNIT_BYTES as u64;
-        let mut units = Self { file, bytes, end, next, visits_holes, run: None };
-        units.run = units.run_from(range.start).map_err(CopyError::Source)?;
-        Ok(units)
-    }
-
-    /// The next run of data, aligned for O_DIRECT except at the end of the file.
-    fn run_from(&self, offset: u64) -> Result<Option<Range<u64>>, StorageError> {
-        let alignment = DIRECT_ALIGNMENT as u64;
-        let Some(run) = self.file.next_data(offset)? else { return Ok(None) };
-        let start = run.start - run.start % alignment;
-        let end = run.end.next_multiple_of(alignment).min(self.end);
-        Ok(Some(start.max(offset)..end).filter(|run| !run.is_empty()))
+        let mut runs = RunsAhead::new(file, range.start..range.end.min(bytes));
+        let run = runs.next()?;
+        Ok(Self { runs, bytes, next: range.start / UNIT_BYTES as u64, visits_holes, run })
     }
 
     /// Returns the next unit. Each run of data that starts in the unit is passed to `on_run` in full.
@@ -93,7 +78,7 @@ impl Units {
             if run.end > end {
                 break;
             }
-            self.run = self.run_from(run.end).map_err(CopyError::Source)?;
+            self.run = self.runs.next()?;
         }
         self.next += 1;
         Ok(Some(Unit { index, start, length: to_usize(end - start), data }))
