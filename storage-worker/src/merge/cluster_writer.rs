@@ -21,6 +21,8 @@ struct OpenWrite {
 pub(super) struct ClusterWriter {
     file: Arc<dyn DomainFile>,
     pipeline: Pipeline<'static, Result<(), StorageError>>,
+    /// At most one sync.
+    syncing: Pipeline<'static, Result<(), StorageError>>,
     open: Option<OpenWrite>,
     /// A range to free, which the next cluster may extend.
     freed: Range<u64>,
@@ -28,7 +30,13 @@ pub(super) struct ClusterWriter {
 
 impl ClusterWriter {
     pub fn new(file: &Arc<dyn DomainFile>) -> Self {
-        Self { file: Arc::clone(file), pipeline: Pipeline::new(file.io_threads()), open: None, freed: 0..0 }
+        Self {
+            file: Arc::clone(file),
+            pipeline: Pipeline::new(file.io_threads()),
+            syncing: Pipeline::new(file.io_threads()),
+            open: None,
+            freed: 0..0,
+        }
     }
 
     /// Writes a part of `bytes` at a file offset.
@@ -68,6 +76,18 @@ impl ClusterWriter {
         Ok(())
     }
 
+    /// Begins a sync that no later write depends on, and that only bounds the dirty pages. The writes go on meanwhile.
+    pub fn sync_behind(&mut self) -> Result<(), FlattenError> {
+        self.finish_sync()?;
+        let file = Arc::clone(&self.file);
+        self.syncing.push(move || file.sync());
+        Ok(())
+    }
+
+    fn finish_sync(&mut self) -> Result<(), FlattenError> {
+        self.syncing.wait()?.transpose().map(drop).map_err(FlattenError::target)
+    }
+
     /// Waits for all writes. A sync covers only those that have ended.
     pub fn drain(&mut self) -> Result<(), FlattenError> {
         self.submit_open()?;
@@ -75,7 +95,8 @@ impl ClusterWriter {
         while !self.pipeline.is_empty() {
             self.take_result()?;
         }
-        Ok(())
+        // Only one sync learns of a failed write.
+        self.finish_sync()
     }
 
     fn submit_open(&mut self) -> Result<(), FlattenError> {
@@ -90,5 +111,14 @@ impl ClusterWriter {
 
     fn take_result(&mut self) -> Result<(), FlattenError> {
         self.pipeline.wait()?.transpose().map(drop).map_err(FlattenError::target)
+    }
+}
+
+impl Drop for ClusterWriter {
+    fn drop(&mut self) {
+        // The merge has failed for another reason, and a later sync would not learn of this one.
+        if let Err(error) = self.finish_sync() {
+            tracing::warn!(file = self.file.entry(), %error, "a sync has failed during a merge");
+        }
     }
 }

@@ -221,8 +221,7 @@ impl<'c> Commit<'c> {
             }
             batch_bytes += length(&run.range);
             if batch_bytes >= BATCH_BYTES {
-                writer.drain()?;
-                self.lower.sync().map_err(FlattenError::target)?;
+                writer.sync_behind()?;
                 batch_bytes = 0;
             }
         }
@@ -294,7 +293,11 @@ impl<'c> Commit<'c> {
                 }
                 batch_entries += 1;
                 if batch_bytes >= BATCH_BYTES || batch_entries >= BATCH_ENTRIES {
-                    self.enter_batch(&mut writer, &mut allocator)?;
+                    if allocator.has_changes() {
+                        self.enter_batch(&mut writer, &mut allocator)?;
+                    } else {
+                        writer.sync_behind()?;
+                    }
                     self.check_in(guest)?;
                     batch_bytes = 0;
                     batch_entries = 0;

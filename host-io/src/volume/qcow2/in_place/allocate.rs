@@ -235,6 +235,11 @@ impl<'f> ClusterAllocator<'f> {
         Ok(())
     }
 
+    /// Whether this batch changes a table. Otherwise it has only overwritten clusters.
+    pub fn has_changes(&self) -> bool {
+        !self.changes.is_empty()
+    }
+
     /// Makes this batch's clusters and refcounts durable. No table refers to them yet. All writes of data must have ended.
     pub fn settle(&mut self) -> Result<(), Qcow2Error> {
         let file = self.file;
