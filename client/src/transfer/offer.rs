@@ -44,6 +44,8 @@ pub(super) struct Offer {
 
 impl Offer {
     pub fn new() -> io::Result<Self> {
+        // A test makes the worker look like one on another host.
+        sdm_proto::failpoint::hit("client.offer")?;
         let key = FileOffer(rand::random());
         let listener =
             std::os::unix::net::UnixListener::bind_addr(&SocketAddr::from_abstract_name(key.socket_name())?)?;
@@ -58,7 +60,7 @@ impl Offer {
 
     /// Passes the file, and calls `observe` with each report until the worker has closed the socket.
     pub async fn pass(self, file: File, mut observe: impl FnMut(FileReport)) {
-        let Ok(Ok(mut socket)) = tokio::time::timeout(OFFER_TIMEOUT, self.accept(file)).await else { return };
+        let Ok(Ok(mut socket)) = tokio::time::timeout(OFFER_TIMEOUT, self.accept(Some(file))).await else { return };
         let mut report = [0; FileReport::BYTES];
         while socket.read_exact(&mut report).await.is_ok() {
             observe(FileReport::decode(&report));
@@ -67,12 +69,13 @@ impl Offer {
         }
     }
 
-    async fn accept(self, file: File) -> io::Result<UnixStream> {
+    /// Waits for the worker, and returns the connection.
+    pub async fn accept(self, file: Option<File>) -> io::Result<UnixStream> {
         loop {
             let (mut socket, _) = self.listener.accept().await?;
             let mut proof = [0_u8; 32];
             if socket.read_exact(&mut proof).await.is_ok() && self.key.worker_proof() == proof {
-                send_descriptor(&socket, self.key.client_proof().as_bytes(), Some(file.as_fd()))?;
+                send_descriptor(&socket, self.key.client_proof().as_bytes(), file.as_ref().map(File::as_fd))?;
                 return Ok(socket);
             }
         }

@@ -63,6 +63,38 @@ fn clients_read_a_snapshot_and_its_maps() {
     nothing_is_open(&fixture.sdm);
 }
 
+#[test]
+fn the_data_avoids_the_workers_stream_on_its_own_host_and_uses_it_elsewhere() {
+    if !ready("NBD", &[Need::Tool("nbdcopy")]) {
+        return;
+    }
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.done("disk create web --domain fast --size 64M --format raw");
+    fixture.guest("web", &["write -P 1 4k 30M", "write -P 2 40M 512", "write -P 3 63M 1M"]);
+    let written_by_supervisor = || -> u64 {
+        // The counters of a process include those of its ended children, but those of its threads do not.
+        let threads = std::fs::read_dir(format!("/proc/{}/task", fixture.cluster.pid("host-1"))).unwrap();
+        let counters = threads.filter_map(|thread| std::fs::read_to_string(thread.unwrap().path().join("io")).ok());
+        counters
+            .map(|text| text.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).unwrap())
+            .sum()
+    };
+    let copy = |failpoints: &str| {
+        let (command, copy) = (fixture.sdm.command(&["disk", "nbd", "web"]), fixture.cluster.path("copy"));
+        let words = std::iter::once(command.get_program()).chain(command.get_args()).map(|word| word.to_str().unwrap());
+        let start = ["SDM_CONFIG=none", failpoints, "nbdcopy", "--", "["];
+        let before = written_by_supervisor();
+        run("env", &start.into_iter().chain(words).chain(["]", text(&copy)]).collect::<Vec<_>>());
+        let written = written_by_supervisor().saturating_sub(before);
+        run("qemu-img", &["compare", "-f", "raw", "-F", "raw", text(&copy), text(&fixture.leaf("web"))]);
+        std::fs::remove_file(copy).unwrap();
+        nothing_is_open(&fixture.sdm);
+        written
+    };
+    let [local, remote] = ["SDM_FAILPOINTS=", "SDM_FAILPOINTS=client.offer=eio"].map(copy);
+    assert!(local < 4 << 20, "{local} bytes went through the stream, against {remote} without the socket");
+}
+
 /// The socket exists before the server listens on it.
 pub(super) fn await_server(socket: &Path) {
     until("the server listens", || UnixStream::connect(socket).map(drop).map_err(|error| error.to_string()));

@@ -4,6 +4,9 @@
 //! proves that it has the key. The client answers with its own proof and the descriptor. The I/O process then sends
 //! reports, and the client acknowledges each with one byte. The supervisor never holds the descriptor, because even
 //! closing one can block.
+//!
+//! A client that reads ranges passes no descriptor. The I/O process then answers each range on the connection itself, with
+//! a [`RangeHeader`] and the data.
 
 use crate::order::Checksums;
 use crate::order::FileHash;
@@ -97,6 +100,28 @@ impl FileReport {
         let hash = |at: usize| bytes[at..].first_chunk().copied().filter(|hash| *hash != [0; 32]).map(FileHash);
         let position = bytes.first_chunk().copied().map_or(0, u64::from_le_bytes);
         Self { position, checksums: Checksums { blake3: hash(8), digest: hash(40) } }
+    }
+}
+
+/// Precedes the data of a range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RangeHeader {
+    pub offset: u64,
+    pub length: u64,
+}
+
+impl RangeHeader {
+    pub const BYTES: usize = 16;
+
+    #[must_use]
+    pub fn encode(self) -> Vec<u8> {
+        [self.offset.to_le_bytes(), self.length.to_le_bytes()].concat()
+    }
+
+    #[must_use]
+    pub fn decode(bytes: &[u8; Self::BYTES]) -> Self {
+        let number = |at: usize| bytes[at..].first_chunk().copied().map_or(0, u64::from_le_bytes);
+        Self { offset: number(0), length: number(8) }
     }
 }
 

@@ -182,6 +182,15 @@ impl Chain {
         if has_large_clusters || piece_bytes > UNIT_BYTES { 8 } else { 24 }
     }
 
+    /// Has a raw layer count as data throughout, so that no read waits for a lookup of its holes.
+    pub(super) fn ignore_raw_holes(&mut self) {
+        for layer in &mut self.layers {
+            if let Mapping::Raw { .. } = layer.mapping {
+                layer.mapping = Mapping::Raw { known_from: 0, run: Some(0..layer.mapped_bytes) };
+            }
+        }
+    }
+
     /// Whether any layer stays below the target.
     pub(super) fn has_backing(&self) -> bool {
         self.backing_layers > 0

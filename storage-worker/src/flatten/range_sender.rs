@@ -46,6 +46,8 @@ pub async fn send_ranges(
         }
         send(Chunk::End { bytes, hash: Checksums::default() }).await?;
     }
+    // The reader has the map, and requests no holes.
+    chain.ignore_raw_holes();
     let mut reads = Pipeline::new(chain.read_threads(CHUNK_BYTES_MAX));
     let mut has_reader = true;
     while has_reader || !reads.is_empty() {

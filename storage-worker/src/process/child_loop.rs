@@ -28,6 +28,7 @@ use sdm_host_io::order::SharedBuffers;
 use sdm_host_io::order::Throttle;
 use sdm_host_io::runs::RunDir;
 use sdm_proto::net::file_offer::FileOffer;
+use sdm_proto::order::ExportForm;
 use sdm_proto::runtime::BootClock;
 use sdm_proto::runtime::Clock;
 use std::collections::BTreeMap;
@@ -322,8 +323,19 @@ async fn deliver(
     }
 }
 
-/// Sends an order's chunks. Those after the `Open` go to the offered file, if the client passes one.
-async fn send_chunks(id: OrderId, mut chunks: mpsc::Receiver<Chunk>, mut offer: Option<FileOffer>, frames: Frames) {
+fn reads_ranges(order: &Order) -> bool {
+    let Order::SendPlacement(order) = order else { return false };
+    matches!(order.form.as_deref(), Some(ExportForm::Ranges { .. }))
+}
+
+/// Sends an order's chunks. Those after the `Open` go to the offered file or socket, if the client is on this host.
+async fn send_chunks(
+    id: OrderId,
+    mut chunks: mpsc::Receiver<Chunk>,
+    mut offer: Option<FileOffer>,
+    reads_ranges: bool,
+    frames: Frames,
+) {
     let frame_of = move |chunk| {
         let (chunk, payload) = frame::part(chunk);
         (FromChild::Chunk { id, chunk }, payload)
@@ -335,7 +347,12 @@ async fn send_chunks(id: OrderId, mut chunks: mpsc::Receiver<Chunk>, mut offer: 
         if let Some(offer) = offer.take() {
             let frames = frames.clone();
             let writing = tokio::task::spawn_blocking(move || {
-                client_file::write(offer, &mut chunks, |chunk| drop(frames.blocking_send(frame_of(chunk))));
+                let forward = |chunk| drop(frames.blocking_send(frame_of(chunk)));
+                if reads_ranges {
+                    client_file::write_ranges(offer, &mut chunks, forward);
+                } else {
+                    client_file::write(offer, &mut chunks, forward);
+                }
                 chunks
             });
             let Ok(rest) = writing.await else { return };
@@ -357,7 +374,7 @@ async fn run(
     let OrderChannels { context, state, outgoing } = context;
     let throttle = context.throttle.clone();
     let telling = tokio::spawn(send_state(id, state.subscribe(), throttle.clone(), frames.clone()));
-    let chunks = send_chunks(id, outgoing, offer, frames.clone());
+    let chunks = send_chunks(id, outgoing, offer, reads_ranges(&order), frames.clone());
     let waiting = |awaits_lease: bool| state.send_modify(|state| state.awaits_lease = awaits_lease);
     let daemon = Arc::clone(&holder.daemon);
     let domain = order.domain().domain;

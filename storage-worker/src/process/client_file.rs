@@ -1,4 +1,5 @@
-//! Reads or writes the file that a client on this host has passed, in place of the data of its stream.
+//! Reads or writes the file that a client on this host has passed, in place of the data of its stream. A client that reads
+//! ranges gets their data on its socket.
 //!
 //! Whatever cannot be read or written here goes through the stream. The client then meets the same error, and reports it
 //! with the file's name.
@@ -8,16 +9,19 @@ use sdm_host_io::copy::send_unhashed;
 use sdm_host_io::driver::DIRECT_ALIGNMENT;
 use sdm_host_io::driver::DomainFile;
 use sdm_host_io::driver::FileHandle;
+use sdm_host_io::order::CHUNK_BYTES_MAX;
 use sdm_host_io::order::CHUNKS_IN_FLIGHT;
 use sdm_host_io::order::Checksums;
 use sdm_host_io::order::Chunk;
 use sdm_proto::net::file_offer::FileOffer;
 use sdm_proto::net::file_offer::FileReport;
 use sdm_proto::net::file_offer::OFFER_TIMEOUT;
+use sdm_proto::net::file_offer::RangeHeader;
 use sdm_proto::net::file_offer::receive_descriptor;
 use std::io;
 use std::io::Read;
 use std::io::Write;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,18 +39,21 @@ struct Client {
     reported: Instant,
 }
 
+/// Returns the connection and the passed descriptor, which the kernel may have dropped. `None` if the client is on
+/// another host.
+fn connect(offer: FileOffer) -> Option<(UnixStream, Option<OwnedFd>)> {
+    let mut socket = offer.connect().ok()?;
+    socket.set_nonblocking(false).ok()?;
+    socket.set_read_timeout(Some(OFFER_TIMEOUT)).ok()?;
+    socket.write_all(offer.worker_proof().as_bytes()).ok()?;
+    let mut proof = [0_u8; 32];
+    let file = receive_descriptor(&socket, &mut proof).ok()?;
+    (offer.client_proof() == proof).then_some((socket, file))
+}
+
 impl Client {
-    /// Returns `None` if the client is on another host, or passes no regular file.
-    fn connect(offer: FileOffer) -> Option<(Self, Arc<dyn DomainFile>)> {
-        let mut socket = offer.connect().ok()?;
-        socket.set_nonblocking(false).ok()?;
-        socket.set_read_timeout(Some(OFFER_TIMEOUT)).ok()?;
-        socket.write_all(offer.worker_proof().as_bytes()).ok()?;
-        let mut proof = [0_u8; 32];
-        let file = receive_descriptor(&socket, &mut proof).ok()??;
-        if offer.client_proof() != proof {
-            return None;
-        }
+    /// Returns `None` unless the client has passed a regular file.
+    fn new(socket: UnixStream, file: OwnedFd) -> Option<(Self, Arc<dyn DomainFile>)> {
         let stat = rustix::fs::fstat(&file).ok()?;
         if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
             return None;
@@ -78,7 +85,8 @@ pub(super) fn read(
     order: &mpsc::Sender<Chunk>,
     mut checksums: watch::Receiver<Checksums>,
 ) {
-    let Some((mut client, file)) = Client::connect(offer) else { return };
+    let Some((socket, Some(file))) = connect(offer) else { return };
+    let Some((mut client, file)) = Client::new(socket, file) else { return };
     // The hole map is only accurate for synced data.
     if file.sync().and_then(|()| file.stat()).map(|stat| stat.bytes).ok() != Some(bytes) {
         return;
@@ -109,10 +117,31 @@ pub(super) fn read(
     let _ = client.send_report();
 }
 
+/// Answers the ranges of an export on the client's socket, and passes the maps to `forward`. Without that socket, it
+/// leaves the chunks in the channel. Blocks.
+pub(super) fn write_ranges(offer: FileOffer, chunks: &mut mpsc::Receiver<Chunk>, forward: impl Fn(Chunk)) {
+    let Some((mut socket, None)) = connect(offer) else { return };
+    // With the default size, a range would wait for the client several times.
+    _ = rustix::net::sockopt::set_socket_send_buffer_size(&socket, CHUNK_BYTES_MAX);
+    while let Some(chunk) = chunks.blocking_recv() {
+        match chunk {
+            Chunk::Data { offset, bytes } => {
+                let header = RangeHeader { offset, length: bytes.len() as u64 };
+                if socket.write_all(&header.encode()).and_then(|()| socket.write_all(&bytes)).is_err() {
+                    // The supervisor learns from the stream whether the client has left.
+                    return forward(Chunk::Data { offset, bytes });
+                }
+            }
+            Chunk::Open { .. } | Chunk::Hole { .. } | Chunk::Mark(_) | Chunk::End { .. } => forward(chunk),
+        }
+    }
+}
+
 /// Writes an export's chunks, from after its `Open`, to the offered file. Passes the `End` and each chunk that it cannot
 /// write to `forward`. Without a file, it leaves all chunks in the channel. Blocks.
 pub(super) fn write(offer: FileOffer, chunks: &mut mpsc::Receiver<Chunk>, forward: impl Fn(Chunk)) {
-    let Some((mut client, file)) = Client::connect(offer) else { return };
+    let Some((socket, Some(file))) = connect(offer) else { return };
+    let Some((mut client, file)) = Client::new(socket, file) else { return };
     let mut writes = Pipeline::new(file.io_threads());
     loop {
         let chunk = chunks.blocking_recv();

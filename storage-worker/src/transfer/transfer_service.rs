@@ -136,9 +136,9 @@ impl TransferService for Transfers {
 
     async fn read(&self, request: Request<Streaming<ReadRequest>>) -> Result<Response<Self::ReadStream>, Status> {
         let mut stream = request.into_inner();
-        let ReadRequest { ticket, token, .. } = first_message(&mut stream).await?.unwrap_or_default();
+        let ReadRequest { ticket, token, file_offer, .. } = first_message(&mut stream).await?.unwrap_or_default();
         let (to, requests) = mpsc::channel(CHUNKS_IN_FLIGHT);
-        let response = self.connect_reader(&ticket, &token, true, Some(requests), None)?;
+        let response = self.connect_reader(&ticket, &token, true, Some(requests), FileOffer::from_wire(&file_offer))?;
         tokio::spawn(async move {
             while let Some(Ok(Some(ReadRequest { offset, length, .. }))) =
                 tokio::select! { next = stream.message() => Some(next), () = to.closed() => None }
