@@ -8,6 +8,7 @@ use sdm_proto::runtime::Buffer;
 
 use crate::driver::DIRECT_ALIGNMENT;
 use crate::driver::DomainFile;
+use crate::driver::EntryStat;
 use crate::order::Checksums;
 use crate::order::Verification;
 
@@ -45,6 +46,8 @@ pub struct Copied {
     /// Size of both files.
     pub bytes: u64,
     pub checksums: Checksums,
+    /// Set if the checksums come from reading the synced target. It describes the target before that.
+    pub read_back: Option<EntryStat>,
 }
 
 /// Copies `source` to `target`, which is new and empty or holds the prefix `context.done`. Holes stay holes, and zeros may
@@ -73,12 +76,12 @@ pub async fn copy_file(
     if may_share_blocks && context.done.is_none() && share_blocks(source.as_ref(), target.as_ref(), bytes, context)? {
         target.sync().map_err(|error| CopyError::target(error, 0))?;
         // No byte was moved, so reading the file serves only to verify a recorded checksum.
-        let checksums = if verification.recorded.is_known() || verification.needs_blake3() {
-            verify_file(&target, verification, context.cancel, context.progress).await?
-        } else {
-            Checksums::default()
-        };
-        return Ok(Copied { bytes, checksums });
+        if !verification.recorded.is_known() && !verification.needs_blake3() {
+            return Ok(Copied { bytes, checksums: Checksums::default(), read_back: None });
+        }
+        let before = target.stat().map_err(CopyError::Target)?;
+        let checksums = verify_file(&target, verification, context.cancel, context.progress).await?;
+        return Ok(Copied { bytes, checksums, read_back: Some(before) });
     }
     let done = context.done.cloned().unwrap_or_default();
     let hashing = Hashing::of_file(bytes, verification.needs_blake3());
@@ -151,7 +154,7 @@ pub async fn copy_file(
     (context.progress)(bytes, bytes);
     target.sync().map_err(|error| CopyError::target(error, 0))?;
     let (_of_stream, of_file) = hasher.finish()?;
-    Ok(Copied { bytes, checksums: of_file.verify(verification.recorded)? })
+    Ok(Copied { bytes, checksums: of_file.verify(verification.recorded)?, read_back: None })
 }
 
 /// Tests with the first block of data whether the files' server copies between them.

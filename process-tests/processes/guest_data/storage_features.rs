@@ -101,6 +101,37 @@ fn the_probe_finds_the_features_also_when_full_and_removes_its_leftovers() {
     assert_eq!(probe_files(&directory), [running]);
 }
 
+#[test]
+fn a_move_that_shares_blocks_reads_its_target_once() {
+    let Some(fixture) = fixture(&Topology::standard().http(), LOOP) else { return };
+    if !ready("reflinks", &[Need::Tool("mkfs.xfs")]) {
+        return;
+    }
+    let path = fixture.cluster.path("xfs");
+    let _mount = Mount::xfs(&path);
+    for domain in ["left", "right"] {
+        std::fs::create_dir(path.join(domain)).expect("a directory");
+        fixture.cluster.make_domain_at(domain, &path.join(domain));
+    }
+    let image = fixture.cluster.path("image");
+    std::fs::write(&image, "data".repeat(4 << 20)).expect("an image");
+    fixture.done(&format!("disk import {} --name d --domain left --format raw", text(&image)));
+    fixture.done("disk move d --to right");
+    let read = await_read_bytes(&fixture, 16 * MIB);
+    assert!(read < 20 * MIB, "{read} bytes were read");
+    fixture.done("disk verify d");
+}
+
+/// The bytes that the worker has read, once they are at least `least`.
+fn await_read_bytes(fixture: &Fixture, least: u64) -> u64 {
+    until("the reads are counted", || {
+        let metrics = fixture.cluster.get("host-1", "/metrics");
+        let line = metrics.lines().find_map(|line| line.strip_prefix("sdm_worker_read_bytes_total "));
+        let bytes = line.and_then(|bytes| bytes.parse::<f64>().ok()).map(|bytes| bytes as u64);
+        bytes.filter(|bytes| *bytes >= least).ok_or(metrics.clone())
+    })
+}
+
 /// With four disks, `images/` has no room for a longer name, so XFS refuses the collector's rename.
 #[test]
 fn a_purge_frees_space_on_a_full_xfs() {
@@ -246,12 +277,8 @@ fn without_a_hole_map_an_empty_disk_is_not_read_and_a_copy_stays_sparse() {
         fixture.done(&format!("disk create {disk} --domain plain --size 64MiB --format raw"));
     }
     fixture.done("disk move empty --to fast");
-    let read: f64 = until("the reads are counted", || {
-        let metrics = fixture.cluster.get("host-1", "/metrics");
-        let line = metrics.lines().find_map(|line| line.strip_prefix("sdm_worker_read_bytes_total "));
-        line.and_then(|bytes| bytes.parse().ok()).filter(|bytes| *bytes >= 262_144.0).ok_or(metrics.clone())
-    });
-    assert!(read < (8 * MIB) as f64, "{read} bytes were read");
+    let read = await_read_bytes(&fixture, 256 << 10);
+    assert!(read < 8 * MIB, "{read} bytes were read");
     fixture.assert_holds("empty", "0 0 64M");
 
     fixture.guest("written", &["write -P 3 30M 4k"]);

@@ -53,9 +53,10 @@ pub(super) async fn open_changed(
     changes: &Changes,
 ) -> Result<Vec<Arc<dyn DomainFile>>, OrderError> {
     let SourceChain { at, volumes, .. } = &changes.source;
-    domain.require_placement(at.placement, &at.token).await?;
     let opens = volumes.iter().map(|known| open_volume(domain, at.placement, known.volume)).collect();
-    let mut files: Vec<_> = overlap.all(opens).await.into_iter().collect::<Result<_, _>>()?;
+    let (mark, opened) = overlap.both(domain.require_placement(at.placement, &at.token), overlap.all(opens)).await;
+    mark?;
+    let mut files: Vec<_> = opened.into_iter().collect::<Result<_, _>>()?;
     for (placement, known) in changes.earlier.iter().flat_map(|earlier| &earlier.leaves) {
         domain.require_placement(*placement, "").await?;
         files.push(open_volume(domain, *placement, known.volume).await?);

@@ -1,6 +1,6 @@
 //! Builds a placement from existing files: a pull, an import, or a local copy (see `local_copy`).
 
-use super::read_back::read_back;
+use super::read_back::ReadBack;
 use std::sync::Arc;
 use std::sync::OnceLock;
 
@@ -170,7 +170,7 @@ async fn receive_volumes(
     }
     // A pulled chain does not say whether it replaces its source.
     if !is_import {
-        read_back(attempt, &reports, context, tracker.heartbeat()).await?;
+        ReadBack::default().run(attempt, &reports, context, tracker.heartbeat()).await?;
     }
     Ok(reports)
 }

@@ -2,7 +2,7 @@
 
 use super::free_space::FloorGuard;
 use super::free_space::require_room_for_flatten;
-use super::read_back::read_back;
+use super::read_back::ReadBack;
 use sdm_host_io::order::Checksums;
 use std::sync::Arc;
 
@@ -117,14 +117,20 @@ async fn build(
     if let (Some(volume), Some(source)) = (order.repair, &order.source) {
         repair_source(&*domain, source, volume, context).await?;
     }
-    let sources = match source_domain?.zip(order.source.as_ref()) {
-        Some((domain, source)) => Some(Sources::open(&*domain, overlap, source, order, context).await?),
-        None => None,
+    let open_sources = async {
+        match source_domain?.zip(order.source.as_ref()) {
+            Some((domain, source)) => Sources::open(&*domain, overlap, source, order, context).await.map(Some),
+            None => Ok(None),
+        }
     };
-    let changed = match changed_domain?.zip(order.changes()) {
-        Some((domain, changes)) => open_changed(&*domain, overlap, changes).await?,
-        None => Vec::new(),
+    let open_changes = async {
+        match changed_domain?.zip(order.changes()) {
+            Some((domain, changes)) => open_changed(&*domain, overlap, changes).await,
+            None => Ok(Vec::new()),
+        }
     };
+    let (sources, changed) = overlap.both(open_sources, open_changes).await;
+    let (sources, changed) = (sources?, changed?);
     let attempt = domain.begin(&order.placement).await?;
     let made = ChainBuild {
         domain: &*domain,
@@ -132,6 +138,7 @@ async fn build(
         order,
         sources: sources.as_ref(),
         changed: &changed,
+        read_back: ReadBack::default(),
         context,
     }
     .all(incoming)
@@ -212,6 +219,7 @@ pub(super) struct ChainBuild<'b> {
     sources: Option<&'b Sources<'b>>,
     /// The volumes of the other disk, if the order copies its changes.
     pub changed: &'b [Arc<dyn DomainFile>],
+    read_back: ReadBack,
     pub context: &'b OrderContext,
 }
 
@@ -272,7 +280,7 @@ impl ChainBuild<'_> {
         }
         // A sync's source is another disk, which keeps the data.
         if self.sources.is_some_and(|sources| sources.may_be_superseded) && self.order.changes().is_none() {
-            read_back(self.attempt, journal.copied(), self.context, tracker.heartbeat()).await?;
+            self.read_back.run(self.attempt, journal.copied(), self.context, tracker.heartbeat()).await?;
         }
         Ok(made)
     }
@@ -362,6 +370,9 @@ impl ChainBuild<'_> {
         let layer = |down: usize| index.checked_sub(down).and_then(|index| self.order.placement.volumes.get(index));
         let linked = layer(1).and_then(|spec| self.sources?.get(spec.volume).ok());
         let Some((known, open)) = linked else { return Ok(0) };
+        if let Some(facts) = self.sources()?.checked_facts(known.volume) {
+            return Ok(facts.virtual_bytes);
+        }
         if known.format == VolumeFormat::Raw || !open.is_locked {
             return self.sources()?.virtual_bytes_in_use(known.volume);
         }
@@ -443,6 +454,7 @@ impl ChainBuild<'_> {
         let context = journal.context(spec, &watched_progress, &checkpoint);
         let copied = guard.run(self.domain, copy_file(open.file.clone(), target.clone(), options, context)).await??;
         tracker.add(copied.bytes);
+        self.read_back.note(spec.volume, &copied);
         reserve_qcow2(target.as_ref(), spec, 0, self.context, |_| progress(copied.bytes, copied.bytes))?;
         let report = report(spec, target.as_ref(), spec.unrounded_bytes, copied.checksums, None)?;
         // A copy under the same id stands in for a hard link and must keep its bytes.

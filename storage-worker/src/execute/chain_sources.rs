@@ -2,6 +2,7 @@
 
 use crate::domain::Domain;
 use sdm_host_io::driver::Overlap;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use sdm_host_io::order::BuildChain;
 use sdm_host_io::order::CatalogVolume;
 use sdm_host_io::order::LayerSource;
 use sdm_host_io::order::OrderContext;
+use sdm_host_io::order::Qcow2Facts;
 use sdm_host_io::order::SourceChain;
 use sdm_host_io::order::VolumeFormat;
 use sdm_host_io::order::VolumeSpec;
@@ -48,6 +50,8 @@ pub(super) struct Sources<'o> {
     pub is_superseded: bool,
     /// Also true for an older mark, which names no disk.
     pub may_be_superseded: bool,
+    /// The result of the leaf's check, if the order freezes that leaf.
+    frozen_leaf: Option<Qcow2Facts>,
 }
 
 impl<'o> Sources<'o> {
@@ -58,47 +62,67 @@ impl<'o> Sources<'o> {
         order: &BuildChain,
         context: &OrderContext,
     ) -> Result<Self, OrderError> {
-        let mark = domain.require_placement(chain.at.placement, &chain.at.token).await?;
-        let is_superseded = mark.disk.is_some() && mark.disk == order.placement.disk;
-        let open = |(volume, is_needed): (Uuid, bool)| async move {
-            if !is_needed && !is_superseded && !order.under_guest {
-                return Ok(None);
-            }
+        let open = async |volume: Uuid| {
             let is_locked = !order.under_guest || is_copied(chain, order, volume);
-            let opened = if is_locked {
-                open_volume(domain, chain.at.placement, volume).await
+            let file = if is_locked {
+                open_volume(domain, chain.at.placement, volume).await?
             } else {
-                open_unlocked(domain, chain.at.placement, volume).await
+                open_unlocked(domain, chain.at.placement, volume).await?
             };
-            match opened {
-                // A revert is how an operator recovers from a lost leaf.
-                Err(OrderError::Refused(refusal)) if !is_needed && refusal.code == Reason::VolumeMissing => Ok(None),
-                opened => {
-                    let file = opened?;
-                    Ok(Some(OpenVolume { stat: file.stat()?, file, is_locked }))
+            Ok::<_, OrderError>(OpenVolume { stat: file.stat()?, file, is_locked })
+        };
+        let volumes = chain.volumes.iter().map(|known| known.volume).zip(needed(chain, order)?);
+        let (wanted, others): (Vec<_>, Vec<_>) = volumes.partition(|(_, is_needed)| *is_needed);
+        let open_wanted = overlap.all(wanted.iter().map(|(volume, _)| open(*volume)).collect());
+        let (mark, opened) =
+            overlap.both(domain.require_placement(chain.at.placement, &chain.at.token), open_wanted).await;
+        let mark = mark?;
+        let mut files = BTreeMap::new();
+        for ((volume, _), opened) in wanted.iter().zip(opened) {
+            files.insert(*volume, opened?);
+        }
+        let is_superseded = mark.disk.is_some() && mark.disk == order.placement.disk;
+        if is_superseded || order.under_guest {
+            let opened = overlap.all(others.iter().map(|(volume, _)| open(*volume)).collect()).await;
+            for ((volume, _), opened) in others.iter().zip(opened) {
+                match opened {
+                    // A revert is how an operator recovers from a lost leaf.
+                    Err(OrderError::Refused(refusal)) if refusal.code == Reason::VolumeMissing => {}
+                    opened => _ = files.insert(*volume, opened?),
                 }
             }
+        }
+        let mut sources = Self {
+            chain,
+            files: chain.volumes.iter().map(|known| files.remove(&known.volume)).collect(),
+            is_superseded,
+            may_be_superseded: is_superseded || mark.disk.is_none(),
+            frozen_leaf: None,
         };
-        let opens = chain.volumes.iter().map(|known| known.volume).zip(needed(chain, order)?).map(open).collect();
-        let files = overlap.all(opens).await.into_iter().collect::<Result<_, OrderError>>()?;
-        let sources = Self { chain, files, is_superseded, may_be_superseded: is_superseded || mark.disk.is_none() };
         // QEMU leaves a layer clean when it freezes it.
         if is_superseded && !order.under_guest {
-            sources.check_frozen_leaf(order, context)?;
+            sources.frozen_leaf = sources.check_frozen_leaf(order, context)?;
         }
         Ok(sources)
     }
 
     /// Refuses to freeze a leaf that is dirty or damaged: no guest opens a frozen volume for writing and repairs it.
-    fn check_frozen_leaf(&self, order: &BuildChain, context: &OrderContext) -> Result<(), OrderError> {
-        let Some((leaf, lower)) = self.chain.volumes.split_last() else { return Ok(()) };
+    fn check_frozen_leaf(&self, order: &BuildChain, context: &OrderContext) -> Result<Option<Qcow2Facts>, OrderError> {
+        let Some((leaf, lower)) = self.chain.volumes.split_last() else { return Ok(None) };
         let is_frozen = order.placement.volumes.last().is_some_and(|top| top.parent == Some(leaf.volume));
-        if is_frozen && leaf.format == VolumeFormat::Qcow2 {
-            let parent = lower.last().map(|known| known.volume.to_string());
-            let backing = Backing::of(parent.as_deref());
-            check_layer(&FileImage::new(self.get(leaf.volume)?.1.file.as_ref())?, backing, &context.cancel)?;
+        if !is_frozen || leaf.format != VolumeFormat::Qcow2 {
+            return Ok(None);
         }
-        Ok(())
+        let parent = lower.last().map(|known| known.volume.to_string());
+        let image = FileImage::new(self.get(leaf.volume)?.1.file.as_ref())?;
+        let (_, facts) = check_layer(&image, Backing::of(parent.as_deref()), &context.cancel)?;
+        Ok(Some(facts))
+    }
+
+    /// What a check has found in this volume, so that its header need not be read again.
+    pub fn checked_facts(&self, volume: Uuid) -> Option<&Qcow2Facts> {
+        let is_leaf = self.chain.volumes.last().is_some_and(|leaf| leaf.volume == volume);
+        self.frozen_leaf.as_ref().filter(|_| is_leaf)
     }
 
     /// Gives a new volume the bitmaps of its parent, if that was the disk's leaf until now. A clone is another disk,
@@ -111,6 +135,9 @@ impl<'o> Sources<'o> {
     ) -> Result<(), OrderError> {
         let Some((leaf, lower)) = self.chain.volumes.split_last() else { return Ok(()) };
         if !self.is_superseded || spec.parent != Some(leaf.volume) || leaf.format != VolumeFormat::Qcow2 {
+            return Ok(());
+        }
+        if self.checked_facts(leaf.volume).is_some_and(|facts| facts.bitmaps == 0) {
             return Ok(());
         }
         let below = lower.last().map(|known| known.volume.to_string());

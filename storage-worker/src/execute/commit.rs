@@ -28,6 +28,7 @@ use crate::merge::Commit;
 use crate::merge::MergeContext;
 use sdm_host_io::driver::DomainFile;
 use sdm_host_io::driver::ImageUsers;
+use sdm_host_io::driver::Overlap;
 use sdm_host_io::order::CatalogVolume;
 use sdm_host_io::order::CommitAction;
 use sdm_host_io::order::CommitLayer;
@@ -88,15 +89,16 @@ pub(crate) async fn commit_layer(
     let known = order.volumes.first().ok_or_else(|| invalid("the order has no volumes"))?;
     let placement = order.at.placement;
     let domain = domains.open_with(&order.at.domain, placement, &order.at.token).await?;
+    let overlap = domains.overlap([&order.at.domain]);
     let report = match order.action {
         CommitAction::Check => {
             let file = open_volume(&*domain, placement, known.volume).await?;
             file.require_unused(ImageUsers::All)?;
-            check_or_write(&*domain, order, &Layer::new(known, file), context).await?
+            check_or_write(&*domain, overlap, order, &Layer::new(known, file), context).await?
         }
         CommitAction::Write => {
             let lower = Layer::new(known, open_to_change(&*domain, placement, known.volume).await?);
-            let written = check_or_write(&*domain, order, &lower, context).await;
+            let written = check_or_write(&*domain, overlap, order, &lower, context).await;
             if written.is_err() {
                 // No write may reach the storage after the error has been reported.
                 settle(&*lower.file)?;
@@ -111,18 +113,32 @@ pub(crate) async fn commit_layer(
 
 async fn check_or_write(
     domain: &dyn Domain,
+    overlap: Overlap,
     order: &CommitLayer,
     lower: &Layer<'_>,
     context: &OrderContext,
 ) -> Result<VolumeReport, OrderError> {
     require_single_user(domain, &*lower.file, lower.known.volume, "remove the other link")?;
-    let mut layers = Vec::new();
-    for known in order.volumes.iter().skip(1) {
-        layers.push(Layer::new(known, open_volume(domain, order.at.placement, known.volume).await?));
+    let check_upper = async {
+        let mut layers = Vec::new();
+        for known in order.volumes.iter().skip(1) {
+            layers.push(Layer::new(known, open_volume(domain, order.at.placement, known.volume).await?));
+        }
+        let upper = checked_upper(lower, &layers, context)?;
+        Ok::<_, OrderError>((layers, upper))
+    };
+    let check_lower = async { lower.checked(context) };
+    let ((upper, checked_lower), space) = overlap.both(overlap.both(check_upper, check_lower), domain.space()).await;
+    let (layers, upper) = upper?;
+    if upper.virtual_bytes() != checked_lower?.virtual_bytes() {
+        let message = format!("volume {} and its child differ in size", lower.known.volume);
+        return Err(refused(Reason::SizeInvalid, message, AGAIN));
     }
-    let upper = checked_upper(lower, &layers, context)?;
+    if let Some(next) = layers.get(1) {
+        qcow2::check_rebase(&*next.file, next.backing(), Some(&backing_file(lower.known.volume, lower.known.format)))?;
+    }
     let progress = ProgressTracker::new(context, upper.virtual_bytes()).progress();
-    let free_bytes = domain.space().await.map_err(DomainError::Storage)?.free_bytes;
+    let free_bytes = space.map_err(DomainError::Storage)?.free_bytes;
     let mut commit = Commit {
         upper,
         lower: &lower.file,
@@ -155,21 +171,13 @@ async fn check_or_write(
     Ok(VolumeReport { hash: kept.blake3, digest: kept.digest, ..lower.sizes()? })
 }
 
-/// Returns the first of the `layers` above `lower`, if `lower` can take its place in the chain.
+/// Returns the first of the `layers` above `lower`.
 fn checked_upper(lower: &Layer<'_>, layers: &[Layer<'_>], context: &OrderContext) -> Result<Chain, OrderError> {
     let is_child = |layer: &&Layer<'_>| {
         layer.known.format == VolumeFormat::Qcow2 && layer.known.parent == Some(lower.known.volume)
     };
     let upper = layers.first().filter(is_child).ok_or_else(|| invalid("a commit needs a volume and its child"))?;
-    let chain = upper.checked(context)?;
-    if chain.virtual_bytes() != lower.checked(context)?.virtual_bytes() {
-        let message = format!("volumes {} and {} differ in size", lower.known.volume, upper.known.volume);
-        return Err(refused(Reason::SizeInvalid, message, AGAIN));
-    }
-    if let Some(next) = layers.get(1) {
-        qcow2::check_rebase(&*next.file, next.backing(), Some(&backing_file(lower.known.volume, lower.known.format)))?;
-    }
-    Ok(chain)
+    upper.checked(context)
 }
 
 /// Tells a restored cluster that the disk's older placements are invalid, because one of their lower layers is now the

@@ -10,7 +10,7 @@ use super::free_space::require_room;
 use super::journal::Journal;
 use super::journal::stamp_of;
 use super::properties::reserve_qcow2;
-use super::read_back::read_back;
+use super::read_back::ReadBack;
 use super::run::finish;
 use super::volumes::open_volume;
 use crate::domain::Domain;
@@ -47,6 +47,7 @@ pub(crate) async fn copy_placement(
         let mut tracker =
             ProgressTracker::new(context, stats.iter().map(|stat| stat.bytes).fold(0, u64::saturating_add));
         let mut reports = Vec::new();
+        let read_back = ReadBack::default();
         for (spec, source) in placement.volumes.iter().zip(&sources) {
             let made = match journal.finished(spec) {
                 Some(made) => made,
@@ -61,6 +62,7 @@ pub(crate) async fn copy_placement(
                         let copy_context = journal.context(spec, &watched_progress, &checkpoint);
                         guard.run(domain, copy_file(source.clone(), target.clone(), options, copy_context)).await??
                     };
+                    read_back.note(spec.volume, &copied);
                     reserve_qcow2(target.as_ref(), spec, 0, context, |_| progress(copied.bytes, copied.bytes))?;
                     journal.finish(report(spec, target.as_ref(), spec.unrounded_bytes, copied.checksums, None)?)
                 }
@@ -68,7 +70,7 @@ pub(crate) async fn copy_placement(
             tracker.add(made.file_bytes);
             reports.push(made);
         }
-        read_back(&*attempt, &reports, context, tracker.heartbeat()).await?;
+        read_back.run(&*attempt, &reports, context, tracker.heartbeat()).await?;
         Ok(BuiltVolumes::durable(reports))
     };
     let copied = copied.await;

@@ -134,7 +134,7 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         Ok(self.directory().join(&format!(".{}.json", self.placement))?)
     }
 
-    /// The first name of a new link. No file is ever written under it.
+    /// The first name of a link that replaces another. No file is ever written under it.
     fn staged_link(&self) -> Result<EntryPath, DomainError> {
         Ok(self.directory().join(&format!(".{}.link", self.placement))?)
     }
@@ -217,6 +217,10 @@ impl<'d, D: DomainDriver> StableNames<'d, D> {
         let path = self.directory().join(name)?;
         let staged = self.staged_link()?;
         let own = self.domain.placement(self.placement)?.join(&volume.to_string())?;
+        match driver.link(&own, &path).await {
+            Err(error) if error.is(StorageErrorKind::AlreadyExists) => {}
+            linked => return Ok(linked?),
+        }
         remove(driver, &staged).await?;
         match driver.link(&own, &staged).await {
             // A retransmitted link can report EEXIST although it succeeded.

@@ -53,14 +53,19 @@ impl<D: DomainDriver> FileSwitchMark<D> {
         wanted: Winner,
         attempt: &str,
     ) -> Result<Self, DomainError> {
-        domain.require_placement(placement, "").await?;
         let driver = domain.driver();
         let directory = domain.placement(placement)?;
-        if driver.stat(&directory.join(SWITCH_MARK)?).await?.is_some() {
+        let mark = directory.join(SWITCH_MARK)?;
+        let path = directory.join(&staging_name(SWITCH_MARK, attempt)?)?;
+        let overlap = driver.overlap();
+        let look_up = overlap.both(driver.stat(&mark), driver.stat(&path));
+        let (verified, (found_mark, found_staged)) =
+            overlap.both(domain.require_placement(placement, ""), look_up).await;
+        verified?;
+        if found_mark?.is_some() {
             return Ok(Self { domain, directory, wanted, staged: None });
         }
-        let path = directory.join(&staging_name(SWITCH_MARK, attempt)?)?;
-        if driver.stat(&path).await?.is_some() {
+        if found_staged?.is_some() {
             remove(driver, &path).await?;
         }
         let text = if wanted == Winner::New { NEW } else { OLD };
