@@ -6,6 +6,7 @@
 use super::Fixture;
 use sdm_test_cluster::Started;
 use sdm_test_cluster::split_arguments;
+use sdm_test_processes::HeldCalls;
 use sdm_test_processes::Need;
 use sdm_test_processes::SlowStore;
 use sdm_test_processes::ready;
@@ -21,6 +22,8 @@ const DELAY: Duration = Duration::from_millis(30);
 /// A worker deepens its queue only if it measures a gain, so the delay must outweigh the CPU time of a round.
 const LONG_DELAY: Duration = Duration::from_millis(120);
 
+const NEVER_EXPIRES: Duration = Duration::from_secs(86_400);
+
 /// A cluster with the further domain `slow`.
 struct Site {
     fixture: Fixture,
@@ -33,7 +36,11 @@ impl Site {
             return None;
         }
         let fixture = Fixture::start()?;
-        let store = SlowStore::mount(&fixture.cluster.scratch().dir("store"), &fixture.cluster.path("slow"));
+        let store = SlowStore::mount_caching(
+            &fixture.cluster.scratch().dir("store"),
+            &fixture.cluster.path("slow"),
+            NEVER_EXPIRES,
+        );
         fixture.cluster.make_domain_at("slow", store.path());
         Some(Self { fixture, store })
     }
@@ -54,14 +61,36 @@ impl Site {
     /// Asserts that a command succeeds within `most` rounds of the store.
     #[track_caller]
     fn assert_waits_of(&self, delay: Duration, most: u64, start: impl FnOnce() -> Started) {
-        let gate = self.store.close_gate();
+        let waits = self.count_waits(HeldCalls::ReadsAndWrites, delay, start);
+        assert!(waits <= most, "{waits} waits");
+    }
+
+    /// Asserts how often the command waits for any call. `before` prepares each of three tries, and returns its command.
+    /// The best try counts, because the worker's probes of the domain can add rounds.
+    #[track_caller]
+    fn assert_all_waits(&self, before: impl Fn(u32) -> String, most: u64) {
+        let count = |number| {
+            let line = before(number);
+            self.fixture.done("gc run");
+            self.count_waits(HeldCalls::All, Duration::ZERO, || self.spawn(&line))
+        };
+        let mut counts = Vec::new();
+        let is_met = (0..3).map(count).inspect(|waits| counts.push(*waits)).any(|waits| waits <= most);
+        assert!(is_met, "{counts:?} waits");
+    }
+
+    /// The rounds of the store until a command has succeeded.
+    #[track_caller]
+    fn count_waits(&self, calls: HeldCalls, delay: Duration, start: impl FnOnce() -> Started) -> u64 {
+        let gate = self.store.close_gate(calls);
         let mut command = start();
-        let pids = [self.fixture.cluster.pid("host-1"), command.pid()];
+        let processes = self.fixture.cluster.member_names().into_iter().chain(["host-1".to_owned()]);
+        let pids: Vec<u32> = processes.map(|name| self.fixture.cluster.pid(&name)).chain([command.pid()]).collect();
         let counts = gate.serve(delay, &pids, || command.is_running());
         let finished = command.finish();
         eprintln!("{}: {counts:?}", finished.line);
         assert_eq!(finished.code, 0, "{finished:?}");
-        assert!(counts.waits <= most, "{}: {counts:?}", finished.line);
+        counts.waits
     }
 
     fn path(&self, name: &str) -> String {
@@ -183,4 +212,25 @@ fn tables_are_read_together_and_only_if_they_are_needed() {
     site.assert_disk_expected("r.d");
     let idle_bytes = site.read_bytes("replica sync r");
     assert!(idle_bytes < 2 * MIB, "{idle_bytes}");
+}
+
+#[test]
+fn small_operations_overlap_their_metadata_calls() {
+    let Some(site) = Site::start() else { return };
+    let create =
+        |disk: &str| site.fixture.done(&format!("disk create {disk} --domain slow --size 1TiB --format qcow2"));
+    let snapshot = |number| {
+        create(&format!("d{number}"));
+        format!("snapshot create d{number} before")
+    };
+    site.assert_all_waits(snapshot, 45);
+    std::fs::create_dir(site.path("store/backups")).unwrap();
+    site.fixture.cluster.make_domain_at("backups", &site.store.path().join("backups"));
+    let idle_sync = |number| {
+        create(&format!("e{number}"));
+        site.fixture.done(&format!("replica create r{number} --disks e{number} --to backups"));
+        site.fixture.done(&format!("replica sync r{number}"));
+        format!("replica sync r{number}")
+    };
+    site.assert_all_waits(idle_sync, 135);
 }

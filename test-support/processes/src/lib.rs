@@ -48,6 +48,7 @@ pub use sanlock::Sanlock;
 pub use scratch::Scratch;
 pub use slow_device::slow_device;
 pub use slow_store::ClosedGate;
+pub use slow_store::HeldCalls;
 pub use slow_store::SlowStore;
 pub use slow_store::StoreCounts;
 pub use target::built_program;

@@ -46,8 +46,6 @@ use std::sync::Mutex;
 use std::time::Duration;
 use std::time::SystemTime;
 
-/// The kernel keeps names and attributes this long, as an NFS client does for a few seconds.
-const CACHED: Duration = Duration::from_secs(1);
 const OPENED: FopenFlags =
     FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES).union(FopenFlags::FOPEN_NOFLUSH);
 const SEEK_DATA: i32 = 3;
@@ -61,6 +59,8 @@ pub(super) struct Passthrough {
     /// Each entry that the kernel knows, by its inode in the source, with the number of its lookups.
     nodes: Mutex<HashMap<INodeNo, (Arc<File>, u64)>>,
     meter: Arc<Meter>,
+    /// How long the kernel keeps names and attributes.
+    cached: Duration,
 }
 
 fn path_of(file: &File) -> PathBuf {
@@ -74,17 +74,10 @@ fn answer(reply: ReplyEmpty, result: io::Result<()>) {
     }
 }
 
-fn answer_entry(reply: ReplyEntry, result: io::Result<FileAttr>) {
-    match result {
-        Ok(attributes) => reply.entry(&CACHED, &attributes, Generation(0)),
-        Err(error) => reply.error(error.into()),
-    }
-}
-
 impl Passthrough {
-    pub fn new(source: &Path, meter: Arc<Meter>) -> io::Result<Self> {
+    pub fn new(source: &Path, meter: Arc<Meter>, cached: Duration) -> io::Result<Self> {
         let nodes = HashMap::from([(INodeNo::ROOT, (Arc::new(File::open(source)?), 1))]);
-        Ok(Self { nodes: Mutex::new(nodes), meter })
+        Ok(Self { nodes: Mutex::new(nodes), meter, cached })
     }
 
     fn file(&self, ino: INodeNo) -> Arc<File> {
@@ -109,9 +102,16 @@ impl Passthrough {
         self.look_up(path)
     }
 
+    fn answer_entry(&self, reply: ReplyEntry, result: io::Result<FileAttr>) {
+        match result {
+            Ok(attributes) => reply.entry(&self.cached, &attributes, Generation(0)),
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
     fn answer_attributes(&self, reply: ReplyAttr, ino: INodeNo) {
         match self.file(ino).metadata().and_then(|metadata| FileAttr::try_from(&metadata)) {
-            Ok(attributes) => reply.attr(&CACHED, &FileAttr { ino, ..attributes }),
+            Ok(attributes) => reply.attr(&self.cached, &FileAttr { ino, ..attributes }),
             Err(error) => reply.error(error.into()),
         }
     }
@@ -127,7 +127,7 @@ impl fuser::Filesystem for Passthrough {
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         self.meter.delay_metadata("lookup", name);
-        answer_entry(reply, self.look_up(&self.path(parent, name)));
+        self.answer_entry(reply, self.look_up(&self.path(parent, name)));
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, lookups: u64) {
@@ -187,7 +187,7 @@ impl fuser::Filesystem for Passthrough {
         self.meter.delay_metadata("mkdir", name);
         let path = self.path(parent, name);
         let created = std::fs::DirBuilder::new().mode(mode).create(&path);
-        answer_entry(reply, created.and_then(|()| self.look_up_new(&path, mode)));
+        self.answer_entry(reply, created.and_then(|()| self.look_up_new(&path, mode)));
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -220,7 +220,7 @@ impl fuser::Filesystem for Passthrough {
     fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         self.meter.delay_metadata("link", name);
         let linked = rustix::fs::linkat(self.file(ino), "", self.file(parent), name, AtFlags::EMPTY_PATH);
-        answer_entry(reply, linked.map_err(Into::into).and_then(|()| self.look_up(&self.path(parent, name))));
+        self.answer_entry(reply, linked.map_err(Into::into).and_then(|()| self.look_up(&self.path(parent, name))));
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
@@ -244,7 +244,7 @@ impl fuser::Filesystem for Passthrough {
         let path = self.path(parent, name);
         let created = File::options().write(true).create_new(true).mode(mode).open(&path);
         match created.and_then(|_| self.look_up_new(&path, mode)) {
-            Ok(attributes) => reply.created(&CACHED, &attributes, Generation(0), FileHandle(0), OPENED),
+            Ok(attributes) => reply.created(&self.cached, &attributes, Generation(0), FileHandle(0), OPENED),
             Err(error) => reply.error(error.into()),
         }
     }

@@ -1,8 +1,9 @@
-//! Serves the reads and writes of a slow store in rounds, so that their number does not depend on the host's speed.
+//! Serves the calls of a slow store in rounds, so that their number does not depend on the host's speed.
 //!
 //! A round ends only when the programs have sent every call that they can send without an answer. A busy host then
 //! makes the rounds longer, but does not add any.
 
+use super::meter::HeldCalls;
 use super::meter::Meter;
 use super::meter::StoreCounts;
 use sdm_test_support::TIMEOUT;
@@ -12,12 +13,12 @@ use std::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Holds all reads and writes. Dropping it lets them pass again.
+/// Holds calls. Dropping it lets them pass again.
 pub struct ClosedGate<'m>(&'m Meter);
 
 impl<'m> ClosedGate<'m> {
-    pub(super) fn new(meter: &'m Meter) -> Self {
-        meter.restart_holding();
+    pub(super) fn new(meter: &'m Meter, calls: HeldCalls) -> Self {
+        meter.restart_holding(calls);
         Self(meter)
     }
 

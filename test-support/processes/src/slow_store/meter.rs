@@ -13,8 +13,15 @@ use std::time::Instant;
 #[derive(Debug, Default, Clone, Copy)]
 pub struct StoreCounts {
     pub read_bytes: u64,
-    /// The waits for reads and writes. Calls that begin during one delay, or in one round of a gate, share a wait.
+    /// The waits for reads and writes, or for the held calls. Calls that begin during one delay, or in one round of a
+    /// gate, share a wait.
     pub waits: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HeldCalls {
+    ReadsAndWrites,
+    All,
 }
 
 #[derive(Default)]
@@ -26,8 +33,8 @@ struct Period {
     metadata_delay: Duration,
     counts: StoreCounts,
     wait_began: Option<Instant>,
-    /// Whether reads and writes wait for `release` instead of a delay.
-    is_holding: bool,
+    /// The calls that wait for `release` instead of a delay.
+    holding: Option<HeldCalls>,
     /// A held call continues when its sender is dropped.
     held: Vec<mpsc::Sender<()>>,
     /// The directories in /proc of the threads that have held a call.
@@ -68,9 +75,9 @@ impl Meter {
         std::mem::replace(&mut *self.0.lock().expect("the meter"), next).counts
     }
 
-    /// Begins a period in which each read and write waits for `release`.
-    pub fn restart_holding(&self) {
-        *self.0.lock().expect("the meter") = Period { is_holding: true, ..Period::default() };
+    /// Begins a period in which these calls wait for `release`.
+    pub fn restart_holding(&self, calls: HeldCalls) {
+        *self.0.lock().expect("the meter") = Period { holding: Some(calls), ..Period::default() };
     }
 
     pub fn held_calls(&self) -> usize {
@@ -92,9 +99,15 @@ impl Meter {
     }
 
     pub fn delay_metadata(&self, call: &str, name: &OsStr) {
-        let period = self.0.lock().expect("the meter");
+        let mut period = self.0.lock().expect("the meter");
         let delay = period.metadata_delay;
         period.trace(call, name);
+        if period.holding == Some(HeldCalls::All) {
+            let released = period.hold();
+            drop(period);
+            _ = released.recv();
+            return;
+        }
         drop(period);
         std::thread::sleep(delay);
     }
@@ -104,7 +117,7 @@ impl Meter {
         let delay = period.data_delay;
         period.counts.read_bytes += read_bytes;
         period.trace(if read_bytes > 0 { "read" } else { "write" }, "".as_ref());
-        if period.is_holding {
+        if period.holding.is_some() {
             let released = period.hold();
             drop(period);
             _ = released.recv();

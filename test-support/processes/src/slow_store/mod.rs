@@ -12,6 +12,7 @@ mod gate;
 mod meter;
 
 pub use gate::ClosedGate;
+pub use meter::HeldCalls;
 pub use meter::StoreCounts;
 
 use crate::text;
@@ -33,11 +34,17 @@ pub struct SlowStore {
 }
 
 impl SlowStore {
-    /// Shows the directory `source` at `path`, without a delay so far.
+    /// Shows the directory `source` at `path`, without a delay so far. The kernel keeps names and attributes for a second,
+    /// as an NFS client does for a few.
     pub fn mount(source: &Path, path: &Path) -> Self {
+        Self::mount_caching(source, path, Duration::from_secs(1))
+    }
+
+    /// With a cache that never expires, the number of calls does not depend on the host's speed.
+    pub fn mount_caching(source: &Path, path: &Path, cached: Duration) -> Self {
         std::fs::create_dir_all(path).expect("the mount point is made");
         let meter = Arc::new(Meter::default());
-        let file_system = Passthrough::new(source, Arc::clone(&meter)).expect("the source opens");
+        let file_system = Passthrough::new(source, Arc::clone(&meter), cached).expect("the source opens");
         let mut config = fuser::Config::default();
         config.n_threads = Some(THREADS);
         let session = fuser::Session::new(file_system, path, &config).expect("the store is mounted");
@@ -56,9 +63,9 @@ impl SlowStore {
         self.meter.restart(Duration::ZERO, Duration::ZERO)
     }
 
-    /// Holds all reads and writes from now on, until the gate serves them.
-    pub fn close_gate(&self) -> ClosedGate<'_> {
-        ClosedGate::new(&self.meter)
+    /// Holds these calls from now on, until the gate serves them.
+    pub fn close_gate(&self, calls: HeldCalls) -> ClosedGate<'_> {
+        ClosedGate::new(&self.meter, calls)
     }
 }
 
