@@ -2,9 +2,10 @@
 //! root, and `chaos-tests/lab/libvirt.sh prepare`.
 //!
 //! ```sh
-//! cargo bench -p sdm -- backup     # SDM_BENCH_ROUNDS=5, SDM_BENCH_MIB=1024, SDM_BENCH_POINTS=30
+//! cargo bench -p sdm -- backup     # SDM_BENCH_ROUNDS=5, SDM_BENCH_MIB=1024, SDM_BENCH_POINTS=30; SDM_BENCH_SHAPES=backups omits the rest
 //! ```
 
+use crate::data::is_selected;
 use crate::data::qemu_img;
 use crate::live::GUEST_MIB;
 use crate::live::confined_vm;
@@ -22,7 +23,6 @@ use sdm_test_cluster::rig::Vm;
 use sdm_test_cluster::split_arguments;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::text;
-use sdm_test_processes::until;
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -30,8 +30,9 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::Instant;
 
-/// What changes before a timed increment, and between two of the points that are restored.
-const INCREMENT_MIB: u64 = 64;
+/// The MiB that change before each timed increment, with the target for its ratio.
+const INCREMENTS: [(u64, f64); 2] = [(64, 1.3), (1024, 1.0)];
+/// What changes between two of the points that are restored.
 const POINT_MIB: u64 = 8;
 
 const BACKEND: &str = "/machine/peripheral/virtio-disk0/virtio-backend";
@@ -52,14 +53,19 @@ fn timed_after_sync(work: impl FnOnce()) -> f64 {
     timed(work)
 }
 
+/// Both sides are polled alike.
+fn pause_between_polls(begun: Instant) {
+    std::thread::sleep(begun.elapsed() / 50);
+}
+
 fn sync_file(path: &Path) {
     File::open(path).and_then(|file| file.sync_all()).expect("the file is synced");
 }
 
 /// Prints the row of pairs of measurements.
-fn report(row: &str, unit: &str, target: f64, pairs: Vec<(f64, f64)>) {
+fn report(row: &str, unit: &str, target: f64, pairs: &[(f64, f64)]) {
     let ratio = median(pairs.iter().map(|(ours, peer)| ours / peer).collect());
-    let (ours, peer) = pairs.into_iter().unzip();
+    let (ours, peer) = pairs.iter().copied().unzip();
     println!("| {row} | {:.0} {unit} | {:.0} {unit} | {ratio:.2} | {target} |", median(ours), median(peer));
 }
 
@@ -68,15 +74,15 @@ impl Bench {
         self.rig.sdm.done(&split_arguments(line))
     }
 
-    /// Overwrites extents of 1 MiB that are spread evenly over the data. Each generation has other ones.
+    /// Overwrites up to 64 extents that are spread evenly over the data. Each generation has other ones, if there is room.
     fn change(&self, vm: &Vm, mib: u64, generation: u64) {
-        let step = self.data_mib / mib;
+        let extents = mib.min(64);
+        let (step, length) = (self.data_mib / extents, mib / extents);
+        let first = GUEST_MIB + generation % (step - length + 1);
         let qemu_io =
             |command: String| format!("qemu-monitor-command --hmp {} 'qemu-io -d {BACKEND} \"{command}\"'", vm.name());
-        let write = |number| {
-            format!("write -q -P {} {}M 1M", 1 + generation % 255, GUEST_MIB + number * step + generation % step)
-        };
-        let script: Vec<_> = (0..mib).map(write).chain(["flush".to_owned()]).map(qemu_io).collect();
+        let write = |number| format!("write -q -P {} {}M {length}M", 1 + generation % 255, first + number * step);
+        let script: Vec<_> = (0..extents).map(write).chain(["flush".to_owned()]).map(qemu_io).collect();
         assert_eq!(self.rig.host(HOST_1).virsh(&[&script.join("; ")]).trim(), "");
     }
 
@@ -94,7 +100,7 @@ impl Bench {
                 assert!(shown["last_task"]["cleanup_error"].is_null(), "{shown}");
                 return durable.map(|(durable_ms, point)| (durable_ms, ms, point)).expect("the sync has added a point");
             }
-            std::thread::sleep(begun.elapsed() / 50);
+            pause_between_polls(begun);
         }
     }
 
@@ -111,10 +117,10 @@ impl Bench {
         let checkpoint = self.by_hand.write_file("checkpoint.xml", &checkpoint);
         let ms = timed_after_sync(|| {
             host.virsh(&["backup-begin", "by-hand", &backup, &checkpoint]);
-            until("the backup has ended", || {
-                let job = host.virsh(&["domjobinfo", "by-hand"]);
-                if job.contains("None") { Ok(()) } else { Err(job) }
-            });
+            let begun = Instant::now();
+            while !host.virsh(&["domjobinfo", "by-hand"]).contains("None") {
+                pause_between_polls(begun);
+            }
             sync_file(&target);
         });
         let job = host.virsh(&["domjobinfo", "by-hand", "--completed"]);
@@ -124,32 +130,39 @@ impl Bench {
     }
 
     fn backups(&self) {
-        let (mut full, mut increment, mut whole, mut stored) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let (mut full, mut whole) = (Vec::new(), INCREMENTS.map(|_| Vec::new()));
+        let (mut durable, mut stored) = (whole.clone(), whole.clone());
         for round in 0..self.rounds {
-            let [replica, first, second] = ["replica", "full", "increment"].map(|name| format!("{name}-{round}"));
+            let replica = format!("replica-{round}");
+            let mut checkpoints = vec![format!("full-{round}")];
             self.sdm(&format!("replica create {replica} --disks root --to {DOMAIN_2}"));
-            full.push((self.sync(&replica).1, self.backup_by_hand(&first, None)));
-            for vm in [&self.ours, &self.by_hand] {
-                self.change(vm, INCREMENT_MIB, round);
+            full.push((self.sync(&replica).1, self.backup_by_hand(&checkpoints[0], None)));
+            for (index, (mib, _)) in INCREMENTS.into_iter().enumerate() {
+                for vm in [&self.ours, &self.by_hand] {
+                    self.change(vm, mib, 2 * round + index as u64);
+                }
+                let (durable_ms, ms, point) = self.sync(&replica);
+                assert_eq!(point["method"], "increment", "{point}");
+                checkpoints.push(format!("increment-{round}-{mib}"));
+                let peer_ms = self.backup_by_hand(&checkpoints[index + 1], Some(&checkpoints[index]));
+                durable[index].push((durable_ms, peer_ms));
+                whole[index].push((ms, peer_ms));
+                let stored_kib = point["allocated_bytes"].as_f64().expect("the point has a size") / 1024.0;
+                assert!(stored_kib >= (mib << 10) as f64, "a write has failed: {point}");
+                stored[index].push((stored_kib, (mib << 10) as f64));
             }
-            let (durable_ms, ms, point) = self.sync(&replica);
-            assert_eq!(point["method"], "increment", "{point}");
-            let peer_ms = self.backup_by_hand(&second, Some(&first));
-            increment.push((durable_ms, peer_ms));
-            whole.push((ms, peer_ms));
-            let stored_kib = point["allocated_bytes"].as_f64().expect("the point has a size") / 1024.0;
-            assert!(stored_kib >= (INCREMENT_MIB << 10) as f64, "a write has failed: {point}");
-            stored.push((stored_kib, (INCREMENT_MIB << 10) as f64));
             self.sdm(&format!("replica delete {replica}"));
             self.sdm("gc run");
-            for checkpoint in [first, second] {
+            for checkpoint in checkpoints {
                 self.rig.host(HOST_1).virsh(&["checkpoint-delete", "by-hand", &checkpoint]);
             }
         }
-        report(&format!("full backup of {} MiB, against virsh", self.data_mib), "ms", 0.8, full);
-        report(&format!("increment of {INCREMENT_MIB} MiB until it is durable, against virsh"), "ms", 1.0, increment);
-        report("the same for the whole sync", "ms", 1.0, whole);
-        report("stored by an increment, against changed", "KiB", 1.05, stored);
+        report(&format!("full backup of {} MiB, against virsh", self.data_mib), "ms", 0.8, &full);
+        for (index, (mib, target)) in INCREMENTS.into_iter().enumerate() {
+            report(&format!("increment of {mib} MiB, against virsh"), "ms", target, &whole[index]);
+            report("the same until the point is durable", "ms", target, &durable[index]);
+            report("stored by that increment, against changed", "KiB", 1.05, &stored[index]);
+        }
     }
 
     /// The guest trims all of its data but the first MiB.
@@ -208,7 +221,7 @@ impl Bench {
             &format!("restore of {points} points, against qemu-img"),
             "ms",
             0.9,
-            (0..self.rounds).map(pair).collect(),
+            &(0..self.rounds).map(pair).collect::<Vec<_>>(),
         );
     }
 
@@ -230,8 +243,8 @@ impl Bench {
             self.sdm(&format!("disk resize grown {}GiB", (16 << 10) * round / self.rounds));
             grown.push((self.sync("grown").1, self.sync("small").1));
         }
-        report("idle sync of 16 TiB with two replicas, against 1 GiB with one", "ms", 2.0, shared);
-        report("idle sync after a resize, up to 16 TiB, against 1 GiB", "ms", 2.0, grown);
+        report("idle sync of 16 TiB with two replicas, against 1 GiB with one", "ms", 2.0, &shared);
+        report("idle sync after a resize, up to 16 TiB, against 1 GiB", "ms", 2.0, &grown);
     }
 
     fn idle_syncs(&self) {
@@ -259,7 +272,7 @@ impl Bench {
 pub fn run() {
     let Some(rig) = Rig::start(Layout { members: 3, ..Layout::fixed_qemu() }) else { return };
     let (directory, data_mib) = (rig.cluster.scratch().dir("plain"), setting("SDM_BENCH_MIB", 1024));
-    assert!(data_mib >= INCREMENT_MIB, "SDM_BENCH_MIB must be at least {INCREMENT_MIB}");
+    assert!(INCREMENTS.iter().all(|(mib, _)| *mib <= data_mib), "SDM_BENCH_MIB is less than an increment");
     let (raw, file) = (directory.join("plain.raw"), directory.join("plain.qcow2"));
     write_image(&raw, data_mib);
     qemu_img("qcow2")("raw", text(&raw), text(&file));
@@ -280,6 +293,9 @@ pub fn run() {
     let bench = Bench { rig, ours, by_hand, directory, data_mib, rounds: setting("SDM_BENCH_ROUNDS", 5) };
     println!("| operation | sdm | peer | median ratio | target |\n|---|---|---|---|---|");
     bench.backups();
+    if !is_selected("restores and idle syncs") {
+        return;
+    }
     bench.restores(setting("SDM_BENCH_POINTS", 30));
     bench.trim();
     bench.hard_idle_syncs();

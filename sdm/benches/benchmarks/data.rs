@@ -7,6 +7,8 @@
 
 use crate::settings::setting;
 use crate::statistics::median;
+use crate::tls_nbd::NBDCOPY;
+use crate::tls_nbd::TlsServer;
 use crate::usage::memory_mib;
 use sdm_test_cluster::Cluster;
 use sdm_test_cluster::Topology;
@@ -172,6 +174,29 @@ impl Bench {
         }
     }
 
+    /// A row for a move to the other worker.
+    fn move_between_workers(&self, image: Image) {
+        let row = "move between two workers";
+        if !is_selected(row) {
+            return;
+        }
+        let (source, output) = (self.path("served"), self.path("peer"));
+        image.write(source.as_ref());
+        let (address, _) = self.cluster.address_of("host-1").rsplit_once(':').expect("a port");
+        let start = |cache: &str| TlsServer::start(&self.cluster.scratch().dir("keys"), address, &source, cache);
+        let seconds = |server: &TlsServer, options: &str| {
+            let seconds = time(|| server.copy(address, options, &output));
+            std::fs::remove_file(&output).expect("the copy");
+            seconds
+        };
+        let caches = ["--cache=none", "--cache=writeback", "--cache=none --aio=native"];
+        let cache = fastest(&caches, |cache| seconds(&start(cache), NBDCOPY[0]));
+        let server = start(cache);
+        let best = fastest(&NBDCOPY, |options| seconds(&server, options));
+        let peer = |_: &str, _: &str, output: &str| server.copy(address, best, output);
+        self.move_to(&format!("{row}, against `{cache}` and `{best}` with TLS"), 0.8, image, "far", peer);
+    }
+
     /// Clones a disk inside a domain on a loop-mounted XFS.
     fn clone_on_xfs(&self, image: Image) {
         let (device, mount) = (self.path("xfs.img"), self.cluster.scratch().dir("xfs"));
@@ -203,11 +228,12 @@ pub fn qemu_img(to: &'static str) -> impl Fn(&str, &str, &str) {
     }
 }
 
-fn nbdcopy(from: &str, source: &str, target: &str) {
-    sdm_test_processes::run(
-        "nbdcopy",
-        &["--flush", "--", "[", "qemu-nbd", "-r", "-e", "8", "--cache=none", "-f", from, source, "]", target],
-    );
+/// The setting with which `seconds` is least.
+pub fn fastest<'s>(settings: &[&'s str], seconds: impl Fn(&str) -> f64) -> &'s str {
+    // The first run also touches the memory for the first time.
+    seconds(settings[0]);
+    let timed = settings.iter().map(|options| (seconds(options), *options));
+    timed.min_by(|one, other| one.0.total_cmp(&other.0)).expect("a setting").1
 }
 
 pub fn run() {
@@ -245,7 +271,7 @@ pub fn run() {
     }
     bench.move_to("move of twice the size", 0.9, Image { bytes: 2 * half.bytes, ..half }, "right", qemu_img("raw"));
     if is_installed("nbdcopy") {
-        bench.move_to("between two workers, against nbdcopy", 0.8, half, "far", nbdcopy);
+        bench.move_between_workers(half);
     } else {
         println!("SKIPPED: the move between two workers compares with nbdcopy (Debian package libnbd-bin)");
     }

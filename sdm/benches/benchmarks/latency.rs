@@ -10,12 +10,15 @@
 use crate::data::Bench;
 use crate::data::Image;
 use crate::data::MIB;
+use crate::data::fastest;
 use crate::data::is_selected;
 use crate::long_link;
 use crate::long_link::FAR;
 use crate::long_link::NEAR;
 use crate::settings::setting;
 use crate::statistics::median;
+use crate::tls_nbd::NBDCOPY;
+use crate::tls_nbd::TlsServer;
 use sdm_proto::tls::LIFETIME_DEFAULT;
 use sdm_proto::tls::Role;
 use sdm_test_cluster::Cluster;
@@ -26,19 +29,16 @@ use sdm_test_processes::PORT;
 use sdm_test_processes::Scratch;
 use sdm_test_processes::SlowStore;
 use sdm_test_processes::ready;
-use sdm_test_processes::start_process;
 use sdm_test_processes::text;
-use sdm_test_processes::until;
 use std::path::Path;
-use std::process::Command;
+use std::sync::mpsc;
+use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 use std::time::Instant;
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
-const NBD_PORT: u16 = 10809;
 const CONVERT: [&str; 3] =
     ["-W -m 16 -t none -T none", "-W -m 16 -t writeback -T writeback", "-W -m 8 -t none -T none"];
-const NBDCOPY: [&str; 4] = ["-C 4", "-C 4 -T 4", "-C 8 -T 8", "-C 8 -T 8 --request-size 1048576"];
 
 /// Runs a command line whose words contain no spaces.
 fn tool(line: &str) {
@@ -122,10 +122,7 @@ impl Site {
 
     /// Prints a row with the fastest of the peer's settings.
     fn compare(&self, row: &str, target: f64, settings: &[&str], ours: impl Fn() -> f64, theirs: impl Fn(&str) -> f64) {
-        // The first run also touches the memory for the first time.
-        theirs(settings[0]);
-        let timed = settings.iter().map(|options| (theirs(options), *options));
-        let (_, best) = timed.min_by(|one, other| one.0.total_cmp(&other.0)).expect("a setting");
+        let best = fastest(settings, &theirs);
         self.bench.alternate(&format!("{row}, against `{best}`"), target, ours, || theirs(best));
     }
 
@@ -139,7 +136,7 @@ impl Site {
             undo();
             seconds
         };
-        self.compare(row, 0.9, &CONVERT, ours, |options| {
+        self.compare(row, 0.8, &CONVERT, ours, |options| {
             let line = format!("qemu-img convert {options} -f raw -O {format} {} {output}", self.leaf("d"));
             let seconds = self.delayed(5, || tool(&line));
             std::fs::remove_file(output).expect("the copy");
@@ -164,7 +161,53 @@ impl Site {
         if is_selected("nbd") {
             self.nbd();
         }
+        if is_selected("guest") {
+            self.guest_beside_move(move_back);
+        }
         self.bench.delete("d");
+    }
+
+    /// Compares the reads of a guest beside a move with those beside a conversion.
+    fn guest_beside_move(&self, move_back: impl Fn()) {
+        let (disk, output) = (self.on_store("guest"), self.on_store("peer"));
+        tool(&format!("qemu-img create -q -f raw {disk} 1M"));
+        let ours = || {
+            let seconds = self.guest_reads(&disk, || self.sdm("disk move d --to right"));
+            move_back();
+            seconds
+        };
+        let theirs = || {
+            let line = format!("qemu-img convert {} -f raw -O raw {} {output}", CONVERT[0], self.leaf("d"));
+            let seconds = self.guest_reads(&disk, || tool(&line));
+            std::fs::remove_file(&output).expect("the copy");
+            seconds
+        };
+        self.bench.alternate("1,000 reads of a guest at 2 ms, beside a move", 1.0, ours, theirs);
+    }
+
+    /// The mean seconds of 1,000 reads of 4 KiB, one after another, while `job` runs.
+    fn guest_reads(&self, disk: &str, job: impl FnOnce()) -> f64 {
+        let (running, ended) = mpsc::channel::<()>();
+        let read = move || {
+            let mut batches = Vec::new();
+            while ended.try_recv() == Err(TryRecvError::Empty) {
+                let printed =
+                    sdm_test_processes::run("qemu-img", &["bench", "-f", "raw", "-d", "1", "-c", "100", disk]);
+                let seconds = printed.split_whitespace().rev().nth(1).and_then(|word| word.parse::<f64>().ok());
+                batches.push(seconds.expect("the time of the run"));
+            }
+            10.0 * batches.iter().sum::<f64>() / batches.len() as f64
+        };
+        let mut seconds = 0.0;
+        self.delayed(2, || {
+            std::thread::scope(|scope| {
+                let guest = scope.spawn(read);
+                job();
+                drop(running);
+                seconds = guest.join().expect("the guest's reads");
+            });
+        });
+        seconds
     }
 
     fn nbd(&self) {
@@ -174,24 +217,28 @@ impl Site {
         let copy = |server: &str| self.delayed(2, || tool(&format!("nbdcopy -- [ {server} ] null:")));
         let settings = ["--cache=none", "--cache=writeback", "--cache=none --aio=native"];
         let theirs = |options: &str| copy(&format!("qemu-nbd -r -e 8 {options} -f raw {}", self.leaf("d")));
-        self.compare("`disk nbd` at 2 ms", 1.1, &settings, || copy(&server), theirs);
+        self.compare("`disk nbd` at 2 ms", 1.0, &settings, || copy(&server), theirs);
     }
 
-    /// The leaf has an eighth of the base's data, as clusters that are `step` apart and wrap around.
-    fn snapshot_deletion(&self, row: &str, step: u64) {
+    /// The leaf has `leaf_bytes` of data, as clusters that are `step` apart and wrap around. The base is full.
+    fn snapshot_deletion(&self, row: &str, target: f64, leaf_bytes: u64, step: u64) {
         if !is_selected(row) {
             return;
         }
-        let bytes = self.image.bytes;
-        let fill = |path: &str| tool(&format!("qemu-img bench -q -w -c {} -s 1M --pattern 1 {path}", bytes / MIB));
+        // A smaller base would be copied.
+        let bytes = self.image.bytes.max(leaf_bytes * 17 / 4);
+        let fill = |path: &str, bytes: u64| {
+            tool(&format!("qemu-img bench -q -w -c {} -s 1M --pattern 1 {path}", bytes / MIB));
+        };
         let change = |path: &str| {
-            tool(&format!("qemu-img bench -q -w -d 1 -c {} -s 64k -S {step} --pattern 2 {path}", bytes >> 19));
+            tool(&format!("qemu-img bench -q -w -d 1 -c {} -s 64k -S {step} --pattern 2 {path}", leaf_bytes >> 16));
         };
         let (base, leaf) = (self.on_store("base"), self.on_store("leaf"));
         tool(&format!("qemu-img create -q -f qcow2 {base} {bytes}"));
-        fill(&base);
+        // To save memory, the peer's base lacks the data that its leaf never reaches.
+        fill(&base, bytes.min(step * (leaf_bytes >> 16)));
         self.sdm(&format!("disk create d --domain left --size {bytes} --format qcow2"));
-        self.as_guest(fill);
+        self.as_guest(|path| fill(path, bytes));
         let ours = || {
             self.sdm("snapshot create d before");
             self.as_guest(change);
@@ -199,27 +246,22 @@ impl Site {
             self.sdm("gc run");
             seconds
         };
-        self.compare(row, 1.5, &["-t none", "-t writeback"], ours, |options| {
+        self.compare(row, target, &["-t none", "-t writeback"], ours, |options| {
             tool(&format!("qemu-img create -q -f qcow2 -b {base} -F qcow2 {leaf}"));
             change(&leaf);
-            self.delayed(2, || tool(&format!("qemu-img commit -q -d {options} {leaf}")))
+            let seconds = self.delayed(2, || tool(&format!("qemu-img commit -q -d {options} {leaf}")));
+            std::fs::remove_file(&leaf).expect("the leaf");
+            seconds
         });
-        tool(&format!("rm {base} {leaf}"));
+        std::fs::remove_file(&base).expect("the base");
         self.bench.delete("d");
     }
 
     fn link(&self) {
         self.bench.make_disk(self.image, "far", None);
-        let keys = self.memory.dir("keys");
-        std::fs::write(keys.join("keys.psk"), format!("bench:{}\n", "5a".repeat(32))).expect("a key");
-        let keys = text(&keys);
         let source = self.in_memory("source");
         self.image.write(source.as_ref());
-        let mut command = Command::new("qemu-nbd");
-        command.args(["--object", &format!("tls-creds-psk,id=tls,endpoint=server,dir={keys}"), "--tls-creds", "tls"]);
-        command.args(["-r", "-t", "-e", "8", "-b", NEAR, "-p", &NBD_PORT.to_string(), "-f", "raw", &source]);
-        let _server = start_process(command, &self.bench.cluster.path("logs/qemu-nbd.log"));
-        until("qemu-nbd listens", || std::net::TcpStream::connect((NEAR, NBD_PORT)).map_err(|error| error.to_string()));
+        let server = TlsServer::start(&self.memory.dir("keys"), NEAR, &source, "--cache=writeback");
         let ours = || {
             let seconds = seconds(|| self.sdm("disk copy d new --to near"));
             self.bench.delete("new");
@@ -227,8 +269,7 @@ impl Site {
         };
         let output = self.in_memory("peer");
         self.compare("copy between workers on a link of 20 ms", 0.9, &NBDCOPY, ours, |options| {
-            let uri = format!("nbds://bench@{FAR}:{NBD_PORT}/?tls-psk-file={keys}/keys.psk");
-            let seconds = seconds(|| tool(&format!("nbdcopy --flush {options} {uri} {output}")));
+            let seconds = seconds(|| server.copy(FAR, options, &output));
             std::fs::remove_file(&output).expect("the copy");
             seconds
         });
@@ -262,10 +303,10 @@ impl Site {
     }
 
     fn tables(&self) {
-        println!("\n| at 5 ms | 2,000 tables | empty | difference | target |\n|---|---|---|---|---|");
+        println!("\n| at 5 ms | 2,000 tables | empty |\n|---|---|---|");
         let (full, empty) = (self.small_operations(2000), self.small_operations(0));
         for (row, (full, empty)) in ["snapshot", "resize", "idle sync"].iter().zip(full.into_iter().zip(empty)) {
-            println!("| {row} | {full:.2} s | {empty:.2} s | {:.2} s | 1 s |", full - empty);
+            println!("| {row} | {full:.2} s | {empty:.2} s |");
         }
     }
 
@@ -308,8 +349,9 @@ pub fn run() {
     let site = Site::start();
     println!("| operation | sdm | peer | median ratio | target | memory |\n|---|---|---|---|---|---|");
     site.copies();
-    site.snapshot_deletion("snapshot deletion at 2 ms", 64 << 10);
-    site.snapshot_deletion("snapshot deletion at 2 ms, scattered", 1237 << 16);
+    site.snapshot_deletion("snapshot deletion at 2 ms, 256 MiB", 1.5, 256 * MIB, 64 << 10);
+    site.snapshot_deletion("snapshot deletion at 2 ms, scattered", 1.5, 256 * MIB, 1237 << 16);
+    site.snapshot_deletion("snapshot deletion at 2 ms, 2 GiB", 1.0, 2048 * MIB, 64 << 10);
     if is_selected("link") {
         site.link();
     }

@@ -20,12 +20,14 @@ mod long_link;
 mod merge;
 mod metadata;
 mod policy;
+mod published;
 mod scale;
 mod settings;
 mod statistics;
 #[path = "../../tests/processes/synthetic_history.rs"]
 mod synthetic_history;
 mod thin;
+mod tls_nbd;
 mod usage;
 
 use sdm_test_support::benchmark::Benchmark;
@@ -50,6 +52,7 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "metadata", about: "locks and disk creation, against etcd", run: metadata::run },
     Benchmark { name: "ovirt-lvm", about: "attaching and detaching an oVirt block domain", run: adoption::run_block },
     Benchmark { name: "policy", about: "backups of 300 VMs, against qemu-img", run: policy::run },
+    Benchmark { name: "published", about: "all figures of the manual", run: published::run },
     Benchmark { name: "scale", about: "a member with a million volumes", run: scale::run },
     Benchmark { name: "thin", about: "thin disks under a guest that writes at full speed", run: thin::run },
 ];
