@@ -214,6 +214,31 @@ async fn a_power_cut_at_any_call_keeps_the_content_and_the_commit_can_be_repeate
     }
 }
 
+/// The layer fills two batches, so one sync runs behind the writes.
+#[tokio::test]
+async fn no_failed_sync_is_overlooked_in_a_commit_that_only_overwrites() {
+    let _alone = ALONE.lock().await;
+    if !has_qemu_img("no_failed_sync_is_overlooked_in_a_commit_that_only_overwrites") {
+        return;
+    }
+    let files = Files::new(QCOW2_BASE).await;
+    for number in [2, 3] {
+        files.recreate(number, "cluster_size=64k", 34 << 20);
+        files.write(number, &[&format!("write -P {number} 0 34M")]);
+    }
+    let bytes = files.bytes();
+    for number in 1.. {
+        let (storage, domain) = stage(&bytes, QCOW2_BASE).await;
+        storage.lose_at_sync(number);
+        let outcome = write_on(&storage, &domain, QCOW2_BASE).await;
+        if !storage.has_lost() {
+            done(outcome);
+            break;
+        }
+        assert!(matches!(outcome, Outcome::Failed(_)), "sync {number}: {outcome:?}");
+    }
+}
+
 #[tokio::test]
 async fn a_write_that_the_storage_drops_fails_the_commit() {
     let _alone = ALONE.lock().await;
