@@ -268,7 +268,7 @@ impl Rig {
     #[track_caller]
     pub fn idle_qemu(&self, vm: &Vm) -> u32 {
         until("the worker has reported the VM's QEMU", || match self.run_of(vm) {
-            Some(run) if run["qemu"] != "" => Ok(()),
+            Some(run) if run["qemu"].as_str().is_some_and(|qemu| !qemu.is_empty()) => Ok(()),
             run => Err(format!("{run:?}")),
         });
         self.host(HOST_1).qemu_pid(vm).expect("it runs")
