@@ -3,6 +3,7 @@
 //! - An attempt writes only under its own temporary name, and publishes once, under its own placement id.
 //! - It takes files only from the attempt that it resumes.
 //! - Only orders meant for it write or unlink anything in a published placement.
+//! - A deletion renames its placement before it empties it, unless the storage has no space for that rename.
 //! - Only an order that carries a new stamp changes the stamps of that placement.
 //! - A missing `.lease` may be added to a published placement, but none is changed, replaced or removed there.
 //! - Nothing is written through a hard link to another placement.
@@ -259,6 +260,8 @@ struct Entries {
     /// Directories whose deletion has begun, and those that an attempt changed afterwards.
     deletion_start: BTreeSet<String>,
     made_late: BTreeSet<String>,
+    /// The placements that a deletion could not rename, each with that deletion's temporary names.
+    not_renamed: BTreeSet<(String, Vec<String>)>,
     /// Directories that were deleted since the last `take_deleted`.
     deleted: Vec<String>,
     /// The latest attempt that opened each volume to write in place.
@@ -325,6 +328,17 @@ impl Journal {
     /// Whether this directory was created or changed after its deletion began. Only then may it escape the collector.
     pub fn was_made_late(&self, dir: &str) -> bool {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).made_late.contains(dir)
+    }
+
+    /// Lets a deletion empty its own placement under the published name. The placement counts as deleted from now on.
+    pub fn note_rename_without_space(&self, by: &OrderLabel, from: &str) {
+        let Some((dir, "")) = place(from) else { return };
+        if by.deletes.as_deref() == Some(dir) {
+            let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            entries.not_renamed.insert((dir.to_owned(), by.dots.clone()));
+            entries.taken.insert(dir.to_owned());
+            entries.deleted.push(dir.to_owned());
+        }
     }
 
     /// Records and checks a change that took effect.
@@ -423,6 +437,11 @@ fn check_change(entries: &mut Entries, by: &OrderLabel, change: &Change) -> Opti
         && entries.writers.get(volume).is_some_and(|latest| attempt < *latest)
     {
         return Some("an attempt wrote a volume in place after its successor began");
+    }
+    if let Change::Remove(path) = change
+        && place(path).is_some_and(|(dir, _)| entries.not_renamed.contains(&(dir.to_owned(), by.dots.clone())))
+    {
+        return None;
     }
     let is_published_lease =
         |path| place(path).is_some_and(|(dir, name)| !dir.starts_with(DOT) && name.ends_with(LEASE));
@@ -550,6 +569,32 @@ mod tests {
         assert!(!journal.was_made_late(".sdm-1"));
         journal.note(&builder(".sdm-1", "p1"), Change::Create(path(".sdm-1")));
         assert!(journal.was_made_late(".sdm-1") && !journal.was_made_late(".sdm-2"));
+    }
+
+    #[test]
+    fn only_the_deletion_whose_rename_lacked_space_may_empty_a_published_placement() {
+        let deletion = |name: &str| OrderLabel {
+            kind: DELETE,
+            dots: vec![".sdm-1".into(), name.into()],
+            deletes: Some("p1".into()),
+            has_rules: true,
+            ..OrderLabel::default()
+        };
+        let (first, second) = (deletion(".sdm-8"), deletion(".sdm-9"));
+        let journal = Journal::new(Arc::default());
+        let is_broken = |by: &OrderLabel, change: Change| {
+            journal.note(by, change);
+            !journal.take_broken().is_empty()
+        };
+        assert!(is_broken(&first, Change::Remove(path("p1/v"))));
+        for placement in ["p1", "p2"] {
+            journal.note_rename_without_space(&first, &path(placement));
+        }
+        assert_eq!(journal.take_deleted(), ["p1"]);
+        assert!(!is_broken(&first, Change::Remove(path("p1/v"))));
+        assert!(is_broken(&first, Change::Write(path("p1/v"))));
+        assert!(is_broken(&first, Change::Remove(path("p2/v"))));
+        assert!(is_broken(&second, Change::Remove(path("p1/v"))));
     }
 
     #[test]

@@ -248,7 +248,11 @@ impl DomainDriver for WatchedDriver {
     }
 
     async fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
-        self.change(NameCall::Rename(from.clone(), to.clone())).await
+        let renamed = self.change(NameCall::Rename(from.clone(), to.clone())).await;
+        if renamed.as_ref().is_err_and(|error| error.is(StorageErrorKind::NoSpace)) {
+            self.storage.storage.journal.note_rename_without_space(&self.storage.label, &self.name(from));
+        }
+        renamed
     }
 
     async fn link(&self, from: &EntryPath, to: &EntryPath) -> Result<(), StorageError> {
