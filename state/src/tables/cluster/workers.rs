@@ -8,6 +8,7 @@ use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::location::Location;
@@ -266,8 +267,10 @@ impl Worker {
             LEVEL_9
         } else if version.starts_with("0.4.") {
             LEVEL_10
+        } else if version.starts_with("0.6.") {
+            // It registered before the cluster could record its level: during the bootstrap, or below level 11.
+            LEVEL_12
         } else {
-            // A later release that registered before the cluster could record its level.
             LEVEL_11
         };
         level <= highest_level

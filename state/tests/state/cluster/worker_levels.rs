@@ -3,6 +3,7 @@
 use crate::world::World;
 use crate::world::identity;
 use crate::world::worker_id;
+use sdm_proto::feature_level::FEATURE_LEVEL_MAX;
 use sdm_state::Command;
 use sdm_state::Reply;
 use sdm_state::State;
@@ -43,6 +44,14 @@ fn the_version_gives_the_level_of_a_worker_that_reports_none() {
         register(&mut world, version, 0);
         assert_eq!(supported_levels(&world.state), Vec::from_iter(7..=level), "{version}");
     }
+}
+
+/// One worker that seems older turns off the stamps of the whole cluster. A new release needs a new case in `supports`.
+#[test]
+fn a_worker_of_this_release_supports_every_level_although_its_level_was_not_recorded() {
+    let mut world = World::founded_at(10);
+    register(&mut world, env!("CARGO_PKG_VERSION"), 0);
+    assert_eq!(supported_levels(&world.state), Vec::from_iter(7..=FEATURE_LEVEL_MAX));
 }
 
 #[test]
