@@ -81,6 +81,49 @@ fn each_reader_records_damage_and_a_verification_of_the_restored_file_ends_it() 
     }
 }
 
+/// A guest's writes end the checksum, and a chain reads zeros behind the end of its base.
+#[test]
+fn no_reader_takes_zeros_for_the_lost_end_of_a_raw_volume() {
+    let Some(fixture) = Fixture::start() else { return };
+    let exported = fixture.cluster.path("exported");
+    let exported = text(&exported);
+    let refuse = |line: &str| {
+        fixture.refused(line).says(5, "SIZE_WRONG", &["truncated", "8388608 bytes instead of 16777216"]);
+    };
+    let truncate = |disk: &str| {
+        let file = fs::OpenOptions::new().write(true).open(text_of(&fixture.volumes(disk)[0], "path")).unwrap();
+        file.set_len(8 << 20).unwrap();
+        file
+    };
+    for disk in ["flat", "vm"] {
+        fixture.done(&format!("disk create {disk} --domain fast --size 16MiB --format raw"));
+    }
+    truncate("flat");
+    refuse("disk move flat --to bulk");
+    refuse("disk resize flat 32M");
+    refuse(&format!("disk export flat {exported}"));
+
+    fixture.done("snapshot create vm first");
+    let base = truncate("vm");
+    fixture.done("replica create nightly --disks vm --to bulk");
+    for line in [
+        "disk copy vm other --collapse",
+        "disk move vm --to bulk",
+        "snapshot delete vm first --yes",
+        "snapshot delete vm first --yes --in-place",
+        &format!("disk export vm {exported} --collapse"),
+        "replica sync nightly",
+    ] {
+        refuse(line);
+    }
+    await_check(&fixture.sdm, CODE, true);
+
+    base.set_len(16 << 20).unwrap();
+    assert_eq!(fixture.sdm.run(&["disk", "verify", "vm"]).code, 10);
+    fixture.done("replica sync nightly");
+    fixture.done("disk move vm --to bulk");
+}
+
 #[test]
 fn damage_stays_while_anything_uses_the_file() {
     let Some(fixture) = Fixture::start() else { return };

@@ -25,7 +25,7 @@ use sdm_proto::refusal::Refusal;
 use std::collections::BTreeSet;
 
 /// The reasons for which a worker refuses a file whose structure is broken.
-const MALFORMED: [Reason; 3] = [Reason::Qcow2Invalid, Reason::Qcow2Corrupt, Reason::Qcow2Truncated];
+const MALFORMED: [Reason; 4] = [Reason::Qcow2Invalid, Reason::Qcow2Corrupt, Reason::Qcow2Truncated, Reason::SizeWrong];
 
 /// Limits the size of a row. A volume with more users is taken as repaired once this many have read it.
 const UNREAD_MAX: usize = 1_000;

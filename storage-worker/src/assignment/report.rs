@@ -266,6 +266,7 @@ fn class(code: Reason) -> Class {
         | Reason::MergeMustFree
         | Reason::ReplicaDiverged
         | Reason::WrittenSinceBase
+        | Reason::SizeWrong
         | Reason::HashMismatch => Class::Precondition,
         Reason::BadPath
         | Reason::BadLayout

@@ -53,13 +53,13 @@ pub(super) async fn open_changed(
     changes: &Changes,
 ) -> Result<Vec<Arc<dyn DomainFile>>, OrderError> {
     let SourceChain { at, volumes, .. } = &changes.source;
-    let opens = volumes.iter().map(|known| open_volume(domain, at.placement, known.volume)).collect();
+    let opens = volumes.iter().map(|known| open_volume(domain, at.placement, known)).collect();
     let (mark, opened) = overlap.both(domain.require_placement(at.placement, &at.token), overlap.all(opens)).await;
     mark?;
     let mut files: Vec<_> = opened.into_iter().collect::<Result<_, _>>()?;
     for (placement, known) in changes.earlier.iter().flat_map(|earlier| &earlier.leaves) {
         domain.require_placement(*placement, "").await?;
-        files.push(open_volume(domain, *placement, known.volume).await?);
+        files.push(open_volume(domain, *placement, known).await?);
     }
     Ok(files)
 }

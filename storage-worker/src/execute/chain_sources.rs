@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::classify_error::OrderError;
 use super::classify_error::invalid;
 use super::properties::merged_bitmaps;
+use super::volumes::open_of_any_size;
 use super::volumes::open_unlocked;
 use super::volumes::open_volume;
 use sdm_host_io::driver::DomainFile;
@@ -62,33 +63,38 @@ impl<'o> Sources<'o> {
         order: &BuildChain,
         context: &OrderContext,
     ) -> Result<Self, OrderError> {
-        let open = async |volume: Uuid| {
-            let is_locked = !order.under_guest || is_copied(chain, order, volume);
-            let file = if is_locked {
-                open_volume(domain, chain.at.placement, volume).await?
+        // A flatten also reads the layers below its result.
+        let flattens = order.layers.iter().any(|layer| matches!(layer, LayerSource::Flatten { .. }));
+        let open = async |known: &CatalogVolume| {
+            let is_copied = is_copied(chain, order, known.volume);
+            let is_locked = !order.under_guest || is_copied;
+            let file = if is_copied || (flattens && is_locked) {
+                open_volume(domain, chain.at.placement, known).await?
+            } else if is_locked {
+                open_of_any_size(domain, chain.at.placement, known.volume).await?
             } else {
-                open_unlocked(domain, chain.at.placement, volume).await?
+                open_unlocked(domain, chain.at.placement, known.volume).await?
             };
             Ok::<_, OrderError>(OpenVolume { stat: file.stat()?, file, is_locked })
         };
-        let volumes = chain.volumes.iter().map(|known| known.volume).zip(needed(chain, order)?);
+        let volumes = chain.volumes.iter().zip(needed(chain, order)?);
         let (wanted, others): (Vec<_>, Vec<_>) = volumes.partition(|(_, is_needed)| *is_needed);
-        let open_wanted = overlap.all(wanted.iter().map(|(volume, _)| open(*volume)).collect());
+        let open_wanted = overlap.all(wanted.iter().map(|(known, _)| open(known)).collect());
         let (mark, opened) =
             overlap.both(domain.require_placement(chain.at.placement, &chain.at.token), open_wanted).await;
         let mark = mark?;
         let mut files = BTreeMap::new();
-        for ((volume, _), opened) in wanted.iter().zip(opened) {
-            files.insert(*volume, opened?);
+        for ((known, _), opened) in wanted.iter().zip(opened) {
+            files.insert(known.volume, opened?);
         }
         let is_superseded = mark.disk.is_some() && mark.disk == order.placement.disk;
         if is_superseded || order.under_guest {
-            let opened = overlap.all(others.iter().map(|(volume, _)| open(*volume)).collect()).await;
-            for ((volume, _), opened) in others.iter().zip(opened) {
+            let opened = overlap.all(others.iter().map(|(known, _)| open(known)).collect()).await;
+            for ((known, _), opened) in others.iter().zip(opened) {
                 match opened {
                     // A revert is how an operator recovers from a lost leaf.
                     Err(OrderError::Refused(refusal)) if refusal.code == Reason::VolumeMissing => {}
-                    opened => _ = files.insert(*volume, opened?),
+                    opened => _ = files.insert(known.volume, opened?),
                 }
             }
         }
@@ -122,7 +128,7 @@ impl<'o> Sources<'o> {
     /// What a check has found in this volume, so that its header need not be read again.
     pub fn checked_facts(&self, volume: Uuid) -> Option<&Qcow2Facts> {
         let is_leaf = self.chain.volumes.last().is_some_and(|leaf| leaf.volume == volume);
-        self.frozen_leaf.as_ref().filter(|_| is_leaf)
+        if is_leaf { self.frozen_leaf.as_ref() } else { None }
     }
 
     /// Gives a new volume the bitmaps of its parent, if that was the disk's leaf until now. A clone is another disk,

@@ -92,7 +92,7 @@ pub(crate) async fn commit_layer(
     let overlap = domains.overlap([&order.at.domain]);
     let report = match order.action {
         CommitAction::Check => {
-            let file = open_volume(&*domain, placement, known.volume).await?;
+            let file = open_volume(&*domain, placement, known).await?;
             file.require_unused(ImageUsers::All)?;
             check_or_write(&*domain, overlap, order, &Layer::new(known, file), context).await?
         }
@@ -122,7 +122,7 @@ async fn check_or_write(
     let check_upper = async {
         let mut layers = Vec::new();
         for known in order.volumes.iter().skip(1) {
-            layers.push(Layer::new(known, open_volume(domain, order.at.placement, known.volume).await?));
+            layers.push(Layer::new(known, open_volume(domain, order.at.placement, known).await?));
         }
         let upper = checked_upper(lower, &layers, context)?;
         Ok::<_, OrderError>((layers, upper))

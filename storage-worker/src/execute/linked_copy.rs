@@ -4,7 +4,7 @@ use super::build::ProgressTracker;
 use super::chain::ChainBuild;
 use super::classify_error::OrderError;
 use super::classify_error::refused;
-use super::volumes::open_volume;
+use super::volumes::open_of_any_size;
 use sdm_host_io::copy::verify_file;
 use sdm_host_io::order::LocalPlacement;
 use sdm_host_io::order::Verification;
@@ -23,7 +23,7 @@ impl ChainBuild<'_> {
     ) -> Result<Option<VolumeReport>, OrderError> {
         let (known, own) = self.sources()?.get(spec.volume)?;
         self.domain.require_placement(at.placement, &at.token).await?;
-        let copy = open_volume(self.domain, at.placement, spec.volume).await?;
+        let copy = open_of_any_size(self.domain, at.placement, spec.volume).await?;
         let stat = copy.stat()?;
         // oVirt does not pad raw files.
         if stat.bytes.next_multiple_of(RAW_ALIGNMENT) < own.stat.bytes {

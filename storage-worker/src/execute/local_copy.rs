@@ -34,7 +34,7 @@ pub(crate) async fn copy_placement(
     // They stay locked until the copy is published.
     let mut sources = Vec::new();
     for spec in &placement.volumes {
-        sources.push(open_volume(&*source_domain, from.placement, spec.volume).await?);
+        sources.push(open_volume(&*source_domain, from.placement, &spec.unplaced()).await?);
     }
     let stats = sources.iter().map(|file| file.stat()).collect::<Result<Vec<_>, _>>()?;
     let stamp = stamp_of(&stats, resumed)?;

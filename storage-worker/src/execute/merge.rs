@@ -17,6 +17,7 @@ use super::resize::settle;
 use super::resize::sync_failed;
 use super::verify::verify_source;
 use super::volumes::layer_format;
+use super::volumes::open_of_any_size;
 use super::volumes::open_to_change;
 use super::volumes::open_volume;
 use super::volumes::sizes_report;
@@ -78,7 +79,7 @@ pub(crate) async fn merge_in_place(
     }
     // A header that names the new parent does not prove a merge: QEMU writes it before it flushes the data.
     if has_backing(&*file, lower.last())? {
-        match open_volume(&*domain, order.placement, gone.volume).await {
+        match open_of_any_size(&*domain, order.placement, gone.volume).await {
             Err(OrderError::Refused(refusal)) if refusal.code == Reason::VolumeMissing => {
                 repair_if_dirty(&*file, lower.last().map(|known| known.volume), context)?;
                 return report(&*file, child.volume);
@@ -158,7 +159,7 @@ async fn merge_into(
     let mut below = None::<String>;
     let mut files = Vec::new();
     for known in lower.iter().chain([gone]) {
-        let file = open_volume(domain, placement, known.volume).await?;
+        let file = open_volume(domain, placement, known).await?;
         files.push((known, file.clone()));
         let format = layer_format(known.format, below.as_deref());
         if builder.len() < lower.len() {
@@ -171,7 +172,7 @@ async fn merge_into(
         below = Some(known.volume.to_string());
     }
     for known in above {
-        files.push((known, open_volume(domain, placement, known.volume).await?));
+        files.push((known, open_volume(domain, placement, known).await?));
     }
     let mut layers: Vec<_> = files.iter().map(|(known, file)| (*known, file.as_ref())).collect();
     layers.insert(lower.len() + 1, (known_child, child.as_ref()));

@@ -11,6 +11,7 @@ use super::domains::Domains;
 use super::properties::reserved_file_bytes;
 use super::repair::repair_if_dirty;
 use super::volumes::open_to_change;
+use super::volumes::require_whole;
 use super::volumes::sizes_report;
 use crate::domain::Domain;
 use crate::domain::DomainError;
@@ -43,6 +44,7 @@ pub(crate) async fn resize_volume(
     let domain = domains.open_with(&order.domain, order.placement, &order.token).await?;
     let file = open_to_change(&*domain, order.placement, order.leaf.volume).await?;
     require_size(order.virtual_bytes)?;
+    require_whole(&order.leaf, &*file)?;
     // A volume that is already large enough is not written. An earlier attempt may have grown it, and the catalog must
     // record that.
     if let Err(shared) = require_single_user(

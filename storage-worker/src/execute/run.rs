@@ -290,7 +290,7 @@ async fn send_placement(
     let mut files = Vec::new();
     let mut total = 0_u64;
     for sent in &order.volumes {
-        let file = open_volume(&*domain, order.placement, sent.volume).await?;
+        let file = open_volume(&*domain, order.placement, sent).await?;
         let stat = file.stat()?;
         total = total.saturating_add(stat.bytes);
         files.push((sent, file, stat));
@@ -360,7 +360,7 @@ async fn send_chain(
     };
     let mut files = Vec::new();
     for known in &order.flattened {
-        let file = open_volume(domain, order.placement, known.volume).await?;
+        let file = open_volume(domain, order.placement, known).await?;
         if known.recorded.digest.is_none()
             && files.len() >= lower_layers
             && !matches!(form, Some(ExportForm::Ranges { .. }))

@@ -10,7 +10,7 @@ use super::classify_error::OrderError;
 use super::classify_error::VOLUME_CHANGED;
 use super::classify_error::refused;
 use super::domains::Domains;
-use super::volumes::open_volume;
+use super::volumes::open_of_any_size;
 use super::volumes::sizes_report;
 use sdm_host_io::copy::CopyError;
 use sdm_host_io::copy::verify_file;
@@ -65,7 +65,7 @@ pub(crate) async fn hash_volume(
 ) -> Result<PlacementReport, OrderError> {
     let HashVolume { at, volume: known, digest_only, restored_names } = order;
     let domain = domains.open_with(&at.domain, at.placement, &at.token).await?;
-    let file = open_volume(&*domain, at.placement, known.volume).await?;
+    let file = open_of_any_size(&*domain, at.placement, known.volume).await?;
     let stat = file.stat()?;
     let virtual_bytes = match known.format {
         VolumeFormat::Raw => stat.bytes,

@@ -34,8 +34,36 @@ pub(super) async fn open_unlocked(
     domain.open_volume(placement, volume).await.map_err(|error| open_error(error, placement, volume))
 }
 
-/// Opens a volume for reading and locks out writers.
+/// Opens a volume whose data is to be read, and locks out writers.
 pub(super) async fn open_volume(
+    domain: &dyn Domain,
+    placement: Uuid,
+    known: &CatalogVolume,
+) -> Result<Arc<dyn DomainFile>, OrderError> {
+    let file = open_of_any_size(domain, placement, known.volume).await?;
+    require_whole(known, &*file)?;
+    Ok(file)
+}
+
+/// Refuses a raw file that has lost its end, which a chain would read as zeros. In qcow2, the tables show such a loss.
+pub(super) fn require_whole(known: &CatalogVolume, file: &dyn DomainFile) -> Result<(), OrderError> {
+    if known.format != VolumeFormat::Raw {
+        return Ok(());
+    }
+    let (volume, size, bytes) = (known.volume, known.virtual_size, file.stat()?.bytes);
+    if bytes >= size {
+        return Ok(());
+    }
+    let reason = if known.recorded.is_known() { Reason::HashMismatch } else { Reason::SizeWrong };
+    let message = format!("volume {volume} is truncated: its file has {bytes} bytes instead of {size}");
+    let hint = format!(
+        "restore the file from a backup; to go on with zeros in place of the lost data, run `truncate -s {size}` on the file"
+    );
+    Err(refused(reason, message, hint))
+}
+
+/// Opens a volume for reading and locks out writers, for a caller that only links, measures or verifies it.
+pub(super) async fn open_of_any_size(
     domain: &dyn Domain,
     placement: Uuid,
     volume: Uuid,
@@ -86,7 +114,7 @@ pub(super) async fn measure_leaves(domains: Domains<'_>, order: &MeasureLeaves) 
 }
 
 async fn count_clusters(domain: &dyn Domain, volume: &LeafFile) -> Result<Option<u64>, OrderError> {
-    let file = open_volume(domain, volume.placement, volume.volume).await?;
+    let file = open_of_any_size(domain, volume.placement, volume.volume).await?;
     let backing = match volume.format {
         VolumeFormat::Raw => None,
         VolumeFormat::Qcow2 => qcow2::read_foreign_header(&*file)?.backing,

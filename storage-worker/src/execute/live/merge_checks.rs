@@ -7,8 +7,8 @@ use super::Live;
 use super::merge::Merge;
 use crate::execute::classify_error::OrderError;
 use crate::execute::verify::verify_source;
+use crate::execute::volumes::open_of_any_size;
 use crate::execute::volumes::open_unlocked;
-use crate::execute::volumes::open_volume;
 use sdm_host_io::driver::DomainFile;
 use sdm_host_io::hypervisor::JobKind;
 use sdm_host_io::order::CatalogVolume;
@@ -42,7 +42,7 @@ impl Live<'_> {
             let known = CatalogVolume { volume, format, recorded, ..Default::default() };
             let file = match domain.open_before_guest(placement, volume).await? {
                 Some(file) => file,
-                None => open_volume(&*domain, placement, volume).await?,
+                None => open_of_any_size(&*domain, placement, volume).await?,
             };
             verify_source(&file, &known, self.context, || self.heartbeat()).await?;
         }

@@ -11,7 +11,7 @@ use sdm_proto::runtime::Buffer;
 use super::Live;
 use super::merge::Merge;
 use crate::execute::classify_error::OrderError;
-use crate::execute::volumes::open_volume;
+use crate::execute::volumes::open_of_any_size;
 use sdm_host_io::copy::Pipeline;
 use sdm_host_io::copy::UNIT_BYTES;
 use sdm_host_io::copy::is_zero;
@@ -67,7 +67,7 @@ impl Live<'_> {
         if writes_zeros(disk, merge) {
             let domain = self.domains.open(&disk.old.domain).await?;
             let (source, backing) = merge.source();
-            let file = open_volume(&*domain, disk.old.placement, source.volume).await?;
+            let file = open_of_any_size(&*domain, disk.old.placement, source.volume).await?;
             Layer::open(file.as_ref(), backing.as_deref(), &self.context.cancel)?.each_run(
                 0..u64::MAX,
                 |mapped, run| {
@@ -101,9 +101,9 @@ impl Live<'_> {
         let placement = disk.old.placement;
         let (source, backing) = merge.source();
         let cancel = &self.context.cancel;
-        let source = open_volume(&*domain, placement, source.volume).await?;
+        let source = open_of_any_size(&*domain, placement, source.volume).await?;
         // Its lock keeps writers out between a read and the hole.
-        let reader = open_volume(&*domain, placement, merge.lower.volume).await?;
+        let reader = open_of_any_size(&*domain, placement, merge.lower.volume).await?;
         let writer = domain.change_volume(placement, merge.lower.volume).await?;
         let mut target = if merge.lower.qcow2 {
             Some(Layer::open(reader.as_ref(), merge.lower_backing().as_deref(), cancel)?)
