@@ -3,6 +3,7 @@
 use super::free_space::FloorGuard;
 use super::free_space::require_room_for_flatten;
 use super::read_back::ReadBack;
+use super::volumes::require_whole;
 use sdm_host_io::order::Checksums;
 use std::sync::Arc;
 
@@ -400,6 +401,7 @@ impl ChainBuild<'_> {
                 let hint = "stop the VM for this operation, or move the disk to storage that has hard links";
                 return Err(refused(Reason::StorageUnsupported, message, hint));
             }
+            require_whole(known, &*open.file)?;
             let report = self.bytes(spec, spec.volume, journal, tracker).await?;
             return Ok(journal.finish(report));
         }

@@ -13,7 +13,7 @@ use super::classify_error::invalid;
 use super::properties::merged_bitmaps;
 use super::volumes::open_of_any_size;
 use super::volumes::open_unlocked;
-use super::volumes::open_volume;
+use super::volumes::require_whole;
 use sdm_host_io::driver::DomainFile;
 use sdm_host_io::driver::EntryStat;
 use sdm_host_io::order::BuildChain;
@@ -63,18 +63,20 @@ impl<'o> Sources<'o> {
         order: &BuildChain,
         context: &OrderContext,
     ) -> Result<Self, OrderError> {
-        // A flatten also reads the layers below its result.
+        // A flatten also reads the layers below its result, and QEMU's job any layer of the placement that is built for it.
         let flattens = order.layers.iter().any(|layer| matches!(layer, LayerSource::Flatten { .. }));
+        let reads_all = flattens || order.under_guest;
         let open = async |known: &CatalogVolume| {
             let is_copied = is_copied(chain, order, known.volume);
             let is_locked = !order.under_guest || is_copied;
-            let file = if is_copied || (flattens && is_locked) {
-                open_volume(domain, chain.at.placement, known).await?
-            } else if is_locked {
+            let file = if is_locked {
                 open_of_any_size(domain, chain.at.placement, known.volume).await?
             } else {
                 open_unlocked(domain, chain.at.placement, known.volume).await?
             };
+            if is_copied || reads_all {
+                require_whole(known, &*file)?;
+            }
             Ok::<_, OrderError>(OpenVolume { stat: file.stat()?, file, is_locked })
         };
         let volumes = chain.volumes.iter().zip(needed(chain, order)?);

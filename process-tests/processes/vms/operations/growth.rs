@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 use sdm_test_cluster::request_id;
 use sdm_test_cluster::rig::DOMAIN_1;
+use sdm_test_cluster::rig::DOMAIN_2;
 use sdm_test_cluster::rig::HOST_1;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::Rig;
@@ -54,6 +55,32 @@ fn sparse_and_preallocated_disks_grow_under_a_guest_also_above_a_snapshot() {
     has_size(&rig, &vm, disks[0], 64);
     vm.await_writes(3);
     rig.verify(&[&vm]);
+}
+
+#[test]
+fn no_live_operation_hides_that_a_raw_volume_was_truncated() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let disks = ["root", "flat", "layered"];
+    for disk in disks {
+        rig.sdm.done(&["disk", "create", disk, "--domain", DOMAIN_1, "--size", "16M", "--format", "raw"]);
+    }
+    rig.sdm.done(&["snapshot", "create", "layered", "first"]);
+    let vm = rig.vm("web", &disks[..1]);
+    rig.host(HOST_1).start_vm(&vm);
+    for disk in &disks[1..] {
+        rig.sdm.done(&["vm", "attach", "web", disk]);
+        let shown = rig.sdm.done(&["disk", "show", disk]);
+        let base = std::fs::OpenOptions::new().write(true).open(text_of(&shown["volumes"][0], "path")).unwrap();
+        base.set_len(8 << 20).unwrap();
+    }
+    for command in [
+        &["disk", "resize", "flat", "32M"][..],
+        &["disk", "move", "flat", "--to", DOMAIN_2],
+        &["snapshot", "delete", "layered", "first", "--yes"],
+    ] {
+        rig.sdm.refused(command).says(5, "SIZE_WRONG", &["truncated"]);
+    }
+    vm.await_writes(3);
 }
 
 #[test]

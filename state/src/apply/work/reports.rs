@@ -37,6 +37,7 @@ use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::feature_level::LEVEL_9;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::human::plural;
 use sdm_proto::ids::WorkerId;
 use sdm_proto::reason::Reason;
@@ -325,6 +326,7 @@ impl State {
             Report::Refused(refusal) if refusal.is_any(&LEASE_NOT_TAKEN) => false,
             // Domain metadata consists of small files, each synced before it is renamed into place.
             Report::Refused(_) if txn.is_some_and(|txn| matches!(txn.spec, Spec::Domain(_))) => true,
+            Report::Refused(refusal) if refusal.reason == Reason::SizeWrong => self.meta.feature_level >= LEVEL_12,
             Report::Refused(refusal) => refusal.is_any(&REFUSALS_AFTER_SYNC),
             Report::Checkpoint { .. }
             | Report::Peer { .. }

@@ -12,8 +12,11 @@ use crate::execute::classify_error::invalid;
 use crate::execute::classify_error::require_size;
 use crate::execute::free_space::require_room;
 use crate::execute::properties::reserved_file_bytes;
+use crate::execute::volumes::open_unlocked;
+use crate::execute::volumes::require_whole;
 use sdm_host_io::hypervisor::Call;
 use sdm_host_io::hypervisor::StableVolume;
+use sdm_host_io::order::CatalogVolume;
 use sdm_host_io::order::LiveChain;
 use sdm_host_io::order::LiveDisk;
 use sdm_host_io::order::LiveOutcome;
@@ -40,6 +43,9 @@ impl Live<'_> {
         }
         let mut capacity = self.hypervisor()?.capacity(self.order.vm, view.device.clone()).await?;
         if capacity < wanted {
+            if let Some(refusal) = self.truncation(chain, capacity).await? {
+                return Ok(LiveOutcome::Unchanged(refusal).into());
+            }
             let refusal = self.resize(disk, &view, wanted).await?;
             capacity = self.hypervisor()?.capacity(self.order.vm, view.device.clone()).await?;
             if capacity < wanted {
@@ -63,6 +69,24 @@ impl Live<'_> {
         let is_padded = !leaf.qcow2 && grown.virtual_bytes == wanted && requested != wanted;
         grown.unrounded_bytes = is_padded.then_some(requested);
         Ok(LiveReport { volumes, ..LiveOutcome::Applied.into() })
+    }
+
+    /// A refusal if a raw leaf has lost its end since QEMU measured it. Growing the file would hide that.
+    async fn truncation(&self, chain: &LiveChain, capacity: u64) -> Result<Option<Refusal>, OrderError> {
+        let leaf = chain.leaf();
+        if leaf.qcow2 || leaf.block {
+            return Ok(None);
+        }
+        let file = open_unlocked(&*self.domains.open(&chain.domain).await?, chain.placement, leaf.volume).await?;
+        // QEMU rounds the size of a file up to a sector.
+        if file.stat()?.bytes.next_multiple_of(512) >= capacity {
+            return Ok(None);
+        }
+        let known = CatalogVolume { volume: leaf.volume, virtual_size: capacity, ..CatalogVolume::default() };
+        match require_whole(&known, &*file) {
+            Err(OrderError::Refused(refusal)) => Ok(Some(refusal)),
+            whole => whole.map(|()| None),
+        }
     }
 
     /// Returns why the disk was not resized.
