@@ -110,7 +110,9 @@ impl Stage {
     /// The digests of the files of placement `from`, from a copy to placement `to`.
     async fn hashed(&self, from: u128, to: u128) -> Vec<VolumeReport> {
         let mut order = copy_order(&self.domain, from, &self.domain, to);
-        let unverified = |spec: &VolumeSpec| VolumeSpec { verification: Default::default(), ..spec.clone() };
+        // A converted file has another size than its source.
+        let unverified =
+            |spec: &VolumeSpec| VolumeSpec { verification: Default::default(), virtual_bytes: None, ..spec.clone() };
         order.placement.volumes = self.volumes.iter().map(unverified).collect();
         let mut order = Order::BuildPlacement(order);
         order.set_digest_only(true);
@@ -251,7 +253,7 @@ async fn copy_is_not_resumed_if_its_files_are_gone_or_its_source_changed() {
     let changes: [(&str, Change); 3] = [
         ("are gone", |stage| std::fs::remove_dir_all(stage.dot_directory())),
         ("its source", |stage| stage.source(0).write_all_at(b"while the source was not locked", 0)),
-        ("its source", |stage| stage.source(0).set_len(4096)),
+        ("its source", |stage| stage.source(0).set_len(3072 * MIB)),
     ];
     for (kind, (expected_text, change)) in KINDS.into_iter().flat_map(|kind| changes.map(|change| (kind, change))) {
         let stage = Stage::new(kind, true).await;
