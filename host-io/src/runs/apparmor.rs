@@ -3,6 +3,10 @@
 //! libvirt's profile for a VM names each volume's real path, which a live operation changes. So the hook makes the
 //! profile include the directory `/run/sdm/apparmor/<vm>`, in which a live order keeps one file for each disk. libvirt
 //! loads the profile again whenever it gives QEMU a file or takes one away.
+//!
+//! Before 12.1, libvirt's rules also deny writes to each backing file, which a commit needs. From AppArmor 4.1 on, the
+//! rules here have a higher priority. With an older AppArmor, the worker turns those denials into comments before each
+//! commit. libvirt writes them again when any block job of the VM ends, which can make a concurrent commit fail.
 
 use super::disk::if_present;
 use crate::hypervisor::paths;
@@ -15,11 +19,19 @@ use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::FileExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
+use std::process::Command;
 use uuid::Uuid;
 
 const PROFILES: &str = "/etc/apparmor.d/libvirt";
+
+const PARSER: &str = "/sbin/apparmor_parser";
+
+/// The first version of the parser that accepts `priority=`.
+const HAS_PRIORITIES: (u32, u32) = (4, 1);
 
 /// A volume that QEMU may open.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,8 +42,52 @@ pub enum VolumeAccess {
         volume: Uuid,
         writable: bool,
     },
-    /// The name of a device that QEMU only reads.
-    Device(String),
+    Device {
+        name: String,
+        writable: bool,
+    },
+}
+
+impl VolumeAccess {
+    /// The last component of the volume's real path, if QEMU may write it.
+    fn written_name(&self) -> Option<String> {
+        match self {
+            Self::File { volume, writable, .. } => writable.then(|| volume.to_string()),
+            Self::Device { name, writable } => writable.then(|| name.clone()),
+        }
+    }
+}
+
+pub(super) fn has_priorities() -> bool {
+    let output = Command::new(PARSER).arg("--version").output();
+    let version = output.ok().and_then(|output| parser_version(&String::from_utf8_lossy(&output.stdout)));
+    version.is_some_and(|version| version >= HAS_PRIORITIES)
+}
+
+fn parser_version(text: &str) -> Option<(u32, u32)> {
+    let mut numbers = text.strip_prefix("AppArmor parser version ")?.split(|c: char| !c.is_ascii_digit());
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
+/// The file in which libvirt keeps its own rules for a VM.
+pub(super) fn libvirt_rules(vm: Uuid) -> PathBuf {
+    format!("{PROFILES}/libvirt-{vm}.files").into()
+}
+
+/// Turns libvirt's denials of the writable volumes into comments. libvirt loads the result when it starts a commit.
+pub(super) fn remove_denials(libvirt_rules: &Path, volumes: &[VolumeAccess]) -> io::Result<()> {
+    let Some(text) = if_present(fs::read(libvirt_rules))? else { return Ok(()) };
+    let names = volumes.iter().filter_map(VolumeAccess::written_name);
+    let ends: Vec<_> = names.map(|name| format!("/{name}\" w,\n")).collect();
+    let mut offset = 0;
+    for line in text.split_inclusive(|&byte| byte == b'\n') {
+        if line.starts_with(b"  deny ") && ends.iter().any(|end| line.ends_with(end.as_bytes())) {
+            // The worker cannot replace the file, and libvirt may read it at any time.
+            fs::File::options().write(true).open(libvirt_rules)?.write_all_at(b"#", offset)?;
+        }
+        offset += line.len() as u64;
+    }
+    Ok(())
 }
 
 fn rules_directory(root: &Path, vm: Uuid) -> PathBuf {
@@ -39,7 +95,13 @@ fn rules_directory(root: &Path, vm: Uuid) -> PathBuf {
 }
 
 /// Replaces the rules of one disk. Without volumes, it removes them.
-pub(super) fn write_rules(root: &Path, vm: Uuid, disk: Uuid, volumes: &[VolumeAccess]) -> io::Result<()> {
+pub(super) fn write_rules(
+    root: &Path,
+    vm: Uuid,
+    disk: Uuid,
+    volumes: &[VolumeAccess],
+    has_priorities: bool,
+) -> io::Result<()> {
     let directory = rules_directory(root, vm);
     let path = directory.join(disk.to_string());
     if volumes.is_empty() {
@@ -48,26 +110,35 @@ pub(super) fn write_rules(root: &Path, vm: Uuid, disk: Uuid, volumes: &[VolumeAc
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
     // AppArmor's parser skips hidden files.
     let temporary = directory.join(format!(".{disk}"));
-    fs::write(&temporary, volumes.iter().map(rule).collect::<String>())?;
+    fs::write(&temporary, volumes.iter().map(|access| rules(access, has_priorities)).collect::<String>())?;
     fs::rename(temporary, path)
 }
 
-fn rule(access: &VolumeAccess) -> String {
-    match access {
-        VolumeAccess::File { domain, volume, writable } => file_rule(domain, *volume, *writable),
-        VolumeAccess::Device(name) => format!("\"{}/{name}\" rk,\n\"{FORMER_NODES}/{name}\" rk,\n", nodes_directory()),
-    }
+fn rules(access: &VolumeAccess, has_priorities: bool) -> String {
+    let (patterns, writable) = match access {
+        VolumeAccess::File { domain, volume, writable } => (vec![file_pattern(domain, *volume)], *writable),
+        VolumeAccess::Device { name, writable } => {
+            (vec![format!("{}/{name}", nodes_directory()), format!("{FORMER_NODES}/{name}")], *writable)
+        }
+    };
+    let priority = if writable && has_priorities { "priority=1 " } else { "" };
+    let mode = if writable { "rwk" } else { "rk" };
+    patterns.iter().map(|pattern| format!("{priority}\"{pattern}\" {mode},\n")).collect()
 }
 
-fn file_rule(domain: &Path, volume: Uuid, writable: bool) -> String {
+fn file_pattern(domain: &Path, volume: Uuid) -> String {
     // AppArmor decides by the path without symbolic links.
     let domain = fs::canonicalize(domain).unwrap_or_else(|_| domain.to_owned());
+    format!("{}/images/*/{volume}", literal_pattern(&domain))
+}
+
+/// A pattern that matches only this path, for AppArmor and for SELinux.
+pub fn literal_pattern(path: &Path) -> String {
     let literal = |&byte: &u8| {
-        let is_plain = byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
+        let is_plain = byte.is_ascii_alphanumeric() || b"/_-".contains(&byte);
         if is_plain { char::from(byte).to_string() } else { format!("\\x{byte:02x}") }
     };
-    let domain: String = domain.as_os_str().as_bytes().iter().map(literal).collect();
-    format!("\"{domain}/images/*/{volume}\" {},\n", if writable { "rwk" } else { "rk" })
+    path.as_os_str().as_bytes().iter().map(literal).collect()
 }
 
 /// Removes the rules of a VM that does not run, so that its next start does not inherit them.
@@ -94,16 +165,27 @@ impl Profile {
         format!("  include if exists \"{}\"\n", rules_directory(paths::ROOT.as_ref(), self.vm).display())
     }
 
+    /// Whether the worker's rules apply to the VM.
     pub fn includes_rules(&self) -> bool {
-        fs::read_to_string(&self.path).is_ok_and(|text| text.contains(self.include().trim()))
+        let is_included = fs::read_to_string(&self.path).is_ok_and(|text| text.contains(self.include().trim()));
+        is_included && self.missing_owner().is_none()
+    }
+
+    /// The worker's user, if it must remove libvirt's denials and cannot.
+    fn missing_owner(&self) -> Option<u32> {
+        let worker = fs::metadata(paths::ROOT).ok()?.uid();
+        let owner = fs::metadata(libvirt_rules(self.vm)).ok()?.uid();
+        (worker != 0 && owner != worker && !has_priorities()).then_some(worker)
     }
 
     /// Adds the line that includes the VM's rules, and keeps all others. Needs root.
     pub fn include_rules(&self) -> Result<(), Refusal> {
-        if self.includes_rules() {
-            return Ok(());
-        }
-        self.insert_include().map_err(|error| {
+        // This gives the worker no new power, because the profile includes whatever it writes.
+        let give_rules = |()| match self.missing_owner() {
+            Some(worker) => std::os::unix::fs::chown(libvirt_rules(self.vm), Some(worker), None),
+            None => Ok(()),
+        };
+        self.insert_include().and_then(give_rules).map_err(|error| {
             let message = format!("cannot extend the VM's AppArmor profile {}: {error}", self.path.display());
             Refusal::new(Class::Precondition, Reason::HostNotPrepared, message).hint(
                 "libvirt's hook must run the program /usr/bin/sdm, and the profile must include its `.files`; \
@@ -114,6 +196,9 @@ impl Profile {
 
     fn insert_include(&self) -> io::Result<()> {
         let mut text = fs::read_to_string(&self.path)?;
+        if text.contains(self.include().trim()) {
+            return Ok(());
+        }
         // libvirt's own include is in the VM's profile, whatever else an administrator has put into the file.
         let own = text.find(&format!("libvirt-{}.files", self.vm));
         let newline = own.and_then(|at| text.get(..at)?.rfind('\n'));
@@ -142,13 +227,45 @@ mod tests {
         fs::create_dir(root.join("a *\",\né")).unwrap();
         std::os::unix::fs::symlink("a *\",\né", root.join("link")).unwrap();
         let access = |writable| VolumeAccess::File { domain: root.join("link"), volume, writable };
-        write_rules(root, VM, disk, &[access(false), access(true)]).unwrap();
+        write_rules(root, VM, disk, &[access(false), access(true)], false).unwrap();
         let file = root.join(format!("apparmor/{VM}/{disk}"));
         let text = fs::read_to_string(&file).unwrap();
         let ends: Vec<_> = text.lines().map(|line| line.split_once("/a\\x20").unwrap().1).collect();
         assert_eq!(ends, ["rk", "rwk"].map(|mode| format!(r#"\x2a\x22\x2c\x0a\xc3\xa9/images/*/{volume}" {mode},"#)));
-        write_rules(root, VM, disk, &[]).unwrap();
+        write_rules(root, VM, disk, &[], false).unwrap();
         assert_eq!(file.parent().unwrap().read_dir().unwrap().count(), 0);
+    }
+
+    #[test]
+    fn only_a_writable_volume_outranks_libvirt_and_only_if_the_parser_allows_it() {
+        let first_rule = |writable, has_priorities| {
+            let text = rules(&VolumeAccess::Device { name: "a".to_owned(), writable }, has_priorities);
+            text.lines().next().unwrap().replace(nodes_directory(), "")
+        };
+        assert_eq!(first_rule(true, true), r#"priority=1 "/a" rwk,"#);
+        assert_eq!(first_rule(true, false), r#""/a" rwk,"#);
+        assert_eq!(first_rule(false, true), r#""/a" rk,"#);
+        let version = |text: &str| parser_version(&format!("AppArmor parser version {text}\nCopyright (C) 1999"));
+        assert_eq!(["3.0.8", "4.1~beta5", "5.0", "x"].map(version), [Some((3, 0)), Some((4, 1)), Some((5, 0)), None]);
+    }
+
+    #[test]
+    fn only_the_denials_of_writable_volumes_become_comments() {
+        let scratch = tempfile::tempdir().unwrap();
+        let path = scratch.path().join("files");
+        let volumes = [
+            VolumeAccess::File { domain: "/d".into(), volume: VM, writable: true },
+            VolumeAccess::Device { name: "base".to_owned(), writable: true },
+            VolumeAccess::Device { name: "template".to_owned(), writable: false },
+        ];
+        remove_denials(&path, &volumes).unwrap();
+        let text = |start: &str| {
+            let kept = "  \"/dev/base\" rk,\n  deny \"/dev/template\" w,\n  deny \"/dev/database\" w,\n";
+            format!("{start} deny \"/é/{VM}\" w,\n{kept}{start} deny \"/dev/base\" w,\n")
+        };
+        fs::write(&path, text(" ")).unwrap();
+        remove_denials(&path, &volumes).unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), text("#"));
     }
 
     #[test]

@@ -132,7 +132,14 @@ impl RunDir for DiskRunDir {
     }
 
     fn allow_volumes(&self, vm: Uuid, disk: Uuid, volumes: &[VolumeAccess]) -> io::Result<()> {
-        apparmor::write_rules(&self.root, vm, disk, volumes)
+        apparmor::write_rules(&self.root, vm, disk, volumes, apparmor::has_priorities())
+    }
+
+    fn remove_denials(&self, vm: Uuid, volumes: &[VolumeAccess]) -> io::Result<()> {
+        if apparmor::has_priorities() {
+            return Ok(());
+        }
+        apparmor::remove_denials(&apparmor::libvirt_rules(vm), volumes)
     }
 
     fn mapper(&self, request: &Request) -> io::Result<Vec<Device>> {

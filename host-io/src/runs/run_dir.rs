@@ -92,6 +92,9 @@ pub trait RunDir: Send + Sync + std::fmt::Debug + 'static {
     /// Replaces the VM's AppArmor rules for one disk. It resolves the domains' paths, so only an I/O process may call it.
     fn allow_volumes(&self, vm: Uuid, disk: Uuid, volumes: &[VolumeAccess]) -> io::Result<()>;
 
+    /// Keeps libvirt's own AppArmor rules from denying the next commit its writes. Only an I/O process may call it.
+    fn remove_denials(&self, vm: Uuid, volumes: &[VolumeAccess]) -> io::Result<()>;
+
     /// Asks the host's mapper. It can block, so only an I/O process may call it.
     fn mapper(&self, request: &Request) -> io::Result<Vec<Device>>;
 

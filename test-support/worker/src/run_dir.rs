@@ -110,6 +110,10 @@ impl RunDir for SimulatedRunDir {
         Ok(())
     }
 
+    fn remove_denials(&self, _: Uuid, _: &[VolumeAccess]) -> io::Result<()> {
+        Ok(())
+    }
+
     fn mapper(&self, request: &Request) -> io::Result<Vec<Device>> {
         self.devices().answer(request)
     }

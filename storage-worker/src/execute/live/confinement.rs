@@ -7,6 +7,7 @@ use sdm_host_io::order::LiveDisk;
 use sdm_host_io::order::LiveOrder;
 use sdm_host_io::runs::apparmor::VolumeAccess;
 use sdm_proto::guests::device_name;
+use uuid::Uuid;
 
 impl Live<'_> {
     /// Call it before libvirt, which then loads the rules.
@@ -21,14 +22,24 @@ impl Live<'_> {
             }
         }
     }
+
+    /// Call it before each start of a commit, because libvirt writes its denials again when a job is cancelled.
+    pub(super) fn remove_denials(&self) {
+        let Some(run_dir) = self.context.run_dir.as_deref() else { return };
+        let volumes: Vec<_> = self.order.disks.iter().filter_map(|disk| allowed(self.order, disk)).flatten().collect();
+        if let Err(error) = run_dir.remove_denials(self.order.vm, &volumes) {
+            tracing::warn!(vm = self.order.vm_name, %error, "cannot change libvirt's AppArmor rules for the VM");
+        }
+    }
 }
 
-/// During a move within a block domain, QEMU still reads these devices while their stable paths lead to the copies.
-fn frozen_devices(chain: &LiveChain) -> Vec<VolumeAccess> {
+/// The devices of the chain's volumes that are chosen. A file domain has none.
+fn devices(chain: &LiveChain, is_chosen: impl Fn(Uuid) -> bool, writable: bool) -> Vec<VolumeAccess> {
     let maps = chain.domain.extents.iter().flat_map(|extents| &extents.maps);
     let allocations = maps.flat_map(|map| &map.volumes).map(|mapped| &mapped.allocation);
-    let frozen = allocations.filter(|allocation| allocation.volume != chain.leaf().volume);
-    frozen.map(|allocation| VolumeAccess::Device(device_name(chain.domain.domain, allocation.id))).collect()
+    let chosen = allocations.filter(|allocation| is_chosen(allocation.volume));
+    let names = chosen.map(|allocation| device_name(chain.domain.domain, allocation.id));
+    names.map(|name| VolumeAccess::Device { name, writable }).collect()
 }
 
 /// `None` if the order keeps the disk's rules.
@@ -54,11 +65,17 @@ fn allowed(order: &LiveOrder, disk: &LiveDisk) -> Option<Vec<VolumeAccess>> {
         | LiveAction::Recover => return None,
     };
     let from_base = || disk.old.layers.iter().map(|layer| layer.volume).skip_while(|id| Some(*id) != committed);
-    let mut volumes = if order.action == LiveAction::Mirror { frozen_devices(&disk.old) } else { Vec::new() };
-    // A device keeps its path in every placement, so libvirt's own rules cover it.
+    let is_committed = |volume| from_base().take(3).any(|id| id == volume);
+    let mut volumes = if order.action == LiveAction::Mirror {
+        // During a move within a block domain, QEMU still reads these while their stable paths lead to the copies.
+        devices(&disk.old, |volume| volume != disk.old.leaf().volume, false)
+    } else {
+        devices(&disk.old, is_committed, !disk.read_only)
+    };
+    // A device keeps its path in every placement, so libvirt's own rules cover the other devices.
     for chain in std::iter::once(&disk.old).chain(&disk.new).filter(|chain| !chain.leaf().block) {
         for volume in chain.layers.iter().map(|layer| layer.volume) {
-            let is_written = volume == chain.leaf().volume || from_base().take(3).any(|id| id == volume);
+            let is_written = volume == chain.leaf().volume || is_committed(volume);
             let domain = chain.domain.path().join(chain.domain.domain.to_string());
             let access = VolumeAccess::File { domain, volume, writable: is_written && !disk.read_only };
             if !volumes.contains(&access) {
@@ -75,7 +92,6 @@ mod tests {
     use sdm_host_io::hypervisor::StableVolume;
     use sdm_proto::location::DomainRoot;
     use sdm_proto::location::Location;
-    use uuid::Uuid;
 
     fn chain(path: &str, volumes: &[u128]) -> LiveChain {
         let nil = Uuid::nil();
@@ -110,7 +126,7 @@ mod tests {
                 let mode = if *writable { "w" } else { "" };
                 format!("{}{}{mode}", domain.parent().unwrap().display(), volume.as_u128())
             }
-            VolumeAccess::Device(name) => name.clone(),
+            VolumeAccess::Device { name, .. } => name.clone(),
         };
         allowed(&order, &disk).unwrap().iter().map(text).collect::<Vec<_>>().join(" ")
     }

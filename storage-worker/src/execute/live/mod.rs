@@ -180,6 +180,9 @@ impl<'l> Live<'l> {
 
     /// Sends a call that changes the VM.
     async fn call(&self, call: Call) -> Result<(), HypervisorError> {
+        if matches!(call, Call::Commit { .. }) {
+            self.remove_denials();
+        }
         self.has_called.store(true, Ordering::Relaxed);
         self.hypervisor()?.call(self.order.vm, call).await
     }
