@@ -1,5 +1,6 @@
 //! `--local-domain`: a directory that the worker can write, and a domain in it.
 
+use super::selinux;
 use super::steps::State;
 use super::steps::Steps;
 use super::system::Service;
@@ -45,13 +46,17 @@ impl LocalDomain {
 
     pub async fn create(&self, global: &GlobalOptions, worker: &Service) -> Result<State, Failure> {
         let timeout = global.timeout()?.unwrap_or(CREATE_TIMEOUT);
-        tokio::time::timeout(timeout, self.create_once_live(global, worker)).await.map_err(|_| {
+        // Its label can take longer than the requests' time limit.
+        create_directory(self.path.as_ref(), worker).map_err(|error| {
+            Failure::new(Class::Precondition, Reason::NotWritable, format!("cannot create {}: {error}", self.path))
+        })?;
+        tokio::time::timeout(timeout, self.create_once_live(global)).await.map_err(|_| {
             let message = "this host's worker did not register and create the domain in time";
             Refusal::new(Class::Timeout, Reason::TimedOut, message).hint("sdm status")
         })?
     }
 
-    async fn create_once_live(&self, global: &GlobalOptions, worker: &Service) -> Result<State, Failure> {
+    async fn create_once_live(&self, global: &GlobalOptions) -> Result<State, Failure> {
         let context = &global.context(Shutdown::never())?;
         let cluster = &context.cluster;
         let own_name = global.configuration.get("worker.name").map(|value| value.text()).unwrap_or_default();
@@ -68,9 +73,6 @@ impl LocalDomain {
         if all_domains(context).await?.items.iter().any(|one| one.name == self.name && is_here(one)) {
             return Ok(State::Ok);
         }
-        create_directory(self.path.as_ref(), worker).map_err(|error| {
-            Failure::new(Class::Precondition, Reason::NotWritable, format!("cannot create {}: {error}", self.path))
-        })?;
         let header = Some(cluster.new_header());
         let name = self.name.clone();
         let path = self.path.clone();
@@ -90,7 +92,7 @@ impl LocalDomain {
     }
 }
 
-/// An existing directory keeps its owner and its mode.
+/// An existing directory keeps its owner, its mode and its label.
 fn create_directory(path: &Path, worker: &Service) -> io::Result<()> {
     let missing: Vec<_> = path.ancestors().take_while(|above| !above.exists()).collect();
     fs::create_dir_all(path)?;
@@ -98,8 +100,9 @@ fn create_directory(path: &Path, worker: &Service) -> io::Result<()> {
         fs::set_permissions(made, fs::Permissions::from_mode(0o755))?;
     }
     if missing.is_empty() {
-        Ok(())
-    } else {
-        std::os::unix::fs::chown(path, user_id(worker.user()), group_id(worker.group()))
+        return Ok(());
     }
+    std::os::unix::fs::chown(path, user_id(worker.user()), group_id(worker.group()))?;
+    // The next attempt would take the directory for an existing one.
+    selinux::label_images(path).inspect_err(|_| _ = fs::remove_dir(path))
 }

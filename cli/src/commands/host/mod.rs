@@ -65,7 +65,7 @@ pub enum HostCommand {
     /// For each LUN it sets up its paths with a time limit, the iSCSI or NVMe connection at boot, the worker's access and
     /// an LVM filter that rejects only that LUN and the guests' disks. It starts sdm-mapper.
     ///
-    /// If firewalld runs, it opens sdm's ports. If SELinux is enforced, it sets booleans, and loads sdm's module for SANLock.
+    /// If firewalld runs, it opens sdm's ports. If SELinux is enforced, it sets booleans, and loads the modules that sdm needs.
     Prepare(PrepareHost),
     /// List what this host lacks to run VMs, and change nothing
     ///
