@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Creates a VM with Debian's cloud-init in one command, on two hosts of libvirt.sh. It logs in at the address that sdm
-# prints, and checks that a hot-plugged disk keeps its name through a restart and a migration.
+# prints, and checks that a hot-plugged disk keeps its name through a restart and a migration. A restored copy with
+# another MAC address must get its network too.
 # Everything runs in a network namespace that has no link to the outside. Needs root, ssh, jq, syslinux, mtools and fdisk.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
@@ -28,7 +29,7 @@ await() {
 
 in_guest() {
   local address
-  address=$(on kvm1 sdm vm show web -o json | jq -er '.addresses[0]') || return
+  address=$(on kvm1 sdm vm show "${vm:-web}" -o json | jq -er '.addresses[0]') || return
   ssh -F none -i "$work/key" -o IdentitiesOnly=yes -o BatchMode=yes -o LogLevel=error -o ConnectTimeout=60 \
     -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null "debian@$address" "$@"
 }
@@ -80,7 +81,7 @@ start_cluster() {
   disown -a
   sdm status --wait >/dev/null
   sdm worker list --wait 2
-  sdm domain create local --path "$work/storage" --local
+  sdm domain create local --path "$work/storage/vms" --local
 }
 
 create_vm() {
@@ -127,12 +128,28 @@ keep_disk_name() {
   expect "sudo head -c 4 /dev/vdc" '^mine$'
 }
 
+# The copy has the original's instance id, so cloud-init does not take its start for a first boot.
+change_mac_address() {
+  local vm=copy mac=52:54:00:12:34:56 instance
+  instance=$(in_guest cat /var/lib/cloud/data/instance-id)
+  sdm vm stop web
+  sdm domain create backups --path "$work/storage/backups" --local
+  sdm vm backup web --to backups
+  sdm vm restore web --as copy
+  sdm vm set copy --network "default,mac=$mac"
+  sdm vm start copy
+  await "the copy has a network" in_guest true
+  expect "cat /var/lib/cloud/data/instance-id" "^$instance\$"
+  expect "ip link" "$mac"
+  sdm vm stop copy --force
+}
+
 rm -rf --one-file-system "$work"
-mkdir -p "$work/storage"
+mkdir -p "$work"/storage/{vms,backups}
 cd "$work"
 build_image
 start_cluster
 create_vm
 keep_disk_name
-sdm vm stop web --force
+change_mac_address
 echo "-- passed after $SECONDS s"
