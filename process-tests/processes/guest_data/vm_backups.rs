@@ -296,6 +296,90 @@ fn the_backup_of_a_deleted_vm_is_archived_and_brings_it_back() {
     assert_eq!((text_of(&continued, "name"), continued["points"].as_array().unwrap().len()), ("web-2", 2));
 }
 
+/// Makes so many points that all earlier ones expire, and merges those. The syncs of a deleted VM may fail.
+fn expire_points(fixture: &Fixture) {
+    for _ in 0..2 {
+        _ = fixture.sdm.run(&["replica", "sync", "web"]);
+    }
+    fixture.done("replica set web --keep 1 --prune --yes");
+}
+
+#[test]
+fn the_backup_of_a_vm_that_is_restored_and_then_deleted_ignores_the_replaced_disks() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup web --to bulk");
+    fixture.fill("web-root", 66);
+    fixture.done("vm restore web --yes");
+    fixture.done("vm delete web --yes");
+    assert_eq!(fixture.done("replica show web")["state"], "archived");
+    expire_points(&fixture);
+    fixture.done("vm restore web");
+    fixture.assert_vm("web", [1, 1]);
+    fixture.done("vm backup web");
+    fixture.assert_no_warning_of_backups();
+}
+
+#[test]
+fn the_last_point_of_a_vm_stays_although_its_deletion_has_kept_all_disks() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup web --to bulk");
+    fixture.done("vm delete web --keep web-root --keep web-data --yes");
+    expire_points(&fixture);
+    fixture.done("vm restore web --as copy");
+    fixture.assert_vm("copy", [1, 1]);
+}
+
+#[test]
+fn a_lost_disk_that_leaves_its_vm_keeps_its_last_point_until_it_is_excluded() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup web --to bulk");
+    std::fs::remove_dir_all(text_of(&fixture.done("disk show web-data"), "path")).unwrap();
+    _ = fixture.sdm.run(&["disk", "verify", "web-data"]);
+    fixture.done("vm detach web web-data --persistent");
+    expire_points(&fixture);
+    fixture.done("vm restore web --disk web-data --as saved");
+    fixture.assert_holds("saved", "1 0 1M");
+
+    let exclusion = "replica set web --exclude web-data";
+    assert!(text_of(&await_check(&fixture.sdm, "REPLICA_INCOMPLETE", true), "hint").contains(exclusion));
+    fixture.done(exclusion);
+    expire_points(&fixture);
+    assert_eq!(fixture.backup_of("web")["points"].as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn the_deletion_of_a_vm_without_a_point_promises_no_restore() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup --all --to bulk --at 02:00");
+    fixture.backup_of("web");
+    let planned = fixture.sdm.run_for_people(&["vm", "delete", "web", "--dry-run"]);
+    let said = planned.stdout + &planned.stderr;
+    assert!(said.contains("no sound backup of it") && said.contains("no sound point of the whole VM"), "{said}");
+}
+
+#[test]
+fn the_backups_of_a_forgotten_domain_continue_in_the_new_domain_of_the_policy() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup --all --to bulk --at 02:00");
+    fixture.done("vm backup web");
+    fixture.cluster.make_domain("new");
+    fixture.cluster.await_reach("new", &["host-1"]);
+    std::fs::rename(fixture.cluster.path("bulk"), fixture.cluster.path("gone")).unwrap();
+    until("the domain is forgotten", || {
+        let forgotten = fixture.sdm.run(&["domain", "forget", "bulk", "--reason", "lost", "--confirm", "bulk"]);
+        if forgotten.code == 0 { Ok(()) } else { Err(forgotten.stderr) }
+    });
+    fixture.done("vm backup --all --to new");
+    assert_eq!(fixture.done("vm backup web")["replica"], "web");
+    fixture.done("vm restore web --as copy");
+    fixture.assert_vm("copy", [1, 1]);
+}
+
 #[test]
 fn anchors_and_backup_disks_are_hidden_and_block_no_revert() {
     let Some(fixture) = Fixture::start() else { return };

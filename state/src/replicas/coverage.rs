@@ -4,6 +4,7 @@ use super::backups::with_restore_hint;
 use crate::runs::VmParts;
 use crate::runs::vm_label;
 use crate::state::State;
+use crate::state::replicas::backs_up_vms;
 use crate::state::replicas::is_vm_deleted;
 pub use crate::state::replicas::present_source;
 use crate::tables::replicas::Exclusion;
@@ -45,11 +46,24 @@ pub(crate) fn subject_disks(state: &State, replica: &Replica) -> Vec<DiskId> {
     // A lost disk must leave the VM before that can start, but the replica has its only copy.
     for own in wanted.filter(|own| own.target.is_some()) {
         let id = present_source(state, own);
-        if !state.disks.contains(&id) && !disks.contains(&id) {
+        let is_lost = !state.disks.contains(&id) || (backs_up_vms(state) && may_be_lost(state, own, id));
+        if is_lost && !disks.contains(&id) {
             disks.push(id);
         }
     }
     disks
+}
+
+fn may_be_lost(state: &State, own: &ReplicaDisk, id: DiskId) -> bool {
+    let was_missing = own.source == id && own.source_status == SourceStatus::Missing;
+    let is_reached = state.domain_of_disk(id).is_some_and(|domain| state.workers_reaching(domain).next().is_some());
+    was_missing || !is_reached || state.chain(id).any(|row| !row.legal || row.fault().is_some())
+}
+
+/// Whether the VM exists without this disk.
+pub(crate) fn has_left_vm(state: &State, vm: Option<Uuid>, disk: DiskId) -> bool {
+    let parts = vm.filter(|_| backs_up_vms(state)).map(|vm| VmParts::of(state, vm));
+    parts.is_some_and(|parts| parts.exists() && !parts.written_now_or_later().contains(&disk))
 }
 
 /// What a replica leaves out although it is not excluded.
@@ -159,6 +173,12 @@ fn disk_omission(state: &State, replica: &Replica, id: DiskId, own: Option<&Repl
             hint: format!("if its domain was detached: sdm domain attach PATH; {exclusion}; its backups then expire"),
         });
     };
+    if has_left_vm(state, replica.vm, id) {
+        return Some(Omission {
+            text: format!("disk {}, which may have been lost when it left the VM; its last point is kept", disk.name),
+            hint: format!("{}; its backups then expire", exclusion_hint(replica, disk.name.as_str())),
+        });
+    }
     if own.is_some_and(|own| own.source == id && own.source_status == SourceStatus::Missing) {
         let hint =
             format!("look for its files: sdm disk verify {}; when they are back: {}", disk.name, sync_hint(replica));

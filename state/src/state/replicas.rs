@@ -81,7 +81,15 @@ pub fn replicas_of_vm(state: &State, vm: Uuid) -> impl Iterator<Item = &Replica>
 /// The disk that has taken the place of the source, or else the source.
 #[must_use]
 pub fn present_source(state: &State, disk: &ReplicaDisk) -> DiskId {
-    disk.successor.filter(|id| state.disks.contains(id)).unwrap_or(disk.source)
+    let counts = |id: &DiskId| state.disks.contains(id) || is_rejected(state, disk);
+    disk.successor.filter(counts).unwrap_or(disk.source)
+}
+
+/// Whether a restore has set the source aside, and the operator has given it neither its name nor a VM again.
+fn is_rejected(state: &State, disk: &ReplicaDisk) -> bool {
+    let mut definitions = state.index.definitions_by_disk.range((disk.source, Uuid::nil())..);
+    let is_in_vm = definitions.next().is_some_and(|(of, _)| *of == disk.source);
+    backs_up_vms(state) && !is_in_vm && state.disks.get(&disk.source).is_some_and(|row| row.name != disk.name)
 }
 
 fn is_source_gone(state: &State, disk: &ReplicaDisk) -> bool {

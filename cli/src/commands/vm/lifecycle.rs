@@ -178,8 +178,13 @@ async fn remaining_parts(context: &Context, vm: &v1::Vm) -> Result<Vec<String>, 
         services::replicas(link).list_replicas(v1::ListReplicasRequest { page }).await
     });
     for replica in replicas.await?.items.iter().filter(|replica| replica.vm_id == vm.id) {
+        let is_whole = |point: &v1::ReplicaPoint| point.has_vm && !point.damaged && point.missing.is_empty();
+        let what = match replica.points.iter().rfind(|point| is_whole(point)) {
+            Some(point) => format!("from which `sdm vm restore` brings the VM back as of {}", point.name),
+            None => "which has no sound point of the whole VM".to_owned(),
+        };
         notes.push(format!(
-            "not deleted: replica {0}, from which `sdm vm restore` brings the VM back; to delete its points: sdm replica delete {0}",
+            "not deleted: replica {0}, {what}; to delete its points: sdm replica delete {0}",
             replica.name
         ));
     }

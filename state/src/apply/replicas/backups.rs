@@ -64,6 +64,9 @@ fn follow(state: &mut State, mut replica: Replica, local_s: u64) {
     if (policy.every_s, policy.at_s, &policy.time_zone) != (old.every_s, old.at_s, &old.time_zone) {
         replica.scheduled_until_s = local_s;
     }
+    if backups::has_lost_domain(state, &replica) {
+        replica.domain = shared.domain;
+    }
     put_replica(state, Replica { policy, follows_policy: true, ..replica });
 }
 

@@ -5,6 +5,7 @@ use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
 use crate::plan::replicas::derived_name;
 use crate::plan::replicas::recovered_target;
+use crate::replicas::coverage::has_left_vm;
 use crate::replicas::coverage::present_source;
 use crate::replicas::coverage::subject_disks;
 use crate::runs::VmParts;
@@ -80,10 +81,11 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
     }
     wanted.retain(|id| !replica.policy.excludes(*id));
     follow_successors(state, replica, &wanted);
+    let vm = replica.vm;
     for disk in replica.current_disks_mut() {
         disk.source_status = if !wanted.contains(&disk.source) {
             SourceStatus::Dropped
-        } else if state.disks.contains(&disk.source) {
+        } else if state.disks.contains(&disk.source) && !has_left_vm(state, vm, disk.source) {
             SourceStatus::Source
         } else {
             SourceStatus::Missing
@@ -119,7 +121,9 @@ fn follow_successors(state: &State, replica: &mut Replica, wanted: &[DiskId]) {
     let sources: Vec<DiskId> = replica.current_disks().map(|disk| disk.source).collect();
     for disk in replica.current_disks_mut() {
         let successor = disk.successor.take().filter(|id| wanted.contains(id) && !sources.contains(id));
-        if let Some(new) = successor.and_then(|id| new_disk(state, id)) {
+        // A successor that was deleted is a missing source, whose last point stays.
+        let deleted = |source| backs_up_vms(state).then(|| ReplicaDisk { source, ..disk.clone() });
+        if let Some(new) = successor.and_then(|id| new_disk(state, id).or_else(|| deleted(id))) {
             continue_with(state, disk, &new);
         }
     }

@@ -61,6 +61,11 @@ pub fn followers(state: &State) -> impl Iterator<Item = &Replica> {
     state.replicas.values().filter(|replica| replica.follows_policy && !replica.is_removed)
 }
 
+/// Whether the replica has lost all its points with its domain, so that the policy can give it another one.
+pub(crate) fn has_lost_domain(state: &State, replica: &Replica) -> bool {
+    !state.domains.contains(&replica.domain) && replica.targets().next().is_none()
+}
+
 /// The replica that follows the policy when its VM does.
 #[must_use]
 pub fn main_replica(state: &State, vm: Uuid) -> Option<&Replica> {
@@ -219,7 +224,8 @@ fn expiry_warning<'s>(
 
 fn policy_warnings(state: &State, policy: &BackupPolicy) -> Vec<String> {
     let mut warnings = Vec::from_iter(expiry_warning(state, policy, followers(state)));
-    let elsewhere = followers(state).filter(|replica| replica.domain != policy.domain).count() as u64;
+    let stays_elsewhere = |replica: &&Replica| replica.domain != policy.domain && !has_lost_domain(state, replica);
+    let elsewhere = followers(state).filter(stays_elsewhere).count() as u64;
     if elsewhere > 0 {
         warnings.push(format!(
             "only new backups go to this domain, and the policy continues {} in other domains; `sdm domain drain` moves them",

@@ -56,6 +56,12 @@ pub fn expired_points<'r>(state: &State, replica: &'r Replica) -> Vec<&'r Name> 
         let last = replica.points.iter().rfind(|point| health::is_sound_on(state, disk, point));
         protected.extend(last.map(|point| &point.name));
     }
+    // So may the last backup of a VM's definition and firmware state.
+    if let Some(vm) = replica.vm.filter(|vm| backs_up_vms(state) && !state.definitions.contains(vm)) {
+        let version = |point: &Point| state.vm_versions.get(&(replica.created_by.uuid(), point.sync));
+        let last = sound.iter().rfind(|point| version(point).is_some_and(|version| version.definition.id == vm));
+        protected.extend(last.map(|point| &point.name));
+    }
     // Later points of a damaged source may have the damage.
     for disk in replica.sources().filter(|_| records_all_readings(state)) {
         let Some(found_ms) = state.chain(disk.source).filter_map(|row| Some(row.fault()?.unix_ms)).min() else {

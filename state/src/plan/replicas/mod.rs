@@ -303,8 +303,14 @@ pub(super) fn needs_stable_names(state: &State, spec: &Spec) -> bool {
 
 /// Dry-run warnings for deleting a disk that replicas copy.
 pub(crate) fn source_warnings(state: &State, disk: DiskId) -> Vec<String> {
-    let replicas = replicas_of(state, disk).filter(|replica| replica.sources().any(|own| own.source == disk));
-    replicas.map(|replica| format!("replica {} keeps its backups, and continues without it", replica.name)).collect()
+    let warning = |replica: &Replica| {
+        replica.sources().find(|own| own.source == disk)?;
+        let mut chains = replica.disks.iter().filter(|own| own.source == disk).filter_map(|own| own.target);
+        let has_point = |target| replica.points.iter().any(|point| health::is_sound_on(state, target, point));
+        let what = if chains.any(has_point) { "keeps its backups" } else { "has no sound backup of it" };
+        Some(format!("replica {} {what}, and continues without it", replica.name))
+    };
+    replicas_of(state, disk).filter_map(warning).collect()
 }
 
 /// Dry-run warnings for deleting the snapshot in this volume.
