@@ -106,6 +106,32 @@ fn guests_run_through_a_restore_and_the_switch_mark_decides_between_placements()
     rig.verify(&[&web, &db]);
 }
 
+#[test]
+fn a_snapshot_that_was_deleted_under_the_guest_does_not_return_with_later_data() {
+    let Some(mut rig) = Rig::start(Layout::default()) else { return };
+    let web = rig.running_vm("web", &["data"]);
+    // The second snapshot is empty, so its commit does not make the first one grow.
+    rig.host(HOST_1).virsh(&["suspend", "web"]);
+    for name in ["first", "second"] {
+        rig.sdm.done(&["snapshot", "create", "data", name]);
+    }
+    rig.host(HOST_1).virsh(&["resume", "web"]);
+    rig.collect_garbage();
+    let file = rig.cluster.path("state.backup");
+    rig.sdm.done(&["backup", "create", text(&file)]);
+    rig.sdm.done(&["snapshot", "delete", "data", "first"]);
+    rig.sdm.done(&["snapshot", "create", "data", "third"]);
+    rig.collect_garbage();
+    rig.cluster.kill(HOST_1);
+    rig.cluster.kill_members();
+    restore(&mut rig, &file);
+
+    rig.sdm.done(&["backup", "reconcile"]);
+    let snapshots = rig.sdm.done(&["snapshot", "list", "data"]).to_string();
+    assert!(snapshots.contains("was snapshot first") && !snapshots.contains("\"first\""), "{snapshots}");
+    web.await_writes(3);
+}
+
 /// Follows the status's hint for a VM that was started after the backup, which must be the only one.
 fn define_later_vm(rig: &Rig, name: &str) {
     let hints = || -> Vec<String> {

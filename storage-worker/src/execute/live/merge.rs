@@ -108,10 +108,16 @@ fn backing(layer: StableVolume) -> BackingFile {
 }
 
 impl Live<'_> {
+    /// A restored cluster must learn from either placement that the volume no longer has its snapshot's data.
     async fn record_commit(&self, disk: &LiveDisk, merge: &Merge) -> Result<(), OrderError> {
         let domain = self.domains.open(&disk.old.domain).await?;
-        let target = MetaTarget { placement: disk.old.placement, creator: "", attempt: &self.order.attempt };
-        Ok(domain.record_change(target, merge.lower.volume, VolumeChange::CommitOf(merge.upper.volume)).await?)
+        // On a LUN, both placements have the same record.
+        let new = disk.new.iter().filter(|_| !merge.lower.block);
+        for chain in std::iter::once(&disk.old).chain(new) {
+            let target = MetaTarget { placement: chain.placement, creator: "", attempt: &self.order.attempt };
+            domain.record_change(target, merge.lower.volume, VolumeChange::CommitOf(merge.upper.volume)).await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn merge(&self) -> Result<LiveOutcome, OrderError> {
