@@ -335,6 +335,22 @@ fn a_domain_that_is_newer_than_the_backup_is_added_with_its_disks() {
 }
 
 #[test]
+fn a_domain_that_was_detached_during_the_backup_is_added_with_its_older_disks() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.import("web", "compat=1.1");
+    let path = fixture.cluster.path("fast");
+    fixture.done("domain maintenance fast");
+    fixture.done("domain detach fast --yes");
+    back_up(&fixture);
+    fixture.done(&format!("domain attach {} --local", text(&path)));
+    lose_and_restore(&mut fixture);
+    let added = fixture.done(&format!("backup reconcile --add-domain {} --local", text(&path)));
+    assert_eq!(states(&added), ["web adopted"]);
+    release(&fixture);
+    fixture.assert_holds("web", "1 0 1M");
+}
+
+#[test]
 fn a_domain_that_was_detached_after_the_backup_is_attached_as_the_hint_says() {
     let Some(mut fixture) = Fixture::start() else { return };
     fixture.import("web", "compat=1.1");

@@ -172,8 +172,9 @@ impl DomainInventory {
                     image.token.parse().is_ok_and(|token| block::predates_acceptance(state, self.domain, token));
                 let row = placement_row(self.domain, image)
                     .filter(|row| is_accepted || row.cluster != Some(state.cluster_id()));
-                self.unknown.extend(row.map(|row| (row, allocated_bytes(image))));
-                if is_accepted || was_used || may_be_newer(state, image) {
+                self.unknown.extend(row.clone().map(|row| (row, allocated_bytes(image))));
+                let is_added = row.is_some_and(|row| is_added_with_domain(state, &row));
+                if is_accepted || was_used || is_added || may_be_newer(state, image) {
                     self.unknown_disks.extend(image.disk_id.parse::<DiskId>());
                     self.placements.push(image.clone());
                 }
@@ -447,6 +448,16 @@ fn may_be_newer(state: &State, image: &wire::FoundImage) -> bool {
     let txn = image.transaction_id.parse::<TxnId>().ok().and_then(|id| state.txns.get(&id));
     let was_open = |txn: &Txn| matches!(&txn.phase, Phase::Aborted(refusal) if refusal.reason == Reason::Restored);
     image.cluster_id != state.cluster_id().to_string() && (txn.is_none_or(was_open) || !image.stamps.is_empty())
+}
+
+/// Whether the backup has neither the placement's disk nor its domain, which a reconcile has added. The age of such a
+/// placement says nothing, because the domain may have been detached or another cluster's.
+pub(super) fn is_added_with_domain(state: &State, placement: &Placement) -> bool {
+    let (Some(restored), Some(domain)) = (&state.meta.restored, state.domains.get(&placement.domain)) else {
+        return false;
+    };
+    let is_added = domain.created_by == TxnId::default() && domain.created_ms >= restored.clock_ms;
+    is_added && !state.disks.contains(&placement.disk)
 }
 
 /// The catalog's row of a placement on the storage. After a rollback, another domain can have a placement with that id.

@@ -7,6 +7,7 @@
 use crate::consensus::core::Core;
 use crate::present;
 use crate::services::backup::inventory::DomainInventory;
+use crate::services::backup::inventory::is_added_with_domain;
 use crate::services::backup::inventory::recorded_placement;
 use crate::services::backup::later_changes;
 use crate::services::backup::later_changes::Comparison;
@@ -132,7 +133,8 @@ impl Recovery {
             };
             // Once the cluster works, an unknown placement may be left over from a disk that was deleted since.
             let is_first_reading = state.is_suspended() || domain.adopted_epoch.is_none();
-            let is_automatic = is_accepting || (is_first_reading && !predates_backup(state, &placement));
+            let may_be_current = is_added_with_domain(state, &placement) || !predates_backup(state, &placement);
+            let is_automatic = is_accepting || (is_first_reading && may_be_current);
             let recorded =
                 state.disks.get(&placement.disk).and_then(|disk| state.placements.get(&disk.placement)).cloned();
             let damaged = reading.differences.damaged_in(placement.id).map(|(volume, _)| volume).collect();
