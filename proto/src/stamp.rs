@@ -84,6 +84,11 @@ pub struct StampOrder {
     pub new: Option<Stamp>,
 }
 
+impl StampOrder {
+    /// In an attach, it stands for each placement that gets its mark back.
+    pub const ALL: Uuid = Uuid::nil();
+}
+
 /// The name of its file in a file domain.
 impl fmt::Display for Stamp {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,6 +1,7 @@
 //! Orders the stamps of placements, and suspends a cluster that meets a stamp which it has not ordered (see
 //! [`sdm_proto::stamp`]).
 
+use crate::assignments::stamps::are_stamps_ordered;
 use crate::state::State;
 use crate::tables::catalog::Placement;
 use crate::tables::locks::Resource;
@@ -22,12 +23,6 @@ use sdm_proto::token::Token;
 /// A copy of the log that is taken during a transaction calls its result an attempt that did not commit. A stamp after
 /// the commit contradicts that, but costs an order and an entry, so short transactions get none.
 const LONG_TXN_MS: u64 = 1_000;
-
-/// An older worker refuses to delete a directory with a stamp.
-fn are_stamps_ordered(state: &State) -> bool {
-    let mut live = state.workers.values().filter(|worker| worker.is_live());
-    state.meta.feature_level >= LEVEL_12 && live.all(|worker| worker.supports(LEVEL_12))
-}
 
 /// The stamps of a placement that enters the catalog from the storage, where it may have been stamped before.
 pub(in crate::apply) fn all_earlier(state: &State) -> Stamps {

@@ -17,7 +17,7 @@ mod domains;
 mod extents;
 mod keys;
 mod live;
-mod stamps;
+pub(crate) mod stamps;
 mod tracker;
 mod transactions;
 mod upkeep;
@@ -104,7 +104,7 @@ impl State {
         let attempt = work.sent_attempt()?;
         let (txn, (mut order, stream)) = self.order_of(worker, owner, attempt)?;
         extents::add_extents(self, &mut order, attempt.token, worker);
-        stamps::add_stamps(self, &mut order, owner, txn);
+        stamps::add_stamps(self, &mut order, owner, txn, attempt.token);
         order.set_digest_only(self.meta.feature_level >= LEVEL_8);
         let earlier = work.checkpoint.as_ref().filter(|from| from.token != attempt.token && worker == attempt.worker);
         let initiator = self.txns.get(&txn).and_then(|txn| Principal::of_actor(&txn.initiator));

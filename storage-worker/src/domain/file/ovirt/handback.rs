@@ -12,6 +12,7 @@ use sdm_host_io::driver::EntryKind;
 use sdm_host_io::driver::EntryPath;
 use sdm_host_io::driver::StorageErrorKind;
 use sdm_host_io::lease::format::DEFAULT_IO_TIMEOUT_S;
+use sdm_proto::stamp::StampOrder;
 
 use crate::domain::DomainError;
 use crate::domain::PlacementMark;
@@ -25,6 +26,7 @@ use crate::domain::file::formats::names::volume_of;
 use crate::domain::file::formats::stored_catalog::StoredCatalog;
 use crate::domain::file::open::FileDomain;
 use crate::domain::file::open::images;
+use crate::domain::file::placement::stamps::replace_stamps;
 use crate::domain::file::placement::template::read_template;
 use crate::domain::file::small_files::atomic_replace::clear;
 use crate::domain::file::small_files::atomic_replace::staging_name;
@@ -51,7 +53,14 @@ pub(crate) async fn give_marks<D: DomainDriver>(
             files.push(NewFile { directory, name: MARK.to_owned(), offset: 0, file_bytes: data.len() as u64, data });
         }
     }
-    create_missing(domain.driver(), &files, attempt).await
+    create_missing(domain.driver(), &files, attempt).await?;
+    let order = domain.root().stamps.as_ref().filter(|order| order.placement == StampOrder::ALL);
+    if let Some(stamp) = order.and_then(|order| order.new) {
+        for file in &files {
+            replace_stamps(domain.driver(), &file.directory, &[], stamp).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Gives marks to the placements of one section of a catalog.
