@@ -11,6 +11,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 use uuid::Uuid;
 
+/// The kind of the blocker by which a worker names the volume that has some space on a LUN.
+pub const OWNER_BLOCKER: &str = "volume";
+
 /// The default size of an extent, which is that of oVirt.
 pub const EXTENT_BYTES: u64 = 128 << 20;
 

@@ -6,6 +6,7 @@ use super::restored_clusters::lose_and_restore;
 use super::restored_clusters::release;
 use super::restored_clusters::states;
 use crate::luns::Kind;
+use crate::membership::scheduled_backups::await_check;
 use sdm_test_cluster::list;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::run;
@@ -106,6 +107,60 @@ fn a_disk_that_has_left_the_trash_is_not_collected() {
         fixture.done("disk copy wiki copy --to bulk");
         fixture.assert_holds("copy", "1 0 1M");
     }
+}
+
+#[test]
+fn a_detach_and_an_attach_do_not_hide_that_a_disk_has_left_the_trash() {
+    let Some(mut fixture) = Fixture::without_audits() else { return };
+    fixture.import("wiki", "compat=1.1");
+    let (leaf, path) = (fixture.leaf("wiki"), fixture.cluster.path("fast"));
+    fixture.done("domain set fast --retention 7d");
+    await_new_stamp(&leaf, || drop(fixture.done("disk delete wiki")));
+    fixture.copy_directories();
+    fixture.done("gc trash restore wiki");
+    fixture.done("domain maintenance fast");
+    until("the domain is detached", || {
+        let detached = fixture.sdm.run(&["domain", "detach", "fast", "--yes"]);
+        if detached.code == 0 { Ok(()) } else { Err(detached.stderr) }
+    });
+    fixture.done(&format!("domain attach {} --local", text(&path)));
+    fixture.cluster.await_reach("fast", &["host-1"]);
+    assert_eq!(stamps(&leaf).len(), 1);
+    fixture.done("disk resize wiki 128MiB");
+    fixture.roll_back();
+
+    _ = fixture.sdm.run(&["gc", "trash", "purge", "wiki", "--yes"]);
+    fixture.restore_suspended_cluster();
+    assert!(leaf.exists());
+}
+
+#[test]
+fn extents_that_a_disk_has_got_since_the_copy_are_never_erased() {
+    let Some(mut fixture) = Fixture::without_audits() else { return };
+    Kind::Block.make_domain(&fixture.cluster, "san", 16);
+    fixture.cluster.await_reach("san", &["host-1"]);
+    fixture.done("settings set lun_check_interval 0s");
+    fixture.done("disk create grown --domain san --size 2MiB --format raw");
+    fixture.copy_directories();
+    fixture.done("disk resize grown 8MiB");
+    fixture.roll_back();
+
+    let creation = "disk create other --domain san --size 8MiB --format raw";
+    until("the creation meets the forgotten extents", || match fixture.refused(creation).reason() {
+        "EVIDENCE_MISMATCH" => Ok(()),
+        other => Err(other.to_owned()),
+    });
+    for _ in 0..2 {
+        let hint = text_of(&await_check(&fixture.sdm, "EVIDENCE_MISMATCH", true), "hint").to_owned();
+        assert!(hint.contains("sdm domain accept san") && !hint.contains("unhold"), "{hint}");
+        fixture.done(&format!("gc unhold {} --yes", text_of(&list(&fixture.sdm, "gc")[0], "id")));
+    }
+    await_check(&fixture.sdm, "EVIDENCE_MISMATCH", true);
+    for verb in ["maintenance", "accept", "activate"] {
+        fixture.done(&format!("domain {verb} san"));
+    }
+    assert_eq!(fixture.volumes("grown")[0]["virtual_size"], 8 << 20);
+    fixture.done("domain check san");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use sdm_host_io::order;
 use sdm_host_io::order::Order;
 use sdm_host_io::order::Outcome;
 use sdm_host_io::order::VolumeFormat;
+use sdm_proto::block::OWNER_BLOCKER;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
@@ -143,6 +144,9 @@ pub(crate) fn refusal_by_storage(refusal: order::Refusal) -> Refusal {
     let mut own = Refusal::new(class(refusal.code), refusal.code, refusal.message).hint(refusal.hint);
     if let Some(missing) = refusal.missing_bytes.filter(|missing| *missing > 0) {
         own = own.blocker("space", "missing", format!("{missing} bytes remained to be written"));
+    }
+    if let Some(volume) = refusal.owner {
+        own = own.blocker(OWNER_BLOCKER, volume.to_string(), "it has the space on the LUN");
     }
     own
 }
@@ -320,6 +324,7 @@ mod tests {
             message: "the path `/srv/a` does not exist".into(),
             hint: String::new(),
             missing_bytes: None,
+            owner: None,
         };
         let message = |code| {
             let answer = answer(&order(), OrderEnd::Outcome(Outcome::Refused(refused(code))), Stopped::No);
@@ -337,6 +342,7 @@ mod tests {
             message: "no space left".into(),
             hint: String::new(),
             missing_bytes: Some(4711),
+            owner: None,
         };
         let Report::Refused(refusal) = answer(&order(), OrderEnd::Outcome(Outcome::Refused(refusal)), Stopped::No)
         else {

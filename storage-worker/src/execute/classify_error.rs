@@ -40,7 +40,7 @@ impl From<OrderError> for Outcome {
 }
 
 pub(crate) fn refused(code: Reason, message: impl Into<String>, hint: impl Into<String>) -> OrderError {
-    OrderError::Refused(Refusal { code, message: message.into(), hint: hint.into(), missing_bytes: None })
+    OrderError::Refused(Refusal { code, message: message.into(), hint: hint.into(), missing_bytes: None, owner: None })
 }
 
 /// The cluster drops the checkpoint and retries.
@@ -116,9 +116,9 @@ impl From<DomainError> for OrderError {
                 };
             }
             DomainError::Volume(ref volume) => {
-                return volume
-                    .reason_and_hint()
-                    .map_or(Self::Stopped, |(code, hint)| refused(code, chain(&error), hint));
+                let Some((code, hint)) = volume.reason_and_hint() else { return Self::Stopped };
+                let (message, owner) = (chain(&error), volume.owner());
+                return Self::Refused(Refusal { code, message, hint: hint.to_owned(), missing_bytes: None, owner });
             }
             DomainError::StillOpen { .. } => return failed(&error, "the file disappears when that host closes it"),
             DomainError::DetachUnfinished(ref source) => {
@@ -324,5 +324,5 @@ pub(super) fn invalid(message: impl Into<String>) -> OrderError {
 pub(super) fn no_space(message: String, hint: &str, missing_bytes: u64) -> OrderError {
     let hint = hint.to_owned();
     let missing_bytes = Some(missing_bytes);
-    OrderError::Refused(Refusal { code: Reason::NoSpace, message, hint, missing_bytes })
+    OrderError::Refused(Refusal { code: Reason::NoSpace, message, hint, missing_bytes, owner: None })
 }

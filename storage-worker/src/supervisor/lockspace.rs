@@ -131,6 +131,7 @@ impl LockspaceTask {
                        that `sanlock client status` shows with `sanlock client rem_lockspace -s LOCKSPACE`"
                     .to_owned(),
                 missing_bytes: None,
+                owner: None,
             }),
             (Err(error), _) | (_, Some(error)) => failed(lockspace_refusal(&self.lockspace, error)),
             (Ok(_), None) => joining.clone(),

@@ -101,7 +101,7 @@ impl Writer {
                 Ok(allocation) => self.storage.send_modify(|storage| storage.extents = allocation.extent_count()),
                 Err(Some(Shortage { message, hint })) => {
                     let code = Reason::NoSpace;
-                    return Outcome::Refused(order::Refusal { code, message, hint, missing_bytes: None });
+                    return Outcome::Refused(order::Refusal { code, message, hint, missing_bytes: None, owner: None });
                 }
                 Err(None) => return Outcome::Stopped,
             }

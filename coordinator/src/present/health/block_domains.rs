@@ -12,6 +12,7 @@ use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::shared_storage::block;
 use sdm_state::tables::catalog::Domain;
+use sdm_state::tables::gc::proof::Doubt;
 
 /// A live worker normally releases extents within milliseconds. This outlasts a failover of paths.
 const RELEASE_MS_MAX: u64 = 60_000;
@@ -67,6 +68,15 @@ fn reserve_warning(name: &Name, reserve: &v1::Reserve) -> Option<(String, String
 
 /// The message and the hint, if the collector holds garbage that has another disk's records.
 fn foreign_records_warning(state: &State, domain: &Domain) -> Option<(String, String)> {
+    let name = &domain.name;
+    if state.garbage_in(domain.id).any(|row| row.doubt() == Some(&Doubt::RecordsOfDisk)) {
+        let message = format!(
+            "a disk has space on the LUNs of domain {name} that the catalog calls free, as after a return of all hosts \
+             or of the LUNs to an old copy"
+        );
+        let hint = format!("sdm domain maintenance {name} && sdm domain accept {name} && sdm domain activate {name}");
+        return Some((message, hint));
+    }
     let held = state.garbage_in(domain.id).find(|row| row.has_foreign_records && row.held.is_some())?;
     let message = format!(
         "the LUNs of domain {} have a disk that the catalog does not know, as after a restore from a snapshot",

@@ -2,6 +2,7 @@
 //! restored once its deletion is assigned.
 
 use crate::apply::ApplyContext;
+use crate::apply::retirement::has_proofs;
 use crate::apply::retirement::hold;
 use crate::plan::needs::Need;
 use crate::plan::needs::Threat;
@@ -14,14 +15,22 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::proof::Doubt;
 use crate::tables::reply::Reply;
 use crate::tables::work::Owner;
+use sdm_proto::block::OWNER_BLOCKER;
 use sdm_proto::feature_level::LEVEL_10;
+use sdm_proto::ids::VolumeId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
 /// Holds garbage whose deletion was refused because its space on a LUN has the records of another disk.
-pub(in crate::apply) fn hold_foreign_records(state: &mut State, id: Token) {
-    let is_on_lun = state.garbage.get(&id).is_some_and(|row| row.place.location.is_block());
-    if is_on_lun && state.meta.feature_level >= LEVEL_10 {
+pub(in crate::apply) fn hold_foreign_records(state: &mut State, id: Token, refusal: &Refusal) {
+    let Some(row) = state.garbage.get(&id).filter(|row| row.place.location.is_block()) else { return };
+    let owner = refusal.blockers.iter().find(|blocker| blocker.kind == OWNER_BLOCKER);
+    let owner = owner.and_then(|blocker| blocker.id.parse::<VolumeId>().ok());
+    let is_here = |disk| state.domain_of_disk(disk) == Some(row.place.domain);
+    if has_proofs(state) && owner.is_some_and(|volume| state.users_of(volume).any(is_here)) {
+        // The end of this hold does not allow the deletion to erase the records.
+        hold(state, id, &Doubt::RecordsOfDisk);
+    } else if state.meta.feature_level >= LEVEL_10 {
         hold(state, id, &Doubt::ForeignRecords);
         state.change_garbage(id, |row| row.has_foreign_records = true);
     }

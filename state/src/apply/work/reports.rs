@@ -406,7 +406,7 @@ impl State {
             if let Owner::Deletion(id) = owner
                 && refusal.reason == Reason::EvidenceMismatch
             {
-                hold_foreign_records(self, id);
+                hold_foreign_records(self, id, refusal);
             }
             return;
         };

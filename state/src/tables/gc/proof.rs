@@ -47,6 +47,8 @@ pub enum Doubt {
     DamagedRecords,
     /// Its space on a LUN has the records of another disk.
     ForeignRecords,
+    /// Its space on a LUN has the records of a disk that is in the catalog.
+    RecordsOfDisk,
     /// No record on the accepted LUNs claims its extents.
     UnclaimedExtents,
     LeftByOvirt,
@@ -86,6 +88,7 @@ impl Doubt {
             | Self::DamagedRecords
             | Self::UnclaimedExtents => true,
             Self::ForeignRecords
+            | Self::RecordsOfDisk
             | Self::LeftByOvirt
             | Self::DamagedPoints
             | Self::LostWrites
@@ -120,6 +123,7 @@ impl Doubt {
             Self::ForeignRecords => {
                 ("the collector", "its space has the records of another disk, which a deletion would erase")
             }
+            Self::RecordsOfDisk => ("the collector", "its space belongs to an existing disk; see `sdm status`"),
             Self::UnclaimedExtents => {
                 ("sdm domain accept", "they may hold data that the accepted LUNs do not describe")
             }

@@ -2,6 +2,7 @@
 
 use sdm_proto::block::Shortage;
 use sdm_proto::reason::Reason;
+use uuid::Uuid;
 
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
@@ -13,7 +14,7 @@ pub enum VolumeError {
     #[error("{0} is damaged")]
     Damaged(String),
     #[error("{what} belongs to {owner}, so it was not changed")]
-    Foreign { what: String, owner: String },
+    Foreign { what: String, owner: String, volume: Option<Uuid> },
     /// Too few records are left for a projection to repair the volume.
     #[error("{0}")]
     Lost(String),
@@ -24,6 +25,11 @@ pub enum VolumeError {
 }
 
 impl VolumeError {
+    /// The volume whose records were found in place of the expected ones.
+    pub fn owner(&self) -> Option<Uuid> {
+        if let Self::Foreign { volume, .. } = self { *volume } else { None }
+    }
+
     /// `None` if the order was cancelled.
     pub fn reason_and_hint(&self) -> Option<(Reason, &str)> {
         Some(match self {

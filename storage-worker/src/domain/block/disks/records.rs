@@ -95,7 +95,11 @@ fn require_no_foreign(allocation: &Allocation, first: u32, claims: &[Claim]) -> 
     for (position, claim) in (first..).zip(claims) {
         if let Claim::Foreign(record) = claim {
             let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
-            return Err(VolumeError::Foreign { what: record_name(allocation, position), owner });
+            return Err(VolumeError::Foreign {
+                what: record_name(allocation, position),
+                owner,
+                volume: Some(record.volume),
+            });
         }
     }
     Ok(())
@@ -119,7 +123,7 @@ fn require_own_slot(slot: &Slot, allocation: &Allocation) -> Result<(), VolumeEr
         Decoded::Valid(record) if (record.allocation, record.volume) != (allocation.id, allocation.volume) => {
             let what = format!("the slot {} of volume {}", allocation.slot, allocation.volume);
             let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
-            Err(VolumeError::Foreign { what, owner })
+            Err(VolumeError::Foreign { what, owner, volume: Some(record.volume) })
         }
         Decoded::Valid(_) | Decoded::Empty | Decoded::Damaged => Ok(()),
     }

@@ -157,7 +157,8 @@ impl MarkSlot {
         match &slot.mark {
             Decoded::Valid(Mark { origin, .. }) if origin.placement != map.placement => {
                 let what = format!("the mark slot of placement {}", map.placement);
-                Err(VolumeError::Foreign { what, owner: format!("placement {}", origin.placement) }.into())
+                Err(VolumeError::Foreign { what, owner: format!("placement {}", origin.placement), volume: None }
+                    .into())
             }
             Decoded::Valid(_) | Decoded::Empty | Decoded::Damaged => Ok(slot),
         }
