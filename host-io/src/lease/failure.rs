@@ -58,7 +58,7 @@ pub fn lockspace_refusal(lockspace: &Lockspace, error: LeaseError) -> Refusal {
             "check that host's access to the storage; the worker rejoins by itself".to_owned(),
         ),
     };
-    Refusal { code, message, hint, missing_bytes: None, owner: None }
+    Refusal { code, message, hint, missing_bytes: None, owners: Vec::new() }
 }
 
 /// The lockspace as an argument of `sanlock direct dump`, which splits it at colons. The paths of LUNs often have some.

@@ -310,9 +310,9 @@ pub struct Refusal {
     pub hint: String,
     /// For `NO_SPACE`: bytes of data that were still to be written.
     pub missing_bytes: Option<u64>,
-    /// For `EVIDENCE_MISMATCH` on a LUN: the volume that has the space.
+    /// For `EVIDENCE_MISMATCH` on a LUN: the volumes that have the space.
     #[serde(default)]
-    pub owner: Option<Uuid>,
+    pub owners: Vec<Uuid>,
 }
 
 /// A failure that a retry may resolve.

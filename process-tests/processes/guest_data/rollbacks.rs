@@ -126,7 +126,6 @@ fn a_detach_and_an_attach_do_not_hide_that_a_disk_has_left_the_trash() {
     fixture.done(&format!("domain attach {} --local", text(&path)));
     fixture.cluster.await_reach("fast", &["host-1"]);
     assert_eq!(stamps(&leaf).len(), 1);
-    fixture.done("disk resize wiki 128MiB");
     fixture.roll_back();
 
     _ = fixture.sdm.run(&["gc", "trash", "purge", "wiki", "--yes"]);
@@ -142,6 +141,8 @@ fn extents_that_a_disk_has_got_since_the_copy_are_never_erased() {
     fixture.done("settings set lun_check_interval 0s");
     fixture.done("disk create grown --domain san --size 2MiB --format raw");
     fixture.copy_directories();
+    // The next disk meets this one's mark first.
+    fixture.done("disk create forgotten --domain san --size 1MiB --format raw");
     fixture.done("disk resize grown 8MiB");
     fixture.roll_back();
 

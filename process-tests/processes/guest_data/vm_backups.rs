@@ -351,6 +351,18 @@ fn a_lost_disk_that_leaves_its_vm_keeps_its_last_point_until_it_is_excluded() {
 }
 
 #[test]
+fn a_lost_disk_that_has_left_its_vm_is_not_synced_again_after_the_deletion_of_that_vm() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup web --to bulk");
+    fixture.done(&format!("volume set-illegal {} --reason lost", text_of(&fixture.volumes("web-data")[0], "id")));
+    fixture.done("vm detach web web-data --persistent");
+    expire_points(&fixture);
+    fixture.done("vm delete web --yes");
+    assert_eq!(fixture.done("replica show web")["state"], "archived");
+}
+
+#[test]
 fn the_deletion_of_a_vm_without_a_point_promises_no_restore() {
     let Some(fixture) = Fixture::start() else { return };
     fixture.define_vm("web", 1);

@@ -60,10 +60,10 @@ fn may_be_lost(state: &State, own: &ReplicaDisk, id: DiskId) -> bool {
     was_missing || !is_reached || state.chain(id).any(|row| !row.legal || row.fault().is_some())
 }
 
-/// Whether the VM exists without this disk.
-pub(crate) fn has_left_vm(state: &State, vm: Option<Uuid>, disk: DiskId) -> bool {
-    let parts = vm.filter(|_| backs_up_vms(state)).map(|vm| VmParts::of(state, vm));
-    parts.is_some_and(|parts| parts.exists() && !parts.written_now_or_later().contains(&disk))
+/// Whether the VM lacks the source, or lacked it before the VM ended.
+pub(crate) fn has_left_vm(state: &State, vm: Option<Uuid>, own: &ReplicaDisk) -> bool {
+    let Some(parts) = vm.filter(|_| backs_up_vms(state)).map(|vm| VmParts::of(state, vm)) else { return false };
+    if parts.exists() { !parts.written_now_or_later().contains(&present_source(state, own)) } else { own.has_left_vm }
 }
 
 /// What a replica leaves out although it is not excluded.
@@ -173,7 +173,7 @@ fn disk_omission(state: &State, replica: &Replica, id: DiskId, own: Option<&Repl
             hint: format!("if its domain was detached: sdm domain attach PATH; {exclusion}; its backups then expire"),
         });
     };
-    if has_left_vm(state, replica.vm, id) {
+    if own.is_some_and(|own| has_left_vm(state, replica.vm, own)) {
         return Some(Omission {
             text: format!("disk {}, which may have been lost when it left the VM; its last point is kept", disk.name),
             hint: format!("{}; its backups then expire", exclusion_hint(replica, disk.name.as_str())),

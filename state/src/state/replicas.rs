@@ -85,11 +85,9 @@ pub fn present_source(state: &State, disk: &ReplicaDisk) -> DiskId {
     disk.successor.filter(counts).unwrap_or(disk.source)
 }
 
-/// Whether a restore has set the source aside, and the operator has given it neither its name nor a VM again.
+/// Whether a restore has set the source aside, and the operator has not given it its name back.
 fn is_rejected(state: &State, disk: &ReplicaDisk) -> bool {
-    let mut definitions = state.index.definitions_by_disk.range((disk.source, Uuid::nil())..);
-    let is_in_vm = definitions.next().is_some_and(|(of, _)| *of == disk.source);
-    backs_up_vms(state) && !is_in_vm && state.disks.get(&disk.source).is_some_and(|row| row.name != disk.name)
+    backs_up_vms(state) && state.disks.get(&disk.source).is_some_and(|row| row.name != disk.name)
 }
 
 fn is_source_gone(state: &State, disk: &ReplicaDisk) -> bool {
@@ -113,7 +111,7 @@ pub fn is_vm_deleted(state: &State, replica: &Replica) -> bool {
 #[must_use]
 pub fn is_archived(state: &State, replica: &Replica) -> bool {
     let mut wanted = replica.disks.iter().filter(|disk| disk.is_wanted());
-    is_vm_deleted(state, replica) && wanted.all(|disk| is_source_gone(state, disk))
+    is_vm_deleted(state, replica) && wanted.all(|disk| disk.has_left_vm || is_source_gone(state, disk))
 }
 
 /// The replica whose anchor this snapshot of the disk is.

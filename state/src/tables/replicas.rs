@@ -195,6 +195,9 @@ pub struct ReplicaDisk {
     /// The source's domain at the last sync, to which a deleted VM is restored. From level 12 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_domain: Option<DomainId>,
+    /// Set if the replica's VM lacked the source at the last sync that found that VM. From level 12 on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_left_vm: bool,
 }
 
 impl ReplicaDisk {

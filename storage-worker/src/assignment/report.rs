@@ -145,7 +145,7 @@ pub(crate) fn refusal_by_storage(refusal: order::Refusal) -> Refusal {
     if let Some(missing) = refusal.missing_bytes.filter(|missing| *missing > 0) {
         own = own.blocker("space", "missing", format!("{missing} bytes remained to be written"));
     }
-    if let Some(volume) = refusal.owner {
+    for volume in refusal.owners {
         own = own.blocker(OWNER_BLOCKER, volume.to_string(), "it has the space on the LUN");
     }
     own
@@ -324,7 +324,7 @@ mod tests {
             message: "the path `/srv/a` does not exist".into(),
             hint: String::new(),
             missing_bytes: None,
-            owner: None,
+            owners: Vec::new(),
         };
         let message = |code| {
             let answer = answer(&order(), OrderEnd::Outcome(Outcome::Refused(refused(code))), Stopped::No);
@@ -342,7 +342,7 @@ mod tests {
             message: "no space left".into(),
             hint: String::new(),
             missing_bytes: Some(4711),
-            owner: None,
+            owners: Vec::new(),
         };
         let Report::Refused(refusal) = answer(&order(), OrderEnd::Outcome(Outcome::Refused(refusal)), Stopped::No)
         else {

@@ -40,7 +40,13 @@ impl From<OrderError> for Outcome {
 }
 
 pub(crate) fn refused(code: Reason, message: impl Into<String>, hint: impl Into<String>) -> OrderError {
-    OrderError::Refused(Refusal { code, message: message.into(), hint: hint.into(), missing_bytes: None, owner: None })
+    OrderError::Refused(Refusal {
+        code,
+        message: message.into(),
+        hint: hint.into(),
+        missing_bytes: None,
+        owners: Vec::new(),
+    })
 }
 
 /// The cluster drops the checkpoint and retries.
@@ -117,8 +123,8 @@ impl From<DomainError> for OrderError {
             }
             DomainError::Volume(ref volume) => {
                 let Some((code, hint)) = volume.reason_and_hint() else { return Self::Stopped };
-                let (message, owner) = (chain(&error), volume.owner());
-                return Self::Refused(Refusal { code, message, hint: hint.to_owned(), missing_bytes: None, owner });
+                let (message, owners) = (chain(&error), volume.owners().to_vec());
+                return Self::Refused(Refusal { code, message, hint: hint.to_owned(), missing_bytes: None, owners });
             }
             DomainError::StillOpen { .. } => return failed(&error, "the file disappears when that host closes it"),
             DomainError::DetachUnfinished(ref source) => {
@@ -324,5 +330,5 @@ pub(super) fn invalid(message: impl Into<String>) -> OrderError {
 pub(super) fn no_space(message: String, hint: &str, missing_bytes: u64) -> OrderError {
     let hint = hint.to_owned();
     let missing_bytes = Some(missing_bytes);
-    OrderError::Refused(Refusal { code: Reason::NoSpace, message, hint, missing_bytes, owner: None })
+    OrderError::Refused(Refusal { code: Reason::NoSpace, message, hint, missing_bytes, owners: Vec::new() })
 }

@@ -131,7 +131,7 @@ impl LockspaceTask {
                        that `sanlock client status` shows with `sanlock client rem_lockspace -s LOCKSPACE`"
                     .to_owned(),
                 missing_bytes: None,
-                owner: None,
+                owners: Vec::new(),
             }),
             (Err(error), _) | (_, Some(error)) => failed(lockspace_refusal(&self.lockspace, error)),
             (Ok(_), None) => joining.clone(),

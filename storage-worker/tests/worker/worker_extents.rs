@@ -101,7 +101,13 @@ impl Writer {
                 Ok(allocation) => self.storage.send_modify(|storage| storage.extents = allocation.extent_count()),
                 Err(Some(Shortage { message, hint })) => {
                     let code = Reason::NoSpace;
-                    return Outcome::Refused(order::Refusal { code, message, hint, missing_bytes: None, owner: None });
+                    return Outcome::Refused(order::Refusal {
+                        code,
+                        message,
+                        hint,
+                        missing_bytes: None,
+                        owners: Vec::new(),
+                    });
                 }
                 Err(None) => return Outcome::Stopped,
             }

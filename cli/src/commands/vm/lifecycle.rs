@@ -178,8 +178,10 @@ async fn remaining_parts(context: &Context, vm: &v1::Vm) -> Result<Vec<String>, 
         services::replicas(link).list_replicas(v1::ListReplicasRequest { page }).await
     });
     for replica in replicas.await?.items.iter().filter(|replica| replica.vm_id == vm.id) {
-        let is_whole = |point: &v1::ReplicaPoint| point.has_vm && !point.damaged && point.missing.is_empty();
-        let what = match replica.points.iter().rfind(|point| is_whole(point)) {
+        let what = match replica.points.iter().rfind(|point| point.has_vm && !point.damaged) {
+            Some(point) if !point.missing.is_empty() => {
+                format!("whose newest sound point {} lacks {}", point.name, point.missing.join(", "))
+            }
             Some(point) => format!("from which `sdm vm restore` brings the VM back as of {}", point.name),
             None => "which has no sound point of the whole VM".to_owned(),
         };

@@ -182,8 +182,9 @@ impl DomainInventory {
                     "unknown",
                     name,
                     format!(
-                        "{}, created after the backup by {}",
+                        "{}, created {}by {}",
                         describe_disk(state, image),
+                        if is_added { "" } else { "after the backup " },
                         describe_creator(state, image)
                     ),
                 );

@@ -24,10 +24,10 @@ use sdm_proto::token::Token;
 /// Holds garbage whose deletion was refused because its space on a LUN has the records of another disk.
 pub(in crate::apply) fn hold_foreign_records(state: &mut State, id: Token, refusal: &Refusal) {
     let Some(row) = state.garbage.get(&id).filter(|row| row.place.location.is_block()) else { return };
-    let owner = refusal.blockers.iter().find(|blocker| blocker.kind == OWNER_BLOCKER);
-    let owner = owner.and_then(|blocker| blocker.id.parse::<VolumeId>().ok());
+    let owners = refusal.blockers.iter().filter(|blocker| blocker.kind == OWNER_BLOCKER);
+    let mut owners = owners.filter_map(|blocker| blocker.id.parse::<VolumeId>().ok());
     let is_here = |disk| state.domain_of_disk(disk) == Some(row.place.domain);
-    if has_proofs(state) && owner.is_some_and(|volume| state.users_of(volume).any(is_here)) {
+    if has_proofs(state) && owners.any(|volume| state.users_of(volume).any(is_here)) {
         // The end of this hold does not allow the deletion to erase the records.
         hold(state, id, &Doubt::RecordsOfDisk);
     } else if state.meta.feature_level >= LEVEL_10 {

@@ -54,6 +54,7 @@ pub(super) fn new_disk(state: &State, source: DiskId) -> Option<ReplicaDisk> {
         successor: None,
         is_new_source: false,
         source_domain: None,
+        has_left_vm: false,
     })
 }
 
@@ -83,9 +84,10 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
     follow_successors(state, replica, &wanted);
     let vm = replica.vm;
     for disk in replica.current_disks_mut() {
+        disk.has_left_vm = has_left_vm(state, vm, disk);
         disk.source_status = if !wanted.contains(&disk.source) {
             SourceStatus::Dropped
-        } else if state.disks.contains(&disk.source) && !has_left_vm(state, vm, disk.source) {
+        } else if state.disks.contains(&disk.source) && !disk.has_left_vm {
             SourceStatus::Source
         } else {
             SourceStatus::Missing
@@ -139,6 +141,7 @@ fn continue_with(state: &State, old: &mut ReplicaDisk, new: &ReplicaDisk) {
     old.source = new.source;
     old.format = new.format;
     old.source_status = SourceStatus::Source;
+    old.has_left_vm = false;
     old.is_new_source = state.meta.feature_level >= LEVEL_11;
 }
 
@@ -213,7 +216,8 @@ pub(in crate::apply) fn vm_defined(state: &mut State, vm: Uuid) {
     let disks = VmParts::of(state, vm).written_now_or_later();
     for mut replica in replicas_of_vm(state, vm).cloned().collect::<Vec<_>>() {
         for own in replica.current_disks_mut().filter(|own| !state.disks.contains(&present_source(state, own))) {
-            own.successor = state.disk_named(&own.name).map(|disk| disk.id).filter(|id| disks.contains(id));
+            let restored = state.disk_named(&own.name).map(|disk| disk.id).filter(|id| disks.contains(id));
+            own.successor = restored.or(own.successor);
         }
         put_replica(state, replica);
     }

@@ -275,7 +275,7 @@ fn step(name: &str) -> Result<(), OrderError> {
 }
 
 fn cause(code: Reason, message: impl Into<String>, hint: impl Into<String>) -> Refusal {
-    Refusal { code, message: message.into(), hint: hint.into(), missing_bytes: None, owner: None }
+    Refusal { code, message: message.into(), hint: hint.into(), missing_bytes: None, owners: Vec::new() }
 }
 
 fn refusal_of(error: HypervisorError) -> Refusal {

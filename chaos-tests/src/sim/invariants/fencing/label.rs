@@ -173,7 +173,7 @@ impl OrderLabel {
     }
 
     pub fn may_stamp(&self, placement: &str) -> bool {
-        self.stamps.as_deref() == Some(placement)
+        self.stamps.as_deref() == Some(placement) || self.changes_domain()
     }
 
     pub fn changes_domain(&self) -> bool {

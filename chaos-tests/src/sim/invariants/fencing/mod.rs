@@ -4,7 +4,7 @@
 //! - It takes files only from the attempt that it resumes.
 //! - Only orders meant for it write or unlink anything in a published placement.
 //! - A deletion renames its placement before it empties it, unless the storage has no space for that rename.
-//! - Only an order that carries a new stamp changes the stamps of that placement.
+//! - Only an order that carries a new stamp changes the stamps of that placement, apart from a detach or an attach.
 //! - A missing `.lease` may be added to a published placement, but none is changed, replaced or removed there.
 //! - Nothing is written through a hard link to another placement.
 //! - No attempt writes a volume in place after a later attempt has opened it for that.

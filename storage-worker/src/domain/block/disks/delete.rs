@@ -2,11 +2,15 @@
 //!
 //! The mark and the volume records go before the data, so a scan never takes a partly discarded volume for a whole one.
 
+use std::collections::BTreeSet;
+
+use sdm_proto::block::Allocation;
 use sdm_proto::block::Disposal;
 use sdm_proto::block::NO_SLOT;
 use sdm_proto::block::PlacementMap;
 use sdm_proto::reason::Reason;
 
+use super::VolumeError;
 use super::disposal::dispose;
 use super::disposal::require_unowned;
 use super::formats::mark::MarkSlot;
@@ -15,6 +19,7 @@ use super::formats::slot::slot_area;
 use super::lease::first_block;
 use super::records::Records;
 use super::records::is_lacking;
+use super::records::other_volumes;
 use super::records::require_no_other_volume;
 use super::volume_context::VolumeContext;
 use crate::domain::DomainError;
@@ -40,21 +45,11 @@ pub(super) fn delete_placement(
     }
     let disposal = if luns.unlabeled.is_empty() { luns.disposal } else { Disposal::default() };
     if !erases_foreign {
-        MarkSlot::read_own(luns, map)?;
+        require_own_space(luns, map).or_else(|error| Err(with_owners(luns, map, error)?))?;
     }
     let mut report = DeletionReport::default();
     let mut areas = Vec::new();
-    let unshared = map.volumes.iter().filter(|mapped| mapped.users <= 1);
-    for mapped in unshared.clone() {
-        let allocation = &mapped.allocation;
-        if !erases_foreign {
-            require_no_other_volume(luns, allocation)?;
-            // The batch of a discard was never a volume, so even a damaged record there may be another disk's.
-            let is_batch = allocation.volume == map.placement;
-            if is_batch {
-                require_unowned(luns, allocation)?;
-            }
-        }
+    for allocation in unshared(map) {
         if allocation.slot != NO_SLOT {
             areas.extend([slot_area(luns, allocation.slot)?, first_block(luns, allocation)?]);
         }
@@ -71,10 +66,37 @@ pub(super) fn delete_placement(
     luns.flush()?;
     areas.iter().try_for_each(Area::clear)?;
     luns.flush()?;
-    for mapped in unshared {
-        dispose(luns, volume_context, &mapped.allocation, disposal)?;
+    for allocation in unshared(map) {
+        dispose(luns, volume_context, allocation, disposal)?;
     }
     Ok(report)
+}
+
+fn unshared(map: &PlacementMap) -> impl Iterator<Item = &Allocation> {
+    map.volumes.iter().filter(|mapped| mapped.users <= 1).map(|mapped| &mapped.allocation)
+}
+
+fn require_own_space(luns: &Luns, map: &PlacementMap) -> Result<(), DomainError> {
+    MarkSlot::read_own(luns, map)?;
+    for allocation in unshared(map) {
+        require_no_other_volume(luns, allocation)?;
+        // The batch of a discard was never a volume, so even a damaged record there may be another disk's.
+        let is_batch = allocation.volume == map.placement;
+        if is_batch {
+            require_unowned(luns, allocation)?;
+        }
+    }
+    Ok(())
+}
+
+/// The error names only the first conflict, but the cluster must know every volume that a deletion would erase.
+fn with_owners(luns: &Luns, map: &PlacementMap, error: DomainError) -> Result<DomainError, DomainError> {
+    let DomainError::Volume(first @ VolumeError::Foreign { .. }) = error else { return Ok(error) };
+    let mut volumes = BTreeSet::new();
+    for allocation in unshared(map) {
+        volumes.extend(other_volumes(luns, allocation)?);
+    }
+    Ok(VolumeError::InUse { first: first.to_string(), volumes: volumes.into_iter().collect() }.into())
 }
 
 pub(super) fn require_successor(luns: &Luns, successor: &PlacementMap) -> Result<(), DomainError> {

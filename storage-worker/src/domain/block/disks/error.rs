@@ -14,7 +14,10 @@ pub enum VolumeError {
     #[error("{0} is damaged")]
     Damaged(String),
     #[error("{what} belongs to {owner}, so it was not changed")]
-    Foreign { what: String, owner: String, volume: Option<Uuid> },
+    Foreign { what: String, owner: String },
+    /// A deletion has met records of these volumes.
+    #[error("{first}")]
+    InUse { first: String, volumes: Vec<Uuid> },
     /// Too few records are left for a projection to repair the volume.
     #[error("{0}")]
     Lost(String),
@@ -25,9 +28,8 @@ pub enum VolumeError {
 }
 
 impl VolumeError {
-    /// The volume whose records were found in place of the expected ones.
-    pub fn owner(&self) -> Option<Uuid> {
-        if let Self::Foreign { volume, .. } = self { *volume } else { None }
+    pub fn owners(&self) -> &[Uuid] {
+        if let Self::InUse { volumes, .. } = self { volumes } else { &[] }
     }
 
     /// `None` if the order was cancelled.
@@ -40,7 +42,7 @@ impl VolumeError {
                 "no data was changed; run `sdm volume repair DISK` if the record belongs to an existing disk, or else \
                  `sdm gc run`, and then retry",
             ),
-            Self::Foreign { .. } => (
+            Self::Foreign { .. } | Self::InUse { .. } => (
                 Reason::EvidenceMismatch,
                 "the LUN was restored from a snapshot, or a fenced host, another program or another cluster wrote to it; \
                  `sdm domain accept` reads a restored LUN again, and `sdm volume repair DISK` clears a record that only keeps a disk from growing",

@@ -48,7 +48,7 @@ pub(super) fn ensure_lease(luns: &Luns, allocation: &Allocation) -> Result<(), D
         Some(name) if name == allocation.volume.to_string() => Ok(()),
         Some(name) => {
             let what = format!("the lease slot {} of volume {}", allocation.slot, allocation.volume);
-            Err(VolumeError::Foreign { what, owner: format!("volume {}", name.escape_debug()), volume: None }.into())
+            Err(VolumeError::Foreign { what, owner: format!("volume {}", name.escape_debug()) }.into())
         }
         None => {
             lease_area(luns, allocation)?.zero()?;

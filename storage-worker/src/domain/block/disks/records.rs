@@ -1,9 +1,11 @@
 //! Reads the slot and the owner records of one allocation, and compares them with its map.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use sdm_proto::block::Allocation;
 use sdm_proto::block::NO_SLOT;
+use uuid::Uuid;
 
 use super::VolumeError;
 use super::formats::owner_record::Creator;
@@ -95,11 +97,7 @@ fn require_no_foreign(allocation: &Allocation, first: u32, claims: &[Claim]) -> 
     for (position, claim) in (first..).zip(claims) {
         if let Claim::Foreign(record) = claim {
             let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
-            return Err(VolumeError::Foreign {
-                what: record_name(allocation, position),
-                owner,
-                volume: Some(record.volume),
-            });
+            return Err(VolumeError::Foreign { what: record_name(allocation, position), owner });
         }
     }
     Ok(())
@@ -118,12 +116,30 @@ pub(super) fn require_no_other_volume(luns: &Luns, allocation: &Allocation) -> R
     Ok(())
 }
 
+/// The other volumes on the LUN that have the allocation's slot or one of its extents.
+pub(super) fn other_volumes(luns: &Luns, allocation: &Allocation) -> Result<BTreeSet<Uuid>, DomainError> {
+    let mut volumes = BTreeSet::new();
+    if allocation.slot != NO_SLOT {
+        let record = Slot::read(luns, allocation.slot)?.record.valid();
+        volumes.extend(record.filter(|record| record.allocation != allocation.id).map(|record| record.volume));
+    }
+    for claim in read_claims(luns, allocation, 0..allocation.extent_count())? {
+        if let Claim::Foreign(record) = claim
+            && !volumes.contains(&record.volume)
+            && claim.is_of_other_volume(luns)?
+        {
+            volumes.insert(record.volume);
+        }
+    }
+    Ok(volumes)
+}
+
 fn require_own_slot(slot: &Slot, allocation: &Allocation) -> Result<(), VolumeError> {
     match slot.record {
         Decoded::Valid(record) if (record.allocation, record.volume) != (allocation.id, allocation.volume) => {
             let what = format!("the slot {} of volume {}", allocation.slot, allocation.volume);
             let owner = format!("volume {} of placement {}", record.volume, record.creator.placement);
-            Err(VolumeError::Foreign { what, owner, volume: Some(record.volume) })
+            Err(VolumeError::Foreign { what, owner })
         }
         Decoded::Valid(_) | Decoded::Empty | Decoded::Damaged => Ok(()),
     }

@@ -40,6 +40,7 @@ use crate::domain::file::small_files::whole_file::write_new;
 
 /// Writes each mark into its directory, unless the directory has a mark or is missing. Every attach gives directories
 /// their marks through this function.
+/// An attach also stamps each placement.
 pub(crate) async fn give_marks<D: DomainDriver>(
     domain: &FileDomain<D>,
     marks: &[PlacementMark],

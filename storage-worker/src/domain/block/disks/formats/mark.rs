@@ -157,8 +157,7 @@ impl MarkSlot {
         match &slot.mark {
             Decoded::Valid(Mark { origin, .. }) if origin.placement != map.placement => {
                 let what = format!("the mark slot of placement {}", map.placement);
-                Err(VolumeError::Foreign { what, owner: format!("placement {}", origin.placement), volume: None }
-                    .into())
+                Err(VolumeError::Foreign { what, owner: format!("placement {}", origin.placement) }.into())
             }
             Decoded::Valid(_) | Decoded::Empty | Decoded::Damaged => Ok(slot),
         }
