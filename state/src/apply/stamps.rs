@@ -72,8 +72,10 @@ pub(in crate::apply) fn order_kept(state: &mut State, placement: PlacementId, tx
         return;
     }
     let is_only_stamp = !has_pending_metadata(state, placement);
-    state.want_projection(placement);
-    if let Some(projection) = state.projections.get(&placement).cloned() {
+    // An earlier failure, such as a restart of the worker, must neither delay the stamp nor end the wait for it.
+    state.retry_projection(placement);
+    if let Some(mut projection) = state.projections.get(&placement).cloned() {
+        projection.work.last_error = None;
         state.put_projection(Projection { is_only_stamp, ..projection });
     }
 }
