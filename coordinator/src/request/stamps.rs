@@ -1,4 +1,4 @@
-//! Has a host read the stamps of disks before a guest gets them, so that no guest gets a placement that its disk has left.
+//! Finds a rollback of the log in stamps and marks, so that no guest gets a placement that its disk has left.
 
 use crate::consensus::core::Core;
 use crate::request::call::Call;
@@ -7,6 +7,7 @@ use crate::request::expected_files::expected;
 use crate::request::worker_call;
 use futures_util::future::join_all;
 use sdm_proto::feature_level::LEVEL_12;
+use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -16,6 +17,7 @@ use sdm_proto::stamp::Stamp;
 use sdm_proto::wire::internal::v1 as wire;
 use sdm_state::Command;
 use sdm_state::State;
+use sdm_state::has_forgotten_attempt;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -39,6 +41,27 @@ pub(crate) async fn require_ordered(core: &Core, state: &State, found: &[wire::P
         // This state may be older than the stamp, so the entry decides.
         if row.is_some_and(|row| row.stamps.has_forgotten(state.cluster_id(), &stamp)) {
             Call::begin(core).propose(Command::ReportStamp { placement, stamp }).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Suspends the cluster if its log lacks the transaction of one of these placements.
+///
+/// # Errors
+/// OLD_COPY.
+pub(crate) async fn require_remembered(core: &Core, images: &[wire::FoundImage]) -> Result<(), Refusal> {
+    let view = core.view();
+    let state = &view.state;
+    if state.meta.feature_level < LEVEL_12 {
+        return Ok(());
+    }
+    for image in images.iter().filter(|image| image.kind() == wire::found_image::Kind::Placement) {
+        let (Ok(token), Ok(txn)) = (image.token.parse(), image.transaction_id.parse()) else { continue };
+        let is_own = image.cluster_id.parse::<ClusterId>().is_ok_and(|cluster| cluster == state.cluster_id());
+        // This state may be older than the placement, so the entry decides.
+        if is_own && has_forgotten_attempt(state, token, txn) {
+            Call::begin(core).propose(Command::ReportMark { token, txn }).await?;
         }
     }
     Ok(())

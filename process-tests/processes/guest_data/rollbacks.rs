@@ -110,6 +110,22 @@ fn a_disk_that_has_left_the_trash_is_not_collected() {
 }
 
 #[test]
+fn a_domain_that_the_cluster_has_forgotten_is_not_attached_without_its_disks() {
+    let Some(mut fixture) = Fixture::without_audits() else { return };
+    fixture.import("wiki", "compat=1.1");
+    fixture.copy_directories();
+    fixture.cluster.make_domain("vault");
+    fixture.done("disk move wiki --to vault");
+    fixture.roll_back();
+
+    let path = fixture.cluster.path("vault");
+    assert_eq!(fixture.refused(&format!("domain attach {} --local", text(&path))).reason(), "OLD_COPY");
+    fixture.restore_suspended_cluster();
+    let added = fixture.done(&format!("backup reconcile --add-domain {} --local", text(&path)));
+    assert_eq!(added["disks"][0]["name"], "wiki", "{added}");
+}
+
+#[test]
 fn a_detach_and_an_attach_do_not_hide_that_a_disk_has_left_the_trash() {
     let Some(mut fixture) = Fixture::without_audits() else { return };
     fixture.import("wiki", "compat=1.1");
@@ -141,6 +157,10 @@ fn extents_that_a_disk_has_got_since_the_copy_are_never_erased() {
     fixture.done("settings set lun_check_interval 0s");
     fixture.done("disk create grown --domain san --size 2MiB --format raw");
     fixture.copy_directories();
+    // If the next disk got this one's token again, the cluster would notice the rollback instead.
+    for _ in 0..20 {
+        fixture.done("settings set lun_check_interval 0s");
+    }
     // The next disk meets this one's mark first.
     fixture.done("disk create forgotten --domain san --size 1MiB --format raw");
     fixture.done("disk resize grown 8MiB");

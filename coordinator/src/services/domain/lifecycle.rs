@@ -10,6 +10,7 @@ use crate::request::mutation::Mutation;
 use crate::request::mutation::MutationResult;
 use crate::request::mutation::RequestHash;
 use crate::request::resolve;
+use crate::request::stamps;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use crate::services::domain::sanlock;
@@ -290,6 +291,7 @@ pub(super) async fn read_catalog(
             Ok(page) => {
                 let id = page.domain_id.parse().unwrap_or(id);
                 refuse_known(state, id, is_block)?;
+                stamps::require_remembered(core, &page.images).await?;
                 let blake3 =
                     (!page.catalog.is_empty()).then(|| blake3::hash(page.catalog.as_bytes()).to_hex().to_string());
                 let mut catalog = parse_catalog(state, id, &page)?;

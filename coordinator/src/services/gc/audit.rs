@@ -9,6 +9,7 @@ use crate::request::mutation::Mutation;
 use crate::request::mutation::RequestHash;
 use crate::request::readings;
 use crate::request::resolve;
+use crate::request::stamps;
 use crate::request::worker_call;
 use crate::request::worker_call::WorkerAddress;
 use crate::services::domain::records;
@@ -16,7 +17,6 @@ use crate::services::gc::audit_findings::AuditFindings;
 use crate::services::gc::audit_findings::ListedEntry;
 use crate::services::gc::audit_findings::parse_page;
 use sdm_proto::batches::batches;
-use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::reason::Reason;
@@ -30,7 +30,6 @@ use sdm_proto::wire::v1::audit_domain_response::Message;
 use sdm_raft_store::StateView;
 use sdm_state::Command;
 use sdm_state::State;
-use sdm_state::has_forgotten_attempt;
 use sdm_state::records_all_readings;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::records::ENTRY_WEIGHT_MAX;
@@ -154,21 +153,6 @@ impl Scan {
         Ok(Self { core: core.clone(), before, domain, requested, grace, apply: false, header })
     }
 
-    /// Suspends the cluster if its log lacks the transaction of one of its placements.
-    async fn refuse_forgotten(&self, listing: &Listing) -> Result<(), Refusal> {
-        let view = self.core.view();
-        let state = &view.state;
-        let forgotten = listing.values().find_map(|entry| {
-            let &ListedEntry::Placement { cluster, token, txn: Some(txn), .. } = entry else { return None };
-            (cluster == state.cluster_id() && has_forgotten_attempt(state, token, txn)).then_some((token, txn))
-        });
-        // This state may be older than the placement, so the entry decides.
-        if let Some((token, txn)) = forgotten.filter(|_| state.meta.feature_level >= LEVEL_12) {
-            Call::begin(&self.core).propose(Command::ReportMark { token, txn }).await?;
-        }
-        Ok(())
-    }
-
     /// Lists the domain again after the grace period, and compares both listings with the view that it returns.
     async fn compare(&self, first: Listing) -> Result<(AuditFindings, Arc<StateView>), Refusal> {
         tokio::time::sleep(self.grace).await;
@@ -226,7 +210,7 @@ impl Scan {
         let mut last = None;
         for worker in workers {
             match self.list_through(&worker).await {
-                Ok(listing) => return self.refuse_forgotten(&listing).await.map(|()| (listing, worker)),
+                Ok(listing) => return Ok((listing, worker)),
                 Err(refusal) => {
                     tracing::warn!(worker = %worker.0, domain = %self.domain.name, %refusal, "a listing failed");
                     last = Some(refusal);
@@ -260,6 +244,7 @@ impl Scan {
                 return Err(Refusal::new(Class::Denied, Reason::OtherClustersDomain, message)
                     .hint("only the cluster that owns a domain can audit it"));
             }
+            stamps::require_remembered(&self.core, &page.images).await?;
             // The cursor must increase from page to page, so the loop ends if a faulty worker repeats a page.
             let next = page.next_after.clone();
             listing.extend(parse_page(state, page));
