@@ -370,6 +370,54 @@ fn a_domain_that_was_detached_after_the_backup_is_attached_as_the_hint_says() {
 }
 
 #[test]
+fn the_hints_keep_the_disks_that_have_left_or_entered_a_domain_before_its_detach() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    for disk in ["left", "entered"] {
+        fixture.import(disk, "compat=1.1");
+    }
+    fixture.done("disk move entered --to bulk");
+    back_up(&fixture);
+    fixture.done("disk move left --to bulk");
+    fixture.done("disk move entered --to fast");
+    fixture.done("gc run");
+    fixture.done("domain maintenance fast");
+    fixture.done("domain detach fast --yes");
+    lose_and_restore(&mut fixture);
+    let follow = |hint: &str| {
+        for command in hint.split('`').filter_map(|part| part.strip_prefix("sdm ")) {
+            fixture.done(command);
+        }
+    };
+
+    let report = fixture.sdm.run_for_people(&["backup", "reconcile"]).stderr;
+    let (_, adoption) = report.split_once("before you forget it: sdm ").expect(&report);
+    let refused = fixture.refused(adoption.lines().next().unwrap());
+    follow(text_of(&refused.error, "hint"));
+    await_reach(&fixture.sdm, "bulk", true);
+    let attach = format!("domain attach {} --local", text(&fixture.fast));
+    follow(text_of(&fixture.refused(&attach).error, "hint"));
+    fixture.done(&attach);
+    for disk in ["left", "entered"] {
+        fixture.assert_holds(disk, "1 0 1M");
+    }
+}
+
+#[test]
+fn a_replica_that_was_drained_after_the_backup_continues_in_its_new_domain() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    fixture.cluster.make_domain("vault");
+    fixture.with_points("bulk", 1);
+    back_up(&fixture);
+    fixture.done("domain drain bulk --to vault");
+    fixture.done("gc run");
+    lose_and_restore(&mut fixture);
+    fixture.done("backup reconcile");
+    release(&fixture);
+    assert_eq!(fixture.done("replica show r")["domain"], "vault");
+    assert!(!fixture.sdm.run(&["status"]).stdout.contains("REPLICA_SPLIT"));
+}
+
+#[test]
 fn a_disk_that_is_undecided_only_after_the_release_cannot_be_used() {
     let Some(mut fixture) = Fixture::start() else { return };
     fixture.import("web", "compat=1.1");

@@ -216,6 +216,11 @@ impl ReconcileCluster {
                         .printer
                         .warn(recovery_text(disk).trim_end(), "this stays in effect despite the error below");
                 }
+                // The error's remedy may be to forget a domain, which would drop these disks.
+                for disk in disks.iter().filter(|disk| disk.state == "undecided" && disk.hint != refusal.hint.as_str())
+                {
+                    context.printer.warn(&format!("disk {} is undecided: {}", disk.name, disk.message), &disk.hint);
+                }
                 return Err(refusal.into());
             }
             Some(refusal) => {

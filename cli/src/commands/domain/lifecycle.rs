@@ -361,7 +361,7 @@ impl ForgetDomain {
         let cleanup = if storage.is_block() {
             "wipe the LUNs before you use them again"
         } else {
-            "remove the directory manually"
+            "remove the directory manually once you need none of its data"
         };
         let hint = format!("the storage was not touched; if it comes back, this cluster ignores it, so {cleanup}");
         context.printer.print(&RemovalResult { transaction: txn, domain: self.domain, storage, hint })

@@ -511,8 +511,8 @@ fn with_detach_hint(domain: &Domain, refusal: Refusal) -> Refusal {
         return refusal;
     }
     refusal.hint(format!(
-        "it was detached after the backup; run `sdm backup reconcile --release --without {0}` and `sdm domain forget {0} \
-         --reason detached --confirm {0}`, and then attach it if you need it",
+        "it was detached after the backup; adopt the undecided disks that have left it, run `sdm backup reconcile \
+         --release --without {0}` and `sdm domain forget {0} --reason detached --confirm {0}`, and then attach it if you need it",
         domain.name
     ))
 }

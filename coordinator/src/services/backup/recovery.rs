@@ -439,7 +439,14 @@ async fn recover(
             (None, 1) => "its only placement may be left over from a deleted disk or a failed attempt".to_owned(),
             (None, count) => format!("it has {count} placements, and the catalog does not say which is current"),
         };
-        report.hint = "choose one: sdm backup reconcile --adopt PLACEMENT".to_owned();
+        report.hint = match (unread, candidates) {
+            (Some(_), [only]) => format!(
+                "make that domain reachable; if it is lost, detached or deleted, run this before you forget it: sdm backup \
+                 reconcile --adopt {}",
+                only.placement.id
+            ),
+            _ => "choose one: sdm backup reconcile --adopt PLACEMENT".to_owned(),
+        };
         return Ok(report);
     };
     report.placement_id = choice.placement.id.to_string();

@@ -4,6 +4,7 @@ use crate::apply::ApplyContext;
 use crate::apply::block::acceptance::note_restore;
 use crate::apply::cluster::later_changes;
 use crate::apply::domain::removal::remove_lost_disk;
+use crate::apply::replicas;
 use crate::apply::retirement::OldPlacement;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::has_proofs;
@@ -243,6 +244,9 @@ impl State {
             remove_lost_disks(self, &adoption.lost);
         }
         let volumes = checked_volumes(self, adoption)?;
+        if has_proofs(self) && self.domain_of_disk(disk.id).is_some_and(|domain| domain != placement.domain) {
+            replicas::disk_moved(self, disk.id, placement.domain);
+        }
         if let Some(replaced) = replaces.filter(|id| *id != placement.id) {
             // If the storage still has it, it is among the rejected placements.
             retire(self, Retired::Row(replaced), Proof::Gone);

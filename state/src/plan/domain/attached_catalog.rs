@@ -90,8 +90,10 @@ impl State {
     pub(crate) fn check_contents(&self, domain: DomainId, contents: &DomainContents) -> Result<(), Refusal> {
         self.find_wrong(domain, contents).map_err(|why| {
             let message = format!("the disk catalog of domain {domain} is invalid: {why}");
+            let way_out = known_disk_hint(self, contents)
+                .unwrap_or_else(|| format!("to import the files of its disks: {IMPORT_CHAIN_HINT}"));
             Refusal::new(Class::Precondition, Reason::BadDomainCatalog, message)
-                .hint(format!("the domain was not changed; to import the files of its disks: {}", IMPORT_CHAIN_HINT))
+                .hint(format!("the domain was not changed; {way_out}"))
         })
     }
 
@@ -236,6 +238,16 @@ impl State {
         }
         Err(refusal)
     }
+}
+
+/// A restored cluster still lists a disk that has moved into the domain after the backup.
+fn known_disk_hint(state: &State, contents: &DomainContents) -> Option<String> {
+    let mut known = contents.disks.iter().filter_map(|disk| state.disks.get(&disk.id));
+    let Disk { name, .. } = known.find(|disk| !state.is_legal(disk))?;
+    Some(format!(
+        "it has disk {name}, which is illegal in this cluster; if that disk has moved there, run `sdm disk delete {name}`, \
+         purge it if it is in the trash, run `sdm gc run`, and attach again"
+    ))
 }
 
 /// Applies the same chain rules as for disks created in this cluster.
