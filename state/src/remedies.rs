@@ -94,7 +94,13 @@ pub fn later_change_remedies(state: &State, disk: &Disk, change: &LaterChange) -
             ]
         }
         LaterChange::OfReplica { replica, .. } if state.replicas.contains(replica) => {
-            vec![("to continue its points", format!("sdm replica sync {replica}")), keep]
+            vec![
+                (
+                    "to continue its points, once the replica has its source again",
+                    format!("sdm replica sync {replica}"),
+                ),
+                keep,
+            ]
         }
         LaterChange::OfReplica { replica, source } => {
             let mut sources = BTreeSet::from([source.as_str()]);

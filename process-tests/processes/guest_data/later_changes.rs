@@ -128,6 +128,28 @@ fn a_disk_that_has_moved_to_an_absent_domain_does_not_use_its_old_copy() {
 }
 
 #[test]
+fn a_replica_continues_the_points_of_a_source_that_it_got_after_the_backup() {
+    let Some(mut fixture) = Fixture::start() else { return };
+    for disk in ["a", "b"] {
+        fixture.import(disk, "compat=1.1");
+    }
+    fixture.done("replica create r --disks a --to bulk");
+    fixture.done("replica sync r");
+    back_up(&fixture);
+    fixture.done("replica set r --include b");
+    fixture.done("replica sync r");
+    fixture.done("gc run");
+    lose_and_restore(&mut fixture);
+    fixture.done("backup reconcile");
+    release(&fixture);
+
+    fixture.done("replica set r --include b");
+    fixture.decide("r.b", "to continue its points");
+    assert!(fixture.findings("checks", "CHANGED_SINCE_BACKUP").is_empty());
+    assert_eq!(names(&list(&fixture.sdm, "disk")), ["a", "b", "r.a", "r.b"]);
+}
+
+#[test]
 fn the_clone_of_a_deleted_disk_a_later_replica_and_the_space_of_an_interrupted_move_come_back() {
     let Some(mut fixture) = Fixture::start() else { return };
     for disk in ["base", "db", "big"] {

@@ -169,8 +169,9 @@ fn add_source(state: &State, replica: &mut Replica, id: DiskId) {
     }
     let is_free = |name: &Name| {
         let target = derived_name(&replica.name, name);
+        let is_recovered = recovered_target(state, &replica.name, name, replica.domain).is_some();
         replica.disks.iter().all(|disk| disk.name != *name)
-            && target.is_some_and(|name| state.disk_named(&name).is_none())
+            && (is_recovered || target.is_some_and(|name| state.disk_named(&name).is_none()))
     };
     let mut names = vec![new.name.to_string()];
     if state.meta.feature_level >= LEVEL_11 {
