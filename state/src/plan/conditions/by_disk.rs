@@ -43,8 +43,10 @@ pub(super) fn replica(kind: Use) -> Cell {
         Accept => Refuse(Check::RequestFromLevel11),
         RevertVm | AttachWrite | StartWrite | PlugWrite | Define | DetachDomain => Refuse(Check::Start),
         ForgetDomain => Warn("the replica loses them"),
-        ExportCurrent | ExportSnapshot | Serve | CopyCurrent | CopySnapshot | CloneSnapshot | AttachRead
-        | StartRead | PlugRead | Verify => Allow("it only reads the points"),
+        AttachRead | PlugRead => Warn("no sync runs until it is detached, whereas a clone of a point stops none"),
+        ExportCurrent | ExportSnapshot | Serve | CopyCurrent | CopySnapshot | CloneSnapshot | StartRead | Verify => {
+            Allow("it only reads the points")
+        }
         Flatten | Relocate | LeaveLun => Allow("the points stay as they are"),
         Rename | Annotate => Allow("it changes no data"),
         AddPoint | Promote | DeleteReplica => Allow("it is the replica's own work"),
