@@ -4,6 +4,7 @@ use super::Fixture;
 use crate::membership::scheduled_backups::await_check;
 use sdm_test_cluster::items;
 use sdm_test_cluster::text_of;
+use sdm_test_processes::run;
 use sdm_test_processes::text;
 use sdm_test_processes::until;
 use serde_json::Value;
@@ -108,6 +109,83 @@ fn the_policy_backs_up_present_and_future_vms_and_leaves_other_replicas_alone() 
     for replica in items(&fixture.done("replica list")) {
         assert_eq!(replica["next_sync_in_ms"].is_null(), replica["name"] != "mine", "{replica}");
     }
+}
+
+#[test]
+fn the_policy_backs_up_a_vm_whose_disks_have_a_replica_without_its_definition() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("replica create mine --disks web-root,web-data --to bulk --every 365d");
+    fixture.done("vm backup --all --to bulk --at 02:00");
+    assert_eq!(fixture.done("vm backup --all")["vms"], serde_json::json!(["web"]));
+    fixture.done("vm restore web --as copy");
+}
+
+#[test]
+fn an_illegal_disk_does_not_stop_the_backup_of_the_others_and_its_hint_restores_it() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup web --to bulk");
+    let leaf = fixture.volumes("web-data").pop().unwrap();
+    fixture.done(&format!("volume set-illegal {} --reason test", text_of(&leaf, "id")));
+    fixture.fill("web-root", 2);
+    _ = fixture.sdm.run(&["vm", "backup", "web"]);
+    assert_eq!(fixture.backup_of("web")["points"][1]["missing"], serde_json::json!(["web-data"]));
+
+    let refused = fixture.refused("disk attach web-data --host host-1");
+    let (_, restore) = text_of(&refused.error, "hint").split_once("by its backup: sdm ").unwrap();
+    fixture.done(&format!("{} --yes", restore.split(';').next().unwrap()));
+    fixture.assert_vm("web", [2, 1]);
+}
+
+#[test]
+fn the_remedy_of_a_damaged_disk_names_the_point_from_before_the_finding() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.cluster.make_domain("vault");
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup web --to vault");
+    fixture.fill("web-data", 2);
+    fixture.done("disk move web-data --to bulk");
+    let leaf = fixture.leaf("web-data");
+    run("qemu-io", &["-f", "qcow2", "-c", "write -P 9 0 4k", text(&leaf)]);
+    assert_ne!(fixture.sdm.run(&["disk", "verify", "web-data"]).code, 0);
+    // A write ends the checksum, so the sync copies the damage.
+    _ = fixture.sdm.run(&["disk", "attach", "web-data", "--host", "host-1"]);
+    fixture.done("disk detach web-data --host host-1");
+    assert_eq!(fixture.sdm.run(&["vm", "backup", "web"]).code, 0);
+
+    let copied = fixture.sdm.run_for_people(&["vm", "restore", "web", "--disk", "vdb", "--as", "later"]);
+    assert!(copied.stderr.contains("may have the damage"), "{copied:?}");
+    let check = await_check(&fixture.sdm, "VOLUME_DAMAGED", true);
+    let (_, restore) = text_of(&check, "hint").split_once("by its backup: sdm ").unwrap();
+    fixture.done(&format!("{restore} --yes"));
+    fixture.assert_vm("web", [1, 1]);
+}
+
+#[test]
+fn a_restored_vm_does_not_move_beside_its_backup() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup web --to bulk");
+    fixture.done("vm restore web --yes");
+    assert_eq!(fixture.refused("disk move web-root --to bulk --keep-sharing").reason(), "BAD_REPLICA");
+}
+
+#[test]
+fn a_clone_above_an_anchor_fails_no_backup() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup web --to bulk --every 365d");
+    fixture.done("vm backup web");
+    fixture.fill("web-root", 2);
+    fixture.done("snapshot create web-root base");
+    fixture.done("disk clone web-root app --snapshot base --linked");
+    for byte in [3, 4] {
+        fixture.fill("web-root", byte);
+        fixture.done("vm backup web");
+        fixture.assert_no_warning_of_backups();
+    }
+    fixture.assert_holds("app", "2 0 1M");
 }
 
 #[test]

@@ -112,7 +112,7 @@ pub(super) async fn replica_of(context: &Context, name: &str) -> Result<v1::Repl
 fn directory_of(replica: &v1::Replica) -> Result<&Path, Refusal> {
     if replica.directory.is_empty() {
         let message = format!(
-            "replica {} has no directory: it is in a block domain, or the feature level is below 10",
+            "replica {} has no directory: it is in a block domain or a forgotten one, or the feature level is below 10",
             replica.name
         );
         return Err(Refusal::new(Class::Precondition, Reason::BadReplica, message)

@@ -142,7 +142,7 @@ fn beside_source(state: &State, replica: &Replica) -> Warnings {
         return Vec::new();
     }
     let mut warnings = Vec::new();
-    for disk in replica.sources().filter_map(|disk| state.disks.get(&disk.source)) {
+    for disk in replica.sources().filter_map(|disk| state.disks.get(&locations::next_source(state, disk))) {
         if state.domain_of(disk).is_some_and(|domain| locations::has_backup(state, replica, disk.id, domain.id)) {
             let message = format!("disk {} is in the same domain as its replica {}", disk.name, replica.name);
             warnings.push((message, format!("sdm disk move {} --to DOMAIN", disk.name)));

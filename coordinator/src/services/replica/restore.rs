@@ -147,6 +147,7 @@ impl Point {
             let properties = own.properties.clone();
             let current = replica.current_disks().find(|disk| disk.name == own.name).unwrap_or(own);
             let source_id = present_source(state, current);
+            notes.extend(selection::damage_note(state, replica, current, point));
             let domain =
                 state.domain_of_disk(source_id).or(current.source_domain.filter(|id| state.domains.contains(id)));
             disks.push(PointDisk {

@@ -8,6 +8,7 @@ use sdm_proto::values::points::find_point;
 use sdm_proto::wire::v1;
 use sdm_state::State;
 use sdm_state::replicas::coverage::present_source;
+use sdm_state::replicas::health;
 use sdm_state::replicas::vm_at;
 use sdm_state::tables::replicas::Point;
 use sdm_state::tables::replicas::Replica;
@@ -34,6 +35,18 @@ pub(super) fn point<'r>(
         notes.push(format!("the points after {} lack {}", point.name, request.disks.join(" or ")));
     }
     Ok(point)
+}
+
+/// Says that the point was made from a disk with known damage.
+pub(super) fn damage_note(state: &State, replica: &Replica, disk: &ReplicaDisk, point: &Point) -> Option<String> {
+    if !health::follows_damage(state, disk.source, point) {
+        return None;
+    }
+    let earlier = match replica.points.iter().rfind(|point| !health::follows_damage(state, disk.source, point)) {
+        Some(earlier) => format!("the last point from before is {}, which you can pass to --point", earlier.name),
+        None => "no point is older".to_owned(),
+    };
+    Some(format!("point {} may have the damage that was found earlier in disk {}; {earlier}", point.name, disk.name))
 }
 
 /// The names in the replica of the disks that the user means: by those names, their present ones, or the VM's devices.

@@ -1,8 +1,7 @@
-//! Continues a sync without a source that has lost its files. The next sync tries that source again.
+//! Continues a sync without a source that has lost its files or is illegal. The next sync tries that source again.
 
 use crate::state::State;
 use crate::state::replicas::backs_up_vms;
-use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
 use crate::tables::replicas::CheckResult;
 use crate::tables::replicas::Replica;
@@ -25,7 +24,7 @@ fn disks_of(txn: &Txn) -> Vec<DiskId> {
 
 fn is_known_lost(row: &Volume) -> bool {
     let is_absent = row.check.as_ref().is_some_and(|check| matches!(check.result, CheckResult::Absent(_)));
-    is_absent || row.illegal_mark.as_ref().is_some_and(|mark| mark.reason == IllegalReason::Missing)
+    is_absent || !row.legal
 }
 
 /// Leaves out the disks for whose loss the snapshot has failed. Returns whether the sync continues.

@@ -28,6 +28,7 @@ use crate::replicas::next_step;
 use crate::runs::VmParts;
 use crate::state::State;
 use crate::state::damage::records_all_readings;
+use crate::state::replicas::backs_up_vms;
 use crate::state::replicas::put_replica;
 use crate::state::replicas::remove_replica;
 use crate::tables::catalog::Volume;
@@ -441,7 +442,10 @@ fn deletion_ended(state: &State, replica: &mut Replica, task: &mut ReplicaTask, 
             disk.snapshots.push(*volume);
         }
     }
-    if state.meta.feature_level >= LEVEL_10 && refusal.is_any(&PUT_OFF) {
+    // An old anchor beneath clones harms no point, and each later sync tries it again.
+    let is_beneath_clones =
+        backs_up_vms(state) && refusal.reason == Reason::SharedVolume && !is_on_target(replica, &txn.spec);
+    if is_beneath_clones || (state.meta.feature_level >= LEVEL_10 && refusal.is_any(&PUT_OFF)) {
         return;
     }
     let error = if let Spec::DeleteDisk { .. } = txn.spec { &mut task.error } else { &mut task.cleanup_error };

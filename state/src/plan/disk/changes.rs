@@ -11,6 +11,7 @@ use crate::plan::disk::snapshots::own_locks;
 use crate::plan::disk_label;
 use crate::plan::disk_name;
 use crate::plan::plan;
+use crate::plan::replicas::backups::with_restore_hint;
 use crate::remedies::remedies;
 use crate::runs::foreign_chain;
 use crate::shared_storage::copies;
@@ -203,6 +204,7 @@ impl State {
         let why = self.why_illegal(row).unwrap_or_else(|| "no reason is recorded".to_owned());
         let message = format!("disk {} is illegal: its volume {} must not be used ({why})", disk.name, row.id);
         let steps = remedies(self, Some(disk), row).into_iter().map(|(when, command)| format!("{when}: {command}"));
-        Err(Refusal::new(Class::Precondition, Reason::DiskIllegal, message).hint(steps.collect::<Vec<_>>().join("; ")))
+        let hint = with_restore_hint(self, disk.id, steps.collect::<Vec<_>>().join("; "));
+        Err(Refusal::new(Class::Precondition, Reason::DiskIllegal, message).hint(hint))
     }
 }

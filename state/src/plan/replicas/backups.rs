@@ -14,7 +14,6 @@ use crate::state::State;
 use crate::state::replicas::backs_up_vms;
 use crate::state::replicas::is_archived;
 use crate::state::replicas::present_source;
-use crate::state::replicas::replicas_of;
 use crate::state::replicas::replicas_of_vm;
 use crate::tables::backups::BackupChange;
 use crate::tables::backups::BackupPolicy;
@@ -73,7 +72,7 @@ pub fn main_replica(state: &State, vm: Uuid) -> Option<&Replica> {
     replicas_of_vm(state, vm).min_by_key(|replica| (!replica.follows_policy, Some(replica.domain) != domain))
 }
 
-/// Whether the policy has yet to give the VM a replica. Scheduled replicas of all its disks count as one.
+/// Whether the policy has yet to give the VM a replica. A replica of its disks alone cannot restore the VM.
 #[must_use]
 pub fn is_uncovered(state: &State, vm: Uuid) -> bool {
     state.meta.backups.policy.is_some() && replicas_of_vm(state, vm).next().is_none() && needs_schedule(state, vm)
@@ -89,14 +88,9 @@ pub fn unscheduled_vms(state: &State) -> impl Iterator<Item = &Definition> {
 }
 
 fn needs_schedule(state: &State, vm: Uuid) -> bool {
-    if state.meta.backups.excluded_vms.contains(&vm) || !state.definitions.contains(&vm) {
-        return false;
-    }
-    let is_scheduled = |disk: &DiskId| {
-        let mut replicas = replicas_of(state, *disk).filter(|row| !row.is_removed && row.policy.every_s > 0);
-        replicas.any(|row| row.vm.is_none() && row.sources().any(|own| own.source == *disk))
-    };
-    !VmParts::of(state, vm).written_now().iter().all(is_scheduled)
+    !state.meta.backups.excluded_vms.contains(&vm)
+        && state.definitions.contains(&vm)
+        && !VmParts::of(state, vm).written_now().is_empty()
 }
 
 pub fn uncovered_vms(state: &State) -> impl Iterator<Item = Uuid> + '_ {
@@ -259,18 +253,26 @@ pub(crate) fn domain_hint(state: &State, domain: DomainId) -> Option<&'static st
     is_used.then_some("sdm vm backup --all --to DOMAIN, or sdm vm backup --all --off")
 }
 
-/// Adds the command that replaces this disk of a VM by its backup, if it has a sound one.
-#[must_use]
-pub fn with_restore_hint(state: &State, disk: DiskId, hint: String) -> String {
+/// The command that replaces this disk of a VM by its backup, if it has a sound one from before any damage of the disk.
+fn restore_command(state: &State, disk: DiskId) -> Option<String> {
     let command = |replica: &Replica| {
         let definition = &state.definitions.get(&replica.vm?)?.definition;
         let target = replica.current_disks().find(|own| present_source(state, own) == disk)?.target?;
-        replica.points.iter().find(|point| health::is_sound_on(state, target, point))?;
+        let sound = || replica.points.iter().filter(|point| health::is_sound_on(state, target, point));
+        let point = sound().rfind(|point| !health::follows_damage(state, disk, point))?;
+        let is_newest = sound().next_back().is_some_and(|newest| newest.name == point.name);
+        let choice = if is_newest { String::new() } else { format!(" --point {}", point.name) };
         let vm = runs::definition_word(state, definition);
-        Some(format!("sdm vm restore {vm} --disk {}", shell_word(&definition.drive_of(disk)?.device)))
+        Some(format!("sdm vm restore {vm} --disk {}{choice}", shell_word(&definition.drive_of(disk)?.device)))
     };
     let mut replicas = runs::definitions_of(state, disk).flat_map(|vm| replicas_of_vm(state, vm.id));
-    match replicas.find_map(command).filter(|_| backs_up_vms(state)) {
+    replicas.find_map(command).filter(|_| backs_up_vms(state))
+}
+
+/// Adds the command that replaces this disk of a VM by its backup.
+#[must_use]
+pub fn with_restore_hint(state: &State, disk: DiskId, hint: String) -> String {
+    match restore_command(state, disk) {
         Some(command) => format!("{hint}; to replace the disk by its backup: {command}"),
         None => hint,
     }

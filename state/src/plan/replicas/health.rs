@@ -136,6 +136,12 @@ pub fn newest_sound_point<'r>(state: &State, replica: &'r Replica) -> Option<&'r
     replica.points.iter().rfind(|point| is_sound(state, replica, point))
 }
 
+/// Whether the point was made after damage was found in this disk, so that it may have a sound copy of wrong data.
+#[must_use]
+pub fn follows_damage(state: &State, source: DiskId, point: &Point) -> bool {
+    state.chain(source).filter_map(Volume::fault).any(|fault| fault.unix_ms <= point.unix_ms)
+}
+
 /// Says that the replica is damaged, which point can still be restored, and what repairs it.
 #[must_use]
 pub fn damage_refusal(state: &State, replica: &Replica) -> Refusal {
