@@ -175,9 +175,12 @@ stub semodule "allow 68"
 expect 0 prepare "changed  SELinux lets sanlock end the worker"
 # The kernel answers the question about QEMU only under Debian's policy.
 mkdir -p $selinux/class/lnk_file/perms && echo 9 >$selinux/class/lnk_file/index && echo 2 >$selinux/class/lnk_file/perms/read
+# The rest of another question would stay in the file, before the answer.
+mv $selinux/class/process $selinux/class/other && allow 68
 expect 5 check "MISSING  SELinux lets libvirt and QEMU use the hook"
 stub semodule "grep -q virt_domain \$4 && allow 6a"
-expect 0 prepare "changed  SELinux lets libvirt and QEMU use the hook"
+expect 5 prepare "changed  SELinux lets libvirt and QEMU use the hook"
+rm -r $selinux/class/lnk_file && mv $selinux/class/other $selinux/class/process && allow 68
 
 # The host boots from a LUN, and on another host a domain's LUN has the same path. .ci/long prepares real LUNs.
 install -d -o sdm /srv/san && truncate -s 200M /srv/san/lun && chown sdm /srv/san/lun

@@ -92,7 +92,9 @@ pub fn label_images(directory: &Path) -> io::Result<()> {
     let directory = directory.canonicalize()?;
     let pattern = format!("{}(/.*)?", literal_pattern(&directory));
     system::run("semanage", &["fcontext", "--add", "--type", "virt_image_t", &pattern])?;
-    system::run("restorecon", &[&directory.to_string_lossy()]).map(drop)
+    system::run("restorecon", &[&directory.to_string_lossy()])?;
+    // libvirt reads the default types only when it starts.
+    system::run("systemctl", &["try-restart", "libvirtd.service"]).map(drop)
 }
 
 fn is_enforcing() -> bool {
