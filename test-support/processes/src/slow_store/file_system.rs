@@ -1,8 +1,8 @@
 //! A FUSE file system that passes each call on to another directory, after a delay. It has files and directories only.
 
 use super::meter::Meter;
-use fuser::BsdFileFlags;
 use fuser::Errno;
+use fuser::FallocateFlags;
 use fuser::FileAttr;
 use fuser::FileHandle;
 use fuser::FopenFlags;
@@ -11,6 +11,7 @@ use fuser::INodeNo;
 use fuser::InitFlags;
 use fuser::KernelConfig;
 use fuser::LockOwner;
+use fuser::Mode;
 use fuser::OpenFlags;
 use fuser::Owner;
 use fuser::ReplyAttr;
@@ -24,7 +25,9 @@ use fuser::ReplyOpen;
 use fuser::ReplyStatfs;
 use fuser::ReplyWrite;
 use fuser::Request;
-use fuser::TimeOrNow;
+use fuser::SecurityContext;
+use fuser::SetAttr;
+use fuser::Whence;
 use rustix::fs::AtFlags;
 use rustix::fs::SeekFrom;
 use std::cell::RefCell;
@@ -44,11 +47,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::time::Duration;
-use std::time::SystemTime;
 
 const OPENED: FopenFlags =
     FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES).union(FopenFlags::FOPEN_NOFLUSH);
-const SEEK_DATA: i32 = 3;
 
 thread_local! {
     /// Fresh memory for each read would cost more than the read.
@@ -147,30 +148,13 @@ impl fuser::Filesystem for Passthrough {
         self.answer_attributes(reply, ino);
     }
 
-    fn setattr(
-        &self,
-        _: &Request,
-        ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
-        _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
-        _: bool,
-        reply: ReplyAttr,
-    ) {
+    fn setattr(&self, _: &Request, ino: INodeNo, changes: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
+        let SetAttr { mode, uid, gid, size, .. } = changes;
         self.meter.delay_metadata("setattr", "".as_ref());
         let file = self.file(ino);
         let change = || {
             if let Some(mode) = mode {
-                file.set_permissions(Permissions::from_mode(mode))?;
+                file.set_permissions(Permissions::from_mode(mode.bits().into()))?;
             }
             if let Some(size) = size {
                 file.set_len(size)?;
@@ -183,7 +167,18 @@ impl fuser::Filesystem for Passthrough {
         }
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: Owner, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        _: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        let mode = mode.bits().into();
         self.meter.delay_metadata("mkdir", name);
         let path = self.path(parent, name);
         let created = std::fs::DirBuilder::new().mode(mode).create(&path);
@@ -233,13 +228,15 @@ impl fuser::Filesystem for Passthrough {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        _: i32,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
+        let mode = mode.bits().into();
         self.meter.delay_metadata("create", name);
         let path = self.path(parent, name);
         let created = File::options().write(true).create_new(true).mode(mode).open(&path);
@@ -334,10 +331,10 @@ impl fuser::Filesystem for Passthrough {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let mode = rustix::fs::FallocateFlags::from_bits_retain(mode as u32);
+        let mode = rustix::fs::FallocateFlags::from_bits_retain(mode.bits().cast_unsigned());
         // NFS 4.2 cannot do this either.
         if mode == rustix::fs::FallocateFlags::KEEP_SIZE {
             return reply.error(Errno::EOPNOTSUPP);
@@ -346,12 +343,14 @@ impl fuser::Filesystem for Passthrough {
         answer(reply, rustix::fs::fallocate(self.file(ino), mode, offset, length).map_err(Into::into));
     }
 
-    fn lseek(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
         self.meter.delay_metadata("lseek", "".as_ref());
-        let offset = offset as u64;
-        let to = if whence == SEEK_DATA { SeekFrom::Data(offset) } else { SeekFrom::Hole(offset) };
+        let to = match whence {
+            Whence::Data => SeekFrom::Data(offset),
+            Whence::Hole => SeekFrom::Hole(offset),
+        };
         match rustix::fs::seek(self.file(ino), to) {
-            Ok(found) => reply.offset(found as i64),
+            Ok(found) => reply.offset(found),
             Err(error) => reply.error(io::Error::from(error).into()),
         }
     }
