@@ -19,6 +19,9 @@ fn state_and_reason(vm: &v1::Vm) -> String {
     if !vm.interrupted_on.is_empty() {
         return format!("{} (died with host {})", vm.state, vm.interrupted_on);
     }
+    if vm.saved {
+        return format!("{} (saved)", vm.state);
+    }
     if vm.state_reason.is_empty() { vm.state.clone() } else { format!("{} ({})", vm.state, vm.state_reason) }
 }
 

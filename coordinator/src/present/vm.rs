@@ -134,7 +134,8 @@ fn running_or_defined(state: &State, id: Uuid) -> Option<v1::Vm> {
         }
     }
     let hint = stopped_hint(state, row);
-    Some(v1::Vm { state: "stopped".to_owned(), disks, hint, ..defined(state, row) })
+    let saved = runs::is_saved(state, &row.definition);
+    Some(v1::Vm { state: "stopped".to_owned(), disks, hint, saved, ..defined(state, row) })
 }
 
 fn stopped_hint(state: &State, row: &DefinedVm) -> String {

@@ -268,6 +268,24 @@ fn a_restore_works_after_a_failed_one_but_not_after_a_revert_or_another_boot() {
 }
 
 #[test]
+fn a_saved_vm_is_shown_as_saved_and_its_start_warns() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (host, vm) = (rig.host(HOST_1), rig.create_vm("web", &["root"]));
+    rig.sdm.done(&["vm", "define", &vm.xml_file()]);
+    host.start_vm(&vm);
+    host.virsh(&["save", "web", text(&rig.cluster.path("web.saved"))]);
+    let show = || rig.sdm.done(&["vm", "show", "web"]);
+    until("the VM is saved", || (show()["saved"] == true).then_some(()).ok_or_else(|| show().to_string()));
+    assert!(rig.sdm.run_for_people(&["vm", "list"]).stdout.contains("stopped (saved)"));
+
+    let started = host.sdm.run_for_people(&["vm", "start", "web"]);
+    assert!(started.code == 0 && started.stderr.contains("discards that memory"), "{started:?}");
+    host.virsh(&["destroy", "web"]);
+    until("the VM has stopped", || (show()["state"] == "stopped").then_some(()).ok_or(String::new()));
+    assert_eq!(show()["saved"], false);
+}
+
+#[test]
 fn a_host_does_not_restore_its_managed_save_after_another_host_has_saved_the_vm() {
     let Some(rig) = Rig::start(Layout::two_hosts()) else { return };
     let vm = rig.create_vm("web", &["root"]);

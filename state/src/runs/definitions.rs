@@ -114,3 +114,11 @@ pub fn unrecorded_disks<'s>(state: &'s State, recorded: &Definition, snapshot: &
     let named = snapshots_of_vm(state, recorded.id).into_iter().filter(|(_, found)| found.name.as_str() == snapshot);
     named.map(|(disk, _)| disk).filter(|disk| recorded.drive_of(disk.id).is_none()).collect()
 }
+
+/// Whether the VM's saved memory still fits one of its disks.
+#[must_use]
+pub fn is_saved(state: &State, definition: &Definition) -> bool {
+    definition.disks().filter_map(|id| state.disks.get(&id)).any(|disk| {
+        state.saved_disks.get(&(disk.id, definition.id)).is_some_and(|saved| saved.placement == disk.placement)
+    })
+}

@@ -170,6 +170,10 @@ impl StartVm {
         };
         let may_discard = qemu.is_some_and(|qemu| qemu.discards_safely());
         let mut xml = fill(context, &template, id, may_discard).await?;
+        if super::vm_of(context, &id.to_string()).await.is_ok_and(|vm| vm.saved) {
+            let message = format!("VM {} was saved, and a start discards that memory", quoted(template.name()));
+            context.printer.warn(&message, "to continue a saved VM, use `virsh restore FILE` instead of a start");
+        }
         if let Some(host) = &remote
             && !self.dry_run
         {
