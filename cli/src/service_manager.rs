@@ -9,7 +9,6 @@ use crate::shutdown::Shutdown;
 use futures_util::FutureExt;
 use sd_notify::NotifyState;
 use sdm_proto::reason::Reason;
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -68,7 +67,7 @@ impl ServiceManager {
                 () = shutdown.clone().requested() => notify(NotifyState::Stopping),
             }
             // systemd now applies its stop timeout instead of the watchdog.
-            pending::<Infallible>().await
+            pending::<!>().await
         };
         let result = tokio::select! {
             biased;
@@ -82,7 +81,7 @@ impl ServiceManager {
         result
     }
 
-    async fn report(&mut self) -> Infallible {
+    async fn report(&mut self) -> ! {
         let started = async {
             for part in &mut self.parts {
                 if part.wait_for(|started| *started).await.is_err() {
@@ -114,7 +113,7 @@ impl ServiceManager {
 
 impl Heartbeat {
     /// Beats while the task that polls this future makes progress.
-    pub async fn beat(self) -> Infallible {
+    pub async fn beat(self) -> ! {
         loop {
             self.beat_once().await;
         }

@@ -66,6 +66,7 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     /// Classifies the result of a call, and records the metadata of a stale answer.
+    #[expect(clippy::result_large_err, reason = "each caller unpacks the verdict at once")]
     pub async fn attempt<T>(
         &self,
         timeout: Duration,

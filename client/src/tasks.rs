@@ -10,7 +10,6 @@ use crate::transaction::TransactionEvent;
 use crate::transaction::TransactionWatch;
 use crate::transaction::outcome_of;
 use sdm_proto::wire::v1;
-use std::convert::Infallible;
 use std::time::Duration;
 
 /// A third of the shortest `peer_timeout`.
@@ -71,7 +70,7 @@ pub async fn await_upload(cluster: &Cluster, id: &str, after_revision: u64) -> R
 }
 
 /// Keeps a task from timing out while it waits for this client's data. Run it beside the work that prepares the data.
-pub async fn renew_task(cluster: &Cluster, id: &str) -> Infallible {
+pub async fn renew_task(cluster: &Cluster, id: &str) -> ! {
     let request = v1::RenewTaskRequest { id: id.to_owned() };
     loop {
         // The next upload reports a cluster that stays unreachable.

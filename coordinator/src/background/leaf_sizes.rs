@@ -42,7 +42,7 @@ type LeavesByDomain = BTreeMap<DomainId, Vec<Leaf>>;
 pub(crate) async fn run(core: Core) {
     let rounds = async {
         let mut backoffs = Backoffs::new();
-        for round in 0.. {
+        for round in 0..=usize::MAX {
             tokio::time::sleep(PAUSE).await;
             if core.leadership().borrow().own.is_some() {
                 run_round(&core, round, &mut backoffs).await;

@@ -34,7 +34,7 @@ type Failures = BTreeMap<(WorkerId, u64), u32>;
 pub(crate) async fn run(core: Core) {
     let rounds = async {
         let mut failures = Failures::new();
-        for number in 0_u64.. {
+        for number in 0..=u64::MAX {
             tokio::time::sleep(INTERVAL).await;
             failures = round(&core, &failures, number.is_multiple_of(FULL_ROUND_EVERY)).await;
         }

@@ -15,7 +15,6 @@ use sdm_proto::status::to_status;
 use sdm_proto::tls::with_caller;
 use sdm_raft_store::StateView;
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::sync::Arc;
 use tonic::Status;
 use tonic::body::Body;
@@ -35,7 +34,7 @@ pub(crate) async fn serve(
     mut routes: Routes,
     queries: QueryPool,
     request: http::Request<Body>,
-) -> Result<http::Response<Body>, Infallible> {
+) -> Result<http::Response<Body>, !> {
     let public = request.uri().path().strip_prefix("/sdm.v1.").and_then(|path| path.split_once('/'));
     let Some((_, method)) = public else { return routes.call(request).await };
     let is_stale = match request.headers().get(STALE_HEADER).map(http::HeaderValue::as_bytes) {

@@ -14,7 +14,6 @@ use sdm_proto::refusal::Refusal;
 use sdm_proto::status::to_status;
 use sdm_proto::wire::unary::BytesCodec;
 use sdm_proto::wire::v1;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task;
 use std::task::Poll;
@@ -30,7 +29,7 @@ use tower::Service;
 
 include!(concat!(env!("OUT_DIR"), "/routes.rs"));
 
-type ResponseFuture = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+type ResponseFuture = BoxFuture<'static, Result<http::Response<Body>, !>>;
 type HandlerFuture<Output> = BoxFuture<'static, Result<Response<Output>, Status>>;
 type Handler<Input, Output> = fn(Arc<Context>, Request<Input>) -> HandlerFuture<Output>;
 
@@ -52,10 +51,10 @@ impl PublicService {
 
 impl Service<axum::extract::Request> for PublicService {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = ResponseFuture;
 
-    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

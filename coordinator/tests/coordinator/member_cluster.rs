@@ -207,7 +207,7 @@ async fn member_joins_despite_damaged_leader_snapshot() {
     cluster.start("b", Start::Join("a:7400".to_owned()));
     let entries = async {
         // Add entries, as any cluster does at least once a minute.
-        for turn in 0.. {
+        for turn in 0..=u64::MAX {
             leader.propose(open_session(&format!("turn-{turn}")), soon()).await.unwrap();
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

@@ -62,7 +62,7 @@ fn number(bytes: &[u8]) -> u64 {
 /// Returns the chunks up to the first that ends the volume or is invalid, their bytes, and whether they are a volume.
 fn decode(input: &[u8]) -> (Vec<Chunk>, Vec<u8>, bool) {
     let (mut chunks, mut volume, mut received, mut is_digest_only) = (Vec::new(), Vec::new(), 0, false);
-    for record in input.chunks_exact(8) {
+    for record in input.as_chunks::<8>().0 {
         let (flags, first, second) = (record[1], number(&record[2..]), number(&record[5..]));
         let size = volume.len() as u64;
         let fits = |length: u64| length > 0 && first >= received && first.saturating_add(length) <= size;

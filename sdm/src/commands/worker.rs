@@ -25,7 +25,6 @@ use sdm_proto::runtime::BootClock;
 use sdm_storage_worker::WorkerConfig;
 use sdm_storage_worker::WorkerError;
 use sdm_storage_worker::process::SpawnedProcesses;
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -102,7 +101,7 @@ pub(super) async fn serve_on_own_threads(
     command: WorkerCommand,
     global: GlobalOptions,
     stop: CancellationToken,
-    heartbeat: BoxFuture<'static, Infallible>,
+    heartbeat: BoxFuture<'static, !>,
     admitted: CancellationToken,
 ) -> Result<(), Failure> {
     let failed = |error| Failure::new(Class::Internal, Reason::NoRuntime, format!("the worker cannot start: {error}"));
@@ -123,7 +122,7 @@ async fn serve(
     command: WorkerCommand,
     global: &GlobalOptions,
     stop: BoxFuture<'_, ()>,
-    heartbeat: BoxFuture<'static, Infallible>,
+    heartbeat: BoxFuture<'static, !>,
     admitted: CancellationToken,
 ) -> Result<(), Failure> {
     let config = resolve(&command, global).await?;

@@ -70,8 +70,8 @@ fn hash_as_serialized<K: Serialize, V: Serialize>(key: &K, value: &V) -> Sum {
     }
     let hash = blake3::hash(&bytes);
     let mut sum = [0; 4];
-    for (lane, chunk) in sum.iter_mut().zip(hash.as_bytes().chunks_exact(8)) {
-        *lane = u64::from_le_bytes(chunk.try_into().unwrap_or_default());
+    for (lane, chunk) in sum.iter_mut().zip(hash.as_bytes().as_chunks().0) {
+        *lane = u64::from_le_bytes(*chunk);
     }
     sum
 }

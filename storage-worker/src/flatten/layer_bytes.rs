@@ -96,9 +96,9 @@ pub(super) struct CompressedRun {
 
 impl CompressedRun {
     /// The whole blocks of the digest that the run holds, with their offsets.
-    pub fn blocks(&self) -> impl Iterator<Item = (u64, &[u8])> {
+    pub fn blocks(&self) -> impl Iterator<Item = (u64, &[u8; BLOCK_BYTES])> {
         let first = self.start.next_multiple_of(BLOCK_BYTES as u64);
         let bytes = self.bytes.get((first - self.start) as usize..).unwrap_or_default();
-        (first..).step_by(BLOCK_BYTES).zip(bytes.chunks_exact(BLOCK_BYTES))
+        (first..).step_by(BLOCK_BYTES).zip(bytes.as_chunks().0)
     }
 }

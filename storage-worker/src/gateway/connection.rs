@@ -173,7 +173,7 @@ impl Gateway {
 
     /// Runs until the cluster definitely refuses this worker.
     /// It may be dropped and called again.
-    pub(crate) async fn run(&mut self) -> Result<std::convert::Infallible, GatewayError> {
+    pub(crate) async fn run(&mut self) -> Result<!, GatewayError> {
         loop {
             let event = self.next_event().await;
             if let Event::Link(LinkEvent::Message(message)) = &event

@@ -20,7 +20,6 @@ use sdm_host_io::order::SharedBuffers;
 use sdm_host_io::order::SpeedLimit;
 use sdm_proto::net::file_offer::FileOffer;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
@@ -304,10 +303,7 @@ impl RunningOrder {
     }
 
     /// Passes the newest `supply` to the order, from its first request for extents on.
-    pub(crate) fn follow_supply(
-        &self,
-        mut supply: watch::Receiver<Supply>,
-    ) -> impl Future<Output = Infallible> + use<> {
+    pub(crate) fn follow_supply(&self, mut supply: watch::Receiver<Supply>) -> impl Future<Output = !> + use<> {
         let id = self.id;
         let frames = self.frames.clone();
         let mut state = self.state();

@@ -38,7 +38,6 @@ use sdm_proto::runtime::BlockingPool;
 use sdm_proto::runtime::Clock;
 use sdm_proto::tls::Role;
 use sdm_server::http::HttpListener;
-use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::path::PathBuf;
@@ -135,7 +134,7 @@ pub async fn run(config: WorkerConfig, shutdown: impl Future<Output = ()> + Send
 pub async fn run_with(
     config: WorkerConfig,
     shutdown: impl Future<Output = ()> + Send,
-    heartbeat: impl Future<Output = Infallible> + Send + 'static,
+    heartbeat: impl Future<Output = !> + Send + 'static,
     admitted: CancellationToken,
 ) -> Result<(), WorkerError> {
     let path = config.data_dir.clone();
@@ -162,7 +161,7 @@ fn run_boxed<'a>(
     config: WorkerConfig,
     data_dir: Arc<dyn DataDir>,
     shutdown: BoxFuture<'a, ()>,
-    heartbeat: BoxFuture<'static, Infallible>,
+    heartbeat: BoxFuture<'static, !>,
     admitted: CancellationToken,
 ) -> BoxFuture<'a, Result<(), WorkerError>> {
     Box::pin(serve(config, data_dir, shutdown, heartbeat, admitted))
@@ -172,7 +171,7 @@ async fn serve(
     config: WorkerConfig,
     data_dir: Arc<dyn DataDir>,
     mut shutdown: BoxFuture<'_, ()>,
-    heartbeat: BoxFuture<'static, Infallible>,
+    heartbeat: BoxFuture<'static, !>,
     admitted: CancellationToken,
 ) -> Result<(), WorkerError> {
     if config.coordinators.is_empty() {
@@ -372,7 +371,7 @@ impl Parts {
         self,
         incoming: Incoming,
         shutdown: impl Future<Output = ()>,
-        heartbeat: BoxFuture<'static, Infallible>,
+        heartbeat: BoxFuture<'static, !>,
         admitted: CancellationToken,
     ) -> Result<(), WorkerError> {
         let Self { mut gateway, supervisor, lockspaces, server, stop } = self;

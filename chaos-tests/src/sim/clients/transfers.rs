@@ -17,7 +17,6 @@ use sdm_proto::wire::v1;
 use sdm_proto::wire::v1::download_response;
 use sdm_proto::wire::v1::upload_request::Message;
 use sdm_test_worker::SimulatedStorage;
-use std::convert::Infallible;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,9 +28,9 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 const BLOCK_BYTES: usize = 4096;
 
 /// Runs the streams of an import or an export, and nothing for any other operation. `known` is the state of its disk.
-pub async fn serve(shared: &Shared, members: Endpoints, txn: &str, op: &Op, known: &ExpectedState) -> Infallible {
+pub async fn serve(shared: &Shared, members: Endpoints, txn: &str, op: &Op, known: &ExpectedState) -> ! {
     if !matches!(op, Op::Import { .. } | Op::Export { .. }) {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     serve_with(members, txn, |worker, transfer| stream(shared, worker, transfer, op, known)).await
 }
@@ -41,7 +40,7 @@ pub async fn serve_with<F: Future<Output = ()>>(
     mut members: Endpoints,
     txn: &str,
     stream: impl Fn(Link, v1::Transfer) -> F,
-) -> Infallible {
+) -> ! {
     loop {
         if let Ok(v1::Transaction { transfer: Some(transfer), .. }) = read_transaction(&mut members, txn).await
             && let Ok(worker) = members.worker(&transfer.address)

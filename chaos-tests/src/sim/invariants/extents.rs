@@ -46,7 +46,7 @@ const MARKER_RUN: usize = 32;
 
 /// Fails if the bytes show some of a LUN that was never written.
 pub fn find_marker(bytes: &[u8]) -> Result<(), String> {
-    match bytes.chunks_exact(MARKER_RUN).position(|run| run == [MARKER; MARKER_RUN]) {
+    match bytes.as_chunks().0.iter().position(|run| *run == [MARKER; MARKER_RUN]) {
         Some(run) => Err(format!("byte {} shows the LUN's marker", run * MARKER_RUN)),
         None => Ok(()),
     }

@@ -9,7 +9,6 @@ use rustix::process::kill_process;
 use rustix::process::set_child_subreaper;
 use rustix::process::waitpid;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io;
 use tokio::signal::unix::SignalKind;
 use tokio::signal::unix::signal;
@@ -20,7 +19,7 @@ pub fn enable() -> io::Result<()> {
 }
 
 /// Reaps orphans while the command runs, as init would. A script would otherwise see a zombie as still running.
-pub async fn reap_beside(command: Pid) -> Infallible {
+pub async fn reap_beside(command: Pid) -> ! {
     match signal(SignalKind::child()) {
         Ok(mut ended) => loop {
             for pid in children().into_iter().filter(|pid| *pid != command) {

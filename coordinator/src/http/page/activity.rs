@@ -15,7 +15,7 @@ use super::parts::tone;
 use super::report::Context;
 use crate::present;
 use crate::services::explain::exists;
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
@@ -52,7 +52,7 @@ const ROUTINE_EVENTS: [Kind; 15] = [
     Kind::DomainAudited,
 ];
 
-pub(super) fn jobs(context: &Context, window: Window) -> Markup {
+pub(super) fn jobs(context: &Context, window: Window) -> Html {
     let report = context.report;
     if window.omits(report.jobs.len()) {
         return html! {};
@@ -70,7 +70,7 @@ pub(super) fn jobs(context: &Context, window: Window) -> Markup {
 }
 
 /// A list item with the job's progress. It links to the transaction, which outlives the job.
-pub(super) fn progress(job: &v1::Job) -> Markup {
+pub(super) fn progress(job: &v1::Job) -> Html {
     let (done, total) = job.amounts();
     let rate = job.progress.as_ref().map_or(0, |live| live.bytes_per_second);
     html! {
@@ -113,7 +113,7 @@ pub(super) fn progress(job: &v1::Job) -> Markup {
 }
 
 /// The overview has only the waiting lock sets. The list's own page has the held ones after them.
-pub(super) fn locks(context: &Context, window: Window) -> Markup {
+pub(super) fn locks(context: &Context, window: Window) -> Html {
     let state = context.state;
     let held = state.locks_held();
     let waiting = state.locks.len() - state.locks_held();
@@ -146,7 +146,7 @@ pub(super) fn locks(context: &Context, window: Window) -> Markup {
 }
 
 /// The storage leases, each with the Raft lock of the same work. A cluster without SANLock has no such card.
-pub(super) fn leases(context: &Context, window: Window) -> Markup {
+pub(super) fn leases(context: &Context, window: Window) -> Html {
     let status = &context.report.status;
     if status.lockspaces.is_empty() || window.omits(status.leases.len()) {
         return html! {};
@@ -177,7 +177,7 @@ pub(super) fn leases(context: &Context, window: Window) -> Markup {
 }
 
 /// The purpose of a lock set, and who asked for it. A transaction's id would only add length.
-fn owner(state: &State, lock: &LockSet) -> Markup {
+fn owner(state: &State, lock: &LockSet) -> Html {
     let who = match lock.owner {
         Owner::Txn(id) => state.txns.get(&id).map(|txn| txn.initiator.clone()).unwrap_or_default(),
         Owner::Session(_) => present::holder(state, lock),
@@ -186,13 +186,13 @@ fn owner(state: &State, lock: &LockSet) -> Markup {
 }
 
 /// The texts that are not empty. Right-to-left text in one cannot reorder the others.
-fn dotted(texts: [&str; 2]) -> Markup {
+fn dotted(texts: [&str; 2]) -> Html {
     let texts = texts.into_iter().filter(|text| !text.is_empty());
     html! { @for (at, text) in texts.enumerate() { @if at > 0 { " · " } bdi { (text) } } }
 }
 
 /// Open transactions, oldest first, and then finished ones, newest first.
-pub(super) fn transactions(context: &Context, window: Window) -> Markup {
+pub(super) fn transactions(context: &Context, window: Window) -> Html {
     let state = context.state;
     if window.omits(state.txns.len()) {
         return html! {};
@@ -220,7 +220,7 @@ pub(super) fn transactions(context: &Context, window: Window) -> Markup {
     card("transactions", "Transactions", html! { (count(state.open_txns())) " open" }, body)
 }
 
-pub(super) fn events(context: &Context, window: Window) -> Markup {
+pub(super) fn events(context: &Context, window: Window) -> Html {
     let events = &context.state.events;
     let body = html! {
         (event_table(context, window.of(events.values().rev()).map(present::event)))
@@ -229,7 +229,7 @@ pub(super) fn events(context: &Context, window: Window) -> Markup {
     card("events", "Events", html! { "newest first" }, body)
 }
 
-pub(super) fn notable_events(context: &Context, window: Window) -> Markup {
+pub(super) fn notable_events(context: &Context, window: Window) -> Html {
     let notable = context.state.events.values().rev().filter(|event| !ROUTINE_EVENTS.contains(&event.kind));
     let events: Vec<_> = window.of(notable).map(present::event).collect();
     if window.omits(events.len()) {
@@ -243,7 +243,7 @@ pub(super) fn notable_events(context: &Context, window: Window) -> Markup {
     )
 }
 
-pub(super) fn event_table(context: &Context, events: impl Iterator<Item = v1::ClusterEvent>) -> Markup {
+pub(super) fn event_table(context: &Context, events: impl Iterator<Item = v1::ClusterEvent>) -> Html {
     let rows = events.map(|event| {
         let cells = [
             html! { (clock_text(event.at_ms, context.now_ms)) },

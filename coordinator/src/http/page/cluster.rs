@@ -16,14 +16,14 @@ use crate::present::health::hosts::of_host;
 use crate::services::certificate;
 use crate::services::cluster::status_checks::attribution;
 use crate::services::settings;
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
 use sdm_proto::human::clock_text;
 use sdm_state::runs;
 
-pub(super) fn members(context: &Context, window: Window) -> Markup {
+pub(super) fn members(context: &Context, window: Window) -> Html {
     let status = &context.report.status;
     let mut members: Vec<_> = status.members.iter().collect();
     members.sort_by_key(|member| (member.state == "ok", &member.name));
@@ -48,7 +48,7 @@ pub(super) fn members(context: &Context, window: Window) -> Markup {
     card("members", "Members", html! { (status.tolerance_text()) }, body)
 }
 
-pub(super) fn workers(context: &Context, window: Window) -> Markup {
+pub(super) fn workers(context: &Context, window: Window) -> Html {
     let state = context.state;
     if window.omits(state.workers.len()) {
         return html! {};
@@ -104,7 +104,7 @@ pub(super) fn page(context: &Context, window: Window) -> Page {
     Page::new("Cluster", body)
 }
 
-fn backups(context: &Context) -> Markup {
+fn backups(context: &Context) -> Html {
     let rows = context.report.status.backups.iter().map(|member| {
         let cells = [
             html! { (member.member) small.id { (member.directory) } (note(&member.error)) },
@@ -125,7 +125,7 @@ fn backups(context: &Context) -> Markup {
 }
 
 /// Those that expire next come first.
-fn certificates(context: &Context, window: Window) -> Markup {
+fn certificates(context: &Context, window: Window) -> Html {
     let mut all: Vec<_> = context.state.certificates.values().map(certificate::present).collect();
     all.sort_by_key(|certificate| (certificate.state != "valid", certificate.expires_unix));
     let rows = window.of(&all).map(|certificate| {
@@ -143,7 +143,7 @@ fn certificates(context: &Context, window: Window) -> Markup {
     card("certificates", "Certificates", html! {}, body)
 }
 
-fn settings(context: &Context) -> Markup {
+fn settings(context: &Context) -> Html {
     let rows = settings::list(context.state).items.into_iter().filter(|setting| !setting.read_only).map(|setting| {
         let value = match setting.unit.as_str() {
             "ms" => age_text(setting.value),

@@ -24,7 +24,7 @@ use super::storage;
 use super::vms;
 use crate::present;
 use crate::services::explain::explain_name;
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
@@ -141,7 +141,7 @@ fn disk_of<'a>(state: &'a State, explained: &v1::Explanation) -> Option<&'a Disk
 }
 
 /// The volumes from the leaf down to the base. The volume with the id `current` is marked.
-fn chain(disk: &v1::Disk, current: &str) -> Markup {
+fn chain(disk: &v1::Disk, current: &str) -> Html {
     let body = html! {
         ol.chain {
             @for volume in disk.volumes.iter().rev() {
@@ -196,7 +196,7 @@ fn chain(disk: &v1::Disk, current: &str) -> Markup {
     card("chain", "Disk chain", summary, body)
 }
 
-fn links(context: &Context, id: &str, title: &str, links: &[v1::ExplainedLink]) -> Markup {
+fn links(context: &Context, id: &str, title: &str, links: &[v1::ExplainedLink]) -> Html {
     if links.is_empty() {
         return html! {};
     }
@@ -217,7 +217,7 @@ fn links(context: &Context, id: &str, title: &str, links: &[v1::ExplainedLink]) 
     card(id, title, html! {}, table(["Relation", "*Object", ">Age", "State"], rows, ""))
 }
 
-fn facts(explained: &v1::Explanation, disk: Option<&v1::Disk>) -> Markup {
+fn facts(explained: &v1::Explanation, disk: Option<&v1::Disk>) -> Html {
     // The chain shows a disk's volumes.
     let facts = explained.facts.iter().filter(|fact| disk.is_none() || fact.name != "volume");
     let body = html! {
@@ -245,7 +245,7 @@ fn facts(explained: &v1::Explanation, disk: Option<&v1::Disk>) -> Markup {
     card("facts", "Details", html! {}, body)
 }
 
-fn actions(explained: &v1::Explanation) -> Markup {
+fn actions(explained: &v1::Explanation) -> Html {
     if explained.ways_out.is_empty() && explained.not_safe.is_empty() {
         return html! {};
     }

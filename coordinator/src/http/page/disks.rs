@@ -20,7 +20,7 @@ use super::report::Context;
 use crate::present;
 use crate::present::health::volumes::of_disk;
 use crate::request::resolve;
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::human::bytes_text;
 use sdm_proto::refusal::Refusal;
@@ -115,7 +115,7 @@ pub(super) fn page(context: &Context, params: &Params) -> Page {
     if is_plain || state.disks.len() <= UPDATED_DISKS_MAX { page } else { page.once() }
 }
 
-fn form(params: &Params) -> Markup {
+fn form(params: &Params) -> Html {
     html! {
         form.filter action="disks" {
             (field("Name or description", "text", "text", &params.text, ""))
@@ -128,7 +128,7 @@ fn form(params: &Params) -> Markup {
 }
 
 /// This avoids `present::disk`, which reads every linked clone of a disk's template.
-fn disk_table<'s>(state: &State, disks: impl Iterator<Item = &'s Disk>) -> Markup {
+fn disk_table<'s>(state: &State, disks: impl Iterator<Item = &'s Disk>) -> Html {
     let rows = disks.map(|disk| {
         let attachment = state.attachments_of(disk.id).next();
         let snapshots = snapshot_times(state, disk);

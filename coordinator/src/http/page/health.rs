@@ -7,7 +7,7 @@ use super::parts::hint;
 use super::parts::named;
 use super::report::Context;
 use super::vms;
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
@@ -23,7 +23,7 @@ pub(super) fn headline(context: &Context) -> &'static str {
     }
 }
 
-pub(super) fn checks(context: &Context, window: Window) -> Markup {
+pub(super) fn checks(context: &Context, window: Window) -> Html {
     let status = &context.report.status;
     let mut checks: Vec<_> = status.checks.iter().chain(&status.notices).collect();
     checks.sort_by_key(|check| check.severity != "error");
@@ -69,7 +69,7 @@ pub(super) fn checks(context: &Context, window: Window) -> Markup {
     }
 }
 
-pub(super) fn figures(context: &Context) -> Markup {
+pub(super) fn figures(context: &Context) -> Html {
     let report = context.report;
     let members = &report.status.members;
     let counts = report.status.counts.unwrap_or_default();

@@ -14,7 +14,7 @@ use super::storage;
 use super::vms;
 use http::StatusCode;
 use maud::DOCTYPE;
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
@@ -50,7 +50,7 @@ const RELOAD_SECONDS: u32 = 10;
 pub(super) struct Page {
     pub code: StatusCode,
     pub title: String,
-    pub body: Markup,
+    pub body: Html,
     /// The URL of the page's updates. It is empty for the page's own URL, and `None` if the page is not updated.
     pub source: Option<String>,
     /// The text in the search box.
@@ -58,7 +58,7 @@ pub(super) struct Page {
 }
 
 impl Page {
-    pub(super) fn new(title: &str, body: Markup) -> Self {
+    pub(super) fn new(title: &str, body: Html) -> Self {
         Self { code: StatusCode::OK, title: title.to_owned(), body, source: Some(String::new()), search: String::new() }
     }
 
@@ -68,7 +68,7 @@ impl Page {
     }
 
     /// A filter with the reason why it has no result.
-    pub(super) fn refused(title: &str, form: Markup, refusal: &Refusal) -> Self {
+    pub(super) fn refused(title: &str, form: Html, refusal: &Refusal) -> Self {
         let body = html! { (form) p.empty role="alert" { (refusal.message.as_str()) (note(refusal.hint.as_str())) } };
         let code = if refusal.class == Class::NotFound {
             StatusCode::NOT_FOUND

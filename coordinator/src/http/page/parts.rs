@@ -1,6 +1,6 @@
 //! The building blocks of all pages: links, badges, bars, commands, tables and cards.
 
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::human;
 use sdm_proto::wire::v1;
@@ -45,7 +45,7 @@ impl Window {
     }
 
     /// Links to the other rows of the list at `path`.
-    pub(super) fn footer(self, path: &str, total: usize) -> Markup {
+    pub(super) fn footer(self, path: &str, total: usize) -> Html {
         let later = total.saturating_sub(self.skipped().saturating_add(self.rows));
         let separator = if path.contains('?') { '&' } else { '?' };
         let number = self.page.unwrap_or(0);
@@ -90,17 +90,17 @@ pub(super) fn object_url(object: &str) -> String {
     format!("object?name={}", encode(object))
 }
 
-pub(super) fn link(object: &str, label: &str) -> Markup {
+pub(super) fn link(object: &str, label: &str) -> Html {
     html! { a href=(object_url(object)) { (label) } }
 }
 
 /// A link to the object of this kind and name.
-pub(super) fn named(kind: &str, name: &str) -> Markup {
+pub(super) fn named(kind: &str, name: &str) -> Html {
     link(&format!("{kind}/{name}"), name)
 }
 
 /// A link with the label `kind/name`.
-pub(super) fn object(object: &str) -> Markup {
+pub(super) fn object(object: &str) -> Html {
     html! { a.id href=(object_url(object)) title=(object) { (short(object)) } }
 }
 
@@ -129,24 +129,24 @@ pub(super) fn tone(state: &str) -> &'static str {
 }
 
 /// A state as a word. The colour only repeats it.
-pub(super) fn badge(state: &str) -> Markup {
+pub(super) fn badge(state: &str) -> Html {
     html! { @if !state.is_empty() { span.badge.(tone(state)) { (state) } } }
 }
 
 /// A line in a cell with the finding about an object. An object without one stays quiet.
-pub(super) fn finding(health: Option<&v1::Health>) -> Markup {
+pub(super) fn finding(health: Option<&v1::Health>) -> Html {
     let health = health.filter(|health| !health.message.is_empty());
     html! { @if let Some(health) = health { small { (badge(&health.state)) " " (health.message) } } }
 }
 
 /// A second line in a cell. Nothing if the text is empty.
-pub(super) fn note(text: &str) -> Markup {
+pub(super) fn note(text: &str) -> Html {
     html! { @if !text.is_empty() { small { (text) } } }
 }
 
 /// A bar of stacked segments, each with its style class. It is SVG because the security policy forbids inline styles.
 /// The text beside it has the same figures.
-pub(super) fn bar(segments: &[(&str, u64)], total: u64, mark_percent: Option<u64>) -> Markup {
+pub(super) fn bar(segments: &[(&str, u64)], total: u64, mark_percent: Option<u64>) -> Html {
     let percent = |part: u64| format!("{:.1}%", part.min(total) as f64 * 100.0 / total.max(1) as f64);
     // Each segment starts at 0, and the earlier ones cover it.
     let end = |at: usize| segments.iter().take(at + 1).map(|(_, part)| *part).fold(0, u64::saturating_add);
@@ -161,12 +161,12 @@ pub(super) fn bar(segments: &[(&str, u64)], total: u64, mark_percent: Option<u64
 }
 
 /// A command with a button that copies it. The script enables the button.
-pub(super) fn command(line: &str) -> Markup {
+pub(super) fn command(line: &str) -> Html {
     html! { span.command { code { (line) } button.copy type="button" aria-label={ "Copy " (line) } { "Copy" } } }
 }
 
 /// A hint with its commands set off. A command is in backticks, or ends a clause.
-pub(super) fn hint(text: &str) -> Markup {
+pub(super) fn hint(text: &str) -> Html {
     let clause = |clause: &str| match clause.split_once(": sdm ") {
         _ if clause.starts_with("sdm ") => command(clause),
         Some((condition, rest)) => html! { (condition) ": " (command(&format!("sdm {rest}"))) },
@@ -187,9 +187,9 @@ pub(super) fn hint(text: &str) -> Markup {
 /// `*` takes the remaining width. The script matches rows by their keys.
 pub(super) fn table<const N: usize>(
     headings: [&str; N],
-    rows: impl Iterator<Item = (String, [Markup; N])>,
+    rows: impl Iterator<Item = (String, [Html; N])>,
     empty: &str,
-) -> Markup {
+) -> Html {
     let columns = headings.map(|heading| match heading.split_at_checked(1) {
         Some((">", label)) => (Some("number"), label),
         Some(("*", label)) => (Some("main"), label),
@@ -216,14 +216,14 @@ pub(super) fn table<const N: usize>(
 }
 
 /// A labelled field of a filter.
-pub(super) fn field(label: &str, name: &str, kind: &str, value: &str, example: &str) -> Markup {
+pub(super) fn field(label: &str, name: &str, kind: &str, value: &str, example: &str) -> Html {
     html! {
         label { (label) input type=(kind) name=(name) value=(value) placeholder=(example) maxlength="256" autocapitalize="off"; }
     }
 }
 
 /// A labelled choice of a filter. Each option has its value and its text.
-pub(super) fn choice(label: &str, name: &str, options: &[(&str, &str)], chosen: &str) -> Markup {
+pub(super) fn choice(label: &str, name: &str, options: &[(&str, &str)], chosen: &str) -> Html {
     html! {
         label {
             (label)
@@ -235,7 +235,7 @@ pub(super) fn choice(label: &str, name: &str, options: &[(&str, &str)], chosen: 
 }
 
 /// A wall-clock time to the minute, or a dash if it is unknown.
-pub(super) fn date(unix_ms: u64) -> Markup {
+pub(super) fn date(unix_ms: u64) -> Html {
     html! {
         @match human::known_utc_text(unix_ms) {
             Some(text) => time datetime=(text) { (format!("{:.16} UTC", text.replace('T', " "))) },
@@ -245,7 +245,7 @@ pub(super) fn date(unix_ms: u64) -> Markup {
 }
 
 /// A section with a title and a summary beside it.
-pub(super) fn card(id: &str, title: &str, summary: Markup, body: Markup) -> Markup {
+pub(super) fn card(id: &str, title: &str, summary: Html, body: Html) -> Html {
     html! {
         section.card id=(id) aria-labelledby={ (id) "-title" } tabindex="-1" {
             header { h2 id={ (id) "-title" } { (title) } p { (summary) } }

@@ -10,7 +10,7 @@ use super::parts::table;
 use super::report::Context;
 use crate::present;
 use crate::present::health::replicas::of_replica;
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::human::age_text;
 use sdm_proto::human::bytes_text;
@@ -21,7 +21,7 @@ use sdm_state::replicas::health;
 use sdm_state::tables::replicas::Replica;
 
 /// Replicas that need attention come first.
-pub(super) fn list(context: &Context, window: Window) -> Markup {
+pub(super) fn list(context: &Context, window: Window) -> Html {
     let state = context.state;
     if window.omits(state.replicas.len()) {
         return html! {};
@@ -34,7 +34,7 @@ pub(super) fn list(context: &Context, window: Window) -> Markup {
     card("replicas", "Replicas", html! {}, body)
 }
 
-pub(super) fn replica_table<'s>(state: &State, replicas: impl Iterator<Item = &'s Replica>) -> Markup {
+pub(super) fn replica_table<'s>(state: &State, replicas: impl Iterator<Item = &'s Replica>) -> Html {
     let rows = replicas.map(|row| {
         let replica = present::replica(state, row);
         let error = replica.damage.as_ref().or(replica.sync_error.as_ref());
@@ -55,7 +55,7 @@ pub(super) fn replica_table<'s>(state: &State, replicas: impl Iterator<Item = &'
     table(["*Replica", ">Age", ">Next sync", "State"], rows, "No replicas.")
 }
 
-pub(super) fn points(replica: &v1::Replica) -> Markup {
+pub(super) fn points(replica: &v1::Replica) -> Html {
     let rows = replica.points.iter().rev().map(|point| {
         let cells = [
             html! {

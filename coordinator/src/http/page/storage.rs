@@ -16,14 +16,14 @@ use super::report::Context;
 use crate::present;
 use crate::present::space::LOW_PERCENT;
 use crate::present::space::is_low;
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::human::bytes_text;
 use sdm_proto::human::clock_text;
 use sdm_proto::human::percent_text;
 use sdm_state::tables::catalog::Domain;
 
-pub(super) fn domains(context: &Context, window: Window) -> Markup {
+pub(super) fn domains(context: &Context, window: Window) -> Html {
     let state = context.state;
     let mut domains: Vec<_> = state.domains.values().collect();
     domains.sort_by_cached_key(|domain| (present::domain_state(state, domain) == "reachable", &domain.name));
@@ -43,7 +43,7 @@ pub(super) fn domains(context: &Context, window: Window) -> Markup {
 }
 
 /// A list item with the domain's space. The mark on the bar is where the warning for low space starts.
-pub(super) fn capacity(context: &Context, row: &Domain) -> Markup {
+pub(super) fn capacity(context: &Context, row: &Domain) -> Html {
     let domain = present::domain(context.state, row, &context.report.totals, context.now_ms);
     let total = domain.total_bytes;
     let free = domain.known_free_bytes();
@@ -98,7 +98,7 @@ pub(super) fn capacity(context: &Context, row: &Domain) -> Markup {
     }
 }
 
-pub(super) fn garbage(context: &Context, window: Window) -> Markup {
+pub(super) fn garbage(context: &Context, window: Window) -> Html {
     let state = context.state;
     if window.omits(state.garbage.len()) {
         return html! {};

@@ -1,6 +1,6 @@
 //! Keeps recent samples of the jobs' total rate, and draws them as a graph.
 
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::values::Rate;
 use sdm_proto::wire::v1;
@@ -52,7 +52,7 @@ impl Samples {
         self.0.iter().map(point).collect()
     }
 
-    pub(super) fn graph(&self) -> Markup {
+    pub(super) fn graph(&self) -> Html {
         // A power of two gives round labels.
         let scale = self.peak().0.clamp(SCALE_MIN, 1 << 62).next_power_of_two();
         let points = self.points(scale);

@@ -20,7 +20,7 @@ use super::replicas::replica_table;
 use super::report::Context;
 use crate::present;
 use crate::present::health::vms::of_vm;
-use maud::Markup;
+use maud::Html;
 use maud::html;
 use sdm_proto::human::bytes_text;
 use sdm_proto::human::clock_text;
@@ -100,7 +100,7 @@ pub(super) fn totals(state: &State) -> Totals {
     totals
 }
 
-pub(super) fn overview(context: &Context, window: Window) -> Markup {
+pub(super) fn overview(context: &Context, window: Window) -> Html {
     let vms: BTreeSet<_> = entries(context.state).collect();
     if window.omits(vms.len()) {
         return html! {};
@@ -140,11 +140,11 @@ fn is_on_host(state: &State, vm: Uuid, host: &str) -> bool {
     interruption.is_some_and(|interruption| interruption.host == host)
 }
 
-fn list(state: &State, vms: &BTreeSet<Entry<'_>>, window: Window, path: &str) -> Markup {
+fn list(state: &State, vms: &BTreeSet<Entry<'_>>, window: Window, path: &str) -> Html {
     html! { (vm_table(state, window.of(vms).map(|entry| entry.id))) (window.footer(path, vms.len())) }
 }
 
-pub(super) fn of_host(state: &State, worker: WorkerId) -> Markup {
+pub(super) fn of_host(state: &State, worker: WorkerId) -> Html {
     let ids: Vec<_> = runs::runs_at(state, worker).map(|(run, _)| run.id).collect();
     if ids.is_empty() {
         return html! {};
@@ -170,7 +170,7 @@ fn backup_text(vm: &v1::Vm) -> String {
     }
 }
 
-fn vm_table(state: &State, ids: impl Iterator<Item = Uuid>) -> Markup {
+fn vm_table(state: &State, ids: impl Iterator<Item = Uuid>) -> Html {
     let rows = ids.filter_map(|id| present::any_vm(state, id)).map(|vm| {
         let cells = [
             html! {
@@ -206,14 +206,14 @@ fn vm_table(state: &State, ids: impl Iterator<Item = Uuid>) -> Markup {
 }
 
 /// A card of sentences, or nothing if there are none.
-fn remarks(id: &str, title: &str, summary: &str, sentences: &[String]) -> Markup {
+fn remarks(id: &str, title: &str, summary: &str, sentences: &[String]) -> Html {
     if sentences.is_empty() {
         return html! {};
     }
     card(id, title, html! { (summary) }, html! { ul.actions { @for sentence in sentences { li { (sentence) } } } })
 }
 
-pub(super) fn details(state: &State, vm: &v1::Vm) -> Markup {
+pub(super) fn details(state: &State, vm: &v1::Vm) -> Html {
     let replicas: BTreeMap<_, _> =
         writable_disks(vm).flat_map(|disk| replicas_of(state, disk)).map(|replica| (&replica.name, replica)).collect();
     let devices = html! {

@@ -6,7 +6,7 @@ use crate::driver::DomainFile;
 use crate::driver::StorageError;
 
 use super::Qcow2Error;
-use super::be::u64_at;
+use super::be::table_entries;
 
 /// Entries of a table are read in blocks of this many bytes.
 const BLOCK_BYTES: usize = 64 * 1024;
@@ -178,10 +178,9 @@ pub(super) fn each_entry<I: Image + ?Sized>(
         let count = (entries - index).min((BLOCK_BYTES / 8) as u64);
         let part = usize::try_from(count * 8).ok().and_then(|length| block.get_mut(..length)).unwrap_or_default();
         image.read(part, offset.saturating_add(index * 8))?;
-        for (within, entry) in part.chunks_exact(8).enumerate() {
-            match u64_at(entry, 0) {
-                Some(0) | None => {}
-                Some(value) => each(index + within as u64, value)?,
+        for (within, entry) in table_entries(part).enumerate() {
+            if entry != 0 {
+                each(index + within as u64, entry)?;
             }
         }
         index += count;

@@ -54,7 +54,7 @@ fn read(level: u32, name: &str) -> String {
 
 pub fn unhex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter_map(|c| char::from(c).to_digit(16)).map(|d| d as u8).collect();
-    digits.chunks_exact(2).map(|pair| pair[0] * 16 + pair[1]).collect()
+    digits.as_chunks().0.iter().map(|[high, low]| high * 16 + low).collect()
 }
 
 /// Writes the recording of the highest level, when asked to, once in the life of this process.

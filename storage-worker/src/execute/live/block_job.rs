@@ -2,7 +2,6 @@
 //!
 //! The job belongs to QEMU. It goes on when the attempt is stopped, and the next attempt finds it.
 
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -88,8 +87,8 @@ impl Live<'_> {
     }
 
     /// Reports how much the volume that QEMU fills has grown. The job's progress does not tell, because it counts holes.
-    pub(super) async fn report_growth(&self, disk: &LiveDisk) -> Infallible {
-        let Some(chain) = &disk.new else { return std::future::pending().await };
+    pub(super) async fn report_growth(&self, disk: &LiveDisk) -> ! {
+        let Some(chain) = &disk.new else { std::future::pending::<!>().await };
         let committed = if self.order.action == LiveAction::Commit { self.order.volume } else { None };
         let volume = committed.unwrap_or(chain.leaf().volume);
         let mut first = None;

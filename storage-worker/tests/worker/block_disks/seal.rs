@@ -44,7 +44,7 @@ async fn sealed(before: &[u8], after: &[u8]) -> Vec<u8> {
     );
     assert_eq!(fixture.read(1).await.len(), 3 * MIB, "the volume is not mapped");
     let extent = fixture.luns().await.extent(allocation.runs[0].first).unwrap();
-    for (offset, block) in (0..).step_by(4096).zip(after.chunks_exact(4096)) {
+    for (offset, block) in (0..).step_by(4096).zip(after.as_chunks::<4096>().0) {
         // QEMU leaves the rest of the image's former last cluster alone.
         if !(before.len()..before.len().next_multiple_of(64 << 10)).contains(&offset) {
             extent.lun.write_at(block, extent.offset + offset as u64).unwrap();

@@ -96,7 +96,7 @@ async fn detach_and_attach_can_finish_after_a_power_cut_at_any_call() {
         let order = if is_attach { attach } else { detach };
         for call in 1.. {
             let storage = stage(is_attach).await;
-            storage.cut_power_at(call, Some(call * 7919).filter(|_| call % 2 == 0));
+            storage.cut_power_at(call, (call % 2 == 0).then_some(call * 7919));
             let outcome = execute(&storage, order(8)).await;
             let was_cut = storage.boots() > 0;
             storage.crash();

@@ -99,7 +99,7 @@ fn disk_bytes(plan: &Plan) -> u64 {
 
 /// Creates the disks of all VMs, in random formats and domains.
 pub async fn create_disks(client: &mut Client, expected_disks: &ExpectedDisks) {
-    let stopped = Some(&definitions::STOPPED_VM).filter(|_| !client.shared.plan.has_luns());
+    let stopped = (!client.shared.plan.has_luns()).then_some(&definitions::STOPPED_VM);
     for name in VMS.iter().chain(stopped).flat_map(Definition::all_disks) {
         let request = v1::CreateDiskRequest {
             name: name.to_owned(),

@@ -21,6 +21,7 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
 use crate::volume::qcow2::Qcow2Error;
+use crate::volume::qcow2::be::table_entries;
 use crate::volume::qcow2::be::u64_at;
 use crate::volume::qcow2::check::count_layer;
 use crate::volume::qcow2::cluster_usage::ClusterUsage;
@@ -93,7 +94,7 @@ impl<'f> ClusterAllocator<'f> {
         refuse(&header)?;
         let l1_bytes = usize::try_from(u64::from(header.l1_entries) * 8).unwrap_or(0);
         let l1 = read_bytes(&image, header.l1_offset, l1_bytes)?;
-        let l1: Vec<u64> = l1.chunks_exact(8).filter_map(|entry| u64_at(entry, 0)).collect();
+        let l1: Vec<u64> = table_entries(&l1).collect();
         require_own_tables(&l1, &usage)?;
         let next = usage.end_of_used();
         let tables = TableCache::new(header.cluster_bytes() as usize, l1.len() as u64);

@@ -19,6 +19,7 @@ use crate::volume::qcow2::Backing;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
 use crate::volume::qcow2::Qcow2Error;
+use crate::volume::qcow2::be::table_entries;
 use crate::volume::qcow2::be::u64_at;
 use crate::volume::qcow2::bitmaps::set::BitmapSet;
 use crate::volume::qcow2::bitmaps::set::LayerBitmaps;
@@ -139,7 +140,7 @@ impl Plan {
         let image = FileImage::new(file)?;
         let table_bytes = u64::from(header.refcount_table_clusters) << header.cluster_bits;
         let table = read_bytes(&image, header.refcount_table_offset, usize::try_from(table_bytes).unwrap_or(0))?;
-        let old_table = table.chunks_exact(8).map(|entry| u64_at(entry, 0).unwrap_or(0)).collect();
+        let old_table = table_entries(&table).collect();
         let first = file.stat()?.bytes.div_ceil(cluster_bytes);
         let mut plan = Self {
             l1_offset: first * cluster_bytes,

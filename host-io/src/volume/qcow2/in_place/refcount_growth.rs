@@ -15,7 +15,7 @@ use crate::volume::extend_sparse;
 use crate::volume::qcow2::FileImage;
 use crate::volume::qcow2::Header;
 use crate::volume::qcow2::Qcow2Error;
-use crate::volume::qcow2::be::u64_at;
+use crate::volume::qcow2::be::table_entries;
 use crate::volume::qcow2::header::REFCOUNT_TABLE_BYTES_MAX;
 use crate::volume::qcow2::image::read_bytes;
 use crate::volume::qcow2::in_place::grow::free_replaced;
@@ -46,7 +46,7 @@ impl RefcountGrowth {
         let bytes = u64::from(header.refcount_table_clusters) << header.cluster_bits;
         let table =
             read_bytes(&FileImage::new(file)?, header.refcount_table_offset, usize::try_from(bytes).unwrap_or(0))?;
-        let blocks = table.chunks_exact(8).filter_map(|entry| u64_at(entry, 0)).collect();
+        let blocks = table_entries(&table).collect();
         Ok(Self { header, blocks, end: 0 })
     }
 

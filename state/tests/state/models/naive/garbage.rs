@@ -27,7 +27,7 @@ impl Naive {
             txn,
             due: self.now + kept,
             held: None,
-            trash: Some(disk).filter(|_| kept > 0),
+            trash: (kept > 0).then_some(disk),
             work: Work::default(),
         });
     }

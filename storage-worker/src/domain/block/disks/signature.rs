@@ -110,7 +110,7 @@ impl Signature<'_> {
             self.volume_context.check_in()?;
             let mut bytes = chunk.read()?;
             let mut is_changed = false;
-            for block in bytes.chunks_exact_mut(RECORD_BYTES as usize) {
+            for block in bytes.as_chunks_mut::<{ RECORD_BYTES as usize }>().0 {
                 let Decoded::Valid(former) = OwnerRecord::decode(block) else { continue };
                 if former.domain != self.former_domain {
                     continue;

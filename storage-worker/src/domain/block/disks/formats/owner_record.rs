@@ -66,7 +66,9 @@ fn visit_records(luns: &Luns, run: ExtentRange, mut visit: impl FnMut(OwnerRecor
     for area in luns.records(run).into_iter().flat_map(|(_, table)| chunks(table)) {
         let bytes = area.read()?;
         bytes
-            .chunks_exact(RECORD_BYTES as usize)
+            .as_chunks::<{ RECORD_BYTES as usize }>()
+            .0
+            .iter()
             .filter_map(|block| OwnerRecord::decode(block).valid())
             .for_each(&mut visit);
     }
