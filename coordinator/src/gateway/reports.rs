@@ -37,6 +37,7 @@ use sdm_state::tables::cluster::workers::LibvirtReading;
 use sdm_state::tables::domain_catalog::DOMAIN_CATALOG_VERSION;
 use sdm_state::tables::domain_catalog::DomainCatalog;
 use sdm_state::tables::work::CatalogSection;
+use sdm_state::tables::work::REPORTED_BLOCKERS_MAX;
 use sdm_state::tables::work::Report;
 use sdm_state::tables::work::VolumeResult;
 use std::collections::BTreeMap;
@@ -53,9 +54,6 @@ const VOLUMES_MAX: usize = 256;
 
 /// Volumes in the result of a live stage, which covers the chains of all disks of a VM.
 const LIVE_VOLUMES_MAX: usize = 64 * VOLUMES_MAX;
-
-/// The most blockers that are kept for one refusal.
-const BLOCKERS_MAX: usize = 32;
 
 /// A malformed report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -281,7 +279,7 @@ pub(super) fn defer_mounts(
 
 fn bounded(refusal: Refusal) -> Refusal {
     let mut blockers = refusal.blockers;
-    blockers.truncate(BLOCKERS_MAX);
+    blockers.truncate(REPORTED_BLOCKERS_MAX);
     for blocker in &mut blockers {
         for text in [&mut blocker.kind, &mut blocker.id] {
             *text = cut_to(ITEM_BYTES_MAX, std::mem::take(text));

@@ -12,6 +12,9 @@ use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
 
+/// The most blockers that the log keeps of a worker's refusal.
+pub const REPORTED_BLOCKERS_MAX: usize = 32;
+
 pub use sdm_proto::report::VolumeResult;
 
 /// Length limit of `failed_at`: enough for both ends of a pull in every attempt of one transaction.

@@ -15,6 +15,7 @@ use crate::tables::gc::garbage::Garbage;
 use crate::tables::gc::proof::Doubt;
 use crate::tables::reply::Reply;
 use crate::tables::work::Owner;
+use crate::tables::work::REPORTED_BLOCKERS_MAX;
 use sdm_proto::block::OWNER_BLOCKER;
 use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::ids::VolumeId;
@@ -27,7 +28,8 @@ pub(in crate::apply) fn hold_foreign_records(state: &mut State, id: Token, refus
     let owners = refusal.blockers.iter().filter(|blocker| blocker.kind == OWNER_BLOCKER);
     let mut owners = owners.filter_map(|blocker| blocker.id.parse::<VolumeId>().ok());
     let is_here = |disk| state.domain_of_disk(disk) == Some(row.place.domain);
-    if has_proofs(state) && owners.any(|volume| state.users_of(volume).any(is_here)) {
+    let may_lack_owners = refusal.blockers.len() >= REPORTED_BLOCKERS_MAX;
+    if has_proofs(state) && (may_lack_owners || owners.any(|volume| state.users_of(volume).any(is_here))) {
         // The end of this hold does not allow the deletion to erase the records.
         hold(state, id, &Doubt::RecordsOfDisk);
     } else if state.meta.feature_level >= LEVEL_10 {
