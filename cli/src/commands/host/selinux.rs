@@ -3,6 +3,7 @@
 use super::steps::Steps;
 use super::system;
 use super::system::Service;
+use super::vms;
 use sdm_host_io::runs::apparmor::literal_pattern;
 use std::fs::File;
 use std::io;
@@ -94,7 +95,7 @@ pub fn label_images(directory: &Path) -> io::Result<()> {
     system::run("semanage", &["fcontext", "--add", "--type", "virt_image_t", &pattern])?;
     system::run("restorecon", &[&directory.to_string_lossy()])?;
     // libvirt reads the default types only when it starts.
-    system::run("systemctl", &["try-restart", "libvirtd.service"]).map(drop)
+    vms::daemon().map_or(Ok(()), |daemon| daemon.control("try-restart"))
 }
 
 fn is_enforcing() -> bool {

@@ -82,7 +82,7 @@ fn file_sets_vms(file: &Path) -> bool {
 }
 
 /// The daemon that runs QEMU. Both can be installed, and starting the unused one would stop the other.
-fn daemon() -> Option<Service> {
+pub(super) fn daemon() -> Option<Service> {
     let installed = Service::find(&DAEMONS)?;
     let sockets = Service::find(&["libvirtd.socket", "virtqemud.socket"]);
     let uses_modular_socket = sockets.is_some_and(|socket| socket.unit == "virtqemud.socket");
