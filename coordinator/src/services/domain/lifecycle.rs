@@ -291,6 +291,7 @@ pub(super) async fn read_catalog(
             Ok(page) => {
                 let id = page.domain_id.parse().unwrap_or(id);
                 refuse_known(state, id, is_block)?;
+                // This page has no placements of a block domain, and only the first ones of a file domain.
                 stamps::require_remembered(core, &page.images).await?;
                 let blake3 =
                     (!page.catalog.is_empty()).then(|| blake3::hash(page.catalog.as_bytes()).to_hex().to_string());

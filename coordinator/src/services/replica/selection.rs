@@ -39,12 +39,12 @@ pub(super) fn point<'r>(
 
 /// Says that the point was made from a disk with known damage.
 pub(super) fn damage_note(state: &State, replica: &Replica, disk: &ReplicaDisk, point: &Point) -> Option<String> {
-    if !health::follows_damage(state, disk.source, point) {
+    if !health::may_have_copied_damage(state, disk.source, point) {
         return None;
     }
-    let earlier = match replica.points.iter().rfind(|point| !health::follows_damage(state, disk.source, point)) {
+    let earlier = match health::best_point(state, replica, disk) {
         Some(earlier) => format!("the last point from before is {}, which you can pass to --point", earlier.name),
-        None => "no point is older".to_owned(),
+        None => "no sound point is older".to_owned(),
     };
     Some(format!("point {} may have the damage that was found earlier in disk {}; {earlier}", point.name, disk.name))
 }

@@ -257,13 +257,15 @@ pub(crate) fn domain_hint(state: &State, domain: DomainId) -> Option<&'static st
 fn restore_command(state: &State, disk: DiskId) -> Option<String> {
     let command = |replica: &Replica| {
         let definition = &state.definitions.get(&replica.vm?)?.definition;
-        let target = replica.current_disks().find(|own| present_source(state, own) == disk)?.target?;
-        let sound = || replica.points.iter().filter(|point| health::is_sound_on(state, target, point));
-        let point = sound().rfind(|point| !health::follows_damage(state, disk, point))?;
-        let is_newest = sound().next_back().is_some_and(|newest| newest.name == point.name);
-        let choice = if is_newest { String::new() } else { format!(" --point {}", point.name) };
+        let own = replica.current_disks().find(|own| present_source(state, own) == disk)?;
+        let point = &health::best_point(state, replica, own)?.name;
+        let has_other_backup = replicas_of_vm(state, definition.id).count() > 1;
+        let from = if has_other_backup { format!(" --from {}", replica.name) } else { String::new() };
         let vm = runs::definition_word(state, definition);
-        Some(format!("sdm vm restore {vm} --disk {}{choice}", shell_word(&definition.drive_of(disk)?.device)))
+        Some(format!(
+            "sdm vm restore {vm} --disk {} --point {point}{from}",
+            shell_word(&definition.drive_of(disk)?.device)
+        ))
     };
     let mut replicas = runs::definitions_of(state, disk).flat_map(|vm| replicas_of_vm(state, vm.id));
     replicas.find_map(command).filter(|_| backs_up_vms(state))

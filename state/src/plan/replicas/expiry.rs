@@ -64,10 +64,10 @@ pub fn expired_points<'r>(state: &State, replica: &'r Replica) -> Vec<&'r Name> 
     }
     // Later points of a damaged source may have the damage.
     for disk in replica.sources().filter(|_| records_all_readings(state)) {
-        if state.chain(disk.source).any(|row| row.fault().is_some()) {
-            let last = sound.iter().rfind(|point| !health::follows_damage(state, disk.source, point));
-            protected.extend(last.map(|point| &point.name));
-        }
+        let Some(found_ms) = state.chain(disk.source).filter_map(|row| Some(row.fault()?.unix_ms)).min() else {
+            continue;
+        };
+        protected.extend(sound.iter().rfind(|point| point.unix_ms < found_ms).map(|point| &point.name));
     }
     let mut expired = Vec::new();
     for (point, is_kept) in sound.into_iter().zip(replica.policy.keep.select(&times)) {
