@@ -163,6 +163,20 @@ fn the_remedy_of_a_damaged_disk_names_the_point_from_before_the_finding() {
 }
 
 #[test]
+fn a_disk_that_has_left_a_deleted_vm_can_be_included_again() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.done("vm backup web --to bulk");
+    fixture.done("vm detach web web-data --persistent");
+    fixture.done("vm backup web");
+    fixture.done("vm delete web --yes");
+    fixture.done("replica set web --include web-data");
+    fixture.fill("web-data", 2);
+    _ = fixture.sdm.run(&["replica", "sync", "web"]);
+    fixture.assert_holds("web.web-data", "2 0 1M");
+}
+
+#[test]
 fn a_restored_vm_does_not_move_beside_its_backup() {
     let Some(fixture) = Fixture::start() else { return };
     fixture.define_vm("web", 1);

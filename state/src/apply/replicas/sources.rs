@@ -84,6 +84,9 @@ pub(super) fn resolve(state: &State, replica: &mut Replica, included: &[Exclusio
     follow_successors(state, replica, &wanted);
     let vm = replica.vm;
     for disk in replica.current_disks_mut() {
+        if included.contains(&Exclusion::Disk(disk.source)) {
+            disk.has_left_vm = false;
+        }
         disk.has_left_vm = has_left_vm(state, vm, disk);
         disk.source_status = if !wanted.contains(&disk.source) {
             SourceStatus::Dropped
