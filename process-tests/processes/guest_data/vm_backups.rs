@@ -308,10 +308,10 @@ fn a_disk_that_has_lost_its_files_is_restored_from_its_last_point() {
     fixture.fill("web-root", 2);
     _ = fixture.sdm.run(&["vm", "backup", "web"]);
     assert_eq!(fixture.backup_of("web")["points"][1]["missing"], serde_json::json!(["web-data"]));
-    let hint = "sdm vm restore web --disk vdb";
-    assert!(text_of(&await_check(&fixture.sdm, "REPLICA_INCOMPLETE", true), "hint").ends_with(hint));
+    let hint = "sdm vm restore web --disk vdb --point ";
+    assert!(text_of(&await_check(&fixture.sdm, "REPLICA_INCOMPLETE", true), "hint").contains(hint));
     assert!(fixture.sdm.run(&["disk", "verify", "web-data"]).stdout.contains(hint));
-    assert!(text_of(&await_check(&fixture.sdm, "VOLUME_DAMAGED", true), "hint").ends_with(hint));
+    assert!(text_of(&await_check(&fixture.sdm, "VOLUME_DAMAGED", true), "hint").contains(hint));
     fixture.done("vm restore web --disk vdb --yes");
     fixture.assert_vm("web", [2, 1]);
     fixture.done("vm backup web");
