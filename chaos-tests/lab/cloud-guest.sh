@@ -130,7 +130,7 @@ keep_disk_name() {
 
 # The copy has the original's instance id, so cloud-init does not take its start for a first boot.
 change_mac_address() {
-  local vm=copy mac=52:54:00:12:34:56 instance
+  local vm=web mac=52:54:00:12:34:56 instance
   instance=$(in_guest cat /var/lib/cloud/data/instance-id)
   sdm vm stop web
   sdm domain create backups --path "$work/storage/backups" --local
@@ -138,6 +138,7 @@ change_mac_address() {
   sdm vm restore web --as copy
   sdm vm set copy --network "default,mac=$mac"
   sdm vm start copy
+  vm=copy
   await "the copy has a network" in_guest true
   expect "cat /var/lib/cloud/data/instance-id" "^$instance\$"
   expect "ip link" "$mac"
