@@ -1,12 +1,13 @@
 //! Finds the directories of the build. Cargo tells them only to a package's own tests, so they are derived from the path
-//! of the running test program, which is in `target/PROFILE/deps`.
+//! of the running test program, which is beneath `target/PROFILE/build`.
 
 use std::path::PathBuf;
 
 /// `target/PROFILE`.
 fn profile_dir() -> PathBuf {
     let program = std::env::current_exe().expect("the test program has a path");
-    program.ancestors().nth(2).expect("the test program is in the target directory").to_owned()
+    let profile = program.ancestors().find(|directory| directory.join("build").is_dir());
+    profile.expect("the test program is in the target directory").to_owned()
 }
 
 /// The `sdm` binary that Cargo built for this test program.
