@@ -75,7 +75,7 @@ pub(crate) fn parse(text: &str) -> Result<Document<'_>, XmlError> {
 fn malformed(text: &str, error: &Error) -> XmlError {
     XmlError::new(match error {
         Error::DtdDetected => "the VM's XML has a DOCTYPE declaration, which is not allowed".to_owned(),
-        Error::NodesLimitReached => format!("the VM's XML has more than {NODES_MAX} nodes"),
+        Error::NodesLimitReached => format!("the VM's XML has more than {NODES_MAX} nodes, or is nested too deep"),
         Error::NoRootNode => "the VM's XML has no element".to_owned(),
         Error::UnclosedRootNode | Error::UnexpectedEndOfStream => {
             format!("the VM's XML ends in line {}, before all elements are closed", text.lines().count())
