@@ -120,6 +120,20 @@ fn forget_blake3(recorded: &mut Value) {
     }
 }
 
+/// A VM's backup without a schedule turns `old` two days after its recording (docs/use/backups.md).
+fn undo_aging_of_backups(mut current: Value) -> Value {
+    let vms = match current.get_mut("items").and_then(Value::as_array_mut) {
+        Some(items) => items.as_mut_slice(),
+        None => std::slice::from_mut(&mut current),
+    };
+    for vm in vms {
+        if vm["backup"] == "old" && vm["backup_age_ms"].as_u64().is_some_and(|age_ms| age_ms > 2 * 86_400_000) {
+            vm["backup"] = json!("complete");
+        }
+    }
+    current
+}
+
 /// Runs the commands of `answers/{name}.jsonl` in order, and reports all differences together.
 pub fn replay(release: &str, sdm: &Sdm, name: &str, comparison: Comparison) {
     let lines =
@@ -156,7 +170,7 @@ pub fn replay(release: &str, sdm: &Sdm, name: &str, comparison: Comparison) {
         let output = if finished.stdout.is_empty() { error } else { &finished.stdout };
         let result = if recorded["code"] == finished.code {
             let current = serde_json::from_str(output).map_err(|error| format!("{error}: {output}"));
-            current.and_then(|current| comparison.check("", &recorded["output"], &current))
+            current.and_then(|current| comparison.check("", &recorded["output"], &undo_aging_of_backups(current)))
         } else {
             Err(format!("the exit code was {} and is {}: {error}", recorded["code"], finished.code))
         };
